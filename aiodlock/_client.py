@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Self, TypeVar, Unpack
 
+from . import _stores
 from ._core import clock, names
 from ._core.kind import EXCLUSIVE
 from ._core.lease import Lease
@@ -137,11 +138,8 @@ class LockClient:
                 of the URL.
             RuntimeError: `memory://` without fakeredis.
         """
-        # Another sort of store would be chosen here, by the scheme, and imported only then.
-        from ._stores.redis.opener import Server
-
         return cls(
-            Server.of_url(url),  # type: ignore[arg-type]
+            _stores.opener_of(url),  # type: ignore[arg-type]
             prefix=prefix,
             ttl=ttl,
             wait_timeout=wait_timeout,
@@ -356,8 +354,7 @@ class LockClient:
 
         Cancellation: the ticket stays good, or the name is free.
         """
-        if "ticket" in self._opener.lacks:
-            raise ValueError(self._opener.lacks["ticket"])
+        self._need("ticket")
         found = Ticket.read(ticket)
         options = self._options(
             ttl=ttl,
@@ -406,6 +403,8 @@ class LockClient:
         Cancellation: the work is cancelled and waited for, then the name is free at once: a run
         that was cut off is not done.
         """
+        if every is not None:
+            self._need("every")
         options = self._options(ttl=ttl, wait_timeout=None, max_hold=max_hold)
         if max_hold is not None:
             options = options._replace(max_hold=max_hold + options.ttl)
@@ -510,8 +509,7 @@ class LockClient:
         A call raises what `Lock.acquire` does; `LeaseLostError` where the lock was lost: nothing is
         kept then.
         """
-        if "once" in self._opener.lacks:
-            raise ValueError(self._opener.lacks["once"])
+        self._need("once")
         keep = clock.seconds("keep", keep, minimum=0.1, maximum=clock.TTL_MAX_S)
         _, checked = self._shared("lock", "options are checked here", options)
 
@@ -565,10 +563,14 @@ class LockClient:
         state = "closed" if self._is_closed else "new" if self._session is None else "open"
         return f"<LockClient {state} prefix={self._prefix!r}>"
 
+    def _need(self, ability: str) -> None:
+        """Go on only if the store has *ability*."""
+        if ability in self._opener.lacks:
+            raise ValueError(self._opener.lacks[ability])
+
     def _shared(self, kind: LockKind, name: str, options: SharedOptions) -> tuple[str, Options]:
         """The name and the options of a lock that several may hold, checked."""
-        if kind in self._opener.lacks:
-            raise ValueError(self._opener.lacks[kind])
+        self._need(kind)
         unknown = options.keys() - SharedOptions.__annotations__.keys()
         if unknown:
             habit = habit_among(unknown)
@@ -598,6 +600,8 @@ class LockClient:
             max_hold = clock.seconds("max_hold (at least ttl)", max_hold, minimum=ttl)
         if retry is not None and not isinstance(retry, Backoff):
             raise TypeError(f"retry must be a Backoff or None; got {retry!r}")
+        if hold_at_least is not None:
+            self._need("hold_at_least")
         return Options(
             ttl=ttl,
             wait_timeout=wait_of(wait_timeout, self._wait_timeout),
@@ -665,7 +669,7 @@ class LockClient:
             prefix=self._prefix, client_id=client_id, request_timeout=self._request_timeout
         )
         holder = names.holder_of(label, client_id)
-        return Session(store, holder, self._audience, place=self._opener.address)
+        return Session(store, holder, self._audience, self._opener)
 
     async def _close(self, session: Session | None, caller: asyncio.Task[Any] | None) -> None:
         try:

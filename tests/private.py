@@ -74,4 +74,4 @@ from aiodlock.cli.run.shell import Inbox as SignalInbox
 from aiodlock.cli.screen import cut, harmless, padded, quoted, shortened, span, width
 from aiodlock.cli.table import Cell, Tone, can_colour, table
 from aiodlock.redispy import _acquisition, _line, _lock
-from aiodlock.testing import _death_pact, _free_port
+from aiodlock.testing._server import _binary, _death_pact, _free_port

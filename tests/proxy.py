@@ -52,13 +52,19 @@ class ChaosProxy:
     A connection that has subscribed is an inbox: faults on replies pass it by, those on messages
     concern it alone.
 
+    Unless it `is_resp`, it knows no protocol: a request or a reply is what one read brings, a fault
+    on a reply strikes the next bytes that the server sends, and no connection is an inbox.
+
     Attributes:
         port: Where it listens on 127.0.0.1.
         connections: How many were accepted so far.
         requests: How many of each command arrived so far, by its upper-case name.
     """
 
-    def __init__(self, server_port: int, *, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(
+        self, server_port: int, *, tls: ssl.SSLContext | None = None, is_resp: bool = True
+    ) -> None:
+        self.is_resp = is_resp
         self.port = 0
         self.connections = 0
         self.requests: Counter[str] = Counter()
@@ -168,7 +174,7 @@ class ChaosProxy:
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections += 1
-        link = _Link(self, writer)
+        link = (_Link if self.is_resp else _AnyLink)(self, writer)
         self._links.add(link)
         # Cancelled by end() only; asyncio would report that as an error of this callback.
         with contextlib.suppress(asyncio.CancelledError):
@@ -248,6 +254,28 @@ class _Link:
         line.put(None)
 
 
+class _AnyLink(_Link):
+    async def _take_requests(self, reader: asyncio.StreamReader, line: _Line) -> None:
+        async for request in _chunks(reader):
+            drop = _first(self._proxy.reply_drops, request)
+            if (delay := _delay(self._proxy.reply_delays, request)) or drop:
+                self._verdicts.append((drop, delay))
+            line.put(request, _delay(self._proxy.request_delays, request))
+        self.is_open = False
+        line.put(None)
+
+    async def _take_replies(self, reader: asyncio.StreamReader, line: _Line) -> None:
+        async for reply in _chunks(reader):
+            drop, delay = self._verdicts.popleft() if self._verdicts else (None, 0.0)
+            if drop is not None:
+                self.is_deaf = True  # What follows a gap would make no sense.
+                if drop.close:
+                    self.reset()
+            if not self.is_deaf:
+                line.put(reply, delay)
+        line.put(None)
+
+
 class _Line:
     def __init__(self, link: _Link, writer: asyncio.StreamWriter) -> None:
         self._link = link
@@ -285,17 +313,23 @@ def _delay(faults: list[Fault], frame: bytes) -> float:
     return fault.seconds if fault else 0.0
 
 
-async def _frames(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
-    """Each whole RESP value as its bytes, until the end or a reset."""
-    pending = b""
+async def _chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
+    """What each read brings, until the end or a reset."""
     with contextlib.suppress(ConnectionError):
         while chunk := await reader.read(BUFFER):
-            pending += chunk
-            start = 0
-            while (end := frame_end(pending, start)) is not None:
-                yield pending[start:end]
-                start = end
-            pending = pending[start:]
+            yield chunk
+
+
+async def _frames(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
+    """Each whole RESP value as its bytes."""
+    pending = b""
+    async for chunk in _chunks(reader):
+        pending += chunk
+        start = 0
+        while (end := frame_end(pending, start)) is not None:
+            yield pending[start:end]
+            start = end
+        pending = pending[start:]
 
 
 def frame_end(data: bytes, start: int) -> int | None:

@@ -24,9 +24,9 @@ from redis.crc import key_slot
 from redis.credentials import CredentialProvider
 from redis.exceptions import RedisError
 
-from aiodlock import Lease, LockClient, ServerUnreachable, testing
+from aiodlock import Lease, LockClient, ServerUnreachable
 from aiodlock.testing import LockServer, lock_server
-from tests.private import NAMELESS, _keys
+from tests.private import NAMELESS, _binary, _death_pact, _keys
 from tests.proxy import ChaosProxy
 
 HOST = "127.0.0.1"
@@ -299,11 +299,11 @@ class _SentinelServer(LockServer):
         file.write_text(f"port {port}\nbind {HOST}\ndir {self._dir}\n{self._config}")
         with self._log_path.open("wb") as log:
             self._process = subprocess.Popen(
-                [testing._binary(), str(file), "--sentinel"],
+                [_binary(), str(file), "--sentinel"],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                preexec_fn=testing._death_pact(),  # noqa: PLW1509 - as in aiodlock.testing
+                preexec_fn=_death_pact(),  # noqa: PLW1509 - as in aiodlock.testing
             )
 
 

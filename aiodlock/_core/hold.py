@@ -19,6 +19,7 @@ import contextlib
 import logging
 import random
 import weakref
+from collections.abc import Mapping
 from typing import Final, Protocol, cast
 
 from . import clock, names
@@ -30,14 +31,15 @@ from .options import Options
 from .state import Asked, Validity
 from .store import (
     Acquisition,
+    EndingStore,
     Granted,
     Granting,
     HandOver,
     NoAnswer,
     NotOurs,
-    QueueStore,
     Released,
     Result,
+    SharingStore,
     Store,
 )
 from .tasks import Background, running_loop
@@ -53,6 +55,7 @@ class Keeper(Protocol):
     """The session, as far as a hold needs it."""
 
     store: Store
+    lacks: Mapping[str, str]
     background: Background
     loop: asyncio.AbstractEventLoop
 
@@ -220,7 +223,7 @@ class Hold:
         self.check()
         self._acquisition.reads_only = True  # It may be so from now on.
         try:
-            not_ours = await self._keeper.store.downgrade(
+            not_ours = await cast(SharingStore, self._keeper.store).downgrade(
                 self._acquisition, within=self.options.request_timeout
             )
         except NoAnswer as error:
@@ -284,9 +287,9 @@ class Hold:
         Raises:
             LeaseLostError, ServerUnreachable, NotAllowedError: It may have been done.
         """
-        store = cast(QueueStore, self._keeper.store)
-        if not store.has_queue:
-            raise RuntimeError(f"over a quorum {self.name!r} cannot be handed over; use one server")
+        store = cast(EndingStore, self._keeper.store)
+        if isinstance(ending, HandOver) and "ticket" in self._keeper.lacks:
+            raise RuntimeError(self._keeper.lacks["ticket"])
         self.retire()
         self._keeper.stop(self)
         if isinstance(ending, HandOver):

@@ -13,7 +13,7 @@ from .kind import Kind
 from .lease import Lease
 from .observed import Audience
 from .options import Options
-from .store import Acquisition, NoAnswer, Store
+from .store import Acquisition, NoAnswer, Opener, Store
 from .tasks import Background, running_loop
 from .waiting import QueuedWait, RetryingWait, Silence, Waiting, closed_error
 from .watchdog import Watchdogs
@@ -25,21 +25,18 @@ BLOCKS_S: Final = 5.0
 
 
 class Session:
-    """The store of one loop, who waits on it, and who holds.
+    """The store of one loop, who waits on it, and who holds."""
 
-    Args:
-        place: Where the servers are, for people.
-    """
-
-    def __init__(self, store: Store, holder: str, audience: Audience, *, place: str) -> None:
+    def __init__(self, store: Store, holder: str, audience: Audience, opener: Opener) -> None:
         self.store = store
+        self.lacks = opener.lacks
         self.loop = asyncio.get_running_loop()
         self.is_closing = False
         self.background = Background()
         self._watchdogs = Watchdogs(store)
         self._holder = holder
         self._audience = audience
-        self.silence = Silence(place)
+        self.silence = Silence(opener.address)
         self._waiting = QueuedWait if store.has_queue else RetryingWait
         self._secret_numbers = names.secret_numbers()
         # By name. Bound: those of which the server may still have something.

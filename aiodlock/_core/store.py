@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
@@ -261,9 +261,6 @@ class Store(Protocol):
         Before *keep_until* (an instant on our clock) the name stays taken until then, by nobody.
         """
 
-    async def downgrade(self, acquisition: Acquisition, *, within: float) -> NotOurs | None:
-        """A writer only reads from now on, if it holds; repeated until answered."""
-
     async def inspect(self, name: str, *, within: float, tells_queue: bool = False) -> Standing:
         """What stands under *name*, with the waiters one by one if *tells_queue*."""
 
@@ -281,11 +278,6 @@ class QueueStore(Store, Protocol):
     def hears(self) -> bool:
         """Whether messages reach our waiters now."""
 
-    async def end(
-        self, granting: Granting, ending: HandOver | Result, *, within: float
-    ) -> NotOurs | None:
-        """End a grant by more than a release; repeated until answered."""
-
     def enlist(self, token: str, waiter: Waiter) -> None:
         """Tell *waiter* what concerns *token*."""
 
@@ -293,11 +285,43 @@ class QueueStore(Store, Protocol):
         """Hear the messages of other clients, for as long as *token* waits."""
 
 
+class SharingStore(Store, Protocol):
+    """A store that has readers and writers."""
+
+    async def downgrade(self, acquisition: Acquisition, *, within: float) -> NotOurs | None:
+        """A writer only reads from now on, if it holds; repeated until answered."""
+
+
+class EndingStore(Store, Protocol):
+    """A store that has tickets, or keeps results."""
+
+    async def end(
+        self, granting: Granting, ending: HandOver | Result, *, within: float
+    ) -> NotOurs | None:
+        """End a grant by more than a release; repeated until answered."""
+
+
+class TellingStore(Store, Protocol):
+    """A store that serves `ls` and `doctor` itself. (They ask the nodes of Redis one by one.)"""
+
+    async def names(self, begin: str, *, within: float) -> Collection[str]:
+        """Those that begin so, and are held or waited for; idle ones among them do no harm."""
+
+    async def examine(self, *, ttl: float, within: float) -> Sequence[tuple[str, str]]:
+        """What it promises to locks with that *ttl*, and what endangers them.
+
+        Each is the id of a kind of finding in a `doctor.toml`, and what was seen.
+        """
+
+
 class Opener(ABC):
     """One sort of store, as a user named it: by a URL, or by clients of his."""
 
     lacks: Mapping[str, str] = {}
-    """The kinds of lock, "ticket" or "once" that it does not have, with the reason, for people."""
+    """What it does not have, with the reason, for people.
+
+    One of "reader", "writer", "semaphore", "ticket", "once", "hold_at_least" and "every".
+    """
 
     @property
     @abstractmethod
@@ -308,14 +332,13 @@ class Opener(ABC):
     def open(self, *, prefix: str, client_id: str, request_timeout: float) -> Store:
         """The store, for the running event loop; it connects when it is first asked."""
 
-    @abstractmethod
-    def renew(self) -> None:
+    # An opener that keeps nothing but an address needs none of these.
+
+    def renew(self) -> None:  # noqa: B027
         """Its event loop was closed under it: what is ours is made anew."""
 
-    @abstractmethod
-    def inherit(self) -> object:
+    def inherit(self) -> object:  # noqa: B027
         """In a forked child: what is the parent's, and must be kept from being closed."""
 
-    @abstractmethod
-    async def aclose(self) -> None:
+    async def aclose(self) -> None:  # noqa: B027
         """Close what is ours; its store is closed. It may be opened again."""

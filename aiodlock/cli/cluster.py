@@ -10,6 +10,7 @@ from redis.asyncio import Redis, RedisCluster
 from redis.exceptions import ResponseError
 
 from aiodlock import LockError, ServerUnreachable
+from aiodlock._stores import is_redis
 from aiodlock._stores.redis.connection.wire import trouble
 from aiodlock._stores.redis.redis_py import check_clusters
 from aiodlock.cli.connecting import ExitCode, Failure
@@ -28,6 +29,9 @@ async def cluster_at(url: str) -> AsyncIterator[RedisCluster | None]:
         ServerUnreachable, NotAllowedError: The server does not answer, or refuses the login.
         Failure: It is in a cluster, for which this redis-py is too old.
     """
+    if not is_redis(url):
+        yield None
+        return
     redis = Redis.from_url(url, socket_timeout=REQUEST_S, socket_connect_timeout=REQUEST_S)
     try:
         is_node = await _is_node(redis)

@@ -13,10 +13,12 @@ import os
 import re
 import sys
 import warnings
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 from urllib.parse import urlsplit
 
 from aiodlock import LockClient, NameTakenError, NotAllowedError, QuorumError, ServerUnreachable
+from aiodlock._core.store import TellingStore
+from aiodlock._stores import is_redis, opener_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -29,7 +31,7 @@ _VARIABLE: Final = "AIODLOCK_URL"
 HOLDERS: Final = "AIODLOCK_HOLDERS"
 """Says who holds for every `aiodlock run` around this command, with a space between."""
 # A comma within a URL is none between two of them.
-_BETWEEN_URLS: Final = re.compile(r"[\s,]+(?=\w+://)|\s+")
+_BETWEEN_URLS: Final = re.compile(r"[\s,]+(?=[\w+]+://)|\s+")
 
 
 class ExitCode(enum.IntEnum):
@@ -120,6 +122,8 @@ def urls_of(args: argparse.Namespace) -> list[str]:
         )
     for url in urls:
         _check(url, "--url" if args.url else _VARIABLE)
+    if len(urls) > 1 and not all(map(is_redis, urls)):
+        raise Failure("several URLs are a quorum, which only Redis has: give one", ExitCode.USAGE)
     return urls
 
 
@@ -156,9 +160,16 @@ def client_of(
     return client
 
 
+def telling(locks: LockClient) -> TellingStore:
+    """The store of *locks*, which is not Redis."""
+    return cast(TellingStore, locks._bound().store)  # noqa: SLF001
+
+
 def shown(url: str) -> str:
     """*url* for people: without user, password and options, whatever is wrong with it."""
     try:
+        if not is_redis(url):
+            return opener_of(url).address
         parts = urlsplit(url)
         place = f":{parts.port}" if parts.port is not None else ""
     except ValueError:  # Perhaps a password with a character that should have been escaped.
@@ -207,6 +218,6 @@ def _check(url: str, where: str) -> None:
     from aiodlock._stores.redis import connect
 
     try:
-        connect.of_server(url)
-    except ValueError as error:
+        (connect.of_server if is_redis(url) else opener_of)(url)
+    except (RuntimeError, ValueError) as error:
         raise Failure(f"{where}: {error}", ExitCode.USAGE) from None

@@ -13,10 +13,10 @@ import time
 from pathlib import Path
 from typing import Self
 
-from aiodlock import testing
 from tests.chaos import journal
 from tests.chaos.journal import Diary, now_ns
 from tests.chaos.order import Order, Servers
+from tests.private import _death_pact
 
 TASKS = 8
 TTLS_S = (0.5, 1.0, 1.5)
@@ -37,7 +37,7 @@ class Worker:
                 stdin=subprocess.PIPE,
                 stdout=stderr,
                 stderr=stderr,
-                preexec_fn=testing._death_pact(),  # noqa: PLW1509 - as in aiodlock.testing
+                preexec_fn=_death_pact(),  # noqa: PLW1509 - as in aiodlock.testing
             )
 
     @property

@@ -32,12 +32,6 @@ class Server(Opener):
         self._make = make  # None: the user's.
         self._is_inherited = False
 
-    @classmethod
-    def of_url(cls, url: str) -> Server:
-        """One of our own."""
-        make = functools.partial(connect.of_url, url)
-        return cls(make(), make=make)
-
     @property
     def address(self) -> str:
         if isinstance(self.redis, RedisCluster):
@@ -82,6 +76,12 @@ class Server(Opener):
             await redis.aclose()
 
 
+def of_url(url: str) -> Server:
+    """A server with a client of our own."""
+    make = functools.partial(connect.of_url, url)
+    return Server(make(), make=make)
+
+
 def _place(options: dict[str, Any]) -> str:
     """Where a connection with *options* goes."""
     if options.get("path"):
@@ -102,7 +102,7 @@ def checked_nodes(nodes: object) -> list[Server]:
             f"{allowed}; got a RedisCluster, whose nodes are one server to a quorum: its replicas "
             "can lose a lock that it has granted"
         )
-    servers = [Server.of_url(node) if isinstance(node, str) else Server(node) for node in nodes]
+    servers = [of_url(node) if isinstance(node, str) else Server(node) for node in nodes]
     addresses = [server.address for server in servers]
     twice = {address for address in addresses if addresses.count(address) > 1}
     if twice:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from aiodlock._core import names
 from aiodlock._core.clock import TTL_MAX_S, TTL_MIN_S
+from aiodlock._stores import is_redis
 from aiodlock.cli import connecting
 from aiodlock.cli.table import can_colour
 
@@ -73,7 +74,12 @@ async def examined(urls: Sequence[str], plan: Plan) -> tuple[list[Finding], int]
     from aiodlock.cli.doctor.ask import facts_of
     from aiodlock.cli.doctor.findings import findings
     from aiodlock.cli.doctor.quorum import between
+    from aiodlock.cli.doctor.store import findings_at
 
+    if not is_redis(urls[0]):
+        found = await findings_at(urls[0], plan)
+        is_silent = found[0].kind.id in _SILENT
+        return found, connecting.ExitCode.UNREACHABLE if is_silent else exit_code((), found)
     nodes = await asyncio.gather(*(facts_of(url, plan) for url in urls))
     are_many = len(nodes) > 1
     found = [one for node in nodes for one in findings(node, plan, is_node=are_many)]
@@ -90,7 +96,7 @@ def exit_code(nodes: Sequence[Facts], found: Sequence[Finding]) -> int:
     from aiodlock.cli.doctor.kinds import Severity, worst
 
     silent = [node for node in nodes if node.trouble is not None and node.trouble[0] in _SILENT]
-    if len(nodes) - len(silent) < len(nodes) // 2 + 1:
+    if silent and len(nodes) - len(silent) < len(nodes) // 2 + 1:
         return connecting.ExitCode.UNREACHABLE
     return {Severity.WARNING: 1, Severity.DANGER: 2}.get(worst(found), 0)
 

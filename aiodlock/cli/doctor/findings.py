@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from aiodlock.cli.doctor import words
@@ -200,25 +200,29 @@ def _messages(facts: Facts) -> _Part:
         yield "messages", f"heard after {words.seconds(statistics.median(facts.message_delays_s))}"
 
 
+def speed(latencies_s: Sequence[float], plan: Plan) -> tuple[str, str]:
+    """Whether answers come soon enough: the id of a kind, with what was seen."""
+    worst_s = max(latencies_s)
+    told = (
+        f"median {words.seconds(statistics.median(latencies_s))};"
+        f" worst of {len(latencies_s)}: {words.seconds(worst_s)}"
+    )
+    if worst_s >= min(plan.ttl / 3, plan.request_timeout):
+        return "too-slow", told
+    return "slow" if worst_s >= _slow_s(plan) else "latency", told
+
+
+def _slow_s(plan: Plan) -> float:
+    return min(plan.ttl / 10, plan.request_timeout / 2)
+
+
 def _latency(facts: Facts, plan: Plan) -> _Part:
-    too_slow_s = min(plan.ttl / 3, plan.request_timeout)
-    slow_s = min(plan.ttl / 10, plan.request_timeout / 2)
     if facts.latencies_s:
-        worst_s = max(facts.latencies_s)
-        told = (
-            f"median {words.seconds(statistics.median(facts.latencies_s))};"
-            f" worst of {len(facts.latencies_s)}: {words.seconds(worst_s)}"
-        )
-        if worst_s >= too_slow_s:
-            yield "too-slow", told
-        elif worst_s >= slow_s:
-            yield "slow", told
-        else:
-            yield "latency", told
+        yield speed(facts.latencies_s, plan)
     limits = ("busy-reply-threshold", "lua-time-limit")
     if any(facts.config.get(limit) == "0" for limit in limits):
         yield "script-limit", "no limit after which a script counts as stuck"
-    slow = [one for one in facts.slow_commands if one.seconds >= slow_s]
+    slow = [one for one in facts.slow_commands if one.seconds >= _slow_s(plan)]
     if lately := [one for one in slow if one.age_s <= _LATELY_S]:
         longest = max(lately, key=lambda one: one.seconds)
         told = f"the longest {longest.command} with {words.seconds(longest.seconds)}"

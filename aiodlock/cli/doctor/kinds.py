@@ -1,4 +1,4 @@
-"""Every kind of finding of `aiodlock doctor`, out of doctor.toml beside this file."""
+"""Every kind of finding of `aiodlock doctor`, out of the doctor.toml here and those of the stores."""
 
 from __future__ import annotations
 
@@ -65,7 +65,9 @@ CHECKS: Final = (
 
 def _read() -> dict[str, Kind]:
     """By id; for each check there is one besides that says all is well."""
-    text = resources.files(__package__).joinpath("doctor.toml").read_text("utf-8")
+    folders = (resources.files(__package__), *resources.files("aiodlock._stores").iterdir())
+    files = [folder / "doctor.toml" for folder in folders]
+    text = "".join(file.read_text("utf-8") for file in files if file.is_file())
     kinds = {check: Kind(check, check, Severity.OK) for check in CHECKS}
     for id_, told in tomllib.loads(text).items():
         why, remedy = (" ".join(told[words].split()) for words in ("why", "remedy"))

@@ -16,6 +16,8 @@ from aiodlock._core import names
 from aiodlock._core.store import NoAnswer
 from aiodlock._stores.redis.connection.wire import text, trouble
 from aiodlock._stores.redis.keys import keys_of
+from aiodlock.cli.cluster import REQUEST_S
+from aiodlock.cli.connecting import telling
 from aiodlock.cli.look.site import Site, untold
 from aiodlock.cli.look.telling import Look
 
@@ -51,7 +53,7 @@ async def listing_of(site: Site, pattern: str, *, limit: int) -> Listing:
     Raises:
         ServerUnreachable, NotAllowedError: As `Site.look`.
     """
-    found: set[str] = set()
+    found = set() if site.nodes else await _told(site, pattern)
     silent: dict[str, str] = {}
     troubles = dict.fromkeys(site.nodes, "")
     for label, node in site.nodes.items():
@@ -82,13 +84,25 @@ def name_of(key: str, prefix: str) -> str | None:
 
 def glob_of(prefix: str, pattern: str) -> str:
     """What SCAN is to match: the prefix, and the pattern as far as it has no sign of its own."""
-    begin = _MAGIC.split(pattern, maxsplit=1)[0]
-    return literal(keys_of(prefix, begin).lock.removesuffix("}")) + "*"
+    return literal(keys_of(prefix, _begin_of(pattern)).lock.removesuffix("}")) + "*"
 
 
 def literal(text: str) -> str:
     """*text* as it stands, within a pattern of SCAN."""
     return re.sub(r"([*?\[\]\\^])", r"\\\1", text)
+
+
+def _begin_of(pattern: str) -> str:
+    return _MAGIC.split(pattern, maxsplit=1)[0]
+
+
+async def _told(site: Site, pattern: str) -> set[str]:
+    """The names of a store that lists them itself."""
+    try:
+        found = await telling(site.locks).names(_begin_of(pattern), within=2 * REQUEST_S)
+    except NoAnswer as error:
+        raise error.unreachable("no answer", name=pattern) from error
+    return _matching(found, pattern)
 
 
 async def _search(
@@ -125,7 +139,7 @@ async def _find(redis: Any, prefix: str, pattern: str, limit: int, found: set[st
     while len(found) <= limit:
         command = ("SCAN", cursor, "MATCH", glob, "COUNT", _COUNT)
         reply = await redis.execute_command(*command, **{NEVER_DECODE: True})
-        found.update(_matching(reply[1], prefix, pattern))
+        found.update(_matching((name_of(text(key), prefix) for key in reply[1]), pattern))
         cursor = int(reply[0])
         if cursor == 0:
             return
@@ -139,9 +153,8 @@ def _trouble(error: Exception) -> NoAnswer:
     raise found from error
 
 
-def _matching(keys: Iterable[Any], prefix: str, pattern: str) -> set[str]:
+def _matching(names: Iterable[str | None], pattern: str) -> set[str]:
     pattern = pattern.replace("[^", "[!")  # As SCAN has it, and many a shell.
-    names = (name_of(text(key), prefix) for key in keys)
     return {name for name in names if name is not None and fnmatch.fnmatchcase(name, pattern)}
 
 

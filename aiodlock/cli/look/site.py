@@ -11,6 +11,7 @@ from redis.asyncio import Redis, RedisCluster
 
 from aiodlock import LockClient, LockError, QuorumError, ServerUnreachable
 from aiodlock._core.store import NoAnswer, NoMajority
+from aiodlock._stores import is_redis
 from aiodlock._stores.redis.keys import keys_of
 from aiodlock.cli.cluster import REQUEST_S, cluster_at
 from aiodlock.cli.connecting import client_of, failure_of, shown, urls_of
@@ -19,7 +20,7 @@ from aiodlock.cli.look.telling import Look
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """All servers that one command sees; `nodes` is by what people call them."""
+    """All servers that one command sees; `nodes` are those of Redis, by what people call them."""
 
     locks: LockClient
     prefix: str
@@ -41,7 +42,8 @@ class Site:
         except NoAnswer as error:
             raise error.unreachable("no answer", name=name) from error
         votes = dict(zip(self.nodes, standing.votes.values(), strict=False))
-        return Look(name, keys_of(self.prefix, name).lock, standing._replace(votes=votes))
+        key = keys_of(self.prefix, name).lock if self.nodes else self.prefix + name
+        return Look(name, key, standing._replace(votes=votes))
 
 
 def untold(name: str, troubles: Mapping[str, str]) -> ServerUnreachable:
@@ -66,7 +68,7 @@ async def site_of(args: argparse.Namespace) -> AsyncIterator[Site]:
     try:
         async with AsyncExitStack() as stack:
             nodes: dict[str, Redis | RedisCluster] = {}
-            for url in urls:
+            for url in filter(is_redis, urls):
                 # A URL's own options win over these.
                 redis = Redis.from_url(
                     url, socket_timeout=REQUEST_S, socket_connect_timeout=REQUEST_S

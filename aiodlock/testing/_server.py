@@ -1,7 +1,4 @@
-"""What tests of code that locks need: a real server, a client in memory, a pytest fixture.
-
-Importing this loads no Redis library until a client or a server is asked for.
-"""
+"""A real server as a process that dies with ours."""
 
 from __future__ import annotations
 
@@ -19,19 +16,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
-
-try:
-    import pytest
-except ImportError:  # the demo imports this module where there is no pytest
-    pytest = None  # type: ignore[assignment]
-
-if TYPE_CHECKING:
-    from aiodlock import LockClient
-
-__all__ = ["LockServer", "lock_server", "memory_client"]
+from typing import Self
 
 START_LIMIT_S = 10.0
 POLL_S = 0.003
@@ -149,6 +136,17 @@ class LockServer:
         if not self._wait_ready():
             raise RuntimeError(f"port {self.port} was taken while the server was down")
 
+    # The server of another store is a subclass, with these two and `url` of its own.
+
+    def _command(self, working_dir: Path) -> list[str]:
+        return [
+            *(_binary(), "--port", str(self.port), "--bind", "127.0.0.1"),
+            *("--save", "", "--appendonly", "no", "--dir", str(working_dir)),
+        ]
+
+    def _is_ready(self) -> bool:
+        return _answers(self.port, self.process.pid)
+
     def _fork(self, port: int) -> None:
         if self._dir is None:
             self._starter_pid = os.getpid()
@@ -157,7 +155,7 @@ class LockServer:
         self._port = port
         with self._log_path.open("wb") as log:
             self._process = subprocess.Popen(
-                [*_command(port, self._dir), *self._server_args],
+                [*self._command(self._dir), *self._server_args],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -167,7 +165,7 @@ class LockServer:
     def _wait_ready(self) -> bool:
         """Block until the server answers; False if somebody else took its port meanwhile."""
         give_up_at = time.monotonic() + START_LIMIT_S
-        while not _answers(self.port, self.process.pid):
+        while not self._is_ready():
             if self.process.poll() is not None:
                 if "already in use" in self._log_tail():
                     return False
@@ -230,13 +228,6 @@ def _free_port() -> int:
     raise RuntimeError(f"no free port from {PORT_FIRST} to {PORT_FIRST + PORT_COUNT - 1}")
 
 
-def _command(port: int, working_dir: Path) -> list[str]:
-    return [
-        *(_binary(), "--port", str(port), "--bind", "127.0.0.1"),
-        *("--save", "", "--appendonly", "no", "--dir", str(working_dir)),
-    ]
-
-
 def _binary() -> str:
     chosen = os.environ.get("AIODLOCK_SERVER")
     if chosen:
@@ -288,35 +279,3 @@ def _answers(port: int, pid: int) -> bool:
     except OSError:
         pass
     return False
-
-
-@contextlib.asynccontextmanager
-async def memory_client(**options: Any) -> AsyncIterator[LockClient]:
-    """A client whose server lives in this process, empty, and only for this block.
-
-    Needs `pip install 'aiodlock[testing]'`.
-
-    Args:
-        options: What `LockClient.from_url` takes besides the URL.
-    """
-    from aiodlock import LockClient
-
-    async with LockClient.from_url("memory://", **options) as client:
-        yield client
-
-
-def _aiodlock_client() -> Iterator[LockClient]:
-    """A client on a server of its own in this process; it takes the loop of the test it is in."""
-    from aiodlock import LockClient
-
-    client = LockClient.from_url("memory://")
-    yield client
-    # pytest-asyncio and anyio may have ended the test's loop, with every task of it, before this.
-    loop = client._loop  # noqa: SLF001 - users need it nowhere
-    if loop is not None and not loop.is_closed() and not loop.is_running():
-        loop.run_until_complete(client.aclose())
-
-
-# Not async: a plain fixture serves tests of pytest-asyncio and of anyio alike.
-if pytest is not None:
-    aiodlock_client = pytest.fixture(name="aiodlock_client")(_aiodlock_client)

@@ -1,0 +1,54 @@
+"""What tests of code that locks need: a real server, a client in memory, a pytest fixture.
+
+Importing this loads no Redis library until a client or a server is asked for.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Iterator
+from typing import TYPE_CHECKING, Any
+
+from ._server import LockServer, lock_server
+
+try:
+    import pytest
+except ImportError:  # the demo imports this module where there is no pytest
+    pytest = None  # type: ignore[assignment]
+
+if TYPE_CHECKING:
+    from aiodlock import LockClient
+
+__all__ = ["LockServer", "lock_server", "memory_client"]
+
+
+@contextlib.asynccontextmanager
+async def memory_client(**options: Any) -> AsyncIterator[LockClient]:
+    """A client whose server lives in this process, empty, and only for this block.
+
+    Needs `pip install 'aiodlock[testing]'`.
+
+    Args:
+        options: What `LockClient.from_url` takes besides the URL.
+    """
+    from aiodlock import LockClient
+
+    async with LockClient.from_url("memory://", **options) as client:
+        yield client
+
+
+def _aiodlock_client() -> Iterator[LockClient]:
+    """A client on a server of its own in this process; it takes the loop of the test it is in."""
+    from aiodlock import LockClient
+
+    client = LockClient.from_url("memory://")
+    yield client
+    # pytest-asyncio and anyio may have ended the test's loop, with every task of it, before this.
+    loop = client._loop  # noqa: SLF001 - users need it nowhere
+    if loop is not None and not loop.is_closed() and not loop.is_running():
+        loop.run_until_complete(client.aclose())
+
+
+# Not async: a plain fixture serves tests of pytest-asyncio and of anyio alike.
+if pytest is not None:
+    aiodlock_client = pytest.fixture(name="aiodlock_client")(_aiodlock_client)
