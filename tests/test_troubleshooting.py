@@ -20,7 +20,7 @@ TELLERS = {"info", "warning", "error", "exception", "warn", "_warn"}
 ERRORS = {"RuntimeError", "LockTimeout", "NotAllowedError", "NameTakenError"}
 """What is raised with a text of its own; other errors name what they were given."""
 VARIABLE = re.compile(r"%[-.\d]*[a-z]")
-DOORS = {"cli", "fastapi", "fencing"}
+DOORS = {"cli", "fastapi", "fencing", "testing"}
 
 
 def core_files() -> Iterator[Path]:

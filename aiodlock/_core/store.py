@@ -302,7 +302,7 @@ class EndingStore(Store, Protocol):
 
 
 class TellingStore(Store, Protocol):
-    """A store that serves `ls` and `doctor` itself. (They ask the nodes of Redis one by one.)"""
+    """A store that serves `ls` and `doctor` itself. On Redis they ask the nodes one by one."""
 
     async def names(self, begin: str, *, within: float) -> Collection[str]:
         """Those that begin so, and are held or waited for; idle ones among them do no harm."""

@@ -1,4 +1,4 @@
-"""Every kind of finding of `aiodlock doctor`, out of the doctor.toml here and those of the stores."""
+"""Every kind of finding of `aiodlock doctor`, out of the doctor.toml here and in the stores."""
 
 from __future__ import annotations
 
