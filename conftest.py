@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import fcntl
+import gc
 import inspect
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +32,8 @@ for _name in {"SIGHUP", "SIGQUIT"} & set(dir(signal)):
 
 URL_IN_DOCUMENTS = "redis://localhost:6379"
 DEEP_FILE = "\npytestmark = pytest.mark.deep\n"
+# They take far longer than the number of their tests says.
+LONG_FILES = {"test_balance", "test_cancellation", "test_chaos", "test_closing", "test_demo"}
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
@@ -45,6 +50,37 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """Without deep tests do not import their files, which would cost each process seconds."""
     is_quick = config.option.markexpr == "not deep" and collection_path.suffix == ".py"
     return True if is_quick and DEEP_FILE in collection_path.read_text("utf-8") else None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """What is imported stays, so the garbage collector is not to look at it.
+
+    Each such look stops a test for some tenths of a second, and its lease may end meanwhile.
+    """
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """One process at a time imports a file: in a fresh clone only the first one compiles it."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """A file runs in one process. The long ones begin first, so that all processes end together."""
+    tests_in = Counter(item.path for item in items)
+    items.sort(key=lambda item: (item.path.stem not in LONG_FILES, -tests_in[item.path]))
 
 
 @pytest.fixture(scope="session")

@@ -79,7 +79,10 @@ async def serving(app: FastAPI, **config: Any) -> AsyncIterator[Site]:
         port = server.servers[0].sockets[0].getsockname()[1]
         url = f"http://127.0.0.1:{port}"
         async with httpx2.AsyncClient(
-            base_url=url, timeout=REQUEST_LIMIT_S, trust_env=False
+            verify=False,  # No TLS here; reading the authorities takes 0.1 s.
+            base_url=url,
+            timeout=REQUEST_LIMIT_S,
+            trust_env=False,
         ) as client:
             yield Site(client, server)
     finally:

@@ -87,8 +87,9 @@ class Jumping(asyncio.SelectorEventLoop):
 
     def _run_once(self) -> None:
         loop: Any = self
-        if not loop._ready and loop._scheduled:
-            self.instant = max(self.instant, loop._scheduled[0].when())
+        due = [timer.when() for timer in loop._scheduled if not timer.cancelled()]
+        if due and not loop._ready:
+            self.instant = max(self.instant, min(due))
         super()._run_once()  # type: ignore[misc]
 
 
