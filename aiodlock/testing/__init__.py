@@ -1,4 +1,4 @@
-"""What tests of code that locks need: a real server, a client in memory, a pytest fixture.
+"""What tests of code that locks need: a real server, a client in memory, a fixture, trouble.
 
 Importing this loads no Redis library until a client or a server is asked for.
 """
@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any
 
 from ._server import LockServer, lock_server
+from ._trouble import lose_lease, paused, server_away
 
 try:
     import pytest
@@ -19,7 +20,7 @@ except ImportError:  # the demo imports this module where there is no pytest
 if TYPE_CHECKING:
     from aiodlock import LockClient
 
-__all__ = ["LockServer", "lock_server", "memory_client"]
+__all__ = ["LockServer", "lock_server", "lose_lease", "memory_client", "paused", "server_away"]
 
 
 @contextlib.asynccontextmanager
