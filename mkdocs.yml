@@ -83,6 +83,7 @@ nav:
       - Tutorial: tutorial.md
       - Do you need a lock?: explanation/do-you-need-a-lock.md
       - Run a job on one instance: how-to/run-a-job-once.md
+      - Run each bot on one instance: how-to/share-names.md
       - Elect a leader: how-to/elect-a-leader.md
       - Cron and scheduled jobs: how-to/cron.md
       - Stop double submits: how-to/run-once-and-keep-the-result.md

@@ -9,7 +9,7 @@ import os
 import socket
 import types
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Self, TypeVar, Unpack
 
 from . import _stores
@@ -43,9 +43,12 @@ from ._kinds.adopted import Adopted
 from ._kinds.all import AllLocks
 from ._kinds.decorated import decorator
 from ._kinds.election import Election
-from ._kinds.job import Job
+from ._kinds.group import Group
+from ._kinds.job import Job, check_async, checked_retry
+from ._kinds.member import Member
 from ._kinds.once import ONCE, Once
 from ._kinds.reentrant import REENTRANT
+from ._kinds.share import Share
 from ._kinds.shared import READER, WRITER, Reader, Semaphore, Writer, checked_permits
 
 if TYPE_CHECKING:
@@ -409,7 +412,63 @@ class LockClient:
         if max_hold is not None:
             options = options._replace(max_hold=max_hold + options.ttl)
         lock = Lock(self._bound, names.shared_name(name), options._replace(stands_by=True))
+        check_async(work, "run()", "the lease alone", 1)
         return Job(lock, work, every=every, retry=retry, max_hold=max_hold).run()
+
+    def share(
+        self,
+        name: str,
+        names: Callable[[], Awaitable[Iterable[str]]] | Collection[str] | None = None,
+        serve: Callable[[str, Lease], Coroutine[Any, Any, object]] | None = None,
+        *,
+        refresh: float = 30.0,
+        retry: Backoff = Backoff(initial=1, factor=2, maximum=60),  # noqa: B008 - it is frozen
+        ttl: float | None = None,
+        wait_timeout: float | Unset | None = UNSET,
+    ) -> Share:
+        """Share *names* out evenly over all instances that are inside `async with` of this.
+
+        Each name is the lock `<name>:<one of names>`. It moves only after its *serve* has ended, or
+        its lease. A server that goes away is waited for. `share(name)` alone is for `Share.owner`.
+
+        No server calls here. A member sends one each second, and extends its leases; while it has
+        too few names, it asks about those of the others.
+
+        Args:
+            name: Of the group; as for `reader`.
+            names: An async function that gives all names, or a collection; the same on every
+                instance. If the function raises later on, the old list stays.
+            serve: An async function of a name and its `Lease`, which goes on until it is cancelled.
+                If it raises or returns, that is logged, and it begins again with a new lease.
+            refresh: Seconds after which *names* is read again, at least 0.01. It is also read when
+                a member comes or goes.
+            retry: The pauses after failures of *serve* in a row. Default: 1 s, doubling to 60 s.
+            ttl: Seconds after which the names of a dead member go on; as for `lock`.
+            wait_timeout: Seconds that entering may wait for the server; as for `lock`.
+
+        Raises:
+            TypeError, ValueError: An argument is not what is allowed; or the store has no readers.
+
+        Entering raises what *names* or `Lock.acquire` does. What waiting cannot mend later cancels
+        the block and comes out of it: `NotAllowedError`, `NameTakenError` of the group's name,
+        `RuntimeError` of a closed client.
+
+        Cancellation: as at any end of the block, each *serve* is cancelled and waited for.
+        """
+        if lack := self._opener.lacks.get("reader"):
+            raise ValueError(f"share() needs a store with readers, to count its members: {lack}")
+        group = Group(self._bound, name, self._options(ttl=ttl, wait_timeout=wait_timeout))
+        refresh, retry = clock.ttl_seconds("refresh", refresh), checked_retry(retry)
+        if names is None and serve is None:
+            return Share(group, None)
+        if names is None or serve is None:
+            raise TypeError("share() takes both names and serve; or neither, to ask for an owner")
+        if isinstance(names, Collection):
+            group.locks(names)
+        else:
+            check_async(names, "share(), unless names is a collection,", "no arguments", 0)
+        check_async(serve, "share()", "a name and its lease", 2)
+        return Share(group, lambda: Member(group, names, serve, refresh=refresh, retry=retry))
 
     def reader(self, name: str, **options: Unpack[SharedOptions]) -> Reader:
         """A lock on *name* that readers share, and that keeps writers out. No server calls.

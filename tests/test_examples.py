@@ -121,6 +121,15 @@ async def test_job_goes_on_when_an_instance_ends(name: str) -> None:
     assert max(gaps) < 3
 
 
+async def test_bots_are_shared_out_and_a_request_finds_its_owner() -> None:
+    """When an instance ends, only its bots move."""
+    lines = await run("shared_bots.py")
+    assert re.fullmatch(r"(\d+) passes it on: (?!\1)\d+ answers for @bot0", lines[1])
+    assert lines[4].endswith("nobody has @bot0 now")
+    assert lines[5].endswith("answers for @bot40")
+    assert lines[8:] in (["13 bots have moved"], ["14 bots have moved"])
+
+
 async def test_tick_of_three_crontabs_is_worked_on_by_one(server: LockServer) -> None:
     """Also when the last machine comes after the job is done; to be locked out is no failure."""
     lines = await run("cron_job.py", AIODLOCK_URL=server.url)

@@ -46,14 +46,12 @@ class Job:
         self, lock: Lock, work: Work, *, every: float | None, retry: Backoff, max_hold: float | None
     ) -> None:
         self._lock = lock
-        self._work = _checked_work(work)
+        self._work = work
         if every is not None:
             allowed = "every (None: the work goes on until it returns)"
             every = clock.seconds(allowed, every, minimum=0.1, maximum=clock.TTL_MAX_S)
         self._every = every
-        if not isinstance(retry, Backoff):
-            raise TypeError(f"retry must be a Backoff; got {retry!r}")
-        self._retry = retry
+        self._retry = checked_retry(retry)
         self._max_hold = max_hold
         self._failures = 0  # In a row, here: each instance counts its own.
 
@@ -65,8 +63,7 @@ class Job:
                 async with self._lock as lease:
                     is_over = await self._run_once(lease) and self._every is None
             except LeaseLostError as lost:
-                fields = {"lock_name": lost.name, "lock_reason": lost.reason.name}
-                _log.warning("the work of %r was cut off: %s", lost.name, lost, extra=fields)
+                tell_cut_off(lost)
 
     async def _run_once(self, lease: Lease) -> bool:
         """Whether the work did what it should; it has ended, whatever comes out of this.
@@ -81,7 +78,7 @@ class Job:
             cancelled = cancel
         is_late = cancelled is None and not working.done()
         if was_cut := working.cancel():
-            cancelled = await outlast(working, within=math.inf) or cancelled
+            cancelled = await self._wait_for_end(working) or cancelled
         error = _error_of(working)
         if is_late:
             late = TimeoutError(f"it took longer than max_hold, {self._max_hold:g} s")
@@ -108,7 +105,21 @@ class Job:
             next_at = min(next_at, now + self._retry.pause(self._failures, random.random()))
             self._failures += 1
         if next_at < math.inf:
-            hold.keep(next_at)
+            self._hold_back(hold, next_at)
+
+    def _hold_back(self, hold: Hold, next_at: float) -> None:
+        """Let no run begin before that instant."""
+        hold.keep(next_at)
+
+    async def _wait_for_end(self, working: asyncio.Task[object]) -> asyncio.CancelledError | None:
+        """Of work that was cancelled, however long it takes; the cancel that came meanwhile."""
+        return await outlast(working, within=math.inf)
+
+
+def tell_cut_off(lost: LeaseLostError) -> None:
+    """That the work ended with its lease."""
+    fields = {"lock_name": lost.name, "lock_reason": lost.reason.name}
+    _log.warning("the work of %r was cut off: %s", lost.name, lost, extra=fields)
 
 
 def _tell(hold: Hold, error: BaseException) -> None:
@@ -126,15 +137,21 @@ def _error_of(ended: asyncio.Task[object]) -> BaseException | None:
         return error
 
 
-def _checked_work(work: Work) -> Work:
-    """*work* if it is async, and takes the lease."""
-    if not any(map(inspect.iscoroutinefunction, (work, type(work).__call__))):
+def check_async(function: Any, taker: str, gets: str, count: int) -> None:
+    """Return if *function* is async, and takes *count* arguments; the rest is for the error."""
+    if not any(map(inspect.iscoroutinefunction, (function, type(function).__call__))):
         raise TypeError(
-            "run() takes an async function, which gets the lease; from there, call one that blocks "
-            f"by `await asyncio.to_thread(...)`; got {work!r}"
+            f"{taker} takes an async function, which gets {gets}; from there, call one that blocks "
+            f"by `await asyncio.to_thread(...)`; got {function!r}"
         )
     try:
-        inspect.signature(work).bind(None)
+        inspect.signature(function).bind(*[None] * count)
     except TypeError as error:
-        raise TypeError(f"run() calls {work!r} with the lease alone: {error}") from None
-    return work
+        raise TypeError(f"{taker} calls {function!r} with {gets}: {error}") from None
+
+
+def checked_retry(retry: object) -> Backoff:
+    """*retry* if it can give the pauses after failures."""
+    if not isinstance(retry, Backoff):
+        raise TypeError(f"retry must be a Backoff; got {retry!r}")
+    return retry

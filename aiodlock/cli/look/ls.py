@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aiodlock import ServerUnreachable
 from aiodlock.cli.connecting import add_connection_options, seconds, shown, speak, urls_of
+from aiodlock.cli.look.shares import table_of
 from aiodlock.cli.look.telling import HEAD, MAY_CUT, as_json, print_json, row, say
 from aiodlock.cli.screen import harmless, shortened
 from aiodlock.cli.table import table
@@ -35,7 +36,8 @@ def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
         description="Lists the names that are held or waited for: as what, by whom (the first 8"
         " digits of the client's id; `show` has all), the time left, the fencing token, how many"
         " wait, and for how long the first of them has. Of several holders it is the one whose time"
-        " ends first.",
+        " ends first. Above that, for each share among them: its members, how many names each has,"
+        " and who gives or takes some.",
         epilog="It looks through all keys of the server with SCAN, 1000 at a time, whether they are"
         " locks or not, then asks about each name that it found; it never uses KEYS and changes"
         " nothing. Exit code: 0 it was told, 64 usage, 69 no answer, 77 the server forbids it"
@@ -190,7 +192,8 @@ class _Screen:
 
 def _table(listing: Listing, columns: int | None = None) -> list[str]:
     rows = [row(look) for look in listing.looks]
-    return table(HEAD, rows, coloured=False, columns=columns, may_cut=MAY_CUT)
+    names = table(HEAD, rows, coloured=False, columns=columns, may_cut=MAY_CUT)
+    return table_of(listing.shares, columns) + names
 
 
 def _block(
@@ -222,4 +225,5 @@ def _as_json(listing: Listing, args: argparse.Namespace) -> dict[str, Any]:
         "is_complete": listing.is_complete,
         "silent": listing.silent,
         "names": [as_json(look) for look in listing.looks],
+        "shares": listing.shares,
     }

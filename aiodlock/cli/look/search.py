@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import fnmatch
+import glob as shell
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from redis.asyncio import Redis, RedisCluster
@@ -18,12 +19,14 @@ from aiodlock._stores.redis.connection.wire import text, trouble
 from aiodlock._stores.redis.keys import keys_of
 from aiodlock.cli.cluster import REQUEST_S
 from aiodlock.cli.connecting import telling
+from aiodlock.cli.look.shares import Part, parts_of
 from aiodlock.cli.look.site import Site, untold
 from aiodlock.cli.look.telling import Look
 
 # Keys that one SCAN looks at: the server is ours for some 0.2 ms, and others come in between.
 _COUNT: Final = 1000
 _AT_ONCE: Final = 8  # Names that are asked about together.
+_SHARE_MOST: Final = 100_000  # Names of one share that are counted.
 _MAGIC: Final = re.compile(r"[*?\[]")
 
 
@@ -37,13 +40,14 @@ class Listing:
     looks: tuple[Look, ...]
     is_complete: bool
     silent: dict[str, str]
+    shares: tuple[Part, ...] = ()
 
 
 async def listing_of(site: Site, pattern: str, *, limit: int) -> Listing:
     """The names under the prefix that match *pattern* and are held, or waited for.
 
     One SCAN for each 1000 keys that each server has, whatever they are; then one script call for
-    each name and node.
+    each name and node. The same again for each share of which only a part was listed.
 
     Args:
         site: The servers; what too few of them tell is an error.
@@ -53,6 +57,18 @@ async def listing_of(site: Site, pattern: str, *, limit: int) -> Listing:
     Raises:
         ServerUnreachable, NotAllowedError: As `Site.look`.
     """
+    listing = await _listed(site, pattern, limit)
+    parts: list[Part] = []
+    for group in (look for look in listing.looks if look.is_share):
+        whole = listing
+        # A pattern that fits the group, and ends with a star, fits all its names.
+        if not (listing.is_complete and pattern.endswith("*")):
+            whole = await _listed(site, f"{shell.escape(group.name)}:*", _SHARE_MOST)
+        parts += parts_of(group, whole.looks)
+    return replace(listing, shares=tuple(parts))
+
+
+async def _listed(site: Site, pattern: str, limit: int) -> Listing:
     found = set() if site.nodes else await _told(site, pattern)
     silent: dict[str, str] = {}
     troubles = dict.fromkeys(site.nodes, "")

@@ -12,6 +12,7 @@ from aiodlock._core import names
 from aiodlock._core.names import Access
 from aiodlock._core.store import Holding, Standing
 from aiodlock._core.ticket import is_ticket
+from aiodlock._kinds.group import is_member
 from aiodlock.cli.connecting import ExitCode, Failure
 from aiodlock.cli.screen import harmless, span
 from aiodlock.cli.table import Cell, table
@@ -52,6 +53,11 @@ class Look:
         return not any(
             each.holders or each.not_a_lock or each.waiters for each in (self.standing, *votes)
         )
+
+    @property
+    def is_share(self) -> bool:
+        """Whether it is the name of a group, held by its members."""
+        return any(map(is_member, self.standing.holders))
 
     @property
     def longest_wait(self) -> float | None:
@@ -140,7 +146,7 @@ def held_as(look: Look) -> str:
     """The kind, with how many hold."""
     inside = look.standing.inside
     if look.kind == "readers" and look.standing.holders:
-        return f"{inside} reader" + "s" * (inside > 1)
+        return f"{inside} {'member' if look.is_share else 'reader'}" + "s" * (inside > 1)
     if look.kind == "semaphore":
         return f"{inside} of {look.permits} permits"
     return look.kind
@@ -255,8 +261,13 @@ def _holders(look: Look) -> str:
 
 def _short(standing: Standing) -> str:
     """Who holds, where there is little room."""
-    label, colon, client_id = holder_of(standing.holders[0]).partition(":")
-    return harmless(f"{label}{colon}{client_id[:_DIGITS]}") + _and_more(standing)
+    return short_holder(holder_of(standing.holders[0])) + _and_more(standing)
+
+
+def short_holder(holder: str) -> str:
+    """With the first digits of its client id."""
+    label, colon, client_id = holder.partition(":")
+    return harmless(f"{label}{colon}{client_id[:_DIGITS]}")
 
 
 def _and_more(standing: Standing) -> str:

@@ -1,0 +1,240 @@
+"""One instance that takes its share of a group's names.
+
+How to think about it: nobody hands names out. A member is a reader of the group's name, and counts
+the readers each second. From that it knows how many names it should have, but not which. With too
+many it gives some up; with too few it looks for free ones. So no other name moves.
+
+Members may count differently for a moment. That makes the shares uneven, and nothing worse: each
+name is a lock of its own, and only that keeps two members apart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import random
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from typing import Final, TypeAlias
+
+from .._core import clock
+from .._core.errors import LeaseLostError, LockError, NameTakenError, ServerUnreachable
+from .._core.lease import Lease
+from .._core.lock import Lock
+from .._core.options import Backoff
+from .group import Group, by_age, quota
+from .serving import Serve, Serving
+
+_log = logging.getLogger("aiodlock")
+
+Names: TypeAlias = Callable[[], Awaitable[Iterable[str]]] | Collection[str]
+
+# Between two counts of the members; and while names are missing.
+_COUNT_S: Final = 1.0
+_SOON_S: Final = 0.1
+# Names that are asked about together; and in a second, where a search is in vain for long.
+_AT_ONCE: Final = 100
+_IN_VAIN_PER_S: Final = 200
+# How long a later list may take, unless `refresh` is longer.
+_LIST_S: Final = 30.0
+# Between two warnings that a name cannot be taken: thousands may have the same trouble.
+_QUIET_S: Final = 60.0
+
+
+class Member:
+    """This instance in a group, for one `async with`. Bound: two tasks for each name it has."""
+
+    def __init__(
+        self, group: Group, source: Names, serve: Serve, *, refresh: float, retry: Backoff
+    ) -> None:
+        self._group = group
+        self._source = source
+        self._serve = serve
+        self._refresh = refresh
+        self._retry = retry
+        self.joined: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._tasks = asyncio.TaskGroup()
+        self._locks: dict[str, Lock] = {}
+        self._listed_before = 0  # How long the list may still be for other members.
+        self._members: list[str] = []
+        self._members_changed = asyncio.Event()
+        self._wake = asyncio.Event()
+        self._servings: dict[str, tuple[Serving, asyncio.Task[None]]] = {}  # The newest last.
+        self._look_at: dict[str, float] = {}  # When a name is worth the next look.
+        self._changed_at = self._quiet_until = 0.0
+
+    @property
+    def owned(self) -> frozenset[str]:
+        """As `Share.owned`."""
+        leases = ((name, self._servings[name][0].lease) for name in self._ours())
+        return frozenset(name for name, lease in leases if lease and lease.is_held)
+
+    async def run(self) -> None:
+        """Until it is cancelled, or meets what waiting cannot mend; every task has ended then."""
+        await self._list()
+        if _is_cancelled():  # The user's function has swallowed it.
+            return
+        try:
+            async with self._tasks:
+                name = f"aiodlock listing {self._group.name!r}"
+                self._tasks.create_task(self._keep_listing(), name=name)
+                await self._stay()
+        except ExceptionGroup as errors:
+            error: BaseException = errors
+            while isinstance(error, ExceptionGroup):  # Many names meet the same.
+                error = error.exceptions[0]
+            raise error from error.__cause__
+
+    async def _stay(self) -> None:
+        """Join, and again after each loss; the names have leases of their own."""
+        group = self._group
+        while True:
+            with contextlib.suppress(LeaseLostError):
+                async with group.joining_again if self.joined.done() else group.joining as lease:
+                    if self.joined.done():  # The first one back after an outage must not take all.
+                        await asyncio.sleep(_COUNT_S)
+                    else:
+                        self.joined.set_result(None)
+                    while True:
+                        pause = _COUNT_S
+                        with contextlib.suppress(ServerUnreachable):
+                            pause = await self._balance(lease)
+                        await _wait(self._wake, pause)
+
+    async def _balance(self, lease: Lease) -> float:
+        """Count the members, then give up or take; seconds until the next time."""
+        standing = await self._group.joining._inspect()  # noqa: SLF001 - users get no owner tokens
+        members = [holding.owner for holding in by_age(standing)]
+        if standing.inside > len(members):  # Too many to be told: each rounds up.
+            members = [lease.owner_token] * standing.inside
+        if lease.owner_token not in members:
+            await lease.extend()  # It finds the loss, or mends a node of a quorum.
+            return _COUNT_S
+        if members != self._members:
+            if self._members:
+                self._members_changed.set()
+            self._members = members
+            self._search_anew()
+        ends_at = clock.now() + min(_COUNT_S, standing.holders[0].ttl_left or 0.0)
+        place = members.index(lease.owner_token)
+        # A member that still has the longer list would have no room for what we give up.
+        most = quota(max(len(self._locks), self._listed_before), len(members), place)
+        self._give_up(self._ours()[most:])
+        next_at = await self._search(quota(len(self._locks), len(members), place))
+        return max(_SOON_S, min(ends_at, next_at) - clock.now())
+
+    async def _search(self, wanted: int) -> float:
+        """Take free names until we have so many, for a second at most; when to go on."""
+        if len(self._ours()) >= wanted:
+            return math.inf
+        now = clock.now()
+        due = sorted((at, name) for name, at in self._others().items() if at <= now)
+        for first in range(0, len(due), _AT_ONCE):
+            batch = [name for _, name in due[first : first + _AT_ONCE]]
+            # To look first costs a request, but observers hear of no thousands of tries in vain.
+            async with asyncio.TaskGroup() as tasks:
+                looks = {name: tasks.create_task(self._is_free(name)) for name in batch}
+            free = [name for name in batch if looks[name].result() and name in self._locks]
+            for serving in [self._take(name) for name in free[: wanted - len(self._ours())]]:
+                await serving.has_tried.wait()
+            if len(self._ours()) >= wanted or clock.now() > now + _COUNT_S:
+                break
+        return min(self._others().values(), default=math.inf)
+
+    async def _is_free(self, name: str) -> bool:
+        """If not, note when to look again: less and less often, but when its lease may be over."""
+        lock, longest = self._group.lock(name), max(_COUNT_S, len(self._locks) / _IN_VAIN_PER_S)
+        pause = min(longest, 2 * _SOON_S + (clock.now() - self._changed_at) / 2)
+        try:
+            info = await lock.inspect()
+        except (ServerUnreachable, NameTakenError) as error:
+            self._tell(error)  # The search goes on: in a cluster, other servers may answer.
+        else:
+            if not info.held:
+                return True
+            pause = pause if info.ttl_left is None else min(pause, info.ttl_left)
+        if name in self._look_at:
+            self._look_at[name] = clock.now() + pause
+        return False
+
+    def _search_anew(self) -> None:
+        """All names are due: those we had first, then by chance, so that members seldom collide."""
+        before, self._changed_at = self._look_at, clock.now()
+        self._look_at = {name: min(before.get(name, 0), -random.random()) for name in self._locks}
+
+    def _take(self, name: str) -> Serving:
+        def forget(_: object) -> None:  # Not by the task: it may end before its first step.
+            del self._servings[name]
+            serving.has_tried.set()
+            if serving.trouble is not None:
+                self._tell(serving.trouble)
+            if name in self._look_at:
+                self._look_at[name] = -1 if serving.lease else clock.now() + _SOON_S
+
+        lock = self._locks[name]
+        serving = Serving(lock, name, self._serve, self._retry)
+        task = self._tasks.create_task(serving.run(), name=f"aiodlock serving {lock.name!r}")
+        task.add_done_callback(forget)
+        self._servings[name] = serving, task
+        return serving
+
+    def _give_up(self, those: Iterable[str]) -> None:
+        for name in those:
+            serving, task = self._servings[name]
+            serving.is_ending = True
+            task.cancel()
+
+    def _tell(self, error: LockError) -> None:
+        if clock.now() >= self._quiet_until:
+            self._quiet_until, name = clock.now() + _QUIET_S, error.name
+            _log.warning("the share cannot take %r: %s", name, error, extra={"lock_name": name})
+
+    def _ours(self) -> list[str]:
+        return [name for name, (serving, _) in self._servings.items() if not serving.is_ending]
+
+    def _others(self) -> dict[str, float]:
+        return {name: at for name, at in self._look_at.items() if name not in self._servings}
+
+    async def _keep_listing(self) -> None:
+        """Also when a member comes or goes: then all of them divide the same list."""
+        name = self._group.name
+        while not _is_cancelled():
+            all_list_now = await _wait(self._members_changed, self._refresh)
+            self._listed_before = 0 if all_list_now else len(self._locks)
+            try:
+                async with asyncio.timeout(max(_LIST_S, self._refresh)):
+                    await self._list()
+            except (Exception, asyncio.CancelledError) as error:
+                if not _is_cancelled():
+                    _log.warning(
+                        "the names of %r could not be listed, so the old list stays: %r",
+                        name,
+                        error,
+                        exc_info=error,
+                        extra={"lock_name": name},
+                    )
+
+    async def _list(self) -> None:
+        source = self._source
+        locks = self._group.locks(source if isinstance(source, Collection) else await source())
+        if locks.keys() != self._locks.keys():
+            self._locks = locks
+            self._give_up(name for name in self._ours() if name not in locks)
+            self._search_anew()
+            self._wake.set()
+
+
+async def _wait(event: asyncio.Event, seconds: float) -> bool:
+    """Whether *event* came within that time; it is cleared."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+    has_come = event.is_set()
+    event.clear()
+    return has_come
+
+
+def _is_cancelled() -> bool:
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
