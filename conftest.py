@@ -8,10 +8,12 @@ import fcntl
 import gc
 import inspect
 import os
+import pkgutil
 import signal
 import sys
 from collections import Counter
 from collections.abc import Generator, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +33,9 @@ for _name in {"SIGHUP", "SIGQUIT"} & set(dir(signal)):
     signal.signal(getattr(signal, _name), signal.SIG_DFL)
 
 URL_IN_DOCUMENTS = "redis://localhost:6379"
+# By page: the URL that it shows, and `module:function` of a context manager that has the real
+# `url`. The blocks of these pages are deep.
+PAGES_OF_STORES: dict[str, tuple[str, str]] = {}
 DEEP_FILE = "\npytestmark = pytest.mark.deep\n"
 # They take far longer than the number of their tests says.
 LONG_FILES = {"test_balance", "test_cancellation", "test_chaos", "test_closing", "test_demo"}
@@ -83,6 +88,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: (item.path.stem not in LONG_FILES, -tests_in[item.path]))
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """A page that needs the server of another store is deep."""
+    if item.path.name in PAGES_OF_STORES:
+        item.add_marker(pytest.mark.deep)
+
+
 @pytest.fixture(scope="session")
 def session_server() -> Iterator[LockServer]:
     """One real server for the whole run; tests take the fixture ``server``, which empties it."""
@@ -98,6 +109,11 @@ def run_block(example: Example) -> None:
     space = example.namespace
     url = space["session_server"].url
     source = str(example.parsed).replace(URL_IN_DOCUMENTS, url)
+    if page := PAGES_OF_STORES.get(Path(example.path).name):
+        shown, launcher = page
+        if "store_server" not in space:
+            space["store_server"] = space["_stack"].enter_context(pkgutil.resolve_name(launcher)())
+        source = source.replace(shown, space["store_server"].url)
     # The line numbers of a failure are the document's.
     padding = "\n" * (example.line + example.parsed.line_offset)
     flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
@@ -117,11 +133,13 @@ def run_block(example: Example) -> None:
 def open_document(space: dict[str, Any]) -> None:
     """Give a document its loop."""
     space["_runner"] = asyncio.Runner()
+    space["_stack"] = ExitStack()
 
 
 def close_document(space: dict[str, Any]) -> None:
-    """End it, with whatever tasks the blocks left."""
-    space["_runner"].close()
+    """End it, with whatever tasks the blocks left; then its server."""
+    with space["_stack"]:
+        space["_runner"].close()
 
 
 pytest_collect_file = Sybil(
