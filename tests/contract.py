@@ -59,6 +59,10 @@ class World(Protocol):
     def label(self) -> str:
         """What it is called in reports."""
 
+    @property
+    def grain_s(self) -> float:
+        """How much later than asked, at most, the server ends what nobody renews. Never sooner."""
+
     async def new(self, **options: Any) -> LockClient:
         """A client with those options, entered; closed when the world ends."""
 
@@ -319,7 +323,7 @@ async def a_waiter_who_died_is_passed_over(world: World) -> None:
     await dying_waiter(others, alive_s=0.6)
     waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
     await until(lambda: waiters(ours, 2))
-    await asyncio.sleep(0.7)  # Until its liveness has passed, by the server's clock.
+    await asyncio.sleep(0.7 + world.grain_s)  # Until the server counts it as dead.
     await until(lambda: hears(others))
     released_at = time.monotonic()
     await holder.release()
@@ -422,7 +426,7 @@ async def an_expiry_frees_and_is_told(world: World) -> None:
     assert await lease.wait_lost() is LostReason.EXPIRED
     async with await waiting as next_lease:
         took_s = time.monotonic() - started_at
-        assert TTL_S - 0.01 <= took_s < TTL_S + SOON_S
+        assert TTL_S - 0.01 <= took_s < TTL_S + world.grain_s + SOON_S
         assert next_lease.fencing_token > lease.fencing_token
         assert await lease.release() is False
     assert await world.left() == []
@@ -511,7 +515,7 @@ async def a_lease_is_bounded_by_max_hold(world: World) -> None:
     with pytest.raises(LeaseLostError) as lost:
         async with ours.lock("a", ttl=TTL_S, max_hold=2 * TTL_S).acquire(wait_timeout=5) as lease:
             await lease.extend(30)
-            assert await world.life_s("a") <= 2 * TTL_S
+            assert await world.life_s("a") <= 2 * TTL_S + world.grain_s
             await asyncio.sleep(10)
     assert lost.value.reason is LostReason.MAX_HOLD
     assert TTL_S < time.monotonic() - started_at < 2 * TTL_S + SOON_S
@@ -947,7 +951,7 @@ async def a_job_is_run_in_turn_and_never_too_early(world: World) -> None:
         await asyncio.wait([instance])
     # The loop may have come to one of them a moment late.
     assert min(b - a for a, b in itertools.pairwise(starts)) >= SHORT_S * 0.8
-    await until(lambda: are_free(world, "a"))
+    await until(lambda: are_free(world, "a"), 3 + world.grain_s)
     assert await world.left(ignoring_tombstones=True) == []
 
 
@@ -973,7 +977,7 @@ def hears(locks: LockClient) -> bool:
     """Whether the client's inbox is subscribed, if it has need of one."""
     assert locks._session is not None
     store: Any = locks._session.store
-    return bool(not store.has_queue or store.hears or not store._listening)
+    return bool(not store.has_queue or store.hears or not getattr(store, "_listening", True))
 
 
 async def dying_waiter(locks: LockClient, *, alive_s: float) -> None:

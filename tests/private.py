@@ -45,6 +45,7 @@ from aiodlock._stores.redis.quorum.store import QuorumStore
 from aiodlock._stores.redis.redis_py import NAMELESS
 from aiodlock._stores.redis.standing import agreed
 from aiodlock._stores.redis.store import RedisStore
+from aiodlock._stores.urls import read_url
 from aiodlock.cli import _parser
 from aiodlock.cli.connecting import ExitCode, shown
 from aiodlock.cli.demo.story import NS_PER_S, Interval, is_as_promised, out_of_order, overlaps, row

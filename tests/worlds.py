@@ -81,6 +81,7 @@ class RedisWorld:
     servers: Sequence[LockServer] = ()
     users_own: list[AnyRedis] = field(default_factory=list)
     scripts: dict[str, str] = field(default_factory=dict)
+    grain_s = 0.0
 
     async def new(self, **options: Any) -> LockClient:
         return await self.make(None, **options)
