@@ -35,7 +35,9 @@ for _name in {"SIGHUP", "SIGQUIT"} & set(dir(signal)):
 URL_IN_DOCUMENTS = "redis://localhost:6379"
 # By page: the URL that it shows, and `module:function` of a context manager that has the real
 # `url`. The blocks of these pages are deep.
-PAGES_OF_STORES: dict[str, tuple[str, str]] = {}
+PAGES_OF_STORES: dict[str, tuple[str, str]] = {
+    "zookeeper.md": ("zookeeper://localhost:2181", "tests.stores.zookeeper.server:ZooKeeperServer"),
+}
 DEEP_FILE = "\npytestmark = pytest.mark.deep\n"
 # They take far longer than the number of their tests says.
 LONG_FILES = {"test_balance", "test_cancellation", "test_chaos", "test_closing", "test_demo"}

@@ -46,6 +46,10 @@ from aiodlock._stores.redis.redis_py import NAMELESS
 from aiodlock._stores.redis.standing import agreed
 from aiodlock._stores.redis.store import RedisStore
 from aiodlock._stores.urls import read_url
+from aiodlock._stores.zookeeper import place as _zk_place
+from aiodlock._stores.zookeeper import store as _zk_store
+from aiodlock._stores.zookeeper import wire as _zk_wire
+from aiodlock._stores.zookeeper.sessions import Session as ZooKeeperSession
 from aiodlock.cli import _parser
 from aiodlock.cli.connecting import ExitCode, shown
 from aiodlock.cli.demo.story import NS_PER_S, Interval, is_as_promised, out_of_order, overlaps, row

@@ -8,7 +8,10 @@ from typing import Final
 from .._core.store import Opener
 
 # By the scheme of a URL, the folder whose `opener.of_url` reads it. Every other URL is for Redis.
-_FOLDERS: Final[dict[str, str]] = {}
+_FOLDERS: Final[dict[str, str]] = {
+    "zookeeper": "zookeeper",
+    "zookeepers": "zookeeper",
+}
 
 
 def opener_of(url: str) -> Opener:

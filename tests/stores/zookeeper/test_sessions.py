@@ -1,0 +1,356 @@
+"""What only ZooKeeper has, on one server: sessions, nodes that must not be forgotten, users."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import ssl
+import sys
+import time
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trustme
+
+from aiodlock import (
+    Backoff,
+    Lease,
+    LeaseLostError,
+    LockClient,
+    LostReason,
+    NotAllowedError,
+    ServerUnreachable,
+)
+from tests.contract import TTL_S, are_free, two, value_of, waiters
+from tests.operators import Operator, waiting
+from tests.private import _free_port, _zk_place, _zk_store
+from tests.private import _zk_wire as wire
+from tests.proxy import ChaosProxy
+from tests.stores.zookeeper.server import SHORTEST_SESSION_S, TICK_S, ZooKeeperServer
+from tests.stores.zookeeper.world import ZooKeeperWorld as World
+from tests.until import forever, until
+
+pytestmark = pytest.mark.deep
+
+
+@pytest.fixture(scope="module")
+def zookeeper() -> Iterator[ZooKeeperServer]:
+    with ZooKeeperServer() as server:
+        yield server
+
+
+@pytest.fixture
+async def world(zookeeper: ZooKeeperServer) -> AsyncIterator[World]:
+    async with World(zookeeper) as world:
+        yield world
+
+
+async def cycle(locks: LockClient, name: str = "a", **options: Any) -> int:
+    async with locks.lock(name, **options).acquire(wait_timeout=20) as lease:
+        return lease.fencing_token
+
+
+def block(seconds: float) -> None:
+    """As a call that does not await."""
+    time.sleep(seconds)
+
+
+# Time.
+
+
+async def test_ttl_that_is_too_long_is_refused_with_the_longest(world: World) -> None:
+    locks, way = await world.behind_proxies()
+    for ttl in (1e12, 30.001, 60):
+        with pytest.raises(NotAllowedError, match="longest ttl that it grants is 30 s") as error:
+            await cycle(locks, ttl=ttl)
+        assert error.value.name == "a"
+    await cycle(locks, ttl=30)
+    assert way.proxy.connections == 1
+
+
+async def test_extension_neither_shortens_nor_goes_beyond_the_session(world: World) -> None:
+    locks = await world.new()
+    async with locks.lock("a", ttl=10, auto_extend=False) as lease:
+        assert await lease.extend(0.01) > 5
+        with pytest.raises(NotAllowedError, match="10 s at most"):
+            await lease.extend(60)
+        assert 5 < lease.remaining <= 10 < await world.life_s("a")
+
+
+@pytest.mark.parametrize("options", [{"auto_extend": False}, {"max_hold": 2 * TTL_S}])
+async def test_lease_that_is_over_by_our_clock_loses_its_node(world: World, options: Any) -> None:
+    """Although nobody releases it, and its session goes on."""
+    ours, others = await two(world)
+    lease = await ours.lock("a", ttl=TTL_S, **options).acquire()
+    async with others.lock("a").acquire(wait_timeout=5):
+        assert not lease.is_held
+
+
+async def test_session_of_each_ttl_is_closed_when_it_is_idle(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its containers go, too; one with a lease stays."""
+    monkeypatch.setattr(_zk_store, "_SWEEP_S", 0.1)
+    locks, way = await world.behind_proxies()
+    async with locks.lock("kept") as lease:
+        for ttl in (9.5, 10, 20):
+            await cycle(locks, ttl=ttl)
+        assert way.proxy.open_connections == 3
+        monkeypatch.setattr(_zk_store, "_IDLE_S", 0.3)
+        await until(lambda: way.proxy.open_connections == 1)
+        assert await world.children(world.path) == [world.path_of("kept")]
+        assert await lease.extend() > 20
+        await cycle(locks, ttl=10)
+    await locks.aclose()
+    assert await world.children(world.path) == []
+
+
+async def test_blocked_loop_loses_its_name_while_it_is_blocked(world: World) -> None:
+    async with LockClient.from_url(world.url, ttl=2) as locks:
+        lease = await locks.lock("a").acquire()
+        assert lease.owner_token in world.server.says("dump")
+        end = time.monotonic() + SHORTEST_SESSION_S + TICK_S + 5
+        while lease.owner_token in world.server.says("dump"):
+            assert time.monotonic() < end
+            block(0.1)
+        assert not lease.is_held
+        assert await lease.wait_lost() is LostReason.LOOP_STALLED
+        assert await cycle(locks) > lease.fencing_token
+
+
+async def test_lease_after_a_pause_in_the_pings_counts_from_the_last_ping(world: World) -> None:
+    """A follower may die before it has told the leader of the write."""
+    locks = await world.new(ttl=4)  # A session of 6 s.
+    await cycle(locks)
+    block(3)
+    async with locks.lock("a") as lease:
+        assert lease.remaining < 3
+
+
+async def test_session_that_expires_takes_all_its_leases(world: World) -> None:
+    """They are at risk, then lost before another holds; its waiter queues again."""
+    locks, way = await world.behind_proxies(ttl=2)
+    others = await world.new()
+    leases = [await locks.lock(name).acquire() for name in "ab"]
+    waiter = asyncio.create_task(cycle(locks))
+    await until(lambda: waiters(others, 1))
+    way.black_hole()
+    await until(lambda: {lease.state for lease in leases} == {"at_risk"})
+    async with others.all("a", "b", wait_timeout=10):
+        assert [lease.state for lease in leases] == ["lost", "lost"]
+        way.proxy.heal(deliver=False)
+        await until(lambda: waiters(others, 1))
+    await waiter
+    assert await world.left() == []
+
+
+async def test_job_that_fails_pauses_on_every_instance(world: World) -> None:
+    starts: list[float] = []
+
+    async def work(lease: Lease) -> None:
+        starts.append(time.monotonic())
+        if len(starts) < 4:
+            raise ValueError
+
+    retry = Backoff(initial=0.4, maximum=0.4)
+    await asyncio.gather(*(locks.run("a", work, retry=retry) for locks in await two(world)))
+    least_s = min(retry.pause(0, 0), retry.pause(0, 1))
+    assert min(b - a for a, b in itertools.pairwise(starts[:4])) >= least_s > 0
+    assert await world.left() == []
+
+
+# Answers that do not come.
+
+
+@pytest.mark.parametrize("close", [True, False], ids=["cut", "silent"])
+async def test_create_without_an_answer_is_found_again(world: World, close: bool) -> None:
+    locks, way = await world.behind_proxies(request_timeout=1)
+    await cycle(locks)
+    fault = way.proxy.drop_replies(matching=world.calls["acquire"], close=close)
+    async with locks.lock("a").acquire(wait_timeout=10) as lease:
+        assert (fault.hits, len(await world.left())) == (1, 1)
+        assert await world.value("a") == value_of(lease)
+
+
+async def test_create_without_an_answer_is_deleted_after_a_cancel(world: World) -> None:
+    locks, way = await world.behind_proxies(request_timeout=1)
+    await cycle(locks)
+    way.proxy.drop_replies(matching=world.calls["acquire"])
+    task = asyncio.create_task(cycle(locks))
+    await until(world.left)
+    task.cancel()
+    await asyncio.wait([task])
+    await until(lambda: are_free(world, "a"), 10)
+
+
+async def test_create_that_comes_after_the_release_makes_no_node(world: World) -> None:
+    locks, way = await world.behind_proxies(request_timeout=1)
+    await cycle(locks)
+    fault = way.proxy.delay_requests(1.5, world.calls["acquire"])
+    await cycle(locks)
+    await asyncio.sleep(1)  # The proxy has let it go by then.
+    assert (fault.hits, await world.left()) == (1, [])
+
+
+async def test_node_is_deleted_until_the_server_has_said_so() -> None:
+    """Long after the lease and its release have given up, in a session that outlasts both."""
+    with ZooKeeperServer("minSessionTimeout=40000") as server:
+        async with World(server) as world:
+            locks, way = await world.behind_proxies(ttl=TTL_S, request_timeout=0.5)
+            lease = await locks.lock("a").acquire()
+            way.black_hole()
+            with pytest.raises(ServerUnreachable):
+                await lease.release()
+            await asyncio.sleep(2)
+            assert await world.value("a") == value_of(lease)
+            way.proxy.heal(deliver=False)
+            await until(lambda: are_free(world, "a"), 10)
+
+
+async def test_dead_and_silent_servers_of_the_url_are_passed_over(world: World) -> None:
+    async with ChaosProxy(world.port, is_resp=False) as silent:
+        silent.black_hole()
+        url = world.url.replace("//", f"//127.0.0.1:{silent.port},127.0.0.1:{_free_port()},")
+        while not silent.connections:  # Their order is by chance.
+            async with LockClient.from_url(url) as locks:
+                assert await locks.lock("a").try_acquire() is not None
+
+
+async def test_cancel_at_each_turn_of_the_loop_leaves_no_node(world: World) -> None:
+    """Also between the requests of one try, which are no steps of the caller."""
+    async with LockClient.from_url(world.url) as locks, locks.lock("held"):
+        for turns, name in itertools.product(range(60), ("free", "held")):
+            task = asyncio.create_task(cycle(locks, name))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+                block(0.0002)
+            task.cancel()
+            await asyncio.wait([task])
+            assert task.cancelled() or task.result()
+            assert len(await world.left()) == 1
+
+
+def test_end_of_asyncio_run_frees_the_name(zookeeper: ZooKeeperServer) -> None:
+    """It cancels the task of the session, together with that of the block."""
+
+    async def hold(entered: asyncio.Future[str]) -> None:
+        async with LockClient.from_url(zookeeper.url) as locks, locks.lock("a") as lease:
+            entered.set_result(lease.owner_token)
+            await forever()
+
+    async def main() -> str:
+        entered: asyncio.Future[str] = asyncio.Future()
+        asyncio.create_task(hold(entered))  # noqa: RUF006
+        return await entered
+
+    assert asyncio.run(main()) not in zookeeper.says("dump")
+
+
+# Queues.
+
+
+async def test_many_tasks_go_in_their_order(world: World) -> None:
+    locks = await world.new(request_timeout=10)
+    await cycle(locks)
+    tokens = await asyncio.gather(*(cycle(locks) for _ in range(300)))
+    assert tokens == sorted(set(tokens))
+    assert await world.left() == []
+
+
+async def test_waiter_whose_node_was_deleted_does_not_hold(world: World) -> None:
+    """The one before it goes, but now it is behind another."""
+    ours, others = await two(world)
+    lease = await ours.lock("a").acquire()
+    async with waiting(others.lock("a")) as first, waiting(ours.lock("a")) as second:
+        await world.ask(wire.delete((await world.left())[1]))
+        await lease.release()
+        async with await second:
+            await until(lambda: waiters(ours, 1))
+            assert not first.done()
+        assert (await first).is_held
+
+
+async def test_queue_whose_numbers_are_used_up_begins_anew(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_zk_place, "_NUMBER_MAX", 2)
+    locks = await world.new()
+    for _ in range(7):
+        async with locks.lock("a").acquire(wait_timeout=5):
+            (node,) = await world.left()
+            assert int(node[-10:]) <= 2
+
+
+# Users, TLS, commands.
+
+
+@pytest.mark.parametrize("login", ["", "me:wrong@", "you:secret@"])
+async def test_nodes_of_a_user_are_refused_to_others(
+    zookeeper: ZooKeeperServer, login: str
+) -> None:
+    url = f"zookeeper://{{}}127.0.0.1:{zookeeper.port}/mine"
+    ours, theirs = (LockClient.from_url(url.format(who)) for who in ("me:secret@", login))
+    async with ours, theirs, ours.lock("a") as lease:
+        lock = theirs.lock("a")
+        for call in (
+            lock.acquire,
+            lock.try_acquire,
+            lock.inspect,
+            lock.break_lock,
+            theirs.lock("b").acquire,
+        ):
+            with pytest.raises(NotAllowedError, match="another user") as error:
+                await call()
+            assert "secret" not in str(error.value)
+        assert await lease.extend() > 20
+
+
+async def test_tls_trusts_only_the_authorities_of_the_system(
+    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority, tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    authority.issue_cert("127.0.0.1").configure_cert(tls)
+    authority.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
+    async with ChaosProxy(world.port, tls=tls, is_resp=False) as proxy:
+        url = world.url_at(proxy.port).replace("zookeeper:", "zookeepers:")
+        async with LockClient.from_url(url) as locks:
+            with pytest.raises(ServerUnreachable, match="CERTIFICATE_VERIFY_FAILED"):
+                await locks.lock("a").acquire(wait_timeout=1)
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
+        async with LockClient.from_url(url) as locks:
+            assert await cycle(locks) > 0
+
+
+async def test_commands_see_break_and_take_a_lock(
+    world: World, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    operator, locks, name = Operator(capsys, monkeypatch, world.url), await world.new(), "a/../%"
+    lease = await locks.lock(name).acquire()
+    async with waiting(locks.lock(name)) as waiter:
+        assert name in (await operator("ls", "a/*")).out
+        assert name not in (await operator("ls", "b*")).out
+        shown = (await operator("show", name, "--json")).json
+        assert (shown["fencing_token"], len(shown["queue"])) == (lease.fencing_token, 1)
+        assert (await operator("break", name, "--yes")).code == 0
+        assert (await waiter).is_held
+        with pytest.raises(LeaseLostError):
+            await lease.extend()
+    assert (await operator("wait", name)).code == 0
+    run = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "aiodlock", "run", name, "--", "sh", "-c", "exit 7"
+    )
+    assert (await run.wait(), await world.left()) == (7, [])
+
+
+async def test_doctor_tells_of_each_danger(
+    world: World, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = world.url.replace("//", f"//127.0.0.1:{_free_port()},")
+    operator = Operator(capsys, monkeypatch, url)
+    told = await operator("doctor", "--json")
+    kinds = {finding["kind"] for finding in told.json["findings"]}
+    assert kinds >= {"zookeeper-server-down", "zookeeper-few-servers", "zookeeper-no-user"}
+    told = await operator("doctor", "--ttl", "60", "--json")
+    assert (told.code, told.json["findings"][0]["kind"]) == (2, "refused")
