@@ -353,13 +353,19 @@ async def an_acquire_cancelled_anywhere_leaves_nothing(world: World) -> None:
     lock = ours.lock("a")
     handing: list[asyncio.Task[None]] = []
 
+    async def give_up(held: Lease) -> None:
+        # Not before it was refused, or is over: on a slow store it would find the lock free.
+        waits = ours._bound()._waits
+        await until(lambda: not handing or any(wait._refused for wait in waits), 20)
+        await given_up_soon(held.release)
+
     async def use() -> None:
         async with lock.acquire(wait_timeout=20):
             await asyncio.sleep(0)
 
     async def hand_over() -> None:
         held = await others.lock("a").acquire(wait_timeout=5)
-        handing.append(asyncio.create_task(given_up_soon(held.release)))
+        handing.append(asyncio.create_task(give_up(held)))
 
     async def free_again() -> None:
         while handing:
