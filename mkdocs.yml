@@ -114,6 +114,7 @@ nav:
           - Logs, metrics and traces: how-to/watch-it-run.md
           - See and break locks: how-to/see-and-break-locks.md
           - Several servers (a quorum): how-to/several-nodes.md
+          - Lock on ZooKeeper: how-to/zookeeper.md
       - Move from another lock:
           - From redis-py, by one line: how-to/move-from-redis-py.md
           - From other libraries: how-to/move-from.md

@@ -126,6 +126,7 @@ class LockClient:
         `redis://`, `rediss://` and `unix://` as redis-py reads them, its options in the query.
         `memory://` runs on fakeredis in this process, for tests; clients with the same
         `memory://<word>` share one memory, and `memory://` alone is shared with nobody.
+        `zookeeper://user:password@a:2181,b:2181/path` is ZooKeeper; `zookeepers://` with TLS.
 
         Args:
             url: Where the server is.

@@ -46,6 +46,7 @@ from aiodlock._stores.redis.redis_py import NAMELESS
 from aiodlock._stores.redis.standing import agreed
 from aiodlock._stores.redis.store import RedisStore
 from aiodlock._stores.urls import read_url
+from aiodlock._stores.zookeeper import line as _zk_line
 from aiodlock._stores.zookeeper import place as _zk_place
 from aiodlock._stores.zookeeper import store as _zk_store
 from aiodlock._stores.zookeeper import wire as _zk_wire

@@ -114,7 +114,7 @@ class Lease:
         Raises:
             LeaseLostError: It expired, or someone else has it.
             ServerUnreachable: No answer in time; the deadline stays as it was.
-            NotAllowedError: The server forbids it.
+            NotAllowedError: The server forbids it; on ZooKeeper, *ttl* is too long for its session.
             RuntimeError: It was released, or belongs to another event loop.
             TypeError, ValueError: ttl is not what is allowed.
 

@@ -36,7 +36,7 @@ class Place:
     is_in_doubt = False
     is_given_up = False
     _node: Node | None = None
-    _ahead: Node | None = None  # The one that it watches, until that is gone.
+    _ahead: Node | None = None  # The one that it watches, while the watch stands.
     _was_deleted = False  # A delete was sent.
     _ends_at = 0.0
     _timer: asyncio.TimerHandle | None = None
@@ -48,6 +48,21 @@ class Place:
         self._requests = requests
         self._poke = poke
         self._turn = asyncio.Lock()  # One at a time makes or deletes its node.
+
+    @property
+    def has_node(self) -> bool:
+        return self._node is not None
+
+    def poll(self, alive_ms: int) -> Refused | None:
+        """Without a request, while its watch stands and its line is fresh: in a long queue."""
+        line, node = self.line, self._node
+        if line is None or node is None or self._ahead is None or line.is_old:
+            return None
+        index = line.index(node)
+        if not index or line.nodes[index - 1] != self._ahead:
+            return None
+        self.end_at(clock.now() + alive_ms / 1000)
+        return _refused(line, index - 1)
 
     async def acquire(
         self, find_line: Callable[[], Awaitable[Line]], ttl_ms: int, alive_ms: int
@@ -87,13 +102,13 @@ class Place:
         return deadline
 
     async def release(self) -> Released:
-        if self.line is None:  # No need to wait for a try that is still connecting.
+        line = self.line
+        if line is None:  # No need to wait for a try that is still connecting.
             return Released(False, None, self._was_deleted)
         async with self._turn:
-            line, repeated = self.line, self._was_deleted
-            had_node = self._node is not None
+            had_node, repeated = self.has_node, self._was_deleted
             removed = await self._delete()
-            if removed or not had_node or line is None or line.session.is_over:
+            if removed or not had_node or line.session.is_over:
                 return Released(removed, None, repeated)
             return Released(False, await _holder(line, await line.session.connection()), repeated)
 
@@ -203,7 +218,7 @@ class Place:
     def _hear(self, line: Line, ahead: Node, is_gone: bool) -> None:
         if is_gone:
             line.drop(ahead)
-            self._ahead = None
+        self._ahead = None
         self._poke(self._token)
 
     async def _create(self, line: Line, connection: Connection, ttl_ms: int) -> int | None:

@@ -46,7 +46,7 @@ class Session:
         self.timeout_ms = 0
         self.is_over = False
         self.used_at = clock.now()
-        self._tls = tls
+        self.tls = tls
         self._asked_ms = round(ttl_s * 1000 / _LEASE_SHARE)
         self._request_timeout = request_timeout
         self._servers = deque(random.sample(url.endpoints, len(url.endpoints)))
@@ -153,7 +153,7 @@ class Session:
         """One connection, from its beginning to its end. It raises only if it was of no use."""
         async with asyncio.timeout(limit_s):
             _, connection = await asyncio.get_running_loop().create_connection(
-                lambda: Connection(limit_s), *server, ssl=self._tls
+                lambda: Connection(limit_s), *server, ssl=self.tls
             )
         try:
             await self._greet(connection)

@@ -8,8 +8,6 @@ those that nobody uses. The lock itself is in `place`.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import dataclasses
 import math
 import ssl
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
@@ -30,14 +28,16 @@ from ..._core.store import (
     Waiter,
 )
 from ..requests import Requests, answer, insist
-from ..urls import Endpoint, Url
+from ..urls import Url
 from . import wire
+from .doctor import findings
 from .line import Line
 from .place import Place
 from .sessions import Session
 
 _T = TypeVar("_T")
 
+_NEW_AT_ONCE: Final = 100
 _SWEEP_S: Final = 2.0
 _IDLE_S: Final = 10.0
 # Who only looks takes any session; if there is none, that of a lock with the default ttl.
@@ -59,6 +59,7 @@ class ZooKeeperStore:
         self._begin = f"{_escaped(prefix)}{{"
         self._request_timeout = request_timeout
         self._requests = Requests(request_timeout)
+        self._door = asyncio.Semaphore(_NEW_AT_ONCE)
         self._sessions: dict[int, Session] = {}  # By ttl.
         self._lines: dict[tuple[Session, str], Line] = {}
         self._waiters: dict[str, Waiter] = {}  # By owner token.
@@ -71,10 +72,27 @@ class ZooKeeperStore:
         place: Place = acquisition.traces or Place(acquisition, self._requests, self._poke)
         acquisition.traces = place
         acquisition.was_sent = acquisition.may_stand = True
-        request = place.acquire(lambda: self._line(acquisition.name, ttl_ms), ttl_ms, alive_ms)
-        outcome = await self._answer(acquisition.name, request, within)
+        if refused := place.poll(alive_ms):
+            return refused
+        end, is_new = clock.now() + within, not place.has_node
+        if is_new:
+            await self._be_admitted(within)
+        request = self._requests.start(
+            place.acquire(lambda: self._line(acquisition.name, ttl_ms), ttl_ms, alive_ms)
+        )
+        if is_new:
+            request.add_done_callback(lambda _: self._door.release())
+        outcome = await _answer_about(acquisition.name, request, end - clock.now())
         acquisition.may_stand = place.line is not None
         return outcome
+
+    async def _be_admitted(self, within: float) -> None:
+        """Of thousands at once none would be through in time, and extensions would wait for all."""
+        try:
+            async with asyncio.timeout(within if self._door.locked() else None):
+                await self._door.acquire()
+        except TimeoutError:
+            raise NoAnswer("earlier requests are not answered yet") from None
 
     async def extend(
         self, leases: Sequence[Granting], *, ttl_ms: int, within: float
@@ -135,26 +153,11 @@ class ZooKeeperStore:
 
     async def examine(self, *, ttl: float, within: float) -> Sequence[tuple[str, str]]:
         session = await self._answer("doctor", self._session_for(clock.ttl_ms(ttl)), within)
-        seen = [
-            ("server", f"ZooKeeper; a dead holder keeps its name {session.timeout_ms / 1000:g} s")
-        ]
-        if troubles := [
-            *filter(None, await asyncio.gather(*map(self._probe, self._url.endpoints)))
-        ]:
-            seen.append(("zookeeper-server-down", "; ".join(troubles)))
         try:
             config = await self._read("doctor", wire.CONFIG, within)
         except NotAllowedError:
             config = None
-        if config is None:
-            seen.append(("could-not-see", "how many servers there are (/zookeeper/config)"))
-        else:
-            voters = config.text().count(":participant") or 1
-            kind = "failover" if voters >= 3 else "zookeeper-few-servers"
-            seen.append((kind, f"servers that vote: {voters}"))
-        if not self._url.user:
-            seen.append(("zookeeper-no-user", "the URL has no user"))
-        return seen
+        return await findings(session, config)
 
     def enlist(self, token: str, waiter: Waiter) -> None:
         self._waiters[token] = waiter
@@ -181,10 +184,7 @@ class ZooKeeperStore:
             waiter.poke()
 
     async def _answer(self, name: str, request: Coroutine[Any, Any, _T], within: float) -> _T:
-        try:
-            return await answer(self._requests.start(request), within)
-        except wire.Forbidden as error:
-            raise NotAllowedError(f"ZooKeeper refuses {name!r}: {error}", name=name) from None
+        return await _answer_about(name, self._requests.start(request), within)
 
     async def _insist(
         self, name: str, request: Callable[[], Coroutine[Any, Any, _T]], within: float
@@ -196,18 +196,6 @@ class ZooKeeperStore:
             return await (await self._any_session().connection()).ask(request)
 
         return await self._insist(name, read, within)
-
-    async def _probe(self, server: Endpoint) -> str | None:
-        """Why that server gives no session, if it does not."""
-        url = dataclasses.replace(self._url, endpoints=(server,))
-        async with contextlib.aclosing(
-            Session(url, self._tls, 1, self._request_timeout)
-        ) as session:
-            try:
-                await session.connection()
-            except (NoAnswer, wire.Forbidden) as error:
-                return str(error)
-        return None
 
     def _path(self, name: str) -> str:
         return f"{self._url.path}/{self._begin}{_escaped(name)}}}"
@@ -263,6 +251,13 @@ class ZooKeeperStore:
                 # The server removes empty containers too, but only 10,000 in a minute.
                 if line.is_made or not line.nodes:
                     line.session.tell(wire.delete(line.path))
+
+
+async def _answer_about(name: str, request: asyncio.Task[_T], within: float) -> _T:
+    try:
+        return await answer(request, within)
+    except wire.Forbidden as error:
+        raise NotAllowedError(f"ZooKeeper refuses {name!r}: {error}", name=name) from None
 
 
 def _escaped(text: str) -> str:

@@ -25,7 +25,7 @@ from aiodlock import (
 )
 from tests.contract import TTL_S, are_free, two, value_of, waiters
 from tests.operators import Operator, waiting
-from tests.private import _free_port, _zk_place, _zk_store
+from tests.private import _free_port, _zk_line, _zk_place, _zk_store
 from tests.private import _zk_wire as wire
 from tests.proxy import ChaosProxy
 from tests.stores.zookeeper.server import SHORTEST_SESSION_S, TICK_S, ZooKeeperServer
@@ -214,8 +214,8 @@ async def test_dead_and_silent_servers_of_the_url_are_passed_over(world: World) 
         silent.black_hole()
         url = world.url.replace("//", f"//127.0.0.1:{silent.port},127.0.0.1:{_free_port()},")
         while not silent.connections:  # Their order is by chance.
-            async with LockClient.from_url(url) as locks:
-                assert await locks.lock("a").try_acquire() is not None
+            async with LockClient.from_url(url) as locks, locks.lock("a", wait_timeout=0) as lease:
+                assert lease.is_held
 
 
 async def test_cancel_at_each_turn_of_the_loop_leaves_no_node(world: World) -> None:
@@ -257,6 +257,19 @@ async def test_many_tasks_go_in_their_order(world: World) -> None:
     tokens = await asyncio.gather(*(cycle(locks) for _ in range(300)))
     assert tokens == sorted(set(tokens))
     assert await world.left() == []
+
+
+async def test_long_queue_keeps_its_places_with_few_requests(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its waiters poll three times a second, but their watches stand."""
+    monkeypatch.setattr(_zk_line, "_FRESH_S", 10)  # As if thousands waited.
+    ours, (others, way) = await world.new(), await world.behind_proxies(ttl=1)
+    async with ours.lock("a"), waiting(others.lock("a")):
+        nodes, requests = await world.left(), way.proxy.delay_requests(0, b"{a}", n=None)
+        await asyncio.sleep(1.5)
+        assert await world.left() == nodes
+        assert requests.hits <= 1
 
 
 async def test_waiter_whose_node_was_deleted_does_not_hold(world: World) -> None:

@@ -1,0 +1,42 @@
+"""What `aiodlock doctor` says of ZooKeeper; the kinds are in doctor.toml."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+from typing import Final
+
+from ..._core.store import NoAnswer
+from ..urls import Endpoint
+from .sessions import Session
+from .wire import Forbidden, Reply
+
+_PROBE_S: Final = 2.0
+
+
+async def findings(session: Session, config: Reply | None) -> list[tuple[str, str]]:
+    """*session* is that of a lock; *config* lists the servers, if we may read it."""
+    seen = [("server", f"ZooKeeper; a dead holder keeps its name {session.timeout_ms / 1000:g} s")]
+    troubles = await asyncio.gather(*(_probe(session, server) for server in session.url.endpoints))
+    seen += [("zookeeper-server-down", trouble) for trouble in troubles if trouble]
+    if config is None:
+        seen.append(("could-not-see", "how many servers there are (/zookeeper/config)"))
+    else:
+        voters = config.text().count(":participant") or 1
+        kind = "failover" if voters >= 3 else "zookeeper-few-servers"
+        seen.append((kind, f"servers that vote: {voters}"))
+    if not session.url.user:
+        seen.append(("zookeeper-no-user", "the URL has no user"))
+    return seen
+
+
+async def _probe(like: Session, server: Endpoint) -> str | None:
+    """Why that server gives no session, if it does not."""
+    url = dataclasses.replace(like.url, endpoints=(server,))
+    async with contextlib.aclosing(Session(url, like.tls, 10, _PROBE_S)) as session:
+        try:
+            await session.connection()
+        except (NoAnswer, Forbidden) as error:
+            return str(error)
+    return None
