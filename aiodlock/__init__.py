@@ -24,7 +24,7 @@ from ._core.observer import FailedEvent, LockEvent, LostEvent, NotAcquiredEvent,
 from ._core.options import Backoff
 from ._kinds.all import AllLeases, AllLocks
 from ._kinds.election import Election, Leader, Term
-from ._kinds.share import Share
+from ._kinds.share.share import Share
 from ._kinds.shared import Holder, Reader, Semaphore, SharedInfo, Writer
 
 __all__ = [

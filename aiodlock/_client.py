@@ -43,12 +43,12 @@ from ._kinds.adopted import Adopted
 from ._kinds.all import AllLocks
 from ._kinds.decorated import decorator
 from ._kinds.election import Election
-from ._kinds.group import Group
 from ._kinds.job import Job, check_async, checked_retry
-from ._kinds.member import Member
 from ._kinds.once import ONCE, Once
 from ._kinds.reentrant import REENTRANT
-from ._kinds.share import Share
+from ._kinds.share.group import Group
+from ._kinds.share.member import Member
+from ._kinds.share.share import Share
 from ._kinds.shared import READER, WRITER, Reader, Semaphore, Writer, checked_permits
 
 if TYPE_CHECKING:

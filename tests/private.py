@@ -27,9 +27,9 @@ from aiodlock._core.tasks import Background
 from aiodlock._core.ticket import Ticket
 from aiodlock._core.waiting import QueuedWait
 from aiodlock._core.watchdog import Watchdog, Watchdogs
-from aiodlock._kinds import group as _group
-from aiodlock._kinds import member as _member
-from aiodlock._kinds import serving as _serving
+from aiodlock._kinds.share import group as _group
+from aiodlock._kinds.share import member as _member
+from aiodlock._kinds.share import serving as _serving
 from aiodlock._stores import redis as _store
 from aiodlock._stores.redis import connect as _source
 from aiodlock._stores.redis import extensions as _extensions

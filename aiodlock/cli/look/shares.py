@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final, TypedDict
 
-from aiodlock._kinds.group import by_age, quota
+from aiodlock._kinds.share.group import by_age, quota
 from aiodlock.cli.look.telling import Look, holder_of, short_holder
 from aiodlock.cli.screen import harmless
 from aiodlock.cli.table import Cell, table

@@ -12,7 +12,7 @@ from aiodlock._core import names
 from aiodlock._core.names import Access
 from aiodlock._core.store import Holding, Standing
 from aiodlock._core.ticket import is_ticket
-from aiodlock._kinds.group import is_member
+from aiodlock._kinds.share.group import is_member
 from aiodlock.cli.connecting import ExitCode, Failure
 from aiodlock.cli.screen import harmless, span
 from aiodlock.cli.table import Cell, table

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from .._core import names
-from .._core.lock import Lock
-from .._core.options import Options
-from .._core.session import Session
-from .._core.store import Acquisition, Holding, Standing
-from .shared import SharedKind
+from ..._core import names
+from ..._core.lock import Lock
+from ..._core.options import Options
+from ..._core.session import Session
+from ..._core.store import Acquisition, Holding, Standing
+from ..shared import SharedKind
 
 # Added to the number in a member's owner token, for `aiodlock ls`; those of readers are smaller.
 _MARK: Final = 5 * 10**19

@@ -12,8 +12,8 @@ import types
 from collections.abc import Callable
 from typing import Self
 
-from .._core.block import Block
-from .._core.tasks import may_await, outlast
+from ..._core.block import Block
+from ..._core.tasks import may_await, outlast
 from .group import Group
 from .member import Member
 

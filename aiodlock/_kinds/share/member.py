@@ -18,11 +18,11 @@ import random
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Final, TypeAlias
 
-from .._core import clock
-from .._core.errors import LeaseLostError, LockError, NameTakenError, ServerUnreachable
-from .._core.lease import Lease
-from .._core.lock import Lock
-from .._core.options import Backoff
+from ..._core import clock
+from ..._core.errors import LeaseLostError, LockError, NameTakenError, ServerUnreachable
+from ..._core.lease import Lease
+from ..._core.lock import Lock
+from ..._core.options import Backoff
 from .group import Group, by_age, quota
 from .serving import Serve, Serving
 

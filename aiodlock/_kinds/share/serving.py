@@ -11,14 +11,14 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeAlias
 
-from .._core import clock
-from .._core.errors import LeaseLostError, LockError, NameTakenError, ServerUnreachable
-from .._core.hold import Hold
-from .._core.lease import Lease
-from .._core.lock import Lock
-from .._core.options import Backoff
-from .._core.tasks import outlast
-from .job import Job, tell_cut_off
+from ..._core import clock
+from ..._core.errors import LeaseLostError, LockError, NameTakenError, ServerUnreachable
+from ..._core.hold import Hold
+from ..._core.lease import Lease
+from ..._core.lock import Lock
+from ..._core.options import Backoff
+from ..._core.tasks import outlast
+from ..job import Job, tell_cut_off
 
 _log = logging.getLogger("aiodlock")
 
