@@ -82,9 +82,8 @@ async def test_paused_waiter_begins_only_after_the_pause(locks: LockClient) -> N
         return (await lock.inspect()).waiters
 
     await until(is_queued)
-    async with paused(locks) as other:
-        assert (await other.lock("n").inspect()).fencing_token != first.fencing_token
-        assert not waiting.done()
+    async with paused(locks) as other, other.lock("n", wait_timeout=0):
+        assert (first.is_held, waiting.done()) == (False, False)
     assert await (await waiting).release()
 
 
@@ -98,6 +97,15 @@ async def test_outage_ends_short_leases_and_endangers_long_ones(locks: LockClien
                 await locks.lock("new").try_acquire()
         assert (long.state, long.remaining > 20) == ("held", True)
     assert not (await locks.lock("short").inspect()).held
+
+
+async def test_outage_that_ends_with_an_error_is_over_too(locks: LockClient) -> None:
+    async with locks.lock("n", ttl=300) as lease:
+        await asyncio.sleep(0.01)  # Its watchdog goes to sleep.
+        with pytest.raises(ServerUnreachable):
+            async with server_away(locks, 200):
+                await locks.lock("new").try_acquire()
+        await until(lambda: lease.state == "held")
 
 
 async def test_outage_goes_on_in_real_time(locks: LockClient) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NoReturn
 
 from aiodlock import LockClient, LostReason
@@ -21,7 +21,7 @@ from aiodlock._core.hold import Hold
 from aiodlock._core.session import Session
 from aiodlock._core.store import Acquisition, NoAnswer, Opener, Store
 from aiodlock._core.tasks import outlast
-from aiodlock._core.waiting import QueuedWait
+from aiodlock._core.waiting import QueuedWait, Waiting
 
 _POLL_S: Final = 0.002
 
@@ -83,7 +83,7 @@ async def paused(locks: LockClient, *, told_after: float = 0.5) -> AsyncIterator
     )
     with _cut_off(session, "this client is paused; use the one that paused() gives"):
         try:
-            await _take_away(holds, LostReason.LOOP_STALLED, release)
+            await _take_away(holds, LostReason.LOOP_STALLED, release, session._waits)
             async with other:
                 yield other
         finally:
@@ -117,8 +117,16 @@ async def server_away(locks: LockClient, seconds: float = 0.0) -> AsyncIterator[
             # Its watchdog sleeps by the old deadline.
             session.loop.call_later(max(0, hold.validity.left) + _POLL_S, hold.notice_deadline)
         session.loop.call_soon(_cancel_blocks, lost)
-        await _take_away(lost, LostReason.UNREACHABLE, release)
-        yield
+        try:
+            await _take_away(lost, LostReason.UNREACHABLE, release, session._waits)
+            yield
+        except BaseException:
+            session.background.start(_extend(holds), "extending")
+            raise
+    await _extend(holds)
+
+
+async def _extend(holds: Sequence[Hold]) -> None:
     for hold in holds:
         if hold.options.auto_extend and hold.wants_extension():
             await hold.extend_once(hold.options.ttl, within=hold.options.request_timeout)
@@ -135,14 +143,23 @@ def _held(session: Session) -> list[Hold]:
 
 
 async def _take_away(
-    holds: Sequence[Hold], reason: LostReason, release: Callable[..., Awaitable[object]]
+    holds: Sequence[Hold],
+    reason: LostReason,
+    release: Callable[..., Awaitable[object]],
+    waits: Iterable[Waiting] = (),
 ) -> None:
-    """They are lost, and gone from the store; their blocks are not told."""
+    """They are lost, and gone from the store; their blocks are not told.
+
+    Those of *waits* that stand behind them lose their place first, or they would get the name.
+    """
+    taken = {hold.name for hold in holds}
+    gone = [wait.acquisition for wait in waits if wait.acquisition.name in taken]
+    gone += [hold.granting.acquisition for hold in holds]
 
     async def free() -> None:
-        for hold in holds:
-            grant = Acquisition(hold.name, hold.token, is_shared=hold.access is not None)
-            await release(grant, within=hold.options.request_timeout)
+        for each in gone:
+            copy = Acquisition(each.name, each.token, is_shared=each.is_shared)
+            await release(copy, within=holds[0].options.request_timeout)
 
     for hold in holds:
         hold.lose(reason, tell_blocks=False)
