@@ -432,7 +432,7 @@ class LockClient:
         Each name is the lock `<name>:<one of names>`. It moves only after its *serve* has ended, or
         its lease. A server that goes away is waited for. `share(name)` alone is for `Share.owner`.
 
-        No server calls here. A member sends one each second, and extends its leases; while it has
+        No server calls here. A member sends two each second, and extends its leases; while it has
         too few names, it asks about those of the others.
 
         Args:
@@ -442,7 +442,7 @@ class LockClient:
             serve: An async function of a name and its `Lease`, which goes on until it is cancelled.
                 If it raises or returns, that is logged, and it begins again with a new lease.
             refresh: Seconds after which *names* is read again, at least 0.01. It is also read when
-                a member comes or goes.
+                a member comes or goes, or finds that its own list has changed.
             retry: The pauses after failures of *serve* in a row. Default: 1 s, doubling to 60 s.
             ttl: Seconds after which the names of a dead member go on; as for `lock`.
             wait_timeout: Seconds that entering may wait for the server; as for `lock`.

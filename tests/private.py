@@ -28,6 +28,7 @@ from aiodlock._core.ticket import Ticket
 from aiodlock._core.waiting import QueuedWait
 from aiodlock._core.watchdog import Watchdog, Watchdogs
 from aiodlock._kinds.share import group as _group
+from aiodlock._kinds.share import listing as _listing
 from aiodlock._kinds.share import member as _member
 from aiodlock._kinds.share import serving as _serving
 from aiodlock._stores import redis as _store

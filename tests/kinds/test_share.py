@@ -19,7 +19,7 @@ from tests import topologies
 from tests.conftest import MakeClient
 from tests.keys import is_clean
 from tests.operators import Operator
-from tests.private import _group, _member, _serving
+from tests.private import _group, _listing, _member, _serving
 from tests.steps import cancel_at_every_step
 from tests.until import forever, until
 
@@ -87,6 +87,7 @@ async def bots(make_client: MakeClient, monkeypatch: pytest.MonkeyPatch) -> Asyn
     """They end before their clients, and count each other more often than in real life."""
     monkeypatch.setattr(_member, "_COUNT_S", 0.03)
     monkeypatch.setattr(_member, "_SOON_S", 0.01)
+    monkeypatch.setattr(_listing, "_LISTEN_S", 0.2)
     made = Bots()
     yield made
     await made.end()
@@ -198,6 +199,18 @@ async def test_serve_that_ignores_its_cancel_delays_only_its_name(
     assert "failed" not in caplog.text
 
 
+async def test_serve_that_ignored_its_cancel_gets_another_when_its_lease_is_lost(
+    bots: Bots, locks: LockClient
+) -> None:
+    bots.body = bots.ignore_cancel
+    share = bots.join(locks, ["a"])
+    await bots.have(1)
+    bots.members[0].cancel()
+    await until(lambda: not share.owned)
+    await lose_lease(locks, "bots:a")
+    await bots.have()
+
+
 # What the list does.
 
 
@@ -215,20 +228,53 @@ async def test_names_vanish_and_come_back(bots: Bots, locks: LockClient) -> None
 
 
 @pytest.mark.deep
-async def test_shorter_list_takes_no_name_away_before_the_others_know_it(
+async def test_change_that_one_member_finds_reaches_the_others(
     bots: Bots, make_client: MakeClient
 ) -> None:
-    """They would have no room for it, and it would be nobody's."""
+    """With the old list they would have no room for what it gives up."""
     names = set(NAMES)
-    first = bots.join(make_client(), names, refresh=1.5)
+    first = bots.join(make_client(), names, refresh=0.05)
     await bots.have(11)
-    bots.join(make_client(), names, refresh=1.5)
+    bots.join(make_client(), names, refresh=3600)
     await bots.have(6, 5)
     names &= first.owned
-    await bots.have(6)
-    shorter_at = time.monotonic()
     await bots.have(3, 3)
-    assert time.monotonic() - shorter_at > 0.5
+    names.update("abcd")
+    await bots.have(5, 5)
+
+
+@pytest.mark.deep
+async def test_names_that_another_does_not_list_are_served_until_it_does(
+    bots: Bots, make_client: MakeClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    few = ["other"]
+    bots.join(make_client(), few, refresh=0.05)
+    await bots.have(1)
+    bots.join(make_client(ttl=1.5), refresh=0.05)
+    await bots.have(1, 11)
+    assert "do all have the same list?" in caplog.text
+    few[:] = NAMES
+    await bots.have(6, 5)
+
+
+async def test_list_is_read_again_after_its_task_group_failed(
+    bots: Bots, locks: LockClient
+) -> None:
+    """Before Python 3.13 that leaves its task looking cancelled."""
+    answers = iter([["a"], []])
+
+    async def query() -> list[str]:
+        if names := next(answers, ["a", "b"]):
+            return names
+        raise OSError("no database")
+
+    async def listed() -> list[str]:
+        async with asyncio.TaskGroup() as tasks:
+            asking = tasks.create_task(query())
+        return asking.result()
+
+    bots.join(locks, listed, refresh=0.01)
+    await bots.have(2)
 
 
 async def test_newcomer_makes_all_read_the_list(bots: Bots, make_client: MakeClient) -> None:
@@ -296,6 +342,21 @@ async def test_share_outlives_its_server(
     await bots.have()
     server.restart()
     await bots.have(6, 5)
+
+
+async def test_server_that_forgot_all_ends_each_serve_long_before_its_next_extension(
+    bots: Bots, locks: LockClient, redis: Redis
+) -> None:
+    bots.join(locks, ttl=300)
+    await bots.have(11)
+    await redis.flushall()
+    await until(lambda: len(bots.starts) == 22, LIMIT_S)
+
+
+async def test_other_reader_of_the_group_gets_no_share(bots: Bots, locks: LockClient) -> None:
+    async with locks.reader("bots"):
+        bots.join(locks)
+        await bots.have(11)
 
 
 async def test_name_that_is_no_lock_stops_no_other(

@@ -10,14 +10,14 @@ from ..._core.lock import Lock
 from ..._core.options import Options
 from ..._core.session import Session
 from ..._core.store import Acquisition, Holding, Standing
-from ..shared import SharedKind
+from ..shared import READER, SharedKind
 
 # Added to the number in a member's owner token, for `aiodlock ls`; those of readers are smaller.
 _MARK: Final = 5 * 10**19
 
 
 class Group:
-    """The locks of a share: that of its members, and one for each name."""
+    """The locks of a share: that of its members, its bell, and one for each name."""
 
     def __init__(self, session: Callable[[], Session], name: str, options: Options) -> None:
         self._session = session
@@ -26,6 +26,15 @@ class Group:
         self.joining = Lock(session, name, options, _MEMBER)
         patient = options._replace(wait_timeout=None, stands_by=True)
         self.joining_again = Lock(session, name, patient, _MEMBER)
+        self.bell = Lock(session, f"{name}:", options, READER)  # No name of a list is empty.
+
+    async def standing(self) -> Standing:
+        """Who is inside."""
+        return await self.joining._inspect()  # noqa: SLF001 - users get no owner tokens
+
+    async def rings(self) -> set[str]:
+        """The owner tokens of those who ring the bell now."""
+        return {each.owner for each in (await self.bell._inspect()).holders}  # noqa: SLF001
 
     def lock(self, name: str) -> Lock:
         """That of one of its names."""
@@ -46,7 +55,8 @@ def quota(count: int, members: int, place: int) -> int:
 
 def by_age(standing: Standing) -> list[Holding]:
     """The members, the oldest first: so no quota grows by a join, and none shrinks by a leave."""
-    return sorted(standing.holders, key=lambda each: (each.fencing_token or 0, each.owner))
+    members = filter(is_member, standing.holders)
+    return sorted(members, key=lambda each: (each.fencing_token or 0, each.owner))
 
 
 def is_member(holding: Holding) -> bool:

@@ -15,20 +15,18 @@ import contextlib
 import logging
 import math
 import random
-from collections.abc import Awaitable, Callable, Collection, Iterable
-from typing import Final, TypeAlias
+from collections.abc import Iterable
+from typing import Final
 
 from ..._core import clock
 from ..._core.errors import LeaseLostError, LockError, NameTakenError, ServerUnreachable
 from ..._core.lease import Lease
-from ..._core.lock import Lock
 from ..._core.options import Backoff
 from .group import Group, by_age, quota
+from .listing import Listing, Names, wait
 from .serving import Serve, Serving
 
 _log = logging.getLogger("aiodlock")
-
-Names: TypeAlias = Callable[[], Awaitable[Iterable[str]]] | Collection[str]
 
 # Between two counts of the members; and while names are missing.
 _COUNT_S: Final = 1.0
@@ -36,8 +34,6 @@ _SOON_S: Final = 0.1
 # Names that are asked about together; and in a second, where a search is in vain for long.
 _AT_ONCE: Final = 100
 _IN_VAIN_PER_S: Final = 200
-# How long a later list may take, unless `refresh` is longer.
-_LIST_S: Final = 30.0
 # Between two warnings that a name cannot be taken: thousands may have the same trouble.
 _QUIET_S: Final = 60.0
 
@@ -49,16 +45,13 @@ class Member:
         self, group: Group, source: Names, serve: Serve, *, refresh: float, retry: Backoff
     ) -> None:
         self._group = group
-        self._source = source
+        self._listing = Listing(group, source, refresh, self._follow_list)
         self._serve = serve
-        self._refresh = refresh
         self._retry = retry
         self.joined: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._tasks = asyncio.TaskGroup()
-        self._locks: dict[str, Lock] = {}
-        self._listed_before = 0  # How long the list may still be for other members.
         self._members: list[str] = []
-        self._members_changed = asyncio.Event()
+        self._extra: set[str] = set()  # Taken beyond the quota, because nobody else did.
         self._wake = asyncio.Event()
         self._servings: dict[str, tuple[Serving, asyncio.Task[None]]] = {}  # The newest last.
         self._look_at: dict[str, float] = {}  # When a name is worth the next look.
@@ -72,13 +65,13 @@ class Member:
 
     async def run(self) -> None:
         """Until it is cancelled, or meets what waiting cannot mend; every task has ended then."""
-        await self._list()
-        if _is_cancelled():  # The user's function has swallowed it.
-            return
+        listing = self._listing
+        await listing.read()
+        chores = listing.keep_reading, listing.keep_ringing, listing.keep_listening, self._sweep
         try:
             async with self._tasks:
-                name = f"aiodlock listing {self._group.name!r}"
-                self._tasks.create_task(self._keep_listing(), name=name)
+                for chore in chores:
+                    self._tasks.create_task(chore(), name=f"aiodlock share {self._group.name!r}")
                 await self._stay()
         except ExceptionGroup as errors:
             error: BaseException = errors
@@ -92,36 +85,45 @@ class Member:
         while True:
             with contextlib.suppress(LeaseLostError):
                 async with group.joining_again if self.joined.done() else group.joining as lease:
-                    if self.joined.done():  # The first one back after an outage must not take all.
-                        await asyncio.sleep(_COUNT_S)
+                    if self.joined.done():
+                        await self._check_leases()
+                        # The others do the same; and the first one back must not take all.
+                        await asyncio.sleep(2 * _COUNT_S)
                     else:
                         self.joined.set_result(None)
                     while True:
                         pause = _COUNT_S
                         with contextlib.suppress(ServerUnreachable):
                             pause = await self._balance(lease)
-                        await _wait(self._wake, pause)
+                        await wait(self._wake, pause)
+
+    async def _check_leases(self) -> None:
+        """A server that forgot the member may have forgotten its names: end their `serve` now."""
+        with contextlib.suppress(ServerUnreachable):
+            for serving, _ in list(self._servings.values()):
+                if serving.lease is not None:
+                    with contextlib.suppress(LeaseLostError, RuntimeError):  # Lost, or released.
+                        await serving.lease.extend()
 
     async def _balance(self, lease: Lease) -> float:
         """Count the members, then give up or take; seconds until the next time."""
-        standing = await self._group.joining._inspect()  # noqa: SLF001 - users get no owner tokens
+        standing = await self._group.standing()
         members = [holding.owner for holding in by_age(standing)]
-        if standing.inside > len(members):  # Too many to be told: each rounds up.
+        if standing.inside > len(standing.holders):  # Too many to be told: each rounds up.
             members = [lease.owner_token] * standing.inside
         if lease.owner_token not in members:
             await lease.extend()  # It finds the loss, or mends a node of a quorum.
             return _COUNT_S
         if members != self._members:
-            if self._members:
-                self._members_changed.set()
+            if self._members:  # A newcomer has the newest list.
+                self._listing.read_now.set()
             self._members = members
             self._search_anew()
         ends_at = clock.now() + min(_COUNT_S, standing.holders[0].ttl_left or 0.0)
-        place = members.index(lease.owner_token)
-        # A member that still has the longer list would have no room for what we give up.
-        most = quota(max(len(self._locks), self._listed_before), len(members), place)
-        self._give_up(self._ours()[most:])
-        next_at = await self._search(quota(len(self._locks), len(members), place))
+        wanted = quota(len(self._listing.locks), len(members), members.index(lease.owner_token))
+        wanted += len(self._extra.intersection(self._ours()))
+        self._give_up(self._ours()[wanted:])
+        next_at = await self._search(wanted)
         return max(_SOON_S, min(ends_at, next_at) - clock.now())
 
     async def _search(self, wanted: int) -> float:
@@ -131,23 +133,51 @@ class Member:
         now = clock.now()
         due = sorted((at, name) for name, at in self._others().items() if at <= now)
         for first in range(0, len(due), _AT_ONCE):
-            batch = [name for _, name in due[first : first + _AT_ONCE]]
             # To look first costs a request, but observers hear of no thousands of tries in vain.
-            async with asyncio.TaskGroup() as tasks:
-                looks = {name: tasks.create_task(self._is_free(name)) for name in batch}
-            free = [name for name in batch if looks[name].result() and name in self._locks]
-            for serving in [self._take(name) for name in free[: wanted - len(self._ours())]]:
+            free = await self._free(name for _, name in due[first : first + _AT_ONCE])
+            room = max(0, wanted - len(self._ours()))
+            for serving in [self._take(name) for name in free[:room]]:
                 await serving.has_tried.wait()
             if len(self._ours()) >= wanted or clock.now() > now + _COUNT_S:
                 break
         return min(self._others().values(), default=math.inf)
 
+    async def _sweep(self) -> None:
+        """Take names that stay free although we have enough: the others have another list."""
+        await asyncio.shield(self.joined)
+        while True:
+            # By then a member that has room has found them, or it is a member no more.
+            patience_s = max(self._group.joining.ttl, 4 * self._search_s())
+            await asyncio.sleep(max(patience_s, self._listing.refresh))
+            others = list(self._others())
+            free = await self._free(random.sample(others, min(len(others), _AT_ONCE)))
+            ends_at = clock.now() + patience_s
+            while free and clock.now() < ends_at:
+                await asyncio.sleep(patience_s / 4)
+                free = await self._free(free)
+            for name in free:
+                self._extra.add(name)
+                self._take(name)
+            if free:
+                _log.warning(
+                    "no member of %r took %r, so this one does; do all have the same list?",
+                    self._group.name,
+                    free,
+                    extra={"lock_name": self._group.name},
+                )
+
+    async def _free(self, those: Iterable[str]) -> list[str]:
+        """Those that nobody has, and that we may still take when the answers are here."""
+        async with asyncio.TaskGroup() as tasks:
+            looks = {name: tasks.create_task(self._is_free(name)) for name in those}
+        others = self._others()
+        return [name for name, look in looks.items() if look.result() and name in others]
+
     async def _is_free(self, name: str) -> bool:
         """If not, note when to look again: less and less often, but when its lease may be over."""
-        lock, longest = self._group.lock(name), max(_COUNT_S, len(self._locks) / _IN_VAIN_PER_S)
-        pause = min(longest, 2 * _SOON_S + (clock.now() - self._changed_at) / 2)
+        pause = min(self._search_s(), 2 * _SOON_S + (clock.now() - self._changed_at) / 2)
         try:
-            info = await lock.inspect()
+            info = await self._group.lock(name).inspect()
         except (ServerUnreachable, NameTakenError) as error:
             self._tell(error)  # The search goes on: in a cluster, other servers may answer.
         else:
@@ -158,10 +188,22 @@ class Member:
             self._look_at[name] = clock.now() + pause
         return False
 
+    def _search_s(self) -> float:
+        """The longest time between two looks at a name, while we have too few."""
+        return max(_COUNT_S, len(self._listing.locks) / _IN_VAIN_PER_S)
+
+    def _follow_list(self) -> None:
+        self._give_up(name for name in self._ours() if name not in self._listing.locks)
+        self._search_anew()
+        self._wake.set()
+
     def _search_anew(self) -> None:
         """All names are due: those we had first, then by chance, so that members seldom collide."""
+        self._extra.clear()  # Another may have room for them now.
         before, self._changed_at = self._look_at, clock.now()
-        self._look_at = {name: min(before.get(name, 0), -random.random()) for name in self._locks}
+        self._look_at = {
+            name: min(before.get(name, 0), -random.random()) for name in self._listing.locks
+        }
 
     def _take(self, name: str) -> Serving:
         def forget(_: object) -> None:  # Not by the task: it may end before its first step.
@@ -172,7 +214,7 @@ class Member:
             if name in self._look_at:
                 self._look_at[name] = -1 if serving.lease else clock.now() + _SOON_S
 
-        lock = self._locks[name]
+        lock = self._listing.locks[name]
         serving = Serving(lock, name, self._serve, self._retry)
         task = self._tasks.create_task(serving.run(), name=f"aiodlock serving {lock.name!r}")
         task.add_done_callback(forget)
@@ -195,46 +237,3 @@ class Member:
 
     def _others(self) -> dict[str, float]:
         return {name: at for name, at in self._look_at.items() if name not in self._servings}
-
-    async def _keep_listing(self) -> None:
-        """Also when a member comes or goes: then all of them divide the same list."""
-        name = self._group.name
-        while not _is_cancelled():
-            all_list_now = await _wait(self._members_changed, self._refresh)
-            self._listed_before = 0 if all_list_now else len(self._locks)
-            try:
-                async with asyncio.timeout(max(_LIST_S, self._refresh)):
-                    await self._list()
-            except (Exception, asyncio.CancelledError) as error:
-                if not _is_cancelled():
-                    _log.warning(
-                        "the names of %r could not be listed, so the old list stays: %r",
-                        name,
-                        error,
-                        exc_info=error,
-                        extra={"lock_name": name},
-                    )
-
-    async def _list(self) -> None:
-        source = self._source
-        locks = self._group.locks(source if isinstance(source, Collection) else await source())
-        if locks.keys() != self._locks.keys():
-            self._locks = locks
-            self._give_up(name for name in self._ours() if name not in locks)
-            self._search_anew()
-            self._wake.set()
-
-
-async def _wait(event: asyncio.Event, seconds: float) -> bool:
-    """Whether *event* came within that time; it is cleared."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()
-    has_come = event.is_set()
-    event.clear()
-    return has_come
-
-
-def _is_cancelled() -> bool:
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0

@@ -17,7 +17,6 @@ from ..._core.hold import Hold
 from ..._core.lease import Lease
 from ..._core.lock import Lock
 from ..._core.options import Backoff
-from ..._core.tasks import outlast
 from ..job import Job, tell_cut_off
 
 _log = logging.getLogger("aiodlock")
@@ -72,14 +71,26 @@ class Serving(Job):
         self._next_at = next_at
 
     async def _wait_for_end(self, working: asyncio.Task[object]) -> asyncio.CancelledError | None:
-        self.is_ending = True
-        name, patience_s = self._lock.name, min(_STUCK_S, self._lock.ttl)
-        cancelled = await outlast(working, within=patience_s)
-        if not working.done():
-            _log.warning(
-                "serve of %r was cancelled %g s ago, and has not ended; its name waits for it",
-                name,
-                patience_s,
-                extra={"lock_name": name},
-            )
-        return await super()._wait_for_end(working) or cancelled
+        """If the lease is lost meanwhile, `serve` is cancelled again: another may begin now."""
+        assert self.lease is not None
+        self.is_ending, was_held, cancelled = True, self.lease.is_held, None
+        patience_s = min(_STUCK_S, self._lock.ttl)
+        warning = asyncio.get_running_loop().call_later(patience_s, self._tell_stuck, patience_s)
+        while not working.done():
+            try:
+                await asyncio.wait((working,))
+            except asyncio.CancelledError as cancel:
+                cancelled = cancel
+                if was_held and not self.lease.is_held:
+                    was_held = False
+                    working.cancel()
+        warning.cancel()
+        return cancelled
+
+    def _tell_stuck(self, seconds: float) -> None:
+        _log.warning(
+            "serve of %r was cancelled %g s ago, and has not ended; its name waits for it",
+            self._lock.name,
+            seconds,
+            extra={"lock_name": self._lock.name},
+        )
