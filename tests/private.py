@@ -32,6 +32,7 @@ from aiodlock._kinds.share import listing as _listing
 from aiodlock._kinds.share import member as _member
 from aiodlock._kinds.share import serving as _serving
 from aiodlock._stores import redis as _store
+from aiodlock._stores.handoff import Recipient
 from aiodlock._stores.redis import connect as _source
 from aiodlock._stores.redis import extensions as _extensions
 from aiodlock._stores.redis import keys as _keys
@@ -39,7 +40,6 @@ from aiodlock._stores.redis.connection import link as _mux
 from aiodlock._stores.redis.connection.inbox import Inbox
 from aiodlock._stores.redis.connection.link import Link
 from aiodlock._stores.redis.connection.wire import Script, digest, pack, with_includes
-from aiodlock._stores.redis.handoff import Recipient
 from aiodlock._stores.redis.quorum.ballot import Ballot, Part
 from aiodlock._stores.redis.quorum.round import _GRACE_S, Outcome, Round, Tally
 from aiodlock._stores.redis.quorum.store import QuorumStore

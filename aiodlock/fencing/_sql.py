@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from ._connections import Gate, Row, gate_of
+from aiodlock._stores.gates import Gate, Row, gate_of
+
 from ._grant import Fenced, Grant, StaleFenceError, checked_name, grant_of
 
 # Room for "_once" within the 63 bytes of an identifier of PostgreSQL.

@@ -24,13 +24,13 @@ from ..._core.store import (
     Waiter,
 )
 from ..._core.tasks import Background
+from ..handoff import Recipient
 from .calls import NOT_YET, Acquire, Us, releasing
 from .connection.caller import Caller
 from .connection.inbox import Inbox
 from .connection.router import Router
 from .connection.wire import maybe_text, trouble
 from .extensions import Extensions
-from .handoff import Recipient
 from .keys import inbox_of
 from .shared_calls import Downgrade
 from .special_calls import ACQUIRES, ending_call

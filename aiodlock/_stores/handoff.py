@@ -23,9 +23,9 @@ true message costs one request, never the lock.
 
 from __future__ import annotations
 
-from ..._core import names
-from ..._core.names import Value
-from ..._core.store import Granted, Waiter
+from .._core import names
+from .._core.names import Value
+from .._core.store import Granted, Waiter
 
 
 class Recipient:
