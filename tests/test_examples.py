@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from aiodlock.testing import LockServer
-from tests.fencing_databases import Postgres, postgres_server
+from aiodlock.testing import LockServer, postgres_server
+from tests.fencing_databases import Postgres
 from tests.private import _parser
 from tests.programs import ROOT, output_of
 
@@ -23,7 +23,7 @@ FILES = sorted(path.name for path in EXAMPLES.glob("*.py"))
 @pytest.fixture(scope="module")
 def postgres() -> Iterator[Postgres]:
     with postgres_server() as running:
-        yield running
+        yield Postgres(running.url)
 
 
 async def run(name: str, **env: str) -> list[str]:

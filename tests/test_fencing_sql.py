@@ -22,6 +22,7 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 
 from aiodlock import Lease, LockClient, LockError
 from aiodlock.fencing import Grant, SqlFence, StaleFenceError
+from aiodlock.testing import postgres_server
 from tests.fencing_databases import (
     POSTGRES_KINDS,
     SQLITE_KINDS,
@@ -30,7 +31,6 @@ from tests.fencing_databases import (
     alchemy_engine,
     alchemy_url,
     over_asyncpg,
-    postgres_server,
 )
 
 NAME = "account:1"
@@ -46,7 +46,7 @@ fence = SqlFence()
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[Postgres]:
     with postgres_server() as running:
-        yield running
+        yield Postgres(running.url)
 
 
 class World:

@@ -34,6 +34,7 @@ from .store import (
     EndingStore,
     Granted,
     Granting,
+    GuardingStore,
     HandOver,
     NoAnswer,
     NotOurs,
@@ -42,7 +43,7 @@ from .store import (
     SharingStore,
     Store,
 )
-from .tasks import Background, running_loop
+from .tasks import Background, running_loop, running_task
 
 _log = logging.getLogger("aiodlock")
 
@@ -233,6 +234,30 @@ class Hold:
         if not_ours is not None:
             self.lose(self.validity.find_taken(not_ours.value))
         self.check()
+
+    async def guard(self, connection: object) -> None:
+        """As `Lease.guard`."""
+        if not hasattr(self._keeper.store, "guard"):
+            raise RuntimeError(
+                "guard() is for locks in PostgreSQL; on this store, protect the write with "
+                "aiodlock.fencing.SqlFence"
+            )
+        self.check_loop()
+        # The caller learns of a loss by the error. A cancel besides would hit its rollback.
+        tell_blocks = self.task is not running_task()
+        if self.notice_deadline(tell_blocks=tell_blocks):
+            try:
+                gone = await cast(GuardingStore, self._keeper.store).guard(
+                    self.granting, connection, within=self.options.request_timeout
+                )
+            except NoAnswer as error:
+                raise error.unreachable(
+                    f"the lease of {self.name!r} could not be guarded", name=self.name
+                ) from error.origin
+            if gone is None:
+                return
+            self.lose(self.validity.find_taken(gone.value), tell_blocks=tell_blocks)
+        raise self._over_error()
 
     # Its end.
 

@@ -140,6 +140,29 @@ class Lease:
         """
         await self._hold.downgrade()
 
+    async def guard(self, connection: object) -> None:
+        """Let nobody take this lease's place until the transaction of *connection* has ended.
+
+        For locks in PostgreSQL. Call it first in each transaction: a holder who is late can then
+        not commit after the next one has begun. One statement on *connection*; under REPEATABLE
+        READ or SERIALIZABLE also one request of the client.
+
+        Args:
+            connection: Of asyncpg, psycopg or SQLAlchemy, as for `SqlFence`, to the database of
+                the locks. In a transaction, but not in a savepoint that may be rolled back alone.
+
+        Raises:
+            LeaseLostError: It is not ours any more. Let it leave the transaction's block.
+            ServerUnreachable, NotAllowedError: The client's own request failed.
+            RuntimeError: The store is another one; no transaction is open, or one that cannot see
+                the lease; it was released, or belongs to another event loop.
+            TypeError: *connection* is none of those.
+            Exception: What the database's library raises.
+
+        Cancellation: as of any statement of the connection; roll back.
+        """
+        await self._hold.guard(connection)
+
     async def release(self) -> bool:
         """Give the lease up: to the first waiter, or to nobody.
 

@@ -8,7 +8,7 @@ from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from .errors import LockError, NameTakenError, QuorumError, ServerUnreachable
-from .names import Access, read_value
+from .names import Access, access_of, read_value
 from .ticket import Ticket
 
 NOT_A_LOCK: Final = "(a key that is not a lock)"
@@ -77,7 +77,7 @@ class Granted(NamedTuple):
 class Refused(NamedTuple):
     """Another holds the lock, for so many seconds more; without an end where that is None.
 
-    `place` is that in the queue (0 = head, -1 = not in it).
+    `place` is that in the queue (0 = head, more = behind it, -1 = not in it).
     """
 
     value: str
@@ -130,6 +130,17 @@ class Holding(NamedTuple):
     fencing_token: int | None
     access: Access | None
     held_for: float | None = None
+
+    @classmethod
+    def of(cls, value: str, ttl_left: float | None, now_us: int, *, reads_only: bool) -> Holding:
+        """On a store whose fencing tokens are the time of their grant, or a little more."""
+        read = read_value(value)
+        if read is None:
+            return cls(value, ttl_left, None, None)
+        access = "reading" if reads_only else access_of(read.owner_token)
+        ago_us = now_us - read.fencing_token
+        held_for = ago_us / 1e6 if ago_us >= 0 and read.fencing_token else None
+        return cls(value, ttl_left, read.fencing_token or None, access, held_for)
 
     @property
     def owner(self) -> str:
@@ -299,6 +310,15 @@ class EndingStore(Store, Protocol):
         self, granting: Granting, ending: HandOver | Result, *, within: float
     ) -> NotOurs | None:
         """End a grant by more than a release; repeated until answered."""
+
+
+class GuardingStore(Store, Protocol):
+    """A store that is in the user's own database."""
+
+    async def guard(
+        self, granting: Granting, connection: object, *, within: float
+    ) -> NotOurs | None:
+        """Hold the next grant back until the transaction of *connection* ends, if this stands."""
 
 
 class TellingStore(Store, Protocol):

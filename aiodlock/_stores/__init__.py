@@ -11,6 +11,8 @@ from .._core.store import Opener
 _FOLDERS: Final[dict[str, str]] = {
     "zookeeper": "zookeeper",
     "zookeepers": "zookeeper",
+    "postgres": "postgres",
+    "postgresql": "postgres",
 }
 
 

@@ -13,14 +13,14 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import NoReturn, cast
 
-from aiodlock.cli import demo, run
+from aiodlock.cli import demo, postgres, run
 from aiodlock.cli.connecting import ExitCode, Failure
 from aiodlock.cli.doctor import command as doctor
 from aiodlock.cli.look import break_, ls, show, wait
 
 __all__ = ["main"]
 
-_COMMANDS = (run, ls, show, wait, break_, doctor, demo)
+_COMMANDS = (run, ls, show, wait, break_, doctor, postgres, demo)
 _INTERRUPTED = 130  # what a shell reports for a program that Ctrl-C ended
 _READER_GONE = 141  # the same for SIGPIPE
 

@@ -107,7 +107,7 @@ def speak(args: argparse.Namespace) -> None:
     )
 
 
-def urls_of(args: argparse.Namespace) -> list[str]:
+def urls_of(args: argparse.Namespace, *, example: str = "redis://localhost:6379/0") -> list[str]:
     """The servers that the options, or else the environment, name.
 
     Raises:
@@ -117,7 +117,7 @@ def urls_of(args: argparse.Namespace) -> list[str]:
     if not urls:
         # No default: on a machine that lost its variable a job would lock a server of its own.
         raise Failure(
-            "which server? Give --url redis://localhost:6379/0, or set AIODLOCK_URL",
+            f"which server? Give --url {example}, or set AIODLOCK_URL",
             ExitCode.USAGE,
         )
     for url in urls:

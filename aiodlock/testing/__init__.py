@@ -9,6 +9,7 @@ import contextlib
 from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any
 
+from ._postgres import postgres_server
 from ._server import LockServer, lock_server
 from ._trouble import lose_lease, paused, server_away
 
@@ -20,7 +21,15 @@ except ImportError:  # the demo imports this module where there is no pytest
 if TYPE_CHECKING:
     from aiodlock import LockClient
 
-__all__ = ["LockServer", "lock_server", "lose_lease", "memory_client", "paused", "server_away"]
+__all__ = [
+    "LockServer",
+    "lock_server",
+    "lose_lease",
+    "memory_client",
+    "paused",
+    "postgres_server",
+    "server_away",
+]
 
 
 @contextlib.asynccontextmanager

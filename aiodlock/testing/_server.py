@@ -53,6 +53,8 @@ class LockServer:
     thread that lives as long as the server is needed. `async with` forks in the loop's thread.
     """
 
+    _user: str | None = None  # Who runs it, if not we.
+
     def __init__(self, *server_args: str) -> None:
         self._server_args = server_args
         self._port: int | None = _asked_port(server_args)
@@ -159,6 +161,7 @@ class LockServer:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
+                user=self._user,
                 preexec_fn=_death_pact(),  # noqa: PLW1509 - it only makes one system call
             )
 

@@ -45,15 +45,7 @@ class Inspect(SimpleCall):
 
 
 def _holding(now_us: int, value: bytes, left_ms: int, reads_only: int) -> Holding:
-    standing, ttl_left = text(value), seconds_left(left_ms)
-    read = names.read_value(standing)
-    if read is None:
-        return Holding(standing, ttl_left, None, None)
-    access = "reading" if reads_only else names.access_of(read.owner_token)
-    # A fencing token is the time of its grant, or a little more.
-    ago_us = now_us - read.fencing_token
-    held_for = ago_us / 1e6 if ago_us >= 0 and read.fencing_token else None
-    return Holding(standing, ttl_left, read.fencing_token or None, access, held_for)
+    return Holding.of(text(value), seconds_left(left_ms), now_us, reads_only=bool(reads_only))
 
 
 def _queued(now_us: int, token: bytes, came_us: int, until_ms: bytes | None) -> Queued:

@@ -1,0 +1,24 @@
+"""Leases in tables of PostgreSQL. The rules are in `sql/`; begin to read at `entry.sql`."""
+
+from __future__ import annotations
+
+from importlib import resources
+
+
+def set_up_sql() -> str:
+    """What makes the tables and functions, however often it is run. It needs no driver.
+
+    It is one statement, for many tools send no more at a time. Nothing in it may look like a
+    placeholder to them: no percent sign, no colon before a word.
+    """
+    folder = resources.files(__name__) / "sql"
+    files = ("tables", "queue", "shared", "lock", "entry")
+    return "\n".join(
+        [
+            "DO $aiodlock$ BEGIN\n",
+            "-- Several processes may run this at once.",
+            "PERFORM pg_advisory_xact_lock(hashtextextended('aiodlock', 0));\n",
+            *((folder / f"{file}.sql").read_text("utf-8") for file in files),
+            "END $aiodlock$;",
+        ]
+    )

@@ -1,0 +1,150 @@
+"""One connection for all calls and messages of a client.
+
+How to think about it: one request is under way at a time. The calls that come meanwhile wait, and
+go together in the next one: one transaction, one wait for the disk. So calls arrive in order, and
+a thousand tasks need no more connections than one.
+
+A task of its own sends them, so no caller can cut a request off. A call whose caller has left is
+not sent. Whatever goes wrong ends the connection and fails every call; the next one connects anew.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import json
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from operator import attrgetter
+from typing import Any, Final, Protocol
+
+from .database import Database, trouble
+from .verbs import Call, Outcome
+
+BATCH_MAX: Final = 100
+_STATEMENT: Final = "CALL aiodlock_v1($1, NULL)"
+# A login takes several round trips, and the server starts a process for it.
+_CONNECT_MIN_S: Final = 2.0
+
+
+class Listener(Protocol):
+    """Who is told of messages."""
+
+    def receive(self, message: str) -> None:
+        """One has come, from anybody who may connect."""
+
+    def wake(self, message: str) -> None:
+        """A call of ours has sent one, and we do not listen."""
+
+    def miss(self) -> None:
+        """Some may have been missed: we begin to listen, or the connection was lost."""
+
+
+class Batches:
+    """Sends calls. Bound: one waits for each task or lease that asks."""
+
+    is_pooled = False
+    """Whether each request may reach another process of the server: we cannot listen then."""
+    wants_to_hear = False
+    hears = False
+    _connection: Any = None
+    _fetch: Callable[[object], Awaitable[str]]
+    _sender: asyncio.Task[None] | None = None
+
+    def __init__(
+        self, database: Database, listener: Listener, *, channel: str, request_timeout: float
+    ) -> None:
+        self._database = database
+        self._listener = listener
+        self._channel = channel
+        self._request_timeout = request_timeout
+        # Holders go first: a crowd that wants locks must not cost them their leases.
+        self._of_holders: deque[Call] = deque()
+        self._of_others: deque[Call] = deque()
+        self._sent: list[Call] = []
+
+    async def ask(self, calls: Sequence[Call], within: float) -> list[Outcome]:
+        """What each comes to *within* so many seconds."""
+
+        def give_up() -> None:
+            for call in calls:
+                call.end(trouble(TimeoutError(), call.name))
+
+        for call in calls:
+            is_holder = call.verb not in ("acquire", "inspect")
+            (self._of_holders if is_holder else self._of_others).append(call)
+        if self._sender is None or self._sender.done():
+            self._sender = asyncio.create_task(self._send_all(), name="aiodlock request")
+        timer = asyncio.get_running_loop().call_later(within, give_up)
+        try:
+            return [await call.answer for call in calls]
+        finally:
+            timer.cancel()
+            for call in calls:
+                call.answer.cancel()
+
+    async def aclose(self) -> None:
+        if self._sender is not None and self._sender.cancel():
+            await asyncio.wait((self._sender,))
+        self._drop(self._connection)
+        await asyncio.sleep(0)  # The socket is closed in the next turn of the loop.
+
+    async def _send_all(self) -> None:
+        try:
+            while self._of_holders or self._of_others:
+                if self._connection is None:
+                    async with asyncio.timeout(max(self._request_timeout, _CONNECT_MIN_S)):
+                        await self._connect()
+                async with asyncio.timeout(self._request_timeout):
+                    if self.wants_to_hear and not (self.hears or self.is_pooled):
+                        await self._listen()
+                    await self._send_some()
+        except BaseException as error:  # asyncpg has no one class for a connection that broke.
+            self._drop(self._connection)
+            for calls in (self._sent, self._of_holders, self._of_others):
+                for call in calls:
+                    call.end(trouble(error, call.name))
+                calls.clear()
+            if not isinstance(error, Exception):
+                raise
+
+    async def _send_some(self) -> None:
+        batch = self._sent
+        while len(batch) < BATCH_MAX and (waiting := self._of_holders or self._of_others):
+            if not (call := waiting.popleft()).answer.done():
+                batch.append(call)
+        if not batch:
+            return
+        batch.sort(key=attrgetter("key"))
+        *answers, results = json.loads(await self._fetch([call.leave() for call in batch]))
+        for call, answer in zip(batch, answers, strict=True):
+            call.hear(["kept", results[call.key]] if answer == ["kept"] else answer)
+            if not self.hears and len(answer) > 2:
+                for message in answer[2] or ():
+                    self._listener.wake(message)
+        batch.clear()
+
+    async def _connect(self) -> None:
+        self._connection = connection = await self._database.connect()
+        connection.add_termination_listener(self._drop)
+        self.is_pooled = not await self._database.keeps_session(connection)
+        if self.is_pooled:
+            self._fetch = functools.partial(connection.fetchval, _STATEMENT)
+        else:
+            self._fetch = (await connection.prepare(_STATEMENT, name=self._channel)).fetchval
+
+    async def _listen(self) -> None:
+        def receive(connection: object, _pid: int, _channel: str, message: str) -> None:
+            if connection is self._connection and self.hears:
+                self._listener.receive(message)
+
+        await self._connection.add_listener(self._channel, receive)
+        self.hears = True
+        self._listener.miss()
+
+    def _drop(self, connection: Any) -> None:
+        if connection is self._connection:
+            self._connection, self.hears = None, False
+            if connection is not None:
+                connection.terminate()
+                self._listener.miss()

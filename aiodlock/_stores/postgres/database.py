@@ -1,0 +1,134 @@
+"""The way to a database: its URL, a connection, and what a failure there means."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any, Final
+from urllib.parse import parse_qsl, urlencode
+
+import asyncpg
+
+from ..._core.errors import NotAllowedError
+from ..._core.store import NoAnswer
+
+_HOST: Final = r"(?:\[[\w:.%]+\]|[\w.%~-]*)(?::[0-9]{0,5})?"
+_URL: Final = re.compile(
+    rf"[\w+]+://(?:(?P<login>[^/?#\[\]]*)@)?(?P<hosts>{_HOST}(?:,{_HOST})*)"
+    r"(?P<path>/[^?#@]*)?(?:\?(?P<query>(?:[\w.]+=[^&#]*(?:&|$))*))?"
+)
+_ALLOWED: Final = (
+    "the URL must be like postgresql://user:password@host:5432/database?sslmode=require, with "
+    "special characters percent-encoded"
+)
+# Options for SQLAlchemy or libpq. asyncpg would send them to the server, which refuses them.
+_NOT_FOR_US: Final = re.compile(
+    r"(prepared_)?statement_cache_size|prepare_threshold|async_fallback|pgbouncer"
+    r"|(connect_|command_)?timeout|keepalives\w*"
+)
+_SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
+# By SQLSTATE: no such function or table. The login, the database, its schema, a right, a setting.
+_NOT_SET_UP: Final = ("42883", "42P01")
+_REFUSED: Final = ("28", "3D000", "3F000", "42501", "42704", "22023")
+# PgBouncer has one SQLSTATE for all that goes wrong.
+_POOLER_REFUSES: Final = re.compile("authentication failed|no such|unsupported startup")
+
+
+class Database:
+    """What a URL of asyncpg or SQLAlchemy names.
+
+    Raises:
+        TypeError, ValueError: It is no such URL. The words have no part of it.
+    """
+
+    def __init__(self, url: object) -> None:
+        if not isinstance(url, str):
+            raise TypeError(
+                "the URL must be a str; of SQLAlchemy: url.render_as_string(hide_password=False)"
+            )
+        if (parts := _URL.fullmatch(url)) is None:
+            raise ValueError(_ALLOWED)
+        if any(int(port) >> 16 for port in re.findall(r":(\d+)(?:,|$)", parts["hosts"])):
+            raise ValueError(_ALLOWED)
+        options, path = _options(parts["query"] or ""), parts["path"] or ""
+        self._has_session = options.pop("pooler", None) == "session"
+        place = parts["hosts"] or options.get("host", "")
+        if "," in place:
+            options.setdefault("target_session_attrs", "read-write")
+        self.address = f"postgresql://{place}{path}"
+        self._login = f"{parts['login'].replace('@', '%40')}@" if parts["login"] else ""
+        self._hosts = deque(parts["hosts"].split(","))
+        self._rest = f"{path}?{urlencode(options)}"
+
+    async def connect(self) -> Any:
+        """A connection that prepares no statement by itself, for a pooler would lose it."""
+        url = f"postgresql://{self._login}{','.join(self._hosts)}{self._rest}"
+        try:
+            return await asyncpg.connect(url, statement_cache_size=0, connection_class=_Connection)
+        except asyncio.CancelledError:
+            self._hosts.rotate(-1)  # asyncpg would wait for the same silent host again.
+            raise
+
+    @asynccontextmanager
+    async def visit(self, within: float) -> AsyncIterator[Any]:
+        """A connection for a block of so many seconds; what fails comes out as its `trouble`."""
+        connection = None
+        try:
+            async with asyncio.timeout(within):
+                yield (connection := await self.connect())
+        except Exception as error:
+            raise trouble(error, "") from error
+        finally:
+            if connection is not None:
+                connection.terminate()
+
+    async def keeps_session(self, connection: Any) -> bool:
+        """Whether one process of the server is ours alone. A pooler makes up a process id."""
+        pid = connection.get_server_pid()
+        return self._has_session or pid == await connection.fetchval("SELECT pg_backend_pid()")
+
+
+def trouble(error: BaseException, name: str) -> NotAllowedError | NoAnswer:
+    """What *error* means for a call about *name*."""
+    state = getattr(error, "sqlstate", None) or ""
+    words = str(error).partition("\n")[0] or type(error).__name__
+    meaning: NotAllowedError | NoAnswer
+    if state in _NOT_SET_UP:
+        meaning = NotAllowedError(
+            "this database is not set up for locks; run `aiodlock postgres create`, or put the "
+            f"output of `aiodlock postgres sql` into a migration ({words})",
+            name=name,
+        )
+    elif (
+        state.startswith(_REFUSED)
+        or (state == "08P01" and _POOLER_REFUSES.search(words))
+        or isinstance(error, asyncpg.ClientConfigurationError)
+    ):
+        meaning = NotAllowedError(f"PostgreSQL refuses: {words}", name=name)
+    else:
+        meaning = NoAnswer("no answer in time" if isinstance(error, TimeoutError) else words)
+    meaning.__cause__ = error
+    return meaning
+
+
+def _options(query: str) -> dict[str, str]:
+    """Those of a URL, as asyncpg names them."""
+    pairs = [(key, value) for key, value in parse_qsl(query) if not _NOT_FOR_US.fullmatch(key)]
+    options = {"application_name": "aiodlock", **dict(pairs)}
+    if "host" in options:
+        options["host"] = ",".join(value for key, value in pairs if key == "host")
+    if ssl := options.pop("ssl", "").lower():
+        options.setdefault("sslmode", {"true": "verify-full", "false": "disable"}.get(ssl, ssl))
+    if options.get("sslmode", "prefer").replace("_", "-") not in _SSL_MODES:
+        raise ValueError(f"sslmode in the URL must be one of {', '.join(_SSL_MODES)}")
+    if options.get("pooler", "session") != "session":
+        raise ValueError("pooler in the URL must be 'session', or left out")
+    return options
+
+
+class _Connection(asyncpg.Connection):  # type: ignore[misc]
+    def __del__(self) -> None:
+        """Says no goodbye: in a forked child that would end the parent's session."""

@@ -1,0 +1,140 @@
+-- What clients call. Names have a version, so that old and new clients can share the tables.
+
+-- Runs some calls in one transaction. Each is a row: verb, name, owner token or value, seat, two
+-- times in ms, a text. They come in the order of their names, so two clients cannot deadlock.
+-- _answers is a JSON array with an answer for each, and at its end the kept results by name.
+CREATE OR REPLACE PROCEDURE aiodlock_v1(_calls text[], INOUT _answers json) LANGUAGE plpgsql AS $$
+DECLARE
+  _c text[];
+  _row aiodlock_lease;
+  _answer json;
+  _all json[];
+  _kept text[];
+  _results json;
+  _new int := 0;
+  _must_last bool := false;
+  _settings text;
+BEGIN
+  -- Each statement must see what was committed while we waited for a row. Only a procedure can
+  -- make sure of that in one request and without a session, which a pooler would not keep.
+  IF current_setting('transaction_isolation') <> 'read committed' THEN
+    COMMIT;
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+  END IF;
+  -- Plans are kept, and one that was made for an empty table must still do for a full one.
+  _settings := set_config('enable_seqscan', 'off', true)
+    || set_config('enable_bitmapscan', 'off', true)
+    || set_config('plan_cache_mode', 'force_generic_plan', true)
+    || set_config('lock_timeout', '2s', true);  -- A call that was given up must not act much later.
+
+  FOREACH _c SLICE 1 IN ARRAY _calls LOOP
+    WHILE _c[1] NOT IN ('inspect', 'names') LOOP  -- Twice for a new name.
+      SELECT * INTO _row FROM aiodlock_lease WHERE name = _c[2] AND seat = '' FOR NO KEY UPDATE;
+      EXIT WHEN FOUND;
+      INSERT INTO aiodlock_lease (name, purge_at) VALUES (_c[2], aiodlock_v1_tomorrow())
+      ON CONFLICT DO NOTHING;
+      _new := _new + 1;
+    END LOOP;
+    IF _c[1] = 'acquire' THEN
+      _answer := aiodlock_v1_acquire(_row, _c[3], _c[4], _c[5]::int8, _c[6]::int8, _c[7]);
+      _must_last := _must_last OR _answer->>0 = 'ours' OR _answer->2->0 IS NOT NULL;
+      IF _answer->>0 = 'kept' THEN
+        _kept := _kept || _c[2];
+      END IF;
+    ELSIF _c[1] = 'release' THEN
+      _answer := aiodlock_v1_release(_row, _c[3], _c[4], _c[5]::int8, _c[6]::int8, _c[7]);
+      _must_last := _must_last OR _c[5] <> '0' OR _c[6] <> '0' OR _answer->2->0 IS NOT NULL;
+    ELSE
+      _answer := CASE _c[1]
+        WHEN 'extend' THEN aiodlock_v1_extend(_row, _c[3], _c[4], _c[5]::int8)
+        WHEN 'downgrade' THEN aiodlock_v1_downgrade(_c[2], _c[3])
+        WHEN 'hand_over' THEN aiodlock_v1_hand_over(_row, _c[3], _c[5]::int8, _c[7])
+        WHEN 'keep' THEN aiodlock_v1_keep(_row, _c[3], _c[5]::int8, _c[7])
+        WHEN 'inspect' THEN aiodlock_v1_inspect(_c[2], _c[7] IS NOT NULL)
+        WHEN 'names' THEN aiodlock_v1_names(left(_c[2], -1))  -- Without the closing brace.
+      END;
+      _must_last := true;
+    END IF;
+    _all := _all || _answer;
+  END LOOP;
+
+  IF _kept IS NOT NULL THEN  -- Once for all who wait for it: it may be large.
+    SELECT json_object_agg(about, result) INTO _results FROM aiodlock_note WHERE about = ANY (_kept);
+  END IF;
+  _answers := to_json(array_append(_all, _results));
+  IF _new > 0 OR _row.name IS NOT NULL AND random() < 0.02 THEN
+    PERFORM aiodlock_v1_purge(10 + 2 * _new);  -- Last, for it locks names out of order.
+  END IF;
+  -- A crash may forget a poll or a plain release: what is left then ends by itself. Never a grant.
+  IF NOT _must_last THEN
+    _settings := set_config('synchronous_commit', 'off', true);
+  ELSIF current_setting('synchronous_commit') = 'off' THEN
+    _settings := set_config('synchronous_commit', 'on', true);
+  END IF;
+  COMMIT;  -- Before the answer is sent: a client that does not read it must not keep rows locked.
+END $$;
+
+-- The guard, in the user's transaction. True: this grant stands, and no other is made until the
+-- transaction ends. NULL: the row is locked, but an old snapshot cannot tell whose it is now.
+CREATE OR REPLACE FUNCTION aiodlock_v1_guard(_name text, _value text)
+RETURNS bool LANGUAGE plpgsql AS $$
+DECLARE
+  _token text := split_part(_value, '/', 1);
+  _seat text := CASE aiodlock_v1_tail(_token) WHEN '' THEN '' ELSE _token END;
+BEGIN
+  PERFORM FROM aiodlock_lease WHERE name = _name AND seat = _seat AND value = _value FOR KEY SHARE;
+  IF FOUND AND current_setting('transaction_isolation') <> 'read committed' THEN
+    RETURN NULL;
+  END IF;
+  -- Look again: this row lock gets past updates, and shows the row as it was before them.
+  RETURN FOUND AND EXISTS (
+    SELECT FROM aiodlock_lease
+    WHERE name = _name AND seat = _seat AND value = _value AND ends > clock_timestamp());
+END $$;
+
+-- Deletes so many notes that have ended, and names that nobody got for a day.
+CREATE OR REPLACE FUNCTION aiodlock_v1_purge(_most int) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  _name text;
+BEGIN
+  DELETE FROM aiodlock_note WHERE about = ANY (ARRAY(
+    SELECT about FROM aiodlock_note WHERE ends < now()
+    ORDER BY ends LIMIT _most FOR UPDATE SKIP LOCKED));
+  FOREACH _name IN ARRAY ARRAY(
+    SELECT name FROM aiodlock_lease WHERE purge_at < now()
+    ORDER BY purge_at LIMIT _most FOR NO KEY UPDATE SKIP LOCKED
+  ) LOOP
+    IF aiodlock_v1_clear(_name) THEN
+      DELETE FROM aiodlock_lease WHERE name = _name;
+    ELSE
+      UPDATE aiodlock_lease SET purge_at = aiodlock_v1_tomorrow() WHERE name = _name AND seat = '';
+    END IF;
+  END LOOP;
+END $$;
+
+-- [seen, null, null, the time in microseconds, the last fencing token, how many hold, how many
+--  wait, 200 holders as [value, seconds left, reads], 200 waiters as [token, waited, alive for]]
+CREATE OR REPLACE FUNCTION aiodlock_v1_inspect(_name text, _tells_queue bool)
+RETURNS json LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN (
+    WITH holder AS (SELECT * FROM aiodlock_lease WHERE name = _name AND ends > clock_timestamp()),
+    -- Where all waiters have died, no call comes that would remove them.
+    waiter AS (SELECT * FROM aiodlock_waiter WHERE name = _name AND ends > now() - interval '6 s')
+    SELECT json_build_array(
+      'seen', NULL, NULL, aiodlock_v1_now_us(),
+      (SELECT nullif(fence, 0) FROM aiodlock_lease WHERE name = _name AND seat = ''),
+      (SELECT count(*) FROM holder), (SELECT count(*) FROM waiter),
+      ARRAY(SELECT json_build_array(value, aiodlock_v1_left_s(ends), seat > '' AND most IS NULL)
+            FROM holder ORDER BY ends LIMIT 200),
+      ARRAY(SELECT json_build_array(token, -aiodlock_v1_left_s(came), aiodlock_v1_left_s(ends))
+            FROM waiter WHERE _tells_queue ORDER BY place LIMIT 200)));
+END $$;
+
+-- [seen, null, null, the names that begin so and are held or waited for]. Names are ASCII.
+CREATE OR REPLACE FUNCTION aiodlock_v1_names(_begin text) RETURNS json LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN json_build_array('seen', NULL, NULL, ARRAY(
+    SELECT DISTINCT name FROM aiodlock_lease
+    WHERE name >= _begin AND name < _begin || chr(127) AND (ends > now() OR waiters > 0)));
+END $$;

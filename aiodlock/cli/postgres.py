@@ -1,0 +1,72 @@
+"""`aiodlock postgres`: sets a database up for locks, or prints the SQL that does."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import sys
+from typing import Final
+
+from aiodlock import NotAllowedError
+from aiodlock._core.store import NoAnswer
+from aiodlock._stores.postgres import set_up_sql
+from aiodlock.cli.connecting import ExitCode, Failure, shown, urls_of
+from aiodlock.cli.help import HelpFormatter
+
+_LIMIT_S: Final = 15.0
+
+
+def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+    """Add `postgres` to the command line."""
+    parser = subparsers.add_parser(
+        "postgres",
+        help="set a PostgreSQL database up for locks",
+        description="Locks in PostgreSQL need three tables and some functions. All their names\n"
+        "begin with 'aiodlock'. It is safe to make them again, also while locks are held.",
+        epilog="Exit code: 0 done, 64 wrong usage, 69 no answer, 77 not allowed.",
+        formatter_class=HelpFormatter,
+    )
+    parser.add_argument(
+        "action",
+        choices=("create", "sql"),
+        help="create: make them. sql: only print the statement, for a migration of yours",
+    )
+    parser.add_argument(
+        "--url", nargs=1, help="the database: postgresql://user@host/name. Default: AIODLOCK_URL"
+    )
+    parser.add_argument("-q", "--quiet", action="store_true", help="say nothing but errors")
+    parser.set_defaults(run=_run)
+
+
+def _run(args: argparse.Namespace) -> int:
+    if args.action == "sql":
+        print(set_up_sql())
+        return 0
+    url = urls_of(args, example="postgresql://user@host/database")[0]
+    if not url.startswith("postgres"):
+        raise Failure("this command takes a URL that begins with postgresql://", ExitCode.USAGE)
+    execute(url, set_up_sql())
+    if not args.quiet:
+        print(f"aiodlock: {shown(url)} is ready for locks", file=sys.stderr)
+    return 0
+
+
+def execute(url: str, statements: str) -> str:
+    """Run *statements* in the database at *url*; the server's version.
+
+    Raises:
+        Failure: It does not answer, or refuses.
+    """
+    from aiodlock._stores.postgres.database import Database
+
+    async def run() -> str:
+        async with Database(url).visit(_LIMIT_S) as connection:
+            await connection.execute(statements)
+            return str(connection.get_settings().server_version)
+
+    try:
+        return asyncio.run(run())
+    except NotAllowedError as error:
+        raise Failure(f"{shown(url)}: {error}", ExitCode.NOT_ALLOWED) from None
+    except NoAnswer as error:
+        raise Failure(f"{shown(url)}: {error}", ExitCode.UNREACHABLE) from None
