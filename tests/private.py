@@ -33,6 +33,7 @@ from aiodlock._kinds.share import member as _member
 from aiodlock._kinds.share import serving as _serving
 from aiodlock._stores import redis as _store
 from aiodlock._stores.handoff import Recipient
+from aiodlock._stores.postgres.verbs import key_of as postgres_key_of
 from aiodlock._stores.redis import connect as _source
 from aiodlock._stores.redis import extensions as _extensions
 from aiodlock._stores.redis import keys as _keys

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import re
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from typing import Any, Final
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import parse_qsl, quote, urlencode
 
 import asyncpg
 
 from ..._core.errors import NotAllowedError
 from ..._core.store import NoAnswer
 
-_HOST: Final = r"(?:\[[\w:.%]+\]|[\w.%~-]*)(?::[0-9]{0,5})?"
+_HOST: Final = r"(?:\[[\w:.%]+\]|[\w.%~-]*)(?::([0-9]{0,5}))?"
 _URL: Final = re.compile(
     rf"[\w+]+://(?:(?P<login>[^/?#\[\]]*)@)?(?P<hosts>{_HOST}(?:,{_HOST})*)"
     r"(?P<path>/[^?#@]*)?(?:\?(?P<query>(?:[\w.]+=[^&#]*(?:&|$))*))?"
@@ -51,16 +52,13 @@ class Database:
             )
         if (parts := _URL.fullmatch(url)) is None:
             raise ValueError(_ALLOWED)
-        if any(int(port) >> 16 for port in re.findall(r":(\d+)(?:,|$)", parts["hosts"])):
-            raise ValueError(_ALLOWED)
         options, path = _options(parts["query"] or ""), parts["path"] or ""
         self._has_session = options.pop("pooler", None) == "session"
-        place = parts["hosts"] or options.get("host", "")
-        if "," in place:
+        self._hosts = deque(_hosts(parts["hosts"], options))
+        if len(self._hosts) > 1:
             options.setdefault("target_session_attrs", "read-write")
-        self.address = f"postgresql://{place}{path}"
+        self.address = f"postgresql://{','.join(self._hosts)}{path}"
         self._login = f"{parts['login'].replace('@', '%40')}@" if parts["login"] else ""
-        self._hosts = deque(parts["hosts"].split(","))
         self._rest = f"{path}?{urlencode(options)}"
 
     async def connect(self) -> Any:
@@ -127,6 +125,18 @@ def _options(query: str) -> dict[str, str]:
     if options.get("pooler", "session") != "session":
         raise ValueError("pooler in the URL must be 'session', or left out")
     return options
+
+
+def _hosts(before_path: str, options: dict[str, str]) -> Iterator[str]:
+    """Each with its port. They may stand among the *options*, and are taken out of them."""
+    hosts = before_path or quote(options.pop("host", ""), safe=",:[]")
+    ports = options.pop("port", "") if hosts else ""
+    for host, port in zip(hosts.split(","), itertools.cycle(ports.split(","))):
+        if port and not re.search(r":\d+$", host):
+            host = f"{host}:{port}"
+        if not (parts := re.fullmatch(_HOST, host)) or int(parts[1] or 0) > 65535:
+            raise ValueError(_ALLOWED)
+        yield host
 
 
 class _Connection(asyncpg.Connection):  # type: ignore[misc]

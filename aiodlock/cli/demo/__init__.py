@@ -7,6 +7,7 @@ import signal
 import sys
 from contextlib import ExitStack
 
+from aiodlock._stores import is_redis
 from aiodlock.cli.connecting import ExitCode, Failure, urls_of
 
 
@@ -27,6 +28,12 @@ def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
         help="how long it may take, about; 10 to 600, else %(default)g",
     )
     parser.add_argument(
+        "--store",
+        choices=("redis", "postgres"),
+        default="redis",
+        help="which embedded server to start. Default: %(default)s",
+    )
+    parser.add_argument(
         "--url",
         nargs=1,
         help="a server of yours instead of an embedded one; the demo's keys begin with"
@@ -40,14 +47,17 @@ def _run(args: argparse.Namespace) -> int:
         args.parser.error("--seconds must be from 10 to 600")
     # Here and not above: they load half of redis-py, which other commands can do without.
     from aiodlock.cli.demo.story import tell
-    from aiodlock.testing import lock_server
+    from aiodlock.testing import lock_server, postgres_server
 
+    embedded = postgres_server if args.store == "postgres" else lock_server
     with ExitStack() as stack:
         # As Ctrl-C, by an exception: else the server's files, and keys on yours, would stay.
         before = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
         stack.callback(signal.signal, signal.SIGTERM, before)
         try:
-            url = urls_of(args)[0] if args.url else stack.enter_context(lock_server()).url
+            url = urls_of(args)[0] if args.url else stack.enter_context(embedded()).url
         except RuntimeError as error:
             raise Failure(str(error), ExitCode.UNREACHABLE) from None
+        if not (is_redis(url) or url.startswith("postgres")):
+            raise Failure("the demo runs on Redis, Valkey and PostgreSQL", ExitCode.USAGE)
         return 0 if tell(url, args.seconds) else 1

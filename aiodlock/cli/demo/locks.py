@@ -21,6 +21,8 @@ LOCKS: Final = {
     " the grants are numbered in order.",
 }
 """What is to be seen of each."""
+IN_SQL: Final = ("INSERT, no expiry", "expiry, plain DELETE", "aiodlock")
+"""What they are called on PostgreSQL."""
 
 
 def lock_of(
@@ -29,7 +31,11 @@ def lock_of(
     """One of `LOCKS`, to be held in `async with lock():`."""
     if name == "aiodlock":
         return partial(LockClient.from_url(url, prefix=prefix).lock, name, ttl=TTL_S)
-    ttl_ms = None if name == "SETNX, no expiry" else round(TTL_S * 1000)
+    ttl_ms = None if name.endswith("no expiry") else round(TTL_S * 1000)
+    if name in IN_SQL:
+        from aiodlock.cli.demo.postgres import ByHand
+
+        return ByHand(url, prefix, name, ttl_ms)
     return partial(_by_hand, Redis.from_url(url), keys_of(prefix, name).lock, ttl_ms)
 
 

@@ -6,8 +6,8 @@ import secrets
 import sys
 import textwrap
 import time
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from math import inf
@@ -18,9 +18,10 @@ from typing import Final
 from redis import Redis
 from redis.exceptions import RedisError
 
+from aiodlock._stores import is_redis
 from aiodlock._stores.redis.keys import keys_of
 from aiodlock.cli.connecting import ExitCode, Failure
-from aiodlock.cli.demo.locks import LOCKS, TTL_S
+from aiodlock.cli.demo.locks import IN_SQL, LOCKS, TTL_S
 from aiodlock.cli.demo.worker import QUICK_S, work
 from aiodlock.cli.doctor.words import product
 from aiodlock.cli.table import Cell, Tone, can_colour, table
@@ -37,11 +38,12 @@ def tell(url: str, seconds: float) -> bool:
     """Show each lock on the server at *url*, then a table; whether all went as it should."""
     prefix = f"aiodlock-demo:{secrets.token_hex(4)}:"
     histories: list[list[Interval]] = []
-    with Redis.from_url(url) as redis:
-        try:
-            server = " ".join(product(redis.info("server")))
-        except RedisError as error:
-            raise Failure(f"the server does not answer: {error}", ExitCode.UNREACHABLE) from None
+    locks, stage = tuple(LOCKS), _stage
+    if not is_redis(url):
+        from aiodlock.cli.demo import postgres
+
+        locks, stage = IN_SQL, postgres.stage
+    with stage(url, prefix) as server:
         _say(
             f"{_WORKERS} processes take turns on one lock on {server}. A job lasts"
             f" {QUICK_S * 1000:g} ms, but now and then {_LONG_S:g} s, longer than the ttl of"
@@ -49,22 +51,35 @@ def tell(url: str, seconds: float) -> bool:
             " The same with three locks:"
         )
         try:
-            for number, lock in enumerate(LOCKS, 1):
+            for number, lock in enumerate(locks, 1):
                 _say(f"{number}/{len(LOCKS)}  {lock}")
                 histories.append(_watched(lock, url, prefix, seconds / len(LOCKS)))
         finally:
             _draw("")
-            with suppress(RedisError):  # Ctrl-C reaches an embedded server too.
-                redis.delete(*(key for lock in LOCKS for key in keys_of(prefix, lock)))
     head = ("lock", "grants", "two inside", "after the kill", "fencing tokens")
-    rows = [*map(row, LOCKS, histories)]
+    rows = [*map(row, locks, histories)]
     print("", *table(head, rows, coloured=can_colour(sys.stdout)), "", sep="\n")
     if not is_as_promised(*rows):
         _say("This run has not shown what it should: the first two locks fail, aiodlock does not.")
         return False
-    for lock, why in LOCKS.items():
+    for lock, why in zip(locks, LOCKS.values(), strict=True):
         _say(f"{lock}. {why}", "- ")
     return True
+
+
+@contextmanager
+def _stage(url: str, prefix: str) -> Iterator[str]:
+    """What the server is called. After this block it has no key of the demo."""
+    with Redis.from_url(url) as redis:
+        try:
+            server = " ".join(product(redis.info("server")))
+        except RedisError as error:
+            raise Failure(f"the server does not answer: {error}", ExitCode.UNREACHABLE) from None
+        try:
+            yield server
+        finally:
+            with suppress(RedisError):  # Ctrl-C reaches an embedded server too.
+                redis.delete(*(key for lock in LOCKS for key in keys_of(prefix, lock)))
 
 
 def _watched(lock: str, url: str, prefix: str, seconds: float) -> list[Interval]:

@@ -31,7 +31,9 @@ BEGIN
     WHILE _c[1] NOT IN ('inspect', 'names') LOOP  -- Twice for a new name.
       SELECT * INTO _row FROM aiodlock_lease WHERE name = _c[2] AND seat = '' FOR NO KEY UPDATE;
       EXIT WHEN FOUND;
-      INSERT INTO aiodlock_lease (name, purge_at) VALUES (_c[2], aiodlock_v1_tomorrow())
+      INSERT INTO aiodlock_lease (name, purge_at, waiters, kind)  -- It may have been deleted by hand.
+      SELECT _c[2], aiodlock_v1_tomorrow(), count(*), coalesce(min(aiodlock_v1_kind(token)), '')
+      FROM aiodlock_waiter WHERE name = _c[2]
       ON CONFLICT DO NOTHING;
       _new := _new + 1;
     END LOOP;

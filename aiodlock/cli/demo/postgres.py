@@ -1,0 +1,54 @@
+"""The demo on PostgreSQL: its locks made by hand are rows of a table."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import Any
+
+from aiodlock._stores.postgres.database import Database
+from aiodlock.cli.connecting import Failure
+from aiodlock.cli.postgres import execute
+
+
+@contextmanager
+def stage(url: str, prefix: str) -> Iterator[str]:
+    """What the server is called. For this block it has a table named *prefix*."""
+    version = execute(
+        url,
+        "SELECT FROM aiodlock_lease LIMIT 0;"  # Says what to do where it is not set up.
+        f'CREATE TABLE "{prefix}" (name text PRIMARY KEY, ends timestamptz)',
+    )
+    try:
+        yield f"PostgreSQL {version}"
+    finally:
+        ours = f"WHERE starts_with(name, '{prefix}')"
+        rows = f"DELETE FROM aiodlock_lease {ours}; DELETE FROM aiodlock_waiter {ours}"
+        with suppress(Failure):  # Ctrl-C reaches an embedded server too.
+            execute(url, f'DROP TABLE "{prefix}"; {rows}')
+
+
+class ByHand:
+    """Whoever inserts the row holds the lock."""
+
+    _connection: Any = None
+
+    def __init__(self, url: str, table: str, name: str, ttl_ms: int | None) -> None:
+        self._url, self._table, self._name, self._ttl_ms = url, table, name, ttl_ms
+
+    @asynccontextmanager
+    async def __call__(self) -> AsyncIterator[None]:
+        self._connection = connection = self._connection or await Database(self._url).connect()
+        take = (
+            f"""INSERT INTO "{self._table}" AS held VALUES ($1, now() + $2 * interval '1 ms')"""
+            " ON CONFLICT (name) DO UPDATE SET ends = excluded.ends WHERE held.ends < now()"
+            " RETURNING true"
+        )
+        while not await connection.fetchval(take, self._name, self._ttl_ms):  # noqa: ASYNC110
+            await asyncio.sleep(random.uniform(0.01, 0.02))
+        try:
+            yield
+        finally:  # Whoever's it is by now.
+            await connection.execute(f'DELETE FROM "{self._table}" WHERE name = $1', self._name)

@@ -1,0 +1,164 @@
+"""`lease.guard`: no grant gets past a transaction, and no late holder into one."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+
+import pytest
+
+from aiodlock import LeaseLostError, LostReason, NameTakenError, ServerUnreachable
+from tests.contract import SOON_S, TTL_S, two, waiters
+from tests.fencing_databases import POSTGRES_KINDS, Desk, over_asyncpg, over_sqlite3
+from tests.steps import cancel_at_every_step
+from tests.stores.postgres.world import PostgresWorld
+from tests.until import until
+
+pytestmark = pytest.mark.deep
+
+
+@pytest.fixture
+async def desk(pg: PostgresWorld, request: pytest.FixtureRequest) -> Desk:
+    over = POSTGRES_KINDS[getattr(request, "param", "asyncpg")]
+    return await pg.enter_async_context(over(pg.url.partition("?")[0]))
+
+
+@pytest.mark.parametrize("desk", POSTGRES_KINDS, indirect=True)
+@pytest.mark.parametrize("kind", ["lock", "writer"])
+async def test_next_holder_begins_when_the_transaction_ends(
+    pg: PostgresWorld, desk: Desk, kind: str
+) -> None:
+    """Not before, though the lock was broken; the old one then gets into no other."""
+    lock = getattr(await pg.new(), kind)("100% \0 :a")
+    lease = await lock.acquire()
+    async with desk.transaction():
+        await lease.guard(desk.connection)
+        assert await lock.break_lock()
+        assert await lock.try_acquire() is None
+        waiting = asyncio.create_task(lock.acquire(wait_timeout=20))
+        assert not (await asyncio.wait([waiting], timeout=0.1))[0]
+    ended_at = time.monotonic()
+    async with await waiting:
+        assert time.monotonic() - ended_at < SOON_S
+        with pytest.raises(LeaseLostError):
+            async with desk.transaction():
+                await lease.guard(desk.connection)
+    assert lease.state == "lost"
+
+
+async def test_release_under_a_guard_wakes_the_waiter(pg: PostgresWorld, desk: Desk) -> None:
+    ours, others = await two(pg)
+    async with desk.transaction(), ours.lock("a") as lease:
+        await lease.guard(desk.connection)
+        waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
+        await until(lambda: waiters(ours, 1))
+        assert not (await asyncio.wait([waiting], timeout=0.2))[0]
+    await (await asyncio.wait_for(waiting, SOON_S)).release()
+
+
+@pytest.mark.parametrize("isolation", ["read_committed", "repeatable_read"])
+async def test_watchdog_extends_past_a_guard(pg: PostgresWorld, desk: Desk, isolation: str) -> None:
+    locks, connection = await pg.new(), desk.connection
+    async with locks.lock("a", ttl=TTL_S) as lease, connection.transaction(isolation=isolation):
+        await lease.guard(connection)
+        await asyncio.sleep(2 * TTL_S)
+        await lease.guard(connection)
+        assert lease.is_held
+
+
+@pytest.mark.parametrize("desk", ["asyncpg", "psycopg", "sqlalchemy-session"], indirect=True)
+@pytest.mark.parametrize("isolation", ["REPEATABLE READ", "SERIALIZABLE"])
+async def test_old_snapshot_does_not_let_a_late_holder_in(
+    pg: PostgresWorld, desk: Desk, isolation: str
+) -> None:
+    """Whether the next one was granted the name, or took it by an update that no row lock sees."""
+    ours, others = await two(pg)
+    for name in ("granted", "updated"):
+        with pytest.raises(LeaseLostError) as lost:
+            async with ours.lock(name) as lease, desk.transaction():
+                await desk.rows(f"SET TRANSACTION ISOLATION LEVEL {isolation}")
+                await desk.rows("SELECT 1")
+                await (pg.delete(name) if name == "granted" else pg.put(name, "another's"))
+                if later := await others.lock(name).try_acquire():
+                    pg.push_async_callback(later.release)
+                await lease.guard(desk.connection)
+                pytest.fail("let in")
+        assert lost.value.reason is LostReason.STOLEN
+
+
+async def test_no_write_is_lost_under_leases_that_run_out(pg: PostgresWorld) -> None:
+    await pg.admin.execute("CREATE TABLE total AS SELECT 0 AS n")
+    locks, commits = await pg.new(), list[int]()
+
+    async def work() -> None:
+        async with over_asyncpg(pg.url) as desk:
+            while len(commits) < 8:
+                lease = await locks.lock("a", ttl=0.05, auto_extend=False).acquire()
+                with suppress(LeaseLostError):
+                    async with desk.transaction():
+                        await lease.guard(desk.connection)
+                        n = await desk.value("SELECT n FROM total")
+                        await asyncio.sleep(0.12)
+                        await desk.rows(f"UPDATE total SET n = {n + 1}")
+                    commits.append(n)
+
+    await asyncio.wait_for(asyncio.gather(work(), work(), work()), 30)
+    assert await pg.admin.fetchval("SELECT n FROM total") == len(commits)
+
+
+async def test_no_adopter_and_no_other_kind_gets_past(pg: PostgresWorld, desk: Desk) -> None:
+    locks = await pg.new(request_timeout=1)
+    async with desk.transaction():
+        async with locks.all("a", "b") as leases:
+            for name in "ab":
+                await leases[name].guard(desk.connection)
+            ticket = await leases["a"].hand_over(within=20)
+        with pytest.raises(ServerUnreachable):
+            await locks.adopt(ticket)
+        with pytest.raises(NameTakenError):
+            await locks.writer("b").try_acquire()
+    async with locks.adopt(ticket), locks.writer("b"):
+        pass
+
+
+@pytest.mark.parametrize("desk", ["asyncpg", "psycopg-autocommit"], indirect=True)
+async def test_guard_that_would_protect_nothing_is_refused(pg: PostgresWorld, desk: Desk) -> None:
+    lock = (await pg.new()).lock("a")
+    async with lock as lease, over_sqlite3(":memory:") as sqlite:
+        with pytest.raises(RuntimeError, match="inside a transaction"):
+            await lease.guard(desk.connection)
+        for wrong in (None, sqlite.connection):
+            with pytest.raises(TypeError, match="connection"):
+                await lease.guard(wrong)
+    async with desk.transaction():
+        with pytest.raises(RuntimeError, match="was released"):
+            await lease.guard(desk.connection)
+        await desk.rows("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        await desk.rows("SELECT 1")
+        async with lock as lease:
+            with pytest.raises(RuntimeError, match="begin it after the lock"):
+                await lease.guard(desk.connection)
+
+
+async def test_holder_cancelled_anywhere_leaves_nothing(pg: PostgresWorld, desk: Desk) -> None:
+    """With a guard, an extension, a ticket, a downgrade and a kept result."""
+    locks, tickets = await pg.new(), list[str]()
+
+    async def use() -> None:
+        async with locks.lock("a") as lease:
+            await lease.guard(desk.connection)
+            await lease.extend()
+        tickets.append(await (await locks.lock("b").acquire()).hand_over(within=20))
+        async with locks.adopt(tickets[-1]), locks.writer("c") as lease:
+            await lease.downgrade()
+        await locks.once("d", keep=20)(asyncio.sleep)(0)
+
+    async def after() -> None:
+        await desk.rows("ROLLBACK")
+        with suppress(IndexError, LeaseLostError):
+            await (await locks.adopt(tickets.pop())).release()
+        await pg.admin.execute("DELETE FROM aiodlock_note WHERE result IS NOT NULL")
+        assert await pg.left() == []
+
+    await cancel_at_every_step(use, after, before=lambda: desk.rows("BEGIN"))

@@ -1,0 +1,246 @@
+"""What the contract does not ask: kinds, crowds, faults, poolers, old rows."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+import trustme
+
+from aiodlock import Lock, NameTakenError, NotAllowedError, ServerUnreachable
+from aiodlock.testing import LockServer
+from tests.contract import SOON_S, dying_waiter, hears, two, waiters
+from tests.holders import begin_to_hear
+from tests.private import TTL_MAX_S
+from tests.stores.postgres.world import PgBouncer, PostgresWorld
+from tests.until import until
+
+pytestmark = pytest.mark.deep
+
+
+async def most_inside(locks: Sequence[Lock]) -> int:
+    """Each is held once, for a moment; how many were inside together."""
+    inside = most = 0
+
+    async def hold(lock: Lock) -> None:
+        nonlocal inside, most
+        async with lock.acquire(wait_timeout=30):
+            inside += 1
+            most = max(most, inside)
+            await asyncio.sleep(0.01)
+            inside -= 1
+
+    await asyncio.gather(*map(hold, locks))
+    return most
+
+
+async def test_downgrade_lets_in_more_readers_than_one_call_does(pg: PostgresWorld) -> None:
+    ours, others = await two(pg)
+    async with ours.writer("a") as lease:
+        readers = asyncio.gather(*(others.reader("a").acquire() for _ in range(120)))
+        await until(
+            lambda: pg.admin.fetchval("SELECT waiters = 120 FROM aiodlock_lease WHERE seat = ''")
+        )
+        await lease.downgrade()
+        leases = await readers
+        told = await ours.reader("a").inspect()
+        assert [holder.access for holder in told.holders] == ["reading"] * 121
+    assert await ours.writer("a").try_acquire() is None
+    await asyncio.gather(*(lease.release() for lease in leases))
+    assert await pg.left() == []
+
+
+async def test_smallest_number_of_permits_counts_and_kinds_do_not_mix(pg: PostgresWorld) -> None:
+    locks = await pg.new()
+    async with locks.semaphore("a", permits=2), locks.semaphore("a", permits=9):
+        assert await locks.semaphore("a", permits=9).try_acquire() is None
+        for other in (locks.lock("a"), locks.reader("a")):
+            with pytest.raises(NameTakenError):
+                await other.try_acquire()
+    async with locks.lock("a", ttl=TTL_MAX_S):
+        with pytest.raises(NameTakenError):
+            await locks.reader("a").try_acquire()
+
+
+async def test_crowd_shares_one_connection_and_does_not_deadlock(pg: PostgresWorld) -> None:
+    (one, way), other = await pg.behind_proxies(request_timeout=20), await pg.new()
+    names = [str(number) for number in range(300)]
+    await most_inside([*map(one.lock, names), *map(other.lock, reversed(names))])
+    assert way.proxy.connections == 1
+    assert await pg.left(ignoring_tombstones=True) == []
+
+
+async def test_largest_result_of_any_bytes_comes_back(pg: PostgresWorld) -> None:
+    result = bytes(range(250)) * 4000
+    run = (await pg.new()).once("a", keep=20, dumps=bytes, loads=bytes)(asyncio.sleep)
+    assert await run(0, result) == await run(0, b"not run") == result
+
+
+async def test_acquire_that_arrives_after_its_release_takes_nothing(pg: PostgresWorld) -> None:
+    locks, way = await pg.behind_proxies()
+    await locks.lock("a").inspect()
+    late = way.proxy.delay_requests(1.5, b"acquire")
+    acquiring = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
+    await late.used.wait()
+    way.proxy.kill_connections()
+    await (await acquiring).release()
+    await until(lambda: len(way.proxy._links) == 1, 10)  # The old one has delivered all it had.
+    await locks.lock("a").inspect()
+    assert await pg.left(ignoring_tombstones=True) == []
+    assert len(await pg.left()) == 1
+
+
+async def test_silent_connection_is_replaced(pg: PostgresWorld) -> None:
+    locks, way = await pg.behind_proxies(request_timeout=0.5)
+    way.proxy.drop_replies(matching=b"acquire")
+    async with locks.lock("a", wait_timeout=20):
+        assert way.proxy.connections > 1
+
+
+async def test_stranger_who_read_a_message_cannot_forge_a_grant(pg: PostgresWorld) -> None:
+    ours, others = await two(pg)
+    await begin_to_hear(others)
+    async with ours.lock("a") as lease:
+        waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
+        await until(lambda: waiters(ours, 1))
+        # The first message shows the owner token to all who listen.
+        for end in ("/0", "/nonsense", f"/{lease.fencing_token + 1}"):
+            await pg.admin.execute("SELECT aiodlock_v1_tell(token || $1) FROM aiodlock_waiter", end)
+            assert not (await asyncio.wait([waiting], timeout=0.1))[0]
+    await (await waiting).release()
+
+
+async def test_lease_outlives_a_stop_and_a_crash(pg: PostgresWorld, postgres: LockServer) -> None:
+    """Also where the default is not to wait for the disk."""
+    ours, others = await pg.at(f"{pg.url}&synchronous_commit=off"), await pg.new()
+    await others.lock("a").inspect()
+    async with ours.lock("a") as lease:
+        postgres.pause()
+        try:
+            with pytest.raises(ServerUnreachable):
+                await others.lock("a").acquire(wait_timeout=0.2)
+        finally:
+            postgres.restart()
+        waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
+        assert await lease.extend() > 20
+        await until(lambda: hears(others))
+        assert not waiting.done()
+    async with await waiting as later:
+        assert later.fencing_token > lease.fencing_token
+
+
+async def test_rows_that_were_deleted_by_hand_keep_nobody_waiting(pg: PostgresWorld) -> None:
+    ours, others = await two(pg)
+    lease = await ours.lock("a").acquire()
+    waiting = asyncio.create_task(others.lock("a", ttl=1).acquire(wait_timeout=20))
+    await until(lambda: waiters(ours, 1))
+    await pg.lose_counter("a")
+    assert await (await waiting).release()
+    assert not await lease.release()
+    assert await pg.left() == []
+
+
+async def test_old_rows_are_purged_unless_they_are_in_use(pg: PostgresWorld) -> None:
+    locks = await pg.new()
+    async with locks.lock("a") as old:
+        await dying_waiter(locks, alive_s=20)
+    await locks.once("result", keep=20)(asyncio.sleep)(0)
+    await dying_waiter(locks, alive_s=20)
+    for table in ("lease", "waiter", "note"):
+        await pg.admin.execute(f"UPDATE aiodlock_{table} SET ends = 'epoch'")
+    async with locks.lock("held"), locks.reader("read"):
+        await pg.admin.execute("UPDATE aiodlock_lease SET purge_at = purge_at - interval '25 h'")
+        async with locks.lock("new"):
+            rows = await pg.admin.fetch("SELECT name FROM aiodlock_lease")
+    assert {row[0] for row in rows} == {f"aiodlock:{{{name}}}" for name in ("held", "read", "new")}
+    assert await pg.left() == []
+    async with locks.lock("a") as new:
+        assert new.fencing_token > old.fencing_token
+
+
+@pytest.mark.parametrize("is_pooled", [False, True])
+async def test_serializable_default_beside_a_long_transaction_fails_no_call(
+    pg: PostgresWorld, is_pooled: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A call that failed would leave a tombstone."""
+    await pg.admin.execute("ALTER ROLE postgres SET default_transaction_isolation = serializable")
+    pg.push_async_callback(pg.admin.execute, "ALTER ROLE postgres RESET ALL")
+    place = await pg.enter_async_context(PgBouncer(pg.port) if is_pooled else nullcontext(pg))
+    clients = [await pg.at(place.url, request_timeout=20, ttl=5) for _ in range(3)]
+    async with pg.admin.transaction(isolation="repeatable_read"):
+        await pg.admin.execute("SELECT FROM aiodlock_lease")
+        assert await most_inside([locks.lock("a") for locks in clients] * 8) == 1
+        assert await most_inside([locks.semaphore("b", permits=3) for locks in clients] * 8) == 3
+    assert await pg.left() == []
+    assert caplog.text.count("waiters poll instead") == 3 * is_pooled
+
+
+async def test_pooler_in_session_mode_passes_messages_on(pg: PostgresWorld) -> None:
+    pooler = await pg.enter_async_context(PgBouncer(pg.port, "pool_mode = session"))
+    ours, others = await pg.new(), await pg.at(f"{pooler.url}?pooler=session")
+    async with ours.lock("a"):
+        waiting = asyncio.create_task(others.lock("a").acquire())
+        await until(lambda: hears(others))
+    await (await asyncio.wait_for(waiting, SOON_S)).release()
+
+
+async def test_tls_and_password_are_checked(pg: PostgresWorld) -> None:
+    """By way of PgBouncer: the server of the wheel has no TLS."""
+    files, authority = Path(pg.enter_context(tempfile.TemporaryDirectory())), trustme.CA()
+    files.chmod(0o755)
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(files / "own")
+    authority.cert_pem.write_to_path(files / "good")
+    trustme.CA().cert_pem.write_to_path(files / "bad")
+    own = (f"client_tls_{what}_file = {files}/own" for what in ("key", "cert"))
+    pooler = await pg.enter_async_context(PgBouncer(pg.port, "client_tls_sslmode = require", *own))
+    url = f"{pooler.url}?ssl=verify-full&sslrootcert={files}"
+    assert await most_inside([(await pg.at(f"{url}/good")).lock("a")]) == 1
+    with pytest.raises(ServerUnreachable, match="certificate"):
+        await (await pg.at(f"{url}/bad")).lock("a").try_acquire()
+    for wrong in (":wrong", ""):
+        with pytest.raises(NotAllowedError, match="password"):
+            await (await pg.at(f"{url}/good".replace(":se%2Fcret", wrong))).lock("a").try_acquire()
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "postgres://postgres:p@ss@localhost:{port}",
+        "postgresql+asyncpg://postgres@127.0.0.1:{port}/?ssl=prefer&prepared_statement_cache_size=0",
+        "postgresql+psycopg://postgres@/postgres?host=127.0.0.1:{port}&host=127.0.0.1:1",
+        "postgresql://?host=127.0.0.1&port={port}&user=postgres&connect_timeout=3&options=-c%20jit=0",
+        "postgresql://postgres@127.0.0.1:{silent},[::1]:1,127.0.0.1:{port}/postgres",
+        "postgresql://postgres@/postgres?host=127.0.0.1,127.0.0.1&port={silent},{port}",
+    ],
+)
+async def test_url_of_asyncpg_or_sqlalchemy_is_taken(pg: PostgresWorld, url: str) -> None:
+    _, way = await pg.behind_proxies()
+    way.black_hole()
+    locks = await pg.at(url.format(port=pg.port, silent=way.proxy.port))
+    async with locks.lock("a", wait_timeout=10):
+        assert await pg.value("a")
+
+
+FORKS = """
+import asyncio, os, sys, aiodlock
+locks, loop = aiodlock.LockClient.from_url(sys.argv[1]), asyncio.new_event_loop()
+lease = loop.run_until_complete(locks.lock("a").acquire())
+if not os.fork():
+    sys.exit(asyncio.run(locks.lock("a").try_acquire()))
+assert os.wait()[1] == 0
+assert loop.run_until_complete(lease.release())
+loop.run_until_complete(locks.aclose())
+"""
+
+
+async def test_forked_child_leaves_the_parents_connection_alone(pg: PostgresWorld) -> None:
+    _, way = await pg.behind_proxies()
+    url = pg.url_at(way.proxy.port)
+    process = await asyncio.create_subprocess_exec(sys.executable, "-c", FORKS, url)
+    assert await process.wait() == 0
+    assert way.proxy.connections == 2
