@@ -35,6 +35,7 @@ from ..requests import insist
 from .batches import BATCH_MAX, Batches
 from .database import Database
 from .health import examined
+from .lookout import Lookout
 from .verbs import Acquire, Call, Own, Release, key_of
 
 _log = logging.getLogger("aiodlock")
@@ -52,6 +53,7 @@ class PostgresStore:
         self._database = database
         self._prefix = prefix
         self._ours: dict[str, Recipient] = {}  # Bound: as many as acquire.
+        self._lookout = Lookout(self._ours)
         self._batches = Batches(
             database, self, channel=f"aiodlock_{client_id}", request_timeout=request_timeout
         )
@@ -74,6 +76,8 @@ class PostgresStore:
             case ["refused", value, _, ttl_left, place, waiters, last_fencing_token]:
                 if recipient:
                     recipient.refuse(last_fencing_token, clock.deadline(call.sent_at, alive_ms))
+                    if self._batches.is_pooled:
+                        self._lookout.refused(call.name, acquisition.token, last_fencing_token)
                 return Refused(value, max(0.0, ttl_left), place, waiters)
         raise _in_vain(acquisition, *answer)
 
@@ -171,6 +175,7 @@ class PostgresStore:
         return await examined(self._database, within)
 
     async def aclose(self) -> None:
+        self._lookout.close()
         await self._batches.aclose()
 
     # Waiters, and the messages to them.

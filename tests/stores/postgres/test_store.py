@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from aiodlock import Lock, NameTakenError, NotAllowedError, ServerUnreachable
+from aiodlock import Backoff, Lock, NameTakenError, NotAllowedError, ServerUnreachable
 from aiodlock.testing import LockServer
 from tests.contract import SOON_S, dying_waiter, hears, two, waiters
 from tests.holders import begin_to_hear
@@ -178,6 +178,16 @@ async def test_serializable_default_beside_a_long_transaction_fails_no_call(
         assert await most_inside([locks.semaphore("b", permits=3) for locks in clients] * 8) == 3
     assert await pg.left() == []
     assert caplog.text.count("waiters poll instead") == 3 * is_pooled
+
+
+async def test_first_waiter_behind_a_pooler_asks_before_its_own_time(pg: PostgresWorld) -> None:
+    pooler = await pg.enter_async_context(PgBouncer(pg.port))
+    ours, others = await pg.new(), await pg.at(pooler.url)
+    async with ours.lock("a"):
+        seldom = Backoff(initial=9, maximum=9)
+        waiting = asyncio.create_task(others.lock("a", retry=seldom).acquire())
+        await until(lambda: waiters(ours, 1))
+    await (await asyncio.wait_for(waiting, SOON_S)).release()
 
 
 async def test_pooler_in_session_mode_passes_messages_on(pg: PostgresWorld) -> None:

@@ -28,6 +28,16 @@ BEGIN
     || set_config('lock_timeout', '2s', true);  -- A call that was given up must not act much later.
 
   FOREACH _c SLICE 1 IN ARRAY _calls LOOP
+    -- The hot path: a plain lock that nobody waits for. What follows it would do the same.
+    IF _c[1] = 'release' AND _c[4:6] = '{"",0,0}' THEN
+      UPDATE aiodlock_lease SET ends = 'epoch' WHERE name = _c[2] AND seat = '' AND waiters = 0
+        AND starts_with(value, _c[3] || '/') AND ends > clock_timestamp();
+      IF FOUND THEN
+        _all := _all || '["ours", null]'::json;
+        CONTINUE;
+      END IF;
+    END IF;
+
     WHILE _c[1] NOT IN ('inspect', 'names') LOOP  -- Twice for a new name.
       SELECT * INTO _row FROM aiodlock_lease WHERE name = _c[2] AND seat = '' FOR NO KEY UPDATE;
       EXIT WHEN FOUND;
