@@ -37,6 +37,7 @@ URL_IN_DOCUMENTS = "redis://localhost:6379"
 # `url`. The blocks of these pages are deep.
 PAGES_OF_STORES: dict[str, tuple[str, str]] = {
     "zookeeper.md": ("zookeeper://localhost:2181", "tests.stores.zookeeper.server:ZooKeeperServer"),
+    "postgres.md": ("postgresql://app@localhost/shop", "aiodlock.testing:postgres_server"),
 }
 DEEP_FILE = "\npytestmark = pytest.mark.deep\n"
 # They take far longer than the number of their tests says.

@@ -91,6 +91,7 @@ nav:
       - Lock in a FastAPI route: how-to/fastapi.md
       - Lock in Django and Celery: how-to/django-and-celery.md
       - Lock in Taskiq, arq and SAQ: how-to/workers.md
+      - Locks in PostgreSQL: how-to/postgres.md
       - Run it in a container: how-to/in-a-container.md
       - Wait for a lock, or give up: how-to/wait-or-try.md
       - Options: reference/options.md

@@ -28,7 +28,7 @@ IN_SQL: Final = ("INSERT, no expiry", "expiry, plain DELETE", "aiodlock")
 def lock_of(
     name: str, url: str, prefix: str
 ) -> Callable[[], AbstractAsyncContextManager[Lease | None]]:
-    """One of `LOCKS`, to be held in `async with lock():`."""
+    """One of `LOCKS` or `IN_SQL`, to be held in `async with lock():`."""
     if name == "aiodlock":
         return partial(LockClient.from_url(url, prefix=prefix).lock, name, ttl=TTL_S)
     ttl_ms = None if name.endswith("no expiry") else round(TTL_S * 1000)

@@ -94,12 +94,15 @@ async def test_no_write_is_lost_under_leases_that_run_out(pg: PostgresWorld) -> 
     async def work() -> None:
         async with over_asyncpg(pg.url) as desk:
             while len(commits) < 8:
-                lease = await locks.lock("a", ttl=0.05, auto_extend=False).acquire()
+                # Not from the queue: a lease that is handed over stands for a second.
+                if not (lease := await locks.lock("a", ttl=0.1, auto_extend=False).try_acquire()):
+                    await asyncio.sleep(0.02)
+                    continue
                 with suppress(LeaseLostError):
                     async with desk.transaction():
                         await lease.guard(desk.connection)
                         n = await desk.value("SELECT n FROM total")
-                        await asyncio.sleep(0.12)
+                        await asyncio.sleep(0.2)
                         await desk.rows(f"UPDATE total SET n = {n + 1}")
                     commits.append(n)
 
