@@ -6,7 +6,6 @@ import asyncio
 import sys
 import tempfile
 from collections.abc import Sequence
-from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -168,7 +167,7 @@ async def test_serializable_default_beside_a_long_transaction_fails_no_call(
     """A call that failed would leave a tombstone."""
     await pg.admin.execute("ALTER ROLE postgres SET default_transaction_isolation = serializable")
     pg.push_async_callback(pg.admin.execute, "ALTER ROLE postgres RESET ALL")
-    place = await pg.enter_async_context(PgBouncer(pg.port) if is_pooled else nullcontext(pg))
+    place = await pg.enter_async_context(PgBouncer(pg.port)) if is_pooled else pg
     clients = [await pg.at(place.url, request_timeout=20, ttl=5) for _ in range(3)]
     async with pg.admin.transaction(isolation="repeatable_read"):
         await pg.admin.execute("SELECT FROM aiodlock_lease")
@@ -200,7 +199,7 @@ async def test_pooler_in_session_mode_passes_messages_on(pg: PostgresWorld) -> N
 async def test_tls_and_password_are_checked(pg: PostgresWorld) -> None:
     """By way of PgBouncer: the server of the wheel has no TLS."""
     files, authority = Path(pg.enter_context(tempfile.TemporaryDirectory())), trustme.CA()
-    files.chmod(0o755)
+    await asyncio.to_thread(files.chmod, 0o755)
     authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(files / "own")
     authority.cert_pem.write_to_path(files / "good")
     trustme.CA().cert_pem.write_to_path(files / "bad")
