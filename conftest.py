@@ -38,6 +38,7 @@ URL_IN_DOCUMENTS = "redis://localhost:6379"
 PAGES_OF_STORES: dict[str, tuple[str, str]] = {
     "zookeeper.md": ("zookeeper://localhost:2181", "tests.stores.zookeeper.server:ZooKeeperServer"),
     "postgres.md": ("postgresql://app@localhost/shop", "aiodlock.testing:postgres_server"),
+    "etcd.md": ("etcd://a:2379,b:2379,c:2379", "tests.stores.etcd.server:EtcdServer"),
 }
 DEEP_FILE = "\npytestmark = pytest.mark.deep\n"
 # They take far longer than the number of their tests says.

@@ -116,6 +116,7 @@ nav:
           - See and break locks: how-to/see-and-break-locks.md
           - Several servers (a quorum): how-to/several-nodes.md
           - Lock on ZooKeeper: how-to/zookeeper.md
+          - Lock on etcd: how-to/etcd.md
       - Move from another lock:
           - From redis-py, by one line: how-to/move-from-redis-py.md
           - From other libraries: how-to/move-from.md

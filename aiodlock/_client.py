@@ -127,6 +127,7 @@ class LockClient:
         `memory://` runs on fakeredis in this process, for tests; clients with the same
         `memory://<word>` share one memory, and `memory://` alone is shared with nobody.
         `zookeeper://user:password@a:2181,b:2181/path` is ZooKeeper; `zookeepers://` with TLS.
+        `etcd://user:password@a:2379,b:2379` names members of etcd; `etcds://` is with TLS.
 
         Args:
             url: Where the server is.

@@ -32,6 +32,10 @@ from aiodlock._kinds.share import listing as _listing
 from aiodlock._kinds.share import member as _member
 from aiodlock._kinds.share import serving as _serving
 from aiodlock._stores import redis as _store
+from aiodlock._stores.etcd import operators as _etcd_operators
+from aiodlock._stores.etcd import store as _etcd_store
+from aiodlock._stores.etcd import watch as _etcd_watch
+from aiodlock._stores.etcd.gateway import read_answer
 from aiodlock._stores.handoff import Recipient
 from aiodlock._stores.postgres.verbs import key_of as postgres_key_of
 from aiodlock._stores.redis import connect as _source

@@ -13,6 +13,8 @@ _FOLDERS: Final[dict[str, str]] = {
     "zookeepers": "zookeeper",
     "postgres": "postgres",
     "postgresql": "postgres",
+    "etcd": "etcd",
+    "etcds": "etcd",
 }
 
 

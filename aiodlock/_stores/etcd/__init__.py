@@ -1,0 +1,1 @@
+"""Locks on etcd, over its JSON gateway. Read `store`, then `place`."""

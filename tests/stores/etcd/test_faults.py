@@ -1,0 +1,289 @@
+"""One member: late copies, watches that fail, names that are kept, crowds."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import multiprocessing
+import time
+from typing import Any
+
+import pytest
+
+from aiodlock import Lease, LockClient, NotAllowedError
+from tests.contract import SOON_S, two, value_of, waiters
+from tests.holders import begin_to_hear, hears
+from tests.private import NoAnswer, _etcd_store, _etcd_watch
+from tests.steps import cancel_at_every_step
+from tests.stores.etcd.server import EtcdServer, EtcdWorld, b64
+from tests.until import until
+
+pytestmark = pytest.mark.deep
+
+
+def store_of(locks: LockClient) -> Any:
+    return locks._bound().store
+
+
+async def queued(locks: LockClient) -> asyncio.Task[Lease]:
+    """A waiter for "a" who sleeps, and relies on the watch."""
+    await begin_to_hear(locks)
+    waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
+    await until(lambda: store_of(locks)._watch._following)
+    return waiting
+
+
+class LateCopy:
+    """Takes the next write of a client away, with its connection; etcd gets it when we say so."""
+
+    def __init__(self, locks: LockClient) -> None:
+        self._etcd = store_of(locks)._etcd
+        self._etcd.ask = self._ask
+
+    async def _ask(self, call: str, body: Any, **options: Any) -> Any:
+        if "request_put" not in str(body):
+            return await type(self._etcd).ask(self._etcd, call, body, **options)
+        del self._etcd.ask
+        self._body = body
+        raise NoAnswer("it is still on its way")
+
+    async def arrive(self) -> None:
+        with contextlib.suppress(NoAnswer):
+            await self._etcd.ask("kv/txn", self._body)
+
+
+async def test_acquire_that_arrives_after_the_release_takes_nothing(world: EtcdWorld) -> None:
+    locks = await world.new()
+    copy = LateCopy(locks)
+    assert await (await locks.lock("a").acquire(wait_timeout=5)).release()
+    await copy.arrive()
+    assert await world.left() == []
+
+
+async def test_extension_that_arrives_after_a_longer_one_shortens_nothing(world: EtcdWorld) -> None:
+    locks = await world.new()
+    async with locks.lock("a") as lease:
+        copy = LateCopy(locks)
+        await lease.extend(60)
+        await lease.extend(600)
+        await copy.arrive()
+        assert min(await world.lives_s()) > 500
+
+
+async def test_release_that_was_repeated_is_no_loss(world: EtcdWorld) -> None:
+    locks, way = await world.behind_proxies()
+    async with locks.lock("a") as lease:
+        lost = way.lose_replies("release")
+    assert (lost(), lease.state, await world.left()) == (1, "released", [])
+
+
+@pytest.mark.parametrize("call", [b"lease/grant", b"DESCEND", b"timetolive", b"/watch", b"LESS"])
+async def test_waiter_who_loses_any_reply_gets_the_lock(world: EtcdWorld, call: bytes) -> None:
+    others, (locks, way) = await world.new(), await world.behind_proxies()
+    async with others.lock("a"):
+        fault = way.proxy.drop_replies(matching=call, close=True)
+        waiting = asyncio.create_task(locks.lock("a", auto_extend=False).acquire(wait_timeout=20))
+        await until(lambda: hears(locks) and store_of(locks)._watch._following, 10)
+    async with await waiting as lease:
+        assert (fault.hits, await world.value("a")) == (1, value_of(lease))
+        assert min(await world.lives_s()) > 20
+    assert await world.left() == []
+
+
+async def test_waiter_joins_though_its_calls_together_take_longer_than_one_may(
+    world: EtcdWorld,
+) -> None:
+    others, (locks, way) = await world.new(), await world.behind_proxies(request_timeout=0.5)
+    async with others.lock("a"):
+        way.proxy.delay_replies(0.3, b"request_put")
+        waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
+        await until(lambda: store_of(locks)._watch._following, 10)
+        way.heal()
+    assert await (await waiting).release()
+
+
+async def test_every_other_call_cancelled_anywhere_leaves_nothing(world: EtcdWorld) -> None:
+    locks = await world.enter_async_context(LockClient.from_url(world.url_at(world.port)))
+
+    async def use() -> None:
+        async with locks.all("a", "b") as leases:
+            await leases["a"].extend(60)
+            await locks.lock("a").inspect()
+
+    async def is_empty() -> bool:
+        return not await world.left()
+
+    assert (await cancel_at_every_step(use, lambda: until(is_empty))).steps >= 5
+
+
+async def test_lives_are_used_again_replaced_when_revoked_and_ended_at_last(
+    world: EtcdWorld,
+) -> None:
+    async def lives() -> set[str]:
+        return {life["ID"] for life in (await world.ask("lease/leases")).get("leases", ())}
+
+    before, locks = await lives(), await world.new()
+    for _ in range(3):
+        await (await locks.lock("a").acquire()).release()
+    (spare,) = await lives() - before
+    await world.ask("lease/revoke", ID=spare)
+    assert await (await locks.lock("a").acquire(wait_timeout=0)).release()
+    await locks.aclose()
+    assert await lives() <= before
+
+
+async def test_what_etcd_cannot_do_is_refused_and_the_lease_stands(world: EtcdWorld) -> None:
+    async with (await world.new()).lock("a") as lease:
+        with pytest.raises(NotAllowedError, match="too large lease TTL"):
+            await lease.extend(1e11)
+        with pytest.raises(RuntimeError, match="no hand_over"):
+            await lease.hand_over(within=5)
+        assert await lease.extend() > 20
+
+
+# The watch.
+
+
+async def test_hand_off_needs_no_request(world: EtcdWorld) -> None:
+    others, (locks, way) = await world.new(), await world.behind_proxies()
+    async with others.lock("a"):
+        waiting = await queued(locks)
+        asked = way.proxy.delay_requests(0, n=None)
+    async with await waiting:
+        assert asked.hits == 0
+
+
+@pytest.mark.parametrize("news", ["heard", "forgotten", "cut off"])
+async def test_waiter_whose_key_was_deleted_is_not_handed_the_lock(
+    world: EtcdWorld, news: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It begins anew, with a key that stands."""
+    others, (locks, way) = await world.new(), await world.behind_proxies()
+    if news == "forgotten":
+        monkeypatch.setattr(_etcd_watch, "_GONE_MAX", 1)
+    async with others.lock("a"):
+        waiting = await queued(locks)
+        way.black_hole()
+        await world.ask("kv/deleterange", key=(await world.keys("a"))[1]["key"])
+        way.proxy.heal(deliver=news != "cut off")
+    async with await waiting as lease:
+        assert await world.value("a") == value_of(lease)
+
+
+async def test_release_that_is_heard_before_the_answer_to_the_look_counts(world: EtcdWorld) -> None:
+    others, (locks, way) = await world.new(), await world.behind_proxies()
+    await begin_to_hear(locks)
+    async with others.lock("a"):
+        looks = way.proxy.delay_replies(0.3, b"DESCEND")
+        waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
+        await until(lambda: looks.hits and waiters(others, 1))
+    async with await waiting:
+        assert looks.hits == 1
+
+
+async def test_watch_that_went_silent_costs_a_poll_and_is_given_up(world: EtcdWorld) -> None:
+    others, locks = await two(world)
+    async with others.lock("a"):
+        waiting = await queued(locks)
+        store_of(locks)._etcd._stream._writer.transport.pause_reading()
+    await (await waiting).release()
+    await until(lambda: not hears(locks), 5)
+    await begin_to_hear(locks)
+
+
+async def test_watch_ends_when_nobody_waits(
+    world: EtcdWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_etcd_watch, "_UNUSED_S", 0.5)
+    locks = await world.new(prefix="")
+    await begin_to_hear(locks)
+    await until(store_of(locks)._watch._task.done)
+
+
+# Names that stay taken.
+
+
+@pytest.mark.parametrize(("closes", "late_s"), [(False, SOON_S), (True, 2 + SOON_S)])
+async def test_kept_name_is_never_free_early(world: EtcdWorld, closes: bool, late_s: float) -> None:
+    """On time while its client lives; else when etcd's whole seconds are over."""
+    ours, others = await two(world)
+    began = time.monotonic()
+    await (await ours.lock("a", ttl=1, hold_at_least=2.05).acquire()).release()
+    if closes:
+        await ours.aclose()
+    async with others.lock("a").acquire(wait_timeout=10):
+        assert 2.05 <= time.monotonic() - began < 2.05 + late_s
+
+
+async def test_kept_name_and_key_of_another_library_can_be_broken(world: EtcdWorld) -> None:
+    lock = (await world.new()).lock("a", hold_at_least=600)
+    await (await lock.acquire()).release()
+    await world.ask("kv/put", key=b64("aiodlock:a/forever"))
+    assert await lock.break_lock()
+    assert (await lock.inspect())[:3] == (True, "forever", None)
+    assert await lock.break_lock()
+    assert await world.left() == []
+
+
+async def test_lock_of_etcdctl_stands_in_the_same_queue(world: EtcdWorld) -> None:
+    locks, life = await world.new(), await world.ask("lease/grant", TTL=30)
+    async with locks.lock("a"):
+        theirs = asyncio.create_task(
+            world.ask("lock/lock", name=b64("aiodlock:a"), lease=life["ID"])
+        )
+        await until(lambda: waiters(locks, 1))
+        assert not theirs.done()
+    await theirs
+    assert await locks.lock("a").try_acquire() is None
+
+
+# Many tasks, other processes.
+
+
+async def test_crowd_goes_one_by_one_over_few_connections(
+    world: EtcdWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Those who are too many wait in the client."""
+    monkeypatch.setattr(_etcd_store, "_QUEUED_MAX", 20)
+    locks, way = await world.behind_proxies()
+    seen: list[tuple[int, int]] = []
+
+    async def work() -> None:
+        async with locks.lock("a").acquire(wait_timeout=60) as lease:
+            told = await locks.lock("a").inspect()
+            assert told.fencing_token == lease.fencing_token
+            seen.append((told.waiters, way.proxy.open_connections))
+
+    await asyncio.gather(*(work() for _ in range(100)))
+    assert max(map(max, seen)) < 30
+    assert (await world.left(), store_of(locks)._lines) == ([], {})
+
+
+async def test_releases_share_a_request_and_each_has_its_own_answer(world: EtcdWorld) -> None:
+    locks, way = await world.behind_proxies()
+    leases = [await locks.lock(name).acquire() for name in "abcd"]
+    await world.delete("c")
+    assert await asyncio.gather(*map(Lease.release, leases)) == [True, True, False, True]
+    leases = [await locks.lock(name).acquire() for name in "abcd"]
+    fault = way.proxy.drop_replies(matching=b"request_delete_range", close=True)
+    await asyncio.gather(*map(Lease.release, leases))
+    assert (fault.hits, await world.left()) == (1, [])
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+async def test_client_goes_on_after_a_fork_and_after_its_close(etcd: EtcdServer) -> None:
+    locks = LockClient.from_url(etcd.url)
+
+    async def in_child() -> None:
+        async with locks, locks.lock("the child's"):
+            assert await locks.lock("the parent's").try_acquire() is None
+
+    for _ in range(2):
+        async with locks, locks.lock("the parent's") as lease:
+            child = multiprocessing.get_context("fork").Process(
+                target=lambda: asyncio.run(in_child())
+            )
+            child.start()
+            await asyncio.to_thread(child.join, 20)
+            assert child.exitcode == 0
+            assert await lease.extend() > 20
