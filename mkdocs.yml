@@ -1,7 +1,7 @@
 # Built by zensical: `nox -s docs`, or `uv run --group docs zensical serve` while writing.
 # Pages load nothing from third parties: no web fonts, no scripts from a CDN, drawings as SVG files.
 site_name: aiodlock
-site_description: Distributed locks for asyncio, on Redis and Valkey.
+site_description: Distributed locks for asyncio, on Redis, Valkey, PostgreSQL, etcd and ZooKeeper.
 copyright: MIT licence
 strict: true
 
@@ -115,8 +115,8 @@ nav:
           - Logs, metrics and traces: how-to/watch-it-run.md
           - See and break locks: how-to/see-and-break-locks.md
           - Several servers (a quorum): how-to/several-nodes.md
-          - Lock on ZooKeeper: how-to/zookeeper.md
           - Lock on etcd: how-to/etcd.md
+          - Lock on ZooKeeper: how-to/zookeeper.md
       - Move from another lock:
           - From redis-py, by one line: how-to/move-from-redis-py.md
           - From other libraries: how-to/move-from.md

@@ -1,4 +1,4 @@
-"""Distributed locks for asyncio, on Redis and Valkey.
+"""Distributed locks for asyncio, on Redis, Valkey, PostgreSQL, etcd and ZooKeeper.
 
 To read the code, follow a name down: `_client` makes a lock (`_core/lock`), whose acquisition
 (`_core/session`) waits (`_core/waiting`) until the store (`_stores/redis/store`) grants it: by a

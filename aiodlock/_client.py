@@ -66,6 +66,9 @@ _CLOSE_S: Final = BLOCKS_S + 1.0
 class LockClient:
     """Makes locks on one Redis or Valkey, over two connections however many there are.
 
+    `from_url` also takes PostgreSQL, etcd and ZooKeeper. Where a method counts script calls,
+    it speaks of Redis.
+
     Constructing needs no running event loop: the client binds to the loop of its first await.
     `async with client` closes it at the end; it may then be entered again, in another loop too.
 
@@ -121,9 +124,11 @@ class LockClient:
         label: str | None = None,
         observer: Observer | None = None,
     ) -> Self:
-        """A client with a connection pool of its own, which it closes.
+        """A client with connections of its own, which it closes; the scheme chooses the store.
 
         `redis://`, `rediss://` and `unix://` as redis-py reads them, its options in the query.
+        `postgresql://` as asyncpg or SQLAlchemy do. `etcd://a,b,c` and `zookeeper://a,b,c/path`;
+        with TLS, `etcds://` and `zookeepers://`.
         `memory://` runs on fakeredis in this process, for tests; clients with the same
         `memory://<word>` share one memory, and `memory://` alone is shared with nobody.
         `zookeeper://user:password@a:2181,b:2181/path` is ZooKeeper; `zookeepers://` with TLS.
@@ -141,7 +146,7 @@ class LockClient:
         Raises:
             TypeError, ValueError: An argument is not what is allowed; the words never have a part
                 of the URL.
-            RuntimeError: `memory://` without fakeredis.
+            RuntimeError: `memory://` without fakeredis, or `postgresql://` without asyncpg.
         """
         return cls(
             _stores.opener_of(url),  # type: ignore[arg-type]

@@ -61,7 +61,8 @@ class _Parser(argparse.ArgumentParser):
 
 def _parser() -> argparse.ArgumentParser:
     parser = _Parser(
-        prog="aiodlock", description="Distributed locks on Redis and Valkey, for asyncio."
+        prog="aiodlock",
+        description="Distributed locks on Redis, Valkey, PostgreSQL, etcd and ZooKeeper.",
     )
     parser.add_argument("--version", action="version", version=_version())
     subparsers = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)

@@ -63,8 +63,9 @@ def add_connection_options(parser: argparse.ArgumentParser) -> None:
         "--url",
         action="append",
         metavar="URL",
-        help="the server: redis://host:6379/0, rediss://... or unix://...; given three times or"
-        " more, a quorum of independent servers. Default: AIODLOCK_URL, with a space or a comma"
+        help="the server: redis://host:6379/0, rediss://, unix://, postgresql://, etcd:// or"
+        " zookeeper://; three or more of Redis are a quorum of independent servers."
+        " Default: AIODLOCK_URL, with a space or a comma"
         " between several. A password belongs there: everybody on the machine can read the"
         " options of a command",
     )

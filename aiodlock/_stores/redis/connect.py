@@ -56,7 +56,8 @@ def of_server(url: str) -> Redis:
     except (AttributeError, LookupError, TypeError, ValueError, RedisError):
         raise ValueError(
             f"not the URL of a server. Allowed is {_ALLOWED}; special characters in a password are "
-            "percent-encoded, options after ? are those of redis-py"
+            "percent-encoded, options after ? are those of redis-py. Outside a quorum there are "
+            "also postgresql://, etcd:// and zookeeper://"
         ) from None
     return redis
 
