@@ -93,9 +93,9 @@ class Block:
         is_our_cancel = False
         failures: list[Exception | None] = [None] * len(holds)
         try:
-            is_our_cancel = await self.take_back(error)
+            is_our_cancel = self._shared is not None and await self.take_back(error)
             if is_last:
-                failures = await _let_go(holds)
+                failures = [await holds[0].let_go()] if len(holds) == 1 else await _let_go(holds)
         except asyncio.CancelledError as cancelled:
             if error is None or is_our_cancel or isinstance(error, asyncio.CancelledError):
                 for hold in holds:
@@ -166,8 +166,6 @@ def begin_releases(holds: Sequence[Hold]) -> list[asyncio.Task[Exception | None]
 
 async def _let_go(holds: Sequence[Hold]) -> list[Exception | None]:
     """Release them at once; why each could not be released, if it could not."""
-    if len(holds) == 1:
-        return [await holds[0].let_go()]
     releases = begin_releases(holds)
     try:
         await asyncio.wait(releases)

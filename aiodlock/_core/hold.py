@@ -96,12 +96,10 @@ class Hold:
         self._acquisition = acquisition
         self.name = acquisition.name
         self.token = acquisition.token  # The owner token.
-        self.granting = Granting(acquisition, granted.value)
+        self._value = granted.value
         self.options = options
         self.fencing_token = granted.fencing_token
-        self.validity = Validity(
-            granted.deadline, auto_extend=options.auto_extend, max_hold=options.max_hold
-        )
+        self.validity = Validity(granted.deadline, options.auto_extend, options.max_hold)
         self.cancels_blocks = options.on_lost == "cancel"
         self.loop = keeper.loop
         if options.hold_at_least is not None:
@@ -110,6 +108,11 @@ class Hold:
         if observed is not None:
             self.validity.observed = observed
             observed.acquired(granted.fencing_token, self.validity.left)
+
+    @property
+    def granting(self) -> Granting:
+        """It, as the store knows it."""
+        return Granting(self._acquisition, self._value)
 
     @property
     def background(self) -> Background:
@@ -452,29 +455,20 @@ class Hold:
         else:
             observed.released()
 
-    async def _release(self) -> Released:
+    async def _release(self, *, has_caller: bool = True) -> Released:
         """Give it up, however often the caller is cancelled; without an answer it goes on."""
         self.retire()
         ending = self._keeper.stop(self)
-        released = None
-        try:
-            released = await self._give_up()
-            if ending is not None:  # It is cancelled: one turn of the loop.
-                await asyncio.wait((ending,))
-            return released
-        except asyncio.CancelledError:
-            await self.background.finish(self._give_up(), "releasing", self.name)
-            raise
-        finally:
-            if self.validity.observed is not None:
-                self._tell_end(released)
-
-    async def _give_up(self) -> Released:
-        options = self.options
+        options, released = self.options, None
         try:
             released = await self._keeper.store.release(
                 self._acquisition, within=options.request_timeout, keep_until=self._keep_until
             )
+            self.is_gone = True
+            self._keeper.forget(self)
+            if ending is not None:  # It is cancelled: one turn of the loop.
+                await asyncio.wait((ending,))
+            return released
         except NoAnswer:
             go_on_releasing(
                 self._keeper,
@@ -484,9 +478,14 @@ class Hold:
                 keep_until=self._keep_until,
             )
             raise
-        self.is_gone = True
-        self._keeper.forget(self)
-        return released
+        except asyncio.CancelledError:
+            if has_caller:
+                again = self._release(has_caller=False)
+                await self.background.finish(again, "releasing", self.name)
+            raise
+        finally:
+            if has_caller and self.validity.observed is not None:
+                self._tell_end(released)
 
 
 def go_on_releasing(

@@ -32,7 +32,7 @@ class Kind:
     def acquisition(self, name: str, holder: str, number: int) -> Acquisition:
         """A new one of *holder*; *number* makes its owner token unique."""
         token = names.owner_token(holder, number) + self.tail
-        return Acquisition(name, token, is_shared=self.tail != "")
+        return Acquisition(name, token, self.tail != "")
 
     def lease(self, hold: Hold) -> Lease:
         """What the user gets."""
@@ -60,13 +60,14 @@ class Kind:
         Raises:
             RuntimeError: It would.
         """
-        task = running_task()
-        theirs = [hold for hold in own if standing.startswith(f"{hold.token}/")]
-        if is_endless and any(hold.is_endless and hold.task is task for hold in theirs):
-            raise RuntimeError(
-                f"this task holds the lock {acquisition.name!r} already and would wait for itself "
-                "for ever; a lock with reentrant=True may be entered again by its holder's task"
-            )
+        for hold in own:
+            is_behind_itself = hold.task is running_task() and standing.startswith(f"{hold.token}/")
+            if is_behind_itself and is_endless and hold.is_endless:
+                raise RuntimeError(
+                    f"this task holds the lock {acquisition.name!r} already and would wait for "
+                    "itself for ever; a lock with reentrant=True may be entered again by its "
+                    "holder's task"
+                )
 
 
 EXCLUSIVE: Final = Kind()

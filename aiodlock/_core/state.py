@@ -34,10 +34,10 @@ class Validity:
     is_final = False  # No extension is to follow: max_hold, or it is not ours.
     _is_asking = False  # An extension went out, and none was answered since.
 
-    def __init__(self, deadline: float, *, auto_extend: bool, max_hold: float | None) -> None:
+    def __init__(self, deadline: float, auto_extend: bool, max_hold: float | None) -> None:
         self._ends_at = math.inf if max_hold is None else clock.now() + max_hold
         self._answered = deadline
-        self.deadline = min(deadline, self._ends_at)
+        self.deadline = deadline if max_hold is None else min(deadline, self._ends_at)
         """Instant on our clock until which the lease may be believed in."""
         self._auto_extend = auto_extend
 

@@ -35,7 +35,7 @@ class Acquisition:
     traces: Any = None
 
     def __init__(
-        self, name: str, token: str, *, is_shared: bool = False, was_sent: bool = False
+        self, name: str, token: str, is_shared: bool = False, *, was_sent: bool = False
     ) -> None:
         self.name = name
         self.token = token

@@ -19,8 +19,8 @@ import logging
 import math
 import os
 import random
-from collections.abc import Coroutine
-from typing import Any, Final, Protocol
+from collections.abc import Awaitable
+from typing import Final, Protocol
 
 from . import clock, names
 from .errors import LockTimeout, ServerUnreachable
@@ -129,9 +129,16 @@ class Waiting:
             NotAllowedError, NameTakenError: Waiting is no use.
             RuntimeError: The client was closed; or two nodes of a quorum are one server.
         """
+        self._enlist()
         is_last = False
         while True:
-            if granted := await self._ask() or self._take_grant():
+            asked_at = clock.now()
+            answer: Granted | Refused | NoAnswer
+            try:
+                answer = await self._ask(asked_at)
+            except NoAnswer as error:
+                answer = error
+            if granted := self._hear(answer, asked_at) or self._take_grant():
                 return granted
             # Without an end, an answer makes the wait go on, however long the silence was.
             if is_last and (self._ends_at < math.inf or self._is_over()):
@@ -147,20 +154,22 @@ class Waiting:
                 return granted
             is_last = self._is_over()
 
-    async def _ask(self) -> Granted | None:
-        """One try, and what it says about the wait."""
-        asked_at = clock.now()
+    def _enlist(self) -> None:
+        """Before the first try."""
+
+    def _ask(self, now: float) -> Awaitable[Granted | Refused]:
+        """One try."""
         self._is_poked = False
-        answer: Granted | Refused | NoAnswer
-        try:
-            answer = await self._store.acquire(
-                self.acquisition,
-                ttl_ms=self._lives.ttl_ms,
-                alive_ms=0 if self._is_one_try else self._lives.alive_ms,
-                within=self._within(asked_at),
-            )
-        except NoAnswer as error:
-            answer = error
+        left = self._ends_at - now
+        return self._store.acquire(
+            self.acquisition,
+            ttl_ms=self._lives.ttl_ms,
+            alive_ms=0 if self._is_one_try else self._lives.alive_ms,
+            within=min(self._options.request_timeout, left if left > 0 else LAST_TRY_S),
+        )
+
+    def _hear(self, answer: Granted | Refused | NoAnswer, asked_at: float) -> Granted | None:
+        """What a try says about the wait."""
         if isinstance(answer, Granted):
             if answer.deadline > clock.now():
                 return answer
@@ -186,10 +195,6 @@ class Waiting:
     def _take_grant(self) -> Granted | None:
         """What was handed over meanwhile."""
         return None
-
-    async def _rest(self) -> None:
-        """Between two tries."""
-        await self._sleep(self._pause())
 
     def _pause(self) -> float:
         """Seconds until the next try."""
@@ -217,26 +222,18 @@ class Waiting:
     def _is_woken(self) -> bool:
         return self._is_closed
 
-    async def _sleep(self, pause: float) -> None:
-        """Until woken, at most *pause* seconds, never beyond the end."""
-        pause = min(pause, self._ends_at - clock.now())
+    async def _rest(self) -> None:
+        """Between two tries: until woken, for one pause at most, never beyond the end."""
+        pause = min(self._pause(), self._ends_at - clock.now())
         if self._is_woken or pause <= 0:
             return
         self._tell_of_a_long_wait()
         self._wake = asyncio.get_running_loop().create_future()
-        try:
-            await rest(self._wake, pause)
-        finally:
-            self._wake = None
+        await rest(self._wake, pause)
 
     def _raise_if_closed(self) -> None:
         if self._is_closed:
             raise closed_error(self.acquisition.name)
-
-    def _within(self, now: float) -> float:
-        """Seconds that a try may take which begins *now*."""
-        left = self._ends_at - now
-        return min(self._options.request_timeout, left if left > 0 else LAST_TRY_S)
 
     def _is_over(self) -> bool:
         if self._ends_at < math.inf:
@@ -294,10 +291,9 @@ class QueuedWait(Waiting):
         if self._failures == 0:
             self._rouse()
 
-    def run(self) -> Coroutine[Any, Any, Granted]:
+    def _enlist(self) -> None:
         if not self._is_one_try:
             self._store.enlist(self.acquisition.token, self)
-        return super().run()
 
     def _begin_to_wait(self, refused: Refused) -> None:
         super()._begin_to_wait(refused)

@@ -44,9 +44,10 @@ class Watchdogs:
         self._wake_step = math.inf
 
     def watch(self, hold: Hold) -> None:
-        """From now on look after *hold*."""
-        if not hold.options.auto_extend:
-            self._awake[hold.token] = Watchdog(hold, self)
+        """From now on look after *hold*: it rests, unless it is over or not to be extended."""
+        if not (hold.options.auto_extend and hold.wants_extension()):
+            if hold.validity.is_open:
+                self._awake[hold.token] = Watchdog(hold, self)
         elif hold.validity.left > 10 * _YOUNG_S:
             self._young[hold.token] = hold
             if self._growing is None:
@@ -119,7 +120,7 @@ class Watchdogs:
                 kind = asked.ttl_ms, math.frexp(hold.validity.left)[1]
                 due.setdefault(kind, []).append((hold, asked))
             else:
-                self.go_on(hold)
+                self.watch(hold)
         for (ttl_ms, _), those in due.items():
             most = self._store.extends_together
             for first in range(0, len(those), most):
@@ -135,7 +136,7 @@ class Watchdogs:
             # Not by the task itself: it may be cancelled before its first step.
             self._extending.discard(task)
             for hold, _ in due:
-                self.go_on(hold)
+                self.watch(hold)
 
         task.add_done_callback(end)
 
@@ -150,17 +151,10 @@ class Watchdogs:
             hold, asked = due[-1]
             if not isinstance(answer, LockError | NoAnswer):
                 hold.hear(answer, asked)
-                self.go_on(hold)
+                self.watch(hold)
             elif hold.wants_extension():
                 self._awake[hold.token] = Watchdog(hold, self, insists=True)
             del due[-1]
-
-    def go_on(self, hold: Hold) -> None:
-        """It rests again, unless it is over, or its last extension was made."""
-        if hold.wants_extension():
-            self.watch(hold)
-        elif hold.validity.is_open:
-            self._awake[hold.token] = Watchdog(hold, self)
 
 
 class Watchdog:
@@ -209,7 +203,7 @@ class Watchdog:
                 break
         self.stop()
         self._watchdogs.forget(hold.token)
-        self._watchdogs.go_on(hold)
+        self._watchdogs.watch(hold)
 
 
 def _pause(failures: int, left: float) -> float:

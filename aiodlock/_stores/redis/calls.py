@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from types import NoneType
 from typing import Any, Final
 
 from ..._core import clock, names
@@ -26,9 +27,7 @@ NOT_YET: Final = -2
 # Of an acquire, and of a release: how many keys, four keys, four arguments. Where several may hold
 # there is a key more.
 _PARTS: Final = 1 + 4 + 4
-# The types of a reply, by the first of it.
-_ACQUIRE_SHAPES: Final = {1: (int,) * 4, 0: (int, bytes, *(int,) * 4), -1: (int,)}
-_RELEASE_SHAPES: Final = ((int, bytes), (int, type(None)))
+_REFUSAL: Final = (int, bytes, int, int, int, int)
 _FLAG: Final = {False: bulk("0"), True: bulk("1")}
 READ: Final = bulk("r")
 
@@ -93,22 +92,15 @@ class Acquire(Call):
 
     takes = True
 
-    def __init__(
-        self,
-        acquisition: Acquisition,
-        us: Us,
-        *,
-        ttl_ms: int,
-        alive_ms: int,
-        may_repeat: bool,
-    ) -> None:
-        script = SHARE_ACQUIRE if acquisition.is_shared else ACQUIRE
+    def __init__(self, acquisition: Acquisition, us: Us, ttl_ms: int, alive_ms: int) -> None:
         self._traces = traces = us.traces(acquisition)
-        super().__init__(script, acquisition.name, traces.keys.lock)
+        self.script = SHARE_ACQUIRE if acquisition.is_shared else ACQUIRE
+        self.name, self.key = acquisition.name, traces.keys.lock
         self._packed = traces.packed + _packed_ms(ttl_ms, alive_ms) + us.inbox_prefix
         if acquisition.reads_only:
             self._packed += READ
-        self.may_repeat = may_repeat
+        # A waiter keeps to one connection, in order; it polls again by itself.
+        self.may_repeat = alive_ms == 0
         self.sent_at = 0.0
         self._ttl_ms = ttl_ms
         self._acquisition = acquisition
@@ -118,8 +110,12 @@ class Acquire(Call):
         return _PARTS + self._acquisition.is_shared + self._acquisition.reads_only, self._packed
 
     def fits(self, reply: list[Any]) -> bool:
-        shape = tuple(map(type, reply))
-        return shape[:1] == (int,) and shape == _ACQUIRE_SHAPES.get(reply[0])
+        match reply:
+            case [1, fencing_token, left_ms, held]:
+                return type(fencing_token) is type(left_ms) is type(held) is int
+            case [0, *_]:
+                return tuple(map(type, reply)) == _REFUSAL
+        return reply == [-1]
 
     def sent(self, number: int) -> None:
         self._traces.asked.append(number)
@@ -147,12 +143,12 @@ class Acquire(Call):
 class Release(Call):
     """Leaves a tombstone where a copy of an acquire may still come by another connection."""
 
-    def __init__(self, acquisition: Acquisition, us: Us, *, may_repeat: bool) -> None:
-        script = SHARE_RELEASE if acquisition.is_shared else RELEASE
+    script = RELEASE
+
+    def __init__(self, acquisition: Acquisition, us: Us) -> None:
         self._traces = acquisition.traces or us.traces(acquisition)
-        super().__init__(script, acquisition.name, self._traces.keys.lock)
+        self.name, self.key = acquisition.name, self._traces.keys.lock
         self.acquisition = acquisition
-        self.may_repeat = may_repeat
         self._us = us
 
     def parts(self, number: int) -> tuple[int, bytes]:
@@ -162,7 +158,7 @@ class Release(Call):
         return _PARTS + self.acquisition.is_shared, packed
 
     def fits(self, reply: list[Any]) -> bool:
-        return tuple(map(type, reply)) in _RELEASE_SHAPES
+        return len(reply) == 2 and type(reply[0]) is int and type(reply[1]) in (NoneType, bytes)
 
     def with_one_key(self) -> Call | None:
         return SimpleCall(DISCARD, self.name, [self.key], self.acquisition.token)
@@ -186,6 +182,8 @@ class Release(Call):
 class ShareRelease(Release):
     """Lets in whoever may enter then, several of ours perhaps."""
 
+    script = SHARE_RELEASE
+
     def fits(self, reply: list[Any]) -> bool:
         return says_who_entered(reply)
 
@@ -206,11 +204,10 @@ class Retire(Release):
     Each copy says how long that is from when it is sent; the first one counts.
     """
 
-    def __init__(
-        self, acquisition: Acquisition, us: Us, *, may_repeat: bool, keep_until: float
-    ) -> None:
-        super().__init__(acquisition, us, may_repeat=may_repeat)
-        self.script = RETIRE
+    script = RETIRE
+
+    def __init__(self, acquisition: Acquisition, us: Us, *, keep_until: float) -> None:
+        super().__init__(acquisition, us)
         self._keep_until = keep_until
         self._leaves_tombstone = True
 
@@ -251,20 +248,15 @@ def tell_entered(us: Us, reply: Any) -> None:
             us.on_release(1, text(value))
 
 
-class Confirm(Call):
+class Confirm(SimpleCall):
     """On a node of a quorum: does it stand there, and with which fencing token from now on?"""
 
     may_repeat = False
 
     def __init__(self, acquisition: Acquisition, *, ttl_ms: int, fencing_token: int) -> None:
         keys = acquisition.traces.keys
-        super().__init__(CONFIRM, acquisition.name, keys.lock)
-        self._packed = pack(
-            "2", keys.lock, keys.fence, acquisition.token, str(ttl_ms), str(fencing_token)
-        )
-
-    def parts(self, number: int) -> tuple[int, bytes]:
-        return 6, self._packed
+        args = acquisition.token, str(ttl_ms), str(fencing_token)
+        super().__init__(CONFIRM, acquisition.name, [keys.lock, keys.fence], *args)
 
 
 # Kept: a name is often locked again.

@@ -23,9 +23,11 @@ _RELEASED: Final = NoAnswer("it was released meanwhile")
 class Extend(Call):
     """Each copy is for those leases that have no answer, and were not released, when it leaves."""
 
+    script = EXTEND
+
     def __init__(self, leases: Sequence[Granting], ttl_ms: int) -> None:
         acquisition = leases[0].acquisition
-        super().__init__(EXTEND, acquisition.name, acquisition.traces.keys.lock)
+        self.name, self.key = acquisition.name, acquisition.traces.keys.lock
         self._leases = leases
         self._ttl_ms = ttl_ms
         self._asked: dict[int, list[int]] = {}  # By connection.

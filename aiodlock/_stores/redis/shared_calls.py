@@ -19,9 +19,11 @@ _PARTS: Final = 1 + 5 + 4
 class Downgrade(Call):
     """A writer gives up the right to write, and goes on as a reader."""
 
+    script = SHARE_RELEASE
+
     def __init__(self, acquisition: Acquisition, us: Us) -> None:
         traces = us.traces(acquisition)
-        super().__init__(SHARE_RELEASE, acquisition.name, traces.keys.lock)
+        self.name, self.key = acquisition.name, traces.keys.lock
         self._packed = traces.packed + READ + us.all
         self._us = us
 

@@ -30,8 +30,8 @@ class Adopt(_More):
 
     _acquisition: Adoption
 
-    def __init__(self, acquisition: Adoption, us: Us, **options: Any) -> None:
-        super().__init__(acquisition, us, **options)
+    def __init__(self, acquisition: Adoption, us: Us, ttl_ms: int, alive_ms: int) -> None:
+        super().__init__(acquisition, us, ttl_ms, alive_ms)
         self.script = ADOPT
         self._packed += bulk(acquisition.ticket.value)
 
@@ -52,8 +52,8 @@ class Adopt(_More):
 class RunOnce(_More):
     """Takes the lock only where no result is kept."""
 
-    def __init__(self, acquisition: Run, us: Us, **options: Any) -> None:
-        super().__init__(acquisition, us, **options)
+    def __init__(self, acquisition: Run, us: Us, ttl_ms: int, alive_ms: int) -> None:
+        super().__init__(acquisition, us, ttl_ms, alive_ms)
         self.script = RUN_ONCE
         keys, rest = self._traces.keys, self._packed[len(self._traces.packed) :]
         self._packed = pack("5", *keys, keys.result, acquisition.token) + rest

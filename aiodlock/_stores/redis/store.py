@@ -61,7 +61,6 @@ class RedisStore:
         client_id: str,
         request_timeout: float,
     ) -> None:
-        self._client_id = client_id
         self._us = Us(prefix, client_id, on_standing=self._notice, on_release=self._notice_released)
         self._request_timeout = request_timeout
         self._ours: dict[str, Recipient] = {}  # Bound: as many as acquire.
@@ -101,14 +100,7 @@ class RedisStore:
     async def acquire(
         self, acquisition: Acquisition, *, ttl_ms: int, alive_ms: int, within: float
     ) -> Granted | Refused:
-        call = ACQUIRES.get(type(acquisition), Acquire)(
-            acquisition,
-            self._us,
-            ttl_ms=ttl_ms,
-            alive_ms=alive_ms,
-            # A recipient keeps to one connection, in order; it polls again by itself.
-            may_repeat=alive_ms == 0,
-        )
+        call = ACQUIRES.get(type(acquisition), Acquire)(acquisition, self._us, ttl_ms, alive_ms)
         # Before the first poll there is nothing to reset.
         if acquisition.was_sent and (recipient := self._ours.get(acquisition.token)):
             recipient.ask()
@@ -164,7 +156,7 @@ class RedisStore:
         insists: bool = True,
     ) -> Released:
         kind = releasing(is_shared=acquisition.is_shared, keep_until=keep_until)
-        call = kind(acquisition, self._us, may_repeat=True)
+        call = kind(acquisition, self._us)
         try:
             reply = await self._caller.reply(call, within, insists=insists)
         except NameTakenError:
@@ -248,12 +240,11 @@ class RedisStore:
 
     def _notice(self, standing: str | None) -> None:
         """*standing* holds: if that is a recipient of ours, it does not know yet."""
-        if standing and self._client_id in standing and (value := names.read_value(standing)):
-            recipient = self._ours.get(value.owner_token)
-            if recipient is not None:
-                recipient.poke()
-            if value.owner_token in self._listening:
-                self._inbox.doubt()  # A message should have told it.
+        token = (standing or "").rpartition("/")[0]
+        if (recipient := self._ours.get(token)) is not None:
+            recipient.poke()
+        if token in self._listening:
+            self._inbox.doubt()  # A message should have told it.
 
     def _hand_over(self, standing: str, *, is_message: bool = False) -> None:
         value = names.read_value(standing)

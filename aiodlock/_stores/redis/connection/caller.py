@@ -110,7 +110,7 @@ class Caller:
         link = self._router.link(call.key)
         if link is None or link.is_suspect or (call.takes and not link.may_lock):
             return None
-        return link.call(call, end, self._repeat if call.may_repeat else None)
+        return link.call(call, end, self._repeat)
 
     async def _begin_anyway(self, call: Call, end: float) -> Any:
         """The same, with all that it takes."""
@@ -121,7 +121,7 @@ class Caller:
             link.may_lock = True
         reply = await self._around(call, link, end) if link.is_suspect else None
         if reply is None:
-            reply = await link.call(call, end, self._repeat if call.may_repeat else None)
+            reply = await link.call(call, end, self._repeat)
         return reply
 
     async def _linked(self, call: Call, end: float) -> Link:
@@ -253,9 +253,9 @@ class Caller:
         reply = await _exchange(held, call.request(number), before)
         if isinstance(reply, NoScriptError):
             reply = await _exchange(held, call.request(number, by_text=True), before)
-        reply = call.checked(reply)
-        if not isinstance(reply, NoAnswer):
-            call.heard(number, reply)
+        if not isinstance(reply, Exception) and not (type(reply) is list and call.fits(reply)):
+            return call.misfit(reply)
+        call.heard(number, reply)
         return reply
 
     async def _troubled(self, call: Call, reply: Exception, end: float) -> Any:

@@ -71,12 +71,12 @@ class Link:
         self._stream = stream_of(held, self)
 
     def call(
-        self, call: Call, ends_at: float, on_late: Callable[[Call], None] | None = None
+        self, call: Call, ends_at: float, on_late: Callable[[Call], None]
     ) -> asyncio.Future[Any]:
         """Hand *call* over, without a pause; the future brings a reply, or an exception.
 
-        *on_late* is called once when half of the time is over and the connection was silent
-        since: it may find the answer elsewhere, and `settle` the call.
+        If it may be repeated, *on_late* is called once when half of the time is over and the
+        connection was silent since: it may find the answer elsewhere, and `settle` the call.
         """
         if call.reply is not None:
             call = call.again()
@@ -86,7 +86,7 @@ class Link:
             return reply
         call.begun_at = now = self._loop.time()
         call.ends_at = call.late_at = ends_at
-        if on_late is not None:
+        if call.may_repeat:
             call.late_at, call.on_late = (now + ends_at) / 2, on_late
         call.sent(self.number)
         if self._timer is None or self._due_at > call.late_at:
@@ -112,11 +112,11 @@ class Link:
         self._unwritten.append(packed)
         unwritten = len(self._unwritten)
         if unwritten == _BATCH or len(self._outstanding) == 1:
-            self._write()
+            self.flush()
         elif unwritten == 1:
-            self._loop.call_soon(self._write)
+            self._loop.call_soon(self.flush)
 
-    def _write(self) -> None:
+    def flush(self) -> None:
         """Send what is unwritten: at once, but for a transport that is full."""
         if not self._unwritten or self._stream.is_full or self.closing is not None:
             return
@@ -125,7 +125,7 @@ class Link:
             return
         if len(self._outstanding) <= len(self._unwritten):
             self._quiet_from = self._loop.time()
-        packed = self._unwritten[0] if len(self._unwritten) == 1 else b"".join(self._unwritten)
+        packed = b"".join(self._unwritten)
         self._unwritten.clear()
         self._stream.write(packed)
 
@@ -134,9 +134,6 @@ class Link:
         await self._held.give_back()
 
     # What the stream calls.
-
-    def go_on(self) -> None:
-        self._write()
 
     def wake(self) -> None:
         self._heard_at = self._loop.time()
@@ -147,7 +144,7 @@ class Link:
         if self.closing is not None:
             return
         if not self._outstanding:
-            self._reject("the server sent a reply that nobody asked for")
+            self.drop("the server sent a reply that nobody asked for")
             return
         call = self._outstanding.popleft()
         if call.has_text:
@@ -177,13 +174,9 @@ class Link:
         # been done: they get no answer.
         lost = _lost(reply) if isinstance(reply, Exception) else call.misfit(reply)
         call.settle(lost)
-        self._reject(reply if isinstance(reply, Exception) else lost)
+        self.refusal = reply if isinstance(reply, Exception) else lost
+        self.drop(self.refusal)
         return True
-
-    def _reject(self, cause: Exception | str) -> None:
-        """Drop it for what the server said."""
-        self.refusal = cause if isinstance(cause, Exception) else None
-        self.drop(cause)
 
     def _send_again(self, call: Call) -> None:
         """With the text once per script; the rest go by its digest behind it."""
@@ -193,10 +186,8 @@ class Link:
         self._queue(call, call.request(self.number, by_text=call.has_text))
 
     def _watch(self, at: float) -> None:
-        """See to it that `_on_time` runs at *at* or before: one timer for all requests."""
+        """Let `_on_time` run at *at*: one timer for all requests."""
         if self._timer is not None:
-            if self._due_at <= at:
-                return
             self._timer.cancel()
         # Kept by us: uvloop's timers do not tell, where they are due at once.
         self._due_at = at

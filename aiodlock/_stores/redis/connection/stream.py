@@ -31,7 +31,7 @@ class Listener(Protocol):
     def hear(self, reply: Any) -> None:
         """The next reply, or the exception that it is."""
 
-    def go_on(self) -> None:
+    def flush(self) -> None:
         """There is room to write again."""
 
     def drop(self, cause: Exception | str) -> None:
@@ -101,7 +101,7 @@ class _Direct(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self.is_full = False
-        self._listener.go_on()
+        self._listener.flush()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._before.connection_lost(error)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import functools
 import hashlib
 import itertools
 import logging
@@ -201,13 +200,13 @@ def digest(text: str) -> str:
 
 
 class Call:
-    """One script call. Copies of it may go over several connections, each with its number.
+    """One script call. Copies of it may go over several connections, each with its number."""
 
-    Args:
-        name: Whom it is about, for errors.
-        key: What it is routed by.
-    """
-
+    script: Script
+    name: str
+    """Whom it is about, for errors."""
+    key: str
+    """What it is routed by."""
     may_repeat = True
     """Whether a copy may go over another connection while the first is not answered."""
     takes = False
@@ -221,11 +220,6 @@ class Call:
     begun_at = 0.0
     late_at = 0.0
     ends_at = 0.0
-
-    def __init__(self, script: Script, name: str, key: str) -> None:
-        self.script = script
-        self.name = name
-        self.key = key
 
     def again(self) -> Self:
         """Another copy: the one that was sent before may still be out there."""
@@ -253,23 +247,15 @@ class Call:
     def request(self, number: int, *, by_text: bool = False) -> bytes:
         """The whole of it, packed for connection *number*."""
         count, parts = self.parts(number)
-        return count_of(count) + (self.script.eval if by_text else self.script.evalsha) + parts
+        script = self.script.eval if by_text else self.script.evalsha
+        return b"*%d\r\n%b%b" % (2 + count, script, parts)
 
     def fits(self, reply: list[Any]) -> bool:
         """Whether the script gives such a reply."""
         return len(reply) >= self.script.items
 
-    def checked(self, reply: Any) -> Any:
-        """*reply*, if the script gives such a one, or an error; else what to say in its place.
-
-        Something between us and the server may have lost the thread.
-        """
-        if isinstance(reply, Exception) or (isinstance(reply, list) and self.fits(reply)):
-            return reply
-        return self.misfit(reply)
-
     def misfit(self, reply: Any) -> NoAnswer:
-        """What to say in place of such a reply."""
+        """What to say of one that does not: something on the way may have lost the thread."""
         return NoAnswer(f"a reply that is none of the script {self.script.name}: {reply!r:.60}")
 
     def with_one_key(self) -> Call | None:
@@ -294,18 +280,11 @@ class SimpleCall(Call):
     """One that is made too seldom for its packing to matter."""
 
     def __init__(self, script: Script, name: str, keys: Sequence[str], *args: str) -> None:
-        super().__init__(script, name, keys[0])
+        self.script, self.name, self.key = script, name, keys[0]
         self._parts = (str(len(keys)), *keys, *args)
 
     def parts(self, number: int) -> tuple[int, bytes]:
         return len(self._parts), pack(*self._parts)
-
-
-# Kept: there are few counts.
-@functools.lru_cache(maxsize=256)
-def count_of(parts: int) -> bytes:
-    """What a request begins with that has a command, a script and so many bulk strings behind."""
-    return b"*%d\r\n" % (2 + parts)
 
 
 def pack(*parts: str) -> bytes:

@@ -181,7 +181,8 @@ class QuorumStore:
             part.give_up()
             # Where it does not, a late copy may still come, and needs a tombstone.
             if part.may_stand or self._us.traces(part.acquisition).asked:
-                call = kind(part.acquisition, self._us, may_repeat=False)
+                call = kind(part.acquisition, self._us)
+                call.may_repeat = False
                 then = partial(self._hear_release, ballot, index, call, round_)
                 self._nodes[index].ask(call, self._request_timeout, then, insists=insists)
             else:
@@ -257,13 +258,8 @@ class QuorumStore:
         round_: Round[Granted | Refused] | None,
     ) -> None:
         part = ballot.parts[index]
-        call = Acquire(
-            part.acquisition,
-            self._us,
-            ttl_ms=ttl_ms,
-            alive_ms=0,
-            may_repeat=False,
-        )
+        call = Acquire(part.acquisition, self._us, ttl_ms, 0)
+        call.may_repeat = False
         then = partial(self._hear_acquire, ballot, index, call, round_)
         part.take(call, self._nodes[index].ask(call, within, then))
 
