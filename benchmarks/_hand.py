@@ -36,6 +36,8 @@ class Hand:
         self._process = await asyncio.create_subprocess_exec(
             *_command(self._order),
             cwd=ROOT,
+            # Hundreds of workers start in a run: each would compile all that it imports.
+            env={**os.environ, "PYTHONDONTWRITEBYTECODE": ""},
             stdin=PIPE,
             stdout=PIPE,
             stderr=self._errors,

@@ -9,6 +9,7 @@ from typing import Final
 from ._gates import GATES, Verdict, judged
 from ._overview import overview
 from ._results import Results, Summary
+from ._rows import MAIN_ROWS
 from ._tables import number, table
 from .clients import CLIENTS
 
@@ -53,6 +54,10 @@ NODE_COLUMNS: Final = {
 NODES: Final = 3
 BEGIN: Final = "<!-- report: python -m benchmarks page -->"
 END: Final = "<!-- end of report -->"
+SHORT: Final = (
+    f"* a short run: only the main clients in {', '.join(MAIN_ROWS)} were measured in every round; "
+    "all others once, so their figures have no spread"
+)
 WORDS: Final = {
     **COLUMNS,
     "client_cpu_us": "client CPU per cycle",
@@ -114,6 +119,7 @@ def _about(results: Results) -> str:
             f"* server: {about['server']}",
             *_left_out(about.get("left_out", {})),
             f"* {rounds} {'round' if rounds == 1 else 'rounds'}, {about['date']}",
+            *([SHORT] if results.parameters.get("short") else []),
             f"* commit {about['commit']}",
         ]
     )

@@ -18,6 +18,7 @@ class Row:
         work: One of `work.WORKS`.
         tasks: In each process: tasks, waiters or leases.
         quick: Those of `clients` who are asked by `--quick`; none: it leaves the row out.
+        quick_window_s: Also that of `--short`.
         nodes: Servers: 1, or the nodes of a cluster.
         quorum: So many independent servers, of which a majority decides; 0: it is no quorum.
         trouble: One of `_trouble.TROUBLES`: what befalls the last server of the quorum.
@@ -57,6 +58,9 @@ _COMPETE: Final = (
     *("aiodlock-with", "fifo", "python-redis-lock", "redis-lock-py", "coredis", "drop-in"),
 )
 _QUEUES: Final = ("aiodlock", "redis-py", "floor-own", "fifo")
+_SHARED: Final = ("aiodlock", "reader", "writer", "semaphore")
+MAIN_ROWS: Final = ("cycle-1", "cycle-100", "cycle-1000", "handoff-100", "leases-10000", "quorum-5")
+"""`--short` repeats only these, with their `quick` clients."""
 QUORUMS: Final = ("quorum", "quorum-fenced")
 """aiodlock's, without fencing and with it."""
 QUORUM_PEERS: Final = ("aioredlock", "redlock-ng", "pottery")
@@ -73,7 +77,7 @@ def _troubled(trouble: str, title: str, clients: tuple[str, ...], **more: Any) -
     """One of five servers is in trouble; the same task has cycled before, when it was not."""
     return Row(
         f"trouble-{trouble}", f"1 task, a quorum of 5: {title}", "trouble", 1, clients,
-        window_s=4.0, quorum=5, trouble=trouble, **more,
+        window_s=4.0, quick_window_s=2.0, quorum=5, trouble=trouble, **more,
     )  # fmt: skip
 
 
@@ -93,6 +97,11 @@ ROWS: Final = (
         (*_BASE, "aiodlock-with", "aiodlock-uvloop", "redis-py-pool", "floor", "fifo"),
         quick=("aiodlock", "redis-py-pool", "floor-own"),
     ),
+    Row("readers-1", "1 task, locks that several may hold", "cycles", 1, _SHARED, most_rounds=3),
+    Row(
+        "readers-100", "100 tasks, locks that several may hold", "cycles", 100,
+        (*_SHARED, "readers-together"), most_rounds=3,
+    ),
     Row("handoff-2", "2 tasks, one name", "compete", 2, _QUEUES, quick=_QUEUES),
     Row(
         "handoff-10", "10 tasks, one name", "compete", 10, _QUEUES, quick=_BASE, most_rounds=3,
@@ -105,6 +114,7 @@ ROWS: Final = (
     Row(
         "handoff-1000", "1000 tasks, one name", "compete", 1000,
         ("aiodlock", "redis-py-pool", "floor-own", "fifo"), window_s=2.0, most_rounds=3,
+        quick_window_s=1.0,
     ),
     Row(
         "processes", "4 processes with 5 tasks each, one name", "compete", 5,
@@ -113,7 +123,7 @@ ROWS: Final = (
     ),
     Row(
         "idle-10", "10 waiters, nothing happens", "wait", 10, ("aiodlock", "redis-py", "fifo"),
-        window_s=6.0, most_rounds=3,
+        window_s=6.0, quick_window_s=4.0, most_rounds=3,
     ),
     Row(
         "idle-100", "100 waiters, nothing happens", "wait", 100,
@@ -128,10 +138,12 @@ ROWS: Final = (
     Row(
         "leases-100", "100 leases held, ttl 3 s", "hold", 100,
         ("aiodlock", "floor-own", "fifo"), window_s=4.0, ttl_s=3.0, most_rounds=3,
+        quick_window_s=4.0,
     ),
     Row(
         "leases-1000", "1000 leases held, ttl 3 s", "hold", 1000,
         ("aiodlock", "floor-own", "fifo"), window_s=4.0, ttl_s=3.0, most_rounds=3,
+        quick_window_s=4.0,
     ),
     Row(
         "leases-10000", "10,000 leases held, ttl 3 s", "hold", 10_000,
@@ -162,7 +174,7 @@ ROWS: Final = (
     Row(
         "quorum-5", "1 task, nobody else, a quorum of 5", "cycles", 1,
         (*_MAJORITY, "floor-quorum-redis-py"), window_s=1.0, quorum=5,
-        quick=(*QUORUMS, "floor-quorum", "floor-quorum-redis-py", QUORUM_PEERS[0]),
+        quick=(*QUORUMS, "floor-quorum", "floor-quorum-own", QUORUM_PEERS[0]),
     ),
     Row(
         "quorum-tasks", "100 tasks, own names, a quorum of 5", "cycles", 100, _MAJORITY,
@@ -172,7 +184,7 @@ ROWS: Final = (
         "quorum-contest", "10 tasks, one name, a quorum of 5", "compete", 10,
         (*QUORUMS, *QUORUM_PEERS, "node-redlock"), window_s=2.0, quorum=5, most_rounds=3,
     ),
-    _troubled("stopped", "one stops (SIGSTOP)", _MAJORITY, quick=QUORUMS, quick_window_s=2.0),
+    _troubled("stopped", "one stops (SIGSTOP)", _MAJORITY, quick=QUORUMS),
     _troubled("refusing", "one refuses connections", QUORUMS, most_rounds=3),
     _troubled("read-only", "one is read-only", QUORUMS, most_rounds=3),
     _troubled("full", "one is full", QUORUMS, most_rounds=3),

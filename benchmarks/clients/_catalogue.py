@@ -85,6 +85,14 @@ CLIENTS: Final[dict[str, Entry]] = {
     "aiodlock": _AIODLOCK,
     "aiodlock-with": Entry("aiodlock, async with", "aiodlocks", "Block"),
     "aiodlock-uvloop": _on_uvloop(_AIODLOCK),
+    "reader": Entry("aiodlock, reader", "aiodlocks", "Shared", {"kind": "reader"}),
+    "readers-together": Entry(
+        "aiodlock, readers of one name", "aiodlocks", "Shared", {"kind": "reader", "name": "all"}
+    ),
+    "writer": Entry("aiodlock, writer", "aiodlocks", "Shared", {"kind": "writer"}),
+    "semaphore": Entry(
+        "aiodlock, semaphore", "aiodlocks", "Shared", {"kind": "semaphore", "permits": 5}
+    ),
     "quorum": Entry("aiodlock, quorum without fencing", "aiodlocks", "Quorum", {"fencing": False}),
     "quorum-fenced": Entry(
         "aiodlock, quorum with fencing", "aiodlocks", "Quorum", {"fencing": True}

@@ -57,6 +57,17 @@ class Quorum(ByHand):
         self._locks = LockClient.quorum(order.urls, fencing=self._fencing)
 
 
+class Shared(ByHand):
+    """A lock that several may hold: each task has its own name, or all have *name*."""
+
+    def __init__(self, kind: str, name: str | None = None, **options: int) -> None:
+        self._kind, self._name, self._options = kind, name, options
+
+    def pair(self, name: str, ttl_s: float) -> Pair:
+        lock = getattr(self._locks, self._kind)(self._name or name, ttl=ttl_s, **self._options)
+        return Pair(lock.acquire, Lease.release)
+
+
 class Block(ByHand):
     """`async with lock`."""
 

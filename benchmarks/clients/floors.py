@@ -89,7 +89,7 @@ class Wire(asyncio.Protocol):
 class OverRedisPy:
     """The same for one who asks alone, over a connection of redis-py: its send, its read.
 
-    aiodlock keeps to redis-py's public methods, so this is the floor that it stands on.
+    It is the floor where aiodlock cannot take the transport over.
     """
 
     def __init__(self, connection: Connection) -> None:
