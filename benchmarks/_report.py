@@ -55,8 +55,8 @@ NODES: Final = 3
 BEGIN: Final = "<!-- report: python -m benchmarks page -->"
 END: Final = "<!-- end of report -->"
 SHORT: Final = (
-    f"* a short run: only the main clients in {', '.join(MAIN_ROWS)} were measured in every round; "
-    "all others once, so their figures have no spread"
+    "* a short run: aiodlock, redis-py and the floors were measured in every round of "
+    f"{', '.join(MAIN_ROWS)}; everything else once, so it has no spread"
 )
 WORDS: Final = {
     **COLUMNS,

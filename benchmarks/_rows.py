@@ -60,9 +60,10 @@ _COMPETE: Final = (
 _QUEUES: Final = ("aiodlock", "redis-py", "floor-own", "fifo")
 _SHARED: Final = ("aiodlock", "reader", "writer", "semaphore")
 MAIN_ROWS: Final = ("cycle-1", "cycle-100", "cycle-1000", "handoff-100", "leases-10000", "quorum-5")
-"""`--short` repeats only these, with their `quick` clients."""
+"""`--short` repeats only these, with `MAIN_CLIENTS`."""
 QUORUMS: Final = ("quorum", "quorum-fenced")
 """aiodlock's, without fencing and with it."""
+MAIN_CLIENTS: Final = (*_BASE, *QUORUMS, "floor-quorum", "floor-quorum-own")
 QUORUM_PEERS: Final = ("aioredlock", "redlock-ng", "pottery")
 """The Python peers with a quorum."""
 _MAJORITY: Final = (
@@ -95,7 +96,8 @@ ROWS: Final = (
     Row(
         "cycle-1000", "1000 tasks, own names", "cycles", 1000,
         (*_BASE, "aiodlock-with", "aiodlock-uvloop", "redis-py-pool", "floor", "fifo"),
-        quick=("aiodlock", "redis-py-pool", "floor-own"),
+        # Long: a thousand cycles are under way at its end, and do not count.
+        window_s=1.5, quick=("aiodlock", "redis-py-pool", "floor-own"), quick_window_s=1.5,
     ),
     Row("readers-1", "1 task, locks that several may hold", "cycles", 1, _SHARED, most_rounds=3),
     Row(

@@ -12,7 +12,7 @@ from . import _machine
 from ._hand import Failed
 from ._measure import measure, server_version
 from ._results import Results, Run
-from ._rows import MAIN_ROWS, QUICK_WARM_UP_S, WARM_UP_S, Row
+from ._rows import MAIN_CLIENTS, MAIN_ROWS, QUICK_WARM_UP_S, WARM_UP_S, Row
 from .clients import CLIENTS, _apart
 
 Progress = Callable[[str], None]
@@ -21,7 +21,7 @@ QUICK_WITHIN_S: Final = 165.0
 """No step begins later: with one that hangs it still ends within four minutes."""
 TOO_LATE: Final = f"left out, since --quick begins nothing after {QUICK_WITHIN_S:g} s"
 LEAST_ROUNDS: Final = 3
-SHORT_WITHIN_S: Final = 540.0
+SHORT_WITHIN_S: Final = 590.0
 """`--short` begins no round later, if it has had the least."""
 
 
@@ -42,7 +42,7 @@ class Plan:
     def clients(self, row: Row, turn: int = 1) -> tuple[str, ...]:
         names = row.quick if self.is_quick else row.clients
         if self.is_short and turn > 1:
-            names = row.quick if row.name in MAIN_ROWS else ()
+            names = tuple(one for one in row.quick if row.name in MAIN_ROWS and one in MAIN_CLIENTS)
         return tuple(name for name in names if self.only is None or name in self.only)
 
     def window_s(self, row: Row) -> float:
