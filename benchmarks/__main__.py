@@ -71,6 +71,8 @@ def _measure(arguments: list[str]) -> None:
     )
     prepare(_say)
     results = asyncio.run(run(plan, _say, functools.partial(_keep, options.out)))
+    if options.out:  # The file has fewer digits: a page must say what the file says.
+        results = Results.load(options.out)
     if options.plots:
         _plot(results, options.plots)
     if options.page:

@@ -74,6 +74,22 @@ async def connected(redis: Redis, name: str, n: int) -> bool:
 # One write, one reader, two connections.
 
 
+@pytest.mark.parametrize("protocol", [2, 3])
+async def test_link_has_a_reader_task_only_where_the_connection_is_tapped(
+    server: LockServer, protocol: int
+) -> None:
+    """If a new redis-py hid its transport, everything else would still pass, only slower."""
+
+    async def has_reader(client: Redis) -> bool:
+        async with LockClient(client) as locks, locks.lock("name"):
+            return "aiodlock reader" in {task.get_name() for task in asyncio.all_tasks()}
+
+    async with Redis.from_url(server.url, protocol=protocol) as plain:
+        assert not await has_reader(plain)
+    async with wire.tapped(server.url, wire.Tap()) as tapped:
+        assert await has_reader(tapped)
+
+
 async def test_link_callers_of_one_tick_are_few_writes(server: LockServer, redis: Redis) -> None:
     """The first of a hundred leaves at once, the others by the batch, so that the server begins."""
 

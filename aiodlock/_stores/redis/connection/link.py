@@ -133,7 +133,7 @@ class Link:
         await self._stream.aclose()
         await self._held.give_back()
 
-    # What the stream calls.
+    # What the stream calls, beside `flush` and `drop`.
 
     def wake(self) -> None:
         self._heard_at = self._loop.time()
