@@ -96,7 +96,7 @@ class Hold:
         self._acquisition = acquisition
         self.name = acquisition.name
         self.token = acquisition.token  # The owner token.
-        self._value = granted.value
+        self.granting = Granting(acquisition, granted.value)
         self.options = options
         self.fencing_token = granted.fencing_token
         self.validity = Validity(granted.deadline, options.auto_extend, options.max_hold)
@@ -108,11 +108,6 @@ class Hold:
         if observed is not None:
             self.validity.observed = observed
             observed.acquired(granted.fencing_token, self.validity.left)
-
-    @property
-    def granting(self) -> Granting:
-        """It, as the store knows it."""
-        return Granting(self._acquisition, self._value)
 
     @property
     def background(self) -> Background:
