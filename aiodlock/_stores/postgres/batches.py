@@ -6,6 +6,7 @@ a thousand tasks need no more connections than one.
 
 A task of its own sends them, so no caller can cut a request off. A call whose caller has left is
 not sent. Whatever goes wrong ends the connection and fails every call; the next one connects anew.
+But a row that somebody keeps locked stops only the calls about its name: they queue again.
 """
 
 from __future__ import annotations
@@ -18,11 +19,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from operator import attrgetter
 from typing import Any, Final, Protocol
 
+import asyncpg
+
+from ..._core.store import NoAnswer
 from .database import Database, trouble
 from .verbs import Call, Outcome
 
 BATCH_MAX: Final = 100
-_STATEMENT: Final = "CALL aiodlock_v1($1, NULL)"
+_STATEMENT: Final = "CALL aiodlock_v1($1, $2, NULL)"
 # A login takes several round trips, and the server starts a process for it.
 _CONNECT_MIN_S: Final = 2.0
 
@@ -48,7 +52,7 @@ class Batches:
     wants_to_hear = False
     hears = False
     _connection: Any = None
-    _fetch: Callable[[object], Awaitable[str]]
+    _fetch: Callable[[object, bool], Awaitable[str]]
     _sender: asyncio.Task[None] | None = None
 
     def __init__(
@@ -68,10 +72,10 @@ class Batches:
 
         def give_up() -> None:
             for call in calls:
-                call.end(trouble(TimeoutError(), call.name))
+                call.end(NoAnswer(call.why_late))
 
         for call in calls:
-            is_holder = call.verb not in ("acquire", "inspect")
+            is_holder = call.verb not in ("acquire", "inspect") and not call.is_large
             (self._of_holders if is_holder else self._of_others).append(call)
         if self._sender is None or self._sender.done():
             self._sender = asyncio.create_task(self._send_all(), name="aiodlock request")
@@ -113,11 +117,22 @@ class Batches:
         while len(batch) < BATCH_MAX and (waiting := self._of_holders or self._of_others):
             if not (call := waiting.popleft()).answer.done():
                 batch.append(call)
+                if call.is_large:
+                    break
         if not batch:
             return
         batch.sort(key=attrgetter("key"))
-        *answers, results = json.loads(await self._fetch([call.leave() for call in batch]))
+        rows = [call.leave() for call in batch]
+        try:
+            reply = await self._fetch(rows, False)
+        except asyncpg.LockNotAvailableError:  # All was rolled back. Now skip the locked rows.
+            reply = await self._fetch(rows, True)
+        *answers, results = json.loads(reply)
         for call, answer in zip(batch, answers, strict=True):
+            if answer == ["blocked"]:
+                call.come_back()
+                (self._of_holders if call.verb == "extend" else self._of_others).append(call)
+                continue
             call.hear(["kept", results[call.key]] if answer == ["kept"] else answer)
             if not self.hears and len(answer) > 2:
                 for message in answer[2] or ():

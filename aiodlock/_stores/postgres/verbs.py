@@ -15,6 +15,7 @@ from ..._core.store import Acquisition, Adoption, NoAnswer, Run
 Outcome: TypeAlias = list[Any] | NotAllowedError | NoAnswer
 
 _TOMBSTONE_MS: Final = 60_000
+_LARGE_BYTES: Final = 20_000  # A request has one such result at most, so it stays short.
 _READABLE: Final = string.punctuation.replace("%", " ")
 
 
@@ -29,18 +30,24 @@ class Call:
 
     who = seat = ""
     other_ms = 0
+    why_late = "no answer in time"
 
     def __init__(
         self, verb: str, prefix: str, name: str, ms: int = 0, text: str | None = None
     ) -> None:
         self.verb, self.name, self.key = verb, name, key_of(prefix, name)
         self.ms, self.text = ms, text
+        self.is_large = len(text or "") > _LARGE_BYTES
         self.answer: asyncio.Future[Outcome] = asyncio.Future()
 
     def leave(self) -> list[str | None]:
         """Its row in the request that is sent now; every earlier request has ended."""
         times = str(self.ms), str(self.other_ms)
         return [self.verb, self.key, self.who, self.seat, *times, self.text]
+
+    def come_back(self) -> None:
+        """The server has skipped it, so it is as if it had never left."""
+        self.why_late = "another transaction keeps its row in aiodlock_lease locked"
 
     def hear(self, answer: list[Any]) -> None:
         """The server has answered; its caller may have left."""
@@ -96,6 +103,10 @@ class Acquire(Own):
         self.traces.unanswered += 1
         return super().leave()
 
+    def come_back(self) -> None:
+        self.traces.unanswered -= 1
+        super().come_back()
+
     def hear(self, answer: list[Any]) -> None:
         self.traces.unanswered -= 1
         stands = answer[0] == "ours" or (answer[0] == "refused" and self.other_ms > 0)
@@ -117,3 +128,7 @@ class Release(Own):
             self.ms = max(0, clock.ttl_ms(self._keep_until - clock.now()))
             self.text = names.retired(self.who)
         return super().leave()
+
+    def come_back(self) -> None:
+        self.traces.ends -= 1
+        super().come_back()

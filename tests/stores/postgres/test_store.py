@@ -6,12 +6,20 @@ import asyncio
 import sys
 import tempfile
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 import trustme
 
-from aiodlock import Backoff, Lock, NameTakenError, NotAllowedError, ServerUnreachable
+from aiodlock import (
+    Backoff,
+    LeaseLostError,
+    Lock,
+    NameTakenError,
+    NotAllowedError,
+    ServerUnreachable,
+)
 from aiodlock.testing import LockServer
 from tests.contract import SOON_S, dying_waiter, hears, two, waiters
 from tests.holders import begin_to_hear
@@ -70,6 +78,38 @@ async def test_crowd_shares_one_connection_and_does_not_deadlock(pg: PostgresWor
     await most_inside([*map(one.lock, names), *map(other.lock, reversed(names))])
     assert way.proxy.connections == 1
     assert await pg.left(ignoring_tombstones=True) == []
+
+
+async def test_row_that_is_locked_by_hand_stops_only_its_own_name(pg: PostgresWorld) -> None:
+    locks, way = await pg.behind_proxies(request_timeout=20)
+    block = AsyncExitStack()
+    await block.enter_async_context(await locks.lock("a").acquire())
+    async with pg.admin.transaction():
+        await pg.delete("a")
+        releasing = asyncio.create_task(block.aclose())
+        waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
+        async with locks.lock("b", wait_timeout=5) as lease:
+            await lease.extend()
+        assert not releasing.done()
+    with pytest.raises(LeaseLostError):  # A release that was skipped has not removed it.
+        await releasing
+    assert await (await waiting).release()
+    assert (await pg.left(), way.proxy.connections) == ([], 1)
+
+
+async def test_extension_overtakes_large_results(pg: PostgresWorld) -> None:
+    locks, all_run = await pg.new(request_timeout=20), asyncio.Barrier(21)
+
+    async def work() -> str:
+        await all_run.wait()
+        return "x" * 100_000
+
+    async with locks.lock("a") as lease, asyncio.TaskGroup() as tasks:
+        runs = [tasks.create_task(locks.once(str(name), keep=20)(work)()) for name in range(20)]
+        await all_run.wait()
+        await asyncio.wait(runs, return_when=asyncio.FIRST_COMPLETED)
+        await lease.extend()
+        assert not all(run.done() for run in runs)
 
 
 async def test_largest_result_of_any_bytes_comes_back(pg: PostgresWorld) -> None:

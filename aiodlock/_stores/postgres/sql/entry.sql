@@ -3,7 +3,9 @@
 -- Runs some calls in one transaction. Each is a row: verb, name, owner token or value, seat, two
 -- times in ms, a text. They come in the order of their names, so two clients cannot deadlock.
 -- _answers is a JSON array with an answer for each, and at its end the kept results by name.
-CREATE OR REPLACE PROCEDURE aiodlock_v1(_calls text[], INOUT _answers json) LANGUAGE plpgsql AS $$
+-- A row that stays locked makes all fail soon. With _skips, only its calls answer [blocked].
+CREATE OR REPLACE PROCEDURE aiodlock_v1(_calls text[], _skips bool, INOUT _answers json)
+LANGUAGE plpgsql AS $$
 DECLARE
   _c text[];
   _row aiodlock_lease;
@@ -25,9 +27,18 @@ BEGIN
   _settings := set_config('enable_seqscan', 'off', true)
     || set_config('enable_bitmapscan', 'off', true)
     || set_config('plan_cache_mode', 'force_generic_plan', true)
-    || set_config('lock_timeout', '2s', true);  -- A call that was given up must not act much later.
+    -- A call that was given up must not act much later.
+    || set_config('lock_timeout', CASE WHEN _skips THEN '2s' ELSE '200ms' END, true);
 
   FOREACH _c SLICE 1 IN ARRAY _calls LOOP
+    IF _skips AND _c[1] NOT IN ('inspect', 'names') THEN
+      PERFORM FROM aiodlock_lease WHERE name = _c[2] AND seat = '' FOR NO KEY UPDATE SKIP LOCKED;
+      IF NOT FOUND AND EXISTS (SELECT FROM aiodlock_lease WHERE name = _c[2] AND seat = '') THEN
+        _all := _all || '["blocked"]'::json;
+        CONTINUE;
+      END IF;
+    END IF;
+
     -- The hot path: a plain lock that nobody waits for. What follows it would do the same.
     IF _c[1] = 'release' AND _c[4:6] = '{"",0,0}' THEN
       UPDATE aiodlock_lease SET ends = 'epoch' WHERE name = _c[2] AND seat = '' AND waiters = 0
