@@ -29,6 +29,9 @@ BATCH_MAX: Final = 100
 _STATEMENT: Final = "CALL aiodlock_v1($1, $2, NULL)"
 # A login takes several round trips, and the server starts a process for it.
 _CONNECT_MIN_S: Final = 2.0
+# Where an extension has waited in vain, a request gets only so long: the connection may be dead,
+# and the lease may be over before `request_timeout` is.
+_URGENT_S: Final = 0.5
 
 
 class Listener(Protocol):
@@ -53,6 +56,8 @@ class Batches:
     hears = False
     _connection: Any = None
     _fetch: Callable[[object, bool], Awaitable[str]]
+    _limit: asyncio.Timeout  # Of the request that is under way.
+    _began_at: float
     _sender: asyncio.Task[None] | None = None
 
     def __init__(
@@ -73,6 +78,8 @@ class Batches:
         def give_up() -> None:
             for call in calls:
                 call.end(NoAnswer(call.why_late))
+            if calls[0].verb == "extend":
+                self._hurry()
 
         for call in calls:
             is_holder = call.verb not in ("acquire", "inspect") and not call.is_large
@@ -93,13 +100,18 @@ class Batches:
         self._drop(self._connection)
         await asyncio.sleep(0)  # The socket is closed in the next turn of the loop.
 
+    def _hurry(self) -> None:
+        if self._sent and not self._limit.expired():
+            self._limit.reschedule(self._began_at + min(_URGENT_S, self._request_timeout))
+
     async def _send_all(self) -> None:
         try:
             while self._of_holders or self._of_others:
                 if self._connection is None:
                     async with asyncio.timeout(max(self._request_timeout, _CONNECT_MIN_S)):
                         await self._connect()
-                async with asyncio.timeout(self._request_timeout):
+                self._began_at = asyncio.get_running_loop().time()
+                async with asyncio.timeout(self._request_timeout) as self._limit:
                     if self.wants_to_hear and not (self.hears or self.is_pooled):
                         await self._listen()
                     await self._send_some()

@@ -139,6 +139,13 @@ async def test_silent_connection_is_replaced(pg: PostgresWorld) -> None:
         assert way.proxy.connections > 1
 
 
+async def test_lease_shorter_than_a_request_outlives_a_silent_connection(pg: PostgresWorld) -> None:
+    locks, way = await pg.behind_proxies(request_timeout=20)
+    way.proxy.drop_replies(matching=b"extend")
+    async with locks.lock("a", ttl=3) as lease:
+        await until(lambda: way.proxy.connections > 1 and lease.state == "held", 10)
+
+
 async def test_stranger_who_read_a_message_cannot_forge_a_grant(pg: PostgresWorld) -> None:
     ours, others = await two(pg)
     await begin_to_hear(others)
