@@ -65,7 +65,7 @@ class Database:
         """A connection that prepares no statement by itself, for a pooler would lose it."""
         url = f"postgresql://{self._login}{','.join(self._hosts)}{self._rest}"
         try:
-            return await asyncpg.connect(url, statement_cache_size=0, connection_class=_Connection)
+            return await asyncpg.connect(url, statement_cache_size=0)
         except asyncio.CancelledError:
             self._hosts.rotate(-1)  # asyncpg would wait for the same silent host again.
             raise
@@ -137,8 +137,3 @@ def _hosts(before_path: str, options: dict[str, str]) -> Iterator[str]:
         if not (parts := re.fullmatch(_HOST, host)) or int(parts[1] or 0) > 65535:
             raise ValueError(_ALLOWED)
         yield host
-
-
-class _Connection(asyncpg.Connection):  # type: ignore[misc]
-    def __del__(self) -> None:
-        """Says no goodbye: in a forked child that would end the parent's session."""
