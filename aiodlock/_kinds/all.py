@@ -153,6 +153,23 @@ class AllLeases(Mapping[str, Lease]):
             await lease.extend(ttl)
         return min(hold_of(lease).deadline for lease in self._leases.values()) - started
 
+    async def guard(self, connection: object) -> None:
+        """Let nobody get any of the names until the transaction of *connection* has ended.
+
+        `Lease.guard` of each: for locks in PostgreSQL.
+
+        Args:
+            connection: Of asyncpg, psycopg or SQLAlchemy, in a transaction.
+
+        Raises:
+            LeaseLostError, ServerUnreachable, NotAllowedError, RuntimeError, TypeError:
+                As for a lease.
+
+        Cancellation: as for a lease.
+        """
+        for lease in self._leases.values():
+            await lease.guard(connection)
+
     async def wait_lost(self) -> LostReason | None:
         """Why one was lost, as soon as the first is; None when one was released.
 

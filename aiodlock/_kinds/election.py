@@ -102,6 +102,22 @@ class Term:
         """
         self._lease.check(min_left)
 
+    async def guard(self, connection: object) -> None:
+        """Let no other term begin until the transaction of *connection* has ended.
+
+        `Lease.guard`: for locks in PostgreSQL.
+
+        Args:
+            connection: Of asyncpg, psycopg or SQLAlchemy, in a transaction.
+
+        Raises:
+            LeaseLostError, ServerUnreachable, NotAllowedError, RuntimeError, TypeError:
+                As for a lease.
+
+        Cancellation: as for a lease.
+        """
+        await self._lease.guard(connection)
+
     async def wait_ended(self) -> LostReason | None:
         """Why the term ended, as soon as it does; None when its leader resigned.
 

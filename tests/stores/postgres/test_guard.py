@@ -110,12 +110,27 @@ async def test_no_write_is_lost_under_leases_that_run_out(pg: PostgresWorld) -> 
     assert await pg.admin.fetchval("SELECT n FROM total") == len(commits)
 
 
+async def test_term_and_reader_are_guarded_also_against_the_purge(
+    pg: PostgresWorld, desk: Desk
+) -> None:
+    locks = await pg.new()
+    async with desk.transaction():
+        async with locks.election("a") as term, locks.reader("b") as lease:
+            await term.guard(desk.connection)
+            await lease.guard(desk.connection)
+        await pg.admin.execute("UPDATE aiodlock_lease SET purge_at = 'epoch' WHERE seat = ''")
+        await pg.admin.execute("SELECT aiodlock_v1_purge(10)")
+        assert await locks.lock("a").try_acquire() is None
+        assert await locks.writer("b").try_acquire() is None
+    async with locks.election("a"), locks.writer("b"):
+        pass
+
+
 async def test_no_adopter_and_no_other_kind_gets_past(pg: PostgresWorld, desk: Desk) -> None:
     locks = await pg.new(request_timeout=1)
     async with desk.transaction():
         async with locks.all("a", "b") as leases:
-            for name in "ab":
-                await leases[name].guard(desk.connection)
+            await leases.guard(desk.connection)
             ticket = await leases["a"].hand_over(within=20)
         with pytest.raises(ServerUnreachable):
             await locks.adopt(ticket)
