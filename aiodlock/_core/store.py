@@ -322,7 +322,10 @@ class GuardingStore(Store, Protocol):
 
 
 class TellingStore(Store, Protocol):
-    """A store that serves `ls` and `doctor` itself. On Redis they ask the nodes one by one."""
+    """A store that serves `ls`, `show` and `doctor` itself. On Redis they ask node by node."""
+
+    def key_of(self, name: str) -> str:
+        """Under what an operator finds *name* with the server's own tools."""
 
     async def names(self, begin: str, *, within: float) -> Collection[str]:
         """Those that begin so, and are held or waited for; idle ones among them do no harm."""

@@ -167,6 +167,9 @@ class PostgresStore:
         queued = tuple(map(Queued._make, queue))
         return Standing(holdings, inside, queued, waiters, last_fencing_token)
 
+    def key_of(self, name: str) -> str:
+        return key_of(self._prefix, name)
+
     async def names(self, begin: str, *, within: float) -> list[str]:
         answer = await self._insist(lambda: Call("names", self._prefix, begin), within)
         return [unquote(key).partition("{")[2][:-1] for key in answer[3]]

@@ -143,6 +143,9 @@ class ZooKeeperStore:
             name, lambda: Line(self._any_session(), path).standing(tells_queue=tells_queue), within
         )
 
+    def key_of(self, name: str) -> str:
+        return self._path(name)
+
     async def names(self, begin: str, *, within: float) -> Collection[str]:
         reply = await self._read(begin, wire.children(self._url.path or "/"), within)
         return [

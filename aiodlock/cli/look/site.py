@@ -6,11 +6,12 @@ import argparse
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from typing import cast
 
 from redis.asyncio import Redis, RedisCluster
 
 from aiodlock import LockClient, LockError, QuorumError, ServerUnreachable
-from aiodlock._core.store import NoAnswer, NoMajority
+from aiodlock._core.store import NoAnswer, NoMajority, TellingStore
 from aiodlock._stores import is_redis
 from aiodlock._stores.redis.keys import keys_of
 from aiodlock.cli.cluster import REQUEST_S, cluster_at
@@ -42,7 +43,10 @@ class Site:
         except NoAnswer as error:
             raise error.unreachable("no answer", name=name) from error
         votes = dict(zip(self.nodes, standing.votes.values(), strict=False))
-        key = keys_of(self.prefix, name).lock if self.nodes else self.prefix + name
+        if self.nodes:
+            key = keys_of(self.prefix, name).lock
+        else:
+            key = cast(TellingStore, store).key_of(name)
         return Look(name, key, standing._replace(votes=votes))
 
 

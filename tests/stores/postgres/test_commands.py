@@ -79,7 +79,11 @@ async def test_operator_sees_and_breaks_a_lock(pg: PostgresWorld, operator: Oper
         listed = (await operator("ls")).out
         assert [each in listed for each in (name, "read", "foreign")] == [True, True, False]
         assert name in (await operator("ls", "鍵{*")).out
-    assert str(lease.fencing_token) in (await operator("show", name)).out
+    shown = (await operator("show", name, "--json")).json
+    fence = await pg.admin.fetchval(
+        "SELECT fence FROM aiodlock_lease WHERE name = $1", shown["key"]
+    )
+    assert shown["fencing_token"] == fence == lease.fencing_token
     assert (await operator("break", "--yes", name)).code == 0
     assert not await lease.release()
     assert await (await waiting).release()

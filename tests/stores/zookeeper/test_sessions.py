@@ -345,6 +345,7 @@ async def test_commands_see_break_and_take_a_lock(
         assert name in (await operator("ls", "a/*")).out
         assert name not in (await operator("ls", "b*")).out
         shown = (await operator("show", name, "--json")).json
+        assert shown["key"].endswith("/aiodlock:{a%2F..%2F%25}")
         assert (shown["fencing_token"], len(shown["queue"])) == (lease.fencing_token, 1)
         assert (await operator("break", name, "--yes")).code == 0
         assert (await waiter).is_held
