@@ -1,4 +1,4 @@
-"""One connection for all calls and messages of a client.
+"""One connection, for any number of calls and messages.
 
 How to think about it: one request is under way at a time. The calls that come meanwhile wait, and
 go together in the next one: one transaction, one wait for the disk. So calls arrive in order, and
@@ -29,9 +29,6 @@ BATCH_MAX: Final = 100
 _STATEMENT: Final = "CALL aiodlock_v1($1, $2, NULL)"
 # A login takes several round trips, and the server starts a process for it.
 _CONNECT_MIN_S: Final = 2.0
-# Where an extension has waited in vain, a request gets only so long: the connection may be dead,
-# and the lease may be over before `request_timeout` is.
-_URGENT_S: Final = 0.5
 
 
 class Listener(Protocol):
@@ -56,8 +53,6 @@ class Batches:
     hears = False
     _connection: Any = None
     _fetch: Callable[[object, bool], Awaitable[str]]
-    _limit: asyncio.Timeout  # Of the request that is under way.
-    _began_at: float
     _sender: asyncio.Task[None] | None = None
 
     def __init__(
@@ -78,8 +73,6 @@ class Batches:
         def give_up() -> None:
             for call in calls:
                 call.end(NoAnswer(call.why_late))
-            if calls[0].verb == "extend":
-                self._hurry()
 
         for call in calls:
             is_holder = call.verb not in ("acquire", "inspect") and not call.is_large
@@ -100,18 +93,13 @@ class Batches:
         self._drop(self._connection)
         await asyncio.sleep(0)  # The socket is closed in the next turn of the loop.
 
-    def _hurry(self) -> None:
-        if self._sent and not self._limit.expired():
-            self._limit.reschedule(self._began_at + min(_URGENT_S, self._request_timeout))
-
     async def _send_all(self) -> None:
         try:
             while self._of_holders or self._of_others:
                 if self._connection is None:
                     async with asyncio.timeout(max(self._request_timeout, _CONNECT_MIN_S)):
                         await self._connect()
-                self._began_at = asyncio.get_running_loop().time()
-                async with asyncio.timeout(self._request_timeout) as self._limit:
+                async with asyncio.timeout(self._request_timeout):
                     if self.wants_to_hear and not (self.hears or self.is_pooled):
                         await self._listen()
                     await self._send_some()

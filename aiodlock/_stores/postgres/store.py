@@ -42,7 +42,7 @@ _log = logging.getLogger("aiodlock")
 
 
 class PostgresStore:
-    """Every kind of lock, over one connection."""
+    """Every kind of lock, over one connection; extensions that fail there move to a second."""
 
     has_queue = True
     extends_together = BATCH_MAX
@@ -54,9 +54,10 @@ class PostgresStore:
         self._prefix = prefix
         self._ours: dict[str, Recipient] = {}  # Bound: as many as acquire.
         self._lookout = Lookout(self._ours)
-        self._batches = Batches(
-            database, self, channel=f"aiodlock_{client_id}", request_timeout=request_timeout
-        )
+        channel = f"aiodlock_{client_id}"
+        self._batches = Batches(database, self, channel=channel, request_timeout=request_timeout)
+        self._spare = Batches(database, self, channel=channel, request_timeout=request_timeout)
+        self._for_extensions = self._batches
 
     async def acquire(
         self, acquisition: Acquisition, *, ttl_ms: int, alive_ms: int, within: float
@@ -86,9 +87,14 @@ class PostgresStore:
     ) -> list[float | NotOurs | LockError | NoAnswer]:
         deadline = clock.deadline(clock.now(), ttl_ms)
         calls = [Own("extend", self._prefix, *lease, ms=ttl_ms) for lease in leases]
+        batches = self._for_extensions
+        answers = await batches.ask(calls, within)
+        if any(isinstance(answer, NoAnswer) for answer in answers):
+            # It may be silent, or busy with a slow request, for longer than the leases have.
+            self._for_extensions = self._spare if batches is self._batches else self._batches
         return [
             (_not_ours(answer) or deadline) if isinstance(answer, list) else answer
-            for answer in await self._batches.ask(calls, within)
+            for answer in answers
         ]
 
     async def release(
@@ -179,7 +185,10 @@ class PostgresStore:
 
     async def aclose(self) -> None:
         self._lookout.close()
-        await self._batches.aclose()
+        try:
+            await self._batches.aclose()
+        finally:
+            await self._spare.aclose()
 
     # Waiters, and the messages to them.
 
