@@ -194,7 +194,9 @@ class PostgresStore:
 
     @property
     def hears(self) -> bool:
-        return self._batches.hears
+        # Who does not hear asks often. A crowd that did so would be in the way of its own first
+        # waiter; the lookout wakes that one.
+        return self._batches.hears or (self._batches.is_pooled and len(self._ours) > BATCH_MAX)
 
     def enlist(self, token: str, waiter: Waiter) -> None:
         self._ours[token] = Recipient(waiter)
