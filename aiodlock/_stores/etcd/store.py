@@ -214,6 +214,9 @@ class EtcdStore:
         look = partial(operators.standing, self._etcd, self._lives, path, tells_queue=tells_queue)
         return await insist(partial(self._ask, "other", name, look), within)
 
+    def key_of(self, name: str) -> str:
+        return path_of(self._prefix, name)
+
     async def names(self, begin: str, *, within: float) -> Collection[str]:
         look = partial(operators.names, self._etcd, self._prefix, begin)
         return await insist(partial(self._ask, "other", begin, look), within)
