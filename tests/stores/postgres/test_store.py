@@ -237,9 +237,9 @@ async def test_first_waiter_behind_a_pooler_asks_before_its_own_time(pg: Postgre
 async def test_crowd_behind_a_pooler_asks_as_seldom_as_one_that_hears(pg: PostgresWorld) -> None:
     locks = await pg.at((await pg.enter_async_context(PgBouncer(pg.port))).url)
     async with locks.lock("a"):
-        crowd = asyncio.create_task(most_inside([locks.lock("a") for _ in range(110)]))
+        waiting = asyncio.gather(most_inside([locks.lock("a") for _ in range(110)]))
         await until(lambda: hears(locks), 20)
-    assert await crowd == 1
+    assert list(await waiting) == [1]
 
 
 async def test_pooler_in_session_mode_passes_messages_on(pg: PostgresWorld) -> None:
