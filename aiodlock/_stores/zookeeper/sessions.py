@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import random
 import ssl
 import struct
@@ -24,10 +25,11 @@ from ..urls import Endpoint, Url
 from . import wire
 from .wire import Connection, Forbidden
 
-# A time-out has two ticks or more. So a quarter of it may pass until the leader knows of a ping,
-# and a twelfth between two pings; two thirds are left for a lease. The longest has many ticks.
-_LEASE_SHARE, _UNTOLD_SHARE = 2 / 3, 1 / 4
-_LEASE_SHARE_OF_LONGEST, _UNTOLD_SHARE_OF_LONGEST = 3 / 4, 1 / 8
+# Shares of the time-out. It has two ticks or more, so a quarter may pass until the leader knows of
+# a ping. A twelfth may pass between two pings. That leaves two thirds for a lease.
+_UNTOLD_SHARE, _LEASE_SHARE = 1 / 4, 2 / 3
+# The longest time-out of a server has many ticks.
+_UNTOLD_SHARE_OF_LONGEST, _LEASE_SHARE_OF_LONGEST = 1 / 8, 3 / 4
 _PINGS: Final = 16  # In one time-out.
 _TIMEOUT_MAX_MS: Final = 0x7FFFFFFF
 _CLOSE_S: Final = 1.0
@@ -54,7 +56,7 @@ class Session:
         self._connection: Connection | None = None
         self._trouble: Exception | None = None  # Why no server took it.
         self._news = asyncio.Event()
-        self._keeping: asyncio.Task[None] | None = None
+        self._connecting: asyncio.Task[None] | None = None
         self._known_at = 0.0  # The leader has heard of us then, or later.
         self._pings: deque[tuple[float, float]] = deque(maxlen=_PINGS)  # Sent, answered.
 
@@ -86,13 +88,14 @@ class Session:
             NoAnswer, Forbidden: No server took it; or it is over.
         """
         self.used_at = clock.now()
+        # So short a lease would be over before the next ping counts. A greeting counts at once.
+        left_ms = (self.deadline(self.timeout_ms) - self.used_at) * 1000
+        if self._connection is not None and left_ms < self.ttl_max_ms / 2:
+            self._connection.end("too many pings were left out")
         while not self.is_over:
             if self._connection is not None and not self._connection.ended.done():
                 return self._connection
-            # The end of `asyncio.run` cancels every task, and then the blocks want to release.
-            if self._keeping is None or self._keeping.done():
-                self._keeping = asyncio.create_task(self._keep(), name="aiodlock ZooKeeper session")
-                self._keeping.add_done_callback(lambda _: self._news.set())
+            self._begin_to_connect()
             if isinstance(self._trouble, Forbidden):
                 raise Forbidden(self._trouble)
             if self._trouble is not None:
@@ -106,36 +109,40 @@ class Session:
         if self._connection is not None and not self._connection.ended.done():
             self._connection.ask(request)
 
-    async def aclose(self) -> None:
-        """Its nodes go at once; without an answer, after its time-out."""
+    async def aclose(self, *, keeps_nodes: bool = False) -> None:
+        """Its nodes go at once; after its time-out if it *keeps_nodes*, or gets no answer."""
         try:
             with contextlib.suppress(NoAnswer, Forbidden, TimeoutError):
                 async with asyncio.timeout(min(_CLOSE_S, self._request_timeout)):
-                    if self.timeout_ms:
+                    if self.timeout_ms and not keeps_nodes:
                         connection = await self.connection()
                         self.is_over = True
                         await connection.ask(wire.CLOSE)
         finally:
             self.is_over = True
-            if self._keeping is not None:
-                self._keeping.cancel()
-                await asyncio.wait((self._keeping,))
+            if self._connection is not None:
+                self._connection.end("the connection was closed")
+            if self._connecting is not None:
+                self._connecting.cancel()
+                await asyncio.wait((self._connecting,))
 
-    async def _keep(self) -> None:
-        """Bound: each server is tried twice a second, in the long run."""
-        failures = 0
-        while not self.is_over:
+    def _begin_to_connect(self) -> None:
+        if not self.is_over and (self._connecting is None or self._connecting.done()):
+            self._connecting = asyncio.create_task(self._connect(), name="aiodlock connecting")
+            self._connecting.add_done_callback(lambda _: self._news.set())
+
+    async def _connect(self) -> None:
+        """Until a server answers. Bound: each is tried twice a second, in the long run."""
+        for failures in itertools.count():
             self._servers.rotate()
             server = self._servers[0]
             # At first a silent server gets only so long that a request can still reach the next.
             is_hurried = failures < len(self._servers) - 1
             limit_s = self._patience_s / 2 if is_hurried else self._request_timeout
             try:
-                await self._visit(server, limit_s)
-                failures = 0
+                return await self._visit(server, limit_s)
             except (OSError, NoAnswer, Forbidden) as error:
-                failures += 1
-                rounds, rest = divmod(failures, len(self._servers))
+                rounds, rest = divmod(failures + 1, len(self._servers))
                 if rest == 0:
                     trouble = NoAnswer(f"{server}: {str(error) or 'no answer'}")
                     trouble.__cause__ = error
@@ -150,7 +157,7 @@ class Session:
         return min(self._request_timeout, self.timeout_ms / 5000 or self._request_timeout)
 
     async def _visit(self, server: Endpoint, limit_s: float) -> None:
-        """One connection, from its beginning to its end. It raises only if it was of no use."""
+        """Connect to *server*, or learn from it that the session is over."""
         async with asyncio.timeout(limit_s):
             _, connection = await asyncio.get_running_loop().create_connection(
                 lambda: Connection(limit_s), *server, ssl=self.tls
@@ -164,11 +171,11 @@ class Session:
             await connection.ask(wire.SYNC)
             connection.patience_s = self._patience_s
             self._connection, self._trouble = connection, None
-            self._news.set()
-            with contextlib.suppress(NoAnswer):
-                await self._ping(connection)
+            connection.ended.add_done_callback(lambda _: self._begin_to_connect())
+            self._ping(connection)
         finally:
-            connection.end("the connection was closed")
+            if connection is not self._connection:
+                connection.end("the connection was closed")
 
     async def _greet(self, connection: Connection) -> None:
         # Other clients name the last transaction that they saw. A server that has lost its data
@@ -186,10 +193,14 @@ class Session:
         self._known_at = sent_at  # The leader itself has taken the greeting.
         self._pings.clear()
 
-    async def _ping(self, connection: Connection) -> None:
-        """Until the connection has ended: `NoAnswer`."""
-        while True:
-            await asyncio.wait((connection.ended,), timeout=self.timeout_ms / 1000 / _PINGS)
-            sent_at = clock.now()
-            await connection.ask(wire.PING)
-            self._pings.append((sent_at, clock.now()))
+    def _ping(self, connection: Connection) -> None:
+        """By a timer: the end of `asyncio.run` cancels each task, and then blocks still release."""
+
+        def note(answer: wire.Answer) -> None:
+            if answer.exception() is None:
+                self._pings.append((sent_at, clock.now()))
+
+        if not connection.ended.done():
+            sent_at, pause = clock.now(), self.timeout_ms / 1000 / _PINGS
+            connection.ask(wire.PING).add_done_callback(note)
+            asyncio.get_running_loop().call_later(pause, self._ping, connection)

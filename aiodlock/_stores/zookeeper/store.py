@@ -176,9 +176,12 @@ class ZooKeeperStore:
         if self._sweeping is not None:
             self._sweeping.cancel()
         self._drop_lines(listed_before=math.inf)
-        await asyncio.gather(*(session.aclose() for session in self._sessions.values()))
+        # A body that has not left keeps its name until the session expires.
+        lines = self._lines.values()
+        held = {line.session for line in lines if not all(p.is_given_up for p in line.places)}
+        await asyncio.gather(*(s.aclose(keeps_nodes=s in held) for s in self._sessions.values()))
         await self._requests.drain()
-        for line in self._lines.values():
+        for line in lines:
             for place in tuple(line.places):
                 place.leave()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import ssl
+import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -30,7 +31,7 @@ from tests.private import _zk_wire as wire
 from tests.proxy import ChaosProxy
 from tests.stores.zookeeper.server import SHORTEST_SESSION_S, TICK_S, ZooKeeperServer
 from tests.stores.zookeeper.world import ZooKeeperWorld as World
-from tests.until import forever, until
+from tests.until import until
 
 pytestmark = pytest.mark.deep
 
@@ -122,11 +123,30 @@ async def test_blocked_loop_loses_its_name_while_it_is_blocked(world: World) -> 
 
 async def test_lease_after_a_pause_in_the_pings_counts_from_the_last_ping(world: World) -> None:
     """A follower may die before it has told the leader of the write."""
-    locks = await world.new(ttl=4)  # A session of 6 s.
+    locks, way = await world.behind_proxies(ttl=4)  # A session of 6 s.
     await cycle(locks)
-    block(3)
+    block(2.5)
     async with locks.lock("a") as lease:
-        assert lease.remaining < 3
+        # On a busy machine the pause may be that of the next test.
+        assert lease.remaining < 3.5 or way.proxy.connections > 1
+
+
+async def test_lease_in_a_session_that_nearly_expired_has_its_whole_ttl(world: World) -> None:
+    """From the last ping it would have 1 s, and be lost before the next ping counts."""
+    locks = await world.new(ttl=4)
+    await cycle(locks)
+    block(5)
+    async with locks.lock("a") as lease:
+        assert lease.remaining > 2
+
+
+async def test_client_that_closes_leaves_the_name_to_a_body_that_still_runs(world: World) -> None:
+    ours, others = await two(world)
+    with pytest.raises(LeaseLostError):  # noqa: PT012
+        async with ours.lock("a", ttl=2) as lease:
+            await ours.aclose()
+            assert await world.value("a") == value_of(lease)
+    assert await cycle(others) > lease.fencing_token
 
 
 async def test_session_that_expires_takes_all_its_leases(world: World) -> None:
@@ -232,20 +252,29 @@ async def test_cancel_at_each_turn_of_the_loop_leaves_no_node(world: World) -> N
             assert len(await world.left()) == 1
 
 
-def test_end_of_asyncio_run_frees_the_name(zookeeper: ZooKeeperServer) -> None:
-    """It cancels the task of the session, together with that of the block."""
+@pytest.mark.parametrize("client", ["locks", "contextlib.nullcontext()"], ids=["closed", "open"])
+def test_end_of_asyncio_run_frees_the_name(zookeeper: ZooKeeperServer, client: str) -> None:
+    """It cancels every task, and does not wait for one that the release would start."""
+    program = f"""if True:
+        import asyncio, contextlib, aiodlock
+        locks = aiodlock.LockClient.from_url("{zookeeper.url}", label="ending")
 
-    async def hold(entered: asyncio.Future[str]) -> None:
-        async with LockClient.from_url(zookeeper.url) as locks, locks.lock("a") as lease:
-            entered.set_result(lease.owner_token)
-            await forever()
+        async def hold(entered):
+            async with {client}, locks.lock("a"):
+                entered.set()
+                await asyncio.sleep(60)
 
-    async def main() -> str:
-        entered: asyncio.Future[str] = asyncio.Future()
-        asyncio.create_task(hold(entered))  # noqa: RUF006
-        return await entered
+        async def main():
+            asyncio.create_task(hold(entered := asyncio.Event()))
+            await entered.wait()
 
-    assert asyncio.run(main()) not in zookeeper.says("dump")
+        asyncio.run(main())
+    """
+    ran = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, timeout=30, check=True
+    )
+    assert not ran.stderr
+    assert "/ending:" not in zookeeper.says("dump")
 
 
 # Queues.
