@@ -1,9 +1,9 @@
 """The queue of one name, as one session saw it last.
 
 How to think about it: a name is a container node. Each acquisition has an ephemeral node in it,
-`<owner token>|<ttl in ms>|<number>`. The server gives the numbers, each larger than the last. So
-nobody can come in ahead of us: an old list that has our node has all who may be before it. That is
-why the tasks of a client share one list, and seldom need a new one.
+`<owner token>|<ttl in ms>|<try>|<number>`. The server gives the numbers, each larger than the last.
+So nobody can come in ahead of us: an old list that has our node has all who may be before it. That
+is why the tasks of a client share one list, and seldom need a new one.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from . import wire
 from .sessions import Session
 from .wire import Connection, Reply
 
-_NODE: Final = re.compile(r"(.+)\|([0-9]{1,10})\|(-?[0-9]{1,10})")
+_NODE: Final = re.compile(r"(.+)\|([0-9]{1,10})\|[0-9]+\|(-?[0-9]{1,10})")
 # For each node in it a list is good for so long: the work of listing does not grow with the queue.
 _FRESH_S: Final = 0.001
 _WAITERS_TOLD: Final = 1000

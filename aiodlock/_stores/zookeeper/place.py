@@ -5,8 +5,9 @@ place has an end on our own clock. A poll or an extension moves the end; when it
 deleted, again and again until that is answered.
 
 A create or a delete without an answer leaves the place *in doubt*. The next step then looks for
-our owner token in the queue. That is enough, for the server does the requests of a session in their
-order, over its connections too: none of them can come later.
+its node in the queue. But a server that was frozen may do that request even later, if we have
+greeted it again meanwhile. So a node never holds once its delete was sent; and each create has a
+name of its own, so that the store can tell a *stray* node from the one that counts.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ class Place:
     _node: Node | None = None
     _ahead: Node | None = None  # The one that it watches, while the watch stands.
     _was_deleted = False  # A delete was sent.
+    _creates = 0
     _ends_at = 0.0
     _timer: asyncio.TimerHandle | None = None
 
@@ -45,6 +47,8 @@ class Place:
         self, acquisition: Acquisition, requests: Requests, poke: Callable[[str], None]
     ) -> None:
         self._token = acquisition.token
+        self.stem = f"{self._token}|"
+        """How the name of its node begins."""
         self._requests = requests
         self._poke = poke
         self._turn = asyncio.Lock()  # One at a time makes or deletes its node.
@@ -69,6 +73,8 @@ class Place:
     ) -> Granted | Refused:
         """One try. Bound: the time of its request."""
         async with self._turn:
+            if self._was_deleted:
+                await self._delete()
             line = self.line
             if line is None or line.session.is_over:
                 self.leave()
@@ -224,9 +230,10 @@ class Place:
     async def _create(self, line: Line, connection: Connection, ttl_ms: int) -> int | None:
         create = functools.partial(wire.create, is_private=bool(line.session.url.user))
         making = None if line.is_made else connection.ask(create(line.path, wire.CONTAINER))
-        self.is_in_doubt = True
-        path = f"{line.path}/{self._token}|{ttl_ms}|"
-        made = connection.ask(create(path, wire.EPHEMERAL_SEQUENTIAL))
+        self._creates += 1
+        self.stem = f"{self._token}|{ttl_ms}|{self._creates}|"
+        self.is_in_doubt, self._was_deleted = True, False
+        made = connection.ask(create(f"{line.path}/{self.stem}", wire.EPHEMERAL_SEQUENTIAL))
         try:
             await line.read(connection)
         finally:
@@ -234,7 +241,7 @@ class Place:
                 self.is_in_doubt = False
         reply = await made
         self._node = node_of(reply.text().rpartition("/")[2]) if reply else None
-        self.is_in_doubt = self._was_deleted = False
+        self.is_in_doubt = False
         line.is_made = reply is not None
         if reply:
             return reply.birth().czxid
@@ -249,7 +256,9 @@ class Place:
         # Behind a write, for what we sent by way of another server may not be committed yet.
         connection.ask(wire.touch(line.path))
         await line.read(connection)
-        self._node = next((node for node in line.nodes if node.token == self._token), None)
+        self._node = next((node for node in line.nodes if node.name.startswith(self.stem)), None)
+        if self._creates and self._node is None and not self._was_deleted:
+            line.session.may_have_strays = True
         self._ahead, self.is_in_doubt = None, False
 
     async def _delete(self) -> bool:

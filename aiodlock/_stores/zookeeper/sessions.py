@@ -47,6 +47,7 @@ class Session:
         self.url = url
         self.timeout_ms = 0
         self.is_over = False
+        self.may_have_strays = False  # A create got no answer, and its node was not found.
         self.used_at = clock.now()
         self.tls = tls
         self._asked_ms = round(ttl_s * 1000 / _LEASE_SHARE)
@@ -104,10 +105,11 @@ class Session:
             await self._news.wait()
         raise NoAnswer("the session has expired")
 
-    def tell(self, request: bytes) -> None:
-        """Send what needs no answer, if that can be done now."""
-        if self._connection is not None and not self._connection.ended.done():
-            self._connection.ask(request)
+    def tell(self, request: bytes) -> wire.Answer | None:
+        """Send it only if that can be done now."""
+        if self._connection is None or self._connection.ended.done():
+            return None
+        return self._connection.ask(request)
 
     async def aclose(self, *, keeps_nodes: bool = False) -> None:
         """Its nodes go at once; after its time-out if it *keeps_nodes*, or gets no answer."""

@@ -247,8 +247,18 @@ class ZooKeeperStore:
         for ttl_s, session in tuple(self._sessions.items()):
             if session not in used and session.used_at < now - _IDLE_S:
                 self._requests.start(self._sessions.pop(ttl_s).aclose())
+            elif session.may_have_strays:
+                self._requests.start(self._delete_strays(session))
         loop = asyncio.get_running_loop()
         self._sweeping = loop.call_later(_SWEEP_S, self._sweep) if self._sessions else None
+
+    async def _delete_strays(self, session: Session) -> None:
+        """It does not count as a use of *session*: the end of an idle one deletes them too."""
+        if (asked := session.tell(wire.OUR_NODES)) and (reply := await asked):
+            stems = {place.stem for line in self._lines.values() for place in line.places}
+            for path in reply.texts():
+                if path.rpartition("/")[2].rstrip("-0123456789") not in stems:
+                    session.tell(wire.delete(path))
 
     def _drop_lines(self, *, listed_before: float) -> None:
         for key, line in tuple(self._lines.items()):

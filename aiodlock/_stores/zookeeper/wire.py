@@ -19,7 +19,7 @@ from ..._core import clock
 from ..._core.store import NoAnswer
 
 # What a request is, and what kind of node it makes.
-_DELETE, _EXISTS, _GET, _SET, _CHILDREN, _SYNC = 2, 3, 4, 5, 8, 9
+_DELETE, _EXISTS, _GET, _SET, _CHILDREN, _SYNC, _EPHEMERALS = 2, 3, 4, 5, 8, 9, 103
 _PING, _CREATE, _CREATE_CONTAINER, _LOGIN, _CLOSE = 11, 15, 19, 100, -11
 PERSISTENT, EPHEMERAL_SEQUENTIAL, CONTAINER = 0, 3, 4
 _ANY_VERSION, _ALL_RIGHTS = -1, 31
@@ -28,7 +28,7 @@ _EVENT, _NODE_DELETED = -1, 2
 
 _NOT_DONE: Final = (-101, -110, -111)  # No such node; it is there already; it is not empty.
 _FORBIDDEN: Final = {
-    -6: "the server is older than 3.5",
+    -6: "the server is older than 3.6",
     -8: "the path of the URL is not valid there",
     -102: "the node belongs to another user, or the password is wrong",
     -108: "an ephemeral node stands in its path",
@@ -64,6 +64,8 @@ PING: Final = pack(_PING)
 CLOSE: Final = pack(_CLOSE)
 SYNC: Final = pack(_SYNC, "/")
 """This server catches up with the leader before it does the next request."""
+OUR_NODES: Final = pack(_EPHEMERALS, "/")
+"""Answered by the paths of all nodes of the session."""
 CONFIG: Final = pack(_GET, "/zookeeper/config") + b"\0"
 
 

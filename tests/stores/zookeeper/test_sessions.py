@@ -11,6 +11,7 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import trustme
@@ -24,6 +25,7 @@ from aiodlock import (
     NotAllowedError,
     ServerUnreachable,
 )
+from aiodlock.testing import server_away
 from tests.contract import TTL_S, are_free, two, value_of, waiters
 from tests.operators import Operator, waiting
 from tests.private import _free_port, _zk_line, _zk_place, _zk_store
@@ -212,6 +214,34 @@ async def test_create_that_comes_after_the_release_makes_no_node(world: World) -
     await cycle(locks)
     await asyncio.sleep(1)  # The proxy has let it go by then.
     assert (fault.hits, await world.left()) == (1, [])
+
+
+async def test_node_of_a_create_that_was_overtaken_is_deleted(world: World) -> None:
+    """A server that was frozen may do it late. It has the owner token of the holder, who stays."""
+    locks, way = await world.behind_proxies(request_timeout=1)
+    create, ask = world.calls["acquire"], wire.Connection.ask
+    way.proxy.delay_requests(60, create)
+    with mock.patch.object(wire.Connection, "ask", autospec=True, side_effect=ask) as spy:
+        lease = await locks.lock("a").acquire(wait_timeout=20)
+    (_, first), *_, (connection, _) = (c.args for c in spy.call_args_list if create in c.args[1])
+    async with lease:
+        assert await connection.ask(first)
+        await until(lambda: waiters(locks, 0), 10)
+        assert await world.value("a") == value_of(lease)
+
+
+async def test_node_with_an_unanswered_delete_never_holds(world: World) -> None:
+    """That delete may still come."""
+    ours, (others, way) = await world.new(), await world.behind_proxies(ttl=2)
+    lease = await ours.lock("a").acquire()
+    async with waiting(others.lock("a")) as waiter:
+        _, node = await world.left()
+        fault = way.proxy.delay_requests(60, wire.delete(node))
+        async with server_away(others):  # It does not poll, so its place ends.
+            await until(lambda: fault.hits, 10)
+        await lease.release()
+        assert (await waiter).is_held
+        assert node not in await world.left()
 
 
 async def test_node_is_deleted_until_the_server_has_said_so() -> None:

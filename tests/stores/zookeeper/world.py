@@ -78,7 +78,7 @@ class ZooKeeperWorld(UrlWorld):
         before = await self.children(self.path_of(name))
         for path in ("/worlds", self.path, self.path_of(name)):
             await self.ask(wire.create(path, wire.PERSISTENT, is_private=False))
-        path = f"{self.path_of(name)}/{value}|30000|"
+        path = f"{self.path_of(name)}/{value}|30000|1|"
         assert await self.ask(wire.create(path, wire.EPHEMERAL_SEQUENTIAL, is_private=False))
         if before:
             await self.delete(name)
