@@ -142,7 +142,8 @@ class Session:
             is_hurried = failures < len(self._servers) - 1
             limit_s = self._patience_s / 2 if is_hurried else self._request_timeout
             try:
-                return await self._visit(server, limit_s)
+                await self._visit(server, limit_s)
+                return
             except (OSError, NoAnswer, Forbidden) as error:
                 rounds, rest = divmod(failures + 1, len(self._servers))
                 if rest == 0:

@@ -144,7 +144,7 @@ async def test_lease_in_a_session_that_nearly_expired_has_its_whole_ttl(world: W
 
 async def test_client_that_closes_leaves_the_name_to_a_body_that_still_runs(world: World) -> None:
     ours, others = await two(world)
-    with pytest.raises(LeaseLostError):  # noqa: PT012
+    with pytest.raises(LeaseLostError):
         async with ours.lock("a", ttl=2) as lease:
             await ours.aclose()
             assert await world.value("a") == value_of(lease)
