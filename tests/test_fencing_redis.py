@@ -330,3 +330,13 @@ async def test_case_114_late_holder_of_every_kind_is_refused_by_its_number(
     await redis.flushall()
     async with KINDS[kind](ours) as entered:
         assert number < newer < lease_of(entered).fencing_token
+
+
+def test_client_that_takes_pushes_for_replies_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Who may CLIENT TRACKING could have a task claimed twice, and a refused write look done."""
+    monkeypatch.setattr("redis.__version__", "6.2.0")
+    RedisFence(Redis(protocol=3))
+    monkeypatch.setattr("redis.__version__", "6.1.0")
+    RedisFence(Redis(protocol=2))
+    with pytest.raises(ValueError, match=r"needs redis-py 6\.2"):
+        RedisFence(Redis.from_url("redis://localhost?protocol=3"))

@@ -526,3 +526,13 @@ async def test_acquisition_has_a_token_of_its_own_each_time(ours: RedisPyLock) -
         async with ours:
             tokens.add(uuid.UUID(ours.local.token.decode()))
     assert len(tokens) == 5
+
+
+def test_client_that_takes_pushes_for_replies_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Who may CLIENT TRACKING could have it acquire a lock that another holds."""
+    monkeypatch.setattr("redis.__version__", "6.2.0")
+    OurLock(Redis(protocol=3), NAME)
+    monkeypatch.setattr("redis.__version__", "6.1.0")
+    OurLock(Redis(protocol=2), NAME)
+    with pytest.raises(ValueError, match=r"needs redis-py 6\.2"):
+        OurLock(Redis.from_url("redis://localhost?protocol=3"), NAME)

@@ -11,6 +11,7 @@ from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.client import Pipeline
 
 from .._stores.redis.connection.wire import in_words_of_redis_py
+from .._stores.redis.redis_py import check_replies
 from ._grant import Fenced, Grant, StaleFenceError, checked_name, grant_of
 
 _PREFIX_BYTES_MAX: Final = 128
@@ -31,7 +32,7 @@ class RedisFence:
 
     Args:
         redis: A `redis.asyncio.Redis` or `RedisCluster`; it stays yours to close. Its server need
-            not be the lock's.
+            not be the lock's. With `protocol=3` it needs redis-py 6.2.
         prefix: What every key begins with: at most 128 UTF-8 bytes, without `{` and `}`.
 
     Raises:
@@ -41,6 +42,7 @@ class RedisFence:
     def __init__(self, redis: Redis | RedisCluster, *, prefix: str = "aiodlock-fence:") -> None:
         if not isinstance(redis, Redis | RedisCluster):
             raise TypeError(f"redis must be a redis.asyncio.Redis or RedisCluster; got {redis!r}")
+        check_replies(redis)
         if not isinstance(prefix, str):
             raise TypeError(f"prefix must be a str; got {prefix!r}")
         if len(prefix.encode()) > _PREFIX_BYTES_MAX or set("{}") & set(prefix):

@@ -15,6 +15,7 @@ from redis.asyncio.lock import Lock as RedisPyLock
 from redis.exceptions import LockError, LockNotOwnedError
 
 from .._core.tasks import running_task
+from .._stores.redis.redis_py import check_replies
 from ._acquisition import Acquisition, named, released
 from ._line import Line
 from ._requests import Client, Script, ask
@@ -55,6 +56,7 @@ class Lock(RedisPyLock):
 
     Raises:
         TypeError: *redis* is no async client.
+        ValueError: It has `protocol=3`, and redis-py is older than 6.2.
     """
 
     local: TaskTokens | OneToken
@@ -75,6 +77,7 @@ class Lock(RedisPyLock):
                 "redis must be a redis.asyncio.Redis or RedisCluster; "
                 f"got a {type(redis).__module__}.{type(redis).__qualname__}"
             )
+        check_replies(redis)
         super().__init__(
             redis,
             name,
