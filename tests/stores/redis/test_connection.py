@@ -731,6 +731,23 @@ async def test_reply_of_another_shape_is_no_answer(
         await locks.aclose()
 
 
+async def test_connection_with_an_error_left_of_its_login_is_not_used(
+    server: LockServer, redis: Redis
+) -> None:
+    """As where redis-py before 6.2 took a push for that reply; the next push could be a grant."""
+
+    class Behind(ConnectionPool):
+        async def ensure_connection(self, connection: Any) -> None:
+            await super().ensure_connection(connection)
+            await connection.send_command("CLIENT", "NONSENSE")
+
+    pool = Behind.from_url(server.url, protocol=3)
+    async with Redis.from_pool(pool) as client, LockClient(client) as locks:
+        with pytest.raises(ServerUnreachable, match="NONSENSE"):
+            await locks.lock("a").try_acquire()
+    assert await redis.keys() == []
+
+
 # The user's pool.
 
 

@@ -130,9 +130,10 @@ class Held:
             await self.send(command("HELLO", "2"))
             # Before 6.2, redis-py takes what is pushed for a reply, also while it logs in. So there
             # may be some before the right one. Bound: the time that the caller has.
-            reply = None
-            while not isinstance(reply, Exception) and not _says_resp2(reply):
-                reply = await self.read()
+            while not _says_resp2(reply := await self.read()):
+                # An error may be one of those too: behind it we do not know where a reply begins.
+                if isinstance(reply, Exception):
+                    raise reply if _LOGIN.search(str(reply)) else NoAnswer(words_of(reply))
 
     async def read(self) -> Any:
         """The next reply or message, an error reply as its exception."""
