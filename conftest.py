@@ -41,8 +41,8 @@ PAGES_OF_STORES: dict[str, tuple[str, str]] = {
     "etcd.md": ("etcd://a:2379,b:2379,c:2379", "tests.stores.etcd.server:EtcdServer"),
 }
 DEEP_FILE = "\npytestmark = pytest.mark.deep\n"
-# They take far longer than the number of their tests says.
-LONG_FILES = {"test_balance", "test_cancellation", "test_chaos", "test_closing", "test_demo"}
+# They take as long as if they had so many tests more.
+LONG_FILES = {"test_cancellation": 500, "test_demo": 50, "test_job": 50, "test_processes": 50}
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
@@ -89,7 +89,7 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """A file runs in one process. The long ones begin first, so that all processes end together."""
     tests_in = Counter(item.path for item in items)
-    items.sort(key=lambda item: (item.path.stem not in LONG_FILES, -tests_in[item.path]))
+    items.sort(key=lambda item: -tests_in[item.path] - LONG_FILES.get(item.path.stem, 0))
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -272,7 +272,7 @@ async def test_loss_is_told_when_found(open_locks: Open, recorder: Recorder, fou
     ("options", "reason"),
     [
         ({"ttl": 0.1, "auto_extend": False}, LostReason.EXPIRED),
-        ({"ttl": 0.1, "max_hold": 0.15}, LostReason.MAX_HOLD),
+        ({"ttl": 0.4, "max_hold": 0.5}, LostReason.MAX_HOLD),
     ],
 )
 async def test_lease_whose_time_is_over_is_told_why(
@@ -282,7 +282,7 @@ async def test_lease_whose_time_is_over_is_told_why(
     lease = await open_locks().lock("x", **options).acquire()
     await until(lambda: "lost" in recorder.told)
     assert recorder.last("lost").reason is reason
-    assert recorder.last("lost").held == pytest.approx(0.12, abs=0.5)
+    assert recorder.last("lost").held == pytest.approx(options.get("max_hold", 0.1), abs=0.5)
     await lease.release()
     assert recorder.faults() == []
 

@@ -170,7 +170,7 @@ class PostgresStore:
             Holding.of(value, max(0.0, left), now_us, reads_only=reads_only)
             for value, left, reads_only in holders
         )
-        queued = tuple(map(Queued._make, queue))
+        queued = tuple(Queued(*waiter) for waiter in queue)
         return Standing(holdings, inside, queued, waiters, last_fencing_token)
 
     def key_of(self, name: str) -> str:
