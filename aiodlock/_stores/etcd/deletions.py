@@ -1,60 +1,53 @@
-"""Deletes keys: a lone one at once, and those that come meanwhile by one request.
+"""Deletes keys, many by one request: thousands of blocks may end at the same moment.
 
-Else a thousand blocks that end together would not all be released within `request_timeout`.
+A task of its own sends them, also when their callers have stopped waiting.
 """
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, field
+import contextlib
+from typing import Final
 
+from ..._core.errors import LockError
 from ..._core.store import NoAnswer
 from .gateway import Gateway, Json
 
-
-@dataclass(slots=True)
-class _Batch:
-    keys: list[Json] = field(default_factory=list)
-    answers: list[Json] = field(default_factory=list)
-    over: asyncio.Event = field(default_factory=asyncio.Event)
+_BATCH_MAX: Final = 128  # The default of etcd's --max-txn-ops.
 
 
 class Deletions:
-    """The first of a batch sends it. Bound: a key for each release that is under way."""
+    """Bound: a key for each release; the first request that fails ends them all."""
 
     def __init__(self, etcd: Gateway) -> None:
         self._etcd = etcd
-        self._turn = asyncio.Lock()
-        self._next = _Batch()
+        self._waiting: dict[str, asyncio.Future[bool | None]] = {}
+        self._sender: asyncio.Task[None] | None = None
 
-    async def delete(self, key: str, *, alone: bool) -> bool:
-        """Whether it was there. When its quota is full, etcd may only take one that is *alone*."""
-        if alone:
-            (said,) = await self._send([{"key": key}])
-        else:
-            said = await self._join({"key": key})
-        return int(said.get("deleted", 0)) > 0
+    def delete(self, key: str) -> asyncio.Future[bool | None]:
+        """Comes to whether it was there; to None if we do not know whether it is gone."""
+        if not self._waiting:
+            self._sender = asyncio.create_task(self._send_all(), name="aiodlock request")
+        return self._waiting.setdefault(key, asyncio.Future())
 
-    async def _join(self, key: Json) -> Json:
-        batch, index = self._next, len(self._next.keys)
-        batch.keys.append(key)
-        if index == 0:
-            try:
-                async with self._turn:
-                    self._next = _Batch()
-                    batch.answers = await self._send(batch.keys)
-            finally:
-                batch.over.set()
-                if self._next is batch:  # Its time was over before its turn came.
-                    self._next = _Batch()
-        await batch.over.wait()
-        if not batch.answers:
-            raise NoAnswer("a request for several releases failed")
-        return batch.answers[index]
+    async def drain(self) -> None:
+        """Wait until all are sent."""
+        if self._sender is not None:
+            await asyncio.wait((self._sender,))
 
-    async def _send(self, keys: list[Json]) -> list[Json]:
+    async def _send_all(self) -> None:
+        try:
+            with contextlib.suppress(NoAnswer, LockError):
+                while keys := list(self._waiting)[:_BATCH_MAX]:
+                    for key, said in zip(keys, await self._send(keys), strict=True):
+                        self._waiting.pop(key).set_result(int(said.get("deleted", 0)) > 0)
+        finally:
+            while self._waiting:
+                self._waiting.popitem()[1].set_result(None)
+
+    async def _send(self, keys: list[str]) -> list[Json]:
         if len(keys) == 1:
-            return [await self._etcd.ask("kv/deleterange", keys[0])]
-        txn = {"success": [{"request_delete_range": key} for key in keys]}
+            return [await self._etcd.ask("kv/deleterange", {"key": keys[0]})]
+        txn = {"success": [{"request_delete_range": {"key": key}} for key in keys]}
         said = await self._etcd.ask("kv/txn", txn)
         return [each["response_delete_range"] for each in said["responses"]]

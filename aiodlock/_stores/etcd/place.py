@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from ..._core import clock, names
 from ..._core.store import Granted, NoAnswer, NotOurs, Released
+from ..requests import answer
 from .deletions import Deletions
 from .entries import NEWEST_FIRST, OLDEST_FIRST, Entry, created, encoded, entries, note, under
 from .gateway import Gateway, Json, revision_of
@@ -44,12 +45,9 @@ class Place:
         sees_all: Whether there were no others before it.
     """
 
-    def __init__(
-        self, etcd: Gateway, lives: Lives, deletions: Deletions, path: str, token: str
-    ) -> None:
+    def __init__(self, etcd: Gateway, lives: Lives, path: str, token: str) -> None:
         self._etcd = etcd
         self._lives = lives
-        self._deletions = deletions
         self.token = token
         self.key = encoded(f"{path}/{token}")
         self._all = under(f"{path}/")
@@ -63,8 +61,9 @@ class Place:
         self._doubt: Life | None = None  # Named by a write that may yet make the key.
         self._promised = 0.0  # Until when the holder counts on the key.
         self._moves = itertools.count(1)
+        self._deletion: asyncio.Future[bool | None] | None = None
         self._releases = 0
-        self._is_released = False
+        self.is_given_up = self._is_released = False
 
     @property
     def may_stand(self) -> bool:
@@ -130,7 +129,7 @@ class Place:
         asked_at = clock.now()
         until = max(self._promised, asked_at + ttl_ms / 1000)
         ttl = max(ttl_ms / 1000, self._promised - asked_at)
-        if self.revision and not self._releases and await self._last(ttl, until):
+        if self.revision and not self.is_given_up and await self._last(ttl, until):
             # The life goes on when its key was deleted. And only a majority can answer this.
             found = entries(await self._etcd.ask("kv/range", {"key": self.key}))
             if found and found[0].revision == self.revision:
@@ -140,8 +139,25 @@ class Place:
 
     # Giving it up.
 
+    async def release_with(self, others: Deletions, within: float) -> bool:
+        """The usual release, which shares its request. False: `release` must do the rest."""
+        if self.revision and not self.is_given_up and not self.turn.locked():
+            self.is_given_up, self._deletion = True, others.delete(self.key)
+        removed = await answer(self._deletion, within) if self._deletion else None
+        if self._deletion is None:  # There was none, or another caller has taken its answer.
+            return False
+        self._deletion = None
+        if removed is None:
+            self._releases += 1
+        elif removed:
+            self._is_released = True
+            self._lives.lay_by(self.life)
+            self._forget()
+        return bool(removed)
+
     async def release(self, keep_until: float | None) -> Released:
         """Delete the key; or leave it, as nobody's, on a life that lasts until *keep_until*."""
+        self.is_given_up = True
         self._releases += 1
         await self._end_doubt()
         if self._is_released:
@@ -211,7 +227,8 @@ class Place:
         return bool(self.revision)
 
     async def _delete(self, key: str) -> bool:
-        return await self._deletions.delete(key, alone=self._releases > 1)
+        """Not in a transaction: etcd may refuse those when its quota is full."""
+        return int((await self._etcd.ask("kv/deleterange", {"key": key})).get("deleted", 0)) > 0
 
     async def _another(self) -> str | None:
         """Who holds in our place."""

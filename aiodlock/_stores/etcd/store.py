@@ -42,7 +42,6 @@ from .watch import Watch
 
 _T = TypeVar("_T")
 
-# Releases mostly share one request, in which etcd takes 128 keys.
 _AT_ONCE: Final = {"acquire": 8, "poll": 4, "extend": 4, "release": 64, "other": 4}
 # So many of our waiters for one name have a key. Later ones wait here, and cost etcd nothing.
 _QUEUED_MAX: Final = 300
@@ -144,6 +143,8 @@ class EtcdStore:
 
     async def _poll(self, place: Place, line: _Line, ttl: float, alive: float) -> Granted | Refused:
         async with place.turn:
+            if place.is_given_up:
+                raise NoAnswer("its release came first")
             if is_queued := await place.stay(alive):
                 self._watch.want()
             if line.refused and line.knows_enough(place, _LOOK_S if self.hears else _LOOK_DEAF_S):
@@ -198,7 +199,13 @@ class EtcdStore:
                 task.add_done_callback(self._freeing.discard)
             return released
 
-        ask = partial(self._ask, "release", acquisition.name, release)
+        async def ask(within: float) -> Released:
+            end = clock.now() + within
+            is_kept = keep_until is not None and keep_until > clock.now()
+            if not is_kept and await place.release_with(self._deletions, within):
+                return Released(True, None, repeated=False)
+            return await self._ask("release", acquisition.name, release, end - clock.now())
+
         return await (insist(ask, within) if insists else ask(within))
 
     async def _free(self, life: Life, at: float) -> None:
@@ -232,6 +239,7 @@ class EtcdStore:
             await asyncio.gather(*self._freeing, return_exceptions=True)
             await self._requests.drain()
             await self._polls.drain()
+            await self._deletions.drain()
             await self._watch.aclose()
             await self._lives.aclose()
         finally:
@@ -240,7 +248,7 @@ class EtcdStore:
 
     def _place(self, acquisition: Acquisition) -> Place:
         path = path_of(self._prefix, acquisition.name)
-        return Place(self._etcd, self._lives, self._deletions, path, acquisition.token)
+        return Place(self._etcd, self._lives, path, acquisition.token)
 
     async def _ask(
         self, lane: str, name: str, step: Callable[[], Coroutine[Any, Any, _T]], within: float

@@ -270,6 +270,17 @@ async def test_releases_share_a_request_and_each_has_its_own_answer(world: EtcdW
     assert (fault.hits, await world.left()) == (1, [])
 
 
+async def test_releases_that_run_out_of_time_are_sent_before_the_client_is_closed(
+    world: EtcdWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aiodlock._stores.etcd.deletions._BATCH_MAX", 2)
+    locks, way = await world.behind_proxies(request_timeout=1)
+    leases = [await locks.lock(str(number)).acquire() for number in range(30)]
+    slow = way.proxy.delay_replies(0.2, b"request_delete_range", n=None)
+    await locks.aclose()
+    assert (slow.hits, await world.left()) == (len(leases) / 2, [])
+
+
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 async def test_client_goes_on_after_a_fork_and_after_its_close(etcd: EtcdServer) -> None:
     locks = LockClient.from_url(etcd.url)
