@@ -173,13 +173,15 @@ class Place:
         return Released(removed, another, repeated=self._releases > 1)
 
     async def break_lock(self) -> Released:
-        """Release for another, if that one holds."""
+        """Release for another, who holds or waits. A name that it has kept stays taken."""
         first = entries(await self._etcd.ask("kv/range", self._first))
         repeated = self._releases > 0
-        if not first or first[0].owner != self.token:
-            return Released(False, None, repeated)
-        self._releases += 1
-        return Released(await self._delete(first[0].key), None, repeated)
+        if first and first[0].owner == self.token:
+            self._releases += 1
+            return Released(await self._delete(first[0].key), None, repeated)
+        if first and first[0].key != self.key:
+            await self._delete(self.key)
+        return Released(False, None, repeated)
 
     # The writes.
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from aiodlock import Lease, LockClient, NotAllowedError
+from aiodlock.testing import paused
 from tests.contract import SOON_S, two, value_of, waiters
 from tests.holders import begin_to_hear, hears
 from tests.private import NoAnswer, _etcd_store, _etcd_watch
@@ -139,6 +140,15 @@ async def test_what_etcd_cannot_do_is_refused_and_the_lease_stands(world: EtcdWo
         with pytest.raises(RuntimeError, match="no hand_over"):
             await lease.hand_over(within=5)
         assert await lease.extend() > 20
+
+
+async def test_waiter_of_a_paused_client_keeps_nobody_out(world: EtcdWorld) -> None:
+    locks = await world.new()
+    lease = await locks.lock("a").acquire()
+    waiting = await queued(locks)
+    async with paused(locks) as other, other.lock("a").acquire(wait_timeout=0):
+        assert (lease.state, waiting.done()) == ("lost", False)
+    assert await (await waiting).release()
 
 
 # The watch.
