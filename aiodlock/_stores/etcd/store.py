@@ -31,13 +31,14 @@ from ..._core.store import (
     Standing,
     Waiter,
 )
+from ..._core.waiting import LAST_TRY_S
 from ..requests import Requests, answer, insist
 from . import operators
 from .deletions import Deletions
 from .entries import path_of
 from .gateway import Gateway, Unreached
 from .lives import Life, Lives
-from .place import Place
+from .place import Behind, Place
 from .watch import Watch
 
 _T = TypeVar("_T")
@@ -47,9 +48,10 @@ _AT_ONCE: Final = {"acquire": 8, "poll": 4, "extend": 4, "release": 64, "other":
 _QUEUED_MAX: Final = 300
 # How often a waiter looks who is far back: with a watch, and without one.
 _LOOK_S, _LOOK_DEAF_S = 6.0, 1.0
+_FRESH_S: Final = 2.0  # For so long a refusal may stand for the answer to a last try.
 # To join a queue takes so many calls. If they had to share one `request_timeout`, a busy etcd would
 # see the same clients begin again and again.
-_CALLS_OF_POLL: Final = 6
+_CALLS_OF_POLL: Final = 7
 # For so long we try to free a name that was kept: more than the choice of a leader takes.
 _FREEING_S: Final = 10.0
 
@@ -60,6 +62,7 @@ class _Line:
 
     places: dict[str, Place] = field(default_factory=dict)
     refused: Refused | None = None
+    refused_at: float = 0.0
 
     def is_full_before(self, place: Place) -> bool:
         """Whether it must wait without a key."""
@@ -134,6 +137,11 @@ class EtcdStore:
         except Unreached:
             acquisition.may_stand = acquisition.was_sent = place.may_stand
             raise
+        except NoAnswer:
+            # A wait may be too short to join the queue, though etcd has just said who holds.
+            if line.refused and within <= LAST_TRY_S and asked_at < line.refused_at + _FRESH_S:
+                return line.refused._replace(place=-1)
+            raise
         acquisition.may_stand = place.may_stand
         if isinstance(got, Granted):  # Its life may be longer than was asked for.
             return got._replace(deadline=min(got.deadline, clock.deadline(asked_at, ttl_ms)))
@@ -149,18 +157,25 @@ class EtcdStore:
                 self._watch.want()
             if line.refused and line.knows_enough(place, _LOOK_S if self.hears else _LOOK_DEAF_S):
                 return line.refused._replace(place=len(place.ahead) - 1)
-            got = None if is_queued or line.refused else await place.take(ttl)
-            if got is None or (alive and not isinstance(got, Granted)):
-                self._watch.want()
-                ahead, seen_at = place.ahead, place.seen_at
-                got = await place.queue(ttl, alive)
-                if ahead and all(entry.key != ahead[-1].key for entry in place.ahead):
-                    self._watch.expect(ahead[-1], seen_at)
-            if isinstance(got, Granted):
-                return got
-            left = await self._lives.left(got.first.life_id)
-            line.refused = Refused(got.first.value, left, len(place.ahead) - 1, got.waiters)
-            return line.refused
+            if not is_queued and not line.refused:
+                tried = await self._note(await place.take(ttl), place, line)
+                if isinstance(tried, Granted) or not alive:
+                    return tried
+            self._watch.want()
+            ahead, seen_at = place.ahead, place.seen_at
+            got = await place.queue(ttl, alive)
+            if ahead and all(entry.key != ahead[-1].key for entry in place.ahead):
+                self._watch.expect(ahead[-1], seen_at)
+            return await self._note(got, place, line)
+
+    async def _note(self, got: Granted | Behind, place: Place, line: _Line) -> Granted | Refused:
+        """The answer for the core. A refusal is remembered for the whole *line*."""
+        if isinstance(got, Granted):
+            return got
+        left = await self._lives.left(got.first.life_id)
+        line.refused = Refused(got.first.value, left, len(place.ahead) - 1, got.waiters)
+        line.refused_at = clock.now()
+        return line.refused
 
     async def extend(
         self, leases: Sequence[Granting], *, ttl_ms: int, within: float

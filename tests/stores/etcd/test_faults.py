@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from aiodlock import Lease, LockClient, NotAllowedError
+from aiodlock import Lease, LockClient, LockTimeout, NotAllowedError
 from aiodlock.testing import paused
 from tests.contract import SOON_S, two, value_of, waiters
 from tests.holders import begin_to_hear, hears
@@ -101,6 +101,16 @@ async def test_waiter_joins_though_its_calls_together_take_longer_than_one_may(
         await until(lambda: store_of(locks)._watch._following, 10)
         way.heal()
     assert await (await waiting).release()
+
+
+async def test_wait_too_short_to_join_the_queue_says_that_the_name_is_taken(
+    world: EtcdWorld,
+) -> None:
+    others, (locks, way) = await world.new(), await world.behind_proxies(request_timeout=5)
+    async with others.lock("a"):
+        way.proxy.delay_replies(1.5, b"DESCEND")
+        with pytest.raises(LockTimeout):
+            await locks.lock("a").acquire(wait_timeout=1)
 
 
 async def test_every_other_call_cancelled_anywhere_leaves_nothing(world: EtcdWorld) -> None:
