@@ -57,12 +57,13 @@ async def test_hundred_leases_at_most_share_a_call(locks: LockClient, redis: Red
     """Each gets its own answer."""
     async with held(locks, 250) as leases:
         await asyncio.sleep(0.1)
-        before = min(await ttls_ms(redis, leases))
+        for lease in leases:
+            await redis.pexpire(f"aiodlock:{{{lease.name}}}", 10_000)
         calls = await wire.calls(redis, "evalsha")
         fall_due(locks, leases)
         await until(lambda: all(hold_of(lease).due_step or 0 for lease in leases))
         assert await wire.calls(redis, "evalsha") - calls == 3
-        assert min(await ttls_ms(redis, leases)) > before
+        assert min(await ttls_ms(redis, leases)) > 10_000
 
 
 async def test_watchdogs_that_fall_due_at_once_share_calls(locks: LockClient, redis: Redis) -> None:
