@@ -32,6 +32,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 for _name in {"SIGHUP", "SIGQUIT"} & set(dir(signal)):
     signal.signal(getattr(signal, _name), signal.SIG_DFL)
 
+pytest.register_assert_rewrite("tests.contract")  # A rule that fails shows what it saw.
+
 URL_IN_DOCUMENTS = "redis://localhost:6379"
 # By page: the URL that it shows, and `module:function` of a context manager that has the real
 # `url`. The blocks of these pages are deep.

@@ -7,8 +7,6 @@ from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 
-from kazoo.client import KazooClient
-
 from tests.stores.zookeeper.server import ZooKeeperServer
 
 from .stores import Locks, compare, ours
@@ -17,6 +15,8 @@ from .stores import Locks, compare, ours
 @asynccontextmanager
 async def kazoo(port: int) -> AsyncIterator[Locks]:
     """As a program of asyncio has to use it: each waiter in a thread."""
+    from kazoo.client import KazooClient
+
     client = KazooClient(f"127.0.0.1:{port}")
     threads, loop = ThreadPoolExecutor(max_workers=10_000), asyncio.get_running_loop()
 
