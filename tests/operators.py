@@ -55,12 +55,7 @@ class Operator:
     async def __call__(self, *argv: str) -> Told:
         self._heard = ["", ""]
         self._capsys.readouterr()
-        logger = logging.getLogger("aiodlock")
-        handlers, level = list(logger.handlers), logger.level
         code = await asyncio.to_thread(code_of_main, *argv)
-        # As it was before the command set it up for a process that is its alone.
-        logger.handlers[:] = handlers
-        logger.setLevel(level)
         self.heard()
         return Told(code, *self._heard)
 
@@ -160,7 +155,14 @@ async def waiting(lock: Lock) -> AsyncIterator[asyncio.Task[Lease]]:
 
 def code_of_main(*argv: str) -> int:
     """How the program would end; argparse raises it."""
+    logger = logging.getLogger("aiodlock")
+    handlers, level = list(logger.handlers), logger.level
     try:
         return main(argv)
     except SystemExit as exit_:
         return int(exit_.code or 0)
+    finally:
+        # A command sets the log up for a process that is its alone. Here its stderr is closed after
+        # the test, and each later record would block the loop with a long error.
+        logger.handlers[:] = handlers
+        logger.setLevel(level)

@@ -20,7 +20,6 @@ import pytest
 from redis.asyncio import Redis
 
 from aiodlock import LeaseLostError, LockClient
-from aiodlock.cli import main
 from aiodlock.testing import LockServer
 from tests.holders import script_digest
 from tests.keys import leftovers, ttls
@@ -221,7 +220,7 @@ def test_run_without_a_server_exits_64_and_says_how_to_name_one(
 ) -> None:
     """None is assumed: a machine without the variable must not lock a server of its own."""
     monkeypatch.delenv("AIODLOCK_URL", raising=False)
-    assert main(["run", "n", "--", "true"]) == 64
+    assert code_of_main("run", "n", "--", "true") == 64
     assert "AIODLOCK_URL" in capsys.readouterr().err
 
 
