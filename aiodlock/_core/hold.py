@@ -33,7 +33,6 @@ from .store import (
     Acquisition,
     EndingStore,
     Granted,
-    Granting,
     GuardingStore,
     HandOver,
     NoAnswer,
@@ -93,10 +92,10 @@ class Hold:
         observed: Observed | None = None,
     ) -> None:
         self._keeper = keeper
-        self._acquisition = acquisition
+        self.acquisition = acquisition
         self.name = acquisition.name
         self.token = acquisition.token  # The owner token.
-        self.granting = Granting(acquisition, granted.value)
+        self.value = granted.value
         self.options = options
         self.fencing_token = granted.fencing_token
         self.validity = Validity(granted.deadline, options.auto_extend, options.max_hold)
@@ -117,7 +116,7 @@ class Hold:
     @property
     def access(self) -> Access | None:
         """What it is for, where several may hold the name."""
-        return "reading" if self._acquisition.reads_only else names.access_of(self.token)
+        return "reading" if self.acquisition.reads_only else names.access_of(self.token)
 
     @property
     def log_fields(self) -> dict[str, object]:
@@ -198,9 +197,7 @@ class Hold:
     async def extend_once(self, ttl: float, *, within: float) -> None:
         """Ask once for *ttl* seconds from now; the answer moves the deadline, or ends the hold."""
         asked = self.validity.ask(ttl)
-        (answer,) = await self._keeper.store.extend(
-            (self.granting,), ttl_ms=asked.ttl_ms, within=within
-        )
+        (answer,) = await self._keeper.store.extend((self,), ttl_ms=asked.ttl_ms, within=within)
         if isinstance(answer, LockError | NoAnswer):
             raise answer
         self.hear(answer, asked)
@@ -220,10 +217,10 @@ class Hold:
             raise RuntimeError(f"only a writer can downgrade; this is a lease of {self.name!r}")
         self.check_loop()
         self.check()
-        self._acquisition.reads_only = True  # It may be so from now on.
+        self.acquisition.reads_only = True  # It may be so from now on.
         try:
             not_ours = await cast(SharingStore, self._keeper.store).downgrade(
-                self._acquisition, within=self.options.request_timeout
+                self.acquisition, within=self.options.request_timeout
             )
         except NoAnswer as error:
             raise error.unreachable(
@@ -246,7 +243,7 @@ class Hold:
         if self.notice_deadline(tell_blocks=tell_blocks):
             try:
                 gone = await cast(GuardingStore, self._keeper.store).guard(
-                    self.granting, connection, within=self.options.request_timeout
+                    self, connection, within=self.options.request_timeout
                 )
             except NoAnswer as error:
                 raise error.unreachable(
@@ -316,10 +313,10 @@ class Hold:
         self.retire()
         self._keeper.stop(self)
         if isinstance(ending, HandOver):
-            self._acquisition.handed_over = Acquisition(self.name, ending.ticket.partition("/")[0])
+            self.acquisition.handed_over = Acquisition(self.name, ending.ticket.partition("/")[0])
             self._stands_until = clock.now() + ending.within_ms / 1000
         try:
-            taken = await store.end(self.granting, ending, within=self.options.request_timeout)
+            taken = await store.end(self, ending, within=self.options.request_timeout)
         except NoAnswer as error:
             raise error.unreachable(
                 f"the end of the lease of {self.name!r} was not answered", name=self.name
@@ -457,7 +454,7 @@ class Hold:
         options, released = self.options, None
         try:
             released = await self._keeper.store.release(
-                self._acquisition, within=options.request_timeout, keep_until=self._keep_until
+                self.acquisition, within=options.request_timeout, keep_until=self._keep_until
             )
             self.is_gone = True
             self._keeper.forget(self)
@@ -467,7 +464,7 @@ class Hold:
         except NoAnswer:
             go_on_releasing(
                 self._keeper,
-                self._acquisition,
+                self.acquisition,
                 options,
                 until=max(self.deadline, self._stands_until),
                 keep_until=self._keep_until,

@@ -43,7 +43,7 @@ class Acquisition:
         self.was_sent = was_sent
 
 
-class Granting(NamedTuple):
+class Granting(Protocol):
     """A grant, as the store knows it: `value` is what stands for it there."""
 
     acquisition: Acquisition

@@ -120,6 +120,12 @@ def _about(what: str, name: str | None) -> str:
     return what if name is None else f"{what} {name!r}"
 
 
+async def stop(*tasks: asyncio.Task[Any] | None) -> None:
+    """Cancel those of *tasks* that there are, and wait for their end."""
+    if running := [task for task in tasks if task is not None and task.cancel()]:
+        await asyncio.wait(running)
+
+
 def may_await(error: BaseException | None) -> bool:
     """Whether a block that ends with *error* can still await.
 

@@ -20,7 +20,7 @@ from .errors import LockError
 from .hold import Hold
 from .state import Asked
 from .store import NoAnswer, Store
-from .tasks import running_task
+from .tasks import running_task, stop
 
 _RETRY_FIRST_S: Final = 0.02
 _RETRY_MAX_S: Final = 1.0
@@ -91,9 +91,7 @@ class Watchdogs:
         for timer in (self._growing, self._timer):
             if timer is not None:
                 timer.cancel()
-        for task in tuple(self._extending):
-            task.cancel()
-            await asyncio.wait((task,))
+        await stop(*self._extending)
 
     def _wake_at(self, step: int) -> None:
         if self._timer is not None:
@@ -143,7 +141,7 @@ class Watchdogs:
     async def _extend(self, due: list[tuple[Hold, Asked]], ttl_ms: int) -> None:
         """All of them by one call; who got no answer gets a watchdog. *due* is empty then."""
         answers = await self._store.extend(
-            [hold.granting for hold, _ in due],
+            [hold for hold, _ in due],
             ttl_ms=ttl_ms,
             within=min(hold.validity.left for hold, _ in due) / 2,
         )

@@ -154,7 +154,7 @@ async def _take_away(
     """
     taken = {hold.name for hold in holds}
     gone = [wait.acquisition for wait in waits if wait.acquisition.name in taken]
-    gone += [hold.granting.acquisition for hold in holds]
+    gone += [hold.acquisition for hold in holds]
 
     async def free() -> None:
         for each in gone:

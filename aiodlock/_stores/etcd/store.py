@@ -180,7 +180,7 @@ class EtcdStore:
     async def extend(
         self, leases: Sequence[Granting], *, ttl_ms: int, within: float
     ) -> Sequence[float | NotOurs | LockError | NoAnswer]:
-        ((acquisition, _),) = leases
+        (acquisition,) = [lease.acquisition for lease in leases]
         place: Place = acquisition.traces
 
         async def extend() -> float | NotOurs:

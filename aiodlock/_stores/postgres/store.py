@@ -86,7 +86,7 @@ class PostgresStore:
         self, leases: Sequence[Granting], *, ttl_ms: int, within: float
     ) -> list[float | NotOurs | LockError | NoAnswer]:
         deadline = clock.deadline(clock.now(), ttl_ms)
-        calls = [Own("extend", self._prefix, *lease, ms=ttl_ms) for lease in leases]
+        calls = [self._about(lease, "extend", ttl_ms) for lease in leases]
         batches = self._for_extensions
         answers = await batches.ask(calls, within)
         if any(isinstance(answer, NoAnswer) for answer in answers):
@@ -126,7 +126,7 @@ class PostgresStore:
         if isinstance(ending, Result):
             verb, text = "keep", b64encode(text.encode(errors="surrogateescape")).decode()
         acquisition.traces.ends += 1  # Unless it is answered, a release may find that it was done.
-        answer = await self._insist(lambda: Own(verb, self._prefix, *granting, ms, text), within)
+        answer = await self._insist(lambda: self._about(granting, verb, ms, text), within)
         acquisition.traces.ends -= 1
         acquisition.handed_over = None
         if acquisition.traces.unanswered:  # A late copy of its acquire must find a tombstone.
@@ -138,7 +138,7 @@ class PostgresStore:
         self, granting: Granting, connection: object, *, within: float
     ) -> NotOurs | None:
         async def look() -> NotOurs | None:
-            answer = await self._insist(lambda: Own("extend", self._prefix, *granting), within)
+            answer = await self._insist(lambda: self._about(granting, "extend"), within)
             return _not_ours(answer)
 
         gate, name = await gate_of(connection), granting.acquisition.name
@@ -227,6 +227,9 @@ class PostgresStore:
             recipient.miss()
 
     # Asking.
+
+    def _about(self, granting: Granting, verb: str, ms: int = 0, text: str | None = None) -> Own:
+        return Own(verb, self._prefix, granting.acquisition, granting.value, ms, text)
 
     async def _insist(self, call: Callable[[], Call], within: float) -> list[Any]:
         return await insist(lambda left: self._ask(call(), left), within)

@@ -38,7 +38,7 @@ async def ttls_ms(redis: Redis, leases: list[Lease]) -> list[int]:
 async def together(leases: list[Lease], ttl: float = 60.0) -> Sequence[Any]:
     """Extend them by one call, as their watchdogs do."""
     store = hold_of(leases[0])._keeper.store
-    grants = [hold_of(lease).granting for lease in leases]
+    grants = [hold_of(lease) for lease in leases]
     return await store.extend(grants, ttl_ms=_clock.ttl_ms(ttl), within=5.0)
 
 

@@ -21,7 +21,7 @@ from ...._core.store import NoAnswer
 from ...._core.tasks import Background
 from .link import Link
 from .router import Router
-from .wire import FAILURES, Call, Held, Script, SimpleCall, Source, anew, command, text, trouble
+from .wire import FAILURES, Call, Held, Script, SimpleCall, anew, command, text, trouble
 
 _PAUSE_S: Final = 0.05
 # Callers further back would time out before their turn.
@@ -114,10 +114,10 @@ class Caller:
 
     async def _begin_anyway(self, call: Call, end: float) -> Any:
         """The same, with all that it takes."""
-        link = self._router.link(call.key) or await self._linked(call, end)
+        link = await self._linked(call, end)
         if call.takes and not link.may_lock:
             await self._probe(call, end)
-            link = self._router.link(call.key) or await self._linked(call, end)
+            link = await self._linked(call, end)
             link.may_lock = True
         reply = await self._around(call, link, end) if link.is_suspect else None
         if reply is None:
@@ -125,8 +125,9 @@ class Caller:
         return reply
 
     async def _linked(self, call: Call, end: float) -> Link:
+        within = end - self._loop.time()
         try:
-            return await self._router.linked(call.key, end - self._loop.time())
+            return self._router.link(call.key) or await self._router.linked(call.key, within)
         except FAILURES as error:  # A NoAnswer is fit to be raised as it is.
             raise trouble(error, call.name) from error
 
@@ -138,11 +139,7 @@ class Caller:
         if not call.may_repeat or self._borrowers >= _BORROWERS_MAX:
             return None
         half = (self._loop.time() + end) / 2
-        try:
-            source = await self._source(call, half)
-        except NoAnswer:
-            return None
-        reply = await self._elsewhere(call, source, half, unless=lambda: not link.is_suspect)
+        reply = await self._elsewhere(call, half, unless=lambda: not link.is_suspect)
         is_reply = not isinstance(reply, Exception) or isinstance(reply, ResponseError)
         return reply if is_reply else None
 
@@ -184,26 +181,13 @@ class Caller:
             self._on_mute(text(refusal))
         return None
 
-    async def _source(self, call: Call, end: float) -> Source:
-        try:
-            async with asyncio.timeout_at(end):
-                return await self._router.source(call.key)
-        except FAILURES as error:
-            raise trouble(error, call.name) from error
-
     def _repeat(self, call: Call) -> None:
         if self._borrowers < _BORROWERS_MAX:
             self._background.start(self._settle(call), "asking again about", call.name)
 
     async def _settle(self, call: Call) -> None:
         """Answer *call* from elsewhere, unless its own reply comes first."""
-        try:
-            source = await self._source(call, call.ends_at)
-        except (NoAnswer, LockError):
-            return
-        reply = await self._elsewhere(
-            call, source, call.ends_at, unless=lambda: not call.is_waited_for
-        )
+        reply = await self._elsewhere(call, call.ends_at, unless=lambda: not call.is_waited_for)
         if isinstance(reply, Exception):
             return
         if call.is_certain(reply):
@@ -211,35 +195,30 @@ class Caller:
         else:
             call.fallback = reply
 
-    async def _redirected(self, call: Call, error: AskError, end: float) -> Any:
-        """One try where *error* says that the key is; the next ones go there by themselves."""
-        try:
-            async with asyncio.timeout_at(end):
-                source = await self._router.redirect(error)
-        except FAILURES as failure:
-            raise trouble(failure, call.name) from failure
-        asking = () if isinstance(error, MovedError) else (command("ASKING"),)
-        return await self._elsewhere(call, source, end, before=asking)
-
     async def _elsewhere(
         self,
         call: Call,
-        source: Source,
         end: float,
         *,
-        before: tuple[bytes, ...] = (),
+        sent_on: AskError | None = None,
         unless: Callable[[], bool] = lambda: False,
     ) -> Any:
-        """One try over a connection of its own: the reply, or why there is none."""
+        """One try over a connection of its own: the reply, or why there is none.
+
+        It goes to the primary of the key, or to where a node of a cluster has *sent* it *on*.
+        """
+        router = self._router
         self._borrowers += 1
         try:
+            async with asyncio.timeout_at(end):
+                source = await (router.redirect(sent_on) if sent_on else router.source(call.key))
             async with asyncio.timeout_at(end), self._borrowing:
                 if unless():
                     return _NOT_NEEDED
                 held = await Held.take(source)
                 try:
                     # Again, with no pause before it is sent: the caller may have left meanwhile.
-                    return _NOT_NEEDED if unless() else await self._ask(call, held, before)
+                    return _NOT_NEEDED if unless() else await _ask(call, held, sent_on)
                 finally:
                     await held.give_back()
         except (NoAnswer, *FAILURES) as error:
@@ -247,21 +226,10 @@ class Caller:
         finally:
             self._borrowers -= 1
 
-    async def _ask(self, call: Call, held: Held, before: tuple[bytes, ...]) -> Any:
-        number = self._router.next_number()
-        call.sent(number)
-        reply = await _exchange(held, call.request(number), before)
-        if isinstance(reply, NoScriptError):
-            reply = await _exchange(held, call.request(number, by_text=True), before)
-        if not isinstance(reply, Exception) and not (type(reply) is list and call.fits(reply)):
-            return call.misfit(reply)
-        call.heard(number, reply)
-        return reply
-
     async def _troubled(self, call: Call, reply: Exception, end: float) -> Any:
         """The reply from where *reply* sends us; else *reply* as the trouble that it is."""
         if isinstance(reply, AskError):
-            answer = await self._redirected(call, reply, end)
+            answer = await self._elsewhere(call, end, sent_on=reply)
             if not isinstance(answer, Exception):
                 return answer
             reply = answer
@@ -274,9 +242,21 @@ class Caller:
         raise trouble(reply, call.name) from reply
 
 
-async def _exchange(held: Held, request: bytes, before: tuple[bytes, ...]) -> Any:
-    """The reply to *request*; those to what goes *before* it do not matter."""
-    await held.send(b"".join((*before, request)))
-    for _ in before:
-        await held.read()
-    return await held.read()
+async def _ask(call: Call, held: Held, sent_on: AskError | None) -> Any:
+    """The reply over *held*. A node to which the slot is still moving wants ASKING first."""
+    asking = command("ASKING") if sent_on and not isinstance(sent_on, MovedError) else b""
+
+    async def exchange(*, by_text: bool) -> Any:
+        await held.send(asking + call.request(held.number, by_text=by_text))
+        if asking:
+            await held.read()
+        return await held.read()
+
+    call.sent(held.number)
+    reply = await exchange(by_text=False)
+    if isinstance(reply, NoScriptError):
+        reply = await exchange(by_text=True)
+    if not isinstance(reply, Exception) and not (type(reply) is list and call.fits(reply)):
+        return call.misfit(reply)
+    call.heard(held.number, reply)
+    return reply

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import itertools
 from collections.abc import Callable
 
 from redis.asyncio import Connection, RedisCluster
 from redis.asyncio.cluster import ClusterNode
-from redis.exceptions import (
-    AskError,
-    MovedError,
-    RedisClusterException,
-)
+from redis.exceptions import AskError, MovedError, RedisClusterException
 
 from ...._core.store import NoAnswer
-from .link import Link, Multiplexer
+from ...._core.tasks import stop
+from .link import Link
+from .router import Primary
 from .wire import FAILURES, REFUSALS, Source, words_of
 
 
@@ -26,14 +23,13 @@ class NodeSource:
     def __init__(self, node: ClusterNode) -> None:
         self._node = node
 
-    def pick(self) -> Connection:
+    def get_available_connection(self) -> Connection:
         return self._node.acquire_connection()
 
-    async def connect(self, connection: Connection) -> None:
-        await connection.disconnect(nowait=True)  # Always a new login, as for one server.
+    async def ensure_connection(self, connection: Connection) -> None:
         await connection.connect()  # type: ignore[no-untyped-call]
 
-    async def give_back(self, connection: Connection) -> None:
+    async def release(self, connection: Connection) -> None:
         self._node.release(connection)
 
 
@@ -52,8 +48,7 @@ class Cluster:
         self._cluster = cluster
         self._on_lost = on_lost
         self._request_timeout = request_timeout
-        self._numbers = itertools.count(1)
-        self._muxes: dict[str, Multiplexer] = {}  # Bound: one for each node ever seen.
+        self._primaries: dict[str, Primary] = {}  # Bound: one for each node ever seen.
         self._is_doubtful = True  # The map may be wrong; at first there is none.
         self._is_closed = False
         self._failed: str | None = None  # The node to be asked last.
@@ -61,9 +56,8 @@ class Cluster:
 
     def link(self, key: str) -> Link | None:
         # Even in doubt: where the map is wrong, the node says MOVED, or its link is lost.
-        node = self._known_node(key)
-        mux = None if node is None else self._muxes.get(node.name)
-        return None if mux is None else mux.link
+        primary = self._primaries.get(self.node(key))
+        return None if primary is None else primary.link(key)
 
     async def linked(self, key: str, within: float) -> Link:
         loop = asyncio.get_running_loop()
@@ -73,12 +67,9 @@ class Cluster:
             is_refusal = problem is not None and not isinstance(problem, NoAnswer)
             if problem is not None and (is_refusal or self._known_node(key) is None):
                 raise problem
-        node = self._known_node(key)
-        if node is None:
-            self._is_doubtful = True
-            raise NoAnswer(f"no node of the cluster has the slot of {key}")
+        node = self._node_of(key)
         try:
-            return await self._mux(node).linked(end - loop.time())
+            return await self._primary(node).linked(key, end - loop.time())
         except (NoAnswer, *FAILURES):
             self._doubt(node.name)
             raise
@@ -88,13 +79,9 @@ class Cluster:
         return "" if node is None else node.name
 
     async def source(self, key: str) -> Source:
-        node = self._known_node(key)
-        self._doubt("" if node is None else node.name)
+        self._doubt(self.node(key))
         await self._draw(self._request_timeout)
-        node = self._known_node(key)
-        if node is None:
-            raise NoAnswer(f"no node of the cluster has the slot of {key}")
-        return NodeSource(node)
+        return NodeSource(self._node_of(key))
 
     async def redirect(self, error: AskError) -> Source:
         manager = self._cluster.nodes_manager
@@ -109,9 +96,6 @@ class Cluster:
     def doubt(self) -> None:
         self._is_doubtful = True
 
-    def next_number(self) -> int:
-        return next(self._numbers)
-
     async def inbox_source(self, within: float) -> Source:
         primaries = self._cluster.get_primaries()
         if not primaries:
@@ -120,11 +104,9 @@ class Cluster:
 
     async def aclose(self) -> None:
         self._is_closed = True
-        if self._drawing is not None:
-            self._drawing.cancel()
-            await asyncio.wait((self._drawing,))
-        for mux in self._muxes.values():
-            await mux.aclose()
+        await stop(self._drawing)
+        for primary in self._primaries.values():
+            await primary.aclose()
 
     def _known_node(self, key: str) -> ClusterNode | None:
         try:
@@ -132,18 +114,20 @@ class Cluster:
         except RedisClusterException:
             return None
 
-    def _mux(self, node: ClusterNode) -> Multiplexer:
+    def _node_of(self, key: str) -> ClusterNode:
+        node = self._known_node(key)
+        if node is None:
+            self._is_doubtful = True
+            raise NoAnswer(f"no node of the cluster has the slot of {key}")
+        return node
+
+    def _primary(self, node: ClusterNode) -> Primary:
         if self._is_closed:
             raise NoAnswer("the client was closed meanwhile")
-        mux = self._muxes.get(node.name)
-        if mux is None:
-            mux = self._muxes[node.name] = Multiplexer(
-                NodeSource(node),
-                self._numbers,
-                request_timeout=self._request_timeout,
-                on_lost=functools.partial(self._lose, node.name),
-            )
-        return mux
+        if node.name not in self._primaries:
+            on_lost = functools.partial(self._lose, node.name)
+            self._primaries[node.name] = Primary(NodeSource(node), on_lost, self._request_timeout)
+        return self._primaries[node.name]
 
     def _doubt(self, node: str) -> None:
         """Perhaps *node* is no primary any more; it is not the one to ask."""
@@ -157,9 +141,7 @@ class Cluster:
     async def _draw(self, within: float) -> Exception | None:
         """Draw the map, once for all who ask at the same time: what went wrong?"""
         if self._drawing is None or self._drawing.done():
-            self._drawing = asyncio.get_running_loop().create_task(
-                self._draw_once(), name="aiodlock cluster map"
-            )
+            self._drawing = asyncio.create_task(self._draw_once(), name="aiodlock cluster map")
         drawing = self._drawing
         await asyncio.wait((drawing,), timeout=within)
         if not drawing.done() or drawing.cancelled():

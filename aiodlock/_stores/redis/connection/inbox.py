@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from ...._core import clock
 from ...._core.store import NoAnswer
+from ...._core.tasks import stop
 from .wire import FAILURES, Held, Source, command, text, trouble
 
 _log = logging.getLogger("aiodlock")
@@ -80,10 +81,7 @@ class Inbox:
     async def aclose(self) -> None:
         """Every task has ended; the connection is back in the pool."""
         self._is_closed = True
-        for task in (self._probe, self._task):
-            if task is not None:
-                task.cancel()
-                await asyncio.wait((task,))
+        await stop(self._probe, self._task)
 
     async def _run(self) -> None:
         """Until nobody needs it any more; pauses grow to `_PAUSE_MAX_S` while it cannot be had."""
@@ -110,7 +108,8 @@ class Inbox:
                 if not self.is_current:
                     raise NoAnswer("it was cut before it stood")
                 await held.send(command("SUBSCRIBE", self._channel))
-                _checked(await held.read(), self._channel)
+                if isinstance(reply := await held.read(), Exception):
+                    raise NoAnswer(str(trouble(reply, self._channel))) from reply
             self.hears = True
             self._on_hear()
             while True:
@@ -153,9 +152,3 @@ class Inbox:
                 await self._held.cut()
         finally:
             self._pong = None
-
-
-def _checked(reply: Any, channel: str) -> None:
-    """Raise NoAnswer unless *reply* confirms the subscription."""
-    if isinstance(reply, BaseException):
-        raise NoAnswer(str(trouble(reply, channel))) from reply

@@ -13,44 +13,37 @@ be run again.
 from __future__ import annotations
 
 import asyncio
-import itertools
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from redis.exceptions import (
-    AuthenticationError,
-    NoScriptError,
-    ReadOnlyError,
-    ResponseError,
-)
+import hiredis
+from redis.asyncio.connection import BaseParser  # type: ignore[attr-defined]
+from redis.exceptions import AuthenticationError, NoScriptError, ReadOnlyError
 
-from ...._core import clock
 from ...._core.store import NoAnswer
-from .stream import stream_of
-from .wire import FAILURES, Call, Held, Script, Source, words_of
+from ...._core.tasks import stop
+from .stream import Streams, transport_of
+from .wire import Call, Held, Script, is_reply
 
 # A timer that is later than this says that the loop stood still, not the server.
 _STALL_S: Final = 0.05
 _GRAIN_S: Final = 0.005
-# The longest pause before a connection is tried again: a last try of 0.1 s has room for it.
-_PACE_S: Final = 0.05
 # So many requests are written before the loop's turn is over: the server begins while we go on. (Of
 # 8 to 100, 32 gave the most cycles per second with 100 and with 1000 tasks.)
 _BATCH: Final = 32
+_NO_MORE: Final = object()
 
 
-class Link:
+class Link(asyncio.Protocol):
     """One connection: few writes for many callers, replies in order.
 
     Bound: as many requests wait here as there are callers, plus what was abandoned within the
     last `request_timeout`: a connection that is silent for longer is given up.
     """
 
-    def __init__(
-        self, number: int, held: Held, *, request_timeout: float, on_lost: Callable[[Link], None]
-    ) -> None:
-        self.number = number
+    def __init__(self, held: Held, request_timeout: float, on_lost: Callable[[Link], None]) -> None:
+        self.number = held.number
         self.has_answered = False
         self.refusal: Exception | None = None  # What the server said that ended it.
         self.may_lock = False  # Its node was asked once whether we may do what locks need.
@@ -68,7 +61,12 @@ class Link:
         self._quiet_from = self._heard_at  # Since when a reply could have come.
         self._has_grace = True
         self.closing: asyncio.Task[None] | None = None
-        self._stream = stream_of(held, self)
+        self._is_full = False
+        self._replies = hiredis.Reader(replyError=BaseParser.parse_error, notEnoughData=_NO_MORE)
+        self._transport = transport_of(held.connection) or Streams(held, self._hear, self.drop)
+        if not isinstance(self._transport, Streams):
+            self._protocol_before = self._transport.get_protocol()
+            self._transport.set_protocol(self)
 
     def call(
         self, call: Call, ends_at: float, on_late: Callable[[Call], None]
@@ -112,53 +110,72 @@ class Link:
         self._unwritten.append(packed)
         unwritten = len(self._unwritten)
         if unwritten == _BATCH or len(self._outstanding) == 1:
-            self.flush()
+            self._flush()
         elif unwritten == 1:
-            self._loop.call_soon(self.flush)
+            self._loop.call_soon(self._flush)
 
-    def flush(self) -> None:
+    def _flush(self) -> None:
         """Send what is unwritten: at once, but for a transport that is full."""
-        if not self._unwritten or self._stream.is_full or self.closing is not None:
+        if not self._unwritten or self._is_full or self.closing is not None:
             return
-        if self._stream.is_closed:
+        if self._transport.is_closing():
             self.drop("the connection was closed")
             return
         if len(self._outstanding) <= len(self._unwritten):
             self._quiet_from = self._loop.time()
         packed = b"".join(self._unwritten)
         self._unwritten.clear()
-        self._stream.write(packed)
+        self._transport.write(packed)
 
     async def _close(self) -> None:
-        await self._stream.aclose()
+        if isinstance(self._transport, Streams):
+            await stop(*self._transport.tasks)
         await self._held.give_back()
 
-    # What the stream calls, beside `flush` and `drop`.
+    # What the transport calls.
 
-    def wake(self) -> None:
+    def data_received(self, data: bytes) -> None:
+        try:
+            self._replies.feed(data)
+            self._hear(iter(self._replies.gets, _NO_MORE))
+        except Exception as error:
+            self.drop(error)
+
+    def pause_writing(self) -> None:
+        self._is_full = True
+
+    def resume_writing(self) -> None:
+        self._is_full = False
+        self._flush()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        # Whoever disconnects it by redis-py waits for that protocol to hear of the end.
+        self._protocol_before.connection_lost(error)
+        self.drop(error or "the server closed it")
+
+    # Replies, and time.
+
+    def _hear(self, replies: Iterable[Any]) -> None:
         self._heard_at = self._loop.time()
         self._has_grace = True
         self.is_suspect = False
-
-    def hear(self, reply: Any) -> None:
-        if self.closing is not None:
-            return
-        if not self._outstanding:
-            self.drop("the server sent a reply that nobody asked for")
-            return
-        call = self._outstanding.popleft()
-        if call.has_text:
-            self._loading.discard(call.script)
-        if type(reply) is list and call.fits(reply):
-            self.has_answered = True
-        elif self._is_settled(call, reply):
-            return
-        try:
-            call.heard(self.number, reply)
-        except Exception as error:
-            call.settle(_lost(error))  # Nothing else would: it is not outstanding any more.
-            raise
-        call.settle(reply)
+        for reply in replies:
+            if not self._outstanding:
+                self.drop("the server sent a reply that nobody asked for")
+                return
+            call = self._outstanding.popleft()
+            if call.has_text:
+                self._loading.discard(call.script)
+            if type(reply) is list and call.fits(reply):
+                self.has_answered = True
+            elif self._is_settled(call, reply):
+                continue
+            try:
+                call.heard(self.number, reply)
+            except Exception as error:
+                call.settle(_lost(error))  # Nothing else would: it is not outstanding any more.
+                raise
+            call.settle(reply)
 
     def _is_settled(self, call: Call, reply: Any) -> bool:
         """Deal with what is no answer; False: it is an error for the caller."""
@@ -181,8 +198,7 @@ class Link:
     def _send_again(self, call: Call) -> None:
         """With the text once per script; the rest go by its digest behind it."""
         call.has_text = call.script not in self._loading
-        if call.has_text:
-            self._loading.add(call.script)
+        self._loading.add(call.script)
         self._queue(call, call.request(self.number, by_text=call.has_text))
 
     def _watch(self, at: float) -> None:
@@ -220,7 +236,7 @@ class Link:
         else:
             lates = (call.late_at for call in self._outstanding if call.is_waited_for)
             # Thousands of deadlines a moment apart are one look.
-            self._watch(max(now + _GRAIN_S, min(itertools.chain(lates, (silent_at,)))))
+            self._watch(max(now + _GRAIN_S, min([silent_at, *lates])))
 
     def _judge_late(self, call: Call, now: float) -> None:
         is_silent = self._heard_at <= call.begun_at
@@ -235,128 +251,13 @@ class Link:
 
 def _is_displaced(reply: Exception) -> bool:
     """Whether *reply* says that this connection, or its server, is not the right one any more."""
-    if isinstance(reply, AuthenticationError | ReadOnlyError):
+    if isinstance(reply, AuthenticationError | ReadOnlyError) or not is_reply(reply):
         return True
     # What a demoted primary of a cluster says to a connection that may read from replicas.
-    return isinstance(reply, ResponseError) and "non local key" in str(reply)
+    return "non local key" in str(reply)
 
 
 def _lost(cause: Exception | str) -> NoAnswer:
     lost = NoAnswer(f"the connection was lost: {cause}")
     lost.__cause__ = cause if isinstance(cause, Exception) else None
     return lost
-
-
-class Multiplexer:
-    """The link that carries requests now, made anew when it was lost and one is needed."""
-
-    def __init__(
-        self,
-        source: Source,
-        numbers: Iterator[int],
-        *,
-        request_timeout: float,
-        on_lost: Callable[[], None],
-    ) -> None:
-        self.link: Link | None = None
-        self._source = source
-        self._request_timeout = request_timeout
-        self._on_lost = on_lost
-        self._numbers = numbers  # None is used twice.
-        self._connecting: asyncio.Task[BaseException | None] | None = None
-        self._failures = 0
-        self._failure: Exception | None = None  # What the last try to connect, or to ask, met.
-        self._is_closed = False
-        self._closing: set[asyncio.Task[None]] = set()
-
-    async def linked(self, within: float) -> Link:
-        """The link, connected for all who ask at once.
-
-        Raises:
-            NoAnswer: Not within *within* seconds.
-            RedisError, OSError: What redis-py said when it failed.
-        """
-        if self._is_closed:
-            raise NoAnswer("the client was closed meanwhile")
-        if self._connecting is None or self._connecting.done():
-            self._connecting = asyncio.get_running_loop().create_task(
-                self._connect(), name="aiodlock connecting"
-            )
-        connecting = self._connecting
-        await asyncio.wait((connecting,), timeout=within)
-        if self.link is not None:
-            return self.link
-        if not connecting.done() or connecting.cancelled():
-            raise self._too_slow()
-        error = connecting.result() or NoAnswer("the connection was lost at once")
-        # Many raise the same one, and each would add to its traceback.
-        raise error.with_traceback(None)
-
-    async def aclose(self) -> None:
-        """Every task has ended, and every connection is back in the pool."""
-        self._is_closed = True
-        if self._connecting is not None:
-            self._connecting.cancel()
-            await asyncio.wait((self._connecting,))
-            self._connecting = None
-        if self.link is not None:
-            self.link.drop("closed")
-        while self._closing:
-            await asyncio.wait(tuple(self._closing))
-
-    async def _connect(self) -> BaseException | None:
-        """Never raises: several may wait for this, or nobody.
-
-        Paced, for every waiter has a pace of its own: thousands would storm a server that comes up.
-        """
-        try:
-            if self._failures:
-                await asyncio.sleep(clock.growing(self._failures, first_s=0.01, most_s=_PACE_S))
-            held = await self._take()
-        except (NoAnswer, *FAILURES) as error:
-            self._failures += 1
-            self._failure = error
-            return error
-        self._failure = None
-        link = Link(
-            next(self._numbers),
-            held,
-            request_timeout=self._request_timeout,
-            on_lost=self._forget,
-        )
-        if link.closing is None:
-            self.link = link
-        return None
-
-    def _too_slow(self) -> NoAnswer:
-        """With what the try before this one met: who asks last has no time to meet it again."""
-        if self._failure is None:
-            return NoAnswer("no connection in time")
-        slow = NoAnswer(f"no connection in time; before that: {words_of(self._failure)}")
-        slow.__cause__ = (
-            self._failure.origin if isinstance(self._failure, NoAnswer) else self._failure
-        )
-        return slow
-
-    async def _take(self) -> Held:
-        """A connection, in `request_timeout`; the first try has a quarter of it.
-
-        From 3.12 on, asyncio books a write to a transport that was lost under its descriptor. A
-        new socket with that number then hears nothing; to give it up clears the books.
-        """
-        try:
-            async with asyncio.timeout(self._request_timeout / 4):
-                return await Held.take(self._source)
-        except TimeoutError:
-            async with asyncio.timeout(self._request_timeout * 3 / 4):
-                return await Held.take(self._source)
-
-    def _forget(self, link: Link) -> None:
-        if self.link is link:
-            self.link = None
-        self._failures = 0 if link.has_answered else self._failures + 1
-        self._failure = link.refusal
-        assert link.closing is not None
-        self._closing.add(link.closing)
-        link.closing.add_done_callback(self._closing.discard)
-        self._on_lost()

@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
-import itertools
+import asyncio
 from collections.abc import Callable
-from typing import Protocol, cast
+from typing import Final, Protocol
 
-from redis.asyncio import Connection, ConnectionPool
 from redis.exceptions import AskError
 
+from ...._core import clock
 from ...._core.store import NoAnswer
-from .link import Link, Multiplexer
-from .wire import Source
+from ...._core.tasks import stop
+from .link import Link
+from .wire import FAILURES, Held, Source, words_of
+
+# The longest pause before a connection is tried again: a last try of 0.1 s has room for it.
+_PACE_S: Final = 0.05
 
 
 class Router(Protocol):
     """Knows the primary of every key, and the connections to the primaries."""
 
-    @property
-    def has_one_primary(self) -> bool:
-        """Whether all keys are on one server, so that a call may have those of several names."""
+    has_one_primary: bool
+    """Whether all keys are on one server, so that a call may have those of several names."""
 
     def link(self, key: str) -> Link | None:
         """The connection that carries requests about *key*, if it is there now."""
@@ -39,9 +42,6 @@ class Router(Protocol):
     def doubt(self) -> None:
         """What was known about the primaries may be wrong."""
 
-    def next_number(self) -> int:
-        """A number for a borrowed connection; none is used twice."""
-
     async def inbox_source(self, within: float) -> Source:
         """Where the connection for messages comes from; asked anew after each loss.
 
@@ -53,43 +53,39 @@ class Router(Protocol):
         """Every task has ended, and every connection is given back."""
 
 
-class PoolSource:
-    """The connection pool of a client of redis-py."""
-
-    def __init__(self, pool: ConnectionPool) -> None:
-        self._pool = pool
-
-    def pick(self) -> Connection:
-        return cast(Connection, self._pool.get_available_connection())  # type: ignore[no-untyped-call]
-
-    async def connect(self, connection: Connection) -> None:
-        # Always a new login: its last user may have left it in another database.
-        await connection.disconnect(nowait=True)
-        await self._pool.ensure_connection(connection)
-
-    async def give_back(self, connection: Connection) -> None:
-        await self._pool.release(connection)
-
-
 class Primary:
-    """The only primary: every key is there."""
+    """One server, with its link: made anew when it was lost and one is needed, once for all."""
 
     has_one_primary = True
 
-    def __init__(
-        self, pool: ConnectionPool, on_lost: Callable[[], None], *, request_timeout: float
-    ) -> None:
-        self._source = PoolSource(pool)
-        self._numbers = itertools.count(1)
-        self._mux = Multiplexer(
-            self._source, self._numbers, request_timeout=request_timeout, on_lost=on_lost
-        )
+    def __init__(self, source: Source, on_lost: Callable[[], None], request_timeout: float) -> None:
+        self._link: Link | None = None
+        self._source = source
+        self._request_timeout = request_timeout
+        self._on_lost = on_lost
+        self._connecting: asyncio.Task[BaseException | None] | None = None
+        self._failures = 0
+        self._failure: Exception | None = None  # What the last try to connect, or to ask, met.
+        self._is_closed = False
+        self._closing: set[asyncio.Task[None]] = set()
 
     def link(self, key: str) -> Link | None:
-        return self._mux.link
+        return self._link
 
     async def linked(self, key: str, within: float) -> Link:
-        return await self._mux.linked(within)
+        if self._is_closed:
+            raise NoAnswer("the client was closed meanwhile")
+        if self._connecting is None or self._connecting.done():
+            self._connecting = asyncio.create_task(self._connect(), name="aiodlock connecting")
+        connecting = self._connecting
+        await asyncio.wait((connecting,), timeout=within)
+        if self._link is not None:
+            return self._link
+        if not connecting.done() or connecting.cancelled():
+            raise self._too_slow()
+        error = connecting.result() or NoAnswer("the connection was lost at once")
+        # Many raise the same one, and each would add to its traceback.
+        raise error.with_traceback(None)
 
     def node(self, key: str) -> str:
         return ""
@@ -105,13 +101,67 @@ class Primary:
     def doubt(self) -> None:
         """There is nothing to doubt."""
 
-    def next_number(self) -> int:
-        return next(self._numbers)
-
     async def inbox_source(self, within: float) -> Source:
-        if self._mux.link is None:
-            await self._mux.linked(within)
+        if self._link is None:
+            await self.linked("", within)
         return self._source
 
     async def aclose(self) -> None:
-        await self._mux.aclose()
+        self._is_closed = True
+        await stop(self._connecting)
+        if self._link is not None:
+            self._link.drop("closed")
+        while self._closing:
+            await asyncio.wait(tuple(self._closing))
+
+    async def _connect(self) -> BaseException | None:
+        """Never raises: several may wait for this, or nobody.
+
+        Paced, for every waiter has a pace of its own: thousands would storm a server that comes up.
+        """
+        try:
+            if self._failures:
+                await asyncio.sleep(clock.growing(self._failures, first_s=0.01, most_s=_PACE_S))
+            held = await self._take()
+        except (NoAnswer, *FAILURES) as error:
+            self._failures += 1
+            self._failure = error
+            return error
+        self._failure = None
+        link = Link(held, self._request_timeout, self._forget)
+        if link.closing is None:
+            self._link = link
+        return None
+
+    def _too_slow(self) -> NoAnswer:
+        """With what the try before this one met: who asks last has no time to meet it again."""
+        if self._failure is None:
+            return NoAnswer("no connection in time")
+        slow = NoAnswer(f"no connection in time; before that: {words_of(self._failure)}")
+        slow.__cause__ = (
+            self._failure.origin if isinstance(self._failure, NoAnswer) else self._failure
+        )
+        return slow
+
+    async def _take(self) -> Held:
+        """A connection, in `request_timeout`; the first try has a quarter of it.
+
+        From 3.12 on, asyncio books a write to a transport that was lost under its descriptor. A
+        new socket with that number then hears nothing; to give it up clears the books.
+        """
+        try:
+            async with asyncio.timeout(self._request_timeout / 4):
+                return await Held.take(self._source)
+        except TimeoutError:
+            async with asyncio.timeout(self._request_timeout * 3 / 4):
+                return await Held.take(self._source)
+
+    def _forget(self, link: Link) -> None:
+        if self._link is link:
+            self._link = None
+        self._failures = 0 if link.has_answered else self._failures + 1
+        self._failure = link.refusal
+        assert link.closing is not None
+        self._closing.add(link.closing)
+        link.closing.add_done_callback(self._closing.discard)
+        self._on_lost()

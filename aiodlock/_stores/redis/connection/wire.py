@@ -31,6 +31,7 @@ from ...._core.store import NoAnswer, taken
 from ...._core.tasks import running_loop
 
 _log = logging.getLogger("aiodlock")
+_numbers = itertools.count(1)  # Of connections; none is used twice.
 
 # What the server says when it forbids a script, or something inside one (6.2 has other words).
 _FORBIDDEN: Final = re.compile(
@@ -46,15 +47,15 @@ REFUSALS: Final = (NoPermissionError, AuthenticationError, AuthorizationError)
 
 
 class Source(Protocol):
-    """Where connections come from: only public methods of redis-py stand behind it."""
+    """Where connections come from: a pool of redis-py, or a node of its cluster."""
 
-    def pick(self) -> Connection:
+    def get_available_connection(self) -> Connection:
         """One that nobody uses, connected or not; raises where there is no room for more."""
 
-    async def connect(self, connection: Connection) -> None:
+    async def ensure_connection(self, connection: Connection) -> None:
         """Make it ready for a command."""
 
-    async def give_back(self, connection: Connection) -> None:
+    async def release(self, connection: Connection) -> None:
         """It is free again."""
 
 
@@ -68,7 +69,8 @@ class Held:
 
     def __init__(self, source: Source) -> None:
         self._source = source
-        self.connection = source.pick()
+        self.number = next(_numbers)
+        self.connection = source.get_available_connection()
         self._settings = self.connection.socket_timeout, self.connection.retry
         self.connection.socket_timeout = None
         self.connection.retry = Retry(NoBackoff(), 0)
@@ -84,7 +86,8 @@ class Held:
         try:
             held = cls(source)
             try:
-                await source.connect(held.connection)
+                await held.cut()  # A new login: its last user may have left it in another database.
+                await source.ensure_connection(held.connection)
                 await held.speak_resp2()
             except BaseException:
                 await held.give_back()
@@ -109,7 +112,7 @@ class Held:
             try:
                 await self.cut()
             finally:
-                await self._source.give_back(self.connection)
+                await self._source.release(self.connection)
         except Exception as error:
             _log.warning("the pool did not take a connection back: %s", words_of(error))
 
@@ -142,7 +145,9 @@ class Held:
                 disable_decoding=True, disconnect_on_error=False
             )
         except RedisError as error:
-            return as_reply(error)
+            if not is_reply(error):
+                raise
+            return error
 
 
 def _says_resp2(reply: Any) -> bool:
@@ -150,13 +155,11 @@ def _says_resp2(reply: Any) -> bool:
     return isinstance(reply, list) and (b"proto", 2) in itertools.pairwise(reply)
 
 
-def as_reply(error: RedisError) -> RedisError:
-    """*error*, if it is a reply of the server's; raises it if it is the end of a connection."""
+def is_reply(error: Exception) -> bool:
+    """Whether *error* is a reply of the server's, and not the end of a connection."""
     # LOADING, NOAUTH and others are replies, although their classes say otherwise.
-    is_reply = isinstance(error, RedisConnectionError) and type(error) is not RedisConnectionError
-    if is_reply or isinstance(error, ResponseError):
-        return error
-    raise error
+    is_special = isinstance(error, RedisConnectionError) and type(error) is not RedisConnectionError
+    return is_special or isinstance(error, ResponseError)
 
 
 @contextmanager
