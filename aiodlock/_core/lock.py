@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
+import sys
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 from . import names
 from .errors import LockTimeout
@@ -16,6 +18,7 @@ from .session import Session
 from .store import NOT_A_LOCK, Acquisition, NoAnswer, Standing, taken
 from .tasks import may_await, running_task
 
+_P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 
@@ -55,6 +58,16 @@ class LockInfo(_Info):
 
 
 _Described = TypeVar("_Described", bound=LockInfo)
+
+
+def _marked_async(function: Callable[_P, _T]) -> Callable[_P, _T]:
+    """Mocks and decorators take *function*, which returns a coroutine, for an `async def`."""
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(function)
+    else:  # 3.11 has no such mark, and runs a function the same with this flag.
+        code = function.__code__
+        function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
+    return function
 
 
 class Lock:
@@ -105,7 +118,11 @@ class Lock:
         """
         return Acquiring(self._wait(wait_of(wait_timeout, self._options.wait_timeout)))
 
-    async def try_acquire(self, *, wait_timeout: float | Unset | None = 0.0) -> Lease | None:
+    @_marked_async
+    @with_hints
+    def try_acquire(
+        self, *, wait_timeout: float | Unset | None = 0.0
+    ) -> Coroutine[Any, Any, Lease | None]:
         """The lease, or None if it was not got in time: look before you enter it.
 
         One script call by default, which does not queue: None also on a free lock that others
@@ -119,10 +136,7 @@ class Lock:
 
         Cancellation: as for `acquire`.
         """
-        try:
-            return await self._acquire(wait_of(wait_timeout, self._options.wait_timeout))
-        except LockTimeout:
-            return None
+        return _Trying(self._try(wait_timeout))
 
     async def inspect(self) -> LockInfo:
         """What stands under the name now.
@@ -190,6 +204,12 @@ class Lock:
     async def _wait(self, wait_timeout: float | None) -> Lease:
         return await self._acquire(wait_timeout)  # Not before it is awaited, in its loop.
 
+    async def _try(self, wait_timeout: float | Unset | None) -> Lease | None:
+        try:
+            return await self._acquire(wait_of(wait_timeout, self._options.wait_timeout))
+        except LockTimeout:
+            return None
+
     async def _break(self, standing: str) -> bool:
         value = names.read_value(standing)
         token = value.owner_token if value else standing
@@ -224,14 +244,13 @@ class Lock:
             ) from error.origin
 
 
-class Acquiring(Coroutine[Any, Any, Lease]):
-    """An acquisition under way: to be awaited, or entered with `async with`; once."""
+class _Coroutine(Coroutine[Any, Any, _T]):
+    """A coroutine that can have further methods."""
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Lease]) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, _T]) -> None:
         self._coroutine = coroutine
-        self._lease: Lease | None = None
 
-    def __await__(self) -> Generator[Any, Any, Lease]:
+    def __await__(self) -> Generator[Any, Any, _T]:
         return self._coroutine.__await__()
 
     def send(self, value: Any) -> Any:
@@ -242,6 +261,27 @@ class Acquiring(Coroutine[Any, Any, Lease]):
 
     def close(self) -> None:
         self._coroutine.close()
+
+
+class _Trying(_Coroutine[Lease | None]):
+    """Tells whoever enters it what to write in its place."""
+
+    async def __aenter__(self) -> None:
+        self.close()
+        raise TypeError(
+            "try_acquire() gives a lease or None, so it cannot be entered: did you mean "
+            "`if lease := await lock.try_acquire():`, and then `async with lease:`? "
+            "Or `async with lock.acquire(wait_timeout=0):`, which raises LockTimeout"
+        )
+
+    async def __aexit__(self, *_: object) -> None:
+        """Python looks for this before it enters."""
+
+
+class Acquiring(_Coroutine[Lease]):
+    """An acquisition under way: to be awaited, or entered with `async with`; once."""
+
+    _lease: Lease | None = None
 
     async def __aenter__(self) -> Lease:
         self._lease = await (await self._coroutine).__aenter__()

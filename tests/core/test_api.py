@@ -24,7 +24,9 @@ from enum import Enum
 from fractions import Fraction
 from pathlib import Path
 from typing import Any, TypeAlias
+from unittest.mock import create_autospec
 
+import anyio
 import pytest
 from redis import Redis as BlockingRedis
 from redis.asyncio import Redis
@@ -305,11 +307,13 @@ def test_bad_input_is_refused_at_construction_with_what_is_allowed(what: str) ->
             assert type(refused.value) is error, value
 
 
-@pytest.mark.parametrize("call", ["lock", "all", "election", "reader", "locked", "acquire"])
+@pytest.mark.parametrize(
+    "call", ["lock", "all", "election", "reader", "locked", "acquire", "try_acquire"]
+)
 def test_option_of_other_libraries_is_refused_with_ours(call: str) -> None:
     def attempt(**options: Any) -> None:
-        if call == "acquire":
-            lock().acquire(**options)
+        if call.endswith("acquire"):
+            getattr(lock(), call)(**options)
         getattr(client(), call)("n", **options)
 
     with pytest.raises(TypeError, match=r"'timeout': did you mean ttl, or wait_timeout\?"):
@@ -318,6 +322,21 @@ def test_option_of_other_libraries_is_refused_with_ours(call: str) -> None:
         attempt(blocking_timeout=1)
     with pytest.raises(TypeError, match=r"did you mean `await lock.try_acquire\(\)`\?"):
         attempt(blocking=1)
+
+
+async def test_entering_a_try_says_what_was_meant(locks: LockClient) -> None:
+    with pytest.raises(TypeError, match=r"did you mean `if lease := await lock.try_acquire\(\):`"):
+        async with locks.lock("n").try_acquire():  # type: ignore[attr-defined]
+            pass
+    assert not (await locks.lock("n").inspect()).held
+
+
+async def test_try_is_a_coroutine_to_tasks_and_to_mocks(locks: LockClient) -> None:
+    async with locks.lock("n"), anyio.create_task_group() as group:
+        group.start_soon(locks.lock("n").try_acquire)
+        assert await asyncio.create_task(locks.lock("n").try_acquire()) is None
+    mock = create_autospec(Lock, instance=True)
+    assert await mock.try_acquire() is mock.try_acquire.return_value
 
 
 def test_input_at_the_very_limit_is_taken() -> None:
