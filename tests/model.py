@@ -30,7 +30,7 @@ DEAD_MAX: Final = 50
 # How many waiters one look tells.
 WAITERS_TOLD: Final = 100
 # How many hear of a result.
-WAITERS_POKED: Final = 500
+WAITERS_POKED: Final = 300
 
 # The owner token of one who shares a name.
 _SHARES: Final = re.compile(rb":\d+[rws]\d*\Z")

@@ -21,7 +21,7 @@ if value ~= ARGV[1] then
 end
 
 -- Further back they ask by themselves, within 2 s: while a script runs, the server does nothing else.
-local waiters = redis.call('ZRANGE', KEYS[2], 0, 499)
+local waiters = redis.call('ZRANGE', KEYS[2], 0, 299)
 redis.call('SET', KEYS[3], ARGV[2], 'PX', ARGV[3])
 redis.call('DEL', KEYS[1], KEYS[2])
 for _, waiter in ipairs(waiters) do
