@@ -51,9 +51,7 @@ def _measure(arguments: list[str]) -> None:
     parser.add_argument("--rows", nargs="+", metavar="ROW", help=f"of {names}, or what they begin")
     parser.add_argument("--clients", nargs="+", metavar="CLIENT", help="only these")
     parser.add_argument("--rounds", type=int, help=f"default {ROUNDS}; with --quick, 1")
-    length = parser.add_mutually_exclusive_group()
-    length.add_argument("--quick", action="store_true", help="fewer clients, short windows")
-    length.add_argument("--short", action="store_true", help="all once, the main rows in rounds")
+    parser.add_argument("--quick", action="store_true", help="fewer clients, short windows")
     parser.add_argument("--out", type=Path, help="write the results here, as JSON")
     parser.add_argument("--plots", type=Path, metavar="DIR", help="draw the results there")
     parser.add_argument("--page", type=Path, help="write the report into this page")
@@ -66,7 +64,6 @@ def _measure(arguments: list[str]) -> None:
         rows=rows,
         rounds=options.rounds or (1 if options.quick else ROUNDS),
         is_quick=options.quick,
-        is_short=options.short,
         only=frozenset(options.clients) if options.clients else None,
     )
     prepare(_say)

@@ -9,7 +9,6 @@ from typing import Final
 from ._gates import GATES, Verdict, judged
 from ._overview import overview
 from ._results import Results, Summary
-from ._rows import MAIN_ROWS
 from ._tables import number, table
 from .clients import CLIENTS
 
@@ -54,10 +53,6 @@ NODE_COLUMNS: Final = {
 NODES: Final = 3
 BEGIN: Final = "<!-- report: python -m benchmarks page -->"
 END: Final = "<!-- end of report -->"
-SHORT: Final = (
-    "* a short run: aiodlock, redis-py and the floors were measured in every round of "
-    f"{', '.join(MAIN_ROWS)}; everything else once, so it has no spread"
-)
 WORDS: Final = {
     **COLUMNS,
     "client_cpu_us": "client CPU per cycle",
@@ -119,7 +114,6 @@ def _about(results: Results) -> str:
             f"* server: {about['server']}",
             *_left_out(about.get("left_out", {})),
             f"* {rounds} {'round' if rounds == 1 else 'rounds'}, {about['date']}",
-            *([SHORT] if results.parameters.get("short") else []),
             f"* commit {about['commit']}",
         ]
     )

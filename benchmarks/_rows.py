@@ -18,7 +18,6 @@ class Row:
         work: One of `work.WORKS`.
         tasks: In each process: tasks, waiters or leases.
         quick: Those of `clients` who are asked by `--quick`; none: it leaves the row out.
-        quick_window_s: Also that of `--short`.
         nodes: Servers: 1, or the nodes of a cluster.
         quorum: So many independent servers, of which a majority decides; 0: it is no quorum.
         trouble: One of `_trouble.TROUBLES`: what befalls the last server of the quorum.
@@ -59,11 +58,8 @@ _COMPETE: Final = (
 )
 _QUEUES: Final = ("aiodlock", "redis-py", "floor-own", "fifo")
 _SHARED: Final = ("aiodlock", "reader", "writer", "semaphore")
-MAIN_ROWS: Final = ("cycle-1", "cycle-100", "cycle-1000", "handoff-100", "leases-10000", "quorum-5")
-"""`--short` repeats only these, with `MAIN_CLIENTS`."""
 QUORUMS: Final = ("quorum", "quorum-fenced")
 """aiodlock's, without fencing and with it."""
-MAIN_CLIENTS: Final = (*_BASE, *QUORUMS, "floor-quorum", "floor-quorum-own")
 QUORUM_PEERS: Final = ("aioredlock", "redlock-ng", "pottery")
 """The Python peers with a quorum."""
 _MAJORITY: Final = (
@@ -116,7 +112,6 @@ ROWS: Final = (
     Row(
         "handoff-1000", "1000 tasks, one name", "compete", 1000,
         ("aiodlock", "redis-py-pool", "floor-own", "fifo"), window_s=2.0, most_rounds=3,
-        quick_window_s=1.0,
     ),
     Row(
         "processes", "4 processes with 5 tasks each, one name", "compete", 5,
@@ -125,7 +120,7 @@ ROWS: Final = (
     ),
     Row(
         "idle-10", "10 waiters, nothing happens", "wait", 10, ("aiodlock", "redis-py", "fifo"),
-        window_s=6.0, quick_window_s=4.0, most_rounds=3,
+        window_s=6.0, most_rounds=3,
     ),
     Row(
         "idle-100", "100 waiters, nothing happens", "wait", 100,
@@ -140,12 +135,10 @@ ROWS: Final = (
     Row(
         "leases-100", "100 leases held, ttl 3 s", "hold", 100,
         ("aiodlock", "floor-own", "fifo"), window_s=4.0, ttl_s=3.0, most_rounds=3,
-        quick_window_s=4.0,
     ),
     Row(
         "leases-1000", "1000 leases held, ttl 3 s", "hold", 1000,
         ("aiodlock", "floor-own", "fifo"), window_s=4.0, ttl_s=3.0, most_rounds=3,
-        quick_window_s=4.0,
     ),
     Row(
         "leases-10000", "10,000 leases held, ttl 3 s", "hold", 10_000,

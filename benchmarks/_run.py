@@ -12,7 +12,7 @@ from . import _machine
 from ._hand import Failed
 from ._measure import measure, server_version
 from ._results import Results, Run
-from ._rows import MAIN_CLIENTS, MAIN_ROWS, QUICK_WARM_UP_S, WARM_UP_S, Row
+from ._rows import QUICK_WARM_UP_S, WARM_UP_S, Row
 from .clients import CLIENTS, _apart
 
 Progress = Callable[[str], None]
@@ -20,44 +20,33 @@ Absences = dict[str, dict[str, str]]
 QUICK_WITHIN_S: Final = 165.0
 """No step begins later: with one that hangs it still ends within four minutes."""
 TOO_LATE: Final = f"left out, since --quick begins nothing after {QUICK_WITHIN_S:g} s"
-LEAST_ROUNDS: Final = 3
-SHORT_WITHIN_S: Final = 590.0
-"""`--short` begins no round later, if it has had the least."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What to measure, how often.
-
-    Attributes:
-        is_short: Everything once, in short windows; the other rounds repeat the main rows only.
-    """
+    """What to measure, how often."""
 
     rows: Sequence[Row]
     rounds: int
     is_quick: bool = False
-    is_short: bool = False
     only: frozenset[str] | None = None
 
-    def clients(self, row: Row, turn: int = 1) -> tuple[str, ...]:
+    def clients(self, row: Row) -> tuple[str, ...]:
         names = row.quick if self.is_quick else row.clients
-        if self.is_short and turn > 1:
-            names = tuple(one for one in row.quick if row.name in MAIN_ROWS and one in MAIN_CLIENTS)
         return tuple(name for name in names if self.only is None or name in self.only)
 
     def window_s(self, row: Row) -> float:
-        return row.quick_window_s if self.is_quick or self.is_short else row.window_s
+        return row.quick_window_s if self.is_quick else row.window_s
 
     @property
     def warm_up_s(self) -> float:
-        return QUICK_WARM_UP_S if self.is_quick or self.is_short else WARM_UP_S
+        return QUICK_WARM_UP_S if self.is_quick else WARM_UP_S
 
     def as_json(self) -> dict[str, Any]:
         """For the file of results."""
         return {
             "rounds": self.rounds,
             "quick": self.is_quick,
-            "short": self.is_short,
             "warm_up_s": self.warm_up_s,
             "rows": {
                 row.name: {
@@ -94,9 +83,6 @@ async def run(
     began_s = time.monotonic()
     for number, (turn, row, client) in enumerate(steps, 1):
         seconds = time.monotonic() - began_s
-        if plan.is_short and seconds > SHORT_WITHIN_S and turn > results.rounds >= LEAST_ROUNDS:
-            results.parameters["rounds"] = results.rounds
-            break
         if plan.is_quick and seconds > QUICK_WITHIN_S:
             done = Run(row.name, client, turn, failed=TOO_LATE)
         else:
@@ -126,9 +112,7 @@ def steps_of(plan: Plan, absent: Absences) -> Iterator[tuple[int, Row, str]]:
     """Round, row, client, in the order of measuring; the orders can be had again."""
     for turn in range(1, plan.rounds + 1):
         for row in (row for row in plan.rows if turn <= row.most_rounds):
-            there = [
-                name for name in plan.clients(row, turn) if name not in absent.get(row.name, {})
-            ]
+            there = [name for name in plan.clients(row) if name not in absent.get(row.name, {})]
             order = random.Random(f"{turn} {row.name}").sample(there, len(there))
             yield from ((turn, row, name) for name in order)
 

@@ -25,6 +25,7 @@ from redis.backoff import NoBackoff
 import benchmarks.clients
 from aiodlock.testing import LockServer, lock_server
 from benchmarks import _server, _stays
+from benchmarks.__main__ import ROUNDS
 from benchmarks._gates import GATES, MET, MISSED, UNKNOWN, WITHIN, Gate, judged, judgement
 from benchmarks._hand import Failed
 from benchmarks._measure import measure
@@ -35,7 +36,7 @@ from benchmarks._reduce import REDUCTIONS, Raw
 from benchmarks._report import BEGIN, END, after, before, for_visitors, markdown, write_into
 from benchmarks._results import Results, Run, Summary, ratios
 from benchmarks._rows import QUORUM_PEERS, QUORUMS, ROWS, Row, chosen
-from benchmarks._run import LEAST_ROUNDS, Plan, absences, run, steps_of
+from benchmarks._run import Plan, absences, run, steps_of
 from benchmarks._server import Habits, Look, Observer
 from benchmarks._stays import Stay
 from benchmarks._trouble import SLOW_S, TROUBLES, befalling
@@ -472,24 +473,6 @@ async def test_observer_sees_the_work_of_others_only(session_server: LockServer)
     assert last.connections >= 1
 
 
-async def test_short_run_that_is_late_has_measured_everything_and_says_how_often(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """It ends between two rounds; only a main row is repeated."""
-
-    async def at_once(plan: Plan, row: Row, client: str, turn: int) -> Run:
-        return Run(row.name, client, turn, {"errors": 0})
-
-    monkeypatch.setattr("benchmarks._run._one", at_once)
-    monkeypatch.setattr("benchmarks._run.SHORT_WITHIN_S", 0)
-    results = await run(Plan(rows=ROWS, rounds=5, is_short=True), lambda _: None)
-    assert list(results.rows()) == [row.name for row in ROWS]
-    assert list(results.values("quorum-5", "quorum", "errors")) == [1, 2, 3]
-    assert list(results.values("quorum-3", "quorum", "errors")) == [1]
-    assert "* 3 rounds" in for_visitors(results)
-    assert "* a short run" in for_visitors(results)
-
-
 # What people see.
 
 
@@ -549,7 +532,7 @@ def test_page_gets_the_report_between_its_marks(tmp_path: Path) -> None:
 def test_page_of_the_documentation_says_what_the_results_say(tmp_path: Path) -> None:
     """No figure was written by hand; they are neither a quick look nor of an unknown tree."""
     results = Results.load(DOCS / "benchmarks" / "results.json")
-    assert results.parameters["rounds"] == results.rounds >= LEAST_ROUNDS
+    assert results.parameters["rounds"] == results.rounds == ROUNDS
     assert not results.parameters["quick"]
     assert "dirty" not in results.about["commit"]
     text = (DOCS / "benchmarks.md").read_text()
