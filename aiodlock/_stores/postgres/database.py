@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import re
-from collections import deque
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from typing import Any, Final
@@ -36,6 +35,7 @@ _NOT_SET_UP: Final = ("42883", "42P01")
 _REFUSED: Final = ("28", "3D000", "3F000", "42501", "42704", "22023")
 # PgBouncer has one SQLSTATE for all that goes wrong.
 _POOLER_REFUSES: Final = re.compile("authentication failed|no such|unsupported startup")
+_ALL_HOSTS_S: Final = 1.0  # Within this time each host of the URL is tried.
 
 
 class Database:
@@ -54,7 +54,7 @@ class Database:
             raise ValueError(_ALLOWED)
         options, path = _options(parts["query"] or ""), parts["path"] or ""
         self._has_session = options.pop("pooler", None) == "session"
-        self._hosts = deque(_hosts(parts["hosts"], options))
+        self._hosts = tuple(_hosts(parts["hosts"], options))
         if len(self._hosts) > 1:
             options.setdefault("target_session_attrs", "read-write")
         self.address = f"postgresql://{','.join(self._hosts)}{path}"
@@ -62,13 +62,27 @@ class Database:
         self._rest = f"{path}?{urlencode(options)}"
 
     async def connect(self) -> Any:
-        """A connection that prepares no statement by itself, for a pooler would lose it."""
-        url = f"postgresql://{self._login}{','.join(self._hosts)}{self._rest}"
-        try:
+        """A connection that prepares no statement by itself, for a pooler would lose it.
+
+        asyncpg goes through the hosts, but never past a silent one. So more tries follow, each of
+        which begins at another host. The first that ends counts.
+        """
+
+        async def begin_at(index: int) -> Any:
+            await asyncio.sleep(_ALL_HOSTS_S * index / len(self._hosts))
+            hosts = ",".join(self._hosts[index:] + self._hosts[:index])
+            url = f"postgresql://{self._login}{hosts}{self._rest}"
             return await asyncpg.connect(url, statement_cache_size=0)
-        except asyncio.CancelledError:
-            self._hosts.rotate(-1)  # asyncpg would wait for the same silent host again.
-            raise
+
+        tries = [asyncio.create_task(begin_at(index)) for index in range(len(self._hosts))]
+        try:
+            done, _ = await asyncio.wait(tries, return_when=asyncio.FIRST_COMPLETED)
+            tries.remove(first := done.pop())
+            return first.result()
+        finally:
+            for other in tries:
+                other.cancel()
+                other.add_done_callback(_discard)
 
     @asynccontextmanager
     async def visit(self, within: float) -> AsyncIterator[Any]:
@@ -110,6 +124,11 @@ def trouble(error: BaseException, name: str) -> NotAllowedError | NoAnswer:
         meaning = NoAnswer("no answer in time" if isinstance(error, TimeoutError) else words)
     meaning.__cause__ = error
     return meaning
+
+
+def _discard(connecting: asyncio.Task[Any]) -> None:
+    if not connecting.cancelled() and not connecting.exception():
+        connecting.result().terminate()
 
 
 def _options(query: str) -> dict[str, str]:

@@ -283,8 +283,8 @@ async def test_tls_and_password_are_checked(pg: PostgresWorld) -> None:
 async def test_url_of_asyncpg_or_sqlalchemy_is_taken(pg: PostgresWorld, url: str) -> None:
     _, way = await pg.behind_proxies()
     way.black_hole()
-    locks = await pg.at(url.format(port=pg.port, silent=way.proxy.port))
-    async with locks.lock("a", wait_timeout=10):
+    locks = await pg.at(url.format(port=pg.port, silent=way.proxy.port), request_timeout=15)
+    async with locks.lock("a", wait_timeout=0):  # One try gets past a silent host.
         assert await pg.value("a")
 
 
