@@ -120,6 +120,8 @@ def trouble(error: BaseException, name: str) -> NotAllowedError | NoAnswer:
         or isinstance(error, asyncpg.ClientConfigurationError)
     ):
         meaning = NotAllowedError(f"PostgreSQL refuses: {words}", name=name)
+    elif isinstance(error, FileNotFoundError):  # It does not say which.
+        meaning = NoAnswer("a file is missing: sslrootcert, sslcert, sslkey or the Unix socket")
     else:
         meaning = NoAnswer("no answer in time" if isinstance(error, TimeoutError) else words)
     meaning.__cause__ = error
@@ -150,6 +152,8 @@ def _hosts(before_path: str, options: dict[str, str]) -> Iterator[str]:
     """Each with its port. They may stand among the *options*, and are taken out of them."""
     hosts = before_path or quote(options.pop("host", ""), safe=",:[]")
     ports = options.pop("port", "") if hosts else ""
+    if hosts and "" in hosts.split(","):
+        raise ValueError(_ALLOWED)
     for host, port in zip(hosts.split(","), itertools.cycle(ports.split(","))):
         if port and not re.search(r":\d+$", host):
             host = f"{host}:{port}"

@@ -264,6 +264,8 @@ async def test_tls_and_password_are_checked(pg: PostgresWorld) -> None:
     assert await most_inside([(await pg.at(f"{url}/good")).lock("a")]) == 1
     with pytest.raises(ServerUnreachable, match="certificate"):
         await (await pg.at(f"{url}/bad")).lock("a").try_acquire()
+    with pytest.raises(ServerUnreachable, match="sslrootcert"):
+        await (await pg.at(f"{url}/missing")).lock("a").try_acquire()
     for wrong in (":wrong", ""):
         with pytest.raises(NotAllowedError, match="password"):
             await (await pg.at(f"{url}/good".replace(":se%2Fcret", wrong))).lock("a").try_acquire()

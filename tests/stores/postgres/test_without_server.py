@@ -14,7 +14,7 @@ from aiodlock import LockClient
     "rest",
     [
         *("me:secret", "me:1/secret@h/d", "me:secret#@h", "me:1?secret@h", "me:secret@h:70000"),
-        *("h?sslmode=secret", "h?pooler=secret", "h?port=secret", "?host=h:secret"),
+        *("h?sslmode=secret", "h?pooler=secret", "h?port=secret", "?host=h:secret", "h,/d"),
     ],
 )
 def test_bad_url_is_refused_at_once_and_not_shown(rest: str) -> None:
