@@ -7,7 +7,7 @@ The line in each crontab, with the URL of your lock server:
 
 Run it, to see one tick of three such machines, the clock of the last one being late:
 
-    pip install 'aiodlock[embedded]'
+    pip install 'path/to/aiodlock[embedded]'
     python cron_job.py
 
 It starts a lock server; AIODLOCK_URL takes yours.

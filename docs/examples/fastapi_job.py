@@ -2,7 +2,7 @@
 
 Run it:
 
-    pip install 'aiodlock[fastapi,embedded]' uvicorn
+    pip install 'path/to/aiodlock[fastapi,embedded]' uvicorn
     python fastapi_job.py
 
 It starts a lock server (AIODLOCK_URL takes yours) with two instances of the app, and ends one after

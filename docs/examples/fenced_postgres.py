@@ -3,7 +3,7 @@
 Run it, with the URL of a PostgreSQL of yours. It makes a table `aiodlock_example` there, which it
 drops at its end, and the fence's own tables, which stay:
 
-    pip install 'aiodlock[embedded]' asyncpg
+    pip install 'path/to/aiodlock[embedded]' asyncpg
     DATABASE_URL=postgresql://localhost/test python fenced_postgres.py
 
 It starts a lock server; AIODLOCK_URL takes yours.

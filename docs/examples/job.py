@@ -2,7 +2,7 @@
 
 Run it:
 
-    pip install 'aiodlock[embedded]'
+    pip install 'path/to/aiodlock[embedded]'
     python job.py
 
 It starts a lock server (AIODLOCK_URL takes yours) with the instances A and B. After 5 s it ends A,

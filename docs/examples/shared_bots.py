@@ -2,7 +2,7 @@
 
 Run it:
 
-    pip install 'aiodlock[embedded]'
+    pip install 'path/to/aiodlock[embedded]'
     python shared_bots.py
 
 It starts a lock server (AIODLOCK_URL takes yours) and three instances. Then a bot is added, one is

@@ -2,7 +2,7 @@
 
 Run it:
 
-    pip install 'aiodlock[embedded]'
+    pip install 'path/to/aiodlock[embedded]'
     python surviving_worker.py
 
 It starts a lock server (AIODLOCK_URL takes yours) with two workers, kills the one that is at work
