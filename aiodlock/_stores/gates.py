@@ -8,7 +8,7 @@ from typing import Any, Final, Protocol
 
 _ALLOWED: Final = (
     "connection must be an AsyncSession or AsyncConnection of SQLAlchemy (over asyncpg, psycopg or "
-    "aiosqlite), a connection of asyncpg or its pool, an AsyncConnection of psycopg, a connection "
+    "aiosqlite), a connection of asyncpg (not a pool), an AsyncConnection of psycopg, a connection "
     "of aiosqlite or of sqlite3"
 )
 
