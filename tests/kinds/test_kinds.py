@@ -350,6 +350,22 @@ async def test_who_has_no_time_for_another_try_hears_what_the_last_one_met(
     assert told.endswith("before that: NoTokenError: no token")
 
 
+async def test_who_has_no_time_for_another_map_hears_what_the_last_try_met(
+    standing: Standing,
+) -> None:
+    """On a cluster. The cloud refuses at first, and then says nothing."""
+    cloud = topologies.Cloud()
+    cloud.is_away = True
+    redis = standing.cluster.client(credential_provider=cloud)
+    async with aclosing(redis), LockClient(redis, request_timeout=30) as locks:
+        with pytest.raises(ServerUnreachable, match="no token"):
+            await locks.lock("a").try_acquire()
+        cloud.get_credentials_async = asyncio.Event().wait  # type: ignore[assignment]
+        with pytest.raises(ServerUnreachable, match=r"in time; before that: .*no token") as told:
+            await locks.lock("a").acquire(wait_timeout=0.05)
+    assert isinstance(root_of(told.value), topologies.NoTokenError)
+
+
 def root_of(error: BaseException) -> BaseException:
     """The cause of its cause, to the first."""
     return error if error.__cause__ is None else root_of(error.__cause__)

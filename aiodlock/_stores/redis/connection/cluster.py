@@ -53,6 +53,7 @@ class Cluster:
         self._is_closed = False
         self._failed: str | None = None  # The node to be asked last.
         self._drawing: asyncio.Task[Exception | None] | None = None
+        self._failure: Exception | None = None  # Of the last drawing; the next may have no time.
 
     def link(self, key: str) -> Link | None:
         # Even in doubt: where the map is wrong, the node says MOVED, or its link is lost.
@@ -145,7 +146,10 @@ class Cluster:
         drawing = self._drawing
         await asyncio.wait((drawing,), timeout=within)
         if not drawing.done() or drawing.cancelled():
-            return NoAnswer("no map of the cluster in time")
+            before = f"; before that: {words_of(self._failure)}" if self._failure else ""
+            slow = NoAnswer(f"no map of the cluster in time{before}")
+            slow.__cause__ = self._failure
+            return slow
         return drawing.result()
 
     async def _draw_once(self) -> Exception | None:
@@ -155,8 +159,9 @@ class Cluster:
                 await self._cluster.initialize()
                 await self._cluster.nodes_manager.initialize(last_failed_node_name=self._failed)
         except Exception as error:  # Also what the user's credentials raise.
+            self._failure = error
             return _root(error)
-        self._is_doubtful = False
+        self._is_doubtful, self._failure = False, None
         return None
 
 
