@@ -27,6 +27,7 @@ from aiodlock.testing import LockServer, lock_server
 from tests import topologies
 from tests.contract import CONNECTION_RULES, SOON_S, TTL_S, waiters
 from tests.permissions import LEAST_PERMISSIONS
+from tests.private import hold_of
 from tests.until import until
 from tests.versions import ON_CLUSTERS, REDIS_PY
 from tests.worlds import (
@@ -258,18 +259,20 @@ async def test_client_over_tls_with_a_wrong_ca_says_so_at_once(server: LockServe
 
 
 async def test_lease_whose_password_changed_does_not_notice(server: LockServer) -> None:
-    """The password changes and the server drops the connections, three times in three ttls."""
+    """The password changes and the server drops the connections, three times; it is extended."""
     async with topologies.user(server, "+@all", "~*", "&*") as user:
         provider = Rotating(user)
         redis = Redis(port=server.port, credential_provider=provider)
         async with redis, LockClient(redis) as locks:
-            async with locks.lock("a", ttl=TTL_S).acquire(wait_timeout=5) as lease:
+            async with locks.lock("a", ttl=4).acquire(wait_timeout=5) as lease:
+                validity = hold_of(lease).validity
                 waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
                 await until(lambda: waiters(locks, 1))
                 for _ in range(3):
-                    await asyncio.sleep(TTL_S)
                     await provider.rotate(server)
                     await topologies.ask(server, "CLIENT", "KILL", "USER", user.name)
+                    before = validity.deadline
+                    await until(lambda: validity.deadline > before, 10)  # noqa: B023 - awaited here
                 assert lease.is_held
                 assert await lease.extend() > 0
             async with await waiting as next_lease:
