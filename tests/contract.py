@@ -947,9 +947,8 @@ async def a_job_is_run_in_turn_and_never_too_early(world: World) -> None:
         lease.check()
         starts.append(time.monotonic())
 
-    instances = [
-        asyncio.create_task(locks.run("a", work, every=SHORT_S)) for locks in await two(world)
-    ]
+    clients = await two(world)
+    instances = [asyncio.create_task(locks.run("a", work, every=SHORT_S)) for locks in clients]
     for instance in instances:
         so_many = len(starts) + 3
         await until(lambda: len(starts) >= so_many, 20)  # noqa: B023 - it is over by then
@@ -957,6 +956,10 @@ async def a_job_is_run_in_turn_and_never_too_early(world: World) -> None:
         await asyncio.wait([instance])
     # The loop may have come to one of them a moment late.
     assert min(b - a for a, b in itertools.pairwise(starts)) >= SHORT_S * 0.8
+    # A cancelled waiter waits 1 s at most to leave the queue; then that goes on in the background.
+    for locks in clients:
+        assert locks._session is not None
+        await locks._session.background.settle()
     await until(lambda: are_free(world, "a"), 3 + world.grain_s)
     assert await world.left(ignoring_tombstones=True) == []
 

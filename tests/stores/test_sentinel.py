@@ -8,7 +8,7 @@ import pytest
 import pytest_asyncio
 
 from tests.contract import Rule, rules
-from tests.topologies import Watched, watched
+from tests.topologies import SERVICE, Watched, ask, watched
 from tests.worlds import REDIS_RULES, RedisWorld, on_sentinels
 
 pytestmark = pytest.mark.deep
@@ -16,7 +16,10 @@ pytestmark = pytest.mark.deep
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def sentinels() -> AsyncIterator[Watched]:
+    """They do not take a busy machine for a dead master: each rule looks at one server."""
     async with watched() as made:
+        for sentinel in made.sentinels:
+            await ask(sentinel, "SENTINEL", "SET", SERVICE, "down-after-milliseconds", 60_000)
         yield made
 
 
