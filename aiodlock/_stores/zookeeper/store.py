@@ -131,20 +131,20 @@ class ZooKeeperStore:
         place = Place(acquisition, self._requests, self._poke)
 
         async def release() -> Released:
-            place.join(Line(self._any_session(), self._path(acquisition.name)))
+            place.join(Line(self._any_session(), self.key_of(acquisition.name)))
             place.is_in_doubt = True
             return await place.release()
 
         return await self._insist(acquisition.name, release, within)
 
     async def inspect(self, name: str, *, within: float, tells_queue: bool = False) -> Standing:
-        path = self._path(name)
+        path = self.key_of(name)
         return await self._insist(
             name, lambda: Line(self._any_session(), path).standing(tells_queue=tells_queue), within
         )
 
     def key_of(self, name: str) -> str:
-        return self._path(name)
+        return f"{self._url.path}/{self._begin}{_escaped(name)}}}"
 
     async def names(self, begin: str, *, within: float) -> Collection[str]:
         reply = await self._read(begin, wire.children(self._url.path or "/"), within)
@@ -203,13 +203,10 @@ class ZooKeeperStore:
 
         return await self._insist(name, read, within)
 
-    def _path(self, name: str) -> str:
-        return f"{self._url.path}/{self._begin}{_escaped(name)}}}"
-
     async def _line(self, name: str, ttl_ms: int) -> Line:
         session = await self._session_for(ttl_ms)
         if (session, name) not in self._lines:
-            self._lines[session, name] = Line(session, self._path(name))
+            self._lines[session, name] = Line(session, self.key_of(name))
         return self._lines[session, name]
 
     async def _session_for(self, ttl_ms: int) -> Session:

@@ -121,8 +121,8 @@ class Reply:
             raise NoAnswer("the server does not speak ZooKeeper's protocol")
         return self._message[start : self._start]
 
-    def number(self, size: int = 4) -> int:
-        return int.from_bytes(self.take(size), signed=True)
+    def number(self) -> int:
+        return int.from_bytes(self.take(4), signed=True)
 
     def text(self) -> str:
         return self.take(max(0, self.number())).decode(errors="replace")
