@@ -391,6 +391,9 @@ async def test_watchdog_of_a_short_body_is_never_made(locks: LockClient, redis: 
                 assert len(timers_of(Watchdogs)) <= 2
                 await asyncio.sleep(0)
                 assert watchdogs() == []
+        async with locks.lock("n", ttl=30):
+            for _ in range(30):  # Until it is young no more, and many turns of the loop after that.
+                await asyncio.sleep(0.01)
         await locks.aclose()
         assert timers_of(Watchdogs) == []
         assert seen == []
