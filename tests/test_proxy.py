@@ -67,11 +67,11 @@ async def test_drop_replies_loses_one_reply(proxy: ChaosProxy, redis: Redis, clo
 async def test_delay_replies_are_late_but_all_arrive_in_order(proxy: ChaosProxy) -> None:
     """A delayed reply holds back those behind it, and each is late once, not all in a row."""
     async with client_of(proxy) as client:
-        proxy.delay_replies(0.06, matching=b"INCR", n=3)
+        proxy.delay_replies(0.06, matching=b"INCR", n=49)
         loop = asyncio.get_running_loop()
         started = loop.time()
-        assert await pipelined(client, *[("INCR", "n")] * 4) == [1, 2, 3, 4]
-        assert 0.06 <= loop.time() - started < 0.12
+        assert await pipelined(client, *[("INCR", "n")] * 50) == list(range(1, 51))
+        assert 0.06 <= loop.time() - started < 49 * 0.06 / 2
 
 
 async def test_delayed_requests_outlive_their_client(proxy: ChaosProxy, redis: Redis) -> None:

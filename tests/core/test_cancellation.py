@@ -679,7 +679,7 @@ async def test_native_cancel_in_the_clean_up_of_a_cancelled_scope_is_not_swallow
 
     task = asyncio.create_task(run())
     await until(lambda: are_queued(stage.redis, 1, KEY))
-    proxy.delay_replies(0.1)
+    proxy.delay_replies(0.4)
     scope.cancel()
     await until(lambda: are_queued(stage.redis, 0, KEY))
     assert not task.done()

@@ -354,7 +354,7 @@ async def test_cycles_that_lose_every_nth_reply_all_succeed(server: LockServer) 
     """Acquire, extend and release are hit in turn; tokens grow, nothing is left, none is lost."""
 
     async def cycles(n: int) -> None:
-        async with case(server, f"every {n}") as lossy:
+        async with case(server, f"every {n}", request_timeout=5) as lossy:
             fault = EveryNth(n)
             lossy.proxy.reply_drops.append(fault)
             tokens = []
