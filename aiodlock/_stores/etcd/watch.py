@@ -18,6 +18,7 @@ from typing import Final
 
 from ..._core.errors import LockError
 from ..._core.store import NoAnswer
+from ..._core.tasks import stop
 from .entries import Entry, under
 from .gateway import Gateway, Json, read_answer, revision_of
 from .http import BROKEN
@@ -79,9 +80,7 @@ class Watch:
 
     async def aclose(self) -> None:
         """Its task has ended then."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait((self._task,))
+        await stop(self._task)
 
     async def _run(self) -> None:
         try:

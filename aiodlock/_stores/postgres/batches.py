@@ -22,6 +22,7 @@ from typing import Any, Final, Protocol
 import asyncpg
 
 from ..._core.store import NoAnswer
+from ..._core.tasks import stop
 from .database import Database, trouble
 from .verbs import Call, Outcome
 
@@ -88,8 +89,7 @@ class Batches:
                 call.answer.cancel()
 
     async def aclose(self) -> None:
-        if self._sender is not None and self._sender.cancel():
-            await asyncio.wait((self._sender,))
+        await stop(self._sender)
         self._drop(self._connection)
         await asyncio.sleep(0)  # The socket is closed in the next turn of the loop.
 

@@ -21,6 +21,7 @@ from typing import Final
 
 from ..._core import clock
 from ..._core.store import NoAnswer
+from ..._core.tasks import stop
 from ..urls import Endpoint, Url
 from . import wire
 from .wire import Connection, Forbidden
@@ -124,9 +125,7 @@ class Session:
             self.is_over = True
             if self._connection is not None:
                 self._connection.end("the connection was closed")
-            if self._connecting is not None:
-                self._connecting.cancel()
-                await asyncio.wait((self._connecting,))
+            await stop(self._connecting)
 
     def _begin_to_connect(self) -> None:
         if not self.is_over and (self._connecting is None or self._connecting.done()):

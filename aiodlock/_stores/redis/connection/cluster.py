@@ -14,7 +14,7 @@ from ...._core.store import NoAnswer
 from ...._core.tasks import stop
 from .link import Link
 from .router import Primary
-from .wire import FAILURES, REFUSALS, Source, words_of
+from .wire import FAILURES, REFUSALS, Source, too_slow, words_of
 
 
 class NodeSource:
@@ -146,10 +146,7 @@ class Cluster:
         drawing = self._drawing
         await asyncio.wait((drawing,), timeout=within)
         if not drawing.done() or drawing.cancelled():
-            before = f"; before that: {words_of(self._failure)}" if self._failure else ""
-            slow = NoAnswer(f"no map of the cluster in time{before}")
-            slow.__cause__ = self._failure
-            return slow
+            return too_slow("map of the cluster", self._failure)
         return drawing.result()
 
     async def _draw_once(self) -> Exception | None:

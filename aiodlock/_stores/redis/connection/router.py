@@ -12,7 +12,7 @@ from ...._core import clock
 from ...._core.store import NoAnswer
 from ...._core.tasks import stop
 from .link import Link
-from .wire import FAILURES, Held, Source, words_of
+from .wire import FAILURES, Held, Source, too_slow
 
 # The longest pause before a connection is tried again: a last try of 0.1 s has room for it.
 _PACE_S: Final = 0.05
@@ -82,7 +82,7 @@ class Primary:
         if self._link is not None:
             return self._link
         if not connecting.done() or connecting.cancelled():
-            raise self._too_slow()
+            raise too_slow("connection", self._failure)
         error = connecting.result() or NoAnswer("the connection was lost at once")
         # Many raise the same one, and each would add to its traceback.
         raise error.with_traceback(None)
@@ -132,16 +132,6 @@ class Primary:
         if link.closing is None:
             self._link = link
         return None
-
-    def _too_slow(self) -> NoAnswer:
-        """With what the try before this one met: who asks last has no time to meet it again."""
-        if self._failure is None:
-            return NoAnswer("no connection in time")
-        slow = NoAnswer(f"no connection in time; before that: {words_of(self._failure)}")
-        slow.__cause__ = (
-            self._failure.origin if isinstance(self._failure, NoAnswer) else self._failure
-        )
-        return slow
 
     async def _take(self) -> Held:
         """A connection, in `request_timeout`; the first try has a quarter of it.

@@ -357,6 +357,15 @@ def words_of(error: BaseException) -> str:
     return f"{kind}: {words}" if words else kind  # As Python shows it: "'id'" alone says nothing.
 
 
+def too_slow(what: str, before: Exception | None) -> NoAnswer:
+    """No *what* in time; with what the try *before* met, for the last has no time to meet it."""
+    if before is None:
+        return NoAnswer(f"no {what} in time")
+    slow = NoAnswer(f"no {what} in time; before that: {words_of(before)}")
+    slow.__cause__ = before.origin if isinstance(before, NoAnswer) else before
+    return slow
+
+
 def anew(error: LockError | NoAnswer, name: str) -> LockError | NoAnswer:
     """*error*, for one of several who share it: with the name that this one asked for."""
     again: LockError | NoAnswer
