@@ -65,20 +65,29 @@ class Database:
         """A connection that prepares no statement by itself, for a pooler would lose it.
 
         asyncpg goes through the hosts, but never past a silent one. So more tries follow, each of
-        which begins at another host. The first that ends counts.
+        which begins at another host. If one of those fails, the first try may still succeed.
         """
+        hosts = self._hosts
 
         async def begin_at(index: int) -> Any:
-            await asyncio.sleep(_ALL_HOSTS_S * index / len(self._hosts))
-            hosts = ",".join(self._hosts[index:] + self._hosts[:index])
-            url = f"postgresql://{self._login}{hosts}{self._rest}"
-            return await asyncpg.connect(url, statement_cache_size=0)
+            await asyncio.sleep(_ALL_HOSTS_S * index / len(hosts))
+            order = hosts[index:] + hosts[:index]
+            url = f"postgresql://{self._login}{','.join(order)}{self._rest}"
+            connection = await asyncpg.connect(url, statement_cache_size=0)
+            self._hosts = order
+            return connection
 
-        tries = [asyncio.create_task(begin_at(index)) for index in range(len(self._hosts))]
+        tries = [asyncio.create_task(begin_at(index)) for index in range(len(hosts))]
+        first = tries[0]
         try:
-            done, _ = await asyncio.wait(tries, return_when=asyncio.FIRST_COMPLETED)
-            tries.remove(first := done.pop())
-            return first.result()
+            while True:
+                done, _ = await asyncio.wait(tries, return_when=asyncio.FIRST_COMPLETED)
+                tries.remove(ended := done.pop())
+                if ended is first or not ended.exception():
+                    return ended.result()
+        except asyncio.CancelledError:
+            self._hosts = hosts[1:] + hosts[:1]  # The next caller may have as little time.
+            raise
         finally:
             for other in tries:
                 other.cancel()

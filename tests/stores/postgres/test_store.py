@@ -290,6 +290,22 @@ async def test_url_of_asyncpg_or_sqlalchemy_is_taken(pg: PostgresWorld, url: str
         assert await pg.value("a")
 
 
+async def test_host_that_refuses_does_not_beat_a_slow_one_before_it(pg: PostgresWorld) -> None:
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1000)
+        error = b"SFATAL\0C28000\0Mno pg_hba.conf entry\0\0"
+        writer.write(b"E" + (len(error) + 4).to_bytes(4) + error)
+        writer.close()
+
+    _, way = await pg.behind_proxies()
+    way.proxy.delay_replies(1, n=1)
+    async with await asyncio.start_server(refuse, "127.0.0.1") as standby:
+        hosts = f"127.0.0.1:{way.proxy.port},127.0.0.1:{standby.sockets[0].getsockname()[1]}"
+        url = f"postgresql://postgres@{hosts}/postgres?sslmode=disable"
+        async with (await pg.at(url, request_timeout=15)).lock("a", wait_timeout=0):
+            assert await pg.value("a")
+
+
 FORKS = """
 import asyncio, os, sys, aiodlock
 locks, loop = aiodlock.LockClient.from_url(sys.argv[1]), asyncio.new_event_loop()
