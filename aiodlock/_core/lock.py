@@ -64,6 +64,7 @@ def _marked_async(function: Callable[_P, _T]) -> Callable[_P, _T]:
     """Mocks and decorators take *function*, which returns a coroutine, for an `async def`."""
     if sys.version_info >= (3, 12):
         inspect.markcoroutinefunction(function)
+        inspect.markcoroutinefunction(inspect.unwrap(function))  # Mocks of 3.13 look there.
     else:  # 3.11 has no such mark, and runs a function the same with this flag.
         code = function.__code__
         function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
@@ -264,7 +265,16 @@ class _Coroutine(Coroutine[Any, Any, _T]):
 
 
 class _Trying(_Coroutine[Lease | None]):
-    """Tells whoever enters it what to write in its place."""
+    """Tells whoever enters it what to write in its place.
+
+    In all else it stands for its coroutine: a wrapper that awaits only what `inspect.iscoroutine`
+    accepts would give it to its caller as a lease.
+    """
+
+    __class__ = types.CoroutineType  # type: ignore[assignment]
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._coroutine, name)
 
     async def __aenter__(self) -> None:
         self.close()

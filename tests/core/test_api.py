@@ -24,7 +24,7 @@ from enum import Enum
 from fractions import Fraction
 from pathlib import Path
 from typing import Any, TypeAlias
-from unittest.mock import create_autospec
+from unittest.mock import Mock, create_autospec
 
 import anyio
 import pytest
@@ -334,9 +334,13 @@ async def test_entering_a_try_says_what_was_meant(locks: LockClient) -> None:
 async def test_try_is_a_coroutine_to_tasks_and_to_mocks(locks: LockClient) -> None:
     async with locks.lock("n"), anyio.create_task_group() as group:
         group.start_soon(locks.lock("n").try_acquire)
-        assert await asyncio.create_task(locks.lock("n").try_acquire()) is None
-    mock = create_autospec(Lock, instance=True)
-    assert await mock.try_acquire() is mock.try_acquire.return_value
+        trying = locks.lock("n").try_acquire()
+        assert inspect.iscoroutine(trying)
+        task = asyncio.create_task(trying)
+        assert task.get_stack()
+        assert await task is None
+    for mock in (create_autospec(Lock, instance=True), Mock(spec=Lock)):
+        assert await mock.try_acquire() is mock.try_acquire.return_value
 
 
 def test_input_at_the_very_limit_is_taken() -> None:
