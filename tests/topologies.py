@@ -381,7 +381,7 @@ async def watched() -> AsyncIterator[Watched]:
     async with AsyncExitStack() as stack:
         master = await stack.enter_async_context(lock_server(*options))
         replica = await stack.enter_async_context(
-            lock_server(*options, "--replicaof", f"{HOST} {master.port}")
+            lock_server(*options, "--replicaof", HOST, str(master.port))
         )
         sentinels = [
             await stack.enter_async_context(_SentinelServer(master.port)) for _ in range(3)
