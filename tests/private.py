@@ -36,7 +36,6 @@ from aiodlock._stores.etcd import operators as _etcd_operators
 from aiodlock._stores.etcd import store as _etcd_store
 from aiodlock._stores.etcd import watch as _etcd_watch
 from aiodlock._stores.etcd.gateway import read_answer
-from aiodlock._stores.handoff import Recipient
 from aiodlock._stores.postgres.verbs import key_of as postgres_key_of
 from aiodlock._stores.redis import connect as _source
 from aiodlock._stores.redis import extensions as _extensions
@@ -45,6 +44,7 @@ from aiodlock._stores.redis.connection import link as _mux
 from aiodlock._stores.redis.connection.inbox import Inbox
 from aiodlock._stores.redis.connection.link import Link
 from aiodlock._stores.redis.connection.wire import Script, digest, pack, with_includes
+from aiodlock._stores.redis.handoff import Recipient
 from aiodlock._stores.redis.quorum.ballot import Ballot, Part
 from aiodlock._stores.redis.quorum.round import _GRACE_S, Outcome, Round, Tally
 from aiodlock._stores.redis.quorum.store import QuorumStore

@@ -35,11 +35,8 @@ _CONNECT_MIN_S: Final = 2.0
 class Listener(Protocol):
     """Who is told of messages."""
 
-    def receive(self, message: str) -> None:
-        """One has come, from anybody who may connect."""
-
     def wake(self, message: str) -> None:
-        """A call of ours has sent one, and we do not listen."""
+        """One has come, from anybody who may connect; or a call of ours has sent one."""
 
     def miss(self) -> None:
         """Some may have been missed: we begin to listen, or the connection was lost."""
@@ -151,7 +148,7 @@ class Batches:
     async def _listen(self) -> None:
         def receive(connection: object, _pid: int, _channel: str, message: str) -> None:
             if connection is self._connection and self.hears:
-                self._listener.receive(message)
+                self._listener.wake(message)
 
         await self._connection.add_listener(self._channel, receive)
         self.hears = True

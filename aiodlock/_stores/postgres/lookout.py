@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from ..handoff import Recipient
+from ..._core.store import Waiter
 
 # The pause grows for as long as the holder stays the same.
 _FIRST_S: Final = 0.01
@@ -28,7 +28,7 @@ class _Line:
 class Lookout:
     """Bound: a timer for each name that one of *ours* waits for."""
 
-    def __init__(self, ours: Mapping[str, Recipient]) -> None:
+    def __init__(self, ours: Mapping[str, Waiter]) -> None:
         self._ours = ours
         self._lines: dict[str, _Line] = {}
 

@@ -11,7 +11,6 @@ from urllib.parse import unquote
 
 from ..._core import clock
 from ..._core.errors import LeaseLostError, LockError, LostReason, NotAllowedError, ResultKept
-from ..._core.names import read_value
 from ..._core.store import (
     Acquisition,
     Adoption,
@@ -30,7 +29,6 @@ from ..._core.store import (
     taken,
 )
 from ..gates import gate_of
-from ..handoff import Recipient
 from ..requests import insist
 from .batches import BATCH_MAX, Batches
 from .database import Database
@@ -52,7 +50,7 @@ class PostgresStore:
     ) -> None:
         self._database = database
         self._prefix = prefix
-        self._ours: dict[str, Recipient] = {}  # Bound: as many as acquire.
+        self._ours: dict[str, Waiter] = {}  # Bound: as many as acquire.
         self._lookout = Lookout(self._ours)
         channel = f"aiodlock_{client_id}"
         self._batches = Batches(database, self, channel=channel, request_timeout=request_timeout)
@@ -62,8 +60,6 @@ class PostgresStore:
     async def acquire(
         self, acquisition: Acquisition, *, ttl_ms: int, alive_ms: int, within: float
     ) -> Granted | Refused:
-        if recipient := self._ours.get(acquisition.token):
-            recipient.ask()
         call, stood = Acquire(self._prefix, acquisition, ttl_ms, alive_ms), acquisition.may_stand
         try:
             answer = await self._ask(call, within)
@@ -75,10 +71,8 @@ class PostgresStore:
                 fencing_token = int(value.rpartition("/")[2])
                 return Granted(value, fencing_token, clock.deadline(call.sent_at, ttl_ms))
             case ["refused", value, _, ttl_left, place, waiters, last_fencing_token]:
-                if recipient:
-                    recipient.refuse(last_fencing_token, clock.deadline(call.sent_at, alive_ms))
-                    if self._batches.is_pooled:
-                        self._lookout.refused(call.name, acquisition.token, last_fencing_token)
+                if self._batches.is_pooled and acquisition.token in self._ours:
+                    self._lookout.refused(call.name, acquisition.token, last_fencing_token)
                 return Refused(value, max(0.0, ttl_left), place, waiters)
         raise _in_vain(acquisition, *answer)
 
@@ -199,7 +193,7 @@ class PostgresStore:
         return self._batches.hears or (self._batches.is_pooled and len(self._ours) > BATCH_MAX)
 
     def enlist(self, token: str, waiter: Waiter) -> None:
-        self._ours[token] = Recipient(waiter)
+        self._ours[token] = waiter
 
     def listen(self, token: str) -> None:
         if self._batches.wants_to_hear:
@@ -213,18 +207,14 @@ class PostgresStore:
     def delist(self, token: str) -> None:
         self._ours.pop(token, None)
 
-    def receive(self, message: str) -> None:
-        if (value := read_value(message)) and (recipient := self._ours.get(value.owner_token)):
-            recipient.hear(value, is_in_order=True)
-
     def wake(self, message: str) -> None:
-        # No grant: behind a pooler we do not notice it when another server takes over.
-        if recipient := self._ours.get(message.partition("/")[0]):
-            recipient.poke()
+        # Never a grant: every role may notify, and a read-only one sees the waiters' owner tokens.
+        if waiter := self._ours.get(message.partition("/")[0]):
+            waiter.poke()
 
     def miss(self) -> None:
-        for recipient in tuple(self._ours.values()):
-            recipient.miss()
+        for waiter in tuple(self._ours.values()):
+            waiter.poke()
 
     # Asking.
 

@@ -24,13 +24,13 @@ from ..._core.store import (
     Waiter,
 )
 from ..._core.tasks import Background
-from ..handoff import Recipient
 from .calls import NOT_YET, Acquire, Us, releasing
 from .connection.caller import Caller
 from .connection.inbox import Inbox
 from .connection.router import Router
 from .connection.wire import maybe_text, trouble
 from .extensions import Extensions
+from .handoff import Recipient
 from .keys import inbox_of
 from .shared_calls import Downgrade
 from .special_calls import ACQUIRES, ending_call
@@ -252,7 +252,7 @@ class RedisStore:
             return
         if (recipient := self._ours.get(value.owner_token)) is not None:
             if is_message:
-                recipient.hear(value, is_in_order=self._router.has_one_primary)
+                recipient.hear(value, is_in_order=self._router.keeps_order)
             else:
                 recipient.hand_over(value)
         elif (stray := self._given_up.pop(value.owner_token, None)) is not None:

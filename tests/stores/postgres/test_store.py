@@ -146,14 +146,13 @@ async def test_lease_shorter_than_a_request_outlives_a_silent_connection(pg: Pos
         await until(lambda: way.proxy.connections > 1 and lease.state == "held", 10)
 
 
-async def test_stranger_who_read_a_message_cannot_forge_a_grant(pg: PostgresWorld) -> None:
+async def test_stranger_who_reads_the_tables_cannot_forge_a_grant(pg: PostgresWorld) -> None:
     ours, others = await two(pg)
     await begin_to_hear(others)
     async with ours.lock("a") as lease:
         waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
         await until(lambda: waiters(ours, 1))
-        # The first message shows the owner token to all who listen.
-        for end in ("/0", "/nonsense", f"/{lease.fencing_token + 1}"):
+        for end in (f"/{lease.fencing_token + 1}", "/0", "/nonsense"):
             await pg.admin.execute("SELECT aiodlock_v1_tell(token || $1) FROM aiodlock_waiter", end)
             assert not (await asyncio.wait([waiting], timeout=0.1))[0]
     await (await waiting).release()

@@ -8,7 +8,8 @@ be two holders. So a message is trusted only if all of this is true:
   user who may only publish cannot know.
 * It is the first one with that token, and the waiter began to wait after this client subscribed.
   Whoever may subscribe has read the token in the true message, and may publish another; but the
-  server delivered the true one first. On a cluster, where it may not, no message is trusted.
+  server delivered the true one first. On a cluster or under Sentinels a false one may be faster,
+  for it may come by another server: there no message is trusted.
 * No connection was lost since the waiter's last answered poll was sent. Else another server may
   stand behind the new connection.
 * Its fencing token is larger than any that the answers to this waiter told of: its grant is newer.
@@ -23,9 +24,9 @@ true message costs one request, never the lock.
 
 from __future__ import annotations
 
-from .._core import names
-from .._core.names import Value
-from .._core.store import Granted, Waiter
+from ..._core import names
+from ..._core.names import Value
+from ..._core.store import Granted, Waiter
 
 
 class Recipient:
