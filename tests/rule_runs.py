@@ -161,6 +161,10 @@ def pytest_runtest_call() -> Generator[None, None, None]:
         signal.signal(signal.SIGALRM, before)
 
 
+# Nor does its end: the alarm may have broken off the callback that a fixture waits for.
+pytest_runtest_teardown = pytest_runtest_call
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[Any]
