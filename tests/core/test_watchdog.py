@@ -473,9 +473,9 @@ async def test_deadline_counts_from_before_the_request_was_sent(
     for script in ("acquire", "extend"):
         proxy.delay_replies(0.3, wire.sha(script), n=1)
     lease = await locks.lock("n", ttl=20).acquire()
-    assert lease.remaining <= 20 - 0.3
+    assert lease.remaining <= 20 * 0.99 - 0.3  # Less the drift, which would hide the delay.
     assert await lease.extend(30) < 30
-    assert lease.remaining <= 30 - 0.3
+    assert lease.remaining <= 30 * 0.99 - 0.3
     assert await lease.release() is True
 
 
