@@ -22,7 +22,7 @@ from tests.mutants import ROOT, Mutant
 from tests.rules import Proof
 
 # Most of a test's time is waiting, so that there may be more processes than cores.
-PROCESSES: Final = 6
+PROCESSES: Final = 3
 RUN_LIMIT_S: Final = 20.0
 ALL_LIMIT_S: Final = 900.0
 # What a fault raises that is none, but a slip in its text.
@@ -104,7 +104,7 @@ def who_notices(proof: Proof) -> str | None:
 def _pytest(*arguments: str) -> list[str]:
     # A native traceback, for CPython 3.11 may fail to parse what pytest would show.
     plugin = ("-p", "tests.rule_runs", "-p", "no:cacheprovider", "-q", "--tb=native")
-    return [sys.executable, "-m", "pytest", *plugin, *arguments]
+    return [sys.executable, "-m", "pytest", *plugin, "--timeout=0", *arguments]
 
 
 # From here on a plugin of the process with the faults.

@@ -11,6 +11,8 @@ from benchmarks._behaviours import ASYNC_CLIENTS, TRIALS, tried
 from benchmarks.comparison import BEGIN, BEHAVIOURS, END, PAGE, filled, main
 from benchmarks.comparison import behaviours as table_of
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 
 def told() -> dict[str, dict[str, dict[str, str]]]:
     """The file that the first table is made from."""

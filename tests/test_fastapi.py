@@ -44,6 +44,8 @@ from tests.proxy import ChaosProxy
 from tests.until import until
 from tests.web import Site, Uvicorn, Work, an_app, asking, serving
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 INVOICE_42 = "aiodlock:{invoice:42}"
 
 InvoiceLease = Annotated[Lease, Locked("invoice:{invoice_id}", ttl=1)]

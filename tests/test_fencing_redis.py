@@ -25,6 +25,8 @@ from tests.keys import leftovers
 from tests.proxy import ChaosProxy
 from tests.topologies import Cluster
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 Store: TypeAlias = Redis | RedisCluster
 NAME = "account:1"
 KEY = "aiodlock-fence:{account:1}"

@@ -33,6 +33,8 @@ from tests.fencing_databases import (
     over_asyncpg,
 )
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 NAME = "account:1"
 FIRST, SECOND, THIRD = (Grant(NAME, token) for token in (101, 102, 103))
 TOTAL = "SELECT total FROM accounts"

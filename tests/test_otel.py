@@ -21,6 +21,8 @@ from tests.conftest import MakeClient
 from tests.proxy import ChaosProxy
 from tests.until import forever, until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 URL = "memory://"
 
 

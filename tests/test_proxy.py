@@ -16,6 +16,8 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 from tests.proxy import ChaosProxy, frame_end
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 ANSWER_LIMIT_S = 0.15
 
 

@@ -30,6 +30,8 @@ from tests.private import _line
 from tests.topologies import Cluster
 from tests.versions import GOES_ON_WITHOUT_A_LOGIN, SINCE_8
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 NAME = "reports:daily"
 # Where a test waits for what should never be waited for, and what a busy machine adds.
 FAR_S = 20.0

@@ -15,7 +15,7 @@ from tests.rule_runs import Outcome, names_of, outcomes
 from tests.rules import PROOFS, REGISTER, RULES, Proof
 from tests.worlds import REDIS_RULES
 
-pytestmark = pytest.mark.deep
+pytestmark = [pytest.mark.deep, pytest.mark.timeout(0)]
 
 
 @pytest.fixture(scope="module")

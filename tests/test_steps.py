@@ -14,6 +14,8 @@ from tests import steps
 from tests.keys import is_clean
 from tests.steps import Mode, Steps, cancel_at_every_step
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 KEY = "aiodlock:{x}"
 
 

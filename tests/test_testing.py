@@ -17,6 +17,8 @@ from tests.programs import Program, output_of
 from tests.runs import is_alive
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 
 @pytest.mark.parametrize("is_paused", [False, True])
 def test_server_in_with_answers_and_leaves_nothing(is_paused: bool) -> None:

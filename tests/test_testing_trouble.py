@@ -13,6 +13,8 @@ from aiodlock.testing import lose_lease, memory_client, paused, server_away
 from tests.steps import cancel_at_every_step
 from tests.until import forever, until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 
 @pytest.fixture
 async def locks() -> AsyncIterator[LockClient]:

@@ -7,9 +7,13 @@ import inspect
 from collections.abc import Awaitable, Callable
 
 POLL_S = 0.002
+# Long enough that only a hung test reaches it, however slow the machine is.
+HANG_LIMIT_S = 30.0
 
 
-async def until(condition: Callable[[], object | Awaitable[object]], limit_s: float = 3.0) -> None:
+async def until(
+    condition: Callable[[], object | Awaitable[object]], limit_s: float = HANG_LIMIT_S
+) -> None:
     """Return once *condition* holds; fail if it does not within *limit_s* seconds.
 
     Args:
@@ -31,7 +35,7 @@ async def forever() -> None:
     """Wait for a cancel, which must come."""
     loop = asyncio.get_running_loop()
     never = loop.create_future()
-    alarm = loop.call_later(10, never.set_exception, AssertionError("no cancel came"))
+    alarm = loop.call_later(HANG_LIMIT_S, never.set_exception, AssertionError("no cancel came"))
     try:
         await never
     finally:

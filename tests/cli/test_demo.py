@@ -26,6 +26,8 @@ from tests.private import (
 from tests.runs import is_alive
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 
 def stay(enter: float, leave: float, token: int | None = None, *, killed: bool = False) -> Interval:
     """A stay from second *enter* to second *leave*."""

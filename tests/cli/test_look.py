@@ -25,6 +25,8 @@ from tests.operators import LIMIT_S, Operator, waiting
 from tests.private import Holding, Look, Standing, _keys, glob_of, name_of, pause_s
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 OPERATOR_PERMISSIONS = (
     "~aiodlock:*",
     *("+eval", "+evalsha", "+scan"),

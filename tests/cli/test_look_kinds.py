@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from redis.asyncio import Redis
 
 from aiodlock import LockClient
@@ -11,6 +12,8 @@ from tests.by_hand import ONE
 from tests.conftest import MakeClient
 from tests.operators import LIMIT_S, Operator, waiting
 from tests.quorums import Nodes
+
+pytestmark = pytest.mark.realtime  # UNCONVERTED
 
 
 async def test_ls_tells_how_many_hold_a_name(operator: Operator, locks: LockClient) -> None:

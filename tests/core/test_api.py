@@ -56,6 +56,8 @@ from tests.programs import ROOT
 from tests.proxy import ChaosProxy
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 KEY = "aiodlock:{n}"
 # What a busy machine may add to any bound that a test measures.
 SLACK_S = 1.0

@@ -26,6 +26,8 @@ from tests.keys import is_clean
 from tests.proxy import ChaosProxy
 from tests.until import forever, until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 TTL_S = 0.3
 # Of a lease that is to be lost: nothing but its first step must come before its end.
 SHORT_S = 0.15

@@ -30,6 +30,8 @@ from tests.steps import Check, Scenario, Steps, cancel_at_every_step
 from tests.until import forever, until
 from tests.versions import ANYIO
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 KEY = "aiodlock:{x}"
 QUEUE = f"{KEY}:queue"
 REQUEST_TIMEOUT_S = 0.5

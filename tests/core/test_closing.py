@@ -27,6 +27,8 @@ from tests.proxy import ChaosProxy
 from tests.until import until
 from tests.wire import warnings_of
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 QUEUE = f"{KEY}:queue"
 # How long a closing client waits for bodies (design §3).
 BODIES_S = 5.0

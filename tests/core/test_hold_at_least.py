@@ -23,6 +23,8 @@ from tests.proxy import ChaosProxy
 from tests.ticks import Order, Run, runs_of
 from tests.until import forever, until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 HOLD_S = 20.0
 # What a round trip may take off on a busy machine, where the rest of a life is looked at.
 SLACK_S = 5.0

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
+import pytest
 from redis.asyncio import Redis
 
 from tests import leaks
 from tests.keys import leftovers, ttls
 from tests.until import forever
+
+pytestmark = pytest.mark.realtime  # UNCONVERTED
 
 
 async def test_tasks_left_are_counted_by_what_they_run() -> None:

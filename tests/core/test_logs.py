@@ -21,6 +21,8 @@ from tests.conftest import MakeClient
 from tests.proxy import ChaosProxy
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 KEY = "aiodlock:{x}"
 OF_A_RECORD = set(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 

@@ -39,6 +39,8 @@ from tests.simulation.one import simulate
 from tests.simulation.quorum_chaos import QUORUM_FAULTS
 from tests.until import forever, until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 TTL_S = 0.3
 KEY = "aiodlock:{x}"
 # Nothing of this seed's world is killed: who is killed tells nobody.

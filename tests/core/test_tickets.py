@@ -26,6 +26,8 @@ from tests.proxy import ChaosProxy
 from tests.steps import cancel_at_every_step
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 WITHIN_S = 20.0
 
 

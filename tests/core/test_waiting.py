@@ -23,6 +23,8 @@ from tests.proxy import ChaosProxy
 from tests.until import until
 from tests.versions import SINCE_8
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 SLACK_S = 0.25
 """What a loaded machine may add to a bound of the contract."""
 LAST_TRY_S = 0.1

@@ -30,6 +30,8 @@ from tests.private import out_of_order, overlaps
 from tests.proxy import ChaosProxy
 from tests.until import forever, until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 # What a busy machine may add to a bound.
 SLACK_S = 0.5
 

@@ -26,6 +26,8 @@ from tests.keys import is_clean
 from tests.until import forever, until
 from tests.workers import Worker
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 
 async def test_candidates_lead_in_order_of_coming(make_client: MakeClient, redis: Redis) -> None:
     """Of several clients; each term has a larger number, and the next begins at once."""

@@ -33,6 +33,8 @@ from tests.proxy import ChaosProxy
 from tests.steps import cancel_at_every_step
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 RESULT = f"{KEY}:result"
 SOON_S = 1.0
 """Sooner than any waiter polls by itself."""

@@ -38,6 +38,8 @@ from tests.shared_by_hand import SharedByHand, queue_is
 from tests.steps import cancel_at_every_step
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 SOON_S = 1.0
 """Sooner than any waiter polls by itself when the ttl is 30 s."""
 

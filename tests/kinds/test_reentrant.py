@@ -17,6 +17,8 @@ from tests.keys import is_clean
 from tests.proxy import ChaosProxy
 from tests.until import forever, until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 HELD_TWICE = "this task holds the lock 'n' already and would wait for itself for ever"
 
 

@@ -19,6 +19,8 @@ from tests.keys import leftovers
 from tests.shared_by_hand import SharedByHand, queue_is
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 SOON_S = 1.0
 """Sooner than any waiter polls by itself when the ttl is 30 s."""
 

@@ -23,6 +23,8 @@ from tests.private import _group, _listing, _member, _serving
 from tests.steps import cancel_at_every_step
 from tests.until import forever, until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 NAMES = [f"n{number}" for number in range(11)]
 LIMIT_S = 15
 

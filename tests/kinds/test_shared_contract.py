@@ -32,6 +32,8 @@ from tests.worlds import (
     on_server,
 )
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 MAKERS: Final[dict[str, Callable[..., Lock]]] = {
     "reader": LockClient.reader,
     "writer": LockClient.writer,

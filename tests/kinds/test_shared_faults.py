@@ -20,6 +20,8 @@ from tests.quorums import Nodes
 from tests.shared_by_hand import SharedByHand, queue_is
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 KEY = "aiodlock:{x}"
 
 

@@ -7,6 +7,8 @@ import pytest
 from tests.contract import Rule, rules
 from tests.worlds import NO_CONNECTION, NO_QUEUE, REDIS_RULES, RedisWorld, in_memory
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 
 @pytest.mark.parametrize("rule", rules(*REDIS_RULES, without=NO_CONNECTION))
 async def test_memory_keeps_the_contract(rule: Rule[RedisWorld]) -> None:

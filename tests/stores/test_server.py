@@ -8,6 +8,8 @@ from aiodlock.testing import LockServer
 from tests.contract import Rule, rules
 from tests.worlds import REDIS_RULES, RedisWorld, on_server
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 
 @pytest.mark.parametrize("rule", rules(*REDIS_RULES))
 async def test_server_keeps_the_contract(rule: Rule[RedisWorld], server: LockServer) -> None:

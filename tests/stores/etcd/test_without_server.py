@@ -10,6 +10,8 @@ import pytest
 from aiodlock import LockClient, ServerUnreachable
 from tests.private import KINDS, _etcd_operators, _free_port, read_answer
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 
 @pytest.mark.parametrize(
     ("url", "words"),

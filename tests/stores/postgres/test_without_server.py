@@ -9,6 +9,8 @@ import pytest
 
 from aiodlock import LockClient
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 
 @pytest.mark.parametrize(
     "rest",

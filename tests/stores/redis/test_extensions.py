@@ -18,6 +18,8 @@ from tests.private import NOT_A_LOCK, NotOurs, _clock, _extensions, hold_of
 from tests.proxy import ChaosProxy
 from tests.until import forever, until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 
 @asynccontextmanager
 async def held(locks: LockClient, count: int, *, ttl: float = 30) -> AsyncIterator[list[Lease]]:

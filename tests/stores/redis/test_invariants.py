@@ -17,6 +17,8 @@ from tests.private import _clock
 from tests.proxy import ChaosProxy
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 
 class Watched(ByHand):
     """After each call: every key has a TTL, no holder waits, fencing tokens grow and last a day."""

@@ -18,6 +18,8 @@ from tests.private import Acquisition, NoAnswer, QueuedWait, RedisStore, _clock,
 from tests.proxy import ChaosProxy
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 
 @asynccontextmanager
 async def waiter(world: World, ttl: float) -> AsyncIterator[tuple[asyncio.Task[Lease], str]]:

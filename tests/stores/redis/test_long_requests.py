@@ -11,6 +11,8 @@ from redis.asyncio import Redis
 from aiodlock import LockClient
 from aiodlock.testing import lock_server
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 
 @pytest.mark.parametrize(("policy", "stays"), [("volatile-lru", False), ("noeviction", True)])
 async def test_long_request_takes_a_lock_only_by_eviction(policy: str, stays: bool) -> None:

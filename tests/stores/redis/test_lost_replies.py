@@ -18,6 +18,8 @@ from tests.keys import leftovers
 from tests.proxy import ChaosProxy, Fault
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 SLACK_S = 0.25
 """What a loaded machine may add to a bound of the contract."""
 REQUEST_TIMEOUT_S = 0.6

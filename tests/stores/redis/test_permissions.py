@@ -21,6 +21,8 @@ from tests.private import _store
 from tests.topologies import ask
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 SOON_S = 1.0
 
 TTL_S = 1.0

@@ -22,6 +22,8 @@ from tests.keys import leftovers, ttls
 from tests.private import TTL_MAX_S, _keys
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 TOMBSTONE_MS = 60_000
 # What passes between two looks at a key, on a busy machine.
 SLACK_MS = 3_000

@@ -21,6 +21,8 @@ from tests.private import _keys
 from tests.proxy import ChaosProxy
 from tests.until import until
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 
 @asynccontextmanager
 async def woken() -> AsyncIterator[None]:

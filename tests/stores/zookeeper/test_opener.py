@@ -9,6 +9,8 @@ import pytest
 
 from aiodlock import Lease, LockClient, ServerUnreachable
 
+pytestmark = pytest.mark.realtime  # UNCONVERTED
+
 URL = "zookeeper://me:secret@127.0.0.1"
 
 
