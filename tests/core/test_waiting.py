@@ -22,11 +22,9 @@ from tests.private import Inbox, RedisStore, _clock, _waiting
 from tests.proxy import ChaosProxy
 from tests.until import until
 from tests.versions import SINCE_8
+from tests.virtual.server import VirtualServer
+from tests.virtual.timing import approx_s
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
-
-SLACK_S = 0.25
-"""What a loaded machine may add to a bound of the contract."""
 LAST_TRY_S = 0.1
 """How long the answer to the last try is awaited (design, issue 2)."""
 
@@ -131,6 +129,8 @@ async def test_wait_on_a_server_in_trouble_ends_in_time_and_not_before(
     Of a lock that is held the waiter was told a moment ago who holds it: that is the answer.
     A single request is bounded by `request_timeout`; trouble is never `None`.
     """
+    # A refused connection is retried, and the last try may begin when the timeout ends.
+    single_s = 0.25 + (LAST_TRY_S if kind == "refusing" else 0)
     new, connected, polling = (make_client(proxy.url) for _ in range(3))
     single = make_client(proxy.url, request_timeout=0.25)
     for locks in (connected, polling, single):
@@ -145,12 +145,12 @@ async def test_wait_on_a_server_in_trouble_ends_in_time_and_not_before(
                 "new client": in_vain(new.lock("new"), 0.2),
                 "connected client": in_vain(connected.lock("connected"), 0.2),
                 "backoff": in_vain(polling.lock("polling", retry=Backoff()), 0.2),
-                "one request": in_vain(single.lock("single", ttl=0.5), 0.0, up_to=0.25),
+                "one request": in_vain(single.lock("single", ttl=0.5), 0.0, up_to=single_s),
             }
             await wire.at_once(cases)
             with pytest.raises(LockTimeout) as caught:
                 await held
-    assert 0.5 <= held_for.s < 0.5 + LAST_TRY_S + SLACK_S
+    assert 0.5 <= round(held_for.s, 3) <= 0.5 + LAST_TRY_S
     assert caught.value.holder == "another library"
     for locks in (new, connected, polling, single):
         await locks.aclose()  # its clean-up goes on until here
@@ -159,7 +159,7 @@ async def test_wait_on_a_server_in_trouble_ends_in_time_and_not_before(
         return await leftovers(redis, ignoring_tombstones=True) == [key_of("held")]
 
     # In trouble for longer than its `request_timeout`, "single" may have to be left to the ttl.
-    await until(only_held)
+    await until(only_held, 1)
 
 
 async def in_vain(lock: Lock, wait_timeout: float, up_to: float | None = None) -> None:
@@ -167,7 +167,7 @@ async def in_vain(lock: Lock, wait_timeout: float, up_to: float | None = None) -
     latest = wait_timeout + LAST_TRY_S if up_to is None else up_to
     with wire.Watch() as watch, pytest.raises(ServerUnreachable) as caught:
         await lock.try_acquire(wait_timeout=wait_timeout)
-    assert wait_timeout <= watch.s < latest + SLACK_S
+    assert wait_timeout <= round(watch.s, 3) <= round(latest, 3)
     assert caught.value.name == lock.name
     assert caught.value.__cause__ is not None
 
@@ -180,15 +180,13 @@ async def test_connecting_and_asking_are_bounded_together(
     proxy.delay_replies(0.5, b"HELLO")
     wire.stall(proxy, n=60)
 
-    async def ask(call: str, at_least_s: float, at_most_s: float, **options: float) -> None:
+    async def ask(call: str, expected_s: float, **options: float) -> None:
         with wire.Watch() as watch, pytest.raises(ServerUnreachable):
             await getattr(make_client(proxy.url, **options).lock("a"), call)()
-        assert at_least_s <= watch.s < at_most_s + SLACK_S
+        assert watch.s == approx_s(expected_s)
 
-    cases = {call: ask(call, 0, 0.7, request_timeout=0.7) for call in ("try_acquire", "inspect")}
-    await wire.at_once(
-        {**cases, "acquire": ask("acquire", 0.7, 0.7 + LAST_TRY_S, wait_timeout=0.7)}
-    )
+    cases = {call: ask(call, 0.7, request_timeout=0.7) for call in ("try_acquire", "inspect")}
+    await wire.at_once({**cases, "acquire": ask("acquire", 0.7 + LAST_TRY_S, wait_timeout=0.7)})
     proxy.heal(deliver=False)
 
 
@@ -226,7 +224,7 @@ async def test_last_try_is_awaited_for_a_tenth_of_a_second(
                 await redis.delete(key_of(name))
                 proxy.delay_replies(delay_s, wire.sha("acquire"))
                 lease = await trying
-            assert 0.5 <= watch.s < 0.5 + LAST_TRY_S + SLACK_S
+            assert watch.s == approx_s(0.5 + min(delay_s, LAST_TRY_S))
             assert (lease is not None) == is_got
             if lease is not None:
                 assert await lease.release()
@@ -234,8 +232,8 @@ async def test_last_try_is_awaited_for_a_tenth_of_a_second(
 
     await wire.at_once(
         {
-            "in time": try_last("in time", 0.03, is_got=True),
-            "too late": try_last("too late", 0.8, is_got=False),
+            "in time": try_last("in time", 0.095, is_got=True),
+            "too late": try_last("too late", 0.105, is_got=False),
         }
     )
     assert await leftovers(redis, ignoring_tombstones=True) == []
@@ -271,7 +269,7 @@ async def test_acquiring_rides_out_a_server_that_comes_back(
         await asyncio.sleep(0.4)
     with wire.Watch() as watch:
         leases = await asyncio.gather(*acquiring)
-    assert watch.s < 1 + SLACK_S  # the longest pause between two tries
+    assert watch.s < 1  # the longest pause between two tries
     assert [lease.is_held for lease in leases] == [True] * 5
     assert await asyncio.gather(*(lease.release() for lease in leases)) == [True] * 5
     tokens = []
@@ -301,7 +299,7 @@ async def test_wait_that_was_answered_lately_ends_with_what_it_was_told(
     with pytest.raises(LockTimeout) as caught:
         await waiting
     assert (caught.value.holder or "").startswith("them:")
-    assert 3 < (caught.value.ttl_left or 0) <= 5
+    assert 4.99 < (caught.value.ttl_left or 0) <= 5
     assert caught.value.waiters == 3
     assert isinstance(caught.value, TimeoutError)
     proxy.heal()
@@ -326,24 +324,17 @@ async def test_wait_whose_last_answer_is_old_ends_with_server_unreachable(
 
 @pytest.mark.parametrize("kind", ["packets vanish", "refusing"])
 async def test_wait_for_ever_ends_after_thirty_seconds_of_silence(
-    make_client: MakeClient,
-    server: LockServer,
-    proxy: ChaosProxy,
-    redis: Redis,
-    monkeypatch: pytest.MonkeyPatch,
-    kind: str,
+    make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis, kind: str
 ) -> None:
-    """Not before, whether or not there was an answer at first; here with a shorter patience."""
-    assert _waiting.PATIENCE_S == 30
-    monkeypatch.setattr(_waiting, "PATIENCE_S", 0.6)
+    """Not before, whether or not there was an answer at first."""
     locks = await warmed(make_client(proxy.url, request_timeout=0.2))
     await others_hold(redis)
 
     async def lose_patience(waiting: asyncio.Task[Lease]) -> None:
         with wire.Watch() as watch, pytest.raises(ServerUnreachable):
             await waiting
-        # The last poll before, and the one at the end, may each take `request_timeout`.
-        assert 0.6 - 0.05 <= watch.s < 0.6 + 2 * 0.2 + 0.34 + SLACK_S
+        # Each of the last two polls adds at most a pause and a `request_timeout`.
+        assert 30 <= watch.s < 30 + 2 * (0.2 + 1 / 3)
 
     (refused,) = waits(locks, ttl=1)
     await until(lambda: queued(redis, 1))
@@ -355,21 +346,16 @@ async def test_wait_for_ever_ends_after_thirty_seconds_of_silence(
 
 
 async def test_wait_for_ever_ends_by_silence_alone(
-    make_client: MakeClient,
-    server: LockServer,
-    proxy: ChaosProxy,
-    redis: Redis,
-    monkeypatch: pytest.MonkeyPatch,
+    make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """It outlasts the patience while the server answers, and `LockTimeout` is never its end.
 
-    `request_timeout` + alive/3 is longer than the patience, as with a `request_timeout` of 30 s.
+    `request_timeout` + alive/3 is longer than the patience.
     """
-    monkeypatch.setattr(_waiting, "PATIENCE_S", 0.5)
-    locks = await warmed(make_client(proxy.url, request_timeout=3))
+    locks = await warmed(make_client(proxy.url, request_timeout=60))
     await others_hold(redis)
-    (waiting,) = waits(locks, ttl=1)
-    await asyncio.sleep(1.0)
+    (waiting,) = waits(locks)
+    await asyncio.sleep(35)
     assert not waiting.done()
     async with trouble("refusing", server, proxy):
         with pytest.raises(ServerUnreachable):
@@ -421,11 +407,7 @@ async def test_backoff_waiter_polls_at_its_pauses_at_a_third_of_its_liveness_and
         assert log["SUBSCRIBE"] == 0
         polls = [at for at, command in log.seen if command == "EVALSHA"][:-1]  # Then it cleans up.
         pauses = [after - before for before, after in itertools.pairwise(polls)]
-        assert len(pauses) == len(expected)
-        # The last one is cut by the end of the wait, so it is shorter where others were late.
-        for pause, least in zip(pauses[:-1], expected, strict=False):
-            assert least - 0.01 <= pause < least + SLACK_S
-        assert sum(expected) - 0.01 <= polls[-1] - polls[0] < sum(expected) + SLACK_S
+        assert pauses == [approx_s(pause) for pause in expected]
 
     growing = Backoff(initial=0.1, factor=2, maximum=0.4, jitter=0)
     slow = Backoff(initial=10, maximum=10, jitter=0)
@@ -517,6 +499,20 @@ async def test_inbox_that_is_cut_again_and_again_is_no_storm(
     assert polls <= 25
 
 
+@pytest.mark.realtime
+async def test_waiters_are_served_when_a_real_server_denies_subscribe(
+    make_client: MakeClient, server: LockServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with topologies.user(server, "+@all", "~*", "&*", "-subscribe") as user:
+        locks = make_client(f"redis://{user.name}:{user.password}@127.0.0.1:{server.port}")
+        async with make_client().lock("a"):
+            waiting = waits(locks, 2)
+            await until(lambda: "no hand-off messages" in caplog.text)
+        for task in asyncio.as_completed(waiting):
+            assert await (await task).release()
+        await locks.aclose()
+
+
 async def test_waiters_without_the_right_to_subscribe_poll_with_one_warning(
     make_client: MakeClient,
     server: LockServer,
@@ -525,29 +521,29 @@ async def test_waiters_without_the_right_to_subscribe_poll_with_one_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Everyone is served; and a new try for each short wait would be a connection each."""
-    async with topologies.user(server, "+@all", "~*", "&*", "-subscribe") as user:
-        locks = make_client(f"redis://{user.name}:{user.password}@127.0.0.1:{proxy.port}")
-        theirs = await make_client().lock("a").acquire()
-        waiting = waits(locks, 5)
-        await until(lambda: queued(redis, 5))
-        await until(lambda: proxy.requests["SUBSCRIBE"] >= 2)
-        await theirs.release()
-        with wire.Watch() as watch:
-            for task in waiting:
-                assert await (await task).release()
-        assert watch.s < 1 + SLACK_S
-        before = proxy.connections
-        with wire.Watch() as watch:
-            for _ in range(20):
-                async with locks.lock("a"):
-                    assert await locks.lock("a").try_acquire(wait_timeout=0.03) is None
-        assert proxy.connections - before <= 2 + 4 * watch.s
-        warnings = [text for text in wire.warnings_of(caplog) if "no hand-off messages" in text]
-        assert len(warnings) == 1
-        await locks.aclose()
+    cast(VirtualServer, server).denied_commands.add(b"SUBSCRIBE")
+    locks = make_client(proxy.url)
+    theirs = await make_client().lock("a").acquire()
+    waiting = waits(locks, 5)
+    await until(lambda: queued(redis, 5))
+    await until(lambda: proxy.requests["SUBSCRIBE"] >= 2)
+    await theirs.release()
+    with wire.Watch() as watch:
+        for task in waiting:
+            assert await (await task).release()
+    assert watch.s < 0.2  # A backoff pause, not the 2 s between polls with a subscription.
+    before = proxy.connections
+    with wire.Watch() as watch:
+        for _ in range(20):
+            async with locks.lock("a"):
+                assert await locks.lock("a").try_acquire(wait_timeout=0.03) is None
+    assert proxy.connections - before <= 2 + 4 * watch.s
+    warnings = [text for text in wire.warnings_of(caplog) if "no hand-off messages" in text]
+    assert len(warnings) == 1
 
 
 @pytest.mark.parametrize("kind", ["lock", "writer"])
+@pytest.mark.realtime
 async def test_free_name_behind_many_dead_waiters_is_got_at_the_first_try(
     locks: LockClient, redis: Redis, kind: str
 ) -> None:
@@ -585,9 +581,9 @@ async def test_deaf_inbox_is_found_out_and_replaced_with_one_warning(
     with wire.Watch() as watch:
         await short.release()
         lease = await soon
-    assert watch.s < 0.34 + SLACK_S  # at its poll, a third of its liveness later at most
+    assert watch.s < 1 / 3  # at its poll, a third of its liveness later at most
     assert await lease.release()
-    await until(lambda: log["SUBSCRIBE"] == 1)
+    await until(lambda: log["SUBSCRIBE"] == 1, 0.5)
     assert log["PING"] == 1
     await subscribed(locks)
     # The new one hears: the polls of these waiters are up to two seconds apart.
@@ -595,7 +591,7 @@ async def test_deaf_inbox_is_found_out_and_replaced_with_one_warning(
         await long.release()
         for task in late:
             assert await (await task).release()
-    assert watch.s < SLACK_S
+    assert watch.s == approx_s(0)
     assert len(wire.warnings_of(caplog)) == 1
 
 
@@ -627,7 +623,7 @@ async def test_inbox_lost_before_it_is_asked_is_replaced_without_a_warning(
     while inbox.hears:
         inbox.doubt()
         await asyncio.sleep(0)
-    await until(lambda: log["SUBSCRIBE"] == 1)
+    await until(lambda: log["SUBSCRIBE"] == 1, 0.5)
     assert wire.warnings_of(caplog) == []
     await cancelled(waiting)
 
@@ -664,7 +660,7 @@ async def test_message_lost_on_a_healthy_inbox_costs_a_ping_and_no_warning(
             with wire.Watch() as watch:
                 await theirs.release()
                 lease = await waiting
-            assert watch.s < 0.34 + SLACK_S
+            assert watch.s < 1 / 3
             assert lost.hits == 1
             await asyncio.sleep(0.5)  # longer than the answer to a PING may take
             assert (log["PING"], log["SUBSCRIBE"]) == (1, 0)
@@ -674,6 +670,7 @@ async def test_message_lost_on_a_healthy_inbox_costs_a_ping_and_no_warning(
     assert wire.warnings_of(caplog) == []
 
 
+@pytest.mark.realtime
 async def test_flood_of_messages_leaves_the_loop_to_others(
     locks: LockClient, server: LockServer, redis: Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -698,6 +695,7 @@ async def test_flood_of_messages_leaves_the_loop_to_others(
     await cancelled(waiting)
 
 
+@pytest.mark.realtime
 async def test_inbox_bears_what_another_client_has_sent_to_it(
     make_client: MakeClient, server: LockServer, redis: Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -727,7 +725,7 @@ async def test_inbox_that_hears_what_no_server_says_is_replaced(
     waiting = await crowd(redis, make_client(proxy.url), 1)
     log = wire.logged(proxy)
     proxy.tell_inboxes(b"*2\r\n$7\r\nmessage\r\n$-1\r\n")
-    await until(lambda: log["SUBSCRIBE"] == 1)
+    await until(lambda: log["SUBSCRIBE"] == 1, 0.5)
     await cancelled(waiting)
 
 
@@ -741,7 +739,7 @@ async def test_waiters_poll_once_after_a_connection_was_lost(
     log = wire.logged(proxy)
     assert proxy.kill_connections(kind) == 1
     if kind == "inbox":
-        await until(lambda: log["SUBSCRIBE"] == 1)
+        await until(lambda: log["SUBSCRIBE"] == 1, 0.5)
         await until(lambda: log.after_last("SUBSCRIBE").count("EVALSHA") >= 20, 0.5)
     await until(lambda: log["EVALSHA"] >= 20, 0.5)
     await asyncio.sleep(0.3)
@@ -769,7 +767,7 @@ async def test_waiter_misses_no_hand_off_while_a_connection_is_lost(
                 await theirs.release()
                 with wire.Watch() as watch:
                     lease = await waiting
-                assert watch.s < 0.7 + SLACK_S
+                assert watch.s < 0.7
                 grant = f"{lease.owner_token}/{lease.fencing_token}"
                 assert await redis.get(key_of(name)) == grant
                 assert await lease.release()
@@ -788,7 +786,7 @@ async def test_head_gets_a_crashed_holders_lock_when_it_expires(
     with wire.Watch() as watch:
         first, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
     assert first == {waiting[0]}
-    assert left_s - 0.05 < watch.s < left_s + SLACK_S
+    assert watch.s == approx_s(left_s + 0.002)  # The waiter allows 2 ms for the expiry.
     for task in waiting:
         assert await (await task).release()
 
@@ -796,21 +794,20 @@ async def test_head_gets_a_crashed_holders_lock_when_it_expires(
 # What is told of a server that is silent.
 
 
-@pytest.mark.parametrize("servers", [1, 3])
+@pytest.mark.parametrize("count", [1, 3])
 async def test_silence_of_a_server_is_told_once_with_its_address_and_the_reason(
-    servers: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    count: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Else a wrong host looks like a busy lock until the wait is over."""
-    monkeypatch.setattr(_waiting, "SILENCE_S", 0.2)
-    urls = [f"redis://localhost:{port}" for port in range(1, servers + 1)]
-    made = LockClient.from_url(urls[0]) if servers == 1 else LockClient.quorum(urls)
+    urls = [f"redis://localhost:{port}" for port in range(1, count + 1)]
+    made = LockClient.from_url(urls[0]) if count == 1 else LockClient.quorum(urls)
     async with made as locks:
-        waits = (locks.lock(f"{n}").acquire(wait_timeout=1) for n in range(20))
+        waits = (locks.lock(f"{n}").acquire(wait_timeout=8) for n in range(5))
         errors = await asyncio.gather(*waits, return_exceptions=True)
     assert all(isinstance(error, ServerUnreachable) for error in errors)
     (said,) = [text for text in caplog.messages if text.startswith("waiting for the lock")]
     assert "no usable answer from localhost:1" in said
-    assert "Connect call failed" in said
+    assert "nothing listens on virtual port" in said
 
 
 async def test_silence_is_told_again_after_an_answer_and_a_minute(
