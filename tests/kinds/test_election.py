@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections.abc import AsyncGenerator
 from typing import Any
 
@@ -19,14 +20,11 @@ from aiodlock import (
     NameTakenError,
     Term,
 )
-from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.holders import KEY, are_queued
 from tests.keys import is_clean
+from tests.proxy import ChaosProxy
 from tests.until import forever, until
-from tests.workers import Worker
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
 
 
 async def test_candidates_lead_in_order_of_coming(make_client: MakeClient, redis: Redis) -> None:
@@ -46,7 +44,7 @@ async def test_candidates_lead_in_order_of_coming(make_client: MakeClient, redis
         await until(lambda: terms)
         await until(lambda waiting=candidate: are_queued(redis, waiting))  # type: ignore[misc]
     for candidate in range(4):
-        await until(lambda so_many=candidate + 1: len(terms) == so_many, 1.0)  # type: ignore[misc]
+        await until(lambda so_many=candidate + 1: len(terms) == so_many, 0.003)  # type: ignore[misc]
         ends[candidate].set()
     await asyncio.gather(*tasks)
     assert [candidate for candidate, _ in terms] == [0, 1, 2, 3]
@@ -55,6 +53,7 @@ async def test_candidates_lead_in_order_of_coming(make_client: MakeClient, redis
     assert await is_clean(redis)
 
 
+@pytest.mark.realtime
 async def test_observer_sees_who_leads(make_client: MakeClient, redis: Redis) -> None:
     """From any client, by one call; nobody before and after the term."""
     locks, others = make_client(label="web-1"), make_client()
@@ -67,7 +66,7 @@ async def test_observer_sees_who_leads(make_client: MakeClient, redis: Redis) ->
         assert leader.number == term.number
         assert await locks.election("n").leader() == leader
     assert await election.leader() is None
-    await redis.set(KEY, "another's", px=5_000)
+    await redis.set(KEY, "another's", px=60_000)
     assert await election.leader() == Leader("another's", None)
     assert election.name == "n"
     await redis.delete(KEY)
@@ -132,23 +131,25 @@ async def test_term_ends_with_its_block_or_when_it_lasts_too_long(make_client: M
         term.check()
     with pytest.raises(LeaseLostError) as lost:
         async with locks.election("n", max_hold=0.3, on_lost="raise") as term:
-            await until(lambda: not term.is_leading)
+            elected_at = time.monotonic()
+            await term.wait_ended()
+            assert 0.295 <= time.monotonic() - elected_at <= 0.301
+            assert not term.is_leading
             await asyncio.sleep(0.01)
     assert lost.value.reason is LostReason.MAX_HOLD
 
 
-async def test_killed_leader_is_succeeded_after_ttl(server: LockServer, locks: LockClient) -> None:
-    """A process that is gone at once, and said nothing."""
-    async with Worker(server.url, ttl=0.5) as worker:
-        await worker.asks_for("n")
-        election = locks.election("n", ttl=0.5, wait_timeout=10)
-        await until(election.leader)
-        first = await election.leader()
-        assert first is not None
-        assert first.number is not None
-        worker.kill()
-        async with election as term:
-            assert term.number > first.number
+async def test_disconnected_leader_is_succeeded_after_ttl(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
+    with pytest.raises(LeaseLostError):
+        async with make_client(proxy.url).election("n", ttl=5, on_lost="raise") as first:
+            proxy.black_hole()
+            elected_at = time.monotonic()
+            async with make_client().election("n") as second:
+                assert time.monotonic() - elected_at == pytest.approx(5, abs=0.005)
+                assert second.number > first.number
+                assert not first.is_leading
 
 
 async def test_shared_election_knows_which_term_ends(locks: LockClient, redis: Redis) -> None:

@@ -33,11 +33,7 @@ from tests.proxy import ChaosProxy
 from tests.steps import cancel_at_every_step
 from tests.until import until
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
-
 RESULT = f"{KEY}:result"
-SOON_S = 1.0
-"""Sooner than any waiter polls by itself."""
 
 
 @pytest.fixture(params=["server", "memory"])
@@ -49,7 +45,7 @@ def url(request: pytest.FixtureRequest, server: LockServer) -> str:
 class Runs:
     """A function of several clients, named `n`, which ends when it is told to."""
 
-    def __init__(self, keep: float = 20, **options: Any) -> None:
+    def __init__(self, keep: float = 60, **options: Any) -> None:
         self.count = 0
         self.end: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._keep = keep
@@ -75,11 +71,25 @@ async def test_one_runs_for_all(make_client: MakeClient, url: str) -> None:
     await asyncio.sleep(0.1)
     runs.end.set_result(("a tuple", None))
     assert await asyncio.gather(*calls) == [["a tuple", None]] * 30
+    await asyncio.sleep(0.49)
     assert await works[1]() == ["a tuple", None]
     assert runs.count == 1
-    await asyncio.sleep(0.5)
+    await asyncio.sleep(0.02)
     await works[1]()
     assert runs.count == 2
+
+
+@pytest.mark.realtime
+async def test_queued_callers_get_the_result_on_a_real_server(
+    locks: LockClient, redis: Redis
+) -> None:
+    runs = Runs()
+    calls = [asyncio.ensure_future(runs.of(locks)()) for _ in range(4)]
+    await until(lambda: are_queued(redis, 3))
+    runs.end.set_result(1)
+    assert await asyncio.gather(*calls) == [1] * 4
+    assert (runs.count, await leftovers(redis, ignoring_tombstones=True)) == (1, [RESULT])
+    assert min((await ttls(redis)).values()) > 0
 
 
 async def test_all_who_wait_hear_of_the_end_at_once(make_client: MakeClient, redis: Redis) -> None:
@@ -93,7 +103,7 @@ async def test_all_who_wait_hear_of_the_end_at_once(make_client: MakeClient, red
     began = time.monotonic()
     runs.end.set_result(None)
     assert set(await asyncio.gather(first, *calls)) == {None}
-    assert time.monotonic() - began < SOON_S
+    assert time.monotonic() - began < 0.002
     assert (runs.count, await leftovers(redis)) == (1, [RESULT])
     assert min((await ttls(redis)).values()) > 0
 
@@ -128,7 +138,7 @@ async def test_it_runs_under_the_lock_of_that_name(make_client: MakeClient, redi
     waiting = asyncio.ensure_future(locks.lock("n").acquire())
     await until(lambda: are_queued(redis, 1))
     runs.end.set_result(1)
-    async with await asyncio.wait_for(waiting, SOON_S):
+    async with await asyncio.wait_for(waiting, 0.002):
         assert await runs.of(locks)() == await call == 1, "a kept result needs no lock"
 
 
@@ -182,6 +192,7 @@ async def test_result_that_cannot_be_kept_is_an_error(
     ],
     ids=["str", "bytes", "as much as there may be"],
 )
+@pytest.mark.realtime
 async def test_result_comes_back_as_it_was(
     make_client: MakeClient, url: str, result: object, dumps: Any, loads: Any
 ) -> None:
@@ -193,13 +204,14 @@ async def test_result_comes_back_as_it_was(
     assert runs.count == 1
 
 
+@pytest.mark.realtime
 async def test_run_whose_lease_was_lost_keeps_nothing(
     make_client: MakeClient, redis: Redis
 ) -> None:
     runs = Runs(on_lost="raise")
     call = asyncio.ensure_future(runs.of(make_client())())
     await until(lambda: runs.count)
-    await redis.set(KEY, "another", px=5000)
+    await redis.set(KEY, "another", px=60_000)
     runs.end.set_result(1)
     with pytest.raises(LeaseLostError) as error:
         await call
@@ -334,9 +346,9 @@ import asyncio, sys
 from aiodlock import LockClient
 
 async def main(url, seconds):
-    async with LockClient.from_url(url, ttl=1) as locks:
+    async with LockClient.from_url(url, ttl=5) as locks:
 
-        @locks.once("n", keep=20)
+        @locks.once("n", keep=60)
         async def work():
             print("runs")
             await asyncio.sleep(float(seconds))

@@ -21,12 +21,10 @@ from tests.keys import is_clean
 from tests.operators import Operator
 from tests.private import _group, _listing, _member, _serving
 from tests.steps import cancel_at_every_step
-from tests.until import forever, until
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+from tests.until import HANG_LIMIT_S, forever, until
+from tests.virtual.loop import VirtualLoop
 
 NAMES = [f"n{number}" for number in range(11)]
-LIMIT_S = 15
 
 
 class Bots:
@@ -69,7 +67,9 @@ class Bots:
         def now() -> list[int]:
             return sorted(Counter(lease.holder for lease in self.on.values()).values())
 
-        await until(lambda: now() == sorted(counts), LIMIT_S)
+        # On the virtual clock, fail before an expired TTL or a periodic refresh can hide a bug.
+        is_virtual = isinstance(asyncio.get_running_loop(), VirtualLoop)
+        await until(lambda: now() == sorted(counts), 5 if is_virtual else HANG_LIMIT_S)
 
     async def ignore_cancel(self) -> None:
         with contextlib.suppress(asyncio.CancelledError):
@@ -122,7 +122,6 @@ async def test_only_what_must_move_moves(
     assert caplog.messages == []
 
 
-@pytest.mark.deep
 async def test_names_are_shared_in_memory(bots: Bots) -> None:
     assert await come_and_go(bots, lambda: LockClient.from_url("memory://bots")) == 0
 
@@ -153,7 +152,7 @@ def test_quotas_add_up_and_no_join_makes_one_larger() -> None:
 async def test_more_members_than_the_server_tells_serve_every_name(locks: LockClient) -> None:
     bots, names = Bots(), [str(number) for number in range(3)]
     shares = [bots.join(locks, names) for _ in range(205)]
-    await until(lambda: sum(len(share.owned) == 1 for share in shares) == 3, LIMIT_S)
+    await until(lambda: sum(len(share.owned) == 1 for share in shares) == 3)
     await bots.end()
 
 
@@ -172,9 +171,9 @@ async def test_serve_that_ends_begins_again_later_and_later_with_a_new_lease(
 
     bots.body = end
     bots.join(locks, ["a"], retry=Backoff(initial=0.001, factor=50, maximum=60, jitter=0))
-    await until(lambda: len(caplog.messages) >= 3, LIMIT_S)
+    await until(lambda: len(caplog.messages) >= 3)
     await bots.end()
-    assert bots.starts[2][0] - bots.starts[1][0] > 0.045
+    assert bots.starts[2][0] - bots.starts[1][0] == pytest.approx(0.05, abs=0.002)
     assert len({lease.fencing_token for _, lease in bots.starts}) == len(bots.starts)
     assert all(text.startswith("the work of 'bots:a' failed") for text in caplog.messages)
     assert await is_clean(redis, ignoring_tombstones=True)
@@ -194,7 +193,7 @@ async def test_serve_that_ignores_its_cancel_delays_only_its_name(
     bots.join(make_client())
     await bots.have(1, 10)
     stuck = bots.starts[0][1]
-    await until(lambda: f"serve of {stuck.name!r} was cancelled" in caplog.text)
+    await until(lambda: f"serve of {stuck.name!r} was cancelled" in caplog.text, 0.06)
     assert (stuck.is_held, bots.members[0].done()) == (True, False)
     bots.may_end.set()
     await bots.have(11)
@@ -210,7 +209,7 @@ async def test_serve_that_ignored_its_cancel_gets_another_when_its_lease_is_lost
     bots.members[0].cancel()
     await until(lambda: not share.owned)
     await lose_lease(locks, "bots:a")
-    await bots.have()
+    await until(lambda: not bots.on, 0.003)
 
 
 # What the list does.
@@ -229,7 +228,6 @@ async def test_names_vanish_and_come_back(bots: Bots, locks: LockClient) -> None
     await until(lambda: share.owned == bots.on.keys() == {"a", "c"})
 
 
-@pytest.mark.deep
 async def test_change_that_one_member_finds_reaches_the_others(
     bots: Bots, make_client: MakeClient
 ) -> None:
@@ -245,7 +243,6 @@ async def test_change_that_one_member_finds_reaches_the_others(
     await bots.have(5, 5)
 
 
-@pytest.mark.deep
 async def test_names_that_another_does_not_list_are_served_until_it_does(
     bots: Bots, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -326,14 +323,13 @@ async def test_share_goes_on_after_losses(bots: Bots, locks: LockClient) -> None
     await bots.have(11)
     assert await locks.reader("bots").break_lock()
     await lose_lease(locks, "bots:n1")
-    await until(lambda: len(bots.starts) == 12)
+    await until(lambda: len(bots.starts) == 12, 0.2)
     async with server_away(locks, 60):
         await bots.have()
     await bots.have(11)
     assert len(bots.starts) == 23
 
 
-@pytest.mark.deep
 async def test_share_outlives_its_server(
     bots: Bots, make_client: MakeClient, server: LockServer
 ) -> None:
@@ -352,7 +348,7 @@ async def test_server_that_forgot_all_ends_each_serve_long_before_its_next_exten
     bots.join(locks, ttl=300)
     await bots.have(11)
     await redis.flushall()
-    await until(lambda: len(bots.starts) == 22, LIMIT_S)
+    await until(lambda: len(bots.starts) == 22, 0.2)
 
 
 async def test_other_reader_of_the_group_gets_no_share(bots: Bots, locks: LockClient) -> None:
@@ -420,6 +416,7 @@ async def test_share_cancelled_anywhere_leaves_nothing(
 # What operators see.
 
 
+@pytest.mark.realtime
 async def test_ls_tells_members_their_names_and_who_is_moving(
     bots: Bots, make_client: MakeClient, operator: Operator
 ) -> None:
