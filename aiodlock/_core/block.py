@@ -49,8 +49,10 @@ class Block:
     def __init__(self) -> None:
         task = asyncio.current_task()
         assert task is not None
-        # Weakly: a lock that is kept keeps its blocks, but no task that was thrown away in one.
-        self._task = weakref.ref(task)
+        # The reference is weak so that a long-lived lock does not keep an abandoned task alive.
+        # `newest_entry` needs it to be cleared before the garbage collector closes the task's
+        # coroutine. Since Python 3.15 that is only true of references that have a callback.
+        self._task = weakref.ref(task, lambda _: None)
         # As asyncio.timeout does: a cancel that somebody asked for later is not ours.
         self._cancels_before = task.cancelling() - (task in _cancels)
 

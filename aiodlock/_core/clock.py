@@ -6,6 +6,7 @@ import functools
 import math
 import numbers
 import time
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 TTL_MIN_S: Final = 0.01
@@ -24,12 +25,20 @@ _LONG_S: Final = 0.2
 _STEPS_OF_LONG: Final = 4
 _ENDS_MAX: Final = 2000
 
-# The clock that goes on while the machine sleeps: a lease does run out during a suspend.
-_CLOCK_ID: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+def _select_clock() -> Callable[[], float]:
+    """Return a monotonic clock that, where possible, keeps running while the machine is suspended.
+
+    A lease expires on the server during a suspend, but on Linux and macOS `time.monotonic` stops.
+    """
+    if not hasattr(time, "clock_gettime"):  # Windows
+        return time.monotonic
+    clock_id = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+    return functools.partial(time.clock_gettime, clock_id)
 
 
-# Seconds on the clock of every deadline; never the wall clock, which steps.
-now: Final = functools.partial(time.clock_gettime, _CLOCK_ID)
+# The clock of every deadline, in seconds. Never the wall clock, which can jump.
+now: Final = _select_clock()
 
 
 def deadline(sent_at: float, ttl_ms: int) -> float:

@@ -6,6 +6,7 @@ import functools
 import inspect
 import re
 import string
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 
@@ -20,6 +21,19 @@ Call: TypeAlias = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
 _FIELD: Final = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
 
 
+def get_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature of a user's function, even if its annotations cannot be resolved.
+
+    Since Python 3.14, `inspect.signature` evaluates deferred annotations by default. That raises
+    `NameError` for names that are imported only under `TYPE_CHECKING`.
+    """
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function)
+
+
 class Template:
     """`"customer:{customer.id}"`, checked against the parameters of one function.
 
@@ -30,7 +44,7 @@ class Template:
 
     def __init__(self, text: str, function: Callable[..., Any]) -> None:
         self._text = text
-        self._signature = inspect.signature(function)
+        self._signature = get_signature(function)
         if not self._has_fields(text):
             names.checked_name(text.format())
 

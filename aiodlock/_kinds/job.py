@@ -25,6 +25,7 @@ from .._core.lease import Lease, hold_of
 from .._core.lock import Lock
 from .._core.options import Backoff
 from .._core.tasks import outlast
+from .decorated import get_signature
 
 _log = logging.getLogger("aiodlock")
 
@@ -145,7 +146,7 @@ def check_async(function: Any, taker: str, gets: str, count: int) -> None:
             f"by `await asyncio.to_thread(...)`; got {function!r}"
         )
     try:
-        inspect.signature(function).bind(*[None] * count)
+        get_signature(function).bind(*[None] * count)
     except TypeError as error:
         raise TypeError(f"{taker} calls {function!r} with {gets}: {error}") from None
 

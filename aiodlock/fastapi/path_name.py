@@ -16,7 +16,7 @@ from pydantic import TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
 
 from .._core import names
-from .._kinds.decorated import Template
+from .._kinds.decorated import Template, get_signature
 
 
 class PathName:
@@ -79,7 +79,7 @@ def _reader(endpoint: Callable[..., Any], name: str) -> TypeAdapter[Any]:
 def _types(function: Callable[..., Any], name: str) -> Iterator[Any]:
     """The types that *function*, then its dependencies, give to the path parameter *name*."""
     dependencies = []
-    for parameter in inspect.signature(function).parameters.values():
+    for parameter in get_signature(function).parameters.values():
         hint = _evaluated(parameter.annotation, function)
         base, *marks = get_args(hint) if get_origin(hint) is Annotated else (hint,)
         infos = [mark for mark in (*marks, parameter.default) if isinstance(mark, FieldInfo)]
