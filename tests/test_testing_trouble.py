@@ -13,8 +13,6 @@ from aiodlock.testing import lose_lease, memory_client, paused, server_away
 from tests.steps import cancel_at_every_step
 from tests.until import forever, until
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
-
 
 @pytest.fixture
 async def locks() -> AsyncIterator[LockClient]:
@@ -116,7 +114,6 @@ async def test_outage_goes_on_in_real_time(locks: LockClient) -> None:
         assert await lease.wait_lost() is not None
 
 
-@pytest.mark.deep
 @pytest.mark.parametrize("trouble", [paused, lambda locks: server_away(locks, 60)])
 async def test_trouble_cancelled_anywhere_leaves_a_client_that_works(
     locks: LockClient, trouble: Any

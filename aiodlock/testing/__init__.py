@@ -47,10 +47,27 @@ async def memory_client(**options: Any) -> AsyncIterator[LockClient]:
         yield client
 
 
-def _aiodlock_client() -> Iterator[LockClient]:
+def _aiodlock_virtual_clock() -> Iterator[None]:
+    """Run the test on a virtual clock that skips ahead whenever every task is waiting.
+
+    Affects asyncio's timers, lease deadlines, key expiry on `memory://`, `time.time`,
+    `time.monotonic` and `time.sleep`. Time passes at real speed while a worker thread of asyncio or
+    AnyIO is awaited. Do not use it with real servers or subprocesses: timeouts would expire before
+    they respond. Requires an `asyncio.SelectorEventLoop` that runs in the test's thread.
+    """
+    from ._virtual_clock import virtual_clock
+
+    with virtual_clock():
+        yield
+
+
+def _aiodlock_client(request: pytest.FixtureRequest) -> Iterator[LockClient]:
     """A client on a server of its own in this process; it takes the loop of the test it is in."""
     from aiodlock import LockClient
 
+    if "aiodlock_virtual_clock" in request.fixturenames:
+        # Start the clock first, so that the client is closed before real time is restored.
+        request.getfixturevalue("aiodlock_virtual_clock")
     client = LockClient.from_url("memory://")
     yield client
     # pytest-asyncio and anyio may have ended the test's loop, with every task of it, before this.
@@ -62,3 +79,4 @@ def _aiodlock_client() -> Iterator[LockClient]:
 # Not async: a plain fixture serves tests of pytest-asyncio and of anyio alike.
 if pytest is not None:
     aiodlock_client = pytest.fixture(name="aiodlock_client")(_aiodlock_client)
+    aiodlock_virtual_clock = pytest.fixture(name="aiodlock_virtual_clock")(_aiodlock_virtual_clock)

@@ -1,0 +1,133 @@
+"""A clock for tests that skips the time an event loop would spend waiting for its next timer.
+
+looptime does the same for the loop alone. It is not used because installing it activates a pytest
+plugin that patches the loop of every test and requires pytest-asyncio.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import selectors
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any, Final
+from unittest import mock
+
+import anyio.to_thread
+
+from aiodlock._core import clock
+
+# Every loop iteration takes some time. Otherwise code that polls with `sleep(0)` would never reach
+# its deadline.
+_ITERATION_S: Final = 1e-6
+# How often the clock is updated while it runs at real speed.
+_REAL_STEP_S: Final = 0.01
+
+
+@contextlib.contextmanager
+def virtual_clock() -> Iterator[None]:
+    """Run the event loops of the current thread, aiodlock and fakeredis on one virtual clock."""
+    virtual = _VirtualClock()
+    loop_class = asyncio.BaseEventLoop
+    patches: list[tuple[object, str, Callable[[Any], object]]] = [
+        (time, "monotonic", virtual.wrap_clock),  # Read by `loop.time()`.
+        (time, "time", virtual.wrap_clock),  # Read by fakeredis.
+        (time, "sleep", virtual.wrap_sleep),
+        (clock, "now", virtual.wrap_lease_clock),
+        (selectors.DefaultSelector, "select", virtual.wrap_select),
+        (loop_class, "run_in_executor", virtual.wrap_run_in_executor),
+        (loop_class, "shutdown_default_executor", virtual.wrap_thread_wait),
+        (anyio.to_thread, "run_sync", virtual.wrap_thread_wait),
+    ]
+    with contextlib.ExitStack() as stack:
+        for owner, name, wrap in patches:
+            stack.enter_context(mock.patch.object(owner, name, wrap(getattr(owner, name))))
+        yield
+
+
+class _VirtualClock:
+    """The elapsed virtual time. Each `wrap_` method returns a replacement for a real function."""
+
+    def __init__(self) -> None:
+        self._elapsed_s = 0.0
+        self._thread = threading.current_thread()
+        # A worker thread cannot skip ahead, so time passes at real speed while one is awaited.
+        self._thread_waits: set[object] = set()
+
+    def wrap_clock(self, read: Callable[[], float]) -> Callable[[], float]:
+        start = read()
+        return lambda: start + self._elapsed_s
+
+    def wrap_lease_clock(self, read: Callable[[], float]) -> Callable[[], float]:
+        read_virtual = self.wrap_clock(read)
+
+        def now() -> float:
+            # Any other loop would sleep in real time while no lease ever expired.
+            loop = _get_running_loop()
+            if loop and not (isinstance(loop, asyncio.SelectorEventLoop) and self._in_test_thread):
+                raise RuntimeError(
+                    "The virtual clock requires an asyncio.SelectorEventLoop in the test's thread, "
+                    f"got {type(loop).__module__}.{type(loop).__name__} "
+                    f"in thread {threading.current_thread().name!r}"
+                )
+            return read_virtual()
+
+        return now
+
+    def wrap_sleep(self, real_sleep: Callable[[float], None]) -> Callable[[float], None]:
+        def sleep(seconds: float) -> None:
+            if self._in_test_thread and seconds > 0:
+                self._elapsed_s += seconds
+            else:
+                real_sleep(seconds)
+
+        return sleep
+
+    def wrap_select(self, real_select: Callable[..., Any]) -> Callable[..., Any]:
+        def select(selector: selectors.BaseSelector, timeout: float | None = None) -> Any:
+            loop_selector = getattr(_get_running_loop(), "_selector", None)
+            if selector is not loop_selector or not self._in_test_thread:
+                return real_select(selector, timeout)
+            if timeout is None or self._thread_waits:
+                step_s = _REAL_STEP_S if timeout is None else min(timeout, _REAL_STEP_S)
+                events = real_select(selector, step_s)
+            else:
+                step_s = timeout
+                events = real_select(selector, 0)
+            self._elapsed_s += _ITERATION_S if events else max(step_s, _ITERATION_S)
+            return events
+
+        return select
+
+    def wrap_run_in_executor(self, run: Callable[..., asyncio.Future[Any]]) -> Callable[..., Any]:
+        def run_in_executor(*args: Any, **kwargs: Any) -> asyncio.Future[Any]:
+            future = run(*args, **kwargs)
+            self._thread_waits.add(future)
+            future.add_done_callback(self._thread_waits.discard)
+            return future
+
+        return run_in_executor
+
+    def wrap_thread_wait(self, wait: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
+        async def wait_at_real_speed(*args: Any, **kwargs: Any) -> Any:
+            waiting = wait(*args, **kwargs)
+            self._thread_waits.add(waiting)
+            try:
+                return await waiting
+            finally:
+                self._thread_waits.discard(waiting)
+
+        return wait_at_real_speed
+
+    @property
+    def _in_test_thread(self) -> bool:
+        return threading.current_thread() is self._thread
+
+
+def _get_running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
