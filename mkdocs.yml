@@ -1,4 +1,4 @@
-# Built by zensical: `nox -s docs`, or `uv run --group docs zensical serve` while writing.
+# Built by zensical: `nox -s docs`. After that, `uv run --group docs zensical serve` shows a preview.
 # Pages load nothing from third parties: no web fonts, no scripts from a CDN, drawings as SVG files.
 site_name: aiodlock
 site_description: Distributed locks for asyncio, on Redis, Valkey, PostgreSQL, etcd and ZooKeeper.
@@ -51,7 +51,7 @@ markdown_extensions:
   - pymdownx.inlinehilite
   - pymdownx.superfences
   - pymdownx.snippets:
-      base_path: [aiodlock/_stores/redis/lua, docs/examples]
+      base_path: [aiodlock/_stores/redis/lua, docs/examples, build/cli]
       check_paths: true
 
 plugins:

@@ -38,27 +38,31 @@ class Mutant(NamedTuple):
     old: str
     new: str
 
+    @property
+    def path(self) -> Path:
+        files = [file for file in _FILES if file.endswith(f"/{self.file}")]
+        assert len(files) == 1, f"Expected one file that ends with {self.file!r}, found {files}"
+        return ROOT / files[0][1:]
+
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Functions in use have the new code too; scripts, what is sent."""
-        files = [file for file in _FILES if file.endswith(f"/{self.file}")]
-        assert len(files) == 1, f"no such file, or several: {self.file}"
-        sound = (ROOT / files[0][1:]).read_text()
+        sound = self.path.read_text()
         assert sound.count(self.old) == 1, f"no such text: {self}"
         assert self.old != self.new, f"no change: {self}"
         spoilt = sound.replace(self.old, self.new)
         if self.file.endswith(".lua"):
             changed = _script_changed(with_includes(sound), with_includes(spoilt))
         else:
-            changed = _module_changed(files[0], spoilt, sound.index(self.old))
+            changed = _module_changed(self.path.relative_to(ROOT), spoilt, sound.index(self.old))
         with changed:
             yield
 
 
 @contextmanager
-def _module_changed(file: str, spoilt: str, at: int) -> Iterator[None]:
+def _module_changed(file: Path, spoilt: str, at: int) -> Iterator[None]:
     """With the function in which the change at *at* is, or else the constant."""
-    name = file[1:].removesuffix(".py").replace("/", ".")
+    name = ".".join(file.with_suffix("").parts)
     module = importlib.import_module(name)
     module_code = compile(spoilt, f"<mutant of {file}>", "exec", dont_inherit=True)
     line = spoilt.count("\n", 0, at) + 1

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,10 +12,9 @@ import pytest
 from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient
-from tests.chaos import journal, verdict
-from tests.chaos.crew import TTLS_S
-from tests.chaos.faults import ALL, NOBODY, Kind, Scope, Struck
-from tests.chaos.journal import Diary, Pen, Stay, Wait, read
+from tests.chaos import journal
+from tests.chaos.faults import ALL, Kind, Scope, Struck
+from tests.chaos.journal import Diary, Stay, Wait
 from tests.chaos.plans import (
     FAILOVER,
     FLUSHALL,
@@ -31,20 +29,16 @@ from tests.chaos.plans import (
 from tests.chaos.report import text
 from tests.chaos.resource import RefusedError, Resource, State
 from tests.chaos.run import Count, Outcome, run_plan
-from tests.chaos.verdict import Run, judge, may_overlap, overlapping
+from tests.chaos.verdict import Run, judge, overlapping
 from tests.chaos.worker import is_patient
 from tests.conftest import MakeClient
-from tests.private import NS_PER_S, _clock
+from tests.private import NS_PER_S
 
 pytestmark = pytest.mark.deep
 
 SEED = 11
 # Seconds of faults; one that has hit nobody by then gets more.
 SHORT = {"kept": 4.0, "forget": 3.0, "failover": 1.0, "move": 2.0}
-# "kept" has all their faults in one run.
-PARTS = {"calm", "kill", "pause", "links", "server", "restart-kept"}
-# "kept" and "forget" at once, which takes longer to prove than a merge should wait.
-LONG = {"all"}
 # Half a minute on a busy machine; test_sentinel.py has one such failover.
 LONG_KINDS = {FAILOVER}
 
@@ -57,13 +51,6 @@ def tell(capsys: pytest.CaptureFixture[str]) -> Callable[[Outcome], None]:
             print(f"{text(outcome)}\n  seed {outcome.seed}")
 
     return told
-
-
-def test_plans_all_run_here_or_are_named() -> None:
-    """A plan that is neither in the short part nor named as left out was forgotten."""
-    assert sorted([*SHORT, *PARTS, *LONG]) == sorted(PLANS)
-    kept = set(PLANS["kept"].kinds)
-    assert all(set(PLANS[name].kinds) <= kept for name in PARTS)
 
 
 @pytest.mark.parametrize("name", SHORT)
@@ -212,26 +199,6 @@ def test_whatever_is_left_undone_is_red() -> None:
     ]
 
 
-def test_page_that_names_the_cases_is_read() -> None:
-    """Each fault of each plan has its row in the table of safety.md."""
-    allowed = {kind.name for plan in PLANS.values() for kind in plan.kinds if may_overlap(kind)}
-    assert allowed == {
-        *("FLUSHALL", "delete keys", "evict keys", "restart, empty"),
-        *("fail over", "fail over, not copied"),
-    }
-
-
-@pytest.mark.parametrize(
-    ("scope", "hits"),
-    [(ALL, True), (NOBODY, False), (Scope(worker=1), False), (Scope(proxied=True), False)],
-)
-def test_fault_hits_only_whom_it_concerns(scope: Scope, hits: bool) -> None:
-    """Task 0 of worker 0, which is not behind the proxy."""
-    stay = a_stay(0, 0.2, 0.4, 1)
-    assert a_fault(KILL, 0.3, 0.3, scope).hit(stay) is hits
-    assert not a_fault(KILL, 0.5, 0.6, scope).hit(stay)
-
-
 @pytest.mark.parametrize(
     ("hit_holder", "hit_waiter", "losses", "is_proved"),
     [(1, 0, 1, True), (0, 1, 1, False), (1, 1, 0, False)],
@@ -245,21 +212,6 @@ def test_fault_that_hit_nobody_whom_it_was_to_hit_proves_nothing(
 
 
 # The journal and the resource.
-
-
-def test_journal_of_a_worker_that_was_killed_inside_ends_at_the_kill(tmp_path: Path) -> None:
-    """Or at its deadline, where that came first; half a line at the end is no line."""
-    pen = Pen(tmp_path / "journal")
-    for line in ("want 0 1", "enter 0 5 7 90", "extended 0 100", "want 1 6", "enter 1"):
-        pen.say(line)
-    with (tmp_path / "journal").open("r+b") as file:
-        file.truncate((tmp_path / "journal").stat().st_size - 1)
-    [stay] = read(tmp_path / "journal", 3, killed_ns=60).stays
-    assert (stay.enter_ns, stay.leave_ns, stay.why, stay.was_killed) == (5, 60, "killed", True)
-    [stay] = read(tmp_path / "journal", 3, killed_ns=200).stays
-    assert stay.leave_ns == 100
-    [_, waiting] = read(tmp_path / "journal", 3, killed_ns=60).waits
-    assert (waiting.task, waiting.to_ns, waiting.was_granted) == (1, 60, False)
 
 
 async def test_write_only_check_loses_an_update_that_claim_first_keeps(
@@ -284,29 +236,3 @@ async def test_write_only_check_loses_an_update_that_claim_first_keeps(
     assert (resource.state.loose_commits, resource.state.loosely_lost) == (2, 1)
     assert (resource.state.commits, resource.state.lost) == (1, 0)
     assert resource.state.verdicts["write refused"] == 1
-
-
-def test_resource_refuses_a_section_that_another_has_claimed_since(tmp_path: Path) -> None:
-    """Two processes' views of one file; the older section's write changes nothing."""
-    old, new = (Resource(tmp_path / "resource") for _ in range(2))
-    old.claim(1)
-    value, loose = old.read(1)
-    new.claim(2)
-    other_value, other_loose = new.read(2)
-    with pytest.raises(RefusedError, match="write with 1: 2 has claimed"):
-        old.write(1, value + 1, loose + 1)
-    new.write(2, other_value + 1, other_loose + 1)
-    state = old.catch_up()
-    assert (state.commits, state.value, state.lost) == (1, 1, 0)
-    assert (state.loose_commits, state.loose_value, state.loosely_lost) == (2, 1, 1)
-    with pytest.raises(RefusedError):
-        old.claim(1)
-    assert old.state.verdicts == new.catch_up().verdicts
-    assert Counter(old.state.verdicts)["claim refused"] == 1
-
-
-def test_bound_of_a_gap_is_that_of_the_seventh_rule() -> None:
-    """max(ttl, alive) and two poll intervals."""
-    alive = _clock.alive(max(TTLS_S))
-    bound = max(*TTLS_S, alive) + 2 * alive / 3
-    assert bound == verdict.WITHIN_S

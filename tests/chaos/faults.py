@@ -127,7 +127,7 @@ Strike = Callable[[Field], Awaitable[Scope]]
 class Kind:
     name: str
     strike: Strike
-    case: str  # The row of the table in docs/explanation/safety.md that tells what it does.
+    may_overlap: bool = False  # Whether docs/explanation/safety.md allows two valid leases.
     needs_holder: bool = True  # Else it proves something, too, if it struck a waiter.
     needs_loss: bool = False  # It proves something only if somebody lost what it held.
 

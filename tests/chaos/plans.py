@@ -11,11 +11,6 @@ from tests.chaos import faults
 from tests.chaos.faults import LONG_S, SHORT_S, Kind
 from tests.proxy import ChaosProxy, Fault
 
-PAUSED = "client paused"
-AWAY = "server away for a while, memory kept"
-FORGOTTEN = "eviction"
-WELL = "all is well"
-
 
 @dataclass(frozen=True)
 class Plan:
@@ -32,27 +27,23 @@ class Plan:
     server_args: tuple[str, ...] = ()
 
 
-KILL = Kind("kill a worker", faults.kill_worker, WELL)
-PAUSE = Kind(
-    "pause a worker beyond ttl", partial(faults.pause_worker, LONG_S), PAUSED, needs_loss=True
-)
-PAUSE_BRIEFLY = Kind("pause a worker", partial(faults.pause_worker, SHORT_S), PAUSED)
+KILL = Kind("kill a worker", faults.kill_worker)
+PAUSE = Kind("pause a worker beyond ttl", partial(faults.pause_worker, LONG_S), needs_loss=True)
+PAUSE_BRIEFLY = Kind("pause a worker", partial(faults.pause_worker, SHORT_S))
 SERVER_PAUSE = Kind(
-    "pause the server beyond ttl", partial(faults.pause_server, LONG_S), AWAY, needs_loss=True
+    "pause the server beyond ttl", partial(faults.pause_server, LONG_S), needs_loss=True
 )
-SERVER_PAUSE_BRIEFLY = Kind("pause the server", partial(faults.pause_server, SHORT_S), AWAY)
-SCRIPTS = Kind("SCRIPT FLUSH", faults.flush_scripts, WELL)
-CLIENT_KILL = Kind("CLIENT KILL", faults.kill_connections, AWAY)
-FLUSHALL = Kind("FLUSHALL", faults.flush_all, FORGOTTEN)
-DELETE = Kind("delete keys", faults.delete_keys, FORGOTTEN)
-EVICT = Kind("evict keys", faults.evict, FORGOTTEN)
-RESTART_KEPT = Kind("restart, AOF always", faults.restart_server, "restart, AOF always")
-RESTART_EMPTY = Kind("restart, empty", faults.restart_server, "restart, nothing on disk")
-FAILOVER = Kind("fail over", faults.fail_over, "failover to a replica")
-FAILOVER_UNCOPIED = Kind(
-    "fail over, not copied", faults.fail_over_without_copy, "failover to a replica"
-)
-MOVE = Kind("move the slot", faults.move_slot, AWAY)
+SERVER_PAUSE_BRIEFLY = Kind("pause the server", partial(faults.pause_server, SHORT_S))
+SCRIPTS = Kind("SCRIPT FLUSH", faults.flush_scripts)
+CLIENT_KILL = Kind("CLIENT KILL", faults.kill_connections)
+FLUSHALL = Kind("FLUSHALL", faults.flush_all, may_overlap=True)
+DELETE = Kind("delete keys", faults.delete_keys, may_overlap=True)
+EVICT = Kind("evict keys", faults.evict, may_overlap=True)
+RESTART_KEPT = Kind("restart, AOF always", faults.restart_server)
+RESTART_EMPTY = Kind("restart, empty", faults.restart_server, may_overlap=True)
+FAILOVER = Kind("fail over", faults.fail_over, may_overlap=True)
+FAILOVER_UNCOPIED = Kind("fail over, not copied", faults.fail_over_without_copy, may_overlap=True)
+MOVE = Kind("move the slot", faults.move_slot)
 DISTURBED: dict[str, Callable[[ChaosProxy, float], Fault]] = {
     "lose replies": lambda way, _: way.drop_replies(2, b"EVALSHA", close=True),
     "delay replies": lambda way, seconds: way.delay_replies(seconds, b"EVALSHA", n=3),
@@ -61,11 +52,11 @@ DISTURBED: dict[str, Callable[[ChaosProxy, float], Fault]] = {
     "delay messages": lambda way, seconds: way.delay_messages(seconds, n=3),
 }
 LINKS = (
-    Kind("reset connections", faults.reset_links, AWAY, needs_holder=False),
-    Kind("half-open inboxes", faults.half_open_inboxes, AWAY, needs_holder=False),
-    Kind("black hole", faults.black_hole, AWAY),
+    Kind("reset connections", faults.reset_links, needs_holder=False),
+    Kind("half-open inboxes", faults.half_open_inboxes, needs_holder=False),
+    Kind("black hole", faults.black_hole),
     *(
-        Kind(name, partial(faults.disturb, begin), AWAY, needs_holder=False)
+        Kind(name, partial(faults.disturb, begin), needs_holder=False)
         for name, begin in DISTURBED.items()
     ),
 )

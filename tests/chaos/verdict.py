@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import itertools
-import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from functools import cache
-from pathlib import Path
 
 from tests.chaos.crew import TTLS_S
-from tests.chaos.faults import Kind, Struck
+from tests.chaos.faults import Struck
 from tests.chaos.journal import NEVER_NS, Diary, Stay, Wait
 from tests.chaos.resource import State
 from tests.chaos.worker import SLOW_MAX_S, is_patient
 from tests.private import NS_PER_S, _clock
 
-PAGE = Path(__file__).parents[2] / "docs/explanation/safety.md"
 ALIVE_S = _clock.alive(max(TTLS_S))
 # Invariant 7, without the round trip.
 WITHIN_S = max(*TTLS_S, ALIVE_S) + 2 * _clock.poll_interval(ALIVE_S)
@@ -27,20 +23,6 @@ CLOCK_SLACK_NS = NS_PER_S // 50
 """By how much the wall clock may be set right during a run."""
 TOLD_SLACK_S = 0.25
 """How late a body may be told, beside the time in which its loop did not run."""
-
-
-@cache
-def cases() -> dict[str, str]:
-    """What the page's table says of two bodies at once, for each case."""
-    rows = re.findall(r"^\| \[([^]]+)\].*\|([^|]+)\|$", PAGE.read_text(), flags=re.MULTILINE)
-    return {case: said.strip() for case, said in rows}
-
-
-def may_overlap(kind: Kind) -> bool:
-    """Whether the page names it as one that lets two leases be valid at once."""
-    said = cases()[kind.case]
-    assert said.startswith(("no", "until")), f"the page says of {kind.case!r}: {said!r}"
-    return said.startswith("until told")
 
 
 @dataclass
@@ -162,7 +144,7 @@ def granted_ns(stay: Stay, wall_ns: int) -> int:
 def forgot(struck: list[Struck], since_ns: int, until_ns: int) -> bool:
     """Whether the server may have forgotten then who holds."""
     return any(
-        may_overlap(one.kind) and one.end_ns >= since_ns and one.begin_ns <= until_ns
+        one.kind.may_overlap and one.end_ns >= since_ns and one.begin_ns <= until_ns
         for one in struck
     )
 

@@ -18,13 +18,14 @@ class Mutant(NamedTuple):
     world: dict[str, Any]  # What `simulate` is told, above all the faults that matter.
     applied: Callable[[], AbstractContextManager[Any]] = nullcontext
     first: int = 0  # The seeds before this one notice nothing, and take their time.
+    source_change: mutants.Mutant | None = None
 
 
 def changed(
     name: str, file: str, old: str, new: str, *faults: str, first: int = 0, **world: Any
 ) -> Mutant:
-    applied = mutants.Mutant(file, old, new).applied
-    return Mutant(name, {"faults": faults or None, **world}, applied, first)
+    change = mutants.Mutant(file, old, new)
+    return Mutant(name, {"faults": faults or None, **world}, change.applied, first, change)
 
 
 def replaced(name: str, owner: Any, attribute: str, value: object, *faults: str) -> Mutant:
