@@ -4,23 +4,23 @@ repos:
     hooks:
       - id: ruff-check
         name: ruff check
-        entry: uv run ruff check --fix
+        entry: uv run --group tools ruff check --fix
         language: system
         types_or: [python, pyi]
       - id: ruff-format
         name: ruff format
-        entry: uv run ruff format
+        entry: uv run --group tools ruff format
         language: system
         types_or: [python, pyi]
       - id: mypy
         name: mypy --strict
-        entry: uv run mypy
+        entry: uv run --group tools --group deep mypy
         language: system
         types_or: [python, pyi]
         pass_filenames: false
       - id: layers
         name: rooms import one way
-        entry: uv run lint-imports
+        entry: uv run --group tools lint-imports
         language: system
         types_or: [python, pyi]
         pass_filenames: false
