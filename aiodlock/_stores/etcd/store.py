@@ -146,7 +146,7 @@ class EtcdStore:
         if isinstance(got, Granted):  # Its life may be longer than was asked for.
             return got._replace(deadline=min(got.deadline, clock.deadline(asked_at, ttl_ms)))
         if waiter is not None and place.ahead:
-            self._watch.follow(place, partial(_tell, waiter, place, alive_ms / 1000))
+            self._watch.follow(place, waiter.poke)
         return got
 
     async def _poll(self, place: Place, line: _Line, ttl: float, alive: float) -> Granted | Refused:
@@ -286,10 +286,3 @@ class EtcdStore:
         except LockError as error:
             error.name = name
             raise
-
-
-def _tell(waiter: Waiter, place: Place, alive: float, holds: bool) -> None:
-    if holds:
-        waiter.grant(place.granted(alive))
-    else:
-        waiter.poke()

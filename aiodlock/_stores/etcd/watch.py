@@ -1,8 +1,8 @@
 """One watch for all waiters of a client: it hears of every key that goes under the prefix.
 
-How to think about it: nobody can come before a waiter, so it holds once the keys that it saw
-before its own are gone, and its own is not. We know that without asking if we have heard of every
-deletion since it looked. In any other case the waiter is only told to look again.
+A waiter is woken when the keys ahead of it have been deleted, or when a deletion may have been
+missed. The watch never grants a lock: the waiter's next poll confirms that its key is the oldest,
+and gives the key its full TTL.
 
 A deletion may be heard before the answer to the look, so the last ones are remembered.
 """
@@ -43,7 +43,7 @@ class Watch:
         self._due_at = math.inf  # By when we must hear something.
         self._since = math.inf  # Of what went after this revision, nothing was missed.
         self._gone: OrderedDict[str, int] = OrderedDict()  # By key, the revision.
-        self._following: dict[str, tuple[Place, Callable[[bool], None]]] = {}  # By the key ahead.
+        self._following: dict[str, tuple[Place, Callable[[], None]]] = {}  # By the key ahead.
 
     @property
     def hears(self) -> bool:
@@ -57,16 +57,15 @@ class Watch:
             self._task = asyncio.create_task(self._run(), name="aiodlock watch")
         self._set_limit()
 
-    def follow(self, place: Place, tell: Callable[[bool], None]) -> None:
-        """Call *tell*, once: with True when *place* holds, with False when it should look again."""
+    def follow(self, place: Place, wake: Callable[[], None]) -> None:
+        """Call *wake* once, when *place* should read the queue again."""
         while place.ahead and self._is_gone(place.ahead[-1]):
             place.ahead.pop()
-        is_sure = place.seen_at >= self._since and self._gone.get(place.key, 0) < place.revision
-        if place.ahead and (is_sure or not self.hears):
-            self._following[place.ahead[-1].key] = place, tell
+        if place.ahead and (place.seen_at >= self._since or not self.hears):
+            self._following[place.ahead[-1].key] = place, wake
         else:
             place.ahead = []
-            tell(is_sure and place.sees_all)
+            wake()
 
     def unfollow(self, place: Place) -> None:
         """Tell it nothing."""
@@ -94,9 +93,9 @@ class Watch:
             self._limit, self._since, self._due_at = None, math.inf, math.inf
             self._gone.clear()
         following, self._following = self._following, {}
-        for place, tell in following.values() if has_stood else ():
+        for place, wake in following.values() if has_stood else ():
             place.ahead = []
-            tell(False)
+            wake()
         await asyncio.sleep(_AGAIN_S)  # No new one begins until then.
 
     async def _listen(self) -> None:
@@ -111,7 +110,6 @@ class Watch:
         if self._due_at < math.inf:
             self._due_at = math.inf
             self._set_limit()
-        # All are noted first: a waiter's own key may go together with the one before it.
         gone = {e["kv"]["key"]: int(e["kv"]["mod_revision"]) for e in said.get("events", ())}
         self._gone.update(gone)
         while len(self._gone) > _GONE_MAX:

@@ -14,7 +14,7 @@ from aiodlock import Lease, LockClient, LockTimeout, NotAllowedError
 from aiodlock.testing import paused
 from tests.contract import SOON_S, two, value_of, waiters
 from tests.holders import begin_to_hear, hears
-from tests.private import NoAnswer, _etcd_store, _etcd_watch
+from tests.private import NoAnswer, _clock, _etcd_store, _etcd_watch
 from tests.steps import cancel_at_every_step
 from tests.stores.etcd.server import EtcdServer, EtcdWorld, b64
 from tests.until import until
@@ -164,13 +164,23 @@ async def test_waiter_of_a_paused_client_keeps_nobody_out(world: EtcdWorld) -> N
 # The watch.
 
 
-async def test_hand_off_needs_no_request(world: EtcdWorld) -> None:
-    others, (locks, way) = await world.new(), await world.behind_proxies()
+async def test_waiter_has_a_short_ttl_in_the_queue_and_the_full_ttl_once_granted(
+    world: EtcdWorld,
+) -> None:
+    async def granted_ttls() -> list[int]:
+        leases = [await world.ask("lease/timetolive", ID=kv["lease"]) for kv in await world.keys()]
+        return [int(lease["grantedTTL"]) for lease in leases]
+
+    others, (locks, way) = await world.new(), await world.behind_proxies(ttl=600)
     async with others.lock("a"):
         waiting = await queued(locks)
-        asked = way.proxy.delay_requests(0, n=None)
-    async with await waiting:
-        assert asked.hits == 0
+        assert await granted_ttls() == [30, 6]
+    async with await waiting as lease:
+        way.black_hole()  # No extension can make up for a short grant.
+        ttls = await granted_ttls()
+        way.heal()
+        assert ttls == [600]
+        assert lease.remaining > 500
 
 
 @pytest.mark.parametrize("news", ["heard", "forgotten", "cut off"])
@@ -190,15 +200,34 @@ async def test_waiter_whose_key_was_deleted_is_not_handed_the_lock(
         assert await world.value("a") == value_of(lease)
 
 
-async def test_release_that_is_heard_before_the_answer_to_the_look_counts(world: EtcdWorld) -> None:
-    others, (locks, way) = await world.new(), await world.behind_proxies()
+@pytest.mark.parametrize("event_first", [False, True])
+async def test_release_wakes_the_waiter_even_if_it_overtakes_the_poll_response(
+    world: EtcdWorld, monkeypatch: pytest.MonkeyPatch, event_first: bool
+) -> None:
+    others, locks = await two(world)
     await begin_to_hear(locks)
-    async with others.lock("a"):
-        looks = way.proxy.delay_replies(0.3, b"DESCEND")
-        waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
-        await until(lambda: looks.hits and waiters(others, 1))
-    async with await waiting:
-        assert looks.hits == 1
+    store, has_read, may_return = store_of(locks), asyncio.Event(), asyncio.Event()
+    ask = store._etcd.ask
+
+    async def delay_queue_read(call: str, body: Any, **options: Any) -> Any:
+        response = await ask(call, body, **options)
+        if event_first and "DESCEND" in str(body):
+            has_read.set()
+            await may_return.wait()
+        return response
+
+    monkeypatch.setattr(store._etcd, "ask", delay_queue_read)
+    # Only an event from the watch can wake the waiter.
+    monkeypatch.setattr(_clock, "poll_interval", lambda _: 600)
+    monkeypatch.setattr(_etcd_watch, "_UNUSED_S", 600)
+    async with others.lock("a", ttl=600):
+        (holder,) = await world.keys("a")
+        waiting = asyncio.create_task(locks.lock("a").acquire())
+        await until(lambda: has_read.is_set() or store._watch._following)
+    await until(lambda: holder["key"] in store._watch._gone)
+    may_return.set()
+    await until(waiting.done)
+    assert await waiting.result().release()
 
 
 async def test_watch_that_went_silent_costs_a_poll_and_is_given_up(world: EtcdWorld) -> None:
