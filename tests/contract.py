@@ -3,6 +3,16 @@
 Each store has a small test file, `tests/stores/test_<store>.py`, which says how its `World` is
 opened and which rules do not apply to it, with the reason. The rules know names and lives, no
 keys.
+
+Every rule runs on the virtual clock and against real servers, so it must tolerate a slow machine:
+
+* Check durations with `assert_elapsed`, which applies upper bounds only on the virtual clock.
+* Keep the default TTL of 30 s for a lease that must stay held. `frequent_renewals` and
+  `poll_interval` speed up the watchdog and waiters instead.
+* Use `without_polling` to prove that a notification woke a waiter.
+* Use `timed_rule` only if the rule cannot avoid a race with the clock.
+
+A pause of about 4 s is the limit: servers drop a waiter 6 s after its last poll, whatever its TTL.
 """
 
 from __future__ import annotations
@@ -29,16 +39,20 @@ from aiodlock import (
 from tests.holders import begin_to_hear
 from tests.private import Acquisition, Refused, _client, _clock, _names, hold_of
 from tests.steps import Mode, cancel_at_every_step
-from tests.until import until
+from tests.timing import RESOLUTION_S, assert_elapsed, frequent_renewals, is_virtual, poll_interval
+from tests.until import HANG_LIMIT_S, forever, until
 
 SOON_S = 1.0
 """Sooner than any waiter polls by itself when the ttl is 30 s."""
 
 TTL_S = 0.6
-"""Where it must run out, or be extended, while a test waits."""
+"""The TTL of a lease that is meant to expire."""
 
 SHORT_S = 0.2
 """Where it must run out, and nothing else happens meanwhile."""
+
+RENEWAL_S = 10.0
+"""The longest time between two renewals with the default TTL."""
 
 
 class Network(Protocol):
@@ -115,6 +129,9 @@ RULES: dict[str, Rule[Any]] = {}
 CONNECTION_RULES: list[Rule[Any]] = []
 """Those in which the way to the server has a part: `test_kinds` runs them on kinds of clients."""
 
+TIMED_RULES: dict[str, str] = {}
+"""Rules that run against real servers only in the deep suite, with the reason."""
+
 
 def rule(check: Rule[AnyWorld]) -> Rule[AnyWorld]:
     """*check* is part of the contract: it runs on every store."""
@@ -126,6 +143,24 @@ def connection_rule(check: Rule[AnyWorld]) -> Rule[AnyWorld]:
     """It runs on every kind of client, too."""
     CONNECTION_RULES.append(check)
     return rule(check)
+
+
+def timed_rule(check: Rule[AnyWorld]) -> Rule[AnyWorld]:
+    """Register a rule that races with the clock. It should still tolerate a pause of about 2 s."""
+    TIMED_RULES[check.__name__] = "a long pause of the machine would fail it"
+    return rule(check)
+
+
+def without_polling(check: Rule[AnyWorld]) -> Rule[AnyWorld]:
+    """Run a rule so that only a notification wakes a waiter that has no `wait_timeout`."""
+
+    @functools.wraps(check)
+    async def run(world: AnyWorld) -> None:
+        with poll_interval(2 * HANG_LIMIT_S):
+            async with asyncio.timeout(HANG_LIMIT_S):
+                await check(world)
+
+    return run
 
 
 def rules(*more: Rule[Any], without: Mapping[str, str] | None = None) -> list[Any]:
@@ -186,7 +221,7 @@ async def a_single_try_neither_waits_nor_queues(world: World) -> None:
     async with ours.lock("a", ttl=30).acquire(wait_timeout=5):
         started_at = time.monotonic()
         assert await others.lock("a").try_acquire() is None
-        assert time.monotonic() - started_at < SOON_S
+        assert_elapsed(started_at)
         assert await waiters(ours, 0)
     lease = await others.lock("a").try_acquire()
     assert lease is not None
@@ -194,18 +229,19 @@ async def a_single_try_neither_waits_nor_queues(world: World) -> None:
 
 
 @rule
+@without_polling
 async def a_single_try_does_not_overtake_a_waiter(world: World) -> None:
     """Free, but another waits: `None`, and that one has it now."""
     ours, others = await two(world)
     holder = await ours.lock("a", ttl=30).acquire(wait_timeout=5)
-    waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
+    waiting = asyncio.create_task(others.lock("a").acquire())
     await until(lambda: waiters(ours, 1))
     await until(lambda: hears(others))
     await world.delete("a")
     freed_at = time.monotonic()
     assert await ours.lock("a").try_acquire() is None
     async with await waiting as lease:
-        assert time.monotonic() - freed_at < SOON_S
+        assert_elapsed(freed_at)
         assert await world.value("a") == value_of(lease)
         assert await holder.release() is False
         assert await world.value("a") == value_of(lease)
@@ -219,12 +255,12 @@ async def a_lock_of_another_library_is_respected(world: World) -> None:
     assert await locks.lock("a").try_acquire() is None
     told = await locks.lock("a").inspect()
     assert told == LockInfo(True, "another's", told.ttl_left, None, 0)
-    # Nobody tells of a foreign release; a waiter of this ttl polls three times in a second.
-    waiting = asyncio.create_task(locks.lock("a", ttl=TTL_S).acquire(wait_timeout=20))
-    await until(lambda: waiters(locks, 1))
-    assert await world.value("a") == "another's"
-    await world.delete("a")
-    assert await (await waiting).release() is True
+    with poll_interval(0.05):  # Another library's release sends no notification.
+        waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
+        await until(lambda: waiters(locks, 1))
+        assert await world.value("a") == "another's"
+        await world.delete("a")
+        assert await (await waiting).release() is True
     assert await world.left() == []
 
 
@@ -261,13 +297,14 @@ async def a_release_can_be_repeated(world: World) -> None:
 
 
 @connection_rule
+@without_polling
 async def a_release_hands_over_to_the_first_waiter(world: World) -> None:
     """Waiters of two clients get it in the order in which they came, without a poll between."""
     ours, others = await two(world)
     order: list[str] = []
 
     async def queue(locks: LockClient, who: str) -> None:
-        async with locks.lock("a").acquire(wait_timeout=20):
+        async with locks.lock("a").acquire():
             order.append(who)
 
     holder = await ours.lock("a").acquire(wait_timeout=5)
@@ -279,7 +316,7 @@ async def a_release_hands_over_to_the_first_waiter(world: World) -> None:
     released_at = time.monotonic()
     assert await holder.release() is True
     await asyncio.gather(*tasks)
-    assert time.monotonic() - released_at < SOON_S
+    assert_elapsed(released_at)
     assert order == ["1", "2", "3"]
     assert await world.left() == []
 
@@ -300,7 +337,7 @@ async def a_waiter_who_leaves_is_passed_over(world: World) -> None:
     holder = await ours.lock("a").acquire(wait_timeout=5)
     tasks = []
     for place, waiter in enumerate(
-        [(others, "1", 20.0), (ours, "2", 20.0), (others, "3", 20.0), (ours, "4", 0.3)]
+        [(others, "1", 20.0), (ours, "2", 20.0), (others, "3", 20.0), (ours, "4", short_timeout())]
     ):
         tasks.append(asyncio.create_task(queue(*waiter)))
         if place < 3:  # The last may be gone by then.
@@ -308,7 +345,8 @@ async def a_waiter_who_leaves_is_passed_over(world: World) -> None:
     tasks[1].cancel()
     ends = await asyncio.gather(tasks[1], tasks[3], return_exceptions=True)
     assert [type(end) for end in ends] == [asyncio.CancelledError, LockTimeout]
-    await until(functools.partial(waiters, ours, 2))
+    await finish_cleanup(ours)
+    assert await waiters(ours, 2)
     await holder.release()
     await asyncio.gather(tasks[0], tasks[2])
     assert order == ["1", "3"]
@@ -316,19 +354,20 @@ async def a_waiter_who_leaves_is_passed_over(world: World) -> None:
 
 
 @rule
+@without_polling
 async def a_waiter_who_died_is_passed_over(world: World) -> None:
     """It is first in the queue and polls no more: the release goes to the one behind it."""
     ours, others = await two(world)
     holder = await ours.lock("a").acquire(wait_timeout=5)
     await dying_waiter(others, alive_s=0.6)
-    waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
-    await until(lambda: waiters(ours, 2))
+    waiting = asyncio.create_task(others.lock("a").acquire())
+    await until(lambda: was_refused(others))
     await asyncio.sleep(0.7 + world.grain_s)  # Until the server counts it as dead.
     await until(lambda: hears(others))
     released_at = time.monotonic()
     await holder.release()
     async with await waiting:
-        assert time.monotonic() - released_at < SOON_S
+        assert_elapsed(released_at)
     assert await world.left() == []
 
 
@@ -342,6 +381,8 @@ async def a_waiter_who_is_cancelled_leaves_nothing(world: World) -> None:
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
             await waiting
+        if not is_virtual():
+            await finish_cleanup(others)
         assert await waiters(ours, 0)
     assert await world.left() == []
 
@@ -355,8 +396,7 @@ async def an_acquire_cancelled_anywhere_leaves_nothing(world: World) -> None:
 
     async def give_up(held: Lease) -> None:
         # Not before it was refused, or is over: on a slow store it would find the lock free.
-        waits = ours._bound()._waits
-        await until(lambda: not handing or any(wait._refused for wait in waits), 20)
+        await until(lambda: not handing or was_refused(ours))
         await given_up_soon(held.release)
 
     async def use() -> None:
@@ -370,6 +410,8 @@ async def an_acquire_cancelled_anywhere_leaves_nothing(world: World) -> None:
     async def free_again() -> None:
         while handing:
             await handing.pop()
+        if not is_virtual():
+            await finish_cleanup(ours)
         assert await world.left(ignoring_tombstones=True) == []
 
     for label, before in {"free": None, "handed over": hand_over}.items():
@@ -378,21 +420,23 @@ async def an_acquire_cancelled_anywhere_leaves_nothing(world: World) -> None:
         assert done.runs >= done.steps * len(Mode)
 
 
-@rule
+@timed_rule
 async def a_wait_ends_in_time_and_tells_who_holds(world: World) -> None:
     """Neither before nor long after `wait_timeout`; the place in the queue is given up."""
     ours, others = await two(world)
     async with ours.lock("a", ttl=30).acquire(wait_timeout=5) as lease:
         started_at = time.monotonic()
         with pytest.raises(LockTimeout) as error:
-            await others.lock("a").acquire(wait_timeout=0.3)
-        assert 0.29 <= time.monotonic() - started_at < 0.3 + SOON_S
+            await others.lock("a").acquire(wait_timeout=2)
+        assert_elapsed(started_at, 2)
         assert error.value.holder == lease.holder
         assert error.value.ttl_left is not None
         assert 20 < error.value.ttl_left <= 30
-        assert await others.lock("a").try_acquire(wait_timeout=0.1) is None
-        await until(lambda: waiters(ours, 0))
-    assert await world.left() == []
+        assert await others.lock("a").try_acquire(wait_timeout=short_timeout()) is None
+        await finish_cleanup(others)
+        assert await waiters(ours, 0)
+    # The last attempt leaves a tombstone if its reply takes more than 0.1 s.
+    assert await world.left(ignoring_tombstones=not is_virtual()) == []
 
 
 @rule
@@ -431,8 +475,8 @@ async def an_expiry_frees_and_is_told(world: World) -> None:
     waiting = asyncio.create_task(others.lock("a", ttl=30).acquire(wait_timeout=20))
     assert await lease.wait_lost() is LostReason.EXPIRED
     async with await waiting as next_lease:
-        took_s = time.monotonic() - started_at
-        assert TTL_S - 0.01 <= took_s < TTL_S + world.grain_s + SOON_S
+        retry_s = 0 if has_queue(others) else Backoff().maximum
+        assert_elapsed(started_at, TTL_S, up_to=TTL_S + retry_s)
         assert next_lease.fencing_token > lease.fencing_token
         assert await lease.release() is False
     assert await world.left() == []
@@ -476,25 +520,24 @@ async def a_deadline_is_never_later_than_the_keys(world: World) -> None:
     for extend in (None, lease.extend, functools.partial(lease.extend, 60)):
         if extend is not None:
             await extend()
-        left_s = await world.life_s("a")
-        assert 25 < hold_of(lease).deadline - _clock.now() <= left_s
+        assert lease.remaining > 20
+        await assert_key_outlives_deadline(world, lease)
     await lease.release()
     async with await waiting as handed:
-        left_s = await world.life_s("a")
-        assert 0 < hold_of(handed).deadline - _clock.now() <= left_s
+        await assert_key_outlives_deadline(world, handed)
 
 
 @rule
 async def a_key_that_lives_too_long_is_not_believed_in(world: World) -> None:
     """The server's clock is set back, and right again: the next extension tells, and is soon."""
     locks = await world.new()
-    with pytest.raises(LeaseLostError):
-        async with locks.lock("a", ttl=TTL_S).acquire(wait_timeout=5) as lease:
+    with frequent_renewals(), pytest.raises(LeaseLostError):
+        async with locks.lock("a").acquire(wait_timeout=5) as lease:
             await world.set_clock_back("a")
-            for ttl in (TTL_S, 2.0):
+            for ttl in (30, 60):
                 assert await lease.extend(ttl) <= ttl
             await world.delete("a")
-            await asyncio.sleep(10)
+            await forever()
 
 
 @rule
@@ -515,34 +558,36 @@ async def every_key_ends_by_itself(world: World) -> None:
 
 @rule
 async def a_lease_is_bounded_by_max_hold(world: World) -> None:
-    """However often it is extended: lost, MAX_HOLD, and the key ends then."""
-    ours, others = await two(world)
+    """No extension takes the key or the lease beyond `max_hold`."""
+    locks = await world.new()
     started_at = time.monotonic()
-    with pytest.raises(LeaseLostError) as lost:
-        async with ours.lock("a", ttl=TTL_S, max_hold=2 * TTL_S).acquire(wait_timeout=5) as lease:
-            await lease.extend(30)
-            assert await world.life_s("a") <= 2 * TTL_S + world.grain_s
-            await asyncio.sleep(10)
-    assert lost.value.reason is LostReason.MAX_HOLD
-    assert TTL_S < time.monotonic() - started_at < 2 * TTL_S + SOON_S
-    async with others.lock("a").acquire(wait_timeout=5):
-        pass
+    lease = await locks.lock("a", ttl=30, max_hold=60).acquire(wait_timeout=5)
+    await lease.extend(300)
+    assert 30 < lease.remaining <= 60
+    in_transit_s = time.monotonic() - started_at + RESOLUTION_S
+    assert 30 < await world.life_s("a") <= 60 + in_transit_s + world.grain_s
+    if is_virtual():
+        assert await lease.wait_lost() is LostReason.MAX_HOLD
+        assert_elapsed(started_at, _clock.deadline(0, 60_000))
+    await lease.release()
     assert await world.left() == []
 
 
-@rule
+@timed_rule
 async def a_lease_handed_over_is_extended_beyond_its_short_start(world: World) -> None:
-    """A hand-off gives what the waiter's liveness had; its watchdog makes a lease of it."""
+    """The watchdog keeps a lease beyond its TTL, whether or not the holder had to wait for it."""
     ours, others = await two(world)
+    ttl = 0.3 if is_virtual() else 3.0
     holder = await ours.lock("a").acquire(wait_timeout=5)
-    waiting = asyncio.create_task(others.lock("a", ttl=0.3).acquire(wait_timeout=20))
+    waiting = asyncio.create_task(others.lock("a", ttl=ttl).acquire(wait_timeout=20))
     await until(lambda: waiters(ours, 1))
     await holder.release()
-    async with await waiting as lease:
-        await asyncio.sleep(1.3)  # Its liveness was 1 s.
-        assert lease.state == "held"
-        assert await world.value("a") == value_of(lease)
-        assert await ours.lock("a").try_acquire() is None
+    async with await waiting as handed, others.lock("b", ttl=ttl).acquire(wait_timeout=5) as direct:
+        await asyncio.sleep(_clock.alive(ttl) + world.grain_s + 0.3)
+        for lease in (handed, direct):
+            assert lease.state == "held" if is_virtual() else lease.is_held
+            assert await world.value(lease.name) == value_of(lease)
+            assert await ours.lock(lease.name).try_acquire() is None
 
 
 @rule
@@ -565,21 +610,27 @@ async def a_lease_handed_over_without_a_watchdog_has_its_whole_ttl(world: World)
 
 @connection_rule
 async def a_watchdog_keeps_what_stands_and_tells_of_what_is_gone(world: World) -> None:
-    """One body outlasts its ttl and nobody gets in; another's key is deleted: it is told."""
+    """The watchdog reports a deleted key at the next renewal, and keeps renewing other leases."""
     ours, others = await two(world)
-    deleted_at = 0.0
-    async with ours.lock("kept", ttl=TTL_S).acquire(wait_timeout=5) as kept:
+    with frequent_renewals():
+        kept = await ours.lock("kept").acquire(wait_timeout=5)
+        first_deadline = hold_of(kept).deadline
+        started_at = time.monotonic()
         with pytest.raises(LeaseLostError) as lost:
-            async with ours.lock("gone", ttl=TTL_S).acquire(wait_timeout=5):
+            async with ours.lock("gone").acquire(wait_timeout=5):
                 await world.delete("gone")
-                deleted_at = time.monotonic()
-                await asyncio.sleep(10)
+                await forever()
         assert lost.value.reason is LostReason.DELETED
-        assert time.monotonic() - deleted_at < TTL_S
-        await asyncio.sleep(TTL_S * 0.8)
-        assert kept.state == "held"
-        assert await world.value("kept") == value_of(kept)
-        assert await others.lock("kept").try_acquire() is None
+        assert_elapsed(started_at, up_to=RENEWAL_S)
+        if is_virtual():
+            await asyncio.sleep(60)
+        # More than the drift allowance of 0.3 s, so the key's original TTL cannot cover it.
+        await until(lambda: hold_of(kept).deadline > first_deadline + 0.5)
+    assert kept.state == "held"
+    await assert_key_outlives_deadline(world, kept)
+    assert await world.value("kept") == value_of(kept)
+    assert await others.lock("kept").try_acquire() is None
+    assert await kept.release() is True
     assert await world.left() == []
 
 
@@ -587,14 +638,13 @@ async def a_watchdog_keeps_what_stands_and_tells_of_what_is_gone(world: World) -
 async def a_thief_is_told_of_and_left_alone(world: World) -> None:
     """Another value in the key: STOLEN, and the release at the end of the block spares it."""
     locks = await world.new()
-    stolen_at = 0.0
-    with pytest.raises(LeaseLostError) as lost:
-        async with locks.lock("a", ttl=TTL_S).acquire(wait_timeout=5) as lease:
+    started_at = time.monotonic()
+    with frequent_renewals(), pytest.raises(LeaseLostError) as lost:
+        async with locks.lock("a").acquire(wait_timeout=5) as lease:
             await world.put("a", "another's")
-            stolen_at = time.monotonic()
-            await asyncio.sleep(10)
+            await forever()
     assert lost.value.reason is LostReason.STOLEN
-    assert time.monotonic() - stolen_at < TTL_S
+    assert_elapsed(started_at, up_to=RENEWAL_S)
     assert await lease.wait_lost() is LostReason.STOLEN
     assert await world.value("a") == "another's"
 
@@ -603,19 +653,18 @@ async def a_thief_is_told_of_and_left_alone(world: World) -> None:
 async def a_silent_server_cannot_delay_the_news(world: World) -> None:
     """Nothing is answered any more: the body is told at its deadline, UNREACHABLE."""
     locks, network = await world.behind_proxies()
-    silent_at = told_at = 0.0
+    started_at = time.monotonic()
     with pytest.raises(LeaseLostError) as lost:
         async with locks.lock("a", ttl=TTL_S).acquire(wait_timeout=5):
             network.black_hole()
-            silent_at = time.monotonic()
             try:
-                await asyncio.sleep(10)
+                await forever()
             finally:
-                told_at = time.monotonic()
                 network.heal()
-    assert lost.value.reason is LostReason.UNREACHABLE
-    assert told_at - silent_at < TTL_S + SOON_S  # Less than `request_timeout`.
-    async with locks.lock("a").acquire(wait_timeout=5):
+                assert_elapsed(started_at, _clock.deadline(0, _clock.ttl_ms(TTL_S)))
+    was_paused = not is_virtual() and lost.value.reason is LostReason.LOOP_STALLED
+    assert lost.value.reason is LostReason.UNREACHABLE or was_paused
+    async with locks.lock("a").acquire(wait_timeout=20):
         pass
     assert await world.left(ignoring_tombstones=True) == []
 
@@ -645,12 +694,12 @@ async def a_lost_reply_is_no_loss(world: World) -> None:
 async def a_lost_connection_is_made_again(world: World) -> None:
     """The server drops every connection: the lease stands, the waiter still gets it."""
     ours, others = await two(world)
-    holder = await ours.lock("a", ttl=5).acquire(wait_timeout=5)
-    waiting = asyncio.create_task(others.lock("a", ttl=5).acquire(wait_timeout=20))
+    holder = await ours.lock("a").acquire(wait_timeout=5)
+    waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
     await until(lambda: waiters(ours, 1))
     await until(lambda: hears(others))
     await world.cut_connections()
-    assert await holder.extend() > 4
+    assert await holder.extend() > 20
     assert await holder.release() is True
     async with await waiting as lease:
         assert lease.is_held
@@ -831,13 +880,13 @@ async def a_task_enters_its_own_lock_again(world: World) -> None:
     ours, others = await two(world)
     lock = ours.lock("a", reentrant=True)
     async with lock.acquire(wait_timeout=5) as lease:
-        async with lock.acquire(wait_timeout=1) as inner:
+        async with lock.acquire(wait_timeout=0) as inner:
             assert inner is lease
         assert await world.value("a") == value_of(lease)
         assert await others.lock("a").try_acquire() is None
         with pytest.raises(LockTimeout):
-            await asyncio.create_task(try_for(lock, 0.05))
-    async with others.lock("a").acquire(wait_timeout=1):
+            await asyncio.create_task(try_for(lock, short_timeout()))
+    async with others.lock("a").acquire(wait_timeout=0):
         pass
     assert await world.left() == []
 
@@ -853,9 +902,10 @@ async def several_names_are_got_all_or_none(world: World) -> None:
     ours, others = await two(world)
     async with others.lock("b").acquire(wait_timeout=5):
         with pytest.raises(LockTimeout):
-            async with ours.all("c", "b", "a", wait_timeout=0.1):
+            async with ours.all("c", "b", "a", wait_timeout=short_timeout()):
                 pytest.fail("entered")
-        await until(lambda: are_free(world, "a", "c"))
+        await finish_cleanup(ours)
+        assert await are_free(world, "a", "c")
     async with ours.all("c", "a", "b", wait_timeout=5) as leases:
         for name in ("a", "b", "c"):
             assert await world.value(name) == value_of(leases[name])
@@ -875,13 +925,15 @@ async def a_name_stays_taken_for_as_long_as_was_asked(world: World) -> None:
     """By nobody, from the release on; then the waiter has it."""
     ours, others = await two(world)
     began = time.monotonic()
-    async with ours.lock("a", hold_at_least=TTL_S).acquire(wait_timeout=5) as lease:
-        waiting = asyncio.create_task(others.lock("a", ttl=TTL_S).acquire(wait_timeout=20))
-        await until(lambda: waiters(ours, 1))
-        await until(lambda: hears(others))
-    async with await waiting as later:
-        assert time.monotonic() - began >= TTL_S - 0.002
-        assert later.fencing_token > lease.fencing_token
+    with poll_interval(0.05):  # The end of the cooldown sends no notification.
+        async with ours.lock("a", hold_at_least=TTL_S).acquire(wait_timeout=5) as lease:
+            waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
+            await until(lambda: waiters(ours, 1))
+            await until(lambda: hears(others))
+        async with await waiting as later:
+            retry_s = 0.05 if has_queue(others) else Backoff().maximum
+            assert_elapsed(began, TTL_S, up_to=TTL_S + retry_s)
+            assert later.fencing_token > lease.fencing_token
     assert await world.left() == []
 
 
@@ -948,19 +1000,22 @@ async def a_job_is_run_in_turn_and_never_too_early(world: World) -> None:
         starts.append(time.monotonic())
 
     clients = await two(world)
+    began = time.monotonic()
     instances = [asyncio.create_task(locks.run("a", work, every=SHORT_S)) for locks in clients]
     for instance in instances:
         so_many = len(starts) + 3
         await until(lambda: len(starts) >= so_many, 20)  # noqa: B023 - it is over by then
         instance.cancel()
         await asyncio.wait([instance])
-    # The loop may have come to one of them a moment late.
-    assert min(b - a for a, b in itertools.pairwise(starts)) >= SHORT_S * 0.8
-    # A cancelled waiter waits 1 s at most to leave the queue; then that goes on in the background.
+    # A pause just before `work` reads the clock shortens the next gap, but never the total.
+    for number, start in enumerate(starts):
+        assert start - began >= number * (SHORT_S - RESOLUTION_S)
+    if is_virtual():
+        assert min(b - a for a, b in itertools.pairwise(starts)) >= SHORT_S - RESOLUTION_S
     for locks in clients:
-        assert locks._session is not None
-        await locks._session.background.settle()
-    await until(lambda: are_free(world, "a"), 3 + world.grain_s)
+        await finish_cleanup(locks)
+    await until(lambda: are_free(world, "a"), 20)  # Less than the TTL.
+    assert_elapsed(starts[-1], up_to=SHORT_S)
     assert await world.left(ignoring_tombstones=True) == []
 
 
@@ -975,6 +1030,30 @@ async def waiters(locks: LockClient, n: int, *, name: str = "a") -> bool:
     alike = [client for client in _client._clients if client._prefix == locks._prefix]
     waits = [wait for client in alike if client._session for wait in client._session._waits]
     return sum(wait.acquisition.name == name for wait in waits) == n
+
+
+def was_refused(locks: LockClient) -> bool:
+    """Return whether the server has told one of the client's waiters that the lock is held."""
+    return any(wait._refused for wait in locks._bound()._waits)
+
+
+def short_timeout() -> float:
+    """Return a `wait_timeout` that ends in `LockTimeout` if the lock is held.
+
+    On the real clock that is a single attempt: a short wait could end before the first reply.
+    """
+    return 0.3 if is_virtual() else 0.0
+
+
+async def finish_cleanup(locks: LockClient) -> None:
+    """Wait for cleanup that a cancelled or timed-out call left running because it was slow."""
+    await locks._bound().background.settle()
+
+
+async def assert_key_outlives_deadline(world: World, lease: Lease) -> None:
+    deadline = hold_of(lease).deadline  # Read first, because the watchdog may move it.
+    left_s = await world.life_s(lease.name)
+    assert 0 < deadline - _clock.now() <= left_s
 
 
 def has_queue(locks: LockClient) -> bool:

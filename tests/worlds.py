@@ -20,9 +20,10 @@ from redis.backoff import ConstantBackoff
 from aiodlock import LockClient, NameTakenError
 from aiodlock.testing import LockServer
 from tests import keys, topologies, wire
-from tests.contract import SOON_S, two, waiters
+from tests.contract import two, waiters
 from tests.private import _keys, _source
 from tests.proxy import ChaosProxy
+from tests.timing import assert_elapsed, is_virtual
 from tests.until import until
 
 PREFIX = "aiodlock:"
@@ -47,7 +48,6 @@ NO_QUEUE: Final = dict.fromkeys(
         "a_waiter_who_died_is_passed_over",
         "those_who_poll_are_served_in_their_turn",
         "a_release_hands_over_to_the_first_waiter",
-        "a_lease_handed_over_is_extended_beyond_its_short_start",
         "a_lease_handed_over_without_a_watchdog_has_its_whole_ttl",
         "a_lease_goes_on_with_its_ticket",
         "one_run_serves_all_who_call",
@@ -117,6 +117,8 @@ class RedisWorld:
 
     async def left(self, *, ignoring_tombstones: bool = False) -> list[str]:
         await self._agreed()
+        # A quorum gives up on a slow node, and the release then leaves a tombstone there.
+        ignoring_tombstones |= len(self.admins) > 1 and not is_virtual()
         found: set[str] = set()
         for admin in self.admins:
             found.update(
@@ -232,7 +234,7 @@ async def a_key_that_is_no_lock_is_left_alone(world: RedisWorld) -> None:
         with pytest.raises(NameTakenError) as error:
             await call()
         assert error.value.name == "a"
-    assert time.monotonic() - started_at < SOON_S
+    assert_elapsed(started_at)
     assert await world.left() == [key_of("a")]
 
 

@@ -7,8 +7,6 @@ import pytest
 from tests.contract import Rule, rules
 from tests.worlds import NO_CONNECTION, NO_QUEUE, REDIS_RULES, RedisWorld, in_memory
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
-
 
 @pytest.mark.parametrize("rule", rules(*REDIS_RULES, without=NO_CONNECTION))
 async def test_memory_keeps_the_contract(rule: Rule[RedisWorld]) -> None:
@@ -16,7 +14,6 @@ async def test_memory_keeps_the_contract(rule: Rule[RedisWorld]) -> None:
         await rule(world)
 
 
-@pytest.mark.deep
 @pytest.mark.parametrize("rule", rules(*REDIS_RULES, without=NO_CONNECTION | NO_QUEUE))
 async def test_quorum_in_memory_keeps_the_contract(rule: Rule[RedisWorld]) -> None:
     async with in_memory(nodes=3) as world:

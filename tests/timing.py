@@ -1,0 +1,55 @@
+"""Time bounds for tests that run on the virtual clock, or on both clocks."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+from unittest import mock
+
+from tests.private import _clock, _waiting
+from tests.virtual.loop import VirtualLoop
+
+RESOLUTION_S: Final = 0.005
+"""Covers Redis rounding to milliseconds, plus a few round trips on the virtual network."""
+
+
+def is_virtual() -> bool:
+    """Return whether the test runs on the virtual clock."""
+    return isinstance(asyncio.get_running_loop(), VirtualLoop)
+
+
+def assert_elapsed(since: float, seconds: float = 0.0, *, up_to: float | None = None) -> None:
+    """Assert that `seconds` (or from `seconds` to `up_to`) have passed on `time.monotonic`.
+
+    The real clock checks only the lower bound, because the machine can pause at any time.
+    """
+    elapsed = time.monotonic() - since
+    assert elapsed >= seconds - RESOLUTION_S, f"took {elapsed:.4f} s, expected {seconds} s"
+    if is_virtual():
+        limit = seconds if up_to is None else up_to
+        assert elapsed <= limit + RESOLUTION_S, f"took {elapsed:.4f} s, expected {limit} s at most"
+
+
+@contextmanager
+def poll_interval(seconds: float) -> Iterator[None]:
+    """Set how often subscribed waiters poll. Retries after errors keep their normal pace."""
+    original = _waiting.QueuedWait._pause
+
+    def pause(wait: Any) -> float:
+        return seconds if wait._store.hears and not wait._failures else original(wait)
+
+    with mock.patch.object(_waiting.QueuedWait, "_pause", pause):
+        yield
+
+
+@contextmanager
+def frequent_renewals() -> Iterator[None]:
+    """On the real clock, run the watchdog every 0.2 s, so that tests need no short TTL."""
+    if is_virtual():
+        yield
+        return
+    with mock.patch.object(_clock, "extension_delay", return_value=0.2):
+        yield
