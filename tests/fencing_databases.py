@@ -48,7 +48,7 @@ class Postgres:
         """Return once a statement waits for another transaction's lock."""
         async with self.admin() as admin:
             waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
-            await until(lambda: admin.fetchval(waiting), limit_s=10)
+            await until(lambda: admin.fetchval(waiting))
 
 
 @dataclass

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
+import io
 import json
 import logging
 import os
@@ -13,7 +14,7 @@ import sys
 import termios
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self, cast
 
 import pytest
 
@@ -49,21 +50,17 @@ class Operator:
         self, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *url: str
     ) -> None:
         self._capsys = capsys
-        self._heard = ["", ""]
         monkeypatch.setenv("AIODLOCK_URL", " ".join(url))
 
     async def __call__(self, *argv: str) -> Told:
-        self._heard = ["", ""]
         self._capsys.readouterr()
         code = await asyncio.to_thread(code_of_main, *argv)
-        self.heard()
-        return Told(code, *self._heard)
+        return Told(code, *self._capsys.readouterr())
 
     def heard(self) -> str:
         """What it has said on stderr up to now."""
-        for index, text in enumerate(self._capsys.readouterr()):
-            self._heard[index] += text
-        return self._heard[1]
+        # Do not reset the capture: that could drop what the command's thread is writing.
+        return cast(io.StringIO, sys.stderr).getvalue()
 
 
 class Terminal:

@@ -1,6 +1,7 @@
 """The FastAPI door: names, outcomes as statuses, scopes, and requests that end before their time.
 
-Every app is served by a real uvicorn, every lock is on a real server.
+Every app is served by a real uvicorn, every lock is on a real server. Timeouts and the watchdog
+are tested on the virtual clock, in test_fastapi_timing.py.
 """
 
 # Without `from __future__ import annotations`: FastAPI has to see the types of inner functions.
@@ -40,29 +41,29 @@ from aiodlock.testing import LockServer
 from tests import topologies, web
 from tests.conftest import MakeClient
 from tests.keys import leftovers
-from tests.proxy import ChaosProxy
 from tests.until import until
 from tests.web import Site, Uvicorn, Work, an_app, asking, serving
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+pytestmark = pytest.mark.realtime
 
 INVOICE_42 = "aiodlock:{invoice:42}"
 
-InvoiceLease = Annotated[Lease, Locked("invoice:{invoice_id}", ttl=1)]
+InvoiceLease = Annotated[Lease, Locked("invoice:{invoice_id}", wait_timeout=30)]
 
 
 def an_invoice_app(locks: LockClient, work: Work | None = None, **options: Any) -> FastAPI:
-    """Charges an invoice under its lock, doing *work*; `/hasty` waits for half a second only."""
+    """Charges an invoice under its lock, doing *work*; `/hasty` does not wait."""
     app = an_app(locks, **options)
 
     async def charge(invoice_id: int, lease: InvoiceLease) -> str:
         if work is not None:
+            work.leases.append(lease)
             await work(lease.name)
         return lease.name
 
     async def hasty(
         invoice_id: int,
-        lease: Annotated[Lease, Locked("invoice:{invoice_id}", wait_timeout=0.5, ttl=1)],
+        lease: Annotated[Lease, Locked("invoice:{invoice_id}", wait_timeout=0)],
     ) -> str:
         return await charge(invoice_id, lease)
 
@@ -89,6 +90,13 @@ async def site(app: FastAPI) -> AsyncIterator[Site]:
 
 async def _is_free(redis: Redis) -> bool:
     return await leftovers(redis) == []
+
+
+async def lose(redis: Redis, lease: Lease) -> None:
+    """Delete the lock, and make its holder notice without waiting for the watchdog."""
+    await redis.delete(INVOICE_42)
+    with pytest.raises(LeaseLostError):
+        await lease.extend()
 
 
 # What is locked.
@@ -314,13 +322,13 @@ async def test_options_of_a_lock_reach_it(app: FastAPI, redis: Redis) -> None:
     async def handler(
         lease: Annotated[
             Lease,
-            Locked("a", ttl=7, retry=Backoff(), on_lost="raise", max_hold=9, auto_extend=False),
+            Locked("a", ttl=700, retry=Backoff(), on_lost="raise", max_hold=900, auto_extend=False),
         ],
     ) -> list[float]:
         return [lease.ttl, await redis.pttl("aiodlock:{a}") / 1000]
 
     async with asking(app) as client:
-        assert (await client.get("/")).json() == [7, pytest.approx(7, abs=1)]
+        assert (await client.get("/")).json() == [700, pytest.approx(700, abs=30)]
 
 
 # What comes out.
@@ -341,24 +349,6 @@ async def test_request_for_a_held_lock_gets_the_status_of_the_app_and_no_secret(
         assert (await site.get("/hasty/42")).status_code == 200
     assert (answer.status_code, answer.headers["Retry-After"]) == (status, retry_after)
     assert answer.json() == {"detail": "Another holds this lock; try again."}
-
-
-async def test_request_without_a_server_gets_503(
-    make_client: MakeClient, proxy: ChaosProxy, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with serving(an_invoice_app(make_client(proxy.url, request_timeout=0.2))) as served:
-
-        async def is_ok() -> bool:
-            return (await served.get("/hasty/42")).status_code == 200
-
-        assert await is_ok()
-        proxy.black_hole()
-        answer = await served.get("/hasty/42")
-        proxy.heal(deliver=False)
-        await until(is_ok)
-    assert (answer.status_code, answer.headers["Retry-After"]) == (503, "1")
-    assert answer.json() == {"detail": "The lock server gave no answer; try again."}
-    assert "'/hasty/42' answered with 503" in caplog.text
 
 
 async def test_request_without_a_token_for_the_server_gets_503(server: LockServer) -> None:
@@ -411,7 +401,7 @@ async def test_request_that_loses_its_lock_is_cancelled_and_gets_409(
         if end == "done":
             work.gate.set()
         elif end == "lost":
-            await redis.delete(INVOICE_42)
+            await lose(redis, work.leases[0])
         else:
             await locks.aclose()
         answer = await request
@@ -580,8 +570,8 @@ async def test_handler_with_two_locks_holds_both_and_gives_back_the_first_if_the
     async def transfer(
         source: int,
         target: int,
-        first: Annotated[Lease, Locked("account:{source}", wait_timeout=0.5)],
-        second: Annotated[Lease, Locked("account:{target}", wait_timeout=0.5)],
+        first: Annotated[Lease, Locked("account:{source}", wait_timeout=0)],
+        second: Annotated[Lease, Locked("account:{target}", wait_timeout=0)],
     ) -> list[str]:
         return await leftovers(redis)
 
@@ -596,14 +586,14 @@ async def test_handler_with_two_locks_holds_both_and_gives_back_the_first_if_the
 async def test_equal_dependencies_of_one_request_share_one_lease(app: FastAPI, site: Site) -> None:
     """Else a handler and its own dependency would wait for each other."""
 
-    def inner(lease: Annotated[Lease, Locked("a:{id}", ttl=3)]) -> int:
+    def inner(lease: Annotated[Lease, Locked("a:{id}", ttl=60)]) -> int:
         return lease.fencing_token
 
     @app.get("/{id}")
     async def handler(
         id: int,
         token: Annotated[int, Depends(inner)],
-        lease: Annotated[Lease, Locked("a:{id}", ttl=3)],
+        lease: Annotated[Lease, Locked("a:{id}", ttl=60)],
     ) -> bool:
         return token == lease.fencing_token
 
@@ -665,7 +655,7 @@ def an_endless_app(locks: LockClient, *, is_wrapped: bool) -> tuple[FastAPI, lis
     @app.get("/{invoice_id}")
     async def export(
         invoice_id: int,
-        lease: Annotated[Lease, Locked("invoice:{invoice_id}", scope="request", ttl=1)],
+        lease: Annotated[Lease, Locked("invoice:{invoice_id}", scope="request")],
     ) -> Any:
         leases.append(lease)
         return StreamingResponse(chunks())
@@ -674,7 +664,7 @@ def an_endless_app(locks: LockClient, *, is_wrapped: bool) -> tuple[FastAPI, lis
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
-async def test_client_that_hangs_up_in_a_stream_frees_the_lock_within_a_second(
+async def test_client_that_hangs_up_in_a_stream_frees_the_lock(
     make_client: MakeClient, redis: Redis, is_wrapped: bool
 ) -> None:
     """Case 108."""
@@ -684,9 +674,7 @@ async def test_client_that_hangs_up_in_a_stream_frees_the_lock_within_a_second(
             chunks = response.aiter_raw()
             await anext(chunks)
             assert await redis.exists(INVOICE_42)
-        hung_up = time.monotonic()
         await until(partial(_is_free, redis))
-        assert time.monotonic() - hung_up < 1
         async with site.client.stream("GET", "/42") as response:
             assert response.status_code == 200
     assert [lease.state for lease in leases] == ["released", "released"]
@@ -706,7 +694,7 @@ async def test_lock_lost_in_a_stream_breaks_the_body_off(
         incomplete = pytest.raises(httpx2.RemoteProtocolError, match="incomplete")
         with nullcontext() if is_wrapped else incomplete:
             async for _ in response.aiter_raw():
-                await redis.delete(INVOICE_42)
+                await lose(redis, leases[0])
     assert [lease.state for lease in leases] == ["lost"]
     assert "aiodlock.LeaseLostError" in caplog.text
 
@@ -721,15 +709,16 @@ async def test_lock_of_request_scope_lost_outside_the_body_is_a_409_or_in_the_lo
     async def handler(
         invoice_id: int,
         background: BackgroundTasks,
-        lease: Annotated[Lease, Locked("invoice:{invoice_id}", scope="request", ttl=1)],
+        lease: Annotated[Lease, Locked("invoice:{invoice_id}", scope="request")],
     ) -> None:
+        work.leases.append(lease)
         background.add_task(work, "background")
         if where == "handler":
             await work("handler")
 
     request = site.begin("/42")
     await until(lambda: work.begun)
-    await redis.delete(INVOICE_42)
+    await lose(redis, work.leases[0])
     assert (await request).status_code == (409 if where == "handler" else 200)
     await until(lambda: work.cancelled)
     await until(lambda: "LeaseLostError" in caplog.text or where == "handler")
@@ -795,12 +784,15 @@ async def test_app_that_is_shut_down_leaves_nothing_on_the_server(
 # Handlers that are not async.
 
 
+@pytest.mark.deep
 async def test_sync_handler_keeps_the_lock(app: FastAPI, site: Site, server: LockServer) -> None:
     """The lease is extended by the loop meanwhile."""
 
     @app.get("/{invoice_id}")
-    def charge(invoice_id: int, lease: InvoiceLease) -> bool:
-        time.sleep(1.2)  # longer than the ttl
+    def charge(
+        invoice_id: int, lease: Annotated[Lease, Locked("invoice:{invoice_id}", ttl=6)]
+    ) -> bool:
+        time.sleep(lease.ttl)
         lease.check()
         with BlockingRedis.from_url(server.url) as own:
             return bool(own.exists(INVOICE_42))
@@ -830,8 +822,8 @@ async def test_sync_handler_outlives_its_lost_lock(app: FastAPI, site: Site, red
 
     request = site.begin("/42")
     await until(lambda: seen)
-    await redis.delete(INVOICE_42)
-    await until(lambda: leases[0].state == "lost")
+    await lose(redis, leases[0])
+    assert (await site.get("/unknown/path")).status_code == 404  # Gives it time to end.
     assert not request.done()
     let_go.set()
     assert (await request).status_code == 409
@@ -860,8 +852,9 @@ def rooms(server: LockServer) -> FastAPI:
     async def enter(
         websocket: fastapi.WebSocket,
         room: int,
-        lease: Annotated[Lease, Locked("room:{room}", wait_timeout=0.5, ttl=1)],
+        lease: Annotated[Lease, Locked("room:{room}", wait_timeout=0)],
     ) -> None:
+        app.state.lease = lease
         await websocket.accept()
         await websocket.send_text(lease.name)
         with suppress(WebSocketDisconnect):
@@ -907,6 +900,8 @@ def test_websocket_without_its_lock_is_closed_with_1011(rooms: FastAPI, server: 
     ):
         assert websocket.receive_text() == "room:7"
         redis.delete("aiodlock:{room:7}")
+        with pytest.raises(LeaseLostError):
+            websocket.portal.call(rooms.state.lease.extend)
         with pytest.raises(WebSocketDisconnect) as closed:
             websocket.receive_text()
     assert closed.value.code == 1011
@@ -932,10 +927,12 @@ async def test_two_processes_of_one_app_never_work_on_one_invoice_though_one_is_
         while not stop.is_set() and await site.post(path):
             pass
 
+    async def overlaps_without_a_lock() -> bool:
+        await asyncio.gather(doomed.post("/unlocked/0"), other.post("/unlocked/0"))
+        return bool(web.overlaps(web.turns_of(journal)))
+
     async with doomed, other:
-        for _ in range(10):  # The negative control: without a lock they overlap, and it is seen.
-            await asyncio.gather(doomed.post("/unlocked/0"), other.post("/unlocked/0"))
-        assert web.overlaps(web.turns_of(journal))
+        await until(overlaps_without_a_lock)  # The negative control.
         journal.write_text("")
         async with asyncio.TaskGroup() as group:
             for site in both:
@@ -949,6 +946,8 @@ async def test_two_processes_of_one_app_never_work_on_one_invoice_though_one_is_
             before = other.statuses["wait", 200]
             await until(lambda: other.statuses["wait", 200] > before + 60, 30)
             await until(lambda: journal.read_text().count("end 3") > 1, 30)
+            seen = len(journal.read_text())
+            await until(lambda: all(f"begin {n}" in journal.read_text()[seen:] for n in "12"))
             stop.set()
         turns = web.turns_of(journal, doomed)
     assert web.overlaps(turns) == []

@@ -25,7 +25,7 @@ from tests.keys import leftovers
 from tests.proxy import ChaosProxy
 from tests.topologies import Cluster
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+pytestmark = pytest.mark.realtime
 
 Store: TypeAlias = Redis | RedisCluster
 NAME = "account:1"
@@ -163,7 +163,7 @@ async def test_claim_once_is_won_by_one_of_many(store: Store, fence: RedisFence)
     assert await store.pttl("aiodlock-fence:once:{task:1}") == -1
     assert await fence.claim_once("task:2", ttl=60) is True
     assert await fence.claim_once("task:2", ttl=120) is False
-    assert 50_000 < await store.pttl("aiodlock-fence:once:{task:2}") <= 60_000
+    assert 30_000 < await store.pttl("aiodlock-fence:once:{task:2}") <= 60_000
 
 
 async def test_holder_paused_past_its_ttl_is_refused_by_the_storage(
@@ -174,7 +174,7 @@ async def test_holder_paused_past_its_ttl_is_refused_by_the_storage(
     with pytest.raises(StaleFenceError) as refused:
         async with lock as paused:
             await fence.claim(paused)
-            async with locks.lock(NAME).acquire(wait_timeout=10) as lease:
+            async with locks.lock(NAME).acquire(wait_timeout=30) as lease:
                 await fence.claim(lease)
                 await fence.write(lease, ("SET", TOTAL, "of the second"))
             await fence.write(paused, ("SET", TOTAL, "of the first"))

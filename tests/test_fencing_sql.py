@@ -33,7 +33,7 @@ from tests.fencing_databases import (
     over_asyncpg,
 )
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+pytestmark = pytest.mark.realtime
 
 NAME = "account:1"
 FIRST, SECOND, THIRD = (Grant(NAME, token) for token in (101, 102, 103))
@@ -286,7 +286,7 @@ async def test_holder_paused_past_its_ttl_is_refused(a: Desk, b: Desk, locks: Lo
     with pytest.raises(StaleFenceError) as refused:
         async with lock as paused:
             await claim(a, paused)
-            async with locks.lock(NAME).acquire(wait_timeout=10) as lease:
+            async with locks.lock(NAME).acquire(wait_timeout=30) as lease:
                 await claim(b, lease)
             async with a.transaction():
                 await a.rows("UPDATE accounts SET total = 0")

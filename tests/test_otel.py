@@ -21,8 +21,6 @@ from tests.conftest import MakeClient
 from tests.proxy import ChaosProxy
 from tests.until import forever, until
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
-
 URL = "memory://"
 
 
@@ -133,7 +131,7 @@ async def test_spans_of_a_waiting_task_are_its_own(telemetry: Telemetry, locks: 
         (point,) = telemetry.points(f"aiodlock.lock.{what}.duration")
         assert point.explicit_bounds[:2] == (0.0005, 0.001)
         assert sum(1 for count in point.bucket_counts if count) >= 2
-        assert point.max >= 0.05
+        assert point.max == pytest.approx(0.06, abs=0.002)
 
 
 async def test_span_of_a_lost_lease_is_an_error(telemetry: Telemetry, locks: LockClient) -> None:

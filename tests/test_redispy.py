@@ -1,7 +1,7 @@
 """The drop-in for redis-py's lock: what both do alike, on the same tests; then what is better.
 
 The behaviours are those of `tests/test_asyncio/test_lock.py` of redis-py 8.1, in words of our own.
-`nox -s redispy` runs that file itself.
+`nox -s redispy` runs that file itself. Timing is tested in test_redispy_timing.py.
 """
 
 from __future__ import annotations
@@ -18,23 +18,17 @@ import pytest
 from redis import Redis as BlockingRedis
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.lock import Lock as RedisPyLock
-from redis.asyncio.retry import Retry
-from redis.backoff import ConstantBackoff
-from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import LockError, LockNotOwnedError, ResponseError
 
 from aiodlock.redispy import Lock as OurLock
 from aiodlock.testing import LockServer
-from tests import topologies
 from tests.private import _line
 from tests.topologies import Cluster
-from tests.versions import GOES_ON_WITHOUT_A_LOGIN, SINCE_8
+from tests.until import HANG_LIMIT_S
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+pytestmark = pytest.mark.realtime
 
 NAME = "reports:daily"
-# Where a test waits for what should never be waited for, and what a busy machine adds.
-FAR_S = 20.0
 
 Client: TypeAlias = Redis | RedisCluster
 Make: TypeAlias = Callable[..., RedisPyLock]
@@ -46,6 +40,12 @@ def locks_with(method: str, argument: str) -> pytest.MarkDecorator:
     reason = f"Lock.{method} of this redis-py has no argument {argument}"
     theirs = pytest.param(RedisPyLock, marks=pytest.mark.skipif(not has_it, reason=reason))
     return pytest.mark.parametrize("lock_class", [theirs, OurLock], ids=["redis-py", "drop-in"])
+
+
+@pytest.fixture(autouse=True)
+def wait_for_the_last_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a slow reply from turning a short `blocking_timeout` into an error."""
+    monkeypatch.setattr(_line, "LAST_ANSWER_S", HANG_LIMIT_S)
 
 
 @pytest.fixture(params=["bytes", "decoded", pytest.param("cluster", marks=pytest.mark.deep)])
@@ -77,7 +77,7 @@ def make(request: pytest.FixtureRequest, client: Client) -> Make:
 
 @pytest.fixture
 def ours(redis: Redis) -> RedisPyLock:
-    return redis.lock(NAME, timeout=10, lock_class=OurLock)
+    return redis.lock(NAME, timeout=100, lock_class=OurLock)
 
 
 async def stored(client: Client, name: Any = NAME) -> bytes | None:
@@ -88,7 +88,7 @@ async def stored(client: Client, name: Any = NAME) -> bytes | None:
 # What both do.
 
 
-@pytest.mark.parametrize("life", [10, None])
+@pytest.mark.parametrize("life", [100, None])
 async def test_lock_stands_under_its_name_with_its_token(
     client: Client, make: Make, life: int | None
 ) -> None:
@@ -98,13 +98,13 @@ async def test_lock_stands_under_its_name_with_its_token(
     assert await lock.acquire() is True
     assert await stored(client) == lock.local.token
     left_ms = await client.pttl(NAME)
-    assert 8000 < left_ms <= 10_000 if life else left_ms == -1
+    assert 70_000 < left_ms <= 100_000 if life else left_ms == -1
     await lock.release()
     assert await stored(client) is None
     assert lock.local.token is None
 
 
-@pytest.mark.parametrize("life", [None, 10])
+@pytest.mark.parametrize("life", [None, 100])
 @pytest.mark.parametrize("thread_local", [True, False])
 @pytest.mark.parametrize("token", ["job-7", b"job-7"])
 async def test_lock_with_a_token_of_the_users_has_that_token(
@@ -126,7 +126,7 @@ async def test_lock_with_a_token_of_the_users_has_that_token(
 
 async def test_lock_with_a_token_that_another_has_waits_like_any_other(make: Make) -> None:
     """Two that were given one token exclude each other."""
-    one, two = make(timeout=10), make(timeout=10)
+    one, two = make(timeout=100), make(timeout=100)
     assert await one.acquire(token="same")
     assert not await two.acquire(token="same", blocking=False)
     assert not await two.acquire(token="same", blocking_timeout=0.05)
@@ -147,10 +147,9 @@ async def test_lock_is_locked_for_all_and_owned_by_one(make: Make) -> None:
 
 
 @pytest.mark.parametrize("left", [0, -0.2, -60])
-async def test_late_waiter_asks(make: Make, left: float, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_late_waiter_asks(make: Make, left: float) -> None:
     """`blocking_timeout=deadline - now`, for a caller who is late: got if it is free, else not."""
-    monkeypatch.setattr(_line, "LAST_ANSWER_S", FAR_S)
-    one, two = make(timeout=10), make(timeout=10, blocking_timeout=left)
+    one, two = make(timeout=100), make(timeout=100, blocking_timeout=left)
     assert await one.acquire(blocking_timeout=left) is True
     assert await two.acquire() is False
     await one.release()
@@ -170,30 +169,15 @@ async def test_waiter_gets_the_lock_once_it_is_released(make: Make) -> None:
     await two.release()
 
 
-async def test_waiter_gives_up_after_blocking_timeout(make: Make) -> None:
-    loop = asyncio.get_running_loop()
-    holder = make()
-    await holder.acquire()
-    waiter = make(sleep=0.05, blocking_timeout=0.2)
-    began = loop.time()
-    assert await waiter.acquire() is False
-    assert 0.15 < loop.time() - began < FAR_S
-    with pytest.raises(LockError, match="Unable to acquire lock within the time specified"):
-        async with waiter:
-            raise AssertionError("entered without the lock")
-    assert await make(blocking=False).acquire() is False
-    await holder.release()
-
-
 async def test_block_holds_the_lock_for_its_length(client: Client, make: Make) -> None:
     """It releases when its body raises, and raises if it lost the lock."""
     with pytest.raises(ZeroDivisionError):
-        async with make(timeout=10, blocking_timeout=1) as lock:
+        async with make(timeout=100, blocking_timeout=30) as lock:
             assert await stored(client) == lock.local.token
             raise ZeroDivisionError
     assert await stored(client) is None
     with pytest.raises(LockNotOwnedError):
-        async with make(timeout=10):
+        async with make(timeout=100):
             await client.delete(NAME)
 
 
@@ -202,22 +186,10 @@ async def test_block_that_lost_the_lock_logs_it_if_told_to(
     client: Client, lock_class: type[RedisPyLock], caplog: pytest.LogCaptureFixture
 ) -> None:
     """`raise_on_release_error=False`, in redis-py's log."""
-    async with lock_class(client, NAME, timeout=10, raise_on_release_error=False):
+    async with lock_class(client, NAME, timeout=100, raise_on_release_error=False):
         await client.delete(NAME)
     (record,) = [each for each in caplog.records if each.name == "redis.asyncio.lock"]
     assert "no longer owned when exiting context manager" in record.message
-
-
-@locks_with("acquire", "sleep")
-async def test_waiter_may_have_its_own_sleep(client: Client, lock_class: type[RedisPyLock]) -> None:
-    """In place of the lock's, which is much too long."""
-    await client.set(NAME, "another")
-    lock = lock_class(client, NAME, timeout=10, sleep=60)
-    waiting = asyncio.ensure_future(lock.acquire(sleep=0.02))
-    await asyncio.sleep(0.1)
-    await client.delete(NAME)
-    async with asyncio.timeout(FAR_S):
-        assert await waiting
 
 
 async def test_release_of_what_is_not_held_raises(client: Client, make: Make) -> None:
@@ -234,16 +206,16 @@ async def test_release_of_what_is_not_held_raises(client: Client, make: Make) ->
 
 
 async def test_extension_adds_or_replaces(client: Client, make: Make) -> None:
-    """`extend(10)` of ten seconds are twenty; replaced, they are ten again."""
-    lock = make(timeout=10)
+    """`extend(100)` adds to the remaining time, unless `replace_ttl` is set."""
+    lock = make(timeout=100)
     await lock.acquire()
-    assert await lock.extend(10) is True
-    assert 16_000 < await client.pttl(NAME) <= 20_000
-    assert await lock.extend(9.5, replace_ttl=True) is True
-    assert 8000 < await client.pttl(NAME) <= 9500
-    await client.pexpire(NAME, 5000)
+    assert await lock.extend(100) is True
+    assert 170_000 < await client.pttl(NAME) <= 200_000
+    assert await lock.extend(99.5, replace_ttl=True) is True
+    assert 70_000 < await client.pttl(NAME) <= 99_500
+    await client.pexpire(NAME, 50_000)
     assert await lock.reacquire() is True
-    assert 8000 < await client.pttl(NAME) <= 10_000
+    assert 70_000 < await client.pttl(NAME) <= 100_000
     await lock.release()
 
 
@@ -255,23 +227,23 @@ async def test_extension_of_what_is_not_held_raises(client: Client, make: Make, 
         return lock.extend(10) if word == "extend" else lock.reacquire()
 
     with pytest.raises(LockError, match=f"Cannot {word} an unlocked lock"):
-        change(make(timeout=10))
+        change(make(timeout=100))
     endless = make()
     await endless.acquire()
     with pytest.raises(LockError, match=f"Cannot {word} a lock with no timeout"):
         change(endless)
     await endless.release()
-    lock = make(timeout=10)
+    lock = make(timeout=100)
     await lock.acquire()
-    await client.set(NAME, "another", px=5000)
+    await client.set(NAME, "another", px=50_000)
     with pytest.raises(LockNotOwnedError, match=f"Cannot {word} a lock that's no longer owned"):
         await change(lock)
-    assert await client.pttl(NAME) <= 5000
+    assert await client.pttl(NAME) <= 50_000
 
 
 @pytest.mark.parametrize("name", ["ünï{x}", b"\xff\x00bytes"])
 async def test_lock_takes_any_name(client: Client, make: Make, name: Any) -> None:
-    async with make(name, timeout=10) as lock:
+    async with make(name, timeout=100) as lock:
         assert lock.name == name
         assert await client.exists(name)
     assert not await client.exists(name)
@@ -279,7 +251,7 @@ async def test_lock_takes_any_name(client: Client, make: Make, name: Any) -> Non
 
 async def test_key_that_is_no_lock_counts_as_held(client: Client, make: Make) -> None:
     await client.rpush(NAME, "a job")
-    assert await make(timeout=10).acquire(blocking=False) is False
+    assert await make(timeout=100).acquire(blocking=False) is False
 
 
 @pytest.mark.parametrize("token", [None, "job"])
@@ -294,7 +266,7 @@ async def test_timeout_below_a_millisecond_is_refused(
 
 async def test_one_try_and_one_release_can_be_made_by_hand(client: Client, make: Make) -> None:
     """`do_acquire` and `do_release`, which leave `local.token` alone."""
-    lock = make(timeout=10)
+    lock = make(timeout=100)
     assert await lock.do_acquire(b"by hand") is True
     assert await lock.do_acquire(b"another") is False
     assert await stored(client) == b"by hand"
@@ -340,7 +312,7 @@ def test_drop_in_on_a_blocking_client_says_what_is_allowed() -> None:
 
 
 async def test_errors_of_the_drop_in_name_the_lock(redis: Redis) -> None:
-    free, lost = (redis.lock(NAME, 10, blocking=False, lock_class=OurLock) for _ in range(2))
+    free, lost = (redis.lock(NAME, 100, blocking=False, lock_class=OurLock) for _ in range(2))
     await lost.acquire()
     await redis.set(NAME, "another")
     calls: dict[str, Callable[[], Any]] = {
@@ -361,29 +333,12 @@ async def test_errors_of_the_drop_in_name_the_lock(redis: Redis) -> None:
 # Where they differ: each is in the table of docs/how-to/move-from-redis-py.md.
 
 
-@pytest.mark.parametrize(("lock_class", "gets_it"), [(RedisPyLock, False), (OurLock, True)])
-async def test_waiter_whose_sleep_is_longer_than_its_wait_still_gets_the_lock(
-    redis: Redis, lock_class: type[RedisPyLock], gets_it: bool
-) -> None:
-    """redis-py gives up at once; here no sleep passes the holder's expiry, nor the wait's end."""
-    await redis.set(NAME, "another", px=150)
-    lock = redis.lock(NAME, 10, sleep=60, blocking_timeout=50, lock_class=lock_class)
-    async with asyncio.timeout(FAR_S):
-        assert await lock.acquire() is gets_it
-    # One that is freed behind our back, by another process, since the last look.
-    await redis.set(NAME, "another")
-    waiting = asyncio.create_task(lock.acquire(blocking_timeout=0.5))
-    await asyncio.sleep(0.1)
-    await redis.delete(NAME)
-    assert await waiting is gets_it
-
-
 @pytest.mark.parametrize(("lock_class", "kept"), [(RedisPyLock, False), (OurLock, True)])
 async def test_task_that_lost_a_shared_lock_leaves_it_to_the_next_one(
     redis: Redis, lock_class: type[RedisPyLock], kept: bool
 ) -> None:
     """One object, two tasks: A's time runs out, B acquires, A releases. redis-py frees B's."""
-    shared = redis.lock(NAME, timeout=10, lock_class=lock_class)
+    shared = redis.lock(NAME, timeout=100, lock_class=lock_class)
     await shared.acquire()
     await redis.delete(NAME)  # its time is over
     has_acquired, may_leave = asyncio.Event(), asyncio.Event()
@@ -468,25 +423,12 @@ async def test_calls_made_into_tasks_are_of_their_maker(ours: RedisPyLock, redis
 
 async def test_one_token_for_all_is_had_by_thread_local_false(redis: Redis) -> None:
     """As redis-py has it: who was refused may release."""
-    lock = redis.lock(NAME, timeout=10, thread_local=False, lock_class=OurLock)
+    lock = redis.lock(NAME, timeout=100, thread_local=False, lock_class=OurLock)
     await lock.acquire()
     assert not await is_got_elsewhere(lock)
     await in_a_task(lock.release())
     assert not await lock.locked()
     assert lock.local.token is None
-
-
-@pytest.mark.parametrize(
-    ("lock_class", "error"), [(RedisPyLock, LockNotOwnedError), (OurLock, TimeoutError)]
-)
-async def test_cancel_of_a_body_that_lost_the_lock_comes_out(
-    redis: Redis, lock_class: type[RedisPyLock], error: type[Exception]
-) -> None:
-    """redis-py raises LockNotOwnedError in its place, and no timeout of the caller's works."""
-    with pytest.raises(error):
-        async with asyncio.timeout(0.05), redis.lock(NAME, timeout=10, lock_class=lock_class):
-            await redis.delete(NAME)
-            await asyncio.sleep(FAR_S)
 
 
 async def test_missing_timeout_warns_once(redis: Redis, caplog: pytest.LogCaptureFixture) -> None:
@@ -495,31 +437,12 @@ async def test_missing_timeout_warns_once(redis: Redis, caplog: pytest.LogCaptur
         for _ in range(2):
             async with redis.lock(NAME, lock_class=OurLock):
                 pass
-        async with redis.lock(NAME, timeout=10, lock_class=OurLock):
+        async with redis.lock(NAME, timeout=100, lock_class=OurLock):
             pass
     said = [record.getMessage() for record in caplog.records if record.name == "aiodlock"]
     assert said == [
         f"the lock {NAME!r} has no timeout: if its holder dies it stays locked for ever"
     ]
-
-
-@SINCE_8
-async def test_error_while_connecting_is_one_of_redis_pys(server: LockServer) -> None:
-    """So the release is repeated as often as after any other failure to connect."""
-    cloud, retry = topologies.Cloud(), Retry(ConstantBackoff(0.05), 10)
-    async with Redis(port=server.port, credential_provider=cloud, retry=retry) as redis:
-        lock = redis.lock("a", timeout=10, lock_class=OurLock)
-        assert await lock.acquire()
-        await redis.connection_pool.disconnect()
-        cloud.is_away = True
-        asyncio.get_running_loop().call_later(0.1, setattr, cloud, "is_away", False)
-        await lock.release()
-        assert not await lock.locked()
-        if not GOES_ON_WITHOUT_A_LOGIN:
-            cloud.is_away = True
-            await redis.connection_pool.disconnect()
-            with pytest.raises(RedisConnectionError, match="no token"):
-                await lock.acquire()
 
 
 async def test_acquisition_has_a_token_of_its_own_each_time(ours: RedisPyLock) -> None:

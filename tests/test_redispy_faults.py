@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 from redis.asyncio.lock import Lock as RedisPyLock
+from redis.asyncio.retry import Retry
+from redis.backoff import NoBackoff
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import LockError, LockNotOwnedError
 from redis.exceptions import TimeoutError as RedisTimeoutError
@@ -25,14 +27,10 @@ from tests.proxy import ChaosProxy
 from tests.steps import cancel_at_every_step
 from tests.until import until
 
-pytestmark = pytest.mark.deep
-
 NAME = "reports"
-FAR_S = 20.0
-# What a request may take on a busy machine before it counts as unanswered.
-PATIENT_S = 5.0
+TTL_S = 60.0
 
-OURS: dict[str, Any] = {"lock_class": OurLock, "timeout": FAR_S}
+OURS: dict[str, Any] = {"lock_class": OurLock, "timeout": TTL_S}
 ACQUISITIONS: list[dict[str, Any]] = [{}, {"timeout": None}, {"token": "job"}]
 
 
@@ -46,6 +44,13 @@ def options(more: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
 async def far(proxy: ChaosProxy) -> AsyncIterator[Redis]:
     async with Redis.from_url(proxy.url) as client:
         yield client
+
+
+def retrying_client(proxy: ChaosProxy) -> Redis:
+    """Return a client that resends a request after a reset, as `Redis()` does since version 6."""
+    return Redis(
+        port=proxy.port, retry=Retry(NoBackoff(), 3), retry_on_error=[RedisConnectionError]
+    )
 
 
 async def is_free(redis: Redis) -> bool:
@@ -71,7 +76,7 @@ async def nothing_runs_on() -> None:
     def of_ours() -> list[asyncio.Task[Any]]:
         return [task for task in asyncio.all_tasks() if task.get_name().startswith("aiodlock")]
 
-    await until(lambda: not of_ours(), limit_s=PATIENT_S)
+    await until(lambda: not of_ours(), limit_s=1)
 
 
 # Cancels.
@@ -152,15 +157,14 @@ async def test_cancel_with_a_server_that_does_not_answer_comes_out_within_a_seco
     far: Redis, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The clean-up goes on behind it."""
-    await far.ping()
+    await warmed(far.lock(NAME, **OURS))
     proxy.delay_replies(1.5, b"EVALSHA", n=1)
-    await redis.ping()
     acquiring = asyncio.create_task(far.lock(NAME, **OURS).acquire())
     await until(lambda: redis.exists(NAME))
     began = time.monotonic()
     await cancel(acquiring)
-    assert time.monotonic() - began < 1.5
-    await until(lambda: is_free(redis), limit_s=PATIENT_S)
+    assert time.monotonic() - began == pytest.approx(1, abs=0.001)
+    await until(lambda: is_free(redis), limit_s=1)
     await nothing_runs_on()
 
 
@@ -177,7 +181,7 @@ async def test_acquire_cancelled_while_its_reply_is_on_the_way_leaves_no_key(
     leaves_it: bool,
 ) -> None:
     """The server has done it, for a token of the user's by a second request, which settles it."""
-    lock = far.lock(NAME, FAR_S, lock_class=lock_class)
+    lock = far.lock(NAME, TTL_S, lock_class=lock_class)
     await warmed(lock)
     proxy.delay_replies(0.2, (_acquisition._SETTLE.digest if token else NAME).encode())
     acquiring = asyncio.create_task(lock.acquire(token=token))
@@ -211,8 +215,8 @@ async def test_call_cancelled_before_the_server_has_its_request_leaves_no_key(
 
 async def test_equal_token_is_left_alone(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
     """What it undoes is its claim."""
+    await warmed(far.lock(NAME, **OURS))
     await redis.set(NAME, "same")
-    await far.ping()
     proxy.drop_replies(2, b"EVAL", close=True)
     with pytest.raises(RedisConnectionError):
         await far.lock(NAME, **OURS).acquire(token="same")
@@ -223,6 +227,7 @@ async def test_equal_token_is_left_alone(far: Redis, proxy: ChaosProxy, redis: R
 # Lost replies.
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("more", ACQUISITIONS, ids=str)
 async def test_acquire_whose_replies_are_lost_one_by_one_has_the_lock(
     proxy: ChaosProxy, redis: Redis, more: dict[str, Any]
@@ -231,7 +236,7 @@ async def test_acquire_whose_replies_are_lost_one_by_one_has_the_lock(
     of_lock, of_acquire = options(more)
     for script in (_acquisition._CLAIM, _acquisition._SETTLE):
         # One that tries again by itself, as `Redis()` does, and one not.
-        for far in (Redis(port=proxy.port), Redis.from_url(proxy.url)):
+        for far in (retrying_client(proxy), Redis.from_url(proxy.url)):
             async with far:
                 lock = far.lock(NAME, **of_lock)
                 await warmed(lock)
@@ -246,12 +251,13 @@ async def test_acquire_whose_replies_are_lost_one_by_one_has_the_lock(
                 assert await is_free(redis)
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("lock_class", [RedisPyLock, OurLock])
 async def test_lost_replies(proxy: ChaosProxy, redis: Redis, lock_class: type[RedisPyLock]) -> None:
     """redis-py's lock locks itself out, and calls a lock lost that it has released."""
     is_ours = lock_class is OurLock
-    async with Redis(port=proxy.port) as far:
-        lock = far.lock(NAME, FAR_S, lock_class=lock_class)
+    async with retrying_client(proxy) as far:
+        lock = far.lock(NAME, TTL_S, lock_class=lock_class)
         await warmed(lock)
         proxy.drop_replies(1, NAME.encode(), close=True)
         assert await lock.acquire(blocking=False) is is_ours
@@ -270,7 +276,7 @@ async def test_acquire_without_answer_ends(far: Redis, proxy: ChaosProxy, redis:
     proxy.drop_replies(2, _acquisition._CLAIM.digest.encode(), close=True)
     with pytest.raises(RedisConnectionError):
         await lock.acquire()
-    await until(lambda: is_free(redis), limit_s=PATIENT_S)
+    await until(lambda: is_free(redis), limit_s=1)
     assert lock.local.token is None
 
 
@@ -287,7 +293,7 @@ async def test_wait_without_an_answer_ends(far: Redis, proxy: ChaosProxy, redis:
 
     await redis.set(NAME, "another")
     waiting = asyncio.create_task(lock.acquire())
-    await until(lambda: proxy.requests["EVALSHA"] > 10)
+    await asyncio.sleep(0.1)
     proxy.black_hole()
     assert await waiting is False
     proxy.heal()
@@ -305,7 +311,7 @@ async def test_waiters_hear_of_a_failure_together(proxy: ChaosProxy, redis: Redi
         await until(lambda: proxy.requests["EVALSHA"] > 2)
         proxy.black_hole()
         # One after the other it would be twice 0.5 s, and the same to undo it, for each.
-        done, _ = await asyncio.wait(waiting, timeout=2 * PATIENT_S)
+        done, _ = await asyncio.wait(waiting, timeout=4.1)
         assert len(done) == 20
         assert all(isinstance(task.exception(), RedisTimeoutError) for task in done)
         proxy.heal()
@@ -315,60 +321,31 @@ async def test_waiters_hear_of_a_failure_together(proxy: ChaosProxy, redis: Redi
 # Crowds.
 
 
-async def calls(redis: Redis, *commands: str) -> int:
-    stats = await redis.info("commandstats")
-    return sum(int(stats.get(f"cmdstat_{name}", {}).get("calls", 0)) for name in commands)
-
-
-@pytest.mark.parametrize("lock_class", [RedisPyLock, OurLock])
+@pytest.mark.parametrize(("lock_class", "pollers"), [(RedisPyLock, 20), (OurLock, 1)])
 async def test_waiting_tasks_ask_as_one(
-    redis: Redis, server: LockServer, lock_class: type[RedisPyLock]
+    far: Redis, proxy: ChaosProxy, redis: Redis, lock_class: type[RedisPyLock], pollers: int
 ) -> None:
     """One request for each `sleep`, whoever waits; of redis-py's lock each task has its own."""
     await redis.set(NAME, "another")
-    sleep = 0.1
-    async with Redis.from_url(server.url) as client:
-        await asyncio.gather(*(client.ping() for _ in range(100)))  # All are connected.
-        before, began = await calls(redis, "set", "evalsha", "eval"), time.monotonic()
-        locks = [client.lock(NAME, FAR_S, sleep, lock_class=lock_class) for _ in range(100)]
-        waiting = [asyncio.create_task(lock.acquire()) for lock in locks]
-        await asyncio.sleep(5 * sleep)
-        asked = await calls(redis, "set", "evalsha", "eval") - before
-        seconds = time.monotonic() - began
-        left = set(waiting)
-        async with asyncio.timeout(FAR_S):
-            while left:  # redis-py swallows a cancel now and then, on Python 3.11.
-                for task in left:
-                    task.cancel()
-                _, left = await asyncio.wait(left, timeout=0.1)
-    print(f"\n{lock_class.__module__}: {asked} requests of 100 waiters in {seconds:.2f} s")
-    # The scripts' own SET counts too; a first EVALSHA may be followed by an EVAL.
-    at_most = 2 * (2 + seconds / (0.9 * sleep))
-    assert (asked <= at_most) is (lock_class is OurLock)
+    locks = [far.lock(NAME, TTL_S, sleep=0.1, lock_class=lock_class) for _ in range(20)]
+    waiting = [asyncio.create_task(lock.acquire()) for lock in locks]
+    await asyncio.sleep(0.35)
+    assert proxy.requests["SET"] + proxy.requests["EVALSHA"] == 4 * pollers
+    await asyncio.gather(*map(cancel, waiting))
 
 
-async def test_hundred_tasks_take_turns_in_order(redis: Redis, server: LockServer) -> None:
-    turns, order = 5, []
-    sleep = 0.1
-    await redis.set(NAME, "another")
-    async with Redis.from_url(server.url) as client:
+async def test_hundred_tasks_take_turns_in_order(far: Redis, proxy: ChaosProxy) -> None:
+    turns, order = 2, []
 
-        async def take_turns(number: int) -> None:
-            lock = client.lock(NAME, sleep=sleep, **OURS)
-            for _ in range(turns):
-                async with lock:
-                    order.append(number)
+    async def take_turns(number: int) -> None:
+        lock = far.lock(NAME, **OURS)
+        for _ in range(turns):
+            async with lock:
+                order.append(number)
 
-        before, began = await calls(redis, "evalsha"), time.monotonic()
-        tasks = [asyncio.create_task(take_turns(number)) for number in range(100)]
-        await asyncio.sleep(0)
-        await redis.delete(NAME)
-        await asyncio.gather(*tasks)
-        asked, seconds = await calls(redis, "evalsha") - before, time.monotonic() - began
+    await asyncio.gather(*map(take_turns, range(100)))
     assert order == [*range(100)] * turns
-    print(f"\n{asked / len(order):.2f} requests for each of {len(order)} turns")
-    # Each poll may be followed by a second one, where a release came in between.
-    assert asked <= 2 * len(order) + 2 * (1 + seconds / (0.9 * sleep))
+    assert proxy.requests["EVALSHA"] == 2 * len(order)  # One to acquire, one to release.
 
 
 async def test_waiter_that_leaves_makes_room_for_the_next(redis: Redis) -> None:
@@ -383,7 +360,7 @@ async def test_waiter_that_leaves_makes_room_for_the_next(redis: Redis) -> None:
     assert await second is False
     await cancel(first)
     await redis.delete(NAME)
-    async with asyncio.timeout(FAR_S):
+    async with asyncio.timeout(0.025):
         assert await third
     assert await redis.get(NAME) == locks[2].local.token.decode()
 
@@ -397,7 +374,7 @@ async def test_impatient_waiter_behind_a_patient_one_sets_the_pace(redis: Redis)
     second = asyncio.create_task(impatient.acquire())
     await asyncio.sleep(0.1)
     await redis.delete(NAME)
-    async with asyncio.timeout(FAR_S):
+    async with asyncio.timeout(0.025):
         assert await first
         await asyncio.create_task(patient.release())
         assert await second
@@ -410,7 +387,7 @@ async def test_waiter_keeps_its_pace_however_many_come_behind_it(redis: Redis) -
     await asyncio.sleep(0.05)
     await redis.delete(NAME)
     behind = []
-    async with asyncio.timeout(PATIENT_S):
+    async with asyncio.timeout(0.2):
         while not first.done():
             lock = redis.lock(NAME, sleep=0.2, **OURS)
             behind.append(asyncio.create_task(lock.acquire()))
@@ -429,7 +406,7 @@ async def test_waiter_asks_when_the_time_of_the_one_before_it_is_over(redis: Red
     waiting = [asyncio.create_task(lock.acquire()) for lock in (before, behind)]
     await asyncio.sleep(0.05)
     await holder.release()
-    async with asyncio.timeout(FAR_S):
+    async with asyncio.timeout(0.305):
         assert await asyncio.gather(*waiting) == [True, True]
 
 
@@ -441,7 +418,7 @@ async def test_waiter_that_was_told_and_is_cancelled_tells_the_next(redis: Redis
     await asyncio.sleep(0.1)
     await holder.release()
     waiting[0].cancel()
-    async with asyncio.timeout(FAR_S):
+    async with asyncio.timeout(0.005):
         assert await waiting[1]
     assert waiting[0].cancelled()
 
@@ -458,10 +435,10 @@ async def test_tasks_that_hand_it_on_among_themselves_leave_gaps_for_others(redi
         while sum(pause >= sleep for pause in pauses) < 5:
             async with lock:
                 pauses.append(loop.time() - freed_at if freed_at else 0.0)
-                await asyncio.sleep(0.005)
+                await asyncio.sleep(0.03)
             freed_at = loop.time()
 
-    async with asyncio.timeout(FAR_S):
+    async with asyncio.timeout(6):  # Five runs of ten sleeps, each followed by a gap.
         await asyncio.gather(*(take_turns() for _ in range(3)))
 
 
@@ -478,7 +455,8 @@ async def test_old_instance_elsewhere_gets_its_turns(redis: Redis, server: LockS
     tasks = [asyncio.create_task(take_turns()) for _ in range(3)]
     async with Redis.from_url(server.url) as elsewhere:
         for _ in range(3):
-            async with elsewhere.lock(NAME, FAR_S, sleep=0.05, blocking_timeout=FAR_S):
+            await asyncio.sleep(0.1)  # The local tasks have taken the lock back.
+            async with elsewhere.lock(NAME, TTL_S, sleep=0.05, blocking_timeout=0.6):
                 pass
     stop = True
     await asyncio.gather(*tasks)
@@ -492,6 +470,7 @@ async def test_line_is_gone_with_its_last_waiter(redis: Redis) -> None:
     assert not _lock._lines_of(asyncio.get_running_loop(), redis)
 
 
+@pytest.mark.deep
 async def test_old_and_new_instances_in_several_processes_never_overlap(
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -23,13 +23,10 @@ from starlette.middleware.base import BaseHTTPMiddleware, RequestResponseEndpoin
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from aiodlock import LockClient
+from aiodlock import Lease, LockClient
 from aiodlock.fastapi import install
 from aiodlock.testing import LockServer
-from tests.until import until
-
-REQUEST_LIMIT_S = 10.0
-START_LIMIT_S = 30.0
+from tests.until import HANG_LIMIT_S, until
 
 
 def an_app(locks: LockClient, **options: Any) -> FastAPI:
@@ -72,7 +69,9 @@ class Site:
 async def serving(app: FastAPI, **config: Any) -> AsyncIterator[Site]:
     """*app* behind a real uvicorn for the length of a block; *config* is uvicorn's."""
     # Without a log_config of its own, what it logs reaches the tests by the root logger.
-    server = uvicorn.Server(uvicorn.Config(app, port=0, log_config=None, **config))
+    server = uvicorn.Server(
+        uvicorn.Config(app, port=0, log_config=None, timeout_keep_alive=60, **config)
+    )
     running = asyncio.create_task(server.serve())
     try:
         await until(lambda: server.started or running.done())
@@ -81,7 +80,7 @@ async def serving(app: FastAPI, **config: Any) -> AsyncIterator[Site]:
         async with httpx2.AsyncClient(
             verify=False,  # No TLS here; reading the authorities takes 0.1 s.
             base_url=url,
-            timeout=REQUEST_LIMIT_S,
+            timeout=HANG_LIMIT_S,
             trust_env=False,
         ) as client:
             yield Site(client, server)
@@ -96,6 +95,7 @@ class Work:
     def __init__(self) -> None:
         self.begun: list[str] = []
         self.cancelled: list[str] = []
+        self.leases: list[Lease] = []
         self.gate = asyncio.Event()
 
     async def __call__(self, what: str) -> None:
@@ -156,14 +156,14 @@ class Uvicorn:
             self.process = await asyncio.create_subprocess_exec(
                 sys.executable,
                 *("-m", "uvicorn", "tests.web_app:app", "--log-level", "error"),
-                *("--fd", str(listener.fileno())),
+                *("--fd", str(listener.fileno()), "--timeout-keep-alive", "60"),
                 env=self._environment,
                 pass_fds=[listener.fileno()],
             )
             url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-        self.client = httpx2.AsyncClient(base_url=url, trust_env=False, timeout=REQUEST_LIMIT_S)
+        self.client = httpx2.AsyncClient(base_url=url, trust_env=False, timeout=HANG_LIMIT_S)
         try:
-            await until(self._answers, START_LIMIT_S)
+            await until(self._answers)
         except BaseException:
             self.process.kill()
             raise
@@ -198,7 +198,7 @@ class Uvicorn:
             return False
 
     async def _dies(self) -> bool:
-        await asyncio.wait_for(self.process.wait(), 1)
+        await asyncio.wait_for(self.process.wait(), HANG_LIMIT_S)
         return True
 
 

@@ -14,8 +14,7 @@ from aiodlock import Lease, LockClient
 from aiodlock.fastapi import Locked
 from tests.web import an_app
 
-# How long a killed process still holds; far more than a busy machine lets the other stand still.
-TTL_S = 1.5
+TTL_S = 6.0  # The test waits this long for the locks of the killed process.
 WORK_S = 0.01
 
 app = an_app(LockClient.from_url(os.environ["LOCK_SERVER"], ttl=TTL_S))
@@ -42,7 +41,7 @@ async def pid() -> int:
 @app.post("/wait/{invoice_id}")
 async def wait(
     invoice_id: int,
-    lease: Annotated[Lease, Locked("invoice:{invoice_id}", wait_timeout=8)],
+    lease: Annotated[Lease, Locked("invoice:{invoice_id}", wait_timeout=30)],
     work_s: float = WORK_S,
 ) -> None:
     await _work(invoice_id, lease.fencing_token, work_s)

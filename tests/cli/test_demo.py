@@ -14,7 +14,7 @@ import pytest
 from redis import Redis as BlockingRedis
 
 from aiodlock.testing import LockServer
-from tests.operators import PROGRAM, Terminal
+from tests.operators import PROGRAM, Terminal, code_of_main
 from tests.private import (
     NS_PER_S,
     Interval,
@@ -25,8 +25,6 @@ from tests.private import (
 )
 from tests.runs import is_alive
 from tests.until import until
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
 
 
 def stay(enter: float, leave: float, token: int | None = None, *, killed: bool = False) -> Interval:
@@ -102,15 +100,20 @@ def test_run_is_as_promised_if_only_the_locks_made_by_hand_fail(
         (("demo",), 69, "AIODLOCK_SERVER"),
     ],
 )
-def test_demo_that_cannot_begin_says_why(argv: tuple[str, ...], code: int, words: str) -> None:
+def test_demo_that_cannot_begin_says_why(
+    argv: tuple[str, ...],
+    code: int,
+    words: str,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A sentence, no traceback."""
-    environment = os.environ | {"AIODLOCK_SERVER": "/nowhere/redis-server"}
-    done = subprocess.run(
-        [*PROGRAM, *argv], capture_output=True, text=True, check=False, env=environment
-    )
-    assert (done.returncode, done.stdout) == (code, "")
-    assert words in done.stderr
-    assert "Traceback" not in done.stderr
+    monkeypatch.setenv("AIODLOCK_SERVER", "/nowhere/redis-server")
+    assert code_of_main(*argv) == code
+    out, err = capsys.readouterr()
+    assert out == ""
+    assert words in err
+    assert "Traceback" not in err
 
 
 @pytest.mark.deep
@@ -153,7 +156,7 @@ async def test_demo_that_is_ended_leaves_nothing(
         assert len(session(demo.process.pid)) == 6  # With the server and four workers.
         end(demo)
         assert await demo.ended() == code
-        await until(lambda: not session(demo.process.pid), 20)
+        await until(lambda: not session(demo.process.pid))
         assert "Traceback" not in demo.seen
         assert words in demo.seen
     assert code < 0 or list(tmp_path.iterdir()) == []  # noqa: ASYNC240
@@ -168,7 +171,7 @@ def test_demo_whose_reader_goes_away_ends_quietly() -> None:
         assert process.stderr is not None
         process.stdout.readline()
         process.stdout.close()
-        assert (process.wait(timeout=20), process.stderr.read()) == (141, "")
+        assert (process.wait(), process.stderr.read()) == (141, "")
 
 
 def session(leader: int) -> list[int]:

@@ -25,7 +25,7 @@ from tests.operators import LIMIT_S, Operator, waiting
 from tests.private import Holding, Look, Standing, _keys, glob_of, name_of, pause_s
 from tests.until import until
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+pytestmark = pytest.mark.realtime
 
 OPERATOR_PERMISSIONS = (
     "~aiodlock:*",
@@ -45,7 +45,7 @@ async def queue(redis: Redis) -> ByHand:
     """One holds `name`, another waits for it; neither does anything by itself."""
     world = ByHand(redis)
     await world.granted(A)
-    await world.refused(B)
+    await world.refused(B, alive_ms=60_000)
     return world
 
 
@@ -158,7 +158,7 @@ async def test_ls_of_a_large_keyspace_asks_by_scan_and_changes_nothing(
 ) -> None:
     """One SCAN for each 1000 keys, never KEYS, and no command that writes."""
     await redis.eval("for n = 1, 100000 do redis.call('SET', 'other:' .. n, n) end", 0)
-    async with locks.lock("a"):
+    async with locks.lock("a", auto_extend=False):
         await redis.config_resetstat()
         told = await operator("ls", "--json")
         stats = await redis.info("commandstats")
@@ -282,9 +282,9 @@ async def test_show_of_a_free_or_kept_name_says_why(operator: Operator, locks: L
 async def test_ticket_that_waits_is_seen_and_broken(operator: Operator, locks: LockClient) -> None:
     """By who gave it, and until when it is good; nobody can adopt it from the screen."""
     async with locks.lock("job") as lease:
-        ticket = await lease.hand_over(within=30)
+        ticket = await lease.hand_over(within=3600 + 50)
     listed, told = await operator("ls"), await operator("show", "job")
-    assert re.search(r"job +ticket +\S+ +(30|29)", listed.out)
+    assert re.search(r"job +ticket +\S+ +1 h 0 min", listed.out)
     assert "who has handed it over; its ticket waits to be adopted" in told.out
     found = (await operator("show", "job", "--json")).json
     assert (found["kind"], found["holder"]) == ("ticket", lease.holder)
@@ -333,8 +333,8 @@ async def test_wait_for_a_held_name_ends_in_time(operator: Operator, locks: Lock
 async def test_wait_ends_when_the_name_is_released(operator: Operator, locks: LockClient) -> None:
     """Long before its ttl is over."""
     lease = await locks.lock("a", ttl=3600).acquire()
-    told = asyncio.create_task(operator("wait", "a", "--wait", "20"))
-    await asyncio.sleep(0.2)  # A release that comes first is well, too.
+    told = asyncio.create_task(operator("wait", "a", "--wait", "30"))
+    await until(lambda: "waiting for" in operator.heard())
     await lease.release()
     assert (await told).code == 0
 
@@ -354,7 +354,7 @@ async def test_wait_over_an_outage_goes_on(
 ) -> None:
     """Who does not answer is asked again; here it comes back empty."""
     await redis.set("aiodlock:{a}", "x", px=60_000)
-    waiting = asyncio.create_task(operator("wait", "a", "-v", "--wait", "20"))
+    waiting = asyncio.create_task(operator("wait", "a", "-v", "--wait", "30"))
     await until(lambda: "waiting for" in operator.heard(), LIMIT_S)
     server.kill()
     await until(lambda: "asking again" in caplog.text, LIMIT_S)
@@ -488,7 +488,7 @@ async def test_break_shows_some_of_many_waiters(operator: Operator, redis: Redis
     world = ByHand(redis)
     await world.granted(A)
     for number in range(7):
-        await world.refused(f"{OTHER}:{number + 1}")
+        await world.refused(f"{OTHER}:{number + 1}", alive_ms=60_000)
     told, shown = await operator("break", "name", "--yes"), await operator("show", "name")
     assert (told.err.count(OTHER), "and 2 more" in told.err) == (5 + 1, True)  # One has it now.
     assert shown.out.count(OTHER) == 1 + 6

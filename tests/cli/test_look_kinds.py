@@ -13,7 +13,7 @@ from tests.conftest import MakeClient
 from tests.operators import LIMIT_S, Operator, waiting
 from tests.quorums import Nodes
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+pytestmark = pytest.mark.realtime
 
 
 async def test_ls_tells_how_many_hold_a_name(operator: Operator, locks: LockClient) -> None:
@@ -100,7 +100,7 @@ async def test_operator_of_a_quorum_sees_and_breaks_its_readers(
     at = [word for url in urls for word in ("--url", url)]
     async with LockClient.quorum(urls) as locks:
         lock = locks.reader("doc", auto_extend=False)
-        readers = [await lock.acquire(wait_timeout=5) for _ in range(2)]
+        readers = [await lock.acquire() for _ in range(2)]
         told = await operator("show", "doc", "--json", *at)
         assert {each["fencing_token"] for each in told.json["holders"]} == {
             lease.fencing_token for lease in readers
