@@ -37,7 +37,6 @@ class Refusal(NamedTuple):
     ttl_left_ms: int
     place: int
     waiters: int
-    last_fencing_token: int
 
 
 class State(NamedTuple):

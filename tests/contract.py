@@ -36,7 +36,6 @@ from aiodlock import (
     LockTimeout,
     LostReason,
 )
-from tests.holders import begin_to_hear
 from tests.private import Acquisition, Refused, _client, _clock, _names, hold_of
 from tests.steps import Mode, cancel_at_every_step
 from tests.timing import RESOLUTION_S, assert_elapsed, frequent_renewals, is_virtual, poll_interval
@@ -574,7 +573,7 @@ async def a_lease_is_bounded_by_max_hold(world: World) -> None:
 
 
 @timed_rule
-async def a_lease_handed_over_is_extended_beyond_its_short_start(world: World) -> None:
+async def a_lease_is_extended_with_or_without_waiting(world: World) -> None:
     """The watchdog keeps a lease beyond its TTL, whether or not the holder had to wait for it."""
     ours, others = await two(world)
     ttl = 0.3 if is_virtual() else 3.0
@@ -591,18 +590,20 @@ async def a_lease_handed_over_is_extended_beyond_its_short_start(world: World) -
 
 
 @rule
-async def a_lease_handed_over_without_a_watchdog_has_its_whole_ttl(world: World) -> None:
-    """Nothing will extend it, so it is confirmed before the body begins."""
+async def a_lease_has_its_full_ttl_after_waiting(world: World) -> None:
+    """On the client and on the server, whichever client released the lock."""
     ours, others = await two(world)
-    await begin_to_hear(others)
-    holder = await ours.lock("a").acquire(wait_timeout=5)
-    lock = others.lock("a", ttl=30, auto_extend=False)
-    waiting = asyncio.create_task(lock.acquire(wait_timeout=20))
-    await until(lambda: waiters(ours, 1))
-    await holder.release()
-    async with await waiting as lease:
-        assert lease.remaining > 20
-        assert await world.life_s("a") > 20
+    lease = await ours.lock("a", ttl=30).acquire()
+    for locks, auto_extend in ((others, True), (ours, False), (others, True), (others, True)):
+        waiting = asyncio.create_task(locks.lock("a", ttl=30, auto_extend=auto_extend).acquire())
+        await until(lambda: waiters(ours, 1))
+        released_at = _clock.now()
+        await lease.release()
+        lease = await waiting
+        # An unconfirmed hand-off would last 6 s at most.
+        assert hold_of(lease).deadline > released_at + 25
+        assert await world.life_s("a") + _clock.now() > released_at + 25
+    await lease.release()
 
 
 # Loss.

@@ -175,7 +175,7 @@ class Model:
                 raise ServerError("WRONGTYPE The name is locked as something else")
             else:
                 value = name.hand_over(head, head_left_ms)
-                name.tell(inboxes, head, value)
+                name.tell(inboxes, head)
         if alive_ms:
             name.enqueue(token, is_queued=is_queued)
         name.keep_lives(SIDE_KEYS_MS)
@@ -216,7 +216,7 @@ class Model:
             return reply
         value = name.hand_over(head, head_left_ms)
         if _client_id(head) != client_id:
-            name.tell(inboxes, head, value)
+            name.tell(inboxes, head)
         return [1 if ours else 2, value]
 
     def _retire(self, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
@@ -298,7 +298,7 @@ class Model:
         name, token, ttl_ms, ticket = _Name(self, keys), args[0], int(args[1]), args[4]
         value = name.value()
         if value is None:
-            return [0, b"", 0, -1, 0, 0]
+            return [0, b"", 0, -1, 0]
         if value != ticket or name.has_tombstone(token):
             return self._acquire(keys, args[:4])
         fencing_token = name._next_fencing_token()  # Who adopts never waits.
@@ -323,7 +323,7 @@ class Model:
         self.drop(lock)
         self.drop(queue)
         for waiter in waiters:
-            self.publish(inboxes + _client_id(waiter), b"%s/0 %s" % (waiter, lock))
+            self.publish(inboxes + _client_id(waiter), waiter)
         return [1, None]
 
     # The server's own commands, as far as the scripts need them.
@@ -473,15 +473,15 @@ class _Name:
         assert value is not None
         return value
 
-    def tell(self, inboxes: bytes, head: bytes, value: bytes) -> None:
+    def tell(self, inboxes: bytes, head: bytes) -> None:
         """A refused message is one that is lost: the head finds out when it polls."""
-        self._server.publish(inboxes + _client_id(head), b"%s %s" % (value, self.lock))
+        self._server.publish(inboxes + _client_id(head), head)
 
     def wake_newest(self, inboxes: bytes) -> None:
-        """The waiter that came last polls at once: nobody takes the fencing token 0 for a grant."""
+        """The waiter that came last polls at once."""
         newest = self._server.members(self.queue).last()
         if newest is not None:
-            self.tell(inboxes, newest, newest + b"/0")
+            self.tell(inboxes, newest)
 
     def confirm(self, token: bytes, value: bytes, ttl_ms: int) -> Reply:
         """It is *token*'s already, perhaps without its knowing."""
@@ -503,10 +503,8 @@ class _Name:
     def refusal(self, token: bytes, value: bytes) -> Reply:
         waiters = self._server.members(self.queue)
         place = waiters.rank(token) if token in waiters.scores else -1
-        last = self.last_fencing_token()
-        last = last if last > 0 else self._server.now_us
         left_ms = self._server.ttl_left_ms(self.lock)
-        return [0, value, left_ms, place, len(waiters), int(last)]
+        return [0, value, left_ms, place, len(waiters)]
 
     def _next_fencing_token(self) -> int:
         fencing_token = int(max(self.last_fencing_token() + 1, self._server.now_us))

@@ -44,7 +44,6 @@ from aiodlock._stores.redis.connection import link as _mux
 from aiodlock._stores.redis.connection.inbox import Inbox
 from aiodlock._stores.redis.connection.link import Link
 from aiodlock._stores.redis.connection.wire import Script, digest, pack, with_includes
-from aiodlock._stores.redis.handoff import Recipient
 from aiodlock._stores.redis.quorum.ballot import Ballot, Part
 from aiodlock._stores.redis.quorum.round import _GRACE_S, Outcome, Round, Tally
 from aiodlock._stores.redis.quorum.store import QuorumStore

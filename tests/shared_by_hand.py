@@ -44,7 +44,7 @@ class SharedByHand(Hand):
         """Whether it held, and which of the client's own waiters entered."""
         args = token, how, self._inboxes, client_id
         reply = await self._call("share_release", self.all_keys, *args)
-        return bool(reply[0]), [value.partition("/")[0] for value in reply[1:]]
+        return bool(reply[0]), reply[1:]
 
     async def extend(self, token: str, fencing_token: int, *, ttl_ms: int = 30_000) -> int | None:
         """The ms left; None: that grant does not stand."""

@@ -102,9 +102,9 @@ class SharedModel(Model):
         entered = name.let_in(inboxes, own_client_id=client_id, own_life_ms=0)
         name.note_strictest(has_entered=bool(entered))
         told = [member for member in entered if _client_id(member) == client_id]
-        reply: Reply = [int(was_ours), *(b"%s/%d" % (member, entered[member]) for member in told)]
+        reply: Reply = [int(was_ours), *told]
         if woken := name.wake_newest_if_cut(inboxes, own_client_id=client_id):
-            reply.append(woken + b"/0")
+            reply.append(woken)
         return reply
 
     def _share_discard(self, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
@@ -354,7 +354,7 @@ class _Shared(_Name):
                 return entered
             entered[head] = self.enter(head, own_life_ms if head == self.token else left_ms)
             if head != self.token and _client_id(head) != own_client_id:
-                self.tell(inboxes, head, b"%s/%d" % (head, entered[head]))
+                self.tell(inboxes, head)
         self.is_cut = True
         return entered
 
@@ -378,13 +378,11 @@ class _Shared(_Name):
     def refusal_of_many(self, token: bytes) -> Reply:
         waiters = self._server.members(self.queue)
         place = waiters.rank(token) if token in waiters.scores else -1
-        last = self.last_fencing_token()
-        last = last if last > 0 else self._server.now_us
         value, left_ms = b"", -2
         for member, end_ms in () if self.is_cut else self._server.members(self.lock):
             value, left_ms = self.value_of(member), int(end_ms) - self._server.now_ms
             break
-        return [0, value, left_ms, place, len(waiters), int(last)]
+        return [0, value, left_ms, place, len(waiters)]
 
     def _keep_holders(self, life_ms: int) -> None:
         for key in (self.lock, self.grants):

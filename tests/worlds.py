@@ -48,7 +48,6 @@ NO_QUEUE: Final = dict.fromkeys(
         "a_waiter_who_died_is_passed_over",
         "those_who_poll_are_served_in_their_turn",
         "a_release_hands_over_to_the_first_waiter",
-        "a_lease_handed_over_without_a_watchdog_has_its_whole_ttl",
         "a_lease_goes_on_with_its_ticket",
         "one_run_serves_all_who_call",
     ],

@@ -72,6 +72,8 @@ class Hold:
     # What most grants never change stands here, and costs them nothing.
     is_gone = False
     """Whether nothing of it is left that we could remove."""
+    has_waited = False
+    """Whether acquiring the lease took more than one attempt."""
     due_step: int | None = None
     """When its watchdog is to wake, while it rests."""
     lease: weakref.ref[object] | None = None
@@ -102,7 +104,7 @@ class Hold:
         self.cancels_blocks = options.on_lost == "cancel"
         self.loop = keeper.loop
         if options.hold_at_least is not None:
-            # Counted from now, not from the request: a hand-off may come long after its request.
+            # Count from now, not from the request: the reply may have been slow.
             self._keep_until = clock.now() + options.hold_at_least
         if observed is not None:
             self.validity.observed = observed

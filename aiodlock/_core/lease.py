@@ -83,8 +83,7 @@ class Lease:
         """Return if it is held for *min_left* seconds more.
 
         Call it before what cannot be undone. No I/O: the clock decides, so it is right even when
-        the event loop stood still. A lease got by hand-off starts with 2 to 6 s (a third to the
-        whole of max(ttl, 1) where the ttl is under 6 s); `await extend()` first if you need more.
+        the event loop stood still.
 
         Args:
             min_left: Seconds, at least 0.

@@ -63,6 +63,8 @@ class Session:
                 raise closed_error(name)
             self.store.delist(wait.acquisition.token)
             hold = Hold(self, wait.acquisition, options, granted, observed)
+            if wait.has_waited:
+                hold.has_waited = True
             self._holds[name] = (*self._holds.get(name, ()), hold)
             self._watchdogs.watch(hold)
             return kind.lease(hold)

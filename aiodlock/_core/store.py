@@ -220,13 +220,6 @@ class NoMajority(NoAnswer):
 class Waiter(Protocol):
     """Who is to be woken."""
 
-    def grant(self, granted: Granted) -> None:
-        """It holds the lock now; the grant may be shorter than its ttl.
-
-        Never by a message that may be old or false, nor while a poll of it is under way: the answer
-        may be newer.
-        """
-
     def poke(self) -> None:
         """Something changed: poll."""
 

@@ -50,10 +50,7 @@ class Ticket(NamedTuple):
         return int(self.value.rpartition("/")[2])
 
     def adopter(self, holder: str, number: int) -> str:
-        """An owner token by which `is_adopted_by` knows whoever adopted it.
-
-        It never waits, so no message is trusted for its sake, and fewer digits may be secret.
-        """
+        """An owner token by which `is_adopted_by` knows whoever adopted it."""
         return f"{holder}:{self._mark}{number % 10**10:010}"
 
     def is_adopted_by(self, standing: str) -> bool:

@@ -1,11 +1,11 @@
 """Acquiring: one try after the other, until the lock is granted or the wait is over.
 
 How to think about it: every wait is the same loop: ask, then sleep. What differs is what may end
-the sleep. In a queue (`QueuedWait`) it is the release of the holder, which makes the first waiter
-the holder and tells it so. The message is only news: each poll asks again whether the lock is ours
-already, so a lost one costs a pause, not the lock. Without a queue (`RetryingWait`, on a quorum)
-nothing is told; each try is an acquisition of its own, and is given back before the next, for two
-who split the votes would keep each other out.
+the sleep. In a queue (`QueuedWait`), a release reserves the lock for the first waiter for a few
+seconds and wakes it. The waiter's next poll confirms the grant and sets the full TTL. Only the
+reply to a poll grants a lease, so a lost, late or forged wake-up cannot create a second holder.
+Without a queue (`RetryingWait`, on a quorum) there are no wake-ups. Each attempt is a separate
+acquisition and is released before the next, or two clients that split the votes would deadlock.
 
 A wait ends by its `wait_timeout`, or, without one, when no server answered for 30 s. The last try
 is made at the end, not before it: so a lock that becomes free in time is got.
@@ -91,6 +91,7 @@ class Waiting:
     """One acquisition until it is granted or given up: its end, its patience, and what it tells."""
 
     # What most acquisitions never change stands here, and costs them nothing.
+    has_waited = False  # The first attempt did not get the lock.
     _is_closed = False
     _is_poked = False  # Something changed: ask at once.
     _wake: asyncio.Future[None] | None = None
@@ -138,7 +139,7 @@ class Waiting:
                 answer = await self._ask(asked_at)
             except NoAnswer as error:
                 answer = error
-            if granted := self._hear(answer, asked_at) or self._take_grant():
+            if granted := self._hear(answer, asked_at):
                 return granted
             # Without an end, an answer makes the wait go on, however long the silence was.
             if is_last and (self._ends_at < math.inf or self._is_over()):
@@ -149,9 +150,8 @@ class Waiting:
             ):
                 raise self._gave_up()
             self._raise_if_closed()
+            self.has_waited = True
             await self._rest()
-            if granted := self._take_grant():
-                return granted
             is_last = self._is_over()
 
     def _enlist(self) -> None:
@@ -191,10 +191,6 @@ class Waiting:
     def _begin_to_wait(self, refused: Refused) -> None:
         """It was refused for the first time."""
         self._host.check_wait(self, refused.value)
-
-    def _take_grant(self) -> Granted | None:
-        """What was handed over meanwhile."""
-        return None
 
     def _pause(self) -> float:
         """Seconds until the next try."""
@@ -274,18 +270,10 @@ class QueuedWait(Waiting):
     """Waits in the queue: polls until it is handed the lock, or takes it in its turn."""
 
     _store: QueueStore
-    _granted: Granted | None = None  # By hand-off.
     _pauses = 0
 
-    # What wakes it (the store calls these where messages and replies are read).
-
-    def grant(self, granted: Granted) -> None:
-        self._granted = granted
-        self._rouse()
-
     def poke(self) -> None:
-        if self._granted is not None:
-            return
+        """Poll now, or right after the poll in flight, whose reply may predate this wake-up."""
         self._is_poked = True
         # Trouble has its own pace: a server that drops every connection must not be stormed.
         if self._failures == 0:
@@ -299,17 +287,6 @@ class QueuedWait(Waiting):
         super()._begin_to_wait(refused)
         if self._options.retry is None:
             self._store.listen(self.acquisition.token)
-
-    def _take_grant(self) -> Granted | None:
-        """What was handed over, if there is time to extend it; else a poll makes it longer."""
-        granted, self._granted = self._granted, None
-        if granted is None:
-            return None
-        least_s = clock.poll_interval(self._lives.alive_s)
-        if self._options.auto_extend and granted.deadline - clock.now() >= least_s:
-            return granted
-        self._is_poked = True
-        return None
 
     def _pause(self) -> float:
         """Seconds until the next poll, unless something wakes us."""
@@ -334,9 +311,7 @@ class QueuedWait(Waiting):
 
     @property
     def _is_woken(self) -> bool:
-        return (
-            self._granted is not None or self._is_closed or (self._is_poked and not self._failures)
-        )
+        return self._is_closed or (self._is_poked and not self._failures)
 
 
 class RetryingWait(Waiting):

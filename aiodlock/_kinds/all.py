@@ -30,6 +30,9 @@ class AllLocks:
 
     Entering makes the server calls of `Lock.acquire`, and raises what it does, for the name that
     was not got; none is held then. `LeaseLostError` if one is lost while the next is waited for.
+    After a wait, the leases acquired before it are extended to their full TTL, with the requests
+    and errors of `Lease.extend`; `wait_timeout` does not limit those requests.
+
     Leaving releases all at once, and raises as a lock's block does, `LeaseLostError` for the first
     name that was lost, with the others in its notes.
 
@@ -65,6 +68,7 @@ class AllLocks:
                 leases[lock.name] = lease
                 hold_of(lease).enter(block)
             got = AllLeases(leases)
+            await _refresh_after_waiting(list(leases.values()))
             got.check()
         except BaseException as error:
             await _give_back(block, [hold_of(lease) for lease in leases.values()], error)
@@ -185,6 +189,13 @@ class AllLeases(Mapping[str, Lease]):
 
     def __repr__(self) -> str:
         return f"<AllLeases {list(self._leases.values())!r}>"
+
+
+async def _refresh_after_waiting(leases: Sequence[Lease]) -> None:
+    """Restore the full TTL of each lease that aged during the wait for a later one."""
+    waited = (index for index, lease in enumerate(leases) if hold_of(lease).has_waited)
+    for lease in leases[: max(waited, default=0)]:
+        await lease.extend()
 
 
 async def _give_back(block: Block, holds: list[Hold], error: BaseException) -> None:

@@ -204,8 +204,8 @@ def _cut_off(session: Session, why: str) -> Iterator[None]:
         for method in ("acquire", "release", "inspect", "downgrade", "end"):
             hide(store, method, fail)
         for wait in waits:
-            hide(wait, "grant", lambda _: None)
             undo.callback(wait.poke)
+            hide(wait, "poke", lambda: None)
         yield
 
 

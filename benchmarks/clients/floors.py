@@ -213,6 +213,7 @@ class Own:
             reply = await wire.ask(request)
             if reply[0] != 1:
                 await self._turn_of(token)
+                await wire.ask(request)  # Confirms the hand-off and sets the full TTL.
             elif self._extends:
                 value = f"{token}/{reply[1]}"
                 self._keep(self._extend(places.lock, token, value, ttl, reply[2]))

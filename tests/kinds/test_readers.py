@@ -559,7 +559,7 @@ async def test_hand_off_to_a_reader_that_is_gone_is_given_back(
         await locks.reader("x").inspect()  # behind that release, which did arrive
         channel = _keys.inbox_of("aiodlock:", client_id(token))
         await hand.redis.zadd(hand.keys.lock, {stray: await hand.now_ms() + 30_000})
-        await hand.redis.publish(channel, f"{stray}/7 {KEY}")
+        await hand.redis.publish(channel, stray)
         await until(lambda: _are(hand, [W1]))
     waiter.cancel()
     await asyncio.wait([waiter])

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from unittest import mock
 
 from tests import mutants
-from tests.private import Background, Link, Part, QueuedWait, Recipient, Watchdog, _clock, _names
+from tests.private import Background, Link, Part, QueuedWait, Watchdog
 
 
 class Mutant(NamedTuple):
@@ -38,15 +38,6 @@ def nothing(*_: object) -> None:
     """In place of what should be done."""
 
 
-def _trust(recipient: Recipient, value: _names.Value) -> None:
-    """Each message is believed, for as long as a waiter is alive from now on."""
-    recipient._largest_seen = 0
-    recipient._is_doubtful = False
-    recipient._alive_until = _clock.now() + _clock.ALIVE_MAX_S
-    _tell(recipient, value)
-
-
-_tell: Final = Recipient._tell
 _FROM_REPLY: Final = ("clock.py", "return sent_at + ttl_s", "return now() + ttl_s")
 _NO_DRIFT: Final = ("clock.py", " - ttl_s * _DRIFT_SHARE - _DRIFT_S", "")
 _NO_REQUEST: Final = "if not acquisition.may_stand"
@@ -56,7 +47,10 @@ _OF_ONE: Final = (
     changed("deadline counted from the reply", *_FROM_REPLY, "slow", "uneven", "stop_host"),
     changed("no drift", *_NO_DRIFT, "stop_host"),
     Mutant("clocks run 3 % apart", {"faults": ("stop_host",), "rate_share": 0.03}),
-    replaced("every message is trusted", Recipient, "_tell", _trust, "late_news"),
+    changed(
+        "a confirmed hand-off keeps its short TTL",
+        *("model.py", "self._server.live_at_least(self.lock, ttl_ms)", "ttl_ms", "stop_host"),
+    ),
     changed("no tombstone", "model.py", 'args[1] == b"1"', "False", "stall", "uneven", "cut"),
     changed(
         "acquire sent again after it was given up",
@@ -110,7 +104,7 @@ _OF_ONE: Final = (
     changed("extends when it is too late", "clock.py", "valid_s / 3", "valid_s * 1.1"),
     changed(
         "messages wake nobody",
-        *("redis/store.py", 'self._hand_over(message.partition(" ")[0], is_message=True)', "pass"),
+        *("redis/store.py", "on_message=self._wake", "on_message=len"),
     ),
     replaced("nobody tells of the deadline", Watchdog, "_watch_deadline", nothing),
     replaced("watchdog that goes on", Watchdog, "stop", nothing),

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tests.model import Model
-from tests.private import _clock, _names
+from tests.private import _names
 from tests.simulation.world import World
 
 
@@ -70,10 +70,7 @@ class ScriptReferee:
         if name is None:
             return False
         granted_at = self.granted_at(value, asked_at)
-        # A hand-off is believed in from the last poll on: a step since then makes it shorter.
-        return _between(name.breaks, granted_at, until) or _between(
-            name.steps, granted_at - _clock.ALIVE_MAX_S, until
-        )
+        return _between(name.breaks, granted_at, until) or _between(name.steps, granted_at, until)
 
     def granted_at(self, value: str, asked_at: float) -> float:
         return self.grants.get(value, asked_at)

@@ -153,7 +153,7 @@ class SimulatedServer:
         return list(reply)
 
     def _publish(self, channel: bytes, text: bytes) -> None:
-        self._world.note("publish", text.split(b" ")[0].decode())
+        self._world.note("publish", text.decode())
         for peer in tuple(self._peers.values()):
             if channel in peer.channels:
                 peer.push([b"message", channel, text])

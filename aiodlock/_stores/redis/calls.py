@@ -27,7 +27,7 @@ NOT_YET: Final = -2
 # Of an acquire, and of a release: how many keys, four keys, four arguments. Where several may hold
 # there is a key more.
 _PARTS: Final = 1 + 4 + 4
-_REFUSAL: Final = (int, bytes, int, int, int, int)
+_REFUSAL: Final = (int, bytes, int, int, int)
 _FLAG: Final = {False: bulk("0"), True: bulk("1")}
 READ: Final = bulk("r")
 
@@ -135,7 +135,7 @@ class Acquire(Call):
             return Granted(value, reply[1], clock.deadline(self.sent_at, self._ttl_ms))
         if reply[0] == -1:
             raise AssertionError(f"given up, and then asked for again: {self.name!r}")
-        _, standing, left_ms, place, waiters, _ = reply
+        _, standing, left_ms, place, waiters = reply
         ttl_left = 0.0 if left_ms == NOT_YET else seconds_left(left_ms)
         return Refused(text(standing), ttl_left, place, waiters)
 
@@ -237,7 +237,7 @@ def releasing(*, is_shared: bool, keep_until: float | None) -> Callable[..., Rel
 
 
 def says_who_entered(reply: list[Any]) -> bool:
-    """Whether *reply* is 0 or 1, with the values of those who entered."""
+    """Whether *reply* is 0 or 1, followed by the owner tokens of the waiters to wake."""
     return bool(reply) and reply[0] in (0, 1) and all(type(value) is bytes for value in reply[1:])
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from ..._core import clock, names
+from ..._core import clock
 from ..._core.errors import LockError, NameTakenError
 from ..._core.store import (
     NOT_A_LOCK,
@@ -30,7 +30,6 @@ from .connection.inbox import Inbox
 from .connection.router import Router
 from .connection.wire import maybe_text, trouble
 from .extensions import Extensions
-from .handoff import Recipient
 from .keys import inbox_of
 from .shared_calls import Downgrade
 from .special_calls import ACQUIRES, ending_call
@@ -63,8 +62,9 @@ class RedisStore:
     ) -> None:
         self._us = Us(prefix, client_id, on_standing=self._notice, on_release=self._notice_released)
         self._request_timeout = request_timeout
-        self._ours: dict[str, Recipient] = {}  # Bound: as many as acquire.
+        self._ours: dict[str, Waiter] = {}  # Bound: as many as acquire.
         self._listening: set[str] = set()
+        self._notified: set[str] = set()  # Woken waiters that have not been refused since.
         self._given_up: dict[str, Acquisition] = {}  # Their releases were not answered.
         self._background = Background()
         self._router = router(self._lose_link)
@@ -83,7 +83,7 @@ class RedisStore:
             self._router.inbox_source,
             channel,
             request_timeout=request_timeout,
-            on_message=self._receive,
+            on_message=self._wake,
             on_hear=self._inbox_hears,
             on_deaf=self._warn_of_polling,
             is_needed=self._is_listening,
@@ -101,9 +101,8 @@ class RedisStore:
         self, acquisition: Acquisition, *, ttl_ms: int, alive_ms: int, within: float
     ) -> Granted | Refused:
         call = ACQUIRES.get(type(acquisition), Acquire)(acquisition, self._us, ttl_ms, alive_ms)
-        # Before the first poll there is nothing to reset.
-        if acquisition.was_sent and (recipient := self._ours.get(acquisition.token)):
-            recipient.ask()
+        token = acquisition.token
+        was_notified = token in self._notified
         end = clock.now() + within
         reply = await self._caller.reply(call, within)
         # One call drops a part of the dead waiters only; each such answer tells of progress.
@@ -111,15 +110,11 @@ class RedisStore:
             reply = await self._caller.reply(call, end - clock.now())
         answer = call.answer(reply)
         if reply[0] == 0:
-            if recipient := self._ours.get(acquisition.token):
-                recipient.refuse(reply[-1], clock.deadline(call.sent_at, alive_ms))
-            elif alive_ms == 0:  # Nothing is left of it, unless a copy is still on its way.
+            if was_notified:
+                self._notified.discard(token)
+            if alive_ms == 0:  # Nothing is left of it, unless a copy is still on its way.
                 acquisition.may_stand = bool(acquisition.traces.asked)
-        elif (
-            reply[3]
-            and (recipient := self._ours.get(acquisition.token))
-            and recipient.polls_unasked
-        ):
+        elif reply[3] and token in self._ours and token not in self._notified:
             self._inbox.doubt()  # It held already: a message should have told it.
         return answer
 
@@ -204,7 +199,7 @@ class RedisStore:
         return call.answer(await self._caller.reply(call, within, insists=True))
 
     def enlist(self, token: str, waiter: Waiter) -> None:
-        self._ours[token] = Recipient(waiter)
+        self._ours[token] = waiter
 
     def listen(self, token: str) -> None:
         self._listening.add(token)
@@ -213,6 +208,7 @@ class RedisStore:
     def delist(self, token: str) -> None:
         self._ours.pop(token, None)
         self._listening.discard(token)
+        self._notified.discard(token)
 
     async def aclose(self) -> None:
         await self._inbox.aclose()  # A message may start something in the background.
@@ -232,39 +228,31 @@ class RedisStore:
         if answer == 0:
             self._notice(standing)
         else:
-            self._hand_over(standing)
-
-    def _receive(self, message: str) -> None:
-        """A message, from anybody who may publish; the lock's key in it is for older versions."""
-        self._hand_over(message.partition(" ")[0], is_message=True)
+            self._wake(standing.partition("/")[0])
 
     def _notice(self, standing: str | None) -> None:
-        """*standing* holds: if that is a recipient of ours, it does not know yet."""
-        token = (standing or "").rpartition("/")[0]
-        if (recipient := self._ours.get(token)) is not None:
-            recipient.poke()
-        if token in self._listening:
-            self._inbox.doubt()  # A message should have told it.
+        """Wake the holder that a reply names, if it is one of our waiters.
 
-    def _hand_over(self, standing: str, *, is_message: bool = False) -> None:
-        value = names.read_value(standing)
-        if value is None:
-            return
-        if (recipient := self._ours.get(value.owner_token)) is not None:
-            if is_message:
-                recipient.hear(value, is_in_order=self._router.keeps_order)
-            else:
-                recipient.hand_over(value)
-        elif (stray := self._given_up.pop(value.owner_token, None)) is not None:
+        This does not count as a notification, so a missing message is still detected.
+        """
+        if waiter := self._ours.get((standing or "").rpartition("/")[0]):
+            waiter.poke()
+
+    def _wake(self, token: str) -> None:
+        """Make a waiter poll. Any client may publish *token*, so it never proves a grant."""
+        if waiter := self._ours.get(token):
+            self._notified.add(token)
+            waiter.poke()
+        elif (stray := self._given_up.pop(token, None)) is not None:
             self._background.start(
                 self.release(stray, within=self._request_timeout),
                 "giving back a stray hand-off",
                 stray.name,
             )
 
-    def _poke_all(self) -> None:
-        for recipient in tuple(self._ours.values()):
-            recipient.poke()
+    def _wake_all(self) -> None:
+        for token in tuple(self._ours):
+            self._wake(token)
 
     def _lose_link(self) -> None:
         """Another server may stand behind the next one: the inbox has to be there, too.
@@ -273,12 +261,11 @@ class RedisStore:
         """
         if self._inbox.is_current and self._router.has_one_primary:
             self._background.start(self._inbox.cut(), "subscribing again")
-        self._poke_all()
+        self._wake_all()
 
     def _inbox_hears(self) -> None:
         self._is_warned = False
-        for recipient in tuple(self._ours.values()):
-            recipient.miss()
+        self._wake_all()  # Messages published before the subscription are lost.
 
     def _warn_of_polling(self, cause: str) -> None:
         """Once for each outage, whether it is about hearing or about telling."""

@@ -53,13 +53,9 @@ async def run_under(client: LockClient, lock: Lock, command: Sequence[str]) -> i
             try:
                 with inbox.told_to(lambda _: acquiring.cancel()):
                     lease = await acquiring
-                await lease.extend()  # One that came by hand-off has 2 to 6 s only.
             except asyncio.CancelledError:
                 assert inbox.first is not None
                 return 128 + inbox.first
-            except LeaseLostError as error:
-                log.error("%s; the command did not begin", error)
-                return ExitCode.LOST
             told = (lease.name, time.monotonic() - began, lease.fencing_token, lease.ttl)
             log.info("got %r after %.1f s, fencing token %d, ttl %g s", *told)
             return await _run_with(lease, command, inbox)
@@ -87,7 +83,6 @@ async def run_again(
                 running_job.cancel()
 
         async def work(lease: Lease) -> None:
-            await lease.extend()  # One that came by hand-off has 2 to 6 s only.
             status = await _status_of(command, lease, inbox)
             if inbox.end is not None:
                 stop(inbox.end)

@@ -18,8 +18,7 @@ from redis.cluster import LoadBalancingStrategy
 from aiodlock import LockClient, NotAllowedError, ServerUnreachable
 from aiodlock.testing import LockServer
 from tests import fork_of, topologies
-from tests.by_hand import client_id
-from tests.holders import begin_to_hear, hears
+from tests.holders import hears
 from tests.leaks import tasks
 from tests.permissions import CLUSTER_PERMISSIONS, LEAST_PERMISSIONS
 from tests.private import _free_port, _keys
@@ -118,28 +117,6 @@ async def hand_over(
         assert await lease.release() is True
         assert await (await waiter).release() is True
         assert time.monotonic() - started_at < SOON_S
-
-
-async def test_message_on_a_cluster_wakes_but_brings_no_fencing_token(cluster: Cluster) -> None:
-    """Who reads the true one at its node may get ahead of it at ours, with a number of his own."""
-    async with client(cluster) as ours, client(cluster, "others") as others:
-        name = next(iter((await homes(cluster)).values()))
-        await begin_to_hear(others)
-        lease = await ours.lock(name).acquire(wait_timeout=10)
-        waiting = asyncio.create_task(others.lock(name).acquire())
-        await queued(ours, name, 1)
-        keys = _keys.keys_of("aiodlock:", name)
-        async with aclosing(cluster.client(decode_responses=True)) as stranger:
-            token = str((await stranger.zrange(keys.queue, 0, -1))[0])
-            inbox = _keys.inbox_of("aiodlock:", client_id(token))
-            node = stranger.get_primaries()[0]
-            forged = f"{token}/{2**63 - 1} {keys.lock}"
-            await stranger.execute_command("PUBLISH", inbox, forged, target_nodes=node)
-        await asyncio.wait((waiting,), timeout=0.3)
-        assert not waiting.done(), "two holders"
-        await lease.release()
-        async with await waiting as next_lease:
-            assert next_lease.fencing_token < 2**62
 
 
 async def test_client_has_one_connection_for_each_node_and_one_inbox(cluster: Cluster) -> None:

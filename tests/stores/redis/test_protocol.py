@@ -250,7 +250,7 @@ async def test_fencing_tokens_are_exact(name: ByHand, last: int) -> None:
         assert now_us < first < now_us + SLACK_MS * 1000
     await name.redis.set(name.keys.fence, 2**53 - 20, ex=86_400)
     assert (await name.granted(A)).fencing_token == await in_the_key() == first
-    assert (await name.refused(B)).last_fencing_token == 2**53 - 20
+    await name.refused(B)
     await name.refused(C)
     assert (await name.release(A))[1] == f"{B}/{2**53 - 19}"
     assert (await name.granted(B)).fencing_token == await in_the_key() == 2**53 - 19
@@ -361,7 +361,7 @@ async def test_hand_off_is_told_once_and_to_its_waiter_only(name: ByHand) -> Non
             return (to_a, "end") in heard
 
         await until(is_all_heard)
-        expected = [(inbox, f"{value} {name.keys.lock}") for inbox, value in handed]
+        expected = [(inbox, value.partition("/")[0]) for inbox, value in handed]
         assert heard == [(to_b, "begin"), *expected, (to_a, "end")]
 
 
@@ -417,7 +417,7 @@ def test_two_names_never_share_a_key(one: str, other: str) -> None:
 async def test_name_of_any_characters_is_locked_and_handed_over(
     make_client: MakeClient, redis: Redis, odd: str
 ) -> None:
-    """By message to another client, whose text holds the key."""
+    """The waiter belongs to another client."""
     one, other = make_client(), make_client()
     await begin_to_hear(other)
     lease = await one.lock(odd).acquire()

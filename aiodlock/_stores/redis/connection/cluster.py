@@ -40,7 +40,7 @@ class Cluster:
     subscription, in the slot of every name, where one inbox for each client is enough.
     """
 
-    has_one_primary = keeps_order = False
+    has_one_primary = False
 
     def __init__(
         self, cluster: RedisCluster, on_lost: Callable[[], None], *, request_timeout: float

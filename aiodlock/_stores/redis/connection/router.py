@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from redis.asyncio.sentinel import SentinelConnectionPool
 from redis.exceptions import AskError
 
 from ...._core import clock
@@ -24,8 +23,6 @@ class Router(Protocol):
 
     has_one_primary: bool
     """Whether all keys are on one server, so that a call may have those of several names."""
-    keeps_order: bool
-    """Whether nobody can read a message at one server, and get ahead of it at another."""
 
     def link(self, key: str) -> Link | None:
         """The connection that carries requests about *key*, if it is there now."""
@@ -62,7 +59,6 @@ class Primary:
     has_one_primary = True
 
     def __init__(self, source: Source, on_lost: Callable[[], None], request_timeout: float) -> None:
-        self.keeps_order = not isinstance(source, SentinelConnectionPool)
         self._link: Link | None = None
         self._source = source
         self._request_timeout = request_timeout

@@ -8,8 +8,7 @@
 --
 -- Returns  granted     {1, fencing token, ms left, 1 if it was ours before this poll else 0}
 --          refused     {0, value in the lock or "", its ms left (-1: no TTL), the caller's place
---                       in the queue (0 = head, -1 = not in it), waiters, last fencing token
---                       (TIME in us where the fence key is gone)}
+--                       in the queue (0 = head, -1 = not in it), waiters}
 --          not yet     the same with "" and -2: more waiters are dead than one call drops; ask again
 --          tombstoned  {-1}: this acquisition was given up
 --          an error    WRONGTYPE: several may hold the name, and somebody waits for it so
@@ -37,6 +36,7 @@ end
 
 local value = redis.call('GET', KEYS[1])
 
+-- Already ours, after a hand-off or a lost reply: confirm the grant and set the full TTL.
 if value and string.sub(value, 1, #token + 1) == token .. '/' then
   redis.call('ZREM', KEYS[3], token)
   redis.call('ZREM', KEYS[4], token)
@@ -134,7 +134,7 @@ if not value then
   redis.call('SET', KEYS[1], value, 'PX', head_until_ms - now_ms)
   redis.call('ZREM', KEYS[3], head)
   redis.call('ZREM', KEYS[4], head)
-  redis.pcall('PUBLISH', ARGV[4] .. string.match(head, '^[^:]*:([^:]*)'), value .. ' ' .. KEYS[1])
+  redis.pcall('PUBLISH', ARGV[4] .. string.match(head, '^[^:]*:([^:]*)'), head)
 end
 
 if alive_ms > 0 then
@@ -152,5 +152,4 @@ return {
   redis.call('PTTL', KEYS[1]),
   redis.call('ZRANK', KEYS[3], token) or -1,
   redis.call('ZCARD', KEYS[3]),
-  last > 0 and last or now_us,
 }

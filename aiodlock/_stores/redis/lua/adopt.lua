@@ -6,7 +6,7 @@
 
 local standing = redis.call('GET', KEYS[1])
 if not standing then
-  return {0, '', 0, -1, 0, 0}
+  return {0, '', 0, -1, 0}
 end
 if standing == ARGV[5] and not redis.call('ZSCORE', KEYS[4], '!' .. ARGV[1]) then
   local time = redis.call('TIME')

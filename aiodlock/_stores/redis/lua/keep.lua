@@ -26,7 +26,7 @@ redis.call('SET', KEYS[3], ARGV[2], 'PX', ARGV[3])
 redis.call('DEL', KEYS[1], KEYS[2])
 for _, waiter in ipairs(waiters) do
   local client_id = string.match(waiter, '^[^:]*:([^:]*)')
-  -- No client takes the fencing token 0 for a grant. By pcall: the result is kept already.
-  redis.pcall('PUBLISH', ARGV[4] .. client_id, waiter .. '/0 ' .. KEYS[1])
+  -- By pcall: the result is kept already.
+  redis.pcall('PUBLISH', ARGV[4] .. client_id, waiter)
 end
 return {1, false}

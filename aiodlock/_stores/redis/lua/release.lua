@@ -75,22 +75,23 @@ for _ = 1, 50 do
     local text = string.format('%.0f', math.max((tonumber(last or 0) or 0) + 1, now_us))
     redis.call('SET', KEYS[2], text, 'EX', 86400)
     value = head .. '/' .. text
+    -- The waiter may have died, so the lock lasts only seconds until acquire.lua confirms it.
     redis.call('SET', KEYS[1], value, 'PX', string.format('%.0f', until_ms - now_ms))
     local client_id = string.match(head, '^[^:]*:([^:]*)')
     if client_id ~= ARGV[4] then
       -- By pcall: a channel that we may not use must not undo the hand-off.
-      redis.pcall('PUBLISH', ARGV[3] .. client_id, value .. ' ' .. KEYS[1])
+      redis.pcall('PUBLISH', ARGV[3] .. client_id, head)
     end
     return {ours and 1 or 2, value}
   end
 end
 
 redis.call('DEL', KEYS[1])
--- Where somebody still waits, the next poll goes on. The newest waiter is the likeliest to live: a
--- hand-off with the fencing token 0, which no client takes for a grant, makes it poll at once.
+-- Where somebody still waits, the next poll goes on. The newest waiter is the likeliest to live,
+-- so wake that one.
 local newest = redis.call('ZRANGE', KEYS[3], -1, -1)[1]
 if newest then
   local client_id = string.match(newest, '^[^:]*:([^:]*)')
-  redis.pcall('PUBLISH', ARGV[3] .. client_id, newest .. '/0 ' .. KEYS[1])
+  redis.pcall('PUBLISH', ARGV[3] .. client_id, newest)
 end
 return {ours and 1 or 2, false}

@@ -16,8 +16,7 @@
 --
 -- Returns  granted     {1, fencing token, ms left, 1 if it was ours before this poll else 0}
 --          refused     {0, token/fencing token of the holder that ends first, its ms left, the
---                       caller's place in the queue (0 = head, -1 = not in it), waiters, last
---                       fencing token (TIME in us where the fence key is gone)}
+--                       caller's place in the queue (0 = head, -1 = not in it), waiters}
 --          not yet     the same with "" and -2: there is more to do than one call does, ask again
 --          tombstoned  {-1}: this acquisition was given up
 --          an error    WRONGTYPE: the name is locked as something else
@@ -61,6 +60,7 @@ local time = redis.call('TIME')
 local now_us = time[1] * 1000000 + time[2]
 local now_ms = math.floor(now_us / 1000)
 
+-- Already ours, after a hand-off or a lost reply: confirm the grant and set the full TTL.
 if end_ms and granted and tonumber(end_ms) > now_ms then
   redis.call('ZREM', KEYS[3], token)
   redis.call('ZREM', KEYS[4], token)
@@ -134,5 +134,4 @@ return {
   holder[1] and holder[2] - now_ms or -2,
   redis.call('ZRANK', KEYS[3], token) or -1,
   redis.call('ZCARD', KEYS[3]),
-  last > 0 and last or now_us,
 }

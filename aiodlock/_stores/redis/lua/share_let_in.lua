@@ -118,15 +118,14 @@ end
 
 local told, own_text = {}, nil
 
--- Waiters of our own client (values in `told`) hear by the reply, the others by message.
-local function tell(member, fencing_token)
-  local value = member .. '/' .. fencing_token
+-- Waiters of our own client (tokens in `told`) hear by the reply, the others by message.
+local function tell(member)
   local client_id = string.match(member, '^[^:]*:([^:]*)')
   if client_id == own_client_id then
-    told[#told + 1] = value
+    told[#told + 1] = member
   else
     -- By pcall: a channel that we may not use must not undo a hand-off.
-    redis.pcall('PUBLISH', inboxes .. client_id, value .. ' ' .. KEYS[1])
+    redis.pcall('PUBLISH', inboxes .. client_id, member)
   end
 end
 
@@ -145,18 +144,19 @@ local function let_in()
     elseif head == token then
       own_text = enter(token, ttl_ms)
     else
-      tell(head, enter(head, until_ms - now_ms))
+      enter(head, until_ms - now_ms)
+      tell(head)
     end
   end
   is_cut = true
 end
 
--- What this call left, the poll of any waiter does. The newest waiter is the likeliest to live: a
--- hand-off with the fencing token 0, which no client takes for a grant, makes it poll at once.
+-- What this call left, the poll of any waiter does. The newest waiter is the likeliest to live,
+-- so wake that one.
 local function wake_newest_if_cut()
   local newest = is_cut and redis.call('ZRANGE', KEYS[3], -1, -1)[1]
   if newest then
-    tell(newest, 0)
+    tell(newest)
   end
 end
 

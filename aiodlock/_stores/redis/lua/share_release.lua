@@ -9,8 +9,8 @@
 --       3 what every inbox channel begins with
 --       4 the caller's client id: its own waiters hear of a hand-off by this reply, not by message
 --
--- Returns  {1 if it was ours (r: is ours) else 0, then for each of the caller's waiters who entered
---           its owner token/fencing token}
+-- Returns  {1 if it was ours (r: is ours) else 0, then the owner token of each of the caller's
+--           waiters that must be woken}
 
 local token, inboxes, own_client_id = ARGV[1], ARGV[3], ARGV[4]
 

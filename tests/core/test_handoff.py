@@ -1,0 +1,221 @@
+"""A lease that was waited for starts with its full TTL, on the client and on the server."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import Lease, LeaseLostError, LockClient, LockTimeout, ServerUnreachable
+from aiodlock.redispy import Lock as DropInLock
+from tests import wire
+from tests.by_hand import A, B, D, World
+from tests.conftest import MakeClient
+from tests.holders import KEY, KINDS, begin_to_hear, lease_of
+from tests.keys import leftovers
+
+T = TypeVar("T")
+
+
+async def start_waiting(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    task = asyncio.create_task(work)
+    await asyncio.sleep(0.1)
+    assert not task.done()
+    return task
+
+
+async def assert_full_ttl(lease: Lease, redis: Redis) -> None:
+    assert lease.remaining == pytest.approx(lease.ttl * 0.99, abs=0.01)  # Minus the clock drift.
+    assert await redis.pttl(f"aiodlock:{{{lease.name}}}") == pytest.approx(lease.ttl * 1000, abs=10)
+
+
+@pytest.mark.parametrize("releaser", ["same client", "other client"])
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "permit of two"])
+async def test_body_that_blocks_right_after_a_hand_off_keeps_the_lock(
+    make_client: MakeClient, redis: Redis, kind: str, releaser: str
+) -> None:
+    locks = make_client(ttl=60)
+    await begin_to_hear(locks)
+    other = locks if releaser == "same client" else make_client()
+    blocker = {
+        "reader": other.writer("n"),
+        "writer": other.reader("n"),
+        "permit of one": other.semaphore("n", permits=1),
+    }.get(kind, other.lock("n"))
+
+    async def work() -> None:
+        async with KINDS[kind](locks) as entered:
+            await assert_full_ttl(lease_of(entered), redis)
+            time.sleep(55)  # noqa: ASYNC251
+            assert await blocker.try_acquire() is None
+
+    async with blocker:
+        working = await start_waiting(work())
+    await working
+
+
+@pytest.mark.parametrize("api", ["once", "job", "ticket"])
+async def test_recipe_starts_with_the_full_ttl_after_waiting(
+    locks: LockClient, redis: Redis, api: str
+) -> None:
+    ttls_ms = []
+
+    async def record_ttl(*_: Lease) -> None:
+        ttls_ms.append(await redis.pttl(KEY))
+
+    async def work() -> None:
+        if api == "once":
+            await locks.once("n", keep=60)(record_ttl)()
+        elif api == "job":
+            await locks.run("n", record_ttl)
+        else:
+            lease = await locks.lock("n").acquire()
+            async with locks.adopt(await lease.hand_over(within=5)):
+                await record_ttl()
+
+    async with locks.lock("n"):
+        working = await start_waiting(work())
+    await working
+    assert ttls_ms == [pytest.approx(30_000, abs=10)]
+
+
+async def test_drop_in_lock_starts_with_the_full_timeout_after_waiting(redis: Redis) -> None:
+    async with DropInLock(redis, "n", timeout=5):
+        waiting = await start_waiting(DropInLock(redis, "n", timeout=60).acquire())
+    assert await waiting
+    assert await redis.pttl("n") == pytest.approx(60_000, abs=10)
+
+
+@pytest.mark.parametrize("auto_extend", [True, False])
+async def test_multi_lock_refreshes_the_leases_it_held_while_waiting(
+    locks: LockClient, redis: Redis, *, auto_extend: bool
+) -> None:
+    async def work() -> None:
+        async with locks.all("a", "b", "c", "d", auto_extend=auto_extend) as leases:
+            for lease in leases.values():
+                await assert_full_ttl(lease, redis)
+
+    async with locks.lock("c"):
+        working = await start_waiting(work())
+        await asyncio.sleep(8)
+    await working
+
+
+@pytest.mark.parametrize("error", [LeaseLostError, ServerUnreachable, asyncio.CancelledError])
+async def test_multi_lock_releases_everything_if_the_refresh_fails(
+    world: World, redis: Redis, error: type[BaseException]
+) -> None:
+    async with world.locks.lock("b"):
+        entering = await start_waiting(world.locks.all("a", "b").__aenter__())
+        if error is LeaseLostError:
+            await redis.delete("aiodlock:{a}")
+        else:
+            wire.lose(world.proxy, "extend", n=1000)
+    if error is asyncio.CancelledError:
+        await asyncio.sleep(0.1)
+        entering.cancel()
+    with pytest.raises(error):
+        await entering
+    await asyncio.sleep(1)
+    assert await leftovers(redis) == []
+
+
+async def test_lease_survives_an_outage_right_after_a_hand_off(world: World) -> None:
+    await world.name.granted(A)
+    waiting = await world.waiter()
+    await world.name.release(A)
+    async with await waiting as lease:
+        world.proxy.black_hole()
+        await asyncio.sleep(7)
+        world.proxy.heal()
+        assert lease.state == "held"
+        assert (await world.name.state()).holder == lease.owner_token
+
+
+async def test_dead_waiter_delays_the_queue_by_seconds_whatever_its_ttl(world: World) -> None:
+    await world.name.granted(A)
+    await world.name.refused(B, ttl_ms=600_000)
+    waiting = await world.waiter(ttl=600, place=1)
+    await world.name.hand_over(A, B)
+    with wire.Watch() as waited:
+        await (await waiting).release()
+    assert waited.s == pytest.approx(6, abs=0.01)
+
+
+@pytest.mark.parametrize("failures", [1, 3])
+async def test_hand_off_during_failure_backoff_is_confirmed_by_the_next_attempt(
+    world: World, redis: Redis, failures: int
+) -> None:
+    await world.name.granted(A)
+    waiting = await world.waiter()
+    (token,) = (await world.name.state()).queue
+    await wire.lose(world.proxy, "acquire", n=failures).used.wait()
+    await asyncio.sleep(0.002)
+    value = await world.name.hand_over(A, token)
+    async with asyncio.timeout(0.3):  # The regular poll would take 1.8 s.
+        lease = await waiting
+    assert value == f"{token}/{lease.fencing_token}"
+    await assert_full_ttl(lease, redis)
+    await lease.release()
+
+
+@pytest.mark.parametrize("before_deadline_s", [0.05, 0.01, 0.001])
+async def test_hand_off_just_before_the_deadline_is_confirmed(
+    world: World, before_deadline_s: float
+) -> None:
+    await world.name.granted(A)
+    world.proxy.delay_replies(0.03)
+    waiting = asyncio.create_task(world.locks.lock("name").acquire(wait_timeout=1))
+    await asyncio.sleep(1 - before_deadline_s)
+    await world.name.release(A)
+    async with await waiting as lease:
+        assert lease.remaining > 29.6
+
+
+async def test_lease_shortened_by_a_slow_confirmation_is_extended_in_time(world: World) -> None:
+    await world.name.granted(A)
+    waiting = await world.waiter(ttl=1)
+    world.proxy.delay_replies(0.8, wire.sha("acquire"), n=1)
+    await world.name.release(A)
+    async with await waiting as lease:
+        assert lease.remaining < 0.2
+        await asyncio.sleep(1)
+
+
+async def test_hand_off_that_cannot_be_confirmed_in_time_goes_to_the_next_waiter(
+    world: World,
+) -> None:
+    await world.name.granted(A)
+    with wire.Watch() as waited:
+        waiting = await start_waiting(world.locks.lock("name").acquire(wait_timeout=1))
+        await world.name.refused(D)
+        world.proxy.delay_replies(0.3, wire.sha("acquire"))
+        await asyncio.sleep(0.89)
+        await world.name.release(A)
+        with pytest.raises(LockTimeout):
+            await waiting
+    assert waited.s == pytest.approx(1.1, abs=0.01)
+    await asyncio.sleep(0.01)
+    assert (await world.name.state()).holder == D
+
+
+@pytest.mark.parametrize("clients", [1, 2])
+async def test_contended_cycle_costs_three_requests(
+    world: World, make_client: MakeClient, clients: int
+) -> None:
+    """Join the queue, confirm and release; the subscription is never probed."""
+    other = make_client(world.proxy.url) if clients == 2 else world.locks
+    await begin_to_hear(other)
+    world.proxy.requests.clear()
+
+    async def work(locks: LockClient) -> None:
+        for _ in range(5):
+            async with locks.lock("n"):
+                await asyncio.sleep(0.01)
+
+    await asyncio.gather(*(work(locks) for locks in (world.locks, other) * 2))
+    assert world.proxy.requests == {"EVALSHA": 3 * 20 - 1}  # The first one did not wait.
