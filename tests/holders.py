@@ -13,12 +13,11 @@ from redis.asyncio import Redis
 
 from aiodlock import AllLeases, Lease, LeaseLostError, Lock, LockClient, Term
 from tests import leaks
-from tests.private import QueueStore, Script, Watchdog, _clock
-from tests.until import until
+from tests.private import Inbox, QueueStore, RedisStore, Script, Watchdog, _clock
+from tests.until import HANG_LIMIT_S, until
+from tests.virtual.timing import approx_s
 
 KEY = "aiodlock:{n}"
-# What one round trip may take on a busy machine.
-ROUND_TRIP_S = 0.15
 
 
 class Holder:
@@ -37,10 +36,10 @@ class Holder:
         self.has_cleaned_up = False
 
     async def entered(self) -> Lease:
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_LIMIT_S):
             return await self._entered
 
-    async def lost(self, limit_s: float = 5.0) -> LeaseLostError:
+    async def lost(self, limit_s: float = HANG_LIMIT_S) -> LeaseLostError:
         """What came out of its block; fails if nothing does."""
         with pytest.raises(LeaseLostError) as error:
             await asyncio.wait_for(self.task, limit_s)
@@ -108,6 +107,11 @@ def hears(locks: LockClient) -> bool:
     return locks._session is not None and cast(QueueStore, locks._session.store).hears
 
 
+def inbox_of(locks: LockClient) -> Inbox:
+    assert locks._session is not None
+    return cast(RedisStore, locks._session.store)._inbox
+
+
 async def begin_to_hear(locks: LockClient) -> None:
     """Who waits from now on may begin by a message alone, without a poll."""
     async with locks.lock("warm up"):
@@ -162,9 +166,9 @@ class NextHolder(NamedTuple):
         return cls(value, asked_at + pttl / 1000 if pttl >= 0 else 0.0)
 
     async def is_untouched(self, redis: Redis) -> bool:
-        """Whether it stands still, with neither more nor less time than it had."""
+        """Return whether the value and the expiry time are unchanged. Needs the virtual clock."""
         value, ends_at = await NextHolder.of(redis)
-        return value == self.value and abs(ends_at - self.ends_at) < ROUND_TRIP_S
+        return value == self.value and ends_at == approx_s(self.ends_at)
 
 
 KINDS: Final[dict[str, Callable[[LockClient], AbstractAsyncContextManager[Any]]]] = {

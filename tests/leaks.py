@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 
-from tests.until import until
+from tests.until import POLL_S
 
 SETTLE_S = 2.0
 
@@ -30,8 +30,11 @@ def timers() -> list[asyncio.TimerHandle]:
 
 async def settled(before: Counter[str]) -> Counter[str]:
     """The tasks that there are beyond *before*, once they had time to end: empty is well."""
-    with suppress(TimeoutError):
-        await until(lambda: not tasks() - before, SETTLE_S)
+    # Count polls instead of setting a deadline, so that a stalled process uses up no allowance.
+    for _ in range(round(SETTLE_S / POLL_S)):
+        if not tasks() - before:
+            break
+        await asyncio.sleep(POLL_S)
     return tasks() - before
 
 

@@ -15,9 +15,10 @@ from typing import Any
 import anyio
 
 from tests import leaks
+from tests.until import HANG_LIMIT_S
+from tests.virtual.loop import VirtualLoop
 
 STEPS_LIMIT = 1000
-RUN_LIMIT_S = 15.0
 
 told: list[str] = []
 """What was printed, for the summary at the end of the test run."""
@@ -88,8 +89,11 @@ async def cancel_at_every_step(
         steps = probe.steps
     tasks = leaks.tasks()
     runs = 0
+    is_virtual = isinstance(asyncio.get_running_loop(), VirtualLoop)
     for mode in modes:
         for step in range(1, STEPS_LIMIT):
+            if is_virtual and mode is not modes[0] and step > steps:
+                break  # The first mode has already looked for further steps.
             run = _Run(scenario, mode, step, instead)
             try:
                 await _checked(run, before, after, tasks, allowed)
@@ -161,12 +165,12 @@ class _Run:
         self._task = asyncio.create_task(self._run(), name=f"scenario {self._mode} {self._at_step}")
         self._cancel: Callable[[], object] = self.instead or self._task.cancel
         try:
-            done, _ = await asyncio.wait({self._task}, timeout=RUN_LIMIT_S)
+            done, _ = await asyncio.wait({self._task}, timeout=HANG_LIMIT_S)
         finally:
             if not self._task.done():
                 self._task.print_stack()
                 self._task.cancel()
-        assert done, f"not over after {RUN_LIMIT_S} s; see its stack on stderr"
+        assert done, f"not over after {HANG_LIMIT_S} s; see its stack on stderr"
         if self._task.cancelled():
             self.was_cancelled = True
         else:

@@ -55,12 +55,9 @@ from tests.private import LockOptions
 from tests.programs import ROOT
 from tests.proxy import ChaosProxy
 from tests.until import until
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+from tests.virtual.timing import approx_s
 
 KEY = "aiodlock:{n}"
-# What a busy machine may add to any bound that a test measures.
-SLACK_S = 1.0
 
 
 # Names and signatures.
@@ -392,13 +389,14 @@ async def test_max_hold_beyond_all_bounds_does_not_break_the_watchdog(locks: Loc
 
 
 @pytest.mark.parametrize("prefix", ["", "a*b:", "ключ:", "%7B"])
+@pytest.mark.realtime
 async def test_client_with_any_prefix_keeps_to_it(
     make_client: MakeClient, redis: Redis, prefix: str
 ) -> None:
     """Every key begins with the prefix, and hand-offs reach another client that has it too."""
     ours, others = make_client(prefix=prefix), make_client(prefix=prefix)
     async with ours.lock("n") as lease:
-        waiting = asyncio.create_task(others.lock("n").acquire(wait_timeout=5))
+        waiting = asyncio.create_task(others.lock("n").acquire())
         await until(lambda: _waiters(ours, 1))
         keys = [str(key) async for key in redis.scan_iter()]
         assert keys
@@ -444,7 +442,7 @@ async def test_wait_timeout_given_nearest_wins(
         began = time.monotonic()
         with pytest.raises(LockTimeout):
             await lock.acquire(**of_call)
-        assert 0.1 <= time.monotonic() - began < 0.1 + 0.1 + SLACK_S
+        assert 0.1 <= time.monotonic() - began == approx_s(0.1)
 
 
 async def test_case_043_block_is_not_entered_without_the_lock(make_client: MakeClient) -> None:
@@ -600,7 +598,8 @@ async def test_lock_entered_twice_by_one_task_leaves_the_newest_first(
         (b"", ""),
     ],
 )
-@pytest.mark.parametrize("px", [None, 5000])
+@pytest.mark.parametrize("px", [None, 60_000])
+@pytest.mark.realtime
 async def test_inspect_of_a_foreign_lock_shows_its_value(
     locks: LockClient, redis: Redis, value: bytes, holder: str, px: int | None
 ) -> None:
@@ -626,13 +625,14 @@ async def test_break_lock_by_the_holders_own_client_hands_on_to_its_own_waiter(
     waiting = asyncio.create_task(locks.lock("n", ttl=30).acquire())
     await until(lambda: _waiters(locks, 1))
     assert await locks.lock("n").break_lock() is True
-    second = await asyncio.wait_for(waiting, SLACK_S)
-    assert await asyncio.wait_for(lease.wait_lost(), 0.6 / 3 + SLACK_S) is LostReason.STOLEN
+    second = await asyncio.wait_for(waiting, 0.003)
+    assert await asyncio.wait_for(lease.wait_lost(), 0.6 / 3) is LostReason.STOLEN
     await second.release()
 
 
 @pytest.mark.parametrize("value", [b"foreign", b"\xff\x00", b"foreign/12", b""])
 @pytest.mark.parametrize("px", [None, 60_000])
+@pytest.mark.realtime
 async def test_break_lock_on_a_foreign_lock_removes_it(
     make_client: MakeClient, redis: Redis, value: bytes, px: int | None
 ) -> None:
@@ -644,8 +644,9 @@ async def test_break_lock_on_a_foreign_lock_removes_it(
     waiting = asyncio.create_task(make_client().lock("n").acquire())
     await until(lambda: redis.zcard(f"{KEY}:queue"))
     assert await lock.break_lock() is True
-    async with await asyncio.wait_for(waiting, SLACK_S):
-        assert (await lock.inspect()).fencing_token is not None
+    handed_off = await lock.inspect()
+    async with await waiting as lease:
+        assert handed_off.fencing_token == lease.fencing_token
 
 
 # A lease in each of its states.
@@ -669,7 +670,7 @@ async def test_lease_held_answers_as_held(locks: LockClient, redis: Redis) -> No
     done, _ = await asyncio.wait({waiting}, timeout=0.05)
     assert not done
     assert await lease.release() is True
-    assert await asyncio.wait_for(waiting, 5) is None
+    assert await asyncio.wait_for(waiting, 0.003) is None
 
 
 async def test_check_for_too_little_time_in_the_body_comes_out_as_the_bodys_own(
@@ -703,7 +704,7 @@ async def test_lease_at_risk_is_still_held_until_the_server_answers_again(
         assert 0 < lease.remaining < before
         lease.check()
         proxy.heal()
-        assert await lease.extend() > 15
+        assert await lease.extend() > 19.7
         assert (lease.state, lease.is_held) == ("held", True)
 
 
@@ -926,7 +927,7 @@ async def test_decorator_passes_its_options_on(make_client: MakeClient, redis: R
     async def work() -> int:
         return int(await redis.pttl(KEY))
 
-    assert 6000 < await work() <= 7000
+    assert 6995 < await work() <= 7000
     async with make_client().lock("n"):
         with pytest.raises(LockTimeout):
             await work()
@@ -995,9 +996,9 @@ from aiodlock import *
 
 async def main(url):
     async with LockClient.from_url(url) as locks, LockClient.from_url(url) as others:
-        lock = locks.lock("n", ttl=0.4)
+        lock = locks.lock("n")
         async with lock as lease:
-            await asyncio.sleep(0.8)
+            await lease.extend()
             print(lease.state, await others.lock("n").try_acquire())
             waiting = asyncio.create_task(others.lock("n").acquire())
             while not (await lock.inspect()).waiters:
@@ -1005,14 +1006,14 @@ async def main(url):
         second = await waiting
         print(second.state, second.fencing_token > lease.fencing_token)
         try:
-            await lock.acquire(wait_timeout=0.1)
+            await lock.acquire(wait_timeout=0)
         except LockTimeout as error:
             print(type(error).__name__)
         print(await lock.break_lock(), await second.release())
         try:
-            async with locks.lock("m", ttl=0.2):
+            async with locks.lock("m", ttl=6):
                 await others.lock("m").break_lock()
-                await asyncio.sleep(5)
+                await asyncio.sleep(60)
         except LeaseLostError as error:
             print(error.reason.name)
         try:

@@ -26,8 +26,6 @@ from tests.keys import is_clean
 from tests.proxy import ChaosProxy
 from tests.until import forever, until
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
-
 TTL_S = 0.3
 # Of a lease that is to be lost: nothing but its first step must come before its end.
 SHORT_S = 0.15
@@ -752,6 +750,7 @@ async def test_body_that_blocked_the_loop_is_lost(locks: LockClient, auto_extend
     ],
     ids=["deleted", "stolen", "no string"],
 )
+@pytest.mark.realtime
 async def test_body_that_succeeded_after_a_loss_nobody_noticed_is_told_at_the_exit(
     locks: LockClient, redis: Redis, change: str, reason: str, standing: str
 ) -> None:
@@ -906,8 +905,8 @@ async def test_generator_abandoned_is_released_by_its_loop(locks: LockClient, re
             assert lease.is_held
             break
         gc.collect()
-        await until(lambda: lease.state == "released")
-    await until(lambda: is_clean(redis))
+        await until(lambda: lease.state == "released", 0.01)
+    await until(lambda: is_clean(redis), 0.01)
 
 
 async def test_generator_closed_after_a_loss_leaks_no_cancel(locks: LockClient) -> None:
@@ -941,7 +940,7 @@ async def test_coroutine_thrown_away_under_the_lock_is_released(
         gc.collect()
         await asyncio.sleep(0)
     assert errors == ["Task was destroyed but it is pending!: None"]
-    await until(lambda: is_clean(redis))
+    await until(lambda: is_clean(redis), 0.01)
 
 
 async def test_task_thrown_away_inside_a_lock_that_is_kept_leaves_the_others_inside(
@@ -978,18 +977,19 @@ async def test_coroutine_thrown_away_after_its_deadline_waits_for_the_loop(
             await asyncio.get_running_loop().create_future()  # Nobody refers to it.
 
     with leaks.loop_errors() as errors:
-        asyncio.create_task(body())  # noqa: RUF006 - that is the point
+        task = asyncio.create_task(body())
         await until(lambda: entered)
         time.sleep(1)  # noqa: ASYNC251 - nobody notices the deadline
         assert locks._session is not None
         watchdogs = locks._session._watchdogs
         before = {step: set(due) for step, due in watchdogs._resting.items()}
+        del task  # Not earlier, or an automatic collection could destroy it before the deadline.
         gc.collect()
         assert len(before) == 1
         assert {step: set(due) for step, due in watchdogs._resting.items()} == before
         await until(lambda: not watchdogs._resting)
     assert errors == ["Task was destroyed but it is pending!: None"]
-    await until(lambda: is_clean(redis))
+    await until(lambda: is_clean(redis), 0.01)
 
 
 async def test_coroutine_closed_under_the_lock_is_released(locks: LockClient, redis: Redis) -> None:
@@ -1002,7 +1002,7 @@ async def test_coroutine_closed_under_the_lock_is_released(locks: LockClient, re
     coro = body()
     await asyncio.create_task(drive_into_its_block(coro, redis, KEY))
     coro.close()
-    await until(lambda: is_clean(redis))
+    await until(lambda: is_clean(redis), 0.01)
 
 
 def test_coroutine_destroyed_with_its_loop_ignores_no_exception(server: LockServer) -> None:
@@ -1013,7 +1013,7 @@ def test_coroutine_destroyed_with_its_loop_ignores_no_exception(server: LockServ
     script = f"""
 import asyncio, gc
 from aiodlock import LockClient
-locks = LockClient.from_url({server.url!r}, ttl=5)
+locks = LockClient.from_url({server.url!r}, ttl=60)
 lock = locks.lock("x")
 entered = 0
 async def body(entering):

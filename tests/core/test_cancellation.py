@@ -6,15 +6,15 @@ import asyncio
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 
 import anyio
 import pytest
+from fakeredis import FakeRedis
 from fastapi import FastAPI
 from fastapi.responses import StreamingResponse
-from redis import Redis as BlockingRedis
 from redis.asyncio import Redis
 
 from aiodlock import Backoff, Lease, LeaseLostError, Lock, LockClient, LockTimeout
@@ -29,16 +29,15 @@ from tests.quorums import Nodes
 from tests.steps import Check, Scenario, Steps, cancel_at_every_step
 from tests.until import forever, until
 from tests.versions import ANYIO
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+from tests.virtual.loop import VirtualLoop
+from tests.virtual.server import VirtualServer
+from tests.virtual.timing import approx_s
 
 KEY = "aiodlock:{x}"
 QUEUE = f"{KEY}:queue"
 REQUEST_TIMEOUT_S = 0.5
 # A cancelled caller waits for its release at most that long (design §7).
 CANCELLED_S = 1.0
-# What the loop and a loaded machine may add to a bound of the contract.
-SLACK_S = 0.5
 # What a connection keeps for all its requests, and a client for all its watchdogs: one timer each.
 KEPT_FOR_ALL = ("Link._on_time", "Watchdogs._wake", "Watchdogs._grow")
 
@@ -124,7 +123,7 @@ class Stage:
         async def is_time() -> bool:
             return self._is_over.is_set() or await self.redis.exists(QUEUE) > 0
 
-        await until(is_time, 20)
+        await until(is_time)
         await self.release()
 
 
@@ -276,7 +275,7 @@ async def test_wait_in_vain_cancelled_anywhere(stage: Stage, locks: LockClient, 
             return await leftovers(stage.redis, ignoring_tombstones=True) == [KEY]
 
         if is_over.is_set():
-            await until(only_the_holder_is_left)
+            await until(only_the_holder_is_left, 0.01)
         is_over.clear()
         assert await only_the_holder_is_left()
 
@@ -297,7 +296,7 @@ async def test_release_that_keeps_it_cancelled_anywhere(stage: Stage, locks: Loc
         if got:
             lease = got.pop()
             assert await stage.redis.get(KEY) == f"{lease.holder}:0/{lease.fencing_token}"
-            assert 15_000 < await stage.redis.pttl(KEY) <= 20_000
+            assert 19_995 < await stage.redis.pttl(KEY) <= 20_000
             await stage.redis.delete(KEY)
 
     assert (await stage.play(act, after=after)).steps == 3
@@ -369,7 +368,7 @@ async def test_extend_cancelled_anywhere(stage: Stage, slow: LockClient) -> None
 
     async def after() -> None:
         assert stage.held[0].state == "held"
-        assert stage.held[0].remaining > 20
+        assert stage.held[0].remaining > 29
         assert await stage.held[0].release() is True
 
     await stage.play(
@@ -475,13 +474,25 @@ def app_on(locks: LockClient) -> FastAPI:
 
 
 @pytest.mark.parametrize("how", ["cancelled", "hung up"])
-@pytest.mark.parametrize("route", ["function", "request", "thread", "stream"])
+@pytest.mark.parametrize("route", ["function", "request", "stream"])
 async def test_request_that_ends_anywhere_leaves_nothing(
     stage: Stage, locks: LockClient, route: str, how: str
 ) -> None:
     """Its task is cancelled at each await, or its client hangs up there: the lock is free."""
     if ANYIO < (4, 16) and (route, how) == ("stream", "cancelled"):
         pytest.skip("an older anyio swallows the cancel")
+    await end_request_anywhere(stage, locks, route, how)
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("how", ["cancelled", "hung up"])
+async def test_threaded_request_that_ends_anywhere_leaves_nothing(
+    stage: Stage, locks: LockClient, how: str
+) -> None:
+    await end_request_anywhere(stage, locks, "thread", how)
+
+
+async def end_request_anywhere(stage: Stage, locks: LockClient, route: str, how: str) -> None:
     asking = Asking(app_on(locks), f"/{route}")
 
     async def before_held() -> None:
@@ -599,6 +610,9 @@ async def test_use_on_a_slow_way_cancelled_anywhere(
             proxy.delay_replies(0.01)
         assert (await stage.play(lambda: use(locks))).steps == steps
         assert (await stage.play(lambda: use(locks), before=stage.hand_over)).steps >= steps
+        if late == "replies" and use is block:
+            proxy.delay_messages(0.02, n=None)  # Now the hand-off arrives after the refusal.
+            assert (await stage.play(lambda: use(locks), before=stage.hand_over)).steps > steps
 
 
 @pytest.mark.parametrize("lost", ["acquire", "extend", "release"])
@@ -648,9 +662,9 @@ async def test_call_in_a_black_hole_is_cancelled_within_a_second(
         lock = locks.lock("x")
         call = lock.acquire if what == "acquire" else (await lock.acquire()).release
         proxy.black_hole()
-        assert CANCELLED_S - 0.01 <= await cancel_took_s(call()) <= CANCELLED_S + SLACK_S
+        assert await cancel_took_s(call()) == approx_s(CANCELLED_S)
         proxy.heal()
-        await until(lambda: is_clean(stage.redis))
+        await until(lambda: is_clean(stage.redis), 0.01)
     await stage.assert_free()
 
 
@@ -660,7 +674,7 @@ async def test_acquire_that_cannot_connect_is_cancelled_at_once(
     """Nothing was sent, so nothing is to be given up, and nobody is waited for."""
     proxy.black_hole()
     async with make_client(proxy.url, request_timeout=1) as locks:
-        assert await cancel_took_s(locks.lock("x").acquire()) < SLACK_S
+        assert await cancel_took_s(locks.lock("x").acquire()) == approx_s(0)
     await stage.assert_free()
 
 
@@ -693,6 +707,18 @@ async def test_native_cancel_in_the_clean_up_of_a_cancelled_scope_is_not_swallow
 
 
 # Over a quorum: nothing is left on any node.
+
+
+@pytest.fixture
+async def nodes(virtual_loop: VirtualLoop) -> AsyncIterator[Nodes]:
+    """Five virtual servers, each behind a proxy."""
+    servers: list[Any] = [VirtualServer(virtual_loop) for _ in range(5)]
+    async with AsyncExitStack() as stack:
+        proxies = [await stack.enter_async_context(ChaosProxy(server.port)) for server in servers]
+        nodes = Nodes(servers, proxies)
+        for admin in nodes.admins:
+            await stack.enter_async_context(admin)
+        yield nodes
 
 
 @pytest.fixture
@@ -738,7 +764,7 @@ async def test_quorum_minority_cancelled_anywhere(nodes: Nodes, quorum: LockClie
         async def is_given_back() -> bool:
             return await nodes.values() == another
 
-        await until(is_given_back)
+        await until(is_given_back, 0.01)
         await nodes.delete(quorums.KEY, 0, 2, 4)
 
     done = await play(
@@ -766,14 +792,15 @@ async def test_quorum_with_one_stopped_cancelled_anywhere(nodes: Nodes, quorum: 
 async def test_quorum_hold_and_extend_cancelled_anywhere(nodes: Nodes, quorum: LockClient) -> None:
     """By hand, by the watchdog, and with a node that is healed by it."""
 
+    # Synchronous, because redis-py's asyncio client sometimes swallows a cancellation.
+    admin = FakeRedis(server=cast(VirtualServer, nodes.servers[1]).data)
+
     async def act() -> None:
-        # (redis-py's asyncio client swallows a cancel now and then.)
-        with BlockingRedis.from_url(nodes.urls[1]) as admin:
-            async with quorum.lock("n", ttl=0.3) as lease:
-                await lease.extend()
-                admin.delete(quorums.KEY)
-                await lease.extend(1)
-                await asyncio.sleep(0.15)
+        async with quorum.lock("n", ttl=0.3) as lease:
+            await lease.extend()
+            assert admin.delete(quorums.KEY)
+            await lease.extend(1)
+            await asyncio.sleep(0.15)
 
     assert (await play(act, nodes.free)).steps >= 6
 
@@ -946,13 +973,14 @@ async def test_eager_tasks_cancelled_leave_the_queue(stage: Stage, locks: LockCl
 # The end of the loop cancels everything at once, our own tasks too.
 
 
+@pytest.mark.realtime
 async def test_loop_that_ends_leaves_nothing(server: LockServer, redis: Redis) -> None:
     """`asyncio.run` cancels all tasks: the reader and writer beside those who need them."""
     script = f"""
 import asyncio
 from redis import Redis
 from aiodlock import LockClient
-locks = LockClient.from_url({server.url!r}, request_timeout=10)
+locks = LockClient.from_url({server.url!r}, request_timeout=3600)
 async def body(entered):
     async with locks.lock("x"):
         entered.set()
@@ -969,9 +997,8 @@ async def main():
 asyncio.run(main())
 print([task.cancelled() for task in tasks])
 """
-    began = time.monotonic()
+    # If the shutdown waited for a request to time out, the program would exceed its hang limit.
     _, said, errors = await asyncio.to_thread(programs.run, script)
-    assert time.monotonic() - began < 10  # One request's time: none was waited for in vain.
     assert said == "[True, True, True, True]\n", errors
     assert "Exception ignored" not in errors
     assert "never" not in errors

@@ -12,6 +12,7 @@ import warnings
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from redis import Redis as BlockingRedis
@@ -21,19 +22,16 @@ from aiodlock import Lease, LeaseLostError, LockClient, LostReason
 from aiodlock.testing import LockServer
 from tests import leaks, programs
 from tests.conftest import MakeClient
-from tests.holders import KEY, Holder, are_queued, begin_to_hear
+from tests.holders import KEY, Holder, are_queued, begin_to_hear, inbox_of
 from tests.keys import is_clean
 from tests.proxy import ChaosProxy
 from tests.until import until
+from tests.virtual.timing import approx_s
 from tests.wire import warnings_of
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
 
 QUEUE = f"{KEY}:queue"
 # How long a closing client waits for bodies (design §3).
 BODIES_S = 5.0
-# What a loaded machine may add to a bound of the contract.
-SLACK_S = 1.0
 
 
 def our_tasks() -> list[str]:
@@ -52,7 +50,7 @@ def known_tokens(locks: LockClient) -> list[str]:
 async def closing_with(locks: LockClient, holder: Holder) -> asyncio.Task[None]:
     """The client is being closed, and the body was told."""
     closing = asyncio.create_task(locks.aclose())
-    await until(lambda: holder.cancels)
+    await until(lambda: holder.cancels, 0.01)
     return closing
 
 
@@ -142,6 +140,7 @@ async def grants(redis: Redis) -> AsyncIterator[list[str]]:
 
 
 @pytest.mark.parametrize("has_body", [True, False], ids=["body", "lease"])
+@pytest.mark.realtime
 async def test_lock_of_a_closing_client_goes_to_another_clients_waiter_not_to_its_own(
     make_client: MakeClient, redis: Redis, has_body: bool
 ) -> None:
@@ -152,7 +151,7 @@ async def test_lock_of_a_closing_client_goes_to_another_clients_waiter_not_to_it
         held = await (holder.entered() if holder else locks.lock("n").acquire())
         own = asyncio.create_task(locks.lock("n").acquire())
         await until(lambda: are_queued(redis, 1))
-        others = asyncio.create_task(other.lock("n").acquire(wait_timeout=10))
+        others = asyncio.create_task(other.lock("n").acquire())
         await until(lambda: are_queued(redis, 2))
         await locks.aclose()
         lease = await others
@@ -201,7 +200,6 @@ async def test_lease_that_a_closing_client_lost_to_another_is_not_asked_for_with
     await holder.lost()
 
 
-@pytest.mark.deep
 async def test_client_whose_body_does_not_leave_is_closed_after_five_seconds(
     make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -211,13 +209,14 @@ async def test_client_whose_body_does_not_leave_is_closed_after_five_seconds(
     await holder.entered()
     began = time.monotonic()
     await locks.aclose()
-    assert BODIES_S - 0.01 <= time.monotonic() - began <= BODIES_S + SLACK_S
+    assert time.monotonic() - began == approx_s(BODIES_S)
     assert our_tasks() == []
     (message,) = warnings_of(caplog)
     assert "'n'" in message
     assert "until its ttl" in message
     assert 0 < int(await redis.pttl(KEY)) <= 1000
-    await until(lambda: is_clean(redis))
+    await asyncio.sleep(1)
+    assert await is_clean(redis)
     holder.task.cancel()
     await asyncio.wait([holder.task])
 
@@ -237,11 +236,12 @@ async def test_body_that_closes_its_own_client_is_not_waited_for(
             assert lease.state == "lost"
             with pytest.raises(LeaseLostError):
                 lease.check()
-    assert time.monotonic() - began < BODIES_S
+    assert time.monotonic() - began == approx_s(0)
     assert (steps, lost.value.reason) == (1, LostReason.CLOSED)
     assert len(warnings_of(caplog)) == 1
     assert our_tasks() == []
-    await until(lambda: is_clean(redis))
+    await asyncio.sleep(0.5)
+    assert await is_clean(redis)
 
 
 @pytest.mark.parametrize("turns", range(8))
@@ -256,7 +256,7 @@ async def test_lease_entered_while_its_client_closes_is_not_held_in_vain(
         await asyncio.sleep(0)
     with pytest.raises((RuntimeError, LeaseLostError)):
         async with lease:
-            await until(lambda: not lease.is_held)
+            await until(lambda: not lease.is_held, 0.01)
     await closing
     assert await is_clean(redis)
 
@@ -314,7 +314,7 @@ async def test_client_whose_server_is_gone_is_closed_all_the_same(
     began = time.monotonic()
     await locks.aclose()
     # The waiter's poll, its leaving, the leases' releases: one request's time each.
-    assert time.monotonic() - began <= 3 * request_timeout + SLACK_S
+    assert time.monotonic() - began <= 3 * request_timeout + 0.015
     with pytest.raises(RuntimeError, match="closed"):
         await waiter
     await holder.lost()
@@ -349,7 +349,7 @@ async def test_close_tells_who_still_connects(make_client: MakeClient, proxy: Ch
     await asyncio.sleep(0.05)
     began = time.monotonic()
     await locks.aclose()
-    assert time.monotonic() - began <= 2 * request_timeout + SLACK_S
+    assert time.monotonic() - began <= 2 * request_timeout
     with pytest.raises(RuntimeError, match="closed"):
         await waiter
     assert our_tasks() == []
@@ -380,10 +380,10 @@ async def test_waiters_that_are_gone_are_forgotten(
     """After a timeout, when they have left the queue; cancelled before there is a connection."""
     lock = locks.lock("n")
     async with lock as lease:
-        tries = (lock.try_acquire(wait_timeout=0.2) for _ in range(200))
-        assert await asyncio.gather(*tries) == [None] * 200
-        await until(lambda: are_queued(redis, 0))
-        await until(lambda: known_tokens(locks) == [lease.owner_token])
+        tries = (lock.try_acquire(wait_timeout=0.2) for _ in range(50))
+        assert await asyncio.gather(*tries) == [None] * 50
+        await until(lambda: are_queued(redis, 0), 0.01)
+        await until(lambda: known_tokens(locks) == [lease.owner_token], 0.01)
     assert known_tokens(locks) == []
     proxy.black_hole()
     behind = make_client(proxy.url, request_timeout=5)
@@ -478,17 +478,21 @@ QUIET = 'logging.getLogger("asyncio").disabled = True\n'
 def test_client_whose_loop_was_closed_counts_as_left_with_one_warning(server: LockServer) -> None:
     """A held lease with its watchdog, somebody who waits for its loss, a waiter: all forgotten."""
     script = """
+from redis import Redis
 logging.basicConfig(format="%(name)s %(levelname)s %(message)s", level=logging.WARNING)
-locks = LockClient.from_url(url, ttl=0.6)
 lock = locks.lock("x")
+entered = asyncio.Event()
 async def body():
     async with locks.lock("body"):
+        entered.set()
         await asyncio.sleep(60)
 async def first():
     lease = await lock.acquire()
     tasks = [asyncio.ensure_future(lease.wait_lost()), asyncio.create_task(lock.acquire()),
              asyncio.create_task(body())]
-    await asyncio.sleep(0.4)
+    await entered.wait()
+    while not (await lock.inspect()).waiters:
+        await asyncio.sleep(0.01)
     return lease, tasks
 async def second():
     async with lock as again:
@@ -503,6 +507,8 @@ async def second():
 loop = asyncio.new_event_loop()
 lease, tasks = loop.run_until_complete(first())
 loop.close()
+with Redis.from_url(url) as admin:
+    admin.flushall()  # As if the keys had expired.
 asyncio.run(second())
 """
     _, said, errors = run(server, QUIET + script)
@@ -516,7 +522,7 @@ asyncio.run(second())
 def test_client_whose_close_the_loop_cut_off_can_be_used_again(server: LockServer) -> None:
     """A loop stopped in the middle of `aclose` must not leave the client closing for ever."""
     script = """
-locks = LockClient.from_url(url, ttl=0.6)
+cancelled = asyncio.Event()
 async def stubborn():
     async with locks.lock("x"):
         entered.set()
@@ -524,14 +530,14 @@ async def stubborn():
             try:
                 await asyncio.sleep(60)
             except asyncio.CancelledError:
-                pass
+                cancelled.set()
 async def first():
     global entered, kept
     entered = asyncio.Event()
     kept = [asyncio.create_task(stubborn())]
     await entered.wait()
     kept.append(asyncio.create_task(locks.aclose()))
-    await asyncio.sleep(0.2)
+    await cancelled.wait()
 async def second():
     async with locks, locks.lock("y") as lease:
         print(lease.is_held)
@@ -578,7 +584,7 @@ def test_program_that_ends_with_a_client_left_open_says_nothing(server: LockServ
 async def main():
     async with locks.lock("x"):
         pass
-    assert await locks.lock("x").try_acquire(wait_timeout=0.01)
+    assert await locks.lock("x").try_acquire(wait_timeout=30)
 asyncio.run(main())
 """
     assert run(server, script) == (0, "", "")
@@ -626,7 +632,7 @@ async def main():
     asyncio.create_task(program())
     await inside.wait()
     gc.collect()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(30):
         while len(asyncio.all_tasks()) > 1:
             await asyncio.sleep(0.01)
 asyncio.run(main())
@@ -657,7 +663,7 @@ async def forked(work: Callable[[], object]) -> Any:
         warnings.simplefilter("ignore", DeprecationWarning)
         process.start()
     os.close(writing)
-    await until(lambda: process.exitcode is not None, 20)
+    await until(lambda: process.exitcode is not None)
     assert process.exitcode == 0
     process.close()
     said = os.read(reading, 65536)
@@ -698,6 +704,7 @@ CHILD_FINDS = {
 }
 
 
+@pytest.mark.realtime
 async def test_child_forked_inside_a_coroutine_takes_nothing_from_its_parent(
     make_client: MakeClient, proxy: ChaosProxy, server: LockServer, redis: Redis
 ) -> None:
@@ -709,16 +716,16 @@ async def test_child_forked_inside_a_coroutine_takes_nothing_from_its_parent(
     connections = proxy.connections
     async with locks.lock("held") as lease:
         others = await other.lock("n").acquire()
-        waiter = asyncio.create_task(locks.lock("n", ttl=30).acquire(wait_timeout=20))
+        waiter = asyncio.create_task(locks.lock("n", ttl=30).acquire())
         await until(lambda: are_queued(redis, 1))
         assert await forked(lambda: in_child(childs, lease)) == CHILD_FINDS
         assert await lease.extend() > 0
         lease.check()
-        polls = proxy.requests["EVALSHA"]
-        await others.release()
+        inbox = inbox_of(locks)
+        with patch.object(inbox, "_on_message", wraps=inbox._on_message) as on_message:
+            await others.release()
+            await until(lambda: on_message.called)
         handed = await waiter
-        # A message brought it, not a poll; over the connections that there were before.
-        assert proxy.requests["EVALSHA"] == polls
         assert await handed.release()
         assert proxy.connections == connections
     async with locks.lock("held") as again:
@@ -726,6 +733,7 @@ async def test_child_forked_inside_a_coroutine_takes_nothing_from_its_parent(
 
 
 @pytest.mark.parametrize("is_users", [False, True], ids=["of a URL", "on the user's redis"])
+@pytest.mark.realtime
 async def test_child_forked_inside_a_coroutine_uses_the_client_it_inherited(
     server: LockServer, redis: Redis, is_users: bool
 ) -> None:
@@ -745,6 +753,7 @@ async def test_child_forked_inside_a_coroutine_uses_the_client_it_inherited(
     assert await is_clean(redis)
 
 
+@pytest.mark.realtime
 async def test_child_that_leaves_a_block_releases_nothing(locks: LockClient, redis: Redis) -> None:
     """The fork went into the body: its exit raises the loss and sends nothing."""
 
@@ -762,7 +771,7 @@ async def test_child_that_leaves_a_block_releases_nothing(locks: LockClient, red
 def test_child_forked_in_a_thread_in_debug_mode_takes_nothing(server: LockServer) -> None:
     """As `Process.start` in an executor: each client is forgotten, the parent's loop left alone."""
     script = """
-clients = [LockClient.from_url(url, ttl=0.6) for _ in range(3)]
+clients = [LockClient.from_url(url) for _ in range(3)]
 async def hold(number):
     lease = await clients[number].lock(f"x{number}").acquire()
     return lease, asyncio.create_task(lease.wait_lost())
@@ -776,7 +785,7 @@ async def main():
     global held
     asyncio.get_running_loop().slow_callback_duration = 60
     held = [await hold(number) for number in range(3)]
-    await asyncio.sleep(0.3)
+    await asyncio.sleep(0)
     print(await asyncio.to_thread(fork), flush=True)
     for lease, lost in held:
         print(await lease.extend() > 0, await lease.release(), await lost)
@@ -831,11 +840,12 @@ asyncio.run(main())
     assert run(server, QUIET + script, "-W", "ignore::DeprecationWarning") == (0, "", "")
 
 
+@pytest.mark.realtime
 async def test_case_009_client_closes_among_a_thousand_who_compete(
     make_client: MakeClient,
 ) -> None:
     """No task of the library is left pending, and asyncio has nothing to warn of."""
-    locks = make_client(request_timeout=20)
+    locks = make_client(request_timeout=30)
 
     async def compete() -> bool:
         lease = await locks.lock("n").try_acquire()

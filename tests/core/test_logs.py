@@ -20,8 +20,7 @@ from tests import programs
 from tests.conftest import MakeClient
 from tests.proxy import ChaosProxy
 from tests.until import until
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+from tests.virtual.timing import approx_s
 
 KEY = "aiodlock:{x}"
 OF_A_RECORD = set(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
@@ -64,7 +63,7 @@ async def test_log_of_a_wait_for_a_key_without_a_ttl_says_who_holds_it(
     (record,) = records
     assert record.levelno == logging.WARNING
     found = fields(record)
-    assert 0 <= found.pop("lock_waited") < 5
+    assert found.pop("lock_waited") == approx_s(0)
     assert found == {
         "lock_name": "x",
         "lock_holder": "somebody else",
@@ -160,8 +159,8 @@ async def test_log_at_debug_has_states(locks: LockClient, caplog: pytest.LogCapt
     told = "waiting acquired extended waiting not-acquired released waiting acquired"
     assert states == [f"{state.replace('-', ' ')}: 'x'" for state in told.split()]
     waiting, acquired, _ = [fields(record) for record in records[:3]]
-    assert 0 < acquired.pop("lock_waited") < 5
-    assert 0 <= acquired.pop("lock_held") < 5
+    assert 0 < acquired.pop("lock_waited") == approx_s(0)
+    assert 0 <= acquired.pop("lock_held") == approx_s(0)
     assert acquired == {
         "lock_name": "x",
         "lock_kind": "lock",
@@ -174,7 +173,7 @@ async def test_log_at_debug_has_states(locks: LockClient, caplog: pytest.LogCapt
 def test_log_without_any_configuration_has_warnings_only(server: LockServer) -> None:
     """As Python shows them: a program that waits for a wrong key is not to stay silent."""
     script = f"""
-import asyncio
+import asyncio, logging
 from redis.asyncio import Redis
 from aiodlock import LockClient
 
@@ -185,10 +184,12 @@ async def main():
         print(await lease.wait_lost())
         await lease.release()
         await redis.set({KEY!r}, "somebody else")
-        print(await locks.lock("x").try_acquire(wait_timeout=0.2))
+        waiting = asyncio.create_task(locks.lock("x").acquire())
+        logging.lastResort.addFilter(lambda record: waiting.cancel() or True)
+        await asyncio.wait([waiting])
 
 asyncio.run(main())
 """
     code, said, errors = programs.run(script)
-    assert (code, said) == (0, "LostReason.EXPIRED\nNone\n")
+    assert (code, said) == (0, "LostReason.EXPIRED\n")
     assert re.fullmatch("waiting for the lock 'x' for .*: somebody else holds it.*\n", errors)

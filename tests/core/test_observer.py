@@ -38,8 +38,7 @@ from tests.simulation.chaos import FAULTS
 from tests.simulation.one import simulate
 from tests.simulation.quorum_chaos import QUORUM_FAULTS
 from tests.until import forever, until
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+from tests.virtual.timing import approx_s
 
 TTL_S = 0.3
 KEY = "aiodlock:{x}"
@@ -91,7 +90,8 @@ async def test_whole_life_of_a_lease_is_told(open_locks: Open, recorder: Recorde
     locks = open_locks(label="us")
     async with locks.lock("x", ttl=5) as lease:
         assert recorder.told == ["waiting", "acquired"]
-        assert recorder.last("acquired").left == pytest.approx(lease.remaining, abs=0.5)
+        assert recorder.last("acquired").left == approx_s(lease.remaining)
+        await asyncio.sleep(0.5)
     assert recorder.told == ["waiting", "acquired", "released"]
     waiting, acquired, released = (event for _, event in recorder.events)
     assert {(event.acquisition, event.name, event.kind) for _, event in recorder.events} == {
@@ -101,7 +101,7 @@ async def test_whole_life_of_a_lease_is_told(open_locks: Open, recorder: Recorde
     assert (waiting.fencing_token, waiting.held, waiting.left) == (None, 0.0, 0.0)
     assert acquired.fencing_token == released.fencing_token == lease.fencing_token
     assert 0 < acquired.waited == released.waited
-    assert acquired.held < released.held
+    assert (acquired.held, released.held) == (approx_s(0), approx_s(0.5))
 
 
 async def test_every_way_to_leave_is_one_release(open_locks: Open, recorder: Recorder) -> None:
@@ -133,7 +133,7 @@ async def test_waiter_is_told_of_the_hand_off(open_locks: Open, recorder: Record
     lease = await waiting
     assert recorder.told == ["waiting", "acquired"]
     assert recorder.last("acquired").acquisition == recorder.last("waiting").acquisition
-    assert recorder.last("acquired").waited >= 0.045
+    assert recorder.last("acquired").waited >= 0.05
     await lease.release()
 
 
@@ -144,7 +144,7 @@ async def test_wait_in_vain_is_a_timeout(open_locks: Open, recorder: Recorder) -
         with pytest.raises(LockTimeout) as error:
             await ours.lock("x").acquire(wait_timeout=0.05)
         assert recorder.last("not_acquired").error is error.value
-        assert recorder.last("not_acquired").waited >= 0.045
+        assert recorder.last("not_acquired").waited >= 0.05
         assert await ours.lock("x").try_acquire() is None
     assert recorder.told == ["waiting", "not_acquired"] * 2
     assert [e.outcome for what, e in recorder.events if what == "not_acquired"] == ["timeout"] * 2
@@ -222,6 +222,7 @@ def test_loop_that_was_closed_tells_nothing_more(recorder: Recorder) -> None:
     assert told == ["waiting x", "acquired x", "waiting x", "waiting y", "acquired y", "released y"]
 
 
+@pytest.mark.realtime
 async def test_forked_child_tells_nothing(observed: MakeClient, recorder: Recorder) -> None:
     """It may be in the middle of something, with a lock that nobody in the child will open."""
     async with observed().lock("x") as lease:
@@ -244,7 +245,7 @@ async def test_each_extension_is_told(open_locks: Open, recorder: Recorder) -> N
     async with open_locks().lock("x", ttl=TTL_S) as lease:
         await until(lambda: recorder.told.count("extended") == 2)
         await lease.extend(20)
-        assert recorder.last("extended").left > 15
+        assert recorder.last("extended").left > 19.7
     assert recorder.told == ["waiting", "acquired", *["extended"] * 3, "released"]
 
 
@@ -284,7 +285,8 @@ async def test_lease_whose_time_is_over_is_told_why(
     lease = await open_locks().lock("x", **options).acquire()
     await until(lambda: "lost" in recorder.told)
     assert recorder.last("lost").reason is reason
-    assert recorder.last("lost").held == pytest.approx(options.get("max_hold", 0.1), abs=0.5)
+    limit_s = options.get("max_hold", 0.1)
+    assert limit_s - 0.01 < recorder.last("lost").held <= limit_s  # Early by the drift allowance.
     await lease.release()
     assert recorder.faults() == []
 
@@ -325,7 +327,7 @@ async def test_observer_that_finds_other_losses_keeps_no_body_from_being_told(
     bodies = [asyncio.create_task(body(f"n{n}")) for n in range(5)]
     await until(lambda: len(auditor.leases) == 5)
     time.sleep(0.4)  # noqa: ASYNC251 - this is the fault
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(0.01):
         ends = await asyncio.gather(*bodies, return_exceptions=True)
     assert {type(end) for end in ends} == {LeaseLostError}
 
@@ -370,7 +372,7 @@ async def test_release_is_told_once_however_it_ends(
     with pytest.raises(ServerUnreachable):
         await lease.release()
     assert recorder.told == ["waiting", "acquired", "released"] * 2
-    assert recorder.last("released").held < 0.2
+    assert recorder.last("released").held == approx_s(0)
 
 
 async def test_trouble_with_the_server_or_the_key_is_told(
@@ -398,7 +400,7 @@ async def test_lease_thrown_away_is_told_as_expired(open_locks: Open, recorder: 
     with pytest.warns(ResourceWarning):
         leases.clear()
     assert recorder.told == ["waiting", "acquired"]
-    await until(lambda: "lost" in recorder.told)
+    await until(lambda: "lost" in recorder.told, 0.003)
     assert recorder.last("lost").reason is LostReason.EXPIRED
 
 
@@ -563,7 +565,6 @@ def test_observer_that_cannot_be_told_is_refused(observer: Any) -> None:
 # Whatever happens.
 
 
-@pytest.mark.deep
 async def test_random_work_has_an_end_for_each_start(open_locks: Open, recorder: Recorder) -> None:
     """Waiters that give up, are cancelled, lose their lease, leave it lying; then a close."""
     ours, other = open_locks(ttl=0.2), open_locks(ttl=0.2)
@@ -588,7 +589,7 @@ async def test_random_work_has_an_end_for_each_start(open_locks: Open, recorder:
     for task in late:
         task.cancel()
     await asyncio.gather(*working, return_exceptions=True)
-    await until(lambda: recorder.faults() == [])
+    await until(lambda: recorder.faults() == [], 0.01)
     assert {"acquired", "not_acquired", "released"} <= set(recorder.told)
 
 

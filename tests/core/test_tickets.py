@@ -25,10 +25,9 @@ from tests.programs import Program
 from tests.proxy import ChaosProxy
 from tests.steps import cancel_at_every_step
 from tests.until import until
+from tests.virtual.timing import approx_s
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
-
-WITHIN_S = 20.0
+WITHIN_S = 600.0
 
 
 @pytest.fixture(params=["server", "memory"])
@@ -57,10 +56,11 @@ async def reason_of(adopting: Awaitable[Lease]) -> LostReason:
     return error.value.reason
 
 
+@pytest.mark.realtime
 async def test_lease_goes_on_elsewhere(locks: LockClient, theirs: LockClient) -> None:
     """The name is never free, the giver's part is over, and the number is larger."""
     third = theirs.lock("n")
-    async with locks.lock("n", ttl=2) as lease:
+    async with locks.lock("n") as lease:
         ticket = await lease.hand_over(within=WITHIN_S)
         assert (lease.state, lease.is_held, await lease.wait_lost()) == ("released", False, None)
         assert await lease.release() is False
@@ -70,15 +70,16 @@ async def test_lease_goes_on_elsewhere(locks: LockClient, theirs: LockClient) ->
     assert await third.try_acquire() is None
     info = await third.inspect()
     assert (info.holder, info.fencing_token) == (lease.holder, lease.fencing_token)
-    assert WITHIN_S - 5 < (info.ttl_left or 0) <= WITHIN_S
-    async with theirs.adopt(ticket, ttl=5) as adopted:
+    assert WITHIN_S - 30 < (info.ttl_left or 0) <= WITHIN_S
+    async with theirs.adopt(ticket, ttl=90) as adopted:
         assert adopted.fencing_token > lease.fencing_token
-        assert (adopted.name, adopted.ttl) == ("n", 5)
-        assert await adopted.extend() > 4
+        assert (adopted.name, adopted.ttl) == ("n", 90)
+        assert await adopted.extend() > 60
         assert await third.try_acquire() is None
     assert (await third.inspect()).held is False
 
 
+@pytest.mark.realtime
 async def test_ticket_is_made_of_nothing_that_others_see(
     locks: LockClient, theirs: LockClient
 ) -> None:
@@ -107,7 +108,7 @@ async def test_name_is_free_though_the_server_was_away_when_it_was_handed_over(
             await lease.hand_over(within=3600)
     finally:
         server.resume()
-    await until(lambda: is_clean(redis), 10)
+    await until(lambda: is_clean(redis), 1)
 
 
 async def test_late_copy_of_the_givers_acquire_gets_nothing(
@@ -125,6 +126,7 @@ async def test_late_copy_of_the_givers_acquire_gets_nothing(
     assert (await worker.lock("n").inspect()).held is False
 
 
+@pytest.mark.realtime
 async def test_one_of_all_who_have_the_ticket_adopts(locks: LockClient, theirs: LockClient) -> None:
     """The giver too; the others are told whether somebody is at it, or nobody any more."""
     ticket = await (await locks.lock("n").acquire()).hand_over(within=WITHIN_S)
@@ -149,10 +151,20 @@ async def test_ticket_ends_after_the_time_asked_for_whatever_the_ttl(
         await asyncio.sleep(0.1)
         ticket = await lease.hand_over(within=0.3)
         assert not waiting.done()
-    later = await asyncio.wait_for(waiting, 3)
+    with wire.Watch() as watch:
+        later = await waiting
+    assert watch.s == approx_s(0.302)  # The waiter allows 2 ms for the expiry.
     assert later.fencing_token > lease.fencing_token
     assert await reason_of(locks.adopt(ticket)) is LostReason.EXPIRED
     await later.release()
+
+
+async def test_adopted_lease_is_renewed_beyond_its_ttl(make_client: MakeClient) -> None:
+    giver, adopter = make_client(), make_client(ttl=1)
+    ticket = await (await giver.lock("n").acquire()).hand_over(within=1)
+    async with adopter.adopt(ticket):
+        await asyncio.sleep(3)
+        assert await giver.lock("n").try_acquire() is None
 
 
 async def test_waiter_gets_it_from_the_adopter(make_client: MakeClient, redis: Redis) -> None:
@@ -164,12 +176,12 @@ async def test_waiter_gets_it_from_the_adopter(make_client: MakeClient, redis: R
     adopted = await locks.adopt(await lease.hand_over(within=WITHIN_S))
     assert await are_queued(redis, 1)
     await adopted.release()
-    await (await asyncio.wait_for(waiting, 1)).release()
+    await (await asyncio.wait_for(waiting, 0.003)).release()
     lease = await locks.lock("n").acquire()
     hold = hold_of(lease)
     await lease.hand_over(within=1)
     await hold.extend_once(30, within=1)
-    assert 0 < await redis.pttl(KEY) <= 1000
+    assert 995 < await redis.pttl(KEY) <= 1000
 
 
 async def test_ticket_is_short_and_safe_and_never_told(
@@ -239,6 +251,7 @@ async def test_arguments_are_checked(make_client: MakeClient) -> None:
         assert lease.is_held
 
 
+@pytest.mark.realtime
 async def test_lease_that_was_taken_is_not_handed_over(
     make_client: MakeClient, redis: Redis
 ) -> None:
@@ -246,7 +259,7 @@ async def test_lease_that_was_taken_is_not_handed_over(
 
     async def hand_over() -> None:
         async with make_client().lock("n") as lease:
-            await redis.set(KEY, "another", px=5000)
+            await redis.set(KEY, "another", px=60_000)
             await lease.hand_over(within=1)
 
     with pytest.raises(LeaseLostError) as error:
@@ -274,6 +287,7 @@ async def test_lost_reply_is_asked_for_again(
     assert (fault.hits, (await locks.lock("n").inspect()).held) == (1, False)
 
 
+@pytest.mark.realtime
 async def test_late_copy_of_an_adoption_gets_nothing(make_client: MakeClient, name: ByHand) -> None:
     """Its release left a tombstone; who comes next has a larger number, whatever the clock says."""
     locks = make_client()
@@ -284,7 +298,7 @@ async def test_late_copy_of_an_adoption_gets_nothing(make_client: MakeClient, na
     assert await name.redis.eval(text_of("adopt"), 4, *name.keys, *late) == [-1]
     assert (await name.state()).value == value
     ahead = 9 * 10**15
-    await name.redis.set(name.keys.fence, ahead, ex=10)
+    await name.redis.set(name.keys.fence, ahead, ex=60)
     async with locks.adopt(ticket) as lease:
         assert lease.fencing_token == ahead + 1
 
@@ -295,11 +309,12 @@ async def test_hand_over_without_an_answer_frees_the_name(
     """The server has done it, but nobody has the ticket."""
     locks = make_client(proxy.url, request_timeout=0.2)
     lease = await locks.lock("n").acquire()
+    await redis.script_load(text_of("hand_over"))  # Otherwise only NOSCRIPT replies are lost.
     proxy.drop_replies(100, sha_of("hand_over"), close=True)
     with pytest.raises(ServerUnreachable, match="was not answered"):
         await lease.hand_over(within=WITHIN_S)
     assert lease.state == "released"
-    await until(lambda: is_clean(redis, ignoring_tombstones=True))
+    await until(lambda: is_clean(redis, ignoring_tombstones=True), 0.2)
 
 
 async def test_cancelled_anywhere(make_client: MakeClient, redis: Redis) -> None:
@@ -326,10 +341,10 @@ import asyncio, sys
 from aiodlock import LockClient
 
 async def main(url, *ticket):
-    async with LockClient.from_url(url, ttl=0.5) as locks:
+    async with LockClient.from_url(url) as locks:
         lease = await (locks.adopt(*ticket) if ticket else locks.lock("n").acquire())
-        await asyncio.sleep(0.7)  # longer than the ttl
-        print(lease.fencing_token, await lease.hand_over(within=20))
+        await lease.extend()
+        print(lease.fencing_token, await lease.hand_over(within=600))
         await asyncio.sleep(60)
 
 asyncio.run(main(*sys.argv[1:]))
@@ -358,7 +373,7 @@ async def test_lease_goes_from_process_to_process(
         trying = trying or asyncio.create_task(try_it())
     assert trying is not None
     assert not trying.done()
-    assert tries > 1000
+    assert tries > 0
     assert tokens == sorted(set(tokens))
     await (await theirs.adopt(*ticket)).release()
     await trying

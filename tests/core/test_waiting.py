@@ -16,9 +16,9 @@ from aiodlock import Backoff, Lease, Lock, LockClient, LockTimeout, ServerUnreac
 from aiodlock.testing import LockServer
 from tests import topologies, wire
 from tests.conftest import MakeClient
-from tests.holders import hears
+from tests.holders import hears, inbox_of
 from tests.keys import leftovers
-from tests.private import Inbox, RedisStore, _clock, _waiting
+from tests.private import RedisStore, _clock, _waiting
 from tests.proxy import ChaosProxy
 from tests.until import until
 from tests.versions import SINCE_8
@@ -561,11 +561,6 @@ async def test_free_name_behind_many_dead_waiters_is_got_at_the_first_try(
 # The inbox.
 
 
-def inbox_of(locks: LockClient) -> Inbox:
-    assert locks._session is not None
-    return cast(RedisStore, locks._session.store)._inbox
-
-
 async def test_deaf_inbox_is_found_out_and_replaced_with_one_warning(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -612,6 +607,7 @@ async def test_inbox_lost_while_it_is_asked_is_replaced_once_without_a_warning(
     await cancelled(waiting)
 
 
+@pytest.mark.realtime  # Only a real socket fails on a write before its reader sees the reset.
 async def test_inbox_lost_before_it_is_asked_is_replaced_without_a_warning(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -623,7 +619,7 @@ async def test_inbox_lost_before_it_is_asked_is_replaced_without_a_warning(
     while inbox.hears:
         inbox.doubt()
         await asyncio.sleep(0)
-    await until(lambda: log["SUBSCRIBE"] == 1, 0.5)
+    await until(lambda: log["SUBSCRIBE"] == 1)
     assert wire.warnings_of(caplog) == []
     await cancelled(waiting)
 
