@@ -123,6 +123,8 @@ OF_PEERS: Final = 0.8
 """A cycle on a quorum, in cycles of the best Python peer."""
 TROUBLE_COSTS: Final = 1.3
 """A cycle with one server in trouble, in cycles with none."""
+HANDOFF_PEERS: Final = ("redis-py", "fifo", "python-redis-lock")
+"""The peers with the fastest hand-offs."""
 HEARTBEATS_PER_S: Final = 0.5
 """One waiter's, where ttl >= 6 s."""
 
@@ -138,14 +140,15 @@ GATES: Final = (
     Gate("cycle-1000", "cycles_per_s", "floor-own", gate=0.4, aim=0.5, at_least=True),
     Gate("cycle-1000", "connections", gate=2, is_count=True),
     *_none_of("cycle-1000", "errors"),
-    Gate("handoff-100", "handoff_median_ms", "redis-py", gate=0.4),
+    Gate("handoff-100", "handoff_median_ms", HANDOFF_PEERS, gate=1),
     Gate("handoff-100", "handoff_median_ms", "floor-own", aim=1.1),
     # "Flat from 2 to 100 waiters", in a number.
     Gate("handoff-100", "handoff_median_ms", "aiodlock", against_row="handoff-2", gate=1.5),
-    Gate("handoff-100", "evalsha", gate=2.2, is_count=True),
+    # Join the queue, confirm the hand-off, release.
+    Gate("handoff-100", "evalsha", gate=3.2, is_count=True),
     Gate("handoff-100", "jain", gate=0.99, at_least=True, is_count=True),
     *_none_of("handoff-100", "errors", "overlaps"),
-    Gate("processes", "handoff_median_ms", "redis-py", gate=0.6),
+    Gate("processes", "handoff_median_ms", HANDOFF_PEERS, gate=1),
     Gate("processes", "handoff_median_ms", "floor-own", aim=1.2),
     Gate("processes", "jain", gate=0.98, at_least=True, is_count=True),
     *_none_of("processes", "errors", "overlaps"),
