@@ -113,7 +113,7 @@ def inbox_of(locks: LockClient) -> Inbox:
 
 
 async def begin_to_hear(locks: LockClient) -> None:
-    """Who waits from now on may begin by a message alone, without a poll."""
+    """Subscribe *locks* to its wake-up messages."""
     async with locks.lock("warm up"):
         waiting = asyncio.create_task(locks.lock("warm up").acquire())
         await until(lambda: hears(locks))

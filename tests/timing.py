@@ -53,3 +53,15 @@ def frequent_renewals() -> Iterator[None]:
         return
     with mock.patch.object(_clock, "extension_delay", return_value=0.2):
         yield
+
+
+class Countdown:
+    """Checks a real server's TTLs against the time that has actually passed since creation."""
+
+    def __init__(self) -> None:
+        self._started_at = time.monotonic()
+
+    def matches(self, left_ms: float, ttl_ms: float) -> bool:
+        """Return whether a TTL that was set to `ttl_ms` since then can have `left_ms` left."""
+        elapsed_ms = (time.monotonic() - self._started_at + RESOLUTION_S) * 1000
+        return ttl_ms - elapsed_ms <= left_ms <= ttl_ms

@@ -33,7 +33,6 @@ class _Name:
     released: dict[str, float] = field(default_factory=dict)
     # When what happened: a lock was broken; the clock stepped; tombstones went.
     breaks: list[float] = field(default_factory=list)
-    steps: list[float] = field(default_factory=list)
     exhumed: list[float] = field(default_factory=list)
 
 
@@ -70,7 +69,7 @@ class ScriptReferee:
         if name is None:
             return False
         granted_at = self.granted_at(value, asked_at)
-        return _between(name.breaks, granted_at, until) or _between(name.steps, granted_at, until)
+        return _between(name.breaks, granted_at, until)
 
     def granted_at(self, value: str, asked_at: float) -> float:
         return self.grants.get(value, asked_at)
@@ -115,7 +114,7 @@ class ScriptReferee:
             name.is_tainted = True
             name.waiters.clear()
             name.has_stepped_back = name.has_stepped_back or by_s < 0
-            name.steps.append(self._world.now)
+            name.breaks.append(self._world.now)
             name.exhumed.append(self._world.now)
 
     # What the server did.

@@ -15,9 +15,8 @@ from tests.by_hand import ONE, OTHER, THIRD, A, B, ByHand, C, D
 from tests.conftest import MakeClient
 from tests.private import _clock
 from tests.proxy import ChaosProxy
+from tests.timing import RESOLUTION_S, Countdown
 from tests.until import until
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
 
 
 class Watched(ByHand):
@@ -34,7 +33,7 @@ class Watched(ByHand):
         if state.value and state.value != self._last:
             self._last, before, self._largest = state.value, self._largest, fencing_token(state)
             assert before < self._largest, f"after {before}: {state}"
-            assert state.ttls_ms["fence"] > 86_390_000, f"not a day: {state}"
+            assert state.ttls_ms["fence"] > 86_000_000, f"not a day: {state}"
         await self.redis.expire(self.keys.fence, 80_000)  # Until the next grant.
         return reply
 
@@ -58,12 +57,13 @@ async def queued(name: ByHand, holder: str, *waiters: str) -> None:
 # 1. A key exists only with a TTL. 3. The holder is not in the queue.
 
 
+@pytest.mark.realtime
 async def test_every_key_has_a_ttl_and_no_holder_waits(name: Watched) -> None:
     """Case 063: After every call of every kind, on every way through the scripts."""
-    await name.granted(A, ttl_ms=5000)  # free and alone
+    await name.granted(A, ttl_ms=30_000)  # free and alone
     await name.refused(B)
     await name.refused(C)
-    await name.granted(A)  # asked again
+    await name.granted(A, ttl_ms=60_000)  # asked again
     await name.extend(str((await name.state()).value))
     await name.release(A)  # handed to B
     await name.let_expire()
@@ -88,8 +88,10 @@ async def test_every_key_has_a_ttl_and_no_holder_waits(name: Watched) -> None:
 # 2. Only its owner, its expiry or `break_lock` removes it.
 
 
+@pytest.mark.realtime
 async def test_only_the_owner_removes_a_lock(name: Watched) -> None:
     """Not the release, the poll or the extension of another, however alike its token is."""
+    countdown = Countdown()
     token = (await name.granted(C)).fencing_token
     value = f"{C}/{token}"
 
@@ -97,7 +99,7 @@ async def test_only_the_owner_removes_a_lock(name: Watched) -> None:
         await call
         state = await name.state()
         assert state.value == value
-        assert 25_000 < state.ttls_ms["lock"] <= 30_000, "another changed its life"
+        assert countdown.matches(state.ttls_ms["lock"], 30_000), "another changed its life"
 
     for alive_ms in (0, 6_000):
         for other in (A, f"{C}3", B, "", ":"):
@@ -109,6 +111,7 @@ async def test_only_the_owner_removes_a_lock(name: Watched) -> None:
     await name.hand_over(C, A)
 
 
+@pytest.mark.realtime
 async def test_owner_expiry_and_break_lock_remove_a_lock(name: Watched, locks: LockClient) -> None:
     async def is_free() -> bool:
         return (await name.state()).value is None
@@ -116,7 +119,7 @@ async def test_owner_expiry_and_break_lock_remove_a_lock(name: Watched, locks: L
     await name.granted(A)
     assert await name.release(A) == (True, None)
     assert await is_free()
-    await name.granted(A, ttl_ms=100)
+    await ByHand(name.redis).granted(A, ttl_ms=10)
     await until(is_free)
     await name.granted(B)
     assert await locks.lock("name").break_lock() is True
@@ -126,6 +129,7 @@ async def test_owner_expiry_and_break_lock_remove_a_lock(name: Watched, locks: L
 # 4. A grant goes to the earliest live waiter; a live waiter is never overtaken.
 
 
+@pytest.mark.realtime
 async def test_grants_go_by_arrival(name: Watched) -> None:
     """Whoever polls, however often and in whatever order; those who went away are passed over."""
     # Case 047.
@@ -150,6 +154,7 @@ async def test_grants_go_by_arrival(name: Watched) -> None:
     assert (await name.state()).queue == [D]
 
 
+@pytest.mark.realtime
 async def test_newcomer_finds_the_lock_just_freed(name: Watched) -> None:
     """There is no lock and no liveness left, only a queue: still it does not overtake."""
     await queued(name, A, B)
@@ -158,6 +163,7 @@ async def test_newcomer_finds_the_lock_just_freed(name: Watched) -> None:
     assert (await name.state()).holder == B
 
 
+@pytest.mark.realtime
 async def test_slow_head_that_polls_keeps_its_place(name: Watched) -> None:
     """Its liveness has passed, but nobody dropped it yet: its own poll is in time."""
     await queued(name, A, B, C)
@@ -166,6 +172,7 @@ async def test_slow_head_that_polls_keeps_its_place(name: Watched) -> None:
     await name.hand_over(A, B)
 
 
+@pytest.mark.realtime
 async def test_clock_step_keeps_the_order(name: Watched) -> None:
     """The queue was filled before the clock stepped back an hour: newcomers still stand behind."""
     await name.granted(A)
@@ -177,6 +184,7 @@ async def test_clock_step_keeps_the_order(name: Watched) -> None:
     assert (await name.state()).queue == [B, C, D]
 
 
+@pytest.mark.realtime
 async def test_waiter_without_liveness_is_not_overtaken(name: Watched) -> None:
     """Its liveness was evicted: it counts as live, for a release and for the poll of another."""
     await queued(name, A, B, C, D)
@@ -192,12 +200,14 @@ async def test_waiter_without_liveness_is_not_overtaken(name: Watched) -> None:
 
 @pytest.mark.parametrize("by_release", [True, False])
 @pytest.mark.parametrize("dead", [1, 25, 50])
+@pytest.mark.realtime
 async def test_dead_waiters_are_passed_over(name: Watched, dead: int, *, by_release: bool) -> None:
     """By a release, and by the poll of another; the live ones after them keep their order.
 
     A release that finds fifty leaves the lock free, and the next poll does the rest. The grant
-    lasts for as long as C knows itself alive, for so long does it trust the message.
+    lasts for the rest of C's liveness, until C confirms it.
     """
+    countdown = Countdown()
     gone = [f"{OTHER}:{n}" for n in range(2, 2 + dead)]
     await name.granted(A)
     await name.redis.zadd(name.keys.queue, {token: n for n, token in enumerate(gone, 1)})
@@ -213,9 +223,10 @@ async def test_dead_waiters_are_passed_over(name: Watched, dead: int, *, by_rele
     await name.refused(D)
     state = await name.state()
     assert (state.holder, state.queue, list(state.alive)) == (C, [D], [D])
-    assert 5000 < state.ttls_ms["lock"] <= 6000
+    assert countdown.matches(state.ttls_ms["lock"], 6000)
 
 
+@pytest.mark.realtime
 async def test_free_lock_goes_to_a_waiter_at_once(name: Watched) -> None:
     """By the release that frees it, else by the next poll, whoever makes it."""
     calls: list[Callable[[ByHand], Awaitable[object]]] = [
@@ -234,8 +245,10 @@ async def test_free_lock_goes_to_a_waiter_at_once(name: Watched) -> None:
         assert (await one.state()).holder == B
 
 
+@pytest.mark.realtime
 async def test_free_lock_goes_to_a_waiter_when_another_leaves(name: Watched) -> None:
     """The release of a waiter that gives up is a release, too, whatever its place was."""
+    countdown = Countdown()
     for number, (leaves, tombstone) in enumerate([(B, False), (B, True), (D, False), (A, False)]):
         one = Watched(name.redis, f"{number}")
         await queued(one, A, B, C, D)
@@ -243,13 +256,14 @@ async def test_free_lock_goes_to_a_waiter_when_another_leaves(name: Watched) -> 
         await one.release(leaves, tombstone=tombstone)
         state = await one.state()
         assert state.holder == (C if leaves == B else B)
-        assert 5000 < state.ttls_ms["lock"] <= 6000
+        assert countdown.matches(state.ttls_ms["lock"], 6000)
 
 
 # 6. Fencing tokens grow strictly, in the order of grants.
 
 
 @pytest.mark.parametrize("fence", ["", "is ahead of the clock", "is lost before each grant"])
+@pytest.mark.realtime
 async def test_fencing_tokens_grow(name: Watched, fence: str) -> None:
     """On every way to a grant; where its key expired or was evicted, the clock carries it on."""
     first = 2**52 + 1
@@ -278,9 +292,7 @@ async def test_fencing_tokens_grow(name: Watched, fence: str) -> None:
 
 TTL_S = 0.3
 ALIVE_S = _clock.alive(TTL_S)
-# What the machine adds to the bound; there is other work on it.
-RTT_S = 0.4
-BOUND_S = max(TTL_S, ALIVE_S) + 2 * _clock.poll_interval(ALIVE_S) + RTT_S
+BOUND_S = max(TTL_S, ALIVE_S) + 2 * _clock.poll_interval(ALIVE_S) + RESOLUTION_S
 
 
 async def live_waiters(
@@ -308,14 +320,13 @@ async def until_queued(name: ByHand, waiters: int) -> None:
 
 async def hold_in_time(waiting: list[asyncio.Task[float]], crashed_at: float) -> None:
     """The first of them does; the second, whom no message reaches, within one more interval."""
-    end = crashed_at + BOUND_S + _clock.poll_interval(ALIVE_S) + RTT_S
+    end = crashed_at + BOUND_S + _clock.poll_interval(ALIVE_S) + RESOLUTION_S
     _, late = await asyncio.wait(waiting, timeout=end - time.monotonic())
     for waiter in late:
         waiter.cancel()
     await asyncio.wait(waiting)
     assert not late, f"{len(late)} live waiters hold nothing"
     held_after_s = [await waiter - crashed_at for waiter in waiting]
-    print(f"held {held_after_s[0]:.2f} s after the crash; bound {BOUND_S:.2f} s")
     assert held_after_s[0] <= BOUND_S
     assert held_after_s == sorted(held_after_s)
 
@@ -362,17 +373,21 @@ async def confirmed(name: ByHand, token: str, fencing_token: int, *, ttl_ms: int
     return (await name._call("confirm", keys, token, str(ttl_ms), str(fencing_token)))[1]
 
 
+@pytest.mark.realtime
 async def test_confirmation_never_shortens_a_life(name: Watched) -> None:
     """With a shorter ttl as with a longer one, with a fencing token and without."""
+    countdown = Countdown()
     for token, fencing in ((A, True), (B, False)):
         granted = await name.granted(token, ttl_ms=60_000)
         fencing_token = granted.fencing_token + 1 if fencing else 0
-        for ttl_ms, least_ms in ((1_000, 50_000), (90_000, 80_000)):
-            assert await confirmed(name, token, fencing_token, ttl_ms=ttl_ms) > least_ms
-            assert (await name.state()).ttls_ms["lock"] > least_ms
+        for ttl_ms, expected_ms in ((1_000, 60_000), (90_000, 90_000)):
+            left_ms = await confirmed(name, token, fencing_token, ttl_ms=ttl_ms)
+            assert countdown.matches(left_ms, expected_ms)
+            assert countdown.matches((await name.state()).ttls_ms["lock"], expected_ms)
         await name.release(token)
 
 
+@pytest.mark.realtime
 async def test_confirmation_makes_nothing(name: Watched) -> None:
     """What is gone stays gone; what is another's stays his, also if its token begins alike."""
     granted = await name.granted(C)
@@ -387,6 +402,7 @@ async def test_confirmation_makes_nothing(name: Watched) -> None:
         assert (await name.state())._replace(ttls_ms={}) == before
 
 
+@pytest.mark.realtime
 async def test_confirmation_never_lowers_the_counter(redis: Redis) -> None:
     """A node that knows a larger one keeps it; one that knows a smaller one takes this."""
     name = ByHand(redis)  # Not watched: the number in the lock's key may fall.

@@ -16,12 +16,9 @@ from aiodlock.testing import LockServer
 from tests import wire
 from tests.keys import leftovers
 from tests.proxy import ChaosProxy, Fault
+from tests.timing import RESOLUTION_S
 from tests.until import until
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
-
-SLACK_S = 0.25
-"""What a loaded machine may add to a bound of the contract."""
 REQUEST_TIMEOUT_S = 0.6
 
 Damage = Callable[[ChaosProxy, str], Fault]
@@ -148,7 +145,7 @@ async def test_second_copy_is_not_sent_once_the_first_was_answered(server: LockS
         lease = await slow.locks.lock("a", ttl=20).acquire(wait_timeout=0)
         assert slow.proxy.connections == before + 1
         assert await lease.release()
-        await until(lambda: slow.proxy.open_connections == 1)  # what was borrowed is given back
+        await until(lambda: slow.proxy.open_connections == 1, limit_s=0.51)  # The spare is closed.
         assert await slow.left() == []
 
 
@@ -191,7 +188,7 @@ async def test_grants_that_all_arrive_after_their_ttl_are_given_up(server: LockS
         slow.proxy.delay_replies(0.3, wire.sha("acquire"))
         with wire.Watch() as watch, pytest.raises(ServerUnreachable):
             await slow.locks.lock("a", ttl=0.15).acquire(wait_timeout=0.8)
-        assert 0.8 <= watch.s < 0.8 + 0.1 + SLACK_S
+        assert watch.s == pytest.approx(0.8 + 0.1, abs=RESOLUTION_S)
         await slow.locks.aclose()
         assert await slow.left() == []
 
@@ -244,10 +241,10 @@ async def test_try_acquire_without_any_answer_raises_and_leaves_nothing(
         hole.proxy.black_hole()
         with wire.Watch() as watch, pytest.raises(ServerUnreachable):
             await trying
-        assert watch.s < REQUEST_TIMEOUT_S + SLACK_S
+        assert watch.s == pytest.approx(REQUEST_TIMEOUT_S, abs=RESOLUTION_S)
         assert not await hole.is_free()
         hole.proxy.heal(deliver=False)
-        await until(hole.is_free)
+        await until(hole.is_free, limit_s=REQUEST_TIMEOUT_S)
         await hole.locks.aclose()
         assert await hole.left() == []
 
@@ -271,7 +268,7 @@ async def test_release_whose_reply_is_lost_frees_the_lock_without_an_exception(
         with wire.Watch() as watch:
             was_removed = await lease.release()
         assert fault.hits == 1
-        assert watch.s < REQUEST_TIMEOUT_S + SLACK_S
+        assert watch.s < REQUEST_TIMEOUT_S + RESOLUTION_S
         # Of two copies that arrive, either may be the one that is heard.
         assert was_removed or case.damage is not unsent
         assert lease.state == "released"
@@ -379,7 +376,6 @@ class Copy:
     """A request that is held back by the proxy, for so long."""
 
     def __init__(self, case: Case, script: str, seconds: float) -> None:
-        self._case = case
         self._fault = case.proxy.delay_requests(seconds, wire.sha(script))
         self._seconds = seconds
         self._now = asyncio.get_running_loop().time
@@ -391,10 +387,8 @@ class Copy:
 
     async def has_come(self) -> None:
         """Until the server has done it; the proxy runs in this loop, and was due before us."""
-        assert self._now() < self._due, "the test was too slow: it has come before"
-        await asyncio.sleep(self._due - self._now() + 0.02)
-        for _ in range(3):  # what lay in another socket before is done by then
-            await self._case.redis.ping()
+        assert self._now() < self._due, "the copy has arrived already"
+        await asyncio.sleep(self._due - self._now() + RESOLUTION_S)
 
 
 async def test_copy_that_arrives_late_leaves_the_holder_alone(server: LockServer) -> None:
@@ -442,6 +436,7 @@ async def test_try_acquire_whose_first_copy_is_late_does_not_take_the_lock_it_wa
         assert await late.left() == []
 
 
+@pytest.mark.realtime
 async def test_requests_that_arrive_twice_are_done_once(server: LockServer, redis: Redis) -> None:
     """Each script is run again, by somebody else, right behind: nothing differs."""
     tap = wire.Tap()
@@ -461,7 +456,7 @@ async def test_requests_that_arrive_twice_are_done_once(server: LockServer, redi
             value = await redis.get(f"aiodlock:{{{lease.name}}}")
             return bool(value == f"{lease.owner_token}/{lease.fencing_token}")
 
-        lease = await locks.lock("a", ttl=5).acquire()
+        lease = await locks.lock("a").acquire()
         assert await stands_after_a_copy(lease)
         assert await leftovers(redis) == ["aiodlock:{a}"]
         await lease.extend()
@@ -502,7 +497,7 @@ async def test_release_goes_on_in_the_background_until_it_is_answered(
             await asyncio.sleep(0.5)  # It is given up in the background, for 0.3 s.
         assert not await away.is_free()
         away.proxy.heal(deliver=False)
-        await until(away.is_free)
+        await until(away.is_free, limit_s=1 + RESOLUTION_S)  # One attempt per second.
 
 
 async def test_client_that_closes_does_not_wait_for_a_release_that_goes_on(
@@ -512,7 +507,7 @@ async def test_client_that_closes_does_not_wait_for_a_release_that_goes_on(
     async with case(server, request_timeout=0.3) as away:
         async with away.locks.lock("a", ttl=600):
             away.proxy.black_hole()
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(0.3 + RESOLUTION_S):
             await away.locks.aclose()
 
 

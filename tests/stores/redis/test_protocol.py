@@ -20,76 +20,76 @@ from tests.conftest import MakeClient
 from tests.holders import begin_to_hear
 from tests.keys import leftovers, ttls
 from tests.private import TTL_MAX_S, _keys
+from tests.timing import Countdown
 from tests.until import until
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
-
 TOMBSTONE_MS = 60_000
-# What passes between two looks at a key, on a busy machine.
-SLACK_MS = 3_000
-
-
-def is_about(ms: float, expected_ms: float) -> bool:
-    """Whether *ms*, which only shrinks, was *expected_ms* a moment ago."""
-    return expected_ms - SLACK_MS < ms <= expected_ms
 
 
 # No script ever shortens the life of the lock's key.
 
 
+@pytest.mark.realtime
 async def test_nothing_shortens_the_lock(name: ByHand) -> None:
     """Neither its owner with a smaller ttl, nor anybody else; answers tell what is really left."""
+    countdown = Countdown()
     fencing_token = (await name.granted(A, ttl_ms=30_000)).fencing_token
     grant = await name.granted(A, ttl_ms=500)
-    assert is_about(grant.ttl_left_ms, 30_000)
+    assert countdown.matches(grant.ttl_left_ms, 30_000)
     left_ms = await name.extend(f"{A}/{fencing_token}", ttl_ms=500)
     assert isinstance(left_ms, int)
-    assert is_about(left_ms, 30_000)
+    assert countdown.matches(left_ms, 30_000)
     refusal = await name.refused(B, ttl_ms=500, alive_ms=1000)
-    assert is_about(refusal.ttl_left_ms, 30_000)
+    assert countdown.matches(refusal.ttl_left_ms, 30_000)
     await name.refused(C, ttl_ms=500, alive_ms=0)
     await name.release(B)
     await name.release(D, tombstone=True)
-    assert is_about((await name.state()).ttls_ms["lock"], 30_000)
+    assert countdown.matches((await name.state()).ttls_ms["lock"], 30_000)
 
 
+@pytest.mark.realtime
 async def test_nothing_shortens_a_hand_off(name: ByHand) -> None:
     """A waiter with a small ttl was handed a lock for 6 s: its poll leaves it at that."""
+    countdown = Countdown()
     await name.granted(A)
     await name.refused(B, ttl_ms=500)
     await name.release(A)
-    assert is_about((await name.granted(B, ttl_ms=500)).ttl_left_ms, 6_000)
-    assert is_about((await name.state()).ttls_ms["lock"], 6_000)
+    assert countdown.matches((await name.granted(B, ttl_ms=500)).ttl_left_ms, 6_000)
+    assert countdown.matches((await name.state()).ttls_ms["lock"], 6_000)
 
 
+@pytest.mark.realtime
 async def test_lock_asked_with_a_larger_ttl_lives_longer(name: ByHand) -> None:
     """By poll and by extension; one that somebody made persistent gets its ttl back."""
-    fencing_token = (await name.granted(A, ttl_ms=5_000)).fencing_token
-    assert (await name.granted(A, ttl_ms=20_000)).ttl_left_ms == 20_000
-    assert is_about((await name.state()).ttls_ms["lock"], 20_000)
-    assert await name.extend(f"{A}/{fencing_token}", ttl_ms=40_000) == 40_000
-    assert is_about((await name.state()).ttls_ms["lock"], 40_000)
+    countdown = Countdown()
+    fencing_token = (await name.granted(A, ttl_ms=30_000)).fencing_token
+    assert (await name.granted(A, ttl_ms=60_000)).ttl_left_ms == 60_000
+    assert countdown.matches((await name.state()).ttls_ms["lock"], 60_000)
+    assert await name.extend(f"{A}/{fencing_token}", ttl_ms=90_000) == 90_000
+    assert countdown.matches((await name.state()).ttls_ms["lock"], 90_000)
     await name.redis.persist(name.keys.lock)
-    assert await name.extend(f"{A}/{fencing_token}", ttl_ms=5_000) == 5_000
+    assert await name.extend(f"{A}/{fencing_token}", ttl_ms=30_000) == 30_000
     await name.redis.persist(name.keys.lock)
-    assert (await name.granted(A, ttl_ms=5_000)).ttl_left_ms == 5_000
-    assert is_about((await name.state()).ttls_ms["lock"], 5_000)
+    assert (await name.granted(A, ttl_ms=30_000)).ttl_left_ms == 30_000
+    assert countdown.matches((await name.state()).ttls_ms["lock"], 30_000)
 
 
 async def test_lease_extended_by_less_than_it_has_keeps_its_deadline(
     name: ByHand, locks: LockClient
 ) -> None:
     """A whole client: what it is told is what is really left, also by a lock with a small ttl."""
+    countdown = Countdown()
     async with locks.lock("name", ttl=30.0) as lease:
-        assert await lease.extend(0.5) > 25.0
+        assert await lease.extend(0.5) > 29.69
         assert await locks.lock("name", ttl=0.5).try_acquire() is None
-        assert lease.remaining > 25.0
-        assert is_about((await name.state()).ttls_ms["lock"], 30_000)
-        assert await lease.extend(60.0) > 55.0
-        assert is_about((await name.state()).ttls_ms["lock"], 60_000)
+        assert lease.remaining > 29.69
+        assert countdown.matches((await name.state()).ttls_ms["lock"], 30_000)
+        assert await lease.extend(60.0) > 59.39
+        assert countdown.matches((await name.state()).ttls_ms["lock"], 60_000)
 
 
 @pytest.mark.parametrize("waiters", [0, 1])
+@pytest.mark.realtime
 async def test_body_whose_key_was_deleted_is_told_so_whoever_waits(
     name: ByHand, locks: LockClient, waiters: int
 ) -> None:
@@ -103,6 +103,7 @@ async def test_body_whose_key_was_deleted_is_told_so_whoever_waits(
     assert (await name.state()).holder == (B if waiters else None)
 
 
+@pytest.mark.realtime
 async def test_extension_of_what_is_gone_creates_nothing(name: ByHand) -> None:
     fencing_token = (await name.granted(A)).fencing_token
     await name.let_expire()
@@ -112,23 +113,26 @@ async def test_extension_of_what_is_gone_creates_nothing(name: ByHand) -> None:
 
 async def test_waiters_of_different_ttl_share_a_queue(name: ByHand) -> None:
     """One of ttl 30 (alive 6 s), one of ttl 0.5 (alive 1 s): none shortens the other's life."""
+    countdown = Countdown()
     await name.granted(A)
     await name.refused(B)
     before = (await name.state()).alive[B]
     await name.refused(C, ttl_ms=500, alive_ms=1_000)
     state = await name.state()
     assert (state.queue, state.alive[B]) == ([B, C], before)
-    assert is_about(state.alive[C] - await name.now_ms(), 1_000)
+    assert countdown.matches(state.alive[C] - await name.now_ms(), 1_000)
     for holder, waiter, life_ms in ((A, B, 6_000), (B, C, 1_000)):
         await name.hand_over(holder, waiter)
-        assert is_about((await name.state()).ttls_ms["lock"], life_ms)
+        assert countdown.matches((await name.state()).ttls_ms["lock"], life_ms)
 
 
 # A clock that stepped, keys that were evicted.
 
 
+@pytest.mark.realtime
 async def test_liveness_far_ahead_is_cut_to_six_seconds(name: ByHand) -> None:
     """Of the head: the clock stepped back since it polled. Those behind it are not looked at."""
+    countdown = Countdown()
     await name.granted(A)
     await name.refused(B)
     await name.refused(C)
@@ -136,15 +140,16 @@ async def test_liveness_far_ahead_is_cut_to_six_seconds(name: ByHand) -> None:
     await name.redis.zadd(name.keys.alive, {B: far_ms, C: far_ms, f"!{A}": far_ms})
     await name.refused(D, alive_ms=1_000)
     state = await name.state()
-    assert is_about(state.alive[B] - await name.now_ms(), 6_000)
+    assert countdown.matches(state.alive[B] - await name.now_ms(), 6_000)
     assert state.alive[C] == far_ms
     assert state.alive[f"!{A}"] == far_ms, "a tombstone is no waiter"
     await name.release(B)
     await name.hand_over(A, C)
-    assert is_about((await name.state()).ttls_ms["lock"], 6_000)
+    assert countdown.matches((await name.state()).ttls_ms["lock"], 6_000)
 
 
 @pytest.mark.parametrize("evicted", ["lock", "fence", "queue", "alive"])
+@pytest.mark.realtime
 async def test_name_with_one_key_evicted_goes_on(name: ByHand, evicted: str) -> None:
     """Waiters are granted in their order, tokens grow, nothing stays behind."""
     grants = [(await name.granted(A)).fencing_token]
@@ -168,12 +173,14 @@ async def test_name_with_one_key_evicted_goes_on(name: ByHand, evicted: str) -> 
 # Tombstones.
 
 
+@pytest.mark.realtime
 async def test_tombstone_refuses_its_acquisition_only(name: ByHand) -> None:
     """For a minute, free or held; it is no waiter, and gets no hand-off."""
+    countdown = Countdown()
     await name.release(B, tombstone=True)
     state = await name.state()
-    assert is_about(state.alive[f"!{B}"] - await name.now_ms(), TOMBSTONE_MS)
-    assert is_about(state.ttls_ms["alive"], TOMBSTONE_MS)
+    assert countdown.matches(state.alive[f"!{B}"] - await name.now_ms(), TOMBSTONE_MS)
+    assert countdown.matches(state.ttls_ms["alive"], TOMBSTONE_MS)
     assert await name.acquire(B) is None
     assert await name.acquire(B, alive_ms=0) is None
     assert (await name.state()).value is None
@@ -187,17 +194,20 @@ async def test_tombstone_refuses_its_acquisition_only(name: ByHand) -> None:
     assert (state.value, state.queue, list(state.alive)) == (None, [], [f"!{B}"])
 
 
+@pytest.mark.realtime
 async def test_tombstone_outlives_the_polls_of_others(name: ByHand) -> None:
     """`alive` keeps its longer life, the tombstone its place in it."""
+    countdown = Countdown()
     await name.granted(A)
     await name.release(B, tombstone=True)
     for waiter in (C, D) * 3:
         await name.refused(waiter, alive_ms=1_000)
     await name.release(C)
-    assert is_about((await name.state()).ttls_ms["alive"], TOMBSTONE_MS)
+    assert countdown.matches((await name.state()).ttls_ms["alive"], TOMBSTONE_MS)
     assert await name.acquire(B) is None
 
 
+@pytest.mark.realtime
 async def test_tombstone_is_purged_when_its_minute_is_over(name: ByHand) -> None:
     """By the next poll of anybody; one that is not over stays."""
     await name.granted(A)
@@ -211,6 +221,7 @@ async def test_tombstone_is_purged_when_its_minute_is_over(name: ByHand) -> None
 # Bounds.
 
 
+@pytest.mark.realtime
 async def test_purge_takes_fifty_at_a_time(name: ByHand) -> None:
     """Of dead waiters and of old tombstones alike, so that no call blocks the server for long."""
     await name.granted(A)
@@ -235,6 +246,7 @@ async def test_purge_takes_fifty_at_a_time(name: ByHand) -> None:
 
 
 @pytest.mark.parametrize("last", [2**31, 2**32 + 1, 10**15 + 1, 2**52 + 1, 2**53 - 20])
+@pytest.mark.realtime
 async def test_fencing_tokens_are_exact(name: ByHand, last: int) -> None:
     """Where Lua's `..` would cut digits: in replies, in the key, in what a release names."""
 
@@ -247,7 +259,7 @@ async def test_fencing_tokens_are_exact(name: ByHand, last: int) -> None:
     if last > now_us:
         assert first == last + 1
     else:
-        assert now_us < first < now_us + SLACK_MS * 1000
+        assert now_us < first < (await name.now_ms() + 1) * 1000
     await name.redis.set(name.keys.fence, 2**53 - 20, ex=86_400)
     assert (await name.granted(A)).fencing_token == await in_the_key() == first
     await name.refused(B)
@@ -263,16 +275,18 @@ async def test_fencing_tokens_are_exact(name: ByHand, last: int) -> None:
 
 
 @pytest.mark.parametrize("ttl_ms", [10, 2**31 + 1, int(TTL_MAX_S * 1000)])
+@pytest.mark.realtime
 async def test_ttl_at_its_limits_is_exact(name: ByHand, ttl_ms: int) -> None:
     """From the smallest that is allowed to the largest: set, told, extended, confirmed."""
+    countdown = Countdown()
     grant = await name.granted(A, ttl_ms=ttl_ms)
     assert (grant.ttl_left_ms, grant.already) == (ttl_ms, False)
-    assert is_about(await name.redis.pttl(name.keys.lock), ttl_ms)
-    if ttl_ms > SLACK_MS:
+    assert countdown.matches(max(0, await name.redis.pttl(name.keys.lock)), ttl_ms)
+    if ttl_ms > 10:  # The smallest may have expired.
         value = f"{A}/{grant.fencing_token}"
-        assert await name.extend(value, ttl_ms=ttl_ms) in range(ttl_ms - SLACK_MS, ttl_ms + 1)
-        assert is_about((await name.granted(A, ttl_ms=ttl_ms)).ttl_left_ms, ttl_ms)
-        assert is_about((await name.refused(B)).ttl_left_ms, ttl_ms)
+        assert await name.extend(value, ttl_ms=ttl_ms) == ttl_ms
+        assert countdown.matches((await name.granted(A, ttl_ms=ttl_ms)).ttl_left_ms, ttl_ms)
+        assert countdown.matches((await name.refused(B)).ttl_left_ms, ttl_ms)
 
 
 # Keys that hold something else.
@@ -280,6 +294,7 @@ async def test_ttl_at_its_limits_is_exact(name: ByHand, ttl_ms: int) -> None:
 
 @pytest.mark.parametrize("key", ["lock", "fence", "queue", "alive"])
 @pytest.mark.parametrize("held", [True, False])
+@pytest.mark.realtime
 async def test_key_of_another_type_is_refused_and_left_alone(
     name: ByHand, make_client: MakeClient, key: str, *, held: bool
 ) -> None:
@@ -289,8 +304,8 @@ async def test_key_of_another_type_is_refused_and_left_alone(
     wrong_key = getattr(name.keys, key)
     await name.redis.delete(wrong_key)
     await name.redis.rpush(wrong_key, "not a lock's")
-    locks = make_client(ttl=5.0)
-    lock = locks.lock("name", wait_timeout=2.0)
+    locks = make_client()
+    lock = locks.lock("name", wait_timeout=30)
     for acquire in (lock.acquire, lock.try_acquire):
         with pytest.raises(NameTakenError, match="'name'"):
             await acquire()
@@ -304,6 +319,7 @@ async def test_key_of_another_type_is_refused_and_left_alone(
 
 
 @pytest.mark.parametrize("key", ["fence", "queue", "alive"])
+@pytest.mark.realtime
 async def test_release_beside_a_key_of_another_type_frees_the_lock(name: ByHand, key: str) -> None:
     """What stands in a side key is no reason to hold the lock until its ttl is over."""
     await name.granted(A)
@@ -317,14 +333,18 @@ async def test_release_beside_a_key_of_another_type_frees_the_lock(name: ByHand,
 # Locks of other libraries.
 
 
+@pytest.mark.realtime
 async def test_foreign_lock_is_opaque(name: ByHand) -> None:
     """Refused with its value and its time; no release or extension of ours removes it."""
+    countdown = Countdown()
     value = "6f1c:not/ours"
-    for px in (None, 20_000):
+    for px in (None, 60_000):
         await name.redis.set(name.keys.lock, value, px=px)
         refusal = await name.refused(B)
         assert refusal.value == value
-        assert refusal.ttl_left_ms == -1 if px is None else is_about(refusal.ttl_left_ms, px)
+        assert (
+            refusal.ttl_left_ms == -1 if px is None else countdown.matches(refusal.ttl_left_ms, px)
+        )
         assert await name.release(A) == (False, value)
         assert await name.extend(f"{A}/1") == value
         assert await name.redis.get(name.keys.lock) == value
@@ -335,6 +355,7 @@ async def test_foreign_lock_is_opaque(name: ByHand) -> None:
 # Who is told of a hand-off.
 
 
+@pytest.mark.realtime
 async def test_hand_off_is_told_once_and_to_its_waiter_only(name: ByHand) -> None:
     """By release and by the poll of another; not where the reply of the release tells it."""
     to_a, to_b = (_keys.inbox_of("aiodlock:", client_id(token)) for token in (A, B))
@@ -366,6 +387,7 @@ async def test_hand_off_is_told_once_and_to_its_waiter_only(name: ByHand) -> Non
 
 
 @pytest.mark.parametrize("by_release", [True, False])
+@pytest.mark.realtime
 async def test_refused_channel_does_not_undo_a_hand_off(
     name: ByHand, server: LockServer, *, by_release: bool
 ) -> None:
@@ -414,6 +436,7 @@ def test_two_names_never_share_a_key(one: str, other: str) -> None:
     "odd",
     ["{}", "}", "a}{b", "%7B", " two words ", "line\nbreak\r\n", "\0", "naïve ☃", "'\"\\", "*?["],
 )
+@pytest.mark.realtime
 async def test_name_of_any_characters_is_locked_and_handed_over(
     make_client: MakeClient, redis: Redis, odd: str
 ) -> None:
