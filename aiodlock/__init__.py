@@ -26,6 +26,7 @@ from ._kinds.all import AllLeases, AllLocks
 from ._kinds.election import Election, Leader, Term
 from ._kinds.share.share import Share
 from ._kinds.shared import Holder, Reader, Semaphore, SharedInfo, Writer
+from ._kinds.threads import run_in_thread
 
 __all__ = [
     "AllLeases",
@@ -58,8 +59,9 @@ __all__ = [
     "Term",
     "Vote",
     "Writer",
+    "run_in_thread",
 ]
 
 for _public in (globals()[_name] for _name in __all__):
-    if issubclass(_public, Exception):
+    if isinstance(_public, type) and issubclass(_public, Exception):
         _public.__module__ = "aiodlock"  # In tracebacks, and when it is pickled.

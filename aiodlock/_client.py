@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 import logging
 import os
@@ -41,9 +42,10 @@ from ._core.tasks import may_await, outlast, running_loop, running_task
 from ._core.ticket import Ticket
 from ._kinds.adopted import Adopted
 from ._kinds.all import AllLocks
-from ._kinds.decorated import decorator
+from ._kinds.decorated import ResultTemplate, decorator
 from ._kinds.election import Election
 from ._kinds.job import Job, check_async, checked_retry
+from ._kinds.json_types import check_return_type
 from ._kinds.once import ONCE, Once
 from ._kinds.reentrant import REENTRANT
 from ._kinds.share.group import Group
@@ -392,21 +394,25 @@ class LockClient:
         work is cancelled, and begins anew with the next lease; a server that is away is waited for.
 
         A run costs the server calls of a lock; who stands by sends one or two in a second.
+        An error that ends the job is logged before it is raised.
 
         Args:
             name: As for `lock`.
-            work: An async function of the `Lease`.
+            work: An async function of the `Lease`. Use `run_in_thread` for blocking code.
             every: Seconds from one start to the next, on whichever instance, at least 0.1. A run
                 that takes longer is followed by the next at once. Default: the work goes on; when
-                it returns, so does this, and the next instance begins.
-            retry: The pauses after failures in a row; with *every*, no longer than until the next
-                start. Default: 1 s, doubling to 60 s.
+                it returns, so does this, and the next instance begins. If instances use different
+                values, the shortest applies.
+            retry: The pauses after failures or lost leases in a row; with *every*, no longer than
+                until the next start. Default: 1 s, doubling to 60 s.
             ttl: Seconds after which another instance goes on where one died; as for `lock`.
             max_hold: Seconds, at least ttl, after which a run is cancelled, and has failed. If it
                 does not end then, it loses its lease a ttl later. Default: no limit.
 
         Raises:
-            NotAllowedError, NameTakenError: Waiting is no use.
+            NotAllowedError: The server denied access at startup. Once the job has used the server,
+                a denial is logged and retried.
+            NameTakenError: The key holds other data or a different type of lock.
             RuntimeError: The client is closed, or bound to another event loop.
             TypeError, ValueError: An argument is not what is allowed; at once, not when awaited.
 
@@ -418,9 +424,10 @@ class LockClient:
         options = self._options(ttl=ttl, wait_timeout=None, max_hold=max_hold)
         if max_hold is not None:
             options = options._replace(max_hold=max_hold + options.ttl)
-        lock = Lock(self._bound, names.shared_name(name), options._replace(stands_by=True))
+        options = options._replace(stands_by=True)
+        make_lock = functools.partial(Lock, self._bound, names.shared_name(name), options)
         check_async(work, "run()", "the lease alone", 1)
-        return Job(lock, work, every=every, retry=retry, max_hold=max_hold).run()
+        return Job(make_lock, work, every=every, retry=retry, max_hold=max_hold).run()
 
     def share(
         self,
@@ -457,8 +464,8 @@ class LockClient:
             TypeError, ValueError: An argument is not what is allowed; or the store has no readers.
 
         Entering raises what *names* or `Lock.acquire` does. What waiting cannot mend later cancels
-        the block and comes out of it: `NotAllowedError`, `NameTakenError` of the group's name,
-        `RuntimeError` of a closed client.
+        the block and comes out of it: `NameTakenError` of the group's name, `RuntimeError` of a
+        closed client. After entering, denied access is logged and retried.
 
         Cancellation: as at any end of the block, each *serve* is cancelled and waited for.
         """
@@ -569,11 +576,14 @@ class LockClient:
             options: Those of `reader`.
 
         Raises:
-            TypeError, ValueError: As for `locked`; or the client is a quorum; at a call: the result
-                cannot be kept.
+            TypeError, ValueError: As for `locked`; or the client is a quorum; or JSON cannot
+                restore the declared return type, and neither dumps nor loads is given. At a call:
+                a field is None or empty (write `{field!r}` to allow that) or a masked secret; or
+                the function has run and its result cannot be serialized.
 
         A call raises what `Lock.acquire` does; `LeaseLostError` where the lock was lost: nothing is
-        kept then.
+        kept then. If the server is unavailable when the function returns, the caller gets the
+        result, and storing it is retried until the lease expires or the client is closed.
         """
         self._need("once")
         keep = clock.seconds("keep", keep, minimum=0.1, maximum=clock.TTL_MAX_S)
@@ -582,7 +592,11 @@ class LockClient:
         def lock(name: str) -> Lock:
             return Lock(self._bound, names.shared_name(name), checked, ONCE)
 
-        return decorator("once", template, Once(lock, keep, dumps, loads))
+        def check(function: Callable[..., Any]) -> None:
+            if dumps is json.dumps and loads is json.loads:
+                check_return_type(function)
+
+        return decorator("once", template, Once(lock, keep, dumps, loads), ResultTemplate, check)
 
     async def aclose(self) -> None:
         """Leave the queues, then release the leases, then end every task and connection.

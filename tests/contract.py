@@ -1020,6 +1020,21 @@ async def a_job_is_run_in_turn_and_never_too_early(world: World) -> None:
     assert await world.left(ignoring_tombstones=True) == []
 
 
+@rule
+async def a_shorter_job_interval_takes_effect(world: World) -> None:
+    """The cooldown that an earlier deployment stored does not delay the job."""
+    old, new = await two(world)
+    async with old.lock("a", hold_at_least=3600):
+        pass
+
+    async def work(lease: Lease) -> None:
+        job.cancel()
+        await asyncio.Event().wait()
+
+    async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
+        job = tasks.create_task(new.run("a", work, every=0.1))
+
+
 # What the rules share.
 
 

@@ -19,12 +19,12 @@ import contextlib
 import logging
 import random
 import weakref
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, Protocol, cast
 
 from . import clock, names
 from .block import Block
-from .errors import LeaseLostError, LockError, LostReason
+from .errors import LeaseLostError, LockError, LostReason, NotAllowedError
 from .names import Access
 from .observed import Observed
 from .options import Options
@@ -74,6 +74,8 @@ class Hold:
     """Whether nothing of it is left that we could remove."""
     has_waited = False
     """Whether acquiring the lease took more than one attempt."""
+    is_release_confirmed = False
+    """Whether the server confirmed the release, and so stored the cooldown, if any."""
     due_step: int | None = None
     """When its watchdog is to wake, while it rests."""
     lease: weakref.ref[object] | None = None
@@ -84,6 +86,7 @@ class Hold:
     _over: asyncio.Event | None = None
     _stands_until = 0.0  # If it was handed over, and nobody has the ticket.
     _keep_until: float | None = None  # Until when its name stays taken after the release.
+    _unstored_result: Result | None = None
 
     def __init__(
         self,
@@ -317,12 +320,15 @@ class Hold:
         if isinstance(ending, HandOver):
             self.acquisition.handed_over = Acquisition(self.name, ending.ticket.partition("/")[0])
             self._stands_until = clock.now() + ending.within_ms / 1000
+        else:
+            self._unstored_result = ending
         try:
             taken = await store.end(self, ending, within=self.options.request_timeout)
         except NoAnswer as error:
             raise error.unreachable(
                 f"the end of the lease of {self.name!r} was not answered", name=self.name
             ) from error.origin
+        self._unstored_result = None
         if taken is not None:
             raise self.lost_error(self.validity.reason_for(taken.value))
         self.is_gone = True
@@ -449,27 +455,37 @@ class Hold:
         else:
             observed.released()
 
+    async def _retry_result(self) -> None:
+        """Store an unconfirmed result, because a plain release would let the function run again."""
+        if self._unstored_result is not None:
+            store = cast(EndingStore, self._keeper.store)
+            await store.end(self, self._unstored_result, within=self.options.request_timeout)
+            self._unstored_result = None
+
     async def _release(self, *, has_caller: bool = True) -> Released:
         """Give it up, however often the caller is cancelled; without an answer it goes on."""
         self.retire()
         ending = self._keeper.stop(self)
         options, released = self.options, None
         try:
+            await self._retry_result()
             released = await self._keeper.store.release(
                 self.acquisition, within=options.request_timeout, keep_until=self._keep_until
             )
+            self.is_release_confirmed = released.removed
             self.is_gone = True
             self._keeper.forget(self)
             if ending is not None:  # It is cancelled: one turn of the loop.
                 await asyncio.wait((ending,))
             return released
-        except NoAnswer:
+        except (NoAnswer, NotAllowedError):  # A login can fail briefly during maintenance.
             go_on_releasing(
                 self._keeper,
                 self.acquisition,
                 options,
                 until=max(self.deadline, self._stands_until),
                 keep_until=self._keep_until,
+                prepare=self._retry_result,
             )
             raise
         except asyncio.CancelledError:
@@ -489,11 +505,12 @@ def go_on_releasing(
     *,
     until: float = 0.0,
     keep_until: float | None = None,
+    prepare: Callable[[], Awaitable[None]] | None = None,
 ) -> None:
     """Its release was not answered in time: send it again, until its key has expired.
 
     That is a ttl from now, or *until*, whichever is later. Bound: a request a second for each
-    acquisition; one more once the client closes.
+    acquisition; one more once the client closes. *prepare* must succeed before each attempt.
     """
     if acquisition.is_late:
         return
@@ -506,7 +523,9 @@ def go_on_releasing(
         while not is_last and (left := until - clock.now()) > 0:
             await background.pause(min(left, clock.jittered(_LATE_S, random.random())))
             is_last = background.is_draining
-            with contextlib.suppress(NoAnswer):
+            with contextlib.suppress(NoAnswer, NotAllowedError):
+                if prepare is not None:
+                    await prepare()
                 await keeper.store.release(
                     acquisition,
                     within=options.request_timeout,

@@ -14,7 +14,7 @@ from typing import Final
 from . import names
 from .hold import Hold
 from .lease import Lease
-from .store import Acquisition
+from .store import Acquisition, Refused
 from .tasks import running_task
 
 
@@ -45,6 +45,9 @@ class Kind:
             own: What this client holds of the name.
         """
         return None
+
+    def on_refused(self, refused: Refused) -> None:
+        """Handle an attempt that found the lock unavailable."""
 
     def check_wait(
         self, acquisition: Acquisition, standing: str, own: Sequence[Hold], *, is_endless: bool

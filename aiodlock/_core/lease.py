@@ -178,7 +178,7 @@ class Lease:
         Raises:
             ServerUnreachable: No answer in time. It goes on in the background, once a second, until
                 the key has expired or the client is closed.
-            NotAllowedError: The server forbids it.
+            NotAllowedError: The server forbids it. The release is retried in the same way.
             RuntimeError: It belongs to another event loop.
 
         Cancellation: the release is sent all the same, and waited for, 1 s at most.

@@ -80,6 +80,12 @@ def retired(owner_token: str) -> str:
     return f"{holder_in(owner_token)}:0"
 
 
+def is_cooldown(text: str) -> bool:
+    """Return whether a stored value marks a released lock that cannot be acquired yet."""
+    value = read_value(text)
+    return value is not None and value.owner_token == retired(value.owner_token)
+
+
 def access_of(owner_token: str) -> Access | None:
     """What it asks for, where several may hold: its tail says so. None: a plain lock."""
     for letter in owner_token.rpartition(":")[2].strip("0123456789"):

@@ -87,7 +87,7 @@ class Background:
             await asyncio.wait(tuple(self._tasks))
 
 
-async def outlast(task: asyncio.Task[Any], *, within: float) -> asyncio.CancelledError | None:
+async def outlast(task: asyncio.Future[Any], *, within: float) -> asyncio.CancelledError | None:
     """Wait at most *within* seconds for *task*, however often the caller is cancelled.
 
     The anyio shield keeps a cancelled scope from cancelling at every await; native cancels get

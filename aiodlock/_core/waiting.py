@@ -175,6 +175,7 @@ class Waiting:
                 return answer
             answer = TOO_LATE
         if isinstance(answer, Refused):
+            self.kind.on_refused(answer)
             if self._refused is None and not self._is_one_try:
                 self._begin_to_wait(answer)
             self._refused, self._answered_at = answer, asked_at
@@ -344,9 +345,12 @@ class RetryingWait(Waiting):
 def not_got(name: str, refused: Refused) -> LockTimeout:
     """What a waiter gets who was refused until the end."""
     holder = names.holder(refused.value)
+    hint = ""
+    if names.is_cooldown(refused.value) and refused.ttl_left is not None:
+        hint = f" (in cooldown for another {refused.ttl_left:.1f} s; `aiodlock break` ends it)"
     return LockTimeout(
         f"the lock {name!r} was not got in time: {_whose(holder)} holds it; "
-        f"waiting: {refused.waiters}",
+        f"waiting: {refused.waiters}{hint}",
         name=name,
         holder=holder,
         ttl_left=refused.ttl_left,

@@ -11,23 +11,29 @@ cancel that reaches `Job.run` is its caller's, or says that the lease is lost.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import logging
 import math
 import random
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
-from .._core import clock
-from .._core.errors import LeaseLostError
+from .._core import clock, names
+from .._core.errors import LeaseLostError, LostReason, NotAllowedError
 from .._core.hold import Hold
+from .._core.kind import Kind
 from .._core.lease import Lease, hold_of
 from .._core.lock import Lock
 from .._core.options import Backoff
+from .._core.store import Refused
 from .._core.tasks import outlast
 from .decorated import get_signature
+from .standby import COOLDOWN_TOLERANCE_S, AccessBackoff, CooldownLimiter, StandbyKind
 
 _log = logging.getLogger("aiodlock")
+
+_ROUNDING_S: Final = 0.01  # Servers report the remaining TTL in whole milliseconds.
 
 Work: TypeAlias = Callable[[Lease], Coroutine[Any, Any, object]]
 
@@ -36,7 +42,7 @@ class Job:
     """What `LockClient.run` runs, on this instance.
 
     Args:
-        lock: That of its name, which stands by.
+        make_lock: Creates the job's lock, of the given kind.
         work: Runs under it.
         every: Seconds from start to start; None: the work goes on, until it returns.
         retry: The pauses after failures in a row.
@@ -44,9 +50,15 @@ class Job:
     """
 
     def __init__(
-        self, lock: Lock, work: Work, *, every: float | None, retry: Backoff, max_hold: float | None
+        self,
+        make_lock: Callable[[Kind], Lock],
+        work: Work,
+        *,
+        every: float | None,
+        retry: Backoff,
+        max_hold: float | None,
     ) -> None:
-        self._lock = lock
+        self._lock = make_lock(StandbyKind(self._on_refused))
         self._work = work
         if every is not None:
             allowed = "every (None: the work goes on until it returns)"
@@ -55,24 +67,84 @@ class Job:
         self._retry = checked_retry(retry)
         self._max_hold = max_hold
         self._failures = 0  # In a row, here: each instance counts its own.
+        self._pending_cooldown = -math.inf  # The end of a cooldown that the server may not have.
+        self._has_connected = self._has_warned = False
+        self._has_succeeded = False  # Whether the work completed in the current turn.
 
     async def run(self) -> None:
-        """Until the work returns, if it is one that goes on."""
-        is_over = False
-        while not is_over:
-            try:
-                async with self._lock as lease:
-                    is_over = await self._run_once(lease) and self._every is None
-            except LeaseLostError as lost:
-                tell_cut_off(lost)
+        """Run until cancelled or, without `every`, until the work returns."""
+        name = self._lock.name
+        backoff = AccessBackoff(name)
+        try:
+            async with self._limit_cooldowns():
+                while self._every is not None or not self._has_succeeded:
+                    try:
+                        await self._take_turn()
+                    except LeaseLostError as lost:
+                        self._log_loss(lost)
+                    except NotAllowedError as error:
+                        if not self._has_connected:
+                            raise
+                        await backoff.wait(error)
+        except Exception as error:
+            # A job usually runs in a task that is not awaited until shutdown.
+            _log.error("Job %r stopped: %s", name, error, extra={"lock_name": name})
+            raise
 
-    async def _run_once(self, lease: Lease) -> bool:
-        """Whether the work did what it should; it has ended, whatever comes out of this.
+    def _limit_cooldowns(self) -> contextlib.AbstractAsyncContextManager[None]:
+        if self._every is None:
+            return contextlib.nullcontext()
+        return CooldownLimiter(self._lock, self._every).running()
+
+    async def _take_turn(self) -> None:
+        """Acquire the lock, then run the work or store the cooldown of the previous run."""
+        self._has_succeeded = False
+        async with self._lock as lease:
+            self._has_connected, hold = True, hold_of(lease)
+            if clock.now() < self._pending_cooldown:
+                hold.keep(self._pending_cooldown)
+            else:
+                await self._run_once(lease)
+            was_released_by_work = lease.state == "released"
+        if hold.is_release_confirmed and not was_released_by_work:
+            self._pending_cooldown = -math.inf  # From now on, break_lock() starts the next run.
+
+    def _log_loss(self, lost: LeaseLostError) -> None:
+        if self._has_succeeded:
+            fields = {"lock_name": lost.name, "lock_reason": lost.reason.name}
+            _log.warning("Job %r finished without its lease: %s", lost.name, lost, extra=fields)
+        else:
+            tell_cut_off(lost)
+
+    def _on_refused(self, refused: Refused) -> None:
+        self._has_connected = True
+        if refused.ttl_left is None or not names.is_cooldown(refused.value):
+            return
+        if clock.now() + refused.ttl_left + _ROUNDING_S >= self._pending_cooldown:
+            self._pending_cooldown = -math.inf  # A retried release or another instance stored it.
+        is_too_long = refused.ttl_left > self._retry.maximum + COOLDOWN_TOLERANCE_S
+        if self._every is None and is_too_long and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "Job %r is delayed for %.0f s by an earlier `every` or `hold_at_least`; "
+                "use `aiodlock break` to start it now",
+                self._lock.name,
+                refused.ttl_left,
+                extra={"lock_name": self._lock.name},
+            )
+
+    async def _call_work(self, lease: Lease) -> None:
+        await self._work(lease)
+        if self._every is None and hold_of(lease).validity.reason is not None:
+            lease.check()  # A leader that returns because its lease was lost has not finished.
+
+    async def _run_once(self, lease: Lease) -> None:
+        """Run the work and schedule the next run. The work has ended even if this raises.
 
         Cancelled before that, it is not done, and its name is free at once.
         """
         started_at, cancelled = clock.now(), None
-        working = asyncio.create_task(self._work(lease), name=f"aiodlock job {lease.name!r}")
+        working = asyncio.create_task(self._call_work(lease), name=f"aiodlock job {lease.name!r}")
         try:
             await asyncio.wait((working,), timeout=self._max_hold)
         except asyncio.CancelledError as cancel:
@@ -92,9 +164,12 @@ class Job:
             _tell(hold, error)
         if not is_cut_off:
             self._keep_name(hold, started_at, has_failed=error is not None)
+            self._has_succeeded = error is None
+        elif hold.validity.reason not in (None, LostReason.CLOSED):
+            # Back off, in case the work itself causes the loss by blocking the event loop.
+            self._keep_name(hold, started_at, has_failed=True)
         if cancelled is not None:
             raise cancelled
-        return error is None
 
     def _keep_name(self, hold: Hold, started_at: float, *, has_failed: bool) -> None:
         """Until the next run is due; or may try again, where this one failed."""
@@ -111,6 +186,7 @@ class Job:
     def _hold_back(self, hold: Hold, next_at: float) -> None:
         """Let no run begin before that instant."""
         hold.keep(next_at)
+        self._pending_cooldown = next_at
 
     async def _wait_for_end(self, working: asyncio.Task[object]) -> asyncio.CancelledError | None:
         """Of work that was cancelled, however long it takes; the cancel that came meanwhile."""
@@ -143,7 +219,7 @@ def check_async(function: Any, taker: str, gets: str, count: int) -> None:
     if not any(map(inspect.iscoroutinefunction, (function, type(function).__call__))):
         raise TypeError(
             f"{taker} takes an async function, which gets {gets}; from there, call one that blocks "
-            f"by `await asyncio.to_thread(...)`; got {function!r}"
+            f"by `await aiodlock.run_in_thread(...)`; got {function!r}"
         )
     try:
         get_signature(function).bind(*[None] * count)

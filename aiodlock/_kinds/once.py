@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from .._core import clock, names
-from .._core.errors import ResultKept, ServerUnreachable
+from .._core.errors import NotAllowedError, ResultKept, ServerUnreachable
 from .._core.kind import Kind
 from .._core.lease import hold_of
 from .._core.lock import Lock
@@ -51,18 +51,40 @@ class Once:
         """The kept result for *name*, or that of *function*, which is kept then."""
         try:
             async with self._lock(name) as lease:
-                kept = f"{lease.fencing_token}{self._packed(await function())}"
-                result = self._unpacked(kept)  # What cannot be read is not kept.
+                kept, result = self._serialize(name, lease.fencing_token, await function())
                 lease.check()
                 try:
                     await hold_of(lease).end(Result(kept, self._keep_ms))
-                except ServerUnreachable as error:  # The work was done under the lock.
+                except (ServerUnreachable, NotAllowedError) as error:
                     _log.warning(
-                        "the result of %r was not kept: %s", name, error, extra={"lock_name": name}
+                        "Could not store the result of %r; retrying until its lease expires: %s",
+                        name,
+                        error,
+                        extra={"lock_name": name},
                     )
                 return result
         except ResultKept as found:
-            return self._unpacked(found.text)
+            kept = found.text
+        try:
+            return self._unpacked(kept)
+        except Exception as error:
+            error.add_note(
+                f"aiodlock: loads could not read the stored result of {name!r}. If an earlier "
+                "release stored it, change the name in once(), for example by adding ':v2'."
+            )
+            raise
+
+    def _serialize(self, name: str, fencing_token: int, value: object) -> tuple[str, Any]:
+        """Return the text to store, and the result that callers will read from it."""
+        try:
+            kept = f"{fencing_token}{self._packed(value)}"
+            result = self._unpacked(kept)  # What cannot be read is not kept.
+        except Exception as error:
+            raise (TypeError if isinstance(error, TypeError) else ValueError)(
+                f"The function for {name!r} has run, but once() cannot store its result, so the "
+                f"next call will run it again. Check the dumps and loads arguments: {error}"
+            ) from error
+        return kept, result
 
     def _packed(self, result: object) -> str:
         """*result* as text that comes back as the same bytes."""

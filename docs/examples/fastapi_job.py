@@ -12,6 +12,7 @@ the other. To serve one instance: `uvicorn fastapi_job:app`.
 import asyncio
 import contextlib
 import os
+import signal
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -28,13 +29,21 @@ async def clean_up(lease: Lease) -> None:
     print(f"process {os.getpid()} cleans up, with token {lease.fencing_token}", flush=True)
 
 
+def stop_on_failure(job: asyncio.Task[None]) -> None:
+    if not job.cancelled() and job.exception():
+        signal.raise_signal(signal.SIGTERM)  # shuts the server down
+
+
 @contextlib.asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     async with locks:
         job = asyncio.create_task(locks.run("clean-up", clean_up, every=1))
+        job.add_done_callback(stop_on_failure)
         yield
         job.cancel()
         await asyncio.wait([job])
+        if not job.cancelled():
+            job.result()  # raises the job's exception
 
 
 app = FastAPI(lifespan=lifespan)

@@ -27,10 +27,9 @@ async def serve(name: str) -> None:
         await asyncio.sleep(0.1)  # the work
 
     url = os.environ.get("AIODLOCK_URL", "redis://localhost:6379")
-    async with LockClient.from_url(url) as locks:
-        job = asyncio.create_task(locks.run("clean-up", clean_up, every=1))
+    async with LockClient.from_url(url) as locks, asyncio.TaskGroup() as tasks:
+        job = tasks.create_task(locks.run("clean-up", clean_up, every=1))
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, job.cancel)
-        await asyncio.wait([job])
     print(f"{name} ends", flush=True)
 
 

@@ -6,12 +6,13 @@ import asyncio
 import pickle
 import time
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from decimal import Decimal
-from typing import Any
+from typing import Annotated, Any, Literal, NewType, TypedDict
 
 import pytest
+from pydantic import BaseModel, SecretStr
 from redis.asyncio import Redis
 
 from aiodlock import (
@@ -178,7 +179,7 @@ async def test_result_that_cannot_be_kept_is_an_error(
         await runs.of(locks)()
     runs = Runs(dumps=str, loads=int)
     runs.end.set_result("no number")
-    with pytest.raises(ValueError, match="invalid literal"):
+    with pytest.raises(ValueError, match=r"'n' has run.* dumps and loads.* invalid literal"):
         await runs.of(locks)()
     assert await leftovers(redis) == []
 
@@ -264,6 +265,87 @@ def test_arguments_are_checked() -> None:
         quorum.once("n", keep=1)
 
 
+@pytest.mark.parametrize("key", [None, "", " ", SecretStr("a"), [SecretStr("a")]])
+async def test_field_that_identifies_nothing_is_rejected(locks: LockClient, key: object) -> None:
+    async def order(key: object) -> None:
+        pytest.fail("the function ran")
+
+    with pytest.raises((TypeError, ValueError), match=r"\{key\} .* unrelated calls"):
+        await locks.once("order:{key}", keep=60)(order)(key)
+
+
+async def test_different_arguments_get_different_results(locks: LockClient) -> None:
+    async def echo(a: object, b: object) -> list[object]:
+        return [a, b]
+
+    plain, quoted = (locks.once(name, keep=60)(echo) for name in ("{a}:{b}", "{a}:{b!r}"))
+    for a, b in [("a:b", "c"), ("a", "b:c"), ("a%3Ab", "c")]:
+        assert await plain(a, b) == [a, b]
+    for optional in (None, "None", ""):
+        assert await quoted(0, optional) == [0, optional]
+    with pytest.raises(ValueError, match=r"separator after \{a\}"):
+        locks.once("{a}{b}", keep=60)(echo)
+
+
+class Receipt(BaseModel):
+    id: int
+
+
+class Tree(TypedDict):
+    children: list[Tree]
+
+
+class Invoice(TypedDict):
+    total: Decimal
+
+
+def returning(hint: object) -> Callable[[], Awaitable[Any]]:
+    async def charge() -> Any:
+        return Receipt(id=1)
+
+    charge.__annotations__ = {"return": hint}
+    return charge
+
+
+async def test_return_type_that_json_cannot_restore_is_rejected(locks: LockClient) -> None:
+    hints: list[object] = [Receipt, "Receipt", list["Receipt"], Receipt | None, Invoice, bytes]
+    hints += [tuple[int, int], dict[int, int], Annotated[set[str], ""], NewType("Id", uuid.UUID)]
+    for hint in hints:
+        with pytest.raises(TypeError, match=r"return type of charge\(\)\. Pass dumps and loads"):
+            locks.once("n", keep=60)(returning(hint))
+    once = locks.once(
+        "n", keep=60, dumps=Receipt.model_dump_json, loads=Receipt.model_validate_json
+    )
+    assert await once(returning(Receipt))() == Receipt(id=1)
+
+
+async def test_json_and_unresolvable_return_types_are_accepted(locks: LockClient) -> None:
+    hints: list[object] = [None, Any, object, dict, Tree, int | None, "Missing", "not a type"]
+    hints += [Mapping[str, Sequence[float]], Literal["Receipt", 1], Annotated[int, "Receipt"]]
+    for hint in hints:
+        locks.once("n", keep=60)(returning(hint))
+
+
+async def test_forward_reference_is_checked_before_the_function_runs(locks: LockClient) -> None:
+    @locks.once("n", keep=60)
+    async def charge() -> Later:
+        return Later()
+
+    class Later: ...
+
+    for _ in range(2):
+        with pytest.raises(TypeError, match="cannot restore Later"):
+            await charge()
+
+
+async def test_unreadable_result_of_an_earlier_release_is_named(locks: LockClient) -> None:
+    old = Runs()
+    old.end.set_result("text")
+    await old.of(locks)()
+    with pytest.raises(ValueError, match=r"stored result of 'n'.* change the name"):
+        await Runs(loads=int).of(locks)()
+
+
 # Faults.
 
 
@@ -282,17 +364,24 @@ async def test_lost_reply_is_asked_for_again(
     assert (runs.count, fault.hits) == (1, 1)
 
 
-async def test_result_without_a_server_to_keep_it_is_returned(
-    make_client: MakeClient, proxy: ChaosProxy, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("cancel", [False, True])
+@pytest.mark.parametrize(("outage", "expected_runs"), [(3, 1), (20, 1), (40, 2)])
+async def test_storing_the_result_is_retried_until_the_lease_expires(
+    make_client: MakeClient, proxy: ChaosProxy, outage: float, expected_runs: int, cancel: bool
 ) -> None:
-    """The work was done under the lock; the log says that the next one will do it again."""
     runs = Runs()
-    call = asyncio.ensure_future(runs.of(make_client(proxy.url, request_timeout=0.1))())
+    call = asyncio.ensure_future(runs.of(make_client(proxy.url))())
     await until(lambda: runs.count)
+    waiter = asyncio.ensure_future(runs.of(make_client())())
     proxy.black_hole()
     runs.end.set_result(1)
-    assert await call == 1
-    assert "the result of 'n' was not kept" in caplog.text
+    loop = asyncio.get_running_loop()
+    loop.call_later(outage, lambda: proxy.heal(deliver=False))
+    if cancel:
+        loop.call_later(0.1, call.cancel)
+    await asyncio.wait([call], timeout=4.01)  # Twice the request timeout.
+    assert call.cancelled() if cancel else call.result() == 1
+    assert (await waiter, runs.count) == (1, expected_runs)
 
 
 async def test_result_is_returned_whether_its_end_was_answered_or_not(
@@ -304,6 +393,7 @@ async def test_result_is_returned_whether_its_end_was_answered_or_not(
     locks = make_client(proxy.url, request_timeout=0.2)
     await locks.once("warm up", keep=1)(asyncio.sleep)(0)
     proxy.drop_replies(100, sha_of("keep"), close=True)
+    asyncio.get_running_loop().call_later(0.25, proxy.heal)
     assert await runs.of(locks)() == 1
     assert await redis.exists(RESULT)
 

@@ -45,6 +45,7 @@ NO_THIEF: Final = "where several may hold, whoever else does is no thief: the lo
 WITHOUT: Final = {
     "a_lease_goes_on_with_its_ticket": "only that of a plain lock does",
     "one_run_serves_all_who_call": "it is a plain lock",
+    "a_shorter_job_interval_takes_effect": "it is a plain lock",
     "a_job_is_run_in_turn_and_never_too_early": "it is a plain lock",
     "a_lock_of_another_library_is_respected": "other libraries know one kind of lock only",
     "a_thief_is_told_of_and_left_alone": NO_THIEF,

@@ -16,7 +16,11 @@ pytestmark = pytest.mark.deep
 WITHOUT = {
     **ONLY_LOCKS,
     **dict.fromkeys(
-        ["a_name_stays_taken_for_as_long_as_was_asked", "a_job_is_run_in_turn_and_never_too_early"],
+        [
+            "a_name_stays_taken_for_as_long_as_was_asked",
+            "a_shorter_job_interval_takes_effect",
+            "a_job_is_run_in_turn_and_never_too_early",
+        ],
         "no node outlives its process: hold_at_least and every are refused",
     ),
     **dict.fromkeys(

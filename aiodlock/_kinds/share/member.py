@@ -19,9 +19,10 @@ from collections.abc import Iterable
 from typing import Final
 
 from ..._core import clock
-from ..._core.errors import LeaseLostError, LockError, NameTakenError, ServerUnreachable
+from ..._core.errors import LeaseLostError, LockError, NotAllowedError, ServerUnreachable
 from ..._core.lease import Lease
 from ..._core.options import Backoff
+from ..standby import AccessBackoff
 from .group import Group, by_age, quota
 from .listing import Listing, Names, wait
 from .serving import Serve, Serving
@@ -48,6 +49,7 @@ class Member:
         self._listing = Listing(group, source, refresh, self._follow_list)
         self._serve = serve
         self._retry = retry
+        self._access_backoff = AccessBackoff(group.name)
         self.joined: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._tasks = asyncio.TaskGroup()
         self._members: list[str] = []
@@ -77,13 +79,15 @@ class Member:
             error: BaseException = errors
             while isinstance(error, ExceptionGroup):  # Many names meet the same.
                 error = error.exceptions[0]
+            name = self._group.name
+            _log.error("Share %r stopped: %s", name, error, extra={"lock_name": name})
             raise error from error.__cause__
 
     async def _stay(self) -> None:
         """Join, and again after each loss; the names have leases of their own."""
         group = self._group
         while True:
-            with contextlib.suppress(LeaseLostError):
+            try:
                 async with group.joining_again if self.joined.done() else group.joining as lease:
                     if self.joined.done():
                         await self._check_leases()
@@ -91,11 +95,22 @@ class Member:
                         await asyncio.sleep(2 * _COUNT_S)
                     else:
                         self.joined.set_result(None)
-                    while True:
-                        pause = _COUNT_S
-                        with contextlib.suppress(ServerUnreachable):
-                            pause = await self._balance(lease)
-                        await wait(self._wake, pause)
+                    await self._keep_balancing(lease)
+            except LeaseLostError:
+                pass
+            except NotAllowedError as error:
+                if not self.joined.done():
+                    raise
+                await self._access_backoff.wait(error)
+
+    async def _keep_balancing(self, lease: Lease) -> None:
+        while True:
+            try:
+                await wait(self._wake, await self._balance(lease))
+            except ServerUnreachable:
+                await wait(self._wake, _COUNT_S)
+            except NotAllowedError as error:
+                await self._access_backoff.wait(error)
 
     async def _check_leases(self) -> None:
         """A server that forgot the member may have forgotten its names: end their `serve` now."""
@@ -178,7 +193,7 @@ class Member:
         pause = min(self._search_s(), 2 * _SOON_S + (clock.now() - self._changed_at) / 2)
         try:
             info = await self._group.lock(name).inspect()
-        except (ServerUnreachable, NameTakenError) as error:
+        except LockError as error:
             self._tell(error)  # The search goes on: in a cluster, other servers may answer.
         else:
             if not info.held:

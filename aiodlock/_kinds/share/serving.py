@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeAlias
 
 from ..._core import clock
-from ..._core.errors import LeaseLostError, LockError, NameTakenError, ServerUnreachable
+from ..._core.errors import LeaseLostError, LockError
 from ..._core.hold import Hold
 from ..._core.lease import Lease
 from ..._core.lock import Lock
@@ -43,7 +43,7 @@ class Serving(Job):
             if not self.is_ending and lease.state != "lost":
                 raise RuntimeError("serve returned; it must go on until it is cancelled")
 
-        super().__init__(lock, work, every=None, retry=retry, max_hold=None)
+        super().__init__(lambda _: lock, work, every=None, retry=retry, max_hold=None)
         self.has_tried = asyncio.Event()
 
     async def run(self) -> None:
@@ -52,7 +52,8 @@ class Serving(Job):
             while lease := await self._try():
                 async with lease:
                     await self._run_once(lease)
-                    await asyncio.sleep(self._next_at - clock.now())
+                    if lease.state != "lost":
+                        await asyncio.sleep(self._next_at - clock.now())
         except LeaseLostError as lost:
             tell_cut_off(lost)
 
@@ -60,7 +61,7 @@ class Serving(Job):
         self.lease = None
         try:
             self.lease = await self._lock.try_acquire()
-        except (ServerUnreachable, NameTakenError) as error:
+        except LockError as error:
             self.trouble = error
         self.is_ending = self.lease is None
         self.has_tried.set()
