@@ -13,10 +13,8 @@ import os
 import random
 import signal
 import sys
-import threading
 import time
 import uuid
-from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import asdict, dataclass
@@ -29,10 +27,11 @@ from redis.exceptions import LockError
 from aiodlock import LeaseLostError, Lock, LockClient
 from aiodlock.redispy import Lock as DropIn
 from tests.private import Interval
+from tests.programs import WorkerProcess
+from tests.until import HANG_LIMIT_S
 
 NAME = "crowd"
 KEY = "aiodlock:{crowd}"
-READY_WITHIN_S = 30.0
 PERMITS = 3
 
 
@@ -186,13 +185,17 @@ async def _compete(order: Order, task: int, section: Section) -> None:
         work_s = 1.5 * order.ttl if is_slow else order.work_s * random.random()
         try:
             async with section() as grant:
-                _say(f"enter {task} {time.monotonic_ns()} {grant.fencing_token}")
-                await asyncio.sleep(work_s)
-                left_ns = time.monotonic_ns()
-                # After its deadline a holder knows (`check`) that it is none: that ends its stay.
-                if not grant.is_held():
-                    left_ns = min(left_ns, grant.deadline_ns)
-                _say(f"leave {task} {left_ns}")
+                enter_ns = time.monotonic_ns()
+                if enter_ns >= grant.deadline_ns:  # The process stalled right after the grant.
+                    continue
+                _say(f"enter {task} {enter_ns} {grant.fencing_token} {grant.deadline_ns}")
+                try:
+                    await asyncio.sleep(work_s)
+                finally:  # Losing the lease cancels the sleep.
+                    left_ns = time.monotonic_ns()
+                    if not grant.is_held():  # The holder may rely on the lock until its deadline.
+                        left_ns = min(left_ns, grant.deadline_ns)
+                    _say(f"leave {task} {left_ns}")
         except LeaseLostError:
             _say(f"lost {task}")
 
@@ -202,95 +205,58 @@ def _say(event: str) -> None:
     os.write(1, event.encode() + b"\n")
 
 
-def _die_with_parent() -> None:
-    """The parent holds the other end of stdin, and writes nothing."""
-    sys.stdin.buffer.read()
-    os._exit(0)
-
-
 def _main() -> None:
-    threading.Thread(target=_die_with_parent, daemon=True).start()
     asyncio.run(_serve(Order(**json.loads(sys.argv[1]))))
 
 
 # In the test.
 
 
-class Worker:
+class Worker(WorkerProcess):
     """One process; what it said so far is in `ended` and `inside`."""
 
-    def __init__(self, order: Order, process: Process) -> None:
-        assert process.stdout is not None
-        assert process.stdin is not None
+    def __init__(self, order: Order) -> None:
         self.order = order
         self.ended: list[Interval] = []
         self.losses = 0
-        self._inside: dict[int, tuple[int, int]] = {}
-        self._process = process
-        self._words = process.stdout
-        self._stdin = process.stdin
-        self._is_ready = asyncio.Event()
-        self._listening = asyncio.create_task(self._listen())
+        self._inside: dict[int, tuple[int, int, int]] = {}
 
     @classmethod
     async def start(cls, order: Order) -> Self:
         """A new process; await `ready` before counting on it."""
-        process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "tests.crowd", json.dumps(asdict(order))),
-            stdin=PIPE,
-            stdout=PIPE,
-        )
-        return cls(order, process)
-
-    async def ready(self) -> None:
-        """Until it works."""
-        async with asyncio.timeout(READY_WITHIN_S):
-            await self._is_ready.wait()
-
-    @property
-    def is_running(self) -> bool:
-        """Whether it has neither crashed nor been killed."""
-        return self._process.returncode is None
+        return await cls(order).spawn("-m", "tests.crowd", json.dumps(asdict(order)))
 
     def pause(self) -> None:
         """Stop it (SIGSTOP); when this returns it does nothing more."""
-        self._process.send_signal(signal.SIGSTOP)
+        self.process.send_signal(signal.SIGSTOP)
         if sys.platform == "linux":
-            os.waitid(os.P_PID, self._process.pid, os.WSTOPPED | os.WNOWAIT)
+            os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WNOWAIT)
 
     def resume(self) -> None:
         """Let it go on."""
-        self._process.send_signal(signal.SIGCONT)
+        self.process.send_signal(signal.SIGCONT)
 
     async def kill(self, *, counts_as_killed: bool = True) -> int:
         """SIGKILL it, and take down all that it said before; the instant."""
         at_ns = time.monotonic_ns()
-        if self.is_running:
-            self._process.kill()
-        await self._process.wait()
-        await self._listening
-        self._stdin.close()
-        for task in tuple(self._inside):
-            enter_ns, _ = self._inside[task]
-            self._leave(task, max(enter_ns, at_ns), was_killed=counts_as_killed)
+        await self.stop()
+        for task, (enter_ns, _, deadline_ns) in tuple(self._inside.items()):
+            self._leave(task, max(enter_ns, min(at_ns, deadline_ns)), was_killed=counts_as_killed)
         return at_ns
 
-    async def _listen(self) -> None:
-        async for line in self._words:
-            match line.decode().split():
-                case ["ready"]:
-                    self._is_ready.set()
-                case ["enter", task, at_ns, token]:
-                    self._inside[int(task)] = int(at_ns), int(token)
-                case ["leave", task, at_ns]:
-                    self._leave(int(task), int(at_ns), was_killed=False)
-                case ["lost", _]:
-                    self.losses += 1
-                case _:
-                    raise AssertionError(f"not a line of a worker: {line!r}")
+    def on_line(self, line: str) -> None:
+        match line.split():
+            case ["enter", task, at_ns, token, deadline_ns]:
+                self._inside[int(task)] = int(at_ns), int(token), int(deadline_ns)
+            case ["leave", task, at_ns]:
+                self._leave(int(task), int(at_ns), was_killed=False)
+            case ["lost", _]:
+                self.losses += 1
+            case _:
+                raise AssertionError(f"not a line of a worker: {line!r}")
 
     def _leave(self, task: int, at_ns: int, *, was_killed: bool) -> None:
-        enter_ns, token = self._inside.pop(task)
+        enter_ns, token, _ = self._inside.pop(task)
         who = self.order.number * 1000 + task
         self.ended.append(Interval(who, enter_ns, at_ns, token, was_killed))
 
@@ -338,7 +304,7 @@ class Crowd:
         It is stopped for the moment in which the key is read again: with sections of a
         millisecond it would hold no longer when the signal comes.
         """
-        async with asyncio.timeout(2):
+        async with asyncio.timeout(HANG_LIMIT_S):
             while True:
                 number = await self._holder()
                 if number is None:
@@ -346,13 +312,13 @@ class Crowd:
                     continue
                 self._working[number].pause()
                 if await self._holder() == number:
-                    return await self.kill(number)
+                    return await self.kill(number, is_holder=True)
                 self._working[number].resume()
 
-    async def kill(self, number: int) -> None:
+    async def kill(self, number: int, *, is_holder: bool = False) -> None:
         """Kill this one, whatever it does, and start it again."""
         at_ns = await self._working[number].kill()
-        self.kills.append(Kill(at_ns, await self._holder() == number))
+        self.kills.append(Kill(at_ns, is_holder or await self._holder() == number))
         await self._start(number)
 
     @property

@@ -14,14 +14,13 @@ import random
 import signal
 import sys
 import time
-from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from signal import Signals
 from typing import Final
 
 from aiodlock import Backoff, LockClient
-from tests.private import _death_pact
+from tests.programs import WorkerProcess
 from tests.until import until
 
 EVERY_S: Final = 1.0
@@ -66,26 +65,22 @@ class Run:
     stood_still: bool = False
 
 
-class Instance:
+class Instance(WorkerProcess):
     """One process; `runs` is what it has said."""
 
-    def __init__(self, process: Process) -> None:
-        self.process = process
+    def __init__(self) -> None:
         self.runs: list[Run] = []
         self.gave_up = False
         """Whether `run` ended though nobody cancelled it."""
-        self._reading = asyncio.create_task(self._read())
 
-    async def _read(self) -> None:
-        assert self.process.stdout is not None
-        async for line in self.process.stdout:
-            what, at_s = line.decode().rsplit(maxsplit=1)
-            if what == "began":
-                self.runs.append(Run(float(at_s)))
-            elif what == "run() ended":
-                self.gave_up = True
-            else:
-                self.runs[-1].ended_s, self.runs[-1].how = float(at_s), what
+    def on_line(self, line: str) -> None:
+        what, at_s = line.rsplit(maxsplit=1)
+        if what == "began":
+            self.runs.append(Run(float(at_s)))
+        elif what == "run() ended":
+            self.gave_up = True
+        else:
+            self.runs[-1].ended_s, self.runs[-1].how = float(at_s), what
 
     @property
     def is_at_work(self) -> bool:
@@ -93,12 +88,11 @@ class Instance:
 
     async def end(self, by: Signals) -> int:
         """Its exit code."""
-        self.process.send_signal(by)
         ended_s = time.monotonic()
-        await self._reading
+        code = await self.stop(by)
         for run in self.runs[-1:]:
             run.ended_s = min(run.ended_s, ended_s)
-        return await self.process.wait()
+        return code
 
     async def stand_still(self, seconds: float) -> None:
         """In the midst of its work."""
@@ -117,13 +111,10 @@ class Service:
 
     async def start(self) -> Instance:
         """One more."""
-        process = await asyncio.create_subprocess_exec(
-            *(sys.executable, *self._command), stdout=PIPE, preexec_fn=_death_pact()
-        )
-        assert process.stdout is not None
-        assert await process.stdout.readline() == b"ready\n"
-        self.started.append(Instance(process))
-        return self.started[-1]
+        instance = await Instance().spawn(*self._command)
+        self.started.append(instance)
+        await instance.ready()
+        return instance
 
     async def worker(self) -> Instance:
         """Who runs the job now, or next."""
@@ -163,7 +154,7 @@ async def service(*command: str) -> AsyncIterator[Service]:
         yield made
     finally:
         for instance in made.started:
-            if instance.process.returncode is None:
+            if instance.is_running:
                 await instance.end(signal.SIGKILL)
 
 

@@ -1,4 +1,4 @@
-"""A program of the documents as a real process, whose lines are read and which can be killed."""
+"""Run Python subprocesses, read their output, and kill them."""
 
 from __future__ import annotations
 
@@ -13,10 +13,8 @@ from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Self
 
-from sybil import Document
-from sybil.parsers.markdown import CodeBlockParser
-
-import conftest
+from tests.private import _death_pact
+from tests.until import until
 
 ROOT = Path(__file__).parents[1]
 LIMIT_S = 60.0
@@ -92,6 +90,48 @@ class Program:
         return "\n".join(self.lines)
 
 
+class WorkerProcess:
+    """A long-running process that prints "ready" and then one line per event.
+
+    Subclasses parse the events in `on_line`. On Linux, the process dies with its parent.
+    """
+
+    async def spawn(self, *arguments: str) -> Self:
+        """Start Python with *arguments*. The caller must call `stop` later."""
+        self.process = await asyncio.create_subprocess_exec(
+            sys.executable, *arguments, cwd=ROOT, stdout=PIPE, preexec_fn=_death_pact()
+        )
+        self._is_ready = False
+        self._reader = asyncio.create_task(self._read())
+        return self
+
+    def on_line(self, line: str) -> None:
+        raise NotImplementedError
+
+    @property
+    def is_running(self) -> bool:
+        return self.process.returncode is None
+
+    async def ready(self) -> None:
+        await until(lambda: self._is_ready or self._reader.done(), LIMIT_S)
+        assert self._is_ready, "the worker exited during startup"
+
+    async def stop(self, signum: int = signal.SIGKILL) -> int:
+        """Send a signal, read the remaining output, and return the exit code."""
+        if self.is_running:
+            self.process.send_signal(signum)
+        await self._reader
+        return await self.process.wait()
+
+    async def _read(self) -> None:
+        assert self.process.stdout is not None
+        async for line in self.process.stdout:
+            if line == b"ready\n":
+                self._is_ready = True
+            elif line.endswith(b"\n"):  # SIGKILL may cut off the last line.
+                self.on_line(line.decode())
+
+
 async def output_of(
     *arguments: str, cwd: Path = ROOT, env: Mapping[str, str] | None = None
 ) -> list[str]:
@@ -116,6 +156,12 @@ def run(script: str, *options: str, **env: str) -> tuple[int, str, str]:
 
 def blocks_of(page: str, heading: str) -> list[str]:
     """The Python blocks of *page* (below docs/) under one heading."""
+    # Imported here because worker processes load this module and must not load pytest.
+    from sybil import Document
+    from sybil.parsers.markdown import CodeBlockParser
+
+    import conftest
+
     path = ROOT / "docs" / page
     document = Document.parse(str(path), CodeBlockParser("python", conftest.run_block))
     begin = document.text.index(f"\n{heading}\n")

@@ -10,11 +10,13 @@ import asyncio
 import json
 import sys
 import time
-from asyncio.subprocess import PIPE, Process
+from contextlib import AsyncExitStack, suppress
 from dataclasses import asdict, dataclass, replace
-from typing import NamedTuple, Self
+from typing import NamedTuple
 
-from aiodlock import LockClient
+from aiodlock import LeaseLostError, LockClient
+from tests.programs import WorkerProcess
+from tests.until import until
 
 NAME = "tick"
 
@@ -48,9 +50,10 @@ async def _serve(order: Order) -> None:
             lease = await lock.try_acquire()
             if lease is None:
                 continue
-            async with lease:
-                print(tick, asked_s, time.monotonic(), flush=True)
-                await asyncio.sleep(order.job_s)
+            with suppress(LeaseLostError):  # A stall can outlast the short TTL.
+                async with lease:
+                    print(tick, asked_s, time.monotonic(), flush=True)
+                    await asyncio.sleep(order.job_s)
 
 
 def _main() -> None:
@@ -60,46 +63,37 @@ def _main() -> None:
 # In the test.
 
 
-class Instance:
-    """One process; `runs` is what it said when it was killed."""
+class Instance(WorkerProcess):
+    def __init__(self, runs: list[Run]) -> None:
+        self._runs = runs
 
-    def __init__(self, order: Order, process: Process) -> None:
-        self.order = order
-        self._process = process
-
-    @classmethod
-    async def start(cls, order: Order) -> Self:
-        process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "tests.ticks", json.dumps(asdict(order))), stdout=PIPE
-        )
-        assert process.stdout is not None
-        assert await process.stdout.readline() == b"ready\n"
-        return cls(order, process)
-
-    async def kill(self) -> list[Run]:
-        self._process.kill()
-        output, _ = await self._process.communicate()
-        lines = [line.split() for line in output.decode().split("\n")[:-1]]
-        return [Run(int(tick), float(asked), float(got)) for tick, asked, got in lines]
+    def on_line(self, line: str) -> None:
+        tick, asked, got = line.split()
+        self._runs.append(Run(int(tick), float(asked), float(got)))
 
 
 async def runs_of(order: Order, *, behind_s: list[float], kills: int) -> list[Run]:
     """What instances with such clocks run, while one after the other is killed and replaced."""
-    instances = [await Instance.start(replace(order, behind_s=late)) for late in behind_s]
     runs: list[Run] = []
-    try:
+
+    async def start(late_s: float) -> Instance:
+        argument = json.dumps(asdict(replace(order, behind_s=late_s)))
+        instance = await Instance(runs).spawn("-m", "tests.ticks", argument)
+        stack.push_async_callback(instance.stop)
+        await instance.ready()
+        return instance
+
+    async def wait_for_runs(count: int) -> None:
+        total = len(runs) + count
+        await until(lambda: len(runs) >= total)
+
+    async with AsyncExitStack() as stack:
+        instances = [await start(late_s) for late_s in behind_s]
         for number in range(kills):
-            # Within a job, as often as not: jobs begin with the ticks.
-            to_tick_s = (order.began_s - time.monotonic()) % order.period_s
-            await asyncio.sleep(2 * order.period_s + to_tick_s + order.job_s / 2)
-            killed = instances.pop(0)
-            runs += await killed.kill()
-            instances.append(await Instance.start(killed.order))
-            print(f"killed {number}", file=sys.stderr)
-        await asyncio.sleep(2 * order.period_s)
-    finally:
-        for instance in instances:
-            runs += await instance.kill()
+            await wait_for_runs(2)  # A job has just begun, so the kill may interrupt it.
+            await instances[number].stop()
+            await start(behind_s[number])
+        await wait_for_runs(6)
     return sorted(runs, key=lambda run: run.asked_s)
 
 
