@@ -13,7 +13,7 @@ from redis.asyncio import Redis
 
 from aiodlock import AllLeases, Lease, LeaseLostError, Lock, LockClient, Term
 from tests import leaks
-from tests.private import Inbox, QueueStore, RedisStore, Script, Watchdog, _clock
+from tests.private import Inbox, QueueStore, RedisStore, Script, Watchdog, _clock, hold_of
 from tests.until import HANG_LIMIT_S, until
 from tests.virtual.timing import approx_s
 
@@ -118,6 +118,12 @@ async def begin_to_hear(locks: LockClient) -> None:
         waiting = asyncio.create_task(locks.lock("warm up").acquire())
         await until(lambda: hears(locks))
     await (await waiting).release()
+
+
+async def wait_for_renewal(*leases: Lease) -> None:
+    """Wait until the watchdog has extended each lease once more."""
+    deadlines = [(hold_of(lease), hold_of(lease).deadline) for lease in leases]
+    await until(lambda: all(hold.deadline > before for hold, before in deadlines))
 
 
 async def are_queued(redis: Redis, waiters: int, key: str = KEY) -> bool:

@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 
 from aiodlock import LeaseLostError, LockClient, LockInfo, LockTimeout
 from tests.until import until
 
-TTL_S = 0.8
+TTL_S = 6.0
 
 
 async def whole_life(url: str) -> dict[str, object]:
     """What a lock's life looks like, step by step."""
-    asyncio.get_running_loop().slow_callback_duration = 10  # A loaded machine is no news here.
+    asyncio.get_running_loop().slow_callback_duration = 60  # A loaded machine is no news here.
     seen: dict[str, object] = {}
     async with LockClient.from_url(url) as ours, LockClient.from_url(url) as others:
         lock = ours.lock("life", ttl=TTL_S)
@@ -28,7 +29,7 @@ async def whole_life(url: str) -> dict[str, object]:
             seen["held"] = lease.is_held
             seen["second"] = await others.lock("life").try_acquire()
             try:
-                await others.lock("life").acquire(wait_timeout=0.05)
+                await others.lock("life").acquire(wait_timeout=0)
             except LockTimeout as timeout:
                 seen["in the way"] = timeout.holder == lease.holder
             waiting = asyncio.create_task(others.lock("life").acquire())
@@ -37,7 +38,8 @@ async def whole_life(url: str) -> dict[str, object]:
             cancelled.cancel()
             await asyncio.wait((cancelled,))
             seen["cancelled"] = cancelled.cancelled()
-            await asyncio.sleep(TTL_S)
+            deadline = time.monotonic() + lease.remaining
+            await until(lambda: time.monotonic() + lease.remaining > deadline + 1)  # Renewed.
             seen["kept"] = lease.state
             lease.check(0.001)
         next_lease = await waiting

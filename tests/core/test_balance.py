@@ -22,7 +22,8 @@ from aiodlock.testing import LockServer
 from tests import balance
 from tests.balance import imbalance, noted_blocking
 from tests.conftest import MakeClient
-from tests.private import hold_of
+from tests.holders import wait_for_renewal
+from tests.private import _clock, _waiting
 from tests.until import until
 
 pytestmark = pytest.mark.deep
@@ -49,9 +50,16 @@ class Stage(NamedTuple):
         await until(is_so)
 
 
+@pytest.fixture(autouse=True)
+def no_tight_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Renew long leases every 0.2 s, and give the last try of a wait time for its reply."""
+    monkeypatch.setattr(_clock, "extension_delay", lambda *_: 0.2)
+    monkeypatch.setattr(_waiting, "LAST_TRY_S", 30)
+
+
 @pytest.fixture
 async def stage(make_client: MakeClient, redis: Redis, server: LockServer) -> AsyncIterator[Stage]:
-    async with make_client() as ours, make_client() as others:
+    async with make_client(request_timeout=30) as ours, make_client(request_timeout=30) as others:
         yield Stage(ours, others, redis, server)
 
 
@@ -77,12 +85,10 @@ async def extended(stage: Stage) -> None:
 
 async def extended_by_its_watchdog(stage: Stage) -> None:
     """Many leases at the same time, each until its watchdog has extended it."""
-    locks = [stage.ours.lock(f"x{n}", ttl=1) for n in range(2 * AT_ONCE)]
+    locks = [stage.ours.lock(f"x{n}") for n in range(2 * AT_ONCE)]
     leases = await asyncio.gather(*(lock.acquire() for lock in locks))
-    deadlines = [hold_of(lease).deadline for lease in leases]
-    await asyncio.sleep(0.4)
-    for lease, deadline in zip(leases, deadlines, strict=True):
-        assert hold_of(lease).deadline > deadline
+    await wait_for_renewal(*leases)
+    for lease in leases:
         await lease.release()
 
 
@@ -231,11 +237,11 @@ async def whole_use(locks: LockClient) -> None:
         return (await locks.lock("x").inspect()).waiters > 0
 
     async with locks:
-        async with locks.lock("x", ttl=0.1) as lease:
+        async with locks.lock("x") as lease:
             await lease.extend()
-            await asyncio.sleep(0.15)
+            await wait_for_renewal(lease)
             assert await locks.lock("x").try_acquire() is None
-            waiting = asyncio.create_task(locks.lock("x").acquire(wait_timeout=10))
+            waiting = asyncio.create_task(locks.lock("x").acquire())
             await until(is_waited_for)
         second = await waiting
         in_vain = asyncio.create_task(locks.lock("x").acquire())

@@ -90,10 +90,18 @@ class Stage:
 
     async def play(self, act: Scenario, **options: Any) -> Steps:
         """As `play`, on the one server."""
-        return await play(act, self.assert_free, **options)
+        steps = await play(act, self.assert_clean, **options)
+        await self.assert_free()
+        return steps
 
     async def assert_free(self) -> None:
         """No key but the fence, and another client acquires with its first request."""
+        await self.assert_clean()
+        async with self.rival.acquire(wait_timeout=0):
+            pass
+
+    async def assert_clean(self) -> None:
+        """Release the leases that the scenario began with, and check that no key is left."""
         self._is_over.set()
         if self._handing is not None:
             await self._handing
@@ -102,8 +110,6 @@ class Stage:
             await lease.release()
         self._handing, self.held = None, []
         assert await is_clean(self.redis, ignoring_tombstones=True)
-        async with self.rival.acquire(wait_timeout=0):
-            pass
 
     async def hold(self, lock: Lock | None = None) -> None:
         """Somebody holds it: the rival, if no other lock is named."""
@@ -568,7 +574,7 @@ async def test_first_acquire_cancelled_anywhere(
             await stage.hand_over()
 
     async def after() -> None:
-        await stage.assert_free()
+        await stage.assert_clean()
         assert await is_clean(stage.redis)
         await clients[-1].aclose()
 
@@ -709,7 +715,8 @@ async def test_native_cancel_in_the_clean_up_of_a_cancelled_scope_is_not_swallow
 # Over a quorum: nothing is left on any node.
 
 
-@pytest.fixture
+# A mark on a parameter makes these CPU-heavy tests deep but leaves them on the virtual clock.
+@pytest.fixture(params=[pytest.param("virtual", marks=pytest.mark.deep)])
 async def nodes(virtual_loop: VirtualLoop) -> AsyncIterator[Nodes]:
     """Five virtual servers, each behind a proxy."""
     servers: list[Any] = [VirtualServer(virtual_loop) for _ in range(5)]

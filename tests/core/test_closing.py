@@ -314,7 +314,8 @@ async def test_client_whose_server_is_gone_is_closed_all_the_same(
     began = time.monotonic()
     await locks.aclose()
     # The waiter's poll, its leaving, the leases' releases: one request's time each.
-    assert time.monotonic() - began <= 3 * request_timeout + 0.015
+    # A connection's timer may fire up to 5 ms late.
+    assert time.monotonic() - began <= 3 * (request_timeout + 0.005)
     with pytest.raises(RuntimeError, match="closed"):
         await waiter
     await holder.lost()

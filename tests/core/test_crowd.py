@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
 from redis.asyncio import Redis
@@ -42,6 +43,7 @@ async def test_hundred_waiters_of_one_client_go_in_order_for_two_calls_each(
     async def has_two_connections() -> bool:
         return len(await wire.connections(redis, "crowd")) == 2
 
+    began = time.monotonic()
     await name.granted(A)
     async with asyncio.TaskGroup() as group:
         for number in range(CROWD):
@@ -55,5 +57,7 @@ async def test_hundred_waiters_of_one_client_go_in_order_for_two_calls_each(
     # Not the first round, for which all were queued before; nor the last, after which none is.
     per_turn = (calls[-2] - calls[0]) / (CROWD * (TURNS - 2))
     print(f"\n{per_turn:.2f} EVALSHA per turn of {CROWD} waiters, 2 connections")
-    assert per_turn <= 2.2
+    # A waiter also polls whenever it has been idle for 1.8 s or more.
+    idle_polls = (time.monotonic() - began) // 1.8 / (TURNS - 2)
+    assert per_turn <= 2.2 + idle_polls
     assert await leftovers(redis) == []

@@ -105,7 +105,7 @@ def test_module_level_client_serves_one_loop_after_the_other(server: LockServer)
         async with nothing_left(), locks:
             async with lock as lease:
                 tokens.append(lease.fencing_token)
-                waiting = asyncio.create_task(lock.acquire(wait_timeout=10))
+                waiting = asyncio.create_task(lock.acquire())
                 await until(lambda: waiters(lock, 1))
             async with await waiting as lease:
                 tokens.append(lease.fencing_token)
@@ -133,7 +133,8 @@ def test_two_threads_with_a_loop_and_a_client_each_take_turns(server: LockServer
             for _ in range(30):
                 async with locks.lock("a").acquire(wait_timeout=30) as lease:
                     inside += 1
-                    await asyncio.sleep(0.001)
+                    if len(order) < 59:  # Hold the lock until the other thread is queued.
+                        await until(lambda: waiters(locks.lock("a"), 1))
                     assert inside == 1
                     order.append((who, lease.fencing_token))
                     inside -= 1
@@ -155,7 +156,7 @@ def test_two_threads_with_a_loop_and_a_client_each_take_turns(server: LockServer
     assert sorted(who for who, _ in order) == ["one"] * 30 + ["two"] * 30
     assert [token for _, token in order] == sorted(token for _, token in order)
     turns = sum(one != two for (one, _), (two, _) in itertools.pairwise(order))
-    assert turns > 10  # Whoever releases is behind the one who waits, if that one is awake.
+    assert turns == 59
 
 
 def test_spawned_processes_lock_with_clients_of_their_own(server: LockServer) -> None:
