@@ -21,10 +21,10 @@ CROWD = 100
 TURNS = 6
 
 
-async def test_hundred_waiters_of_one_client_go_in_order_for_two_calls_each(
+async def test_hundred_waiters_of_one_client_go_in_order_for_three_calls_each(
     make_client: MakeClient, server: LockServer, redis: Redis, name: ByHand
 ) -> None:
-    """Over two connections; a turn costs the poll that queues and the release that hands over."""
+    """Over two connections; each turn queues, confirms the hand-off, and releases."""
     locks = make_client(f"{server.url}?client_name=crowd")
     order: list[int] = []
     calls: list[int] = []
@@ -59,5 +59,5 @@ async def test_hundred_waiters_of_one_client_go_in_order_for_two_calls_each(
     print(f"\n{per_turn:.2f} EVALSHA per turn of {CROWD} waiters, 2 connections")
     # A waiter also polls whenever it has been idle for 1.8 s or more.
     idle_polls = (time.monotonic() - began) // 1.8 / (TURNS - 2)
-    assert per_turn <= 2.2 + idle_polls
+    assert per_turn <= 3.2 + idle_polls
     assert await leftovers(redis) == []
