@@ -118,6 +118,8 @@ _OF_SHARED: Final = (
     changed(
         "holders go early",
         *("shared_model.py", "self._server.now_ms, DEAD_MAX", "self._server.now_ms + 50, 9"),
+        "slow",
+        options={"ttl_s": 0.1},
     ),
 )
 
