@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 import os
 import re
 import signal
 import subprocess
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -23,6 +26,7 @@ from tests.private import (
     overlaps,
     row,
 )
+from tests.programs import Program
 from tests.runs import is_alive
 from tests.until import until
 
@@ -153,13 +157,36 @@ async def test_demo_that_is_ended_leaves_nothing(
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     async with Terminal("", *PROGRAM, "demo") as demo:
         await demo.shows("inside")
-        assert len(session(demo.process.pid)) == 6  # With the server and four workers.
+        assert (
+            len(session(demo.process.pid)) >= 5
+        )  # The demo, the server, and the surviving workers.
         end(demo)
         assert await demo.ended() == code
         await until(lambda: not session(demo.process.pid))
         assert "Traceback" not in demo.seen
         assert words in demo.seen
     assert code < 0 or list(tmp_path.iterdir()) == []  # noqa: ASYNC240
+
+
+@pytest.mark.deep
+async def test_demo_succeeds_after_a_pause_longer_than_the_ttl(server: LockServer) -> None:
+    """The paused holder loses its lease and stops working, which is the correct behavior."""
+    async with Program("-m", "aiodlock", "demo", "--url", server.url) as demo:
+        await demo.says("3/3")
+        await demo.says("killed")
+        with BlockingRedis.from_url(server.url) as admin:
+            (key,) = admin.keys("*{aiodlock}:fence")
+            first_seen = {admin.get(key): math.inf}  # Skip the killed worker's fencing token.
+
+            def is_in_a_long_job() -> bool:
+                now = time.monotonic()
+                return now - first_seen.setdefault(admin.get(key), now) > 0.3
+
+            await until(is_in_a_long_job)
+        os.killpg(demo.process.pid, signal.SIGSTOP)
+        await asyncio.sleep(1.5)
+        os.killpg(demo.process.pid, signal.SIGCONT)
+        assert await demo.ends() == 0, demo.text
 
 
 @pytest.mark.deep

@@ -18,11 +18,12 @@ from typing import Final
 from redis import Redis
 from redis.exceptions import RedisError
 
+from aiodlock import LostReason
 from aiodlock._stores import is_redis
 from aiodlock._stores.redis.keys import keys_of
 from aiodlock.cli.connecting import ExitCode, Failure
 from aiodlock.cli.demo.locks import IN_SQL, LOCKS, TTL_S
-from aiodlock.cli.demo.worker import QUICK_S, work
+from aiodlock.cli.demo.worker import QUICK_S, Job, work
 from aiodlock.cli.doctor.words import product
 from aiodlock.cli.table import Cell, Tone, can_colour, table
 
@@ -31,7 +32,7 @@ _WORKERS: Final = 4
 _LONG_S: Final = 1.5 * TTL_S
 _INTO_ITS_JOB_S: Final = 0.3
 _WATCH_S: Final = 2 * TTL_S  # Long enough for a long job, and for the ttl of a killed holder.
-_LIMIT_S: Final = 30.0  # For all that should take a moment.
+_LIMIT_S: Final = 60.0  # For each phase; only a demo that is stuck should reach it.
 
 
 def tell(url: str, seconds: float) -> bool:
@@ -87,15 +88,17 @@ def _watched(lock: str, url: str, prefix: str, seconds: float) -> list[Interval]
     crew = _Crew(lock, url, prefix)
     try:
         crew.until(lambda: len({stay.worker for stay in crew.history}) == _WORKERS)
-        crew.give_long_job(0)
-        crew.until(lambda: crew.inside_s(0) > _INTO_ITS_JOB_S)
-        crew.kill(0)
+        crew.assign(0, Job(_INTO_ITS_JOB_S, is_fatal=True))
+        crew.until(lambda: any(stay.was_killed for stay in crew.history))
         killed_at, grants = time.monotonic(), len(crew.history)
         _say(f"     process 1 killed in the middle of its job, grants so far: {grants}")
         crew.until(_passed(_WATCH_S))
-        for _ in range(max(1, int(seconds / _WATCH_S) - 1)):
-            crew.give_long_job(1)
+        planned, is_too_late = max(1, int(seconds / _WATCH_S) - 1), _passed(seconds + _LIMIT_S)
+        # A busy machine may need more rounds than planned.
+        while planned > 0 or not (_is_conclusive(lock, crew.history) or is_too_late()):
+            crew.assign(1, Job(_LONG_S))
             crew.until(_passed(_WATCH_S))
+            planned -= 1
         after_s, further = time.monotonic() - killed_at, len(crew.history) - grants
         found = len(overlaps(crew.history))
         _say(f"     further grants in the next {after_s:.1f} s: {further}, two inside: {found}")
@@ -104,6 +107,15 @@ def _watched(lock: str, url: str, prefix: str, seconds: float) -> list[Interval]
         for number in range(_WORKERS):
             crew.kill(number)
     return crew.history
+
+
+def _is_conclusive(lock: str, history: Sequence[Interval]) -> bool:
+    """Return whether *history* shows how *lock* handles both a killed holder and a long job."""
+    if lock.endswith("no expiry"):
+        return True  # Nothing happens after the kill.
+    _, _, two_inside, after_kill, _ = row(lock, history)
+    outcomes = (Tone.GOOD, Tone.BAD) if lock == "aiodlock" else (Tone.BAD,)
+    return after_kill.tone is Tone.GOOD and two_inside.tone in outcomes
 
 
 def _passed(seconds: float) -> Callable[[], bool]:
@@ -136,24 +148,18 @@ class _Crew:
             grants, inside = len(self.history) + len(self._inside), len(self._inside)
             _draw(f"{grants:9} grants  {inside} inside  {len(overlaps(self.history)):3} overlaps")
 
-    def inside_s(self, number: int) -> float:
-        """For how long it has been inside; 0 if it is not."""
-        now_ns = time.monotonic_ns()
-        return (now_ns - self._inside.get(number, (now_ns, 0))[0]) / NS_PER_S
-
-    def give_long_job(self, number: int) -> None:
-        """As its next one."""
-        self._workers[number][1].send(_LONG_S)
+    def assign(self, number: int, job: Job) -> None:
+        """Queue *job* for worker *number*."""
+        self._workers[number][1].send(job)
 
     def kill(self, number: int) -> None:
         """SIGKILL it, and take down all that it said before."""
-        at_ns = time.monotonic_ns()
         self._workers[number][0].kill()
         self._workers[number][0].join()
         with suppress(Failure):
             self._hear(number)
-        if number in self._inside:
-            self._leave(number, at_ns, was_killed=True)
+        if number in self._inside:  # Its entry is the last step that it is known to have taken.
+            self._leave(number, self._inside[number][0])
 
     def _hear(self, number: int) -> None:
         words = self._workers[number][1]
@@ -162,6 +168,10 @@ class _Crew:
                 match words.recv():
                     case int(at_ns):
                         self._leave(number, at_ns)
+                    case ("killed", at_ns):
+                        self._leave(number, at_ns, was_killed=True)
+                    case LostReason() as reason:
+                        _say(f"     process {number + 1} lost its lease: {reason.value}")
                     case str(why):
                         raise Failure(f"process {number + 1} crashed: {why}", 1)
                     case entry:
