@@ -84,7 +84,7 @@ from aiodlock.cli.look.telling import Look
 from aiodlock.cli.look.wait import pause_s
 from aiodlock.cli.run import _command
 from aiodlock.cli.run import child as _child
-from aiodlock.cli.run.course import _end_in_time
+from aiodlock.cli.run.course import _end_in_time, _status
 from aiodlock.cli.run.shell import Inbox as SignalInbox
 from aiodlock.cli.screen import cut, harmless, padded, quoted, shortened, span, width
 from aiodlock.cli.table import Cell, Tone, can_colour, table

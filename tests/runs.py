@@ -11,6 +11,9 @@ from tests.programs import Program
 from tests.until import until
 
 LIMIT_S = 30.0
+# For tests that wait for an extension or an expiry. `aiodlock run` allows an extension a third of
+# the TTL, so this is the shortest TTL that is no stricter than the request timeout of 2 s.
+SHORT_TTL = ("--ttl", "6")
 # A command with a child of its own, which both live until they are ended.
 FAMILY = ("sh", "-c", "sleep 600 & echo $$ $!; wait")
 # The same, but SIGTERM does not end them.

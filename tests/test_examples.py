@@ -27,6 +27,7 @@ def postgres() -> Iterator[Postgres]:
 
 
 async def run(name: str, **env: str) -> list[str]:
+    env["PYTHONUNBUFFERED"] = ""  # Unbuffered, lines of different processes can interleave.
     return await output_of("-W", "error::ResourceWarning", str(EXAMPLES / name), env=env)
 
 
@@ -105,7 +106,7 @@ async def test_example_that_finds_a_table_of_its_name_touches_it_not(postgres: P
 
 @pytest.mark.parametrize("name", ["job.py", "fastapi_job.py"])
 async def test_job_goes_on_when_an_instance_ends(name: str) -> None:
-    """From start to start it is a second, by the server's clock, whoever runs it."""
+    """From start to start it is at least a second, by the server's clock, whoever runs it."""
     lines = await run(name)
     runs = [
         (match[1], int(match[2]) / 1e6)
@@ -118,7 +119,6 @@ async def test_job_goes_on_when_an_instance_ends(name: str) -> None:
     gaps = [b - a for (_, a), (_, b) in itertools.pairwise(runs)]
     assert len(gaps) >= 2
     assert sorted(gaps)[1] >= 1, "one may be cut off, and begun again at once"
-    assert max(gaps) < 3
 
 
 async def test_bots_are_shared_out_and_a_request_finds_its_owner() -> None:

@@ -11,12 +11,13 @@ import pytest
 import conftest
 from aiodlock.testing import LockServer
 from tests.programs import Program, blocks_of, output_of
-from tests.until import until
+from tests.until import HANG_LIMIT_S, until
 
 pytestmark = pytest.mark.deep
 
 PAGE = "how-to/workers.md"
 WORK = "asyncio.sleep(0.1)"
+BUFFERED = {"PYTHONUNBUFFERED": ""}  # Unbuffered, a log record can split a printed line.
 WORKERS = {
     "Taskiq": ("-m", "taskiq", "worker", "tasks:broker", "--workers", "2"),
     "arq": ("-m", "arq", "tasks.WorkerSettings"),
@@ -40,7 +41,7 @@ async def test_worker_with_three_tasks_for_one_invoice_does_one_after_the_other(
 ) -> None:
     """None begins before the one before it has ended, and each has a larger fencing token."""
     write_files(section, server.url, tmp_path)
-    async with Program(*WORKERS[section], cwd=tmp_path) as worker:
+    async with Program(*WORKERS[section], cwd=tmp_path, env=BUFFERED) as worker:
         await output_of("enqueue.py", cwd=tmp_path)
         for _ in range(3):
             await worker.says("end 42")
@@ -57,11 +58,11 @@ async def test_taskiq_worker_killed_at_work_leaves_its_task_to_another(
     changes = (("idle_timeout=60_000", "idle_timeout=1_000"), ("ttl=10", "ttl=3"))
     hangs = (WORK, "asyncio.sleep(60)")
     write_files("Taskiq", server.url, tmp_path, *changes, hangs)
-    async with Program(*WORKERS["Taskiq"], cwd=tmp_path) as doomed:
+    async with Program(*WORKERS["Taskiq"], cwd=tmp_path, env=BUFFERED) as doomed:
         await output_of("enqueue.py", cwd=tmp_path)
         *_, before = (await doomed.says("begin 42")).split()
     write_files("Taskiq", server.url, tmp_path, *changes)
-    async with Program(*WORKERS["Taskiq"], cwd=tmp_path) as other:
+    async with Program(*WORKERS["Taskiq"], cwd=tmp_path, env=BUFFERED) as other:
         await asyncio.sleep(1.0)  # idle_timeout: by the server's clock
         await output_of("enqueue.py", cwd=tmp_path)
         for _ in range(6):
@@ -78,7 +79,7 @@ async def test_worker_goes_on_with_the_lease_of_a_request(
     (tmp_path / "app.py").write_text(app)
     async with (
         Program("-m", "uvicorn", "app:app", "--port", "0", cwd=tmp_path) as site,
-        httpx2.AsyncClient() as client,
+        httpx2.AsyncClient(timeout=HANG_LIMIT_S) as client,
     ):
         *_, address = (await site.says("running on")).partition("running on ")
         export = f"{address.split()[0]}/accounts/7/export"

@@ -13,9 +13,11 @@ import asyncio
 import contextlib
 import os
 import signal
+import subprocess
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import TextIO
 
 from fastapi import FastAPI
 
@@ -52,21 +54,33 @@ app = FastAPI(lifespan=lifespan)
 # From here on: two instances, and somebody who ends them.
 
 
-async def main() -> None:
+def show_until(output: TextIO, text: str) -> None:
+    """Print the output of the instances, up to the next line that contains *text*."""
+    for line in output:
+        print(line, end="", flush=True)
+        if text in line:
+            return
+
+
+def main() -> None:
     with contextlib.ExitStack() as stack:
         url = os.environ.get("AIODLOCK_URL") or stack.enter_context(lock_server()).url
         command = ("-m", "uvicorn", "fastapi_job:app", "--port", "0", "--log-level", "warning")
         env, folder = {**os.environ, "AIODLOCK_URL": url}, Path(__file__).parent
+        reader, writer = os.pipe()
         instances = [
-            await asyncio.create_subprocess_exec(sys.executable, *command, env=env, cwd=folder)
+            subprocess.Popen([sys.executable, *command], env=env, cwd=folder, stdout=writer)
             for _ in range(2)
         ]
+        os.close(writer)
+        output = stack.enter_context(os.fdopen(reader))
         for instance in instances:
-            await asyncio.sleep(5)
+            for _ in range(2):
+                show_until(output, f"process {instance.pid} cleans up")
             instance.terminate()  # SIGTERM, which uvicorn handles
+            instance.wait()
             print(f"process {instance.pid} ends", flush=True)
-            await instance.wait()
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    main()

@@ -39,19 +39,21 @@ async def deposit(
 # From here on: worker A pauses until its lease is over, and worker B has been there.
 
 
-async def worker_a(pool: asyncpg.Pool, locks: LockClient, b_was_there: asyncio.Event) -> None:
+async def worker_a(pool: asyncpg.Pool, locks: LockClient) -> None:
+    async def pause() -> None:
+        await asyncio.create_task(worker_b(pool, locks))
+
     # Neither extended nor cancelled at a loss: like a whole process that stands still.
     lock = locks.lock("account:1", ttl=1, auto_extend=False, on_lost="raise")
     try:
-        await deposit(pool, lock, 10, pause=b_was_there.wait())
+        await deposit(pool, lock, 10, pause=pause())
     except StaleFenceError as error:
         print(f"A is refused: it has {error.fencing_token}, and {error.stored_token} stands")
 
 
-async def worker_b(pool: asyncpg.Pool, locks: LockClient, b_was_there: asyncio.Event) -> None:
+async def worker_b(pool: asyncpg.Pool, locks: LockClient) -> None:
     await deposit(pool, locks.lock("account:1"), 1)
     print("B is done")
-    b_was_there.set()
 
 
 async def main(database_url: str) -> None:
@@ -65,8 +67,7 @@ async def main(database_url: str) -> None:
         await pool.execute("INSERT INTO aiodlock_example VALUES (100)")
         async with pool.acquire() as connection, connection.transaction():
             await fence.create_tables(connection)
-        b_was_there = asyncio.Event()
-        await asyncio.gather(worker_a(pool, locks, b_was_there), worker_b(pool, locks, b_was_there))
+        await worker_a(pool, locks)
         print("total:", await pool.fetchval("SELECT total FROM aiodlock_example"))
 
 

@@ -5,7 +5,7 @@ Run it:
     pip install 'path/to/aiodlock[embedded]'
     python job.py
 
-It starts a lock server (AIODLOCK_URL takes yours) with the instances A and B. After 5 s it ends A,
+It starts a lock server (AIODLOCK_URL takes yours) with the instances A and B. It first ends A,
 as a deployment does it, by SIGTERM; then B. To run one instance alone: `python job.py C`.
 """
 
@@ -13,7 +13,10 @@ import asyncio
 import contextlib
 import os
 import signal
+import subprocess
 import sys
+import time
+from typing import TextIO
 
 from aiodlock import Lease, LockClient
 from aiodlock.testing import lock_server
@@ -36,19 +39,36 @@ async def serve(name: str) -> None:
 # From here on: two instances, and somebody who ends them.
 
 
-async def main() -> None:
+def show_until(output: TextIO, text: str) -> None:
+    """Print the output of the instances, up to the next line that contains *text*."""
+    for line in output:
+        print(line, end="", flush=True)
+        if text in line:
+            return
+
+
+def main() -> None:
     with contextlib.ExitStack() as stack:
         url = os.environ.get("AIODLOCK_URL") or stack.enter_context(lock_server()).url
         env = {**os.environ, "AIODLOCK_URL": url}
-        instances = [
-            await asyncio.create_subprocess_exec(sys.executable, __file__, name, env=env)
+        reader, writer = os.pipe()
+        instances = {
+            name: subprocess.Popen([sys.executable, __file__, name], env=env, stdout=writer)
             for name in "AB"
-        ]
-        for instance in instances:
-            await asyncio.sleep(5)
+        }
+        os.close(writer)
+        output = stack.enter_context(os.fdopen(reader))
+        for name, instance in instances.items():
+            for _ in range(2):
+                show_until(output, f"{name} cleans up")
+            time.sleep(0.5)  # between two runs
             instance.terminate()
-            await instance.wait()
+            show_until(output, f"{name} ends")
+            instance.wait()
 
 
 if __name__ == "__main__":
-    asyncio.run(serve(sys.argv[1]) if sys.argv[1:] else main())
+    if sys.argv[1:]:
+        asyncio.run(serve(sys.argv[1]))
+    else:
+        main()

@@ -76,14 +76,19 @@ async def ask(port: str, line: str) -> str:
 
 # From here on: three instances, and somebody who watches them.
 
+BOTS = [f"@bot{number}" for number in range(41)]
+
 
 async def settled(share: Share, bots: list[str], counts: list[int]) -> dict[str, str]:
     """The port of each bot, as soon as the instances have so many."""
+    ports: dict[str, str] = {}
     async with asyncio.timeout(45):
         while True:
-            ports = {bot: port_of(owner) for bot in bots if (owner := await share.owner(bot))}
             await asyncio.sleep(0.2)
-            if sorted(Counter(ports.values()).values()) == counts:
+            before = ports
+            ports = {bot: port_of(owner) for bot in BOTS if (owner := await share.owner(bot))}
+            is_stable = ports == before and list(ports) == bots
+            if is_stable and sorted(Counter(ports.values()).values()) == counts:
                 print("the instances have", counts, "bots")
                 return ports
 
@@ -104,27 +109,26 @@ async def main() -> None:
         url = os.environ.get("AIODLOCK_URL") or stack.enter_context(lock_server()).url
         share = (await stack.enter_async_context(LockClient.from_url(url))).share("example-bots")
         table = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "bots"
-        bots = [f"@bot{number}" for number in range(41)]
-        store(table, bots[:40])
+        store(table, BOTS[:40])
         env = {**os.environ, "AIODLOCK_URL": url}
         processes = []
         for _ in range(3):
             process = await asyncio.create_subprocess_exec(sys.executable, __file__, table, env=env)
             stack.push_async_callback(end, process)
             processes.append(process)
-        ports = await settled(share, bots[:40], [13, 13, 14])
+        ports = await settled(share, BOTS[:40], [13, 13, 14])
         another = next(port for port in ports.values() if port != ports["@bot0"])
         print(await ask(another, "@bot0"))
 
         print("@bot0 is removed, @bot40 is added")
-        store(table, bots[1:])
-        before = await settled(share, bots[1:], [13, 13, 14])
+        store(table, BOTS[1:])
+        before = await settled(share, BOTS[1:], [13, 13, 14])
         print(await ask(another, "@bot0"))
         print(await ask(another, "@bot40"))
 
         print("an instance ends")
         await end(processes[0])
-        after = await settled(share, bots[1:], [20, 20])
+        after = await settled(share, BOTS[1:], [20, 20])
         print(sum(before[bot] != after[bot] for bot in after), "bots have moved")
 
 

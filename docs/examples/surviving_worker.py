@@ -16,6 +16,7 @@ import sqlite3
 import sys
 import tempfile
 from asyncio.subprocess import PIPE, Process
+from pathlib import Path
 
 from aiodlock import LockClient
 from aiodlock.fencing import Grant, SqlFence, StaleFenceError
@@ -37,8 +38,9 @@ async def work(url: str, path: str) -> None:
                     number = next_row(database)
                 if number is None:
                     return
+                seconds = work_time(number, path)
                 print(number, lease.fencing_token, flush=True)
-                await asyncio.sleep(0.1)  # the work
+                await asyncio.sleep(seconds)  # the work
                 with database:
                     await fence.check(database, lease)
                     database.execute(
@@ -53,6 +55,15 @@ def next_row(database: sqlite3.Connection) -> int | None:
 
 
 # From here on: two workers, and somebody who kills one of them.
+
+
+def work_time(number: int, path: str) -> float:
+    """Return the seconds that a row takes. The first attempt at row 3 hangs until it is killed."""
+    marker = Path(f"{path}.attempted")
+    if number != 3 or marker.exists():
+        return 0.1
+    marker.touch()
+    return 60
 
 
 async def watch(worker: Process) -> int | None:

@@ -9,6 +9,7 @@ import time
 from asyncio.subprocess import PIPE
 from contextlib import AsyncExitStack
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -38,6 +39,8 @@ pytestmark = pytest.mark.deep
 
 SAFE = ("--appendonly", "yes", "--appendfsync", "always")
 NODES = 3
+# With these limits, a pause of the test machine is not reported as a slow server.
+PATIENT = Plan(ttl=300, request_timeout=30)
 ROOT = Path(__file__).parents[2]
 
 
@@ -52,15 +55,15 @@ class Told:
         self.kinds = set(self.bad)
 
 
-async def doctor(*urls: str) -> Told:
+async def doctor(*urls: str, plan: Plan = PATIENT) -> Told:
     """What it finds there; in this process, for most of a run is the start of a Python."""
-    found, code = await examined(urls, Plan())
-    return Told(code, as_json(found, Plan(), code))
+    found, code = await examined(urls, plan)
+    return Told(code, as_json(found, plan, code))
 
 
 async def seen(url: str) -> dict[str, str]:
     """By kind, what it finds there, ok or not."""
-    return {one.kind.id: one.text for one in findings(await facts_of(url, Plan()), Plan())}
+    return {one.kind.id: one.text for one in findings(await facts_of(url, PATIENT), PATIENT)}
 
 
 async def run(*argv: str, **environment: str) -> tuple[int, str, str]:
@@ -111,7 +114,7 @@ async def test_key_of_a_doctor_that_is_cut_off_does_not_stay(
 ) -> None:
     """It is deleted although the answer was lost; and where that fails too, its ttl ends it."""
     lost = proxy.drop_replies(1, b"PX", close=True)
-    facts = await facts_of(proxy.url, Plan())
+    facts = await facts_of(proxy.url, PATIENT)
     assert (lost.hits, facts.trouble is not None) == (1, True)
     assert await keys_of(server) == []
 
@@ -119,7 +122,7 @@ async def test_key_of_a_doctor_that_is_cut_off_does_not_stay(
         raise RedisError("cut off")
 
     monkeypatch.setattr(Redis, "delete", fail)
-    await facts_of(server.url, Plan())
+    await facts_of(server.url, PATIENT)
     (key,) = await keys_of(server)
     assert key.startswith("aiodlock:{doctor:")
     assert 0 < await redis.pttl(key) <= 5000
@@ -135,7 +138,7 @@ async def test_locks_in_use_are_no_leftovers() -> None:
         async with locks.lock("released"):
             pass
         async with locks.lock("held"), locks.reader("read"), locks.semaphore("s", permits=2):
-            waiting = asyncio.create_task(locks.lock("held").acquire(wait_timeout=20))
+            waiting = asyncio.create_task(locks.lock("held").acquire())
             await until(lambda: redis.exists("aiodlock:{held}:queue"))
             told = await doctor(server.url)
         await (await waiting).release()
@@ -209,7 +212,7 @@ async def test_primary_without_the_replicas_that_it_needs_is_named() -> None:
     async with good_server(*options) as primary:
         alone = await doctor(primary.url)
         async with lock_server("--replicaof", f"127.0.0.1 {primary.port}"):
-            await until(lambda: tells(primary, "connected_slaves", 1), 10)
+            await until(lambda: tells(primary, "connected_slaves", 1))
             behind = await doctor(primary.url)
     assert (alone.code, alone.kinds) == (2, {"too-few-replicas", "writes-refused"})
     assert "NOREPLICAS" in alone.bad["writes-refused"]
@@ -291,7 +294,7 @@ async def test_user_of_a_cluster_is_told_what_a_cluster_needs() -> None:
     """The map of slots; and `ASKING`, without which a move is waited out."""
     async with good_server("--cluster-enabled", "yes") as server:
         await ask(server, "CLUSTER", "ADDSLOTS", *range(16384))
-        await until(lambda: _is_up(server), 10)
+        await until(lambda: _is_up(server))
         async with user(server, *LEAST_PERMISSIONS) as plain:
             without = await doctor(plain.url(server))
         rules = (*LEAST_PERMISSIONS, *CLUSTER_PERMISSIONS, "+asking")
@@ -310,28 +313,29 @@ async def _is_up(server: LockServer) -> bool:
 
 
 async def test_server_without_messages_or_speed_is_named(proxy: ChaosProxy) -> None:
-    """Its scripts take a good half of `request_timeout`."""
+    """Its scripts take more than a tenth of the TTL."""
     proxy.drop_messages()
-    assert "not heard" in (await doctor(proxy.url)).bad["no-messages"]
+    assert "not heard" in (await doctor(proxy.url, plan=Plan())).bad["no-messages"]
     proxy.heal()
     proxy.delay_replies(1.1, b"EVALSHA")
-    told = await doctor(proxy.url)
+    told = await doctor(proxy.url, plan=Plan(ttl=10, request_timeout=30))
     assert (told.code, "slow" in told.bad) == (1, True)
 
 
 async def test_wrong_clock_is_named(server: LockServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """By ours, which is set here, and by a second reading after everything else."""
     monkeypatch.setattr(_doctor_measure, "wall_clock", lambda: time.time() + 60)
-    assert (await seen(server.url))["clock-off"] == "60.0 s behind ours"
+    assert re.fullmatch(r"(59|60)\.\d s behind ours", (await seen(server.url))["clock-off"])
     monkeypatch.setattr(_doctor_measure, "wall_clock", time.time)
     whole = _doctor_ask._sentinels
 
     async def step(asker: _doctor_asker.Asker) -> None:
-        monkeypatch.setattr(_doctor_measure, "wall_clock", lambda: time.time() - 3)
+        monkeypatch.setattr(_doctor_measure, "wall_clock", lambda: time.time() - 60)
         await whole(asker)
 
     monkeypatch.setattr(_doctor_ask, "_sentinels", step)
-    assert (await seen(server.url))["clock-steps"] == "set by 3.0 s while we watched"
+    found = await seen(server.url)
+    assert re.fullmatch(r"set by (59|60)\.\d s while we watched", found["clock-steps"])
 
 
 async def test_command_that_kept_the_server_busy_is_named_without_its_arguments() -> None:
@@ -340,17 +344,20 @@ async def test_command_that_kept_the_server_busy_is_named_without_its_arguments(
         await ask(server, "CONFIG", "SET", "slowlog-log-slower-than", 0)
         await ask(server, "ECHO", "a-secret-of-somebody")
         await ask(server, "CONFIG", "SET", "slowlog-log-slower-than", 10_000)
-        told = await doctor(server.url)
-    assert told.kinds == {"slow-commands"}
-    assert "DEBUG with 1.1 s" in told.bad["slow-commands"]
+        told = await doctor(server.url, plan=Plan(ttl=10, request_timeout=30))
+    assert told.kinds - {"slow", "too-slow"} == {"slow-commands"}
+    found = re.search(r"DEBUG with ([\d.]+) s", told.bad["slow-commands"])
+    assert found is not None
+    assert float(found[1]) >= 1.1
     assert "a-secret" not in told.output
 
 
 async def test_dripping_server_is_left(proxy: ChaosProxy, monkeypatch: pytest.MonkeyPatch) -> None:
     """It answers each question in time, but there is none for all; what was seen is told."""
-    monkeypatch.setattr(_doctor_asker, "LIMIT_S", 1.0)
-    proxy.delay_replies(0.2)
-    facts = await facts_of(proxy.url, Plan())
+    # On the doctor's clock, every request takes a second.
+    clock = SimpleNamespace(monotonic=proxy.requests.total)
+    monkeypatch.setattr(_doctor_asker, "time", clock)
+    facts = await facts_of(proxy.url, PATIENT)
     assert (facts.trouble, bool(facts.info), facts.leftovers) == (None, True, None)
     assert "out of time" in facts.unseen
 
@@ -437,7 +444,7 @@ async def test_port_of_tls_is_told_from_a_plain_one(server: LockServer) -> None:
         plain = await doctor(f"redis://127.0.0.1:{tls.port}")
         well = await doctor(tls.url(tls.ca_file))
         distrusted = await doctor(f"rediss://localhost:{tls.port}")
-    reverse = await doctor(server.url.replace("redis://", "rediss://"))
+    reverse = await doctor(server.url.replace("redis://", "rediss://"), plan=Plan())
     assert (plain.code, plain.kinds) == (69, {"not-redis"})
     assert (distrusted.code, distrusted.kinds) == (69, {"certificate"})
     assert reverse.code == 69
@@ -502,18 +509,18 @@ async def test_command_that_a_proxy_does_not_know_is_noted(
 async def test_server_that_falls_silent_is_unreachable(proxy: ChaosProxy) -> None:
     """From the start, and in the middle: what was seen before is told all the same."""
     proxy.delay_replies(60, b"TIME")
-    middle = await doctor(proxy.url)
+    middle = await doctor(proxy.url, plan=Plan())
     assert (middle.code, "unreachable" in middle.bad, "memory" in middle.ok) == (69, True, True)
     proxy.black_hole()
     for url in (proxy.url, "redis://127.0.0.1:1"):
-        told = await doctor(url)
+        told = await doctor(url, plan=Plan())
         assert (told.code, told.kinds) == (69, {"unreachable"})
 
 
 async def test_server_with_an_endless_script_is_named() -> None:
     async with good_server("--lua-time-limit", "5") as server, topologies.admin(server) as redis:
         endless = asyncio.ensure_future(redis.eval("while true do end", 0))
-        await until(lambda: _is_busy(server), 10)
+        await until(lambda: _is_busy(server))
         told = await doctor(server.url)
         await ask(server, "SCRIPT", "KILL")
         await asyncio.wait({endless})
@@ -535,6 +542,11 @@ async def test_server_without_room_for_a_connection_is_named() -> None:
             redis = await stack.enter_async_context(topologies.admin(server))
             await redis.ping()
         near = await doctor(server.url)
+
+        async def has_disconnected() -> bool:
+            return bool((await redis.info("clients"))["connected_clients"] == 8)
+
+        await until(has_disconnected)
         for _ in range(2):
             redis = await stack.enter_async_context(topologies.admin(server))
             await redis.ping()
@@ -565,7 +577,7 @@ async def test_quorum_of_nodes_that_are_not_independent_is_named(servers: list[L
     alias = one.url.replace("127.0.0.1", "localhost")
     try:
         await ask(third, "REPLICAOF", "127.0.0.1", other.port)
-        await until(lambda: tells(third, "master_link_status", "up"), 10)
+        await until(lambda: tells(third, "master_link_status", "up"))
         told = await doctor(one.url, alias, other.url, third.url)
     finally:
         await ask(third, "REPLICAOF", "NO", "ONE")

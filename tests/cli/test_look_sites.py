@@ -23,6 +23,7 @@ from tests.programs import Program
 from tests.quorums import KEY, Nodes
 from tests.runs import Run
 from tests.topologies import Cluster
+from tests.until import until
 from tests.versions import REDIS_PY
 
 pytestmark = pytest.mark.deep
@@ -117,7 +118,13 @@ async def test_operator_of_a_quorum_sees_each_name_once_and_breaks_it_everywhere
 ) -> None:
     """What a majority has, with what each node says."""
     async with LockClient.quorum(nodes.urls[:3]) as locks:
-        lease = await locks.lock("n", auto_extend=False).acquire(wait_timeout=5)
+        lease = await locks.lock("n", auto_extend=False).acquire()
+
+        async def is_on_every_node() -> bool:  # `acquire` returns as soon as a majority has it.
+            values = (await nodes.values())[:3]
+            return all(str(lease.fencing_token) in str(value) for value in values)
+
+        await until(is_on_every_node)
         (only,) = (await of_three("ls", "--json")).json["names"]
         assert only["holder"] == lease.holder
         assert only["fencing_token"] == lease.fencing_token

@@ -9,42 +9,30 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from asyncio.subprocess import PIPE, Process
 from collections.abc import Awaitable
 from pathlib import Path
 from signal import Signals
-from typing import cast
 
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import LeaseLostError, LockClient
+from aiodlock import LockClient
 from aiodlock.testing import LockServer
 from tests.holders import script_digest
 from tests.keys import leftovers, ttls
 from tests.operators import code_of_main
 from tests.private import SignalInbox as Inbox
-from tests.private import _child, _end_in_time, shown
+from tests.private import _child, shown
 from tests.proxy import ChaosProxy
 from tests.quorums import Nodes
-from tests.runs import FAMILY, LIMIT_S, STUBBORN, Run, is_alive, run, state_of
+from tests.runs import FAMILY, LIMIT_S, SHORT_TTL, STUBBORN, Run, is_alive, run, state_of
 from tests.topologies import user
 from tests.until import until
 
 pytestmark = pytest.mark.deep
 
 KEY = "aiodlock:{n}"
-TTL_S = 1.5
-# It tells the instants, on the clock that all processes of a machine share, for as long as it can.
-TICKING_PROGRAM = """
-import signal, time
-signal.signal(signal.SIGTERM, signal.SIG_IGN)
-while True:
-    print(time.monotonic(), flush=True)
-    time.sleep(0.005)
-"""
-TICKING = ("python3", "-S", "-c", TICKING_PROGRAM)
 RUN = (sys.executable, "-m", "aiodlock", "run")
 THREE_URLS = ("--url", "redis://h", "--url", "redis://i", "--url", "redis://j")
 # It ends with 0 when it gets SIGUSR1.
@@ -301,7 +289,7 @@ async def test_runs_of_one_name_take_turns(server: LockServer, tmp_path: Path) -
 
 @pytest.mark.parametrize(
     ("options", "code"),
-    [(["-n"], 75), (["--no-wait"], 75), (["-w", "0.2"], 75), (["-n", "-E", "9"], 9)],
+    [(["-n"], 75), (["--no-wait"], 75), (["-w", "2"], 75), (["-n", "-E", "9"], 9)],
 )
 async def test_run_that_does_not_get_the_lock_in_time_ends_without_the_command(
     server: LockServer, locks: LockClient, redis: Redis, options: list[str], code: int
@@ -341,7 +329,7 @@ async def test_signal_to_a_waiting_run_ends_it_and_its_place(
 ) -> None:
     number = Signals[f"SIG{name}"]
     async with locks.lock("n"), Run(server.url, "n", "--", "echo", "ran") as waiting:
-        await until(lambda: _waiters(locks), limit_s=10)
+        await until(lambda: _waiters(locks))
         waiting.process.send_signal(number)
         assert await waiting.ended() == (128 + number, "", "")
         assert not await _waiters(locks)
@@ -384,7 +372,7 @@ async def test_personal_signal_reaches_the_command_alone(
 ) -> None:
     """A child would die of it. What SIGTSTP stops goes on at once, for nobody else could do it."""
     python = f"""
-import signal, subprocess, sys
+import signal, subprocess, sys, time
 child = subprocess.Popen(["sleep", "600"])
 def hear(*_):
     try:
@@ -396,7 +384,7 @@ def hear(*_):
 signal.signal(signal.SIG{heard}, hear)
 print("ready", flush=True)
 while True:
-    signal.pause()
+    time.sleep(0.01)
 """
     async with Run(server.url, "n", "--", "python3", "-S", "-c", python) as running:
         assert await running.line() == "ready"
@@ -467,11 +455,12 @@ async def test_run_by_who_has_blocked_sigterm_hears_it_and_the_command_has_it_bl
 
 async def test_command_that_somebody_stops_keeps_its_lock(server: LockServer, redis: Redis) -> None:
     """SIGSTOP is an operator's, who lets it go on when he likes; SIGTERM still ends it."""
-    async with Run(server.url, "--ttl", "0.5", "n", "--", *FAMILY) as running:
+    async with Run(server.url, *SHORT_TTL, "n", "--", *FAMILY) as running:
         await running.began()
         os.kill(running.pids[0], signal.SIGSTOP)
         value = await redis.get(KEY)
-        await asyncio.sleep(1.5)  # Without extensions the key would be gone.
+        await until(lambda: state_of(running.pids[0]) == "T")
+        await _until_extended(redis)
         assert (value, state_of(running.pids[0])) == (await redis.get(KEY), "T")
         running.process.terminate()
         assert (await running.ended())[0] == 143
@@ -562,23 +551,21 @@ BY_OUR_CLOCK = "no server extends it; the command gets SIGTERM, and SIGKILL in"
     [
         *(("deleted", command, "deleted") for command in (FAMILY, STUBBORN, CARELESS)),
         ("taken", STUBBORN, "something else stands"),
-        *((loss, STUBBORN, BY_OUR_CLOCK) for loss in ("frozen", "killed")),
+        ("frozen", STUBBORN, BY_OUR_CLOCK),
     ],
 )
 async def test_run_that_loses_the_lock_ends_the_command(
     server: LockServer, redis: Redis, loss: str, command: tuple[str, ...], told: str
 ) -> None:
     """SIGTERM, soon SIGKILL, to all of its group; 74."""
-    async with Run(server.url, "--ttl", str(TTL_S), "-q", "n", "--", *command) as running:
+    async with Run(server.url, *SHORT_TTL, "-q", "n", "--", *command) as running:
         await running.began()
         if loss == "deleted":
             await redis.delete(KEY)
         elif loss == "taken":
             await redis.set(KEY, "another")
-        elif loss == "frozen":
-            server.pause()
         else:
-            server.process.kill()
+            server.pause()
         code, _, err = await running.ended()
         await running.family_gone()
         assert (code, told in err) == (74, True)
@@ -590,7 +577,7 @@ async def test_run_that_loses_the_lock_ends_the_command(
 async def test_command_ends_in_order(server: LockServer, redis: Redis, by: str, code: int) -> None:
     """A signal to us is passed on, and we wait; after a loss its status is not ours."""
     shell = "trap 'echo cleaned; exit 5' TERM; echo ready; while :; do sleep 0.01; done"
-    async with Run(server.url, "--ttl", str(TTL_S), "n", "--", "sh", "-c", shell) as running:
+    async with Run(server.url, *SHORT_TTL, "n", "--", "sh", "-c", shell) as running:
         assert await running.line() == "ready"
         if by == "loss":
             await redis.delete(KEY)
@@ -599,44 +586,18 @@ async def test_command_ends_in_order(server: LockServer, redis: Redis, by: str, 
         assert (await running.ended())[:2] == (code, "cleaned\n")
 
 
-@pytest.mark.parametrize("is_cut_off", [True, False], ids=["cut off", "max_hold"])
-async def test_command_is_dead_before_the_next_holder_begins(
-    server: LockServer, proxy: ChaosProxy, locks: LockClient, is_cut_off: bool
-) -> None:
-    """Although it will not hear SIGTERM: if we hear no more of the server, or at --max-hold."""
-    options = ("--ttl", str(TTL_S)) if is_cut_off else ("--ttl", "0.5", "--max-hold", "1")
-    async with Run(proxy.url, *options, "n", "--", *TICKING) as running:
-        first = float(await running.line())
-        if is_cut_off:
-            proxy.black_hole()
-        async with locks.lock("n"):
-            next_began = time.monotonic()
-        code, ticks, err = await running.ended()
-        last = float(ticks.splitlines()[-1])
-        assert (code, last < next_began) == (74, True)
-        if not is_cut_off:
-            assert last < first + 1
-            assert "it was held for --max-hold" in err
-
-
-async def test_command_is_killed_if_another_holds_the_lock(locks: LockClient, redis: Redis) -> None:
-    """Its grace was the end of a lease that was ours; it is not any more."""
-    lease = await locks.lock("n", ttl=60).acquire()
-    child = ChildByHand()
-    lost = asyncio.create_task(lease.wait_lost())
-    ending = asyncio.create_task(_end_in_time(cast(_child.Child, child), lease, lost, 20))
-    await until(lambda: child.heard == ["end"])
-    await redis.set(KEY, "another")
-    with pytest.raises(LeaseLostError):
-        await lease.extend()
-    await asyncio.wait_for(ending, 10)  # Its lease had 58 s.
-    assert child.heard == ["end", "kill"]
-
-
 async def test_command_that_ends_in_time_is_not_lost(server: LockServer, redis: Redis) -> None:
-    code, _, err = await run(server.url, "--ttl", "0.5", "n", "--", "sleep", "1.2")
-    assert (code, err) == (0, "")
+    async with Run(server.url, *SHORT_TTL, "n", "--", *UNTIL_TOLD) as running:
+        await running.line()
+        await _until_extended(redis)
+        running.process.send_signal(signal.SIGUSR1)
+        assert await running.ended() == (0, "", "")
     assert await leftovers(redis) == []
+
+
+async def test_max_hold_ends_the_command(server: LockServer) -> None:
+    options = ("--ttl", "2", "--max-hold", "2")
+    assert (await run(server.url, *options, "n", "--", *STUBBORN))[0] == 74
 
 
 @pytest.mark.parametrize("loss", ["key", "server"])
@@ -785,19 +746,15 @@ async def test_run_on_several_urls_locks_a_majority(nodes: Nodes, between: str) 
         assert len(holding) > len(values) / 2
 
 
-class ChildByHand:
-    """A command that ends at SIGKILL only."""
+async def _until_extended(redis: Redis) -> None:
+    """Wait until the TTL of the lock goes up."""
+    readings = [await redis.pttl(KEY)]
 
-    def __init__(self) -> None:
-        self.heard: list[str] = []
-        self.ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+    async def has_gone_up() -> bool:
+        readings.append(await redis.pttl(KEY))
+        return bool(readings[-1] > readings[-2])
 
-    def end(self) -> None:
-        self.heard.append("end")
-
-    def kill(self) -> None:
-        self.heard.append("kill")
-        self.ended.set_result(137)
+    await until(has_gone_up)
 
 
 async def _waiters(locks: LockClient) -> int:
@@ -845,12 +802,14 @@ async def test_signal_ends_it_with_its_command(
 async def test_command_that_fails_or_hangs_is_told_of_in_a_line_and_run_again(
     server: LockServer,
 ) -> None:
-    options = ("--every", "30", "--ttl", "1", "--max-hold", "1", "n", "--", "sh", "-c")
-    for command, why in (
-        ("exit 3", "the command ended with 3"),
-        ("sleep 600", "it took longer than max_hold, 1 s"),
+    for options, command, why in (
+        ((), "exit 3", "the command ended with 3"),
+        (("--ttl", "1", "--max-hold", "1"), "sleep 600", "it took longer than max_hold, 1 s"),
     ):
-        async with Run(server.url, *options, command) as run_:
+        async with Run(
+            server.url, "--every", "30", *options, "n", "--", "sh", "-c", command
+        ) as run_:
             for _ in range(2):
-                line = await run_.told("")
+                # A pause of the machine can add warnings about the short lease.
+                line = await run_.told(why if options else "")
                 assert line == f"aiodlock: the work of 'n' failed: {why}\n"

@@ -14,7 +14,7 @@ from aiodlock import LockClient
 from aiodlock.testing import LockServer
 from tests.keys import leftovers
 from tests.operators import LIMIT_S, Terminal
-from tests.runs import state_of
+from tests.runs import SHORT_TTL, state_of
 from tests.until import until
 
 pytestmark = pytest.mark.deep
@@ -118,7 +118,7 @@ async def test_job_stopped_too_long(server: LockServer, locks: LockClient, tmp_p
         "print('re' + 'ady', flush=True)\n"
         "while True: out.write('more\\n'); time.sleep(0.01)"
     )
-    command = shlex.join([*RUN, "--ttl", "1", "n", "--", "python3", "-S", "-c", python])
+    command = shlex.join([*RUN, *SHORT_TTL, "n", "--", "python3", "-S", "-c", python])
     async with Terminal(server.url, "sh", "-i") as terminal:
         await terminal.shows("prompt>")
         terminal.type(f"{command}\n".encode())
@@ -140,7 +140,7 @@ async def test_we_speak_from_the_background(server: LockServer, redis: Redis, to
     """Also where `stty tostop` would stop who speaks from the background."""
     stty = "stty tostop; " if tostop else ""
     shell = f"{stty}echo ready; while :; do sleep 0.01; done"
-    options = ("--ttl", "1", "n", "--")
+    options = (*SHORT_TTL, "n", "--")
     async with Terminal(server.url, *RUN, *options, "sh", "-c", shell) as terminal:
         await terminal.shows("ready")
         await redis.delete("aiodlock:{n}")

@@ -1,0 +1,99 @@
+"""When `aiodlock run` signals its command, on the virtual clock. test_run.py has real processes."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import cast
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import LeaseLostError, LockClient
+from aiodlock.testing import LockServer
+from tests.conftest import MakeClient
+from tests.holders import KEY
+from tests.private import _child, _end_in_time, _status
+from tests.proxy import ChaosProxy
+from tests.until import until
+
+
+class StubbornChild:
+    """A command that ignores SIGTERM, and records how long after its start each signal came."""
+
+    def __init__(self) -> None:
+        self.signals: dict[str, float] = {}
+        self.ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._started = time.monotonic()
+
+    def end(self) -> None:
+        self.signals["TERM"] = time.monotonic() - self._started
+
+    def kill(self) -> None:
+        self.signals["KILL"] = time.monotonic() - self._started
+        self.ended.set_result(137)
+
+
+@pytest.mark.parametrize(
+    ("max_hold", "message"), [(None, "no server extends it"), (6, "it was held for --max-hold")]
+)
+async def test_command_is_killed_before_the_next_holder_starts(
+    make_client: MakeClient,
+    proxy: ChaosProxy,
+    caplog: pytest.LogCaptureFixture,
+    max_hold: float | None,
+    message: str,
+) -> None:
+    lease = await make_client(proxy.url).lock("n", ttl=3, max_hold=max_hold).acquire()
+    child = StubbornChild()
+    if max_hold is None:
+        proxy.black_hole()
+    supervising = asyncio.create_task(_status(cast(_child.Child, child), lease))
+    async with make_client().lock("n"):
+        assert child.ended.done()
+    assert await supervising is None
+    assert child.signals["KILL"] < (max_hold or 3)
+    assert message in caplog.text
+
+
+async def test_command_gets_a_third_of_the_ttl_to_exit_when_the_server_is_down(
+    server: LockServer, locks: LockClient
+) -> None:
+    lease = await locks.lock("n", ttl=3).acquire()
+    child, deadline = StubbornChild(), lease.remaining
+    server.kill()
+    assert await _status(cast(_child.Child, child), lease) is None
+    assert child.signals == pytest.approx({"TERM": deadline - 1, "KILL": deadline - 0.1}, abs=0.001)
+    await lease.wait_lost()
+
+
+async def test_command_gets_one_second_to_exit_when_the_key_is_deleted(
+    locks: LockClient, redis: Redis
+) -> None:
+    lease = await locks.lock("n").acquire()
+    child = StubbornChild()
+    await redis.delete(KEY)
+    assert await _status(cast(_child.Child, child), lease) is None
+    assert child.signals["KILL"] - child.signals["TERM"] == pytest.approx(1, abs=0.001)
+
+
+async def test_command_may_run_for_many_ttls(locks: LockClient) -> None:
+    async with locks.lock("n", ttl=0.5) as lease:
+        child = StubbornChild()
+        asyncio.get_running_loop().call_later(3, child.ended.set_result, 0)
+        assert await _status(cast(_child.Child, child), lease) == 0
+    assert child.signals == {}
+
+
+async def test_command_is_killed_if_another_holds_the_lock(locks: LockClient, redis: Redis) -> None:
+    """Its grace was the end of a lease that was ours; it is not any more."""
+    lease = await locks.lock("n", ttl=60).acquire()
+    child = StubbornChild()
+    lost = asyncio.create_task(lease.wait_lost())
+    ending = asyncio.create_task(_end_in_time(cast(_child.Child, child), lease, lost, 20))
+    await until(lambda: list(child.signals) == ["TERM"])
+    await redis.set(KEY, "another")
+    with pytest.raises(LeaseLostError):
+        await lease.extend()
+    await asyncio.wait_for(ending, 0.001)  # Its lease had 58 s.
+    assert list(child.signals) == ["TERM", "KILL"]
