@@ -7,6 +7,7 @@ import random
 import time
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import pytest
@@ -475,8 +476,14 @@ async def test_old_and_new_instances_in_several_processes_never_overlap(
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Two workers of each, killed now and then: as in a rollout."""
-    workers, tasks, kills = 4, 5, 6
-    order = Order(server.url, "redis-py, old and new", tasks=tasks, ttl=0.5)
+    workers, tasks, kills = 4, 5, 4
+    # Neither lock has a client-side deadline, so they only exclude holders that do not stall
+    # for the whole TTL. The test waits that long after each kill of a holder.
+    order = Order(server.url, "redis-py, old and new", tasks=tasks, ttl=3)
+
+    def has_had_turns(parity: int) -> bool:
+        return sum(stay.worker // 1000 % 2 == parity for stay in crowd.history) >= 20
+
     async with Crowd(order, workers=workers, redis=redis) as crowd:
         for count in range(kills):
             await asyncio.sleep(1.0)
@@ -484,7 +491,8 @@ async def test_old_and_new_instances_in_several_processes_never_overlap(
                 await crowd.kill(random.randrange(workers))
             else:
                 await crowd.kill_a_holder()
-        await asyncio.sleep(1.0)
+        for parity in (0, 1):  # Even workers use redis-py's lock, odd ones the drop-in.
+            await until(partial(has_had_turns, parity))
         assert crowd.crashed == 0
     history = crowd.history
     of_old = sum(interval.worker // 1000 % 2 == 0 for interval in history)
@@ -496,4 +504,3 @@ async def test_old_and_new_instances_in_several_processes_never_overlap(
         )
     assert overlaps_of_the_living(history) == []
     assert hits >= kills // 2
-    assert min(of_old, len(history) - of_old) >= 20

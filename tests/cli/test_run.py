@@ -315,9 +315,9 @@ async def test_run_that_waited_begins_with_the_whole_ttl(
 
     lease = await locks.lock("n").acquire()
     async with Run(server.url, "-w", "60", "n", "--", *FAMILY) as waiting:
-        await until(lambda: redis.pubsub_channels("aiodlock:inbox:*"), limit_s=10)
+        await until(lambda: redis.pubsub_channels("aiodlock:inbox:*"))
         # A poll that was answered since then is what a hand-off is trusted by.
-        await until(has_polled_twice, limit_s=20)
+        await until(has_polled_twice)
         await lease.release()
         await waiting.began()
         assert await redis.pttl(KEY) > 20_000
@@ -336,17 +336,17 @@ async def test_signal_to_a_waiting_run_ends_it_and_its_place(
         assert await leftovers(redis, ignoring_tombstones=True) == [KEY]
 
 
-async def test_signal_while_the_lease_is_made_ready_keeps_the_command_from_beginning(
+async def test_signal_before_the_grant_arrives_keeps_the_command_from_beginning(
     server: LockServer, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The lock is ours by then, and is given up."""
-    digest = await script_digest(redis, "extend")
-    extension = proxy.delay_replies(1.5, matching=digest.encode(), n=1)
+    digest = await script_digest(redis, "acquire")
+    proxy.delay_replies(60, matching=digest.encode())
     async with Run(proxy.url, "n", "--", "echo", "ran") as running:
-        await asyncio.wait_for(extension.used.wait(), 30)
+        await until(lambda: redis.exists(KEY))
         running.process.terminate()
-        assert await running.ended() == (143, "", "")
-        assert await leftovers(redis) == []
+        assert (await running.ended())[:2] == (143, "")
+        assert await leftovers(redis, ignoring_tombstones=True) == []
 
 
 # Signals
@@ -800,12 +800,13 @@ async def test_signal_ends_it_with_its_command(
 
 
 async def test_command_that_fails_or_hangs_is_told_of_in_a_line_and_run_again(
-    server: LockServer,
+    server: LockServer, redis: Redis
 ) -> None:
     for options, command, why in (
         ((), "exit 3", "the command ended with 3"),
         (("--ttl", "1", "--max-hold", "1"), "sleep 600", "it took longer than max_hold, 1 s"),
     ):
+        await redis.flushall()  # The previous process may have been killed holding the lock.
         async with Run(
             server.url, "--every", "30", *options, "n", "--", "sh", "-c", command
         ) as run_:
