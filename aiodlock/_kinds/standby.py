@@ -67,7 +67,7 @@ class CooldownLimiter:
         self._lock = lock
         self._every = every
         self._cooldown: str | None = None
-        self._due_at = self._ends_at = math.inf
+        self._due_at = math.inf
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -101,17 +101,14 @@ class CooldownLimiter:
             self._cooldown = None
             return math.inf
         ttl_left = holder.ttl_left or 0.0
-        # Without fencing tokens, all cooldowns of a client have one value. Only their ends differ.
-        is_new = not holder.fencing_token and now + ttl_left > self._ends_at + COOLDOWN_TOLERANCE_S
-        if is_new or holder.value != self._cooldown:
+        if holder.value != self._cooldown:
             # If the start of the run is uncertain, count from now, which is never too early. etcd
             # does not record it, the clocks of a quorum may differ, and after a lost reply a run
             # can start up to a TTL after its grant.
             age = holder.held_for or 0.0
             if snapshot.votes or age + ttl_left <= self._every + self._lock.ttl:
                 age = 0.0
-            self._cooldown, self._ends_at = holder.value, now + ttl_left
-            self._due_at = now - age + self._every
+            self._cooldown, self._due_at = holder.value, now - age + self._every
         due_in = max(0.0, self._due_at - now)
         if ttl_left <= due_in + COOLDOWN_TOLERANCE_S:
             return math.inf
