@@ -22,7 +22,9 @@ SHORT_S = 0.3
 PROXY_LIMIT_S = 1.0
 AIMED = 0.7
 SIGHT_NS = 2 * NS_PER_S
-SIGHT_POLL_S = 0.03
+# Longer than a hand-off plus a short body, so that faults aim at a holder in a slow body. The key
+# also names a waiter that has not confirmed its grant yet, and has no lease to lose.
+SIGHT_POLL_S = 0.12
 SIGHT_TRIES = 20
 
 
