@@ -306,18 +306,10 @@ async def test_run_that_does_not_get_the_lock_in_time_ends_without_the_command(
 async def test_run_that_waited_begins_with_the_whole_ttl(
     server: LockServer, locks: LockClient, redis: Redis
 ) -> None:
-    """A hand-off alone would leave it 6 s."""
-    polls = set[str]()
-
-    async def has_polled_twice() -> bool:
-        polls.add(str(await redis.zrange(f"{KEY}:alive", 0, -1, withscores=True)))
-        return len(polls) > 2
-
+    """An unconfirmed hand-off would last 6 s at most."""
     lease = await locks.lock("n").acquire()
     async with Run(server.url, "-w", "60", "n", "--", *FAMILY) as waiting:
         await until(lambda: redis.pubsub_channels("aiodlock:inbox:*"))
-        # A poll that was answered since then is what a hand-off is trusted by.
-        await until(has_polled_twice)
         await lease.release()
         await waiting.began()
         assert await redis.pttl(KEY) > 20_000
