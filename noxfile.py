@@ -119,6 +119,8 @@ def wheel(session: nox.Session) -> None:
 @nox.session(python=PYTHONS)
 def tests(session: nox.Session) -> None:
     """Run the quick tests. Arguments after `--` are passed to pytest."""
+    # Where lupa has no wheel (Python 3.15), an optimized build of all its runtimes takes minutes.
+    session.env.update(CFLAGS="-O0 -g0", LUPA_NO_LUAJIT="true")
     install(session)
     session.run("pytest", *session.posargs)
 
