@@ -36,14 +36,15 @@ async def test_decorators_accept_unresolvable_annotations(locks: LockClient) -> 
 async def test_run_and_share_accept_unresolvable_annotations(locks: LockClient) -> None:
     served = asyncio.Queue[str]()
 
-    async def work(lease: Lease) -> str:
-        return lease.name
+    async def work(lease: Lease) -> None:
+        served.put_nowait(lease.name)
 
     async def serve(name: str, lease: Lease) -> None:
         served.put_nowait(name)
         await lease.wait_lost()
 
-    assert await locks.run("job", work) == "job"
+    await locks.run("job", work)
+    assert await served.get() == "job"
     async with locks.share("group", ["a"], serve):
         assert await served.get() == "a"
 
