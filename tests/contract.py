@@ -943,7 +943,9 @@ async def a_lease_goes_on_with_its_ticket(world: World) -> None:
     """In another client: one grant after the other, with no time in between."""
     ours, others = await two(world)
     lease = await ours.lock("a").acquire(wait_timeout=5)
-    ticket = await lease.hand_over(within=20)
+    ticket = await lease.hand_over(within=30)
+    if is_virtual():
+        await asyncio.sleep(29.9)
     assert await others.lock("a").try_acquire() is None
     async with others.adopt(ticket) as adopted:
         assert adopted.fencing_token > lease.fencing_token

@@ -15,6 +15,7 @@ from aiodlock.testing import LockServer, lock_server
 from tests import keys, wire
 from tests.private import Ballot, QuorumStore
 from tests.proxy import ChaosProxy
+from tests.timing import is_virtual
 from tests.until import until
 from tests.worlds import admin_of
 
@@ -114,7 +115,8 @@ class Nodes:
 @asynccontextmanager
 async def nodes_of(servers: list[LockServer]) -> AsyncIterator[Nodes]:
     """These servers, made well, with a proxy before each."""
-    make_well(servers)  # In this thread: what it starts dies with the thread.
+    if not is_virtual():  # Virtual servers are new for each test.
+        make_well(servers)  # In this thread: what it starts dies with the thread.
     async with AsyncExitStack() as stack:
         proxies = [await stack.enter_async_context(ChaosProxy(server.port)) for server in servers]
         nodes = Nodes(servers, proxies)

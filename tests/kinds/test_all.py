@@ -28,12 +28,9 @@ from tests.holders import are_queued, drive_into_its_block, watchdogs
 from tests.keys import is_clean, leftovers
 from tests.private import out_of_order, overlaps
 from tests.proxy import ChaosProxy
+from tests.timing import RESOLUTION_S, assert_elapsed
 from tests.until import forever, until
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
-
-# What a busy machine may add to a bound.
-SLACK_S = 0.5
+from tests.virtual.timing import approx_s
 
 
 def key(name: str) -> str:
@@ -114,8 +111,8 @@ async def test_one_that_is_not_got_in_time_leaves_none(locks: LockClient, redis:
             with wire.Watch() as took:
                 timeout = await assert_refused(locks, *"dcba", wait_timeout=wait_timeout)
             assert timeout.name == "b"
-            assert wait_timeout <= took.s < wait_timeout + SLACK_S
-            await until(lambda: only_are_held(redis, "b", "d"))
+            assert took.s == approx_s(wait_timeout)
+            await until(lambda: only_are_held(redis, "b", "d"), RESOLUTION_S)
     async with locks.all("a", "b", "c", wait_timeout=0) as leases:
         assert len(leases) == 3
 
@@ -134,9 +131,9 @@ async def test_budget_that_one_name_used_up_is_not_given_to_the_next(
         releasing = asyncio.create_task(release_later())
         with wire.Watch() as took:
             assert (await assert_refused(locks, "a", "b", wait_timeout=1.2)).name == "b"
-        assert took.s < 1.2 + SLACK_S
+        assert took.s == approx_s(1.2)
         assert await releasing is True
-    await until(lambda: is_clean(redis, ignoring_tombstones=True))
+    await until(lambda: is_clean(redis, ignoring_tombstones=True), RESOLUTION_S)
 
 
 async def test_many_names_do_not_outlast_the_budget(
@@ -147,10 +144,12 @@ async def test_many_names_do_not_outlast_the_budget(
     async with locks.lock("warm"):
         proxy.delay_replies(0.04, wire.sha("acquire"))
     before = proxy.requests["EVALSHA"]
+    started = time.monotonic()
     timeout = await assert_refused(locks, *(f"{n:03}" for n in range(100)), wait_timeout=0.1)
+    assert_elapsed(started, 0.1, up_to=0.1 + 0.1 + 0.04)  # The last reply is delayed too.
     assert proxy.requests["EVALSHA"] - before < 100
     assert (timeout.holder, timeout.name > "000") == (None, True)
-    await until(lambda: is_clean(redis, ignoring_tombstones=True))
+    await until(lambda: is_clean(redis, ignoring_tombstones=True), RESOLUTION_S)
 
 
 async def test_name_that_cannot_be_acquired_leaves_none(locks: LockClient, redis: Redis) -> None:
@@ -159,12 +158,12 @@ async def test_name_that_cannot_be_acquired_leaves_none(locks: LockClient, redis
     with pytest.raises(NameTakenError) as taken:
         await enter(locks)
     assert taken.value.name == "b"
-    await until(lambda: only_are_held(redis, "b"))
+    await until(lambda: only_are_held(redis, "b"), RESOLUTION_S)
     await redis.delete(key("b"))
     async with locks.lock("b"):
         with pytest.raises(RuntimeError, match="holds the lock 'b' already"):
             await enter(locks)
-        await until(lambda: only_are_held(redis, "b"))
+        await until(lambda: only_are_held(redis, "b"), RESOLUTION_S)
     async with locks.all("a", "b"):
         with pytest.raises(RuntimeError, match="holds the lock 'a' already"):
             await locks.lock("a").acquire()
@@ -230,7 +229,7 @@ async def test_names_that_are_polled_for_are_got(make_client: MakeClient, redis:
 
 
 async def test_lost_lease_ends_the_body_and_frees_others(locks: LockClient, redis: Redis) -> None:
-    cancels = 0
+    cancels, started = 0, time.monotonic()
     with pytest.raises(LeaseLostError) as lost:
         async with locks.all("a", "b", "c", ttl=0.3) as leases:
             watching = asyncio.create_task(leases.wait_lost())
@@ -239,6 +238,7 @@ async def test_lost_lease_ends_the_body_and_frees_others(locks: LockClient, redi
                 await forever()
             except asyncio.CancelledError:
                 cancels += 1
+                assert_elapsed(started, up_to=0.3 / 3)
                 await asyncio.sleep(0.002)
                 assert not leases.is_held
                 with pytest.raises(LeaseLostError, match="'b'"):
@@ -295,10 +295,10 @@ async def test_lease_lost_while_the_next_is_waited_for_ends_the_wait(
         await until(lambda: are_queued(redis, 1, key("b")))
         await redis.delete(key("a"))
         with pytest.raises(LeaseLostError) as lost:
-            await asyncio.wait_for(waiting, 5)
+            await asyncio.wait_for(waiting, 0.3 / 3 + RESOLUTION_S)
         assert (lost.value.name, lost.value.reason) == ("a", LostReason.DELETED)
         assert waiting.cancelling() == 0
-        await until(lambda: only_are_held(redis, "b"))
+        await until(lambda: only_are_held(redis, "b"), RESOLUTION_S)
 
 
 async def test_body_not_to_be_cancelled_runs_to_its_end(locks: LockClient, redis: Redis) -> None:
@@ -306,7 +306,7 @@ async def test_body_not_to_be_cancelled_runs_to_its_end(locks: LockClient, redis
     with pytest.raises(LeaseLostError) as lost:
         async with locks.all("a", "b", ttl=0.3, on_lost="raise") as leases:
             await redis.delete(key("a"))
-            await until(lambda: leases["a"].state == "lost")
+            await until(lambda: leases["a"].state == "lost", 0.3 / 3 + RESOLUTION_S)
             await asyncio.sleep(0.01)
             assert leases["b"].is_held
     assert lost.value.name == "a"
@@ -380,7 +380,7 @@ async def test_release_without_an_answer_is_a_warning_of_each(
         async with locks.all("a", "b", "c", "d"):
             proxy.black_hole()
             started = time.monotonic()
-    assert time.monotonic() - started < 0.6 + SLACK_S
+    assert_elapsed(started, 0.3)
     said = [text for text in caplog.messages if "its ttl will free it" in text]
     assert [name for name in "abcd" if any(f"{name!r}" in text for text in said)] == list("abcd")
     proxy.heal()
@@ -428,7 +428,7 @@ async def test_block_that_is_thrown_away_is_released(locks: LockClient, redis: R
     coroutine = work()
     await drive_into_its_block(coroutine, redis, key("a"))
     coroutine.close()
-    await until(lambda: is_clean(redis))
+    await until(lambda: is_clean(redis), RESOLUTION_S)
 
     async with locks.lock("b"):
         coroutine = work()
@@ -437,7 +437,7 @@ async def test_block_that_is_thrown_away_is_released(locks: LockClient, redis: R
         driving.cancel()
         await asyncio.wait([driving])
         coroutine.close()
-        await until(lambda: only_are_held(redis, "b"))
+        await until(lambda: only_are_held(redis, "b"), RESOLUTION_S)
 
 
 # Elsewhere.

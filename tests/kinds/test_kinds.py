@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import (
     AbstractAsyncContextManager,
@@ -25,10 +24,11 @@ from redis.credentials import StreamingCredentialProvider
 from aiodlock import LeaseLostError, LockClient, LostReason, NotAllowedError, ServerUnreachable
 from aiodlock.testing import LockServer, lock_server
 from tests import topologies
-from tests.contract import CONNECTION_RULES, SOON_S, TTL_S, waiters
+from tests.contract import CONNECTION_RULES, waiters
 from tests.permissions import LEAST_PERMISSIONS
 from tests.private import hold_of
-from tests.until import until
+from tests.timing import frequent_renewals
+from tests.until import HANG_LIMIT_S, forever, until
 from tests.versions import ON_CLUSTERS, REDIS_PY
 from tests.worlds import (
     RedisWorld,
@@ -249,34 +249,34 @@ async def test_client_over_tls_with_a_wrong_ca_says_so_at_once(server: LockServe
     """The certificate is not signed by whom we trust: no lock, and the cause is told."""
     async with (
         topologies.tls(server.port) as tls,
-        LockClient.from_url(tls.url(tls.wrong_ca_file)) as locks,
+        LockClient.from_url(tls.url(tls.wrong_ca_file), request_timeout=3600) as locks,
+        asyncio.timeout(HANG_LIMIT_S),  # Fails if the client retries until `request_timeout`.
     ):
-        started_at = time.monotonic()
         with pytest.raises(ServerUnreachable, match="certificate verify failed") as error:
             await locks.lock("a").try_acquire()
-        assert time.monotonic() - started_at < SOON_S
         assert "certificate verify failed" in str(error.value.__cause__)
 
 
 async def test_lease_whose_password_changed_does_not_notice(server: LockServer) -> None:
     """The password changes and the server drops the connections, three times; it is extended."""
-    async with topologies.user(server, "+@all", "~*", "&*") as user:
-        provider = Rotating(user)
-        redis = Redis(port=server.port, credential_provider=provider)
-        async with redis, LockClient(redis) as locks:
-            async with locks.lock("a", ttl=4).acquire(wait_timeout=5) as lease:
-                validity = hold_of(lease).validity
-                waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
-                await until(lambda: waiters(locks, 1))
-                for _ in range(3):
-                    await provider.rotate(server)
-                    await topologies.ask(server, "CLIENT", "KILL", "USER", user.name)
-                    before = validity.deadline
-                    await until(lambda: validity.deadline > before, 10)  # noqa: B023 - awaited here
-                assert lease.is_held
-                assert await lease.extend() > 0
-            async with await waiting as next_lease:
-                assert next_lease.fencing_token > lease.fencing_token
+    with frequent_renewals():
+        async with topologies.user(server, "+@all", "~*", "&*") as user:
+            provider = Rotating(user)
+            redis = Redis(port=server.port, credential_provider=provider)
+            async with redis, LockClient(redis) as locks:
+                async with locks.lock("a").acquire(wait_timeout=5) as lease:
+                    validity = hold_of(lease).validity
+                    waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
+                    await until(lambda: waiters(locks, 1))
+                    for _ in range(3):
+                        await provider.rotate(server)
+                        await topologies.ask(server, "CLIENT", "KILL", "USER", user.name)
+                        before = validity.deadline
+                        await until(lambda: validity.deadline > before)  # noqa: B023
+                    assert lease.is_held
+                    assert await lease.extend() > 0
+                async with await waiting as next_lease:
+                    assert next_lease.fencing_token > lease.fencing_token
 
 
 @pytest.mark.parametrize("kind", ["Redis", "RedisCluster"])
@@ -378,11 +378,12 @@ async def test_client_with_a_wrong_password_is_not_allowed_at_once(server: LockS
     """Nobody waits for a password to become right."""
     async with topologies.user(server, "+@all", "~*", "&*") as user:
         wrong = topologies.User(user.name, "wrong")
-        async with LockClient.from_url(wrong.url(server)) as locks:
-            started_at = time.monotonic()
+        async with (
+            LockClient.from_url(wrong.url(server), request_timeout=3600) as locks,
+            asyncio.timeout(HANG_LIMIT_S),
+        ):
             with pytest.raises(NotAllowedError, match=r"(?i)password"):
-                await locks.lock("a").acquire(wait_timeout=20)
-            assert time.monotonic() - started_at < SOON_S
+                await locks.lock("a").acquire(wait_timeout=3600)
 
 
 def test_client_of_a_cluster_with_an_old_redis_py_is_told_which_it_needs(
@@ -413,17 +414,14 @@ async def test_case_081_holder_whose_key_was_evicted_is_told(policy: str) -> Non
         admin_of(server) as admin,
         LockClient.from_url(server.url) as locks,
     ):
-        evicted_at = 0.0
-        with pytest.raises(LeaseLostError) as lost:
-            async with locks.lock("a", ttl=TTL_S).acquire(wait_timeout=5) as lease:
+        with frequent_renewals(), pytest.raises(LeaseLostError) as lost:
+            async with locks.lock("a").acquire(wait_timeout=5) as lease:
                 for n in range(2000):
                     await admin.set(f"filler {n}", "x" * 20_000, ex=1000)
                     if await admin.get(key_of("a")) is None:
                         break
-                evicted_at = time.monotonic()
-                await asyncio.sleep(10)
+                await forever()
         assert lost.value.reason is LostReason.DELETED
-        assert time.monotonic() - evicted_at < TTL_S
         async with locks.lock("a").acquire(wait_timeout=5) as next_lease:
             assert next_lease.fencing_token > lease.fencing_token
 

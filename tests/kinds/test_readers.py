@@ -36,12 +36,8 @@ from tests.private import Acquisition, NoAnswer, QueuedWait, _keys, _names
 from tests.proxy import ChaosProxy
 from tests.shared_by_hand import SharedByHand, queue_is
 from tests.steps import cancel_at_every_step
-from tests.until import until
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
-
-SOON_S = 1.0
-"""Sooner than any waiter polls by itself when the ttl is 30 s."""
+from tests.timing import RESOLUTION_S, assert_elapsed, frequent_renewals
+from tests.until import HANG_LIMIT_S, forever, until
 
 KEY = "aiodlock:{x}"
 R1, R2, R3 = f"{ONE}:1r", f"{OTHER}:1r", f"{ONE}:12r"
@@ -77,7 +73,7 @@ async def test_readers_of_two_clients_share_and_a_writer_waits_for_all_of_them(
     released_at = time.monotonic()
     await second.release()
     async with await writing as lease:
-        assert time.monotonic() - released_at < SOON_S
+        assert_elapsed(released_at)
         assert lease.fencing_token > second.fencing_token
         assert await ours.reader("x").try_acquire() is None
         assert await ours.writer("x").try_acquire() is None
@@ -87,6 +83,7 @@ async def test_readers_of_two_clients_share_and_a_writer_waits_for_all_of_them(
 
 
 @pytest.mark.parametrize("by_own_client", [True, False])
+@pytest.mark.realtime
 async def test_crowd_of_readers_enters_although_one_call_lets_in_a_part(
     redis: Redis,
     make_client: MakeClient,
@@ -102,7 +99,7 @@ async def test_crowd_of_readers_enters_although_one_call_lets_in_a_part(
     crowd = [asyncio.create_task(ours.reader("x").acquire()) for _ in range(120)]
     await until(queue_is(redis, len(crowd)))
     await writer.release()
-    async with asyncio.timeout(15):
+    async with asyncio.timeout(HANG_LIMIT_S):
         leases = await asyncio.gather(*crowd)
     for lease in leases:
         await lease.release()
@@ -126,7 +123,7 @@ async def test_neighbouring_readers_of_any_client_enter_together(
     released_at = time.monotonic()
     await writer.release()
     leases = await asyncio.gather(*readers)
-    assert time.monotonic() - released_at < SOON_S
+    assert_elapsed(released_at)
     assert not second.done()
     assert not last.done()
     assert all(lease.is_held for lease in leases)
@@ -177,21 +174,22 @@ async def test_reader_does_not_overtake_a_waiting_writer_nor_a_writer_readers(
     assert await leftovers(redis) == []
 
 
+@pytest.mark.realtime
 async def test_inspect_shows_every_holder_with_what_it_does(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """Who, for how long, with which fencing token; and how many wait."""
     ours, others = make_client(label="ours"), make_client(label="others")
-    first = await ours.reader("x", ttl=30).acquire()
-    second = await others.reader("x", ttl=40).acquire()
+    first = await ours.reader("x", ttl=60).acquire()
+    second = await others.reader("x", ttl=90).acquire()
     (writing,) = await queued(redis, ours.writer("x").acquire())
     told = await others.writer("x").inspect()
     assert (told.held, told.fencing_token, told.waiters) == (True, first.fencing_token, 1)
     assert [(h.holder, h.fencing_token, h.access) for h in told.holders] == [
         (lease.holder, lease.fencing_token, "reading") for lease in (first, second)
     ]
-    assert 29 < told.holders[0].ttl_left <= 30
-    assert 39 < told.holders[1].ttl_left <= 40
+    assert first.remaining < told.holders[0].ttl_left <= 60
+    assert second.remaining < told.holders[1].ttl_left <= 90
     assert repr(told).count("access='reading'") == 2
     await first.release()
     await second.release()
@@ -202,14 +200,15 @@ async def test_inspect_shows_every_holder_with_what_it_does(
     assert await ours.reader("x").inspect() == (False, None, None, None, 0)
 
 
+@pytest.mark.realtime
 async def test_every_key_of_shared_holders_has_a_ttl(redis: Redis, locks: LockClient) -> None:
     """The lock and its grants live as long as the longest life of a holder."""
-    async with locks.reader("x", ttl=60), locks.reader("x", ttl=10):
+    async with locks.reader("x", ttl=60) as longest, locks.reader("x", ttl=30):
         (writing,) = await queued(redis, locks.writer("x").acquire())
         lives = await ttls(redis)
         assert len(lives) == 5
         assert min(lives.values()) > 0
-        assert 55_000 < min(lives[KEY], lives[f"{KEY}:grants"]) <= 60_000
+        assert longest.remaining * 1000 < min(lives[KEY], lives[f"{KEY}:grants"]) <= 60_000
         writing.cancel()
         await asyncio.wait([writing])
 
@@ -217,6 +216,7 @@ async def test_every_key_of_shared_holders_has_a_ttl(redis: Redis, locks: LockCl
 # A writer that reads from now on.
 
 
+@pytest.mark.realtime
 async def test_writer_that_downgrades_lets_in_the_readers_at_the_head(
     redis: Redis, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -234,7 +234,7 @@ async def test_writer_that_downgrades_lets_in_the_readers_at_the_head(
         )
         await lease.downgrade()
         await lease.downgrade()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_LIMIT_S):
             leases = await asyncio.gather(*readers)
         assert lease.fencing_token == token
         assert await lease.extend(60) > 50
@@ -242,7 +242,7 @@ async def test_writer_that_downgrades_lets_in_the_readers_at_the_head(
         assert [holder.access for holder in holders] == ["reading"] * 3
         for reader in leases:
             await reader.release()
-        await asyncio.sleep(0.05)
+        assert await queue_is(redis, 1)()
         assert not writing.done()
     await (await writing).release()
     assert await leftovers(redis) == []
@@ -261,6 +261,7 @@ async def test_downgrade_of_what_is_no_writers_lease_is_refused(locks: LockClien
 
 
 @pytest.mark.parametrize("reason", [LostReason.DELETED, LostReason.STOLEN])
+@pytest.mark.realtime
 async def test_downgrade_of_a_lease_that_is_gone_raises_its_loss(
     redis: Redis, locks: LockClient, reason: LostReason
 ) -> None:
@@ -299,8 +300,10 @@ async def test_downgrade_that_is_never_answered_raises_in_time(
     locks = make_client(proxy.url, request_timeout=0.2)
     async with locks.writer("x").acquire() as lease:
         proxy.black_hole()
+        began_at = time.monotonic()
         with pytest.raises(ServerUnreachable, match="downgrade"):
             await lease.downgrade()
+        assert_elapsed(began_at, 0.2)
         assert lease.is_held
         proxy.heal()
         await lease.downgrade()
@@ -409,13 +412,14 @@ async def test_crashed_reader_frees_only_itself(hand: SharedByHand, locks: LockC
     await hand.enter(R1, ttl_ms=150)
     lease = await locks.reader("x").acquire()
     (writing,) = await queued(hand.redis, locks.writer("x").acquire())
-    await until(lambda: _are(hand, [lease.owner_token]))
+    await until(lambda: _are(hand, [lease.owner_token]), 0.15 + RESOLUTION_S)
     assert not writing.done()
     await lease.extend()
     await lease.release()
     await (await writing).release()
 
 
+@pytest.mark.realtime
 async def test_holder_whose_time_is_over_is_not_shown(
     hand: SharedByHand, locks: LockClient
 ) -> None:
@@ -441,7 +445,7 @@ async def test_writer_enters_when_the_last_crashed_reader_has_ended(
     await hand.enter(R2, ttl_ms=400)
     began_at = time.monotonic()
     async with locks.writer("x", ttl=30).acquire(wait_timeout=10):
-        assert 0.3 < time.monotonic() - began_at < SOON_S
+        assert_elapsed(began_at, 0.4)
 
 
 async def test_reader_whose_time_ran_out_cannot_extend_and_takes_nothing_away(
@@ -468,16 +472,18 @@ async def test_reader_is_extended_by_its_watchdog(hand: SharedByHand, locks: Loc
         assert await hand.holders() == sorted([first.owner_token, second.owner_token])
 
 
+@pytest.mark.realtime
 async def test_reader_deleted_behind_its_back_is_lost(redis: Redis, locks: LockClient) -> None:
     """Its body is cancelled, whether its entry or its grant is gone."""
     for key in (KEY, f"{KEY}:grants"):
-        with pytest.raises(LeaseLostError) as error:
-            async with locks.reader("x", ttl=0.5):
+        with frequent_renewals(), pytest.raises(LeaseLostError) as error:
+            async with locks.reader("x"):
                 await redis.delete(key)
-                await asyncio.sleep(5)
+                await forever()
         assert error.value.reason is LostReason.DELETED
 
 
+@pytest.mark.realtime
 async def test_reader_that_is_gone_beside_another_was_deleted_and_not_robbed(
     redis: Redis, make_client: MakeClient
 ) -> None:
@@ -490,17 +496,19 @@ async def test_reader_that_is_gone_beside_another_was_deleted_and_not_robbed(
         assert error.value.reason is LostReason.DELETED
 
 
+@pytest.mark.realtime
 async def test_key_that_became_something_else_is_lost_as_stolen(
     redis: Redis, locks: LockClient
 ) -> None:
     """At the next extension."""
-    with pytest.raises(LeaseLostError) as error:
-        async with locks.writer("x", ttl=0.5):
-            await redis.set(KEY, "something else", px=10_000)
-            await asyncio.sleep(5)
+    with frequent_renewals(), pytest.raises(LeaseLostError) as error:
+        async with locks.writer("x"):
+            await redis.set(KEY, "something else", px=30_000)
+            await forever()
     assert error.value.reason is LostReason.STOLEN
 
 
+@pytest.mark.realtime
 async def test_break_lock_breaks_one_grant_or_all(redis: Redis, make_client: MakeClient) -> None:
     """And the next waiter gets in."""
     ours, others = make_client(), make_client()
@@ -560,7 +568,7 @@ async def test_hand_off_to_a_reader_that_is_gone_is_given_back(
         channel = _keys.inbox_of("aiodlock:", client_id(token))
         await hand.redis.zadd(hand.keys.lock, {stray: await hand.now_ms() + 30_000})
         await hand.redis.publish(channel, stray)
-        await until(lambda: _are(hand, [W1]))
+        await until(lambda: _are(hand, [W1]), RESOLUTION_S)
     waiter.cancel()
     await asyncio.wait([waiter])
 
@@ -577,7 +585,7 @@ async def test_wait_that_is_over_tells_who_holds_and_makes_room_for_those_behind
         with pytest.raises(LockTimeout) as error:
             await writing
         assert error.value.holder == lease.holder
-        async with asyncio.timeout(SOON_S):
+        async with asyncio.timeout(RESOLUTION_S):
             await (await reading).release()
     assert await leftovers(redis) == []
 
@@ -597,6 +605,7 @@ async def test_downgrade_cancelled_anywhere_leaves_nothing(redis: Redis, locks: 
 # Names of another kind.
 
 
+@pytest.mark.realtime
 async def test_name_of_another_kind_is_refused_and_left_as_it_is(
     redis: Redis, locks: LockClient
 ) -> None:
@@ -620,18 +629,20 @@ async def test_name_of_another_kind_is_refused_and_left_as_it_is(
             assert await leftovers(redis) == [], (inside, asking)
 
 
+@pytest.mark.realtime
 async def test_waiter_of_another_kind_on_a_free_name_is_not_overtaken(
     hand: SharedByHand, locks: LockClient
 ) -> None:
     """Nor let in: it would hold by scripts that it does not know."""
     await hand.redis.zadd(hand.keys.queue, {f"{OTHER}:7": 5})
-    await hand.redis.pexpire(hand.keys.queue, 10_000)
+    await hand.redis.pexpire(hand.keys.queue, 30_000)
     with pytest.raises(NameTakenError):
         await locks.reader("x").acquire(wait_timeout=5)
     assert await hand.holders() == []
 
 
 @pytest.mark.parametrize("token", [R1, W1, f"{ONE}:4s2"], ids=["reader", "writer", "permit"])
+@pytest.mark.realtime
 async def test_lock_on_a_free_name_for_which_a_sharer_waits_is_refused(
     hand: SharedByHand, locks: LockClient, token: str
 ) -> None:
@@ -649,6 +660,7 @@ async def test_lock_on_a_free_name_for_which_a_sharer_waits_is_refused(
 # The scripts by hand, each rule with the line without which it fails.
 
 
+@pytest.mark.realtime
 async def test_writer_is_alone(hand: SharedByHand) -> None:
     """Nobody enters beside it, and it beside nobody."""
     await hand.enter(R1)
@@ -659,6 +671,7 @@ async def test_writer_is_alone(hand: SharedByHand) -> None:
     assert await hand.holders() == [W1]
 
 
+@pytest.mark.realtime
 async def test_only_the_head_enters(hand: SharedByHand) -> None:
     """A reader would fit in, but a writer waits before it."""
     await hand.enter(R1)
@@ -669,6 +682,7 @@ async def test_only_the_head_enters(hand: SharedByHand) -> None:
     assert await hand.holders() == [R1]
 
 
+@pytest.mark.realtime
 async def test_neighbours_enter_together(hand: SharedByHand) -> None:
     """By a release, and by the poll of another."""
     for by_release in (True, False):
@@ -684,6 +698,7 @@ async def test_neighbours_enter_together(hand: SharedByHand) -> None:
         assert (await hand.state()).queue == [W2, R3]
 
 
+@pytest.mark.realtime
 async def test_ended_holder_is_none(hand: SharedByHand) -> None:
     """It keeps nobody out, cannot extend, and its grant goes with it."""
     (token,) = await hand.enter(W1)
@@ -695,6 +710,7 @@ async def test_ended_holder_is_none(hand: SharedByHand) -> None:
     assert sorted((await hand.state()).grants) == sorted([R2, R3])
 
 
+@pytest.mark.realtime
 async def test_grant_asked_for_again_is_the_same(hand: SharedByHand) -> None:
     """It has its number still, though others wait; but not when its life is over."""
     (token,) = await hand.enter(W1)
@@ -708,6 +724,7 @@ async def test_grant_asked_for_again_is_the_same(hand: SharedByHand) -> None:
     assert await hand.holders() == [R1]
 
 
+@pytest.mark.realtime
 async def test_extension_is_of_that_grant(hand: SharedByHand) -> None:
     """Not of an earlier one to the same token, nor of another's; nor does it make one."""
     (token,) = await hand.enter(R1)
@@ -719,6 +736,7 @@ async def test_extension_is_of_that_grant(hand: SharedByHand) -> None:
     assert await hand.holders() == [R1]
 
 
+@pytest.mark.realtime
 async def test_release_removes_one(hand: SharedByHand) -> None:
     """Its own, whether anybody waits or not; and a second time nothing."""
     await hand.enter(R1, R2, R3)
@@ -730,6 +748,7 @@ async def test_release_removes_one(hand: SharedByHand) -> None:
     assert list((await hand.state()).grants) == [R3]
 
 
+@pytest.mark.realtime
 async def test_evicted_lock_leaves_no_grant(hand: SharedByHand) -> None:
     """By the next poll, and by the next release."""
     await hand.enter(R1)
@@ -742,6 +761,7 @@ async def test_evicted_lock_leaves_no_grant(hand: SharedByHand) -> None:
     assert list((await hand.state()).grants) == [W1]
 
 
+@pytest.mark.realtime
 async def test_places_are_by_arrival(hand: SharedByHand) -> None:
     """Who polls again keeps its place; who comes later stands behind, whatever the clock says."""
     await hand.enter(W1)
@@ -752,6 +772,7 @@ async def test_places_are_by_arrival(hand: SharedByHand) -> None:
     assert (await hand.state()).queue == [R1, R2, R3]
 
 
+@pytest.mark.realtime
 async def test_waiter_that_polls_lives(hand: SharedByHand) -> None:
     """Though its liveness had passed: its own poll does not drop it."""
     await hand.enter(W1)
@@ -761,6 +782,7 @@ async def test_waiter_that_polls_lives(hand: SharedByHand) -> None:
     assert (await hand.state()).queue == [R1, R2]
 
 
+@pytest.mark.realtime
 async def test_downgrade_of_no_holder_makes_none(hand: SharedByHand) -> None:
     """A waiting writer, one whose life is over, one whose grant was evicted."""
     await hand.enter(W1)
@@ -775,6 +797,7 @@ async def test_downgrade_of_no_holder_makes_none(hand: SharedByHand) -> None:
     assert (await hand.state()).grants == {}
 
 
+@pytest.mark.realtime
 async def test_dead_head_keeps_nobody_out(hand: SharedByHand) -> None:
     """The writer at the head polls no more: the next poll of anybody, or release, passes it."""
     for by_release in (True, False):
@@ -789,13 +812,14 @@ async def test_dead_head_keeps_nobody_out(hand: SharedByHand) -> None:
         assert R3 in await hand.holders()
 
 
+@pytest.mark.realtime
 async def test_holder_that_is_queued_is_not_granted_again(hand: SharedByHand) -> None:
     """As after a failover to a stale queue: it keeps its life and its number, and leaves it."""
     for by_release in (True, False):
         await hand.redis.flushall()
         tokens = await hand.enter(R1, R2)
         await hand.redis.zadd(hand.keys.queue, {R1: 5})
-        await hand.let_live(R1, 3_000)
+        await hand.let_live(R1, 6_000)
         if by_release:
             await hand.release(R2)
         else:
@@ -806,28 +830,31 @@ async def test_holder_that_is_queued_is_not_granted_again(hand: SharedByHand) ->
         assert state.holders[R1] - await hand.now_ms() > 20_000
 
 
+@pytest.mark.realtime
 async def test_lives_are_never_shortened(hand: SharedByHand) -> None:
     """Of the keys, by a holder with a shorter ttl; of a holder, by its own shorter extension."""
-    (token,) = await hand.enter(R1, ttl_ms=60_000)
-    await hand.enter(R2, ttl_ms=10_000)
+    (token,) = await hand.enter(R1, ttl_ms=600_000)
+    await hand.enter(R2, ttl_ms=30_000)
     state = await hand.state()
-    assert min(state.ttls_ms["lock"], state.ttls_ms["grants"]) > 50_000
-    left_ms = await hand.extend(R1, token, ttl_ms=10_000)
+    assert min(state.ttls_ms["lock"], state.ttls_ms["grants"]) > 500_000
+    left_ms = await hand.extend(R1, token, ttl_ms=30_000)
     assert left_ms is not None
-    assert left_ms > 50_000
-    answer = await hand.acquire(R1, ttl_ms=10_000)
+    assert left_ms > 500_000
+    answer = await hand.acquire(R1, ttl_ms=30_000)
     assert answer is not None
-    assert answer.ttl_left_ms > 50_000
+    assert answer.ttl_left_ms > 500_000
 
 
+@pytest.mark.realtime
 async def test_lives_grow_with_the_longest(hand: SharedByHand) -> None:
     """Both keys outlive every holder."""
-    await hand.enter(R1, ttl_ms=10_000)
-    await hand.enter(R2, ttl_ms=60_000)
+    await hand.enter(R1, ttl_ms=30_000)
+    await hand.enter(R2, ttl_ms=600_000)
     state = await hand.state()
-    assert min(state.ttls_ms["lock"], state.ttls_ms["grants"]) > 50_000
+    assert min(state.ttls_ms["lock"], state.ttls_ms["grants"]) > 500_000
 
 
+@pytest.mark.realtime
 async def test_fencing_tokens_grow(hand: SharedByHand) -> None:
     """In the order of the grants, also of those that are made at once, and ahead of the clock."""
     await hand.redis.set(hand.keys.fence, 2**52, ex=86_400)
@@ -839,6 +866,7 @@ async def test_fencing_tokens_grow(hand: SharedByHand) -> None:
     assert tokens == list(range(2**52 + 1, 2**52 + 6))
 
 
+@pytest.mark.realtime
 async def test_downgrade_marks_until_release(hand: SharedByHand) -> None:
     """Readers enter beside it; after it left nothing of the mark is left."""
     await hand.enter(W1)
@@ -848,13 +876,15 @@ async def test_downgrade_marks_until_release(hand: SharedByHand) -> None:
     assert list((await hand.state()).grants) == [R1]
 
 
+@pytest.mark.realtime
 async def test_grant_lives_as_long_as_its_waiter(hand: SharedByHand) -> None:
     """Who is let in without asking holds no longer than it is known to live."""
     await hand.enter(W1)
-    await hand.acquire(R1, alive_ms=3_000)
+    await hand.acquire(R1, alive_ms=5_000)
+    alive_until_ms = (await hand.state()).alive[R1]
     await hand.release(W1)
     (end_ms,) = (await hand.state()).holders.values()
-    assert 2_000 < end_ms - await hand.now_ms() <= 3_000
+    assert end_ms == alive_until_ms
 
 
 # A cluster, a quorum, memory.
@@ -871,7 +901,7 @@ async def test_readers_and_writers_on_a_quorum_exclude_each_other(fencing: bool)
             LockClient.quorum(urls, fencing=fencing) as others,
         ):
             three.kill()
-            async with ours.reader("x", ttl=2) as first, others.reader("x", ttl=2) as second:
+            async with ours.reader("x") as first, others.reader("x") as second:
                 assert await ours.writer("x").try_acquire() is None
                 assert await first.extend() > 1
                 told = await others.reader("x").inspect()

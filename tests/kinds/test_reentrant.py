@@ -15,9 +15,8 @@ from tests.conftest import MakeClient
 from tests.holders import KEY, KINDS, are_queued, drive_into_its_block, lease_of, watchdogs
 from tests.keys import is_clean
 from tests.proxy import ChaosProxy
+from tests.timing import RESOLUTION_S
 from tests.until import forever, until
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
 
 HELD_TWICE = "this task holds the lock 'n' already and would wait for itself for ever"
 
@@ -36,6 +35,7 @@ def short(locks: LockClient) -> Lock:
 # Entering again.
 
 
+@pytest.mark.realtime
 async def test_task_that_enters_again_gets_the_same_lease_without_a_call(
     locks: LockClient, again: Lock, redis: Redis
 ) -> None:
@@ -266,7 +266,7 @@ async def test_lease_thrown_away_may_be_acquired_anew(again: Lock, redis: Redis)
     assert len(held) == 1
     with pytest.warns(ResourceWarning, match="thrown away"):
         held.clear()
-    await until(lambda: not watchdogs())
+    await until(lambda: not watchdogs(), RESOLUTION_S)
     assert await again.try_acquire() is None  # it stands until its ttl is over
     await redis.delete(KEY)
     async with again as anew:
@@ -303,7 +303,7 @@ async def test_coroutine_destroyed_in_nested_blocks_is_released(again: Lock, red
     coroutine = work()
     await drive_into_its_block(coroutine, redis)
     coroutine.close()
-    await until(lambda: is_clean(redis))
+    await until(lambda: is_clean(redis), RESOLUTION_S)
 
 
 # Without the option.
@@ -325,9 +325,9 @@ async def test_plain_lock_entered_again_without_an_end_is_refused_at_once(
         for way in (inner.__aenter__, inner.acquire, try_for_ever):
             with pytest.raises(RuntimeError, match=f"{HELD_TWICE}.*reentrant=True"):
                 await way()
-        await until(lambda: are_queued(redis, 0))
+        await until(lambda: are_queued(redis, 0), RESOLUTION_S)
         lease.check()
-    await until(lambda: is_clean(redis))
+    await until(lambda: is_clean(redis), RESOLUTION_S)
 
 
 async def test_reentrant_and_plain_locks_exclude_each_other(locks: LockClient, again: Lock) -> None:

@@ -10,19 +10,14 @@ import pytest
 from redis.asyncio import Redis
 
 from aiodlock import LeaseLostError, LockClient, LostReason
-from aiodlock.testing import LockServer, lock_server
 from tests import wire
 from tests.by_hand import ONE, OTHER, THIRD
 from tests.conftest import MakeClient
 from tests.holders import hears
 from tests.keys import leftovers
 from tests.shared_by_hand import SharedByHand, queue_is
+from tests.timing import RESOLUTION_S, assert_elapsed
 from tests.until import until
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
-
-SOON_S = 1.0
-"""Sooner than any waiter polls by itself when the ttl is 30 s."""
 
 KEY = "aiodlock:{x}"
 PERMITS = 10
@@ -114,7 +109,7 @@ async def test_permits_are_given_by_arrival_and_as_many_as_there_is_room_for(
     await leases[0].release()
     await leases[1].release()
     first = await asyncio.gather(*tasks[:2])
-    assert time.monotonic() - released_at < SOON_S
+    assert_elapsed(released_at)
     await asyncio.sleep(0.05)
     assert not any(task.done() for task in tasks[2:])
     told = await ours.semaphore("x", permits=3).inspect()
@@ -137,7 +132,7 @@ async def test_permit_of_a_crashed_holder_comes_back_by_its_ttl(
         began_at = time.monotonic()
         waiter = asyncio.create_task(lock.acquire(wait_timeout=10))
         async with await waiter:
-            assert 0.1 < time.monotonic() - began_at < SOON_S
+            assert_elapsed(began_at, 0.2)
             assert lease.is_held
     assert await leftovers(hand.redis) == []
 
@@ -190,7 +185,7 @@ async def test_permit_is_extended_and_lost_by_itself(redis: Redis, locks: LockCl
         with pytest.raises(LeaseLostError) as error:
             async with lock.acquire() as lost:
                 await redis.zrem(KEY, lost.owner_token)
-                await asyncio.sleep(5)
+                await asyncio.sleep(0.4 / 3 + RESOLUTION_S)
         assert error.value.reason is LostReason.DELETED
         await asyncio.sleep(0.6)
         assert kept.is_held
@@ -210,10 +205,9 @@ async def test_permits_that_are_no_number_of_permits_are_refused(locks: LockClie
         assert lock.permits == 10**9
 
 
-async def test_semaphore_over_a_quorum_is_refused_with_the_reason(server: LockServer) -> None:
+async def test_semaphore_over_a_quorum_is_refused_with_the_reason() -> None:
     """It would let in more than its permits."""
-    with lock_server() as second, lock_server() as third:
-        locks = LockClient.quorum([server.url, second.url, third.url])
+    async with LockClient.quorum([f"memory://node{n}" for n in range(3)]) as locks:
         with pytest.raises(ValueError, match="unsound over a quorum"):
             locks.semaphore("x", permits=2)
 
@@ -226,6 +220,7 @@ def permit(client: str, number: int, permits: int) -> str:
     return f"{client}:{number}s{permits}"
 
 
+@pytest.mark.realtime
 async def test_no_more_than_permits(hand: SharedByHand) -> None:
     """By entering at once, and by being let in."""
     await hand.enter(permit(ONE, 1, 2), permit(OTHER, 1, 2))
@@ -238,10 +233,11 @@ async def test_no_more_than_permits(hand: SharedByHand) -> None:
     assert len(await hand.holders()) == 2
 
 
+@pytest.mark.realtime
 async def test_smallest_number_counts(hand: SharedByHand) -> None:
     """Of all inside, not only of the one that ends first; and of who enters."""
-    await hand.enter(permit(ONE, 1, 3), ttl_ms=10_000)
-    await hand.enter(permit(OTHER, 1, 2))
+    await hand.enter(permit(ONE, 1, 3), ttl_ms=30_000)
+    await hand.enter(permit(OTHER, 1, 2), ttl_ms=60_000)
     await hand.queue(permit(ONE, 2, 3))
     await hand.release(permit(THIRD, 9, 3))
     assert len(await hand.holders()) == 2
@@ -250,6 +246,7 @@ async def test_smallest_number_counts(hand: SharedByHand) -> None:
     await hand.queue(permit(OTHER, 2, 2))
 
 
+@pytest.mark.realtime
 async def test_room_is_filled(hand: SharedByHand) -> None:
     """Two end, three wait: the next release of anybody lets two in."""
     await hand.enter(*(permit(ONE, number, 3) for number in (1, 2, 3)))

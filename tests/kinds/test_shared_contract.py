@@ -32,8 +32,6 @@ from tests.worlds import (
     on_server,
 )
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
-
 MAKERS: Final[dict[str, Callable[..., Lock]]] = {
     "reader": LockClient.reader,
     "writer": LockClient.writer,
@@ -133,22 +131,31 @@ def of_kind(world: RedisWorld, kind: str) -> SharedWorld:
     return SharedWorld(**{**vars(world), "label": label, "make": make, "scripts": scripts})
 
 
-@pytest.mark.deep
-@pytest.mark.parametrize(
-    ("store", "kind", "rule"),
-    [
-        pytest.param(
-            *(store, kind, *rule.values),
-            id=f"{store}-{kind}-{rule.id}",
-            marks=[ON_CLUSTERS] if store == "cluster" else [],
-        )
-        for store, without in STORES.items()
+def cases(store: str, *marks: pytest.MarkDecorator) -> list[Any]:
+    """Return every combination of lock type and rule that applies to a backend."""
+    return [
+        pytest.param(store, kind, *rule.values, id=f"{store}-{kind}-{rule.id}", marks=marks)
         for kind in MAKERS
         if (store, kind) != ("quorum", "semaphore")  # Refused there.
         for rule in rules(
-            *REDIS_RULES, without=without | WITHOUT | (SHARED if kind == "reader" else {})
+            *REDIS_RULES, without=STORES[store] | WITHOUT | (SHARED if kind == "reader" else {})
         )
-    ],
+    ]
+
+
+@pytest.mark.parametrize(
+    ("store", "kind", "rule"), [*cases("server"), *cases("memory", pytest.mark.deep)]
+)
+async def test_shared_locks_keep_the_contract_on_the_virtual_clock(
+    store: str, kind: str, rule: Rule[RedisWorld], server: LockServer
+) -> None:
+    async with on_server(server) if store == "server" else in_memory() as world:
+        await rule(of_kind(world, kind))
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize(
+    ("store", "kind", "rule"), [*cases("server"), *cases("cluster", ON_CLUSTERS), *cases("quorum")]
 )
 async def test_kind_that_lets_one_in_keeps_the_contract_of_a_lock(
     store: str,
@@ -161,7 +168,6 @@ async def test_kind_that_lets_one_in_keeps_the_contract_of_a_lock(
     stores: dict[str, AbstractAsyncContextManager[RedisWorld]] = {
         "server": on_server(server),
         "cluster": on_cluster(a_cluster),
-        "memory": in_memory(),
         "quorum": on_quorum(servers[:3]),
     }
     async with stores[store] as world:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections.abc import AsyncIterator, Callable
+from typing import cast
 
 import pytest
 from redis.asyncio import Redis
 
 from aiodlock import Lease, LeaseLostError, Lock, LockClient, NameTakenError
-from aiodlock.testing import lock_server
+from aiodlock.testing import LockServer, lock_server
 from tests import quorums, wire
 from tests.by_hand import OTHER, THIRD
 from tests.conftest import MakeClient
@@ -18,9 +19,10 @@ from tests.keys import leftovers, ttls
 from tests.proxy import ChaosProxy
 from tests.quorums import Nodes
 from tests.shared_by_hand import SharedByHand, queue_is
+from tests.timing import RESOLUTION_S
 from tests.until import until
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+from tests.virtual.loop import VirtualLoop
+from tests.virtual.server import VirtualServer
 
 KEY = "aiodlock:{x}"
 
@@ -29,6 +31,7 @@ KEY = "aiodlock:{x}"
 
 
 @pytest.mark.parametrize("tail", ["r", "w", "s2"])
+@pytest.mark.realtime
 async def test_lock_that_is_refused_hands_a_free_name_to_nobody_who_would_share_it(
     hand: SharedByHand, locks: LockClient, tail: str
 ) -> None:
@@ -47,6 +50,7 @@ async def test_lock_that_is_refused_hands_a_free_name_to_nobody_who_would_share_
     await hand.enter(waiter)
 
 
+@pytest.mark.realtime
 async def test_dead_waiter_of_another_kind_keeps_nobody_out(
     hand: SharedByHand, locks: LockClient
 ) -> None:
@@ -54,7 +58,7 @@ async def test_dead_waiter_of_another_kind_keeps_nobody_out(
     await hand.redis.zadd(hand.keys.queue, {f"{OTHER}:7": 5})
     await hand.redis.zadd(hand.keys.alive, {f"{OTHER}:7": 5})
     for key in (hand.keys.queue, hand.keys.alive):
-        await hand.redis.pexpire(key, 10_000)
+        await hand.redis.pexpire(key, 30_000)
     async with locks.reader("x").acquire(wait_timeout=0):
         pass
 
@@ -63,6 +67,7 @@ async def test_dead_waiter_of_another_kind_keeps_nobody_out(
     "make",
     [LockClient.reader, LockClient.writer, functools.partial(LockClient.semaphore, permits=2)],
 )
+@pytest.mark.realtime
 async def test_sorted_set_of_a_stranger_is_refused_and_left_as_it_is(
     redis: Redis, locks: LockClient, make: Callable[..., Lock]
 ) -> None:
@@ -151,6 +156,7 @@ async def test_downgraded_writer_that_reads_again_behind_a_writer_is_told_as_a_r
 # Servers that refuse, and what lies between.
 
 
+@pytest.mark.realtime
 async def test_server_without_memory_for_more_extends_what_several_hold() -> None:
     """As it does a lock: nothing is added."""
     async with (
@@ -178,7 +184,7 @@ async def test_release_that_gets_the_reply_of_an_acquire_ends_in_time(
     make = locks.lock if kind == "lock" else locks.reader
     lease = await make("x").acquire()
     proxy.drop_replies(1, wire.sha("release" if kind == "lock" else "share_release"))
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(0.5 + RESOLUTION_S):
         releasing = asyncio.create_task(lease.release())
         await asyncio.sleep(0)
         other = await make("y").acquire()
@@ -190,11 +196,11 @@ async def test_release_that_gets_the_reply_of_an_acquire_ends_in_time(
 
 
 @pytest.fixture
-async def three() -> AsyncIterator[Nodes]:
+async def three(virtual_loop: VirtualLoop) -> AsyncIterator[Nodes]:
     """A quorum of three, with a proxy before each."""
-    with quorums.servers(3) as servers:
-        async with quorums.nodes_of(servers) as nodes:
-            yield nodes
+    servers = [cast(LockServer, VirtualServer(virtual_loop)) for _ in range(3)]
+    async with quorums.nodes_of(servers) as nodes:
+        yield nodes
 
 
 async def test_downgraded_writer_is_healed_beside_a_reader(three: Nodes) -> None:
