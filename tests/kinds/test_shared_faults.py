@@ -16,6 +16,7 @@ from tests import quorums, wire
 from tests.by_hand import OTHER, THIRD
 from tests.conftest import MakeClient
 from tests.keys import leftovers, ttls
+from tests.private import Acquisition
 from tests.proxy import ChaosProxy
 from tests.quorums import Nodes
 from tests.shared_by_hand import SharedByHand, queue_is
@@ -239,3 +240,19 @@ async def test_downgrade_over_a_quorum_is_asked_for_again(three: Nodes) -> None:
             await lease.downgrade()
             assert lost.hits == 1
             three.proxies[2].heal()
+
+
+@pytest.mark.realtime
+async def test_acquire_sent_after_a_downgrade_asks_for_read_access(
+    hand: SharedByHand, make_client: MakeClient
+) -> None:
+    """A quorum grants the lock, and the writer downgrades, while one node is still connecting."""
+    store = make_client()._bound().store
+    writer = Acquisition("x", f"{THIRD}:1w", is_shared=True)
+    acquiring = asyncio.ensure_future(store.acquire(writer, ttl_ms=60_000, alive_ms=0, within=30))
+    await asyncio.sleep(0)
+    assert not writer.was_sent
+    writer.reads_only = True
+    await acquiring
+    await hand.enter(f"{OTHER}:1r")
+    assert await hand.holders() == sorted([writer.token, f"{OTHER}:1r"])

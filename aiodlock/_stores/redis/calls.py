@@ -97,8 +97,6 @@ class Acquire(Call):
         self.script = SHARE_ACQUIRE if acquisition.is_shared else ACQUIRE
         self.name, self.key = acquisition.name, traces.keys.lock
         self._packed = traces.packed + _packed_ms(ttl_ms, alive_ms) + us.inbox_prefix
-        if acquisition.reads_only:
-            self._packed += READ
         # A waiter keeps to one connection, in order; it polls again by itself.
         self.may_repeat = alive_ms == 0
         self.sent_at = 0.0
@@ -107,7 +105,11 @@ class Acquire(Call):
         self._us = us
 
     def parts(self, number: int) -> tuple[int, bytes]:
-        return _PARTS + self._acquisition.is_shared + self._acquisition.reads_only, self._packed
+        count = _PARTS + self._acquisition.is_shared
+        # On a quorum, the writer can downgrade before this call is sent to a slow node.
+        if self._acquisition.reads_only:
+            return count + 1, self._packed + READ
+        return count, self._packed
 
     def fits(self, reply: list[Any]) -> bool:
         match reply:
