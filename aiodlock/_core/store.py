@@ -84,6 +84,8 @@ class Refused(NamedTuple):
     ttl_left: float | None
     place: int
     waiters: int
+    is_guarded: bool = False
+    """The lease has ended, but a PostgreSQL transaction that called `guard()` is still open."""
 
 
 class NotOurs(NamedTuple):
@@ -176,6 +178,8 @@ class Standing(NamedTuple):
     not_a_lock: str | None = None
     votes: Mapping[str, Standing | Exception] = MappingProxyType({})
     undecided: NoMajority | None = None
+    guard_pids: tuple[int, ...] = ()
+    """PostgreSQL processes that still guard a lease that has ended. Reported with the queue."""
 
 
 def taken(name: str) -> NameTakenError:

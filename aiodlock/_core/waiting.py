@@ -363,12 +363,15 @@ def told_of_a_long_wait(name: str, refused: Refused, waited_s: float) -> bool:
     if refused.ttl_left is not None and waited_s <= PATIENCE_S:
         return False
     holder, ttl_left = names.holder(refused.value), refused.ttl_left
+    remaining = "without a TTL" if ttl_left is None else f"{ttl_left:.1f} s left"
+    if refused.is_guarded:
+        remaining = "until its guarded transaction ends (see `aiodlock show`)"
     _log.warning(
         "waiting for the lock %r for %.0f s: %s holds it, %s",
         name,
         waited_s,
         _whose(holder),
-        "without a TTL" if ttl_left is None else f"{ttl_left:.1f} s left",
+        remaining,
         extra={
             "lock_name": name,
             "lock_holder": holder,

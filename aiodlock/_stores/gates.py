@@ -18,8 +18,8 @@ Row = Sequence[Any] | None
 class Gate(Protocol):
     """A connection, seen as little as a fence needs it."""
 
-    placeholders: tuple[str, str]
-    """Of a statement's first and second parameter."""
+    placeholders: tuple[str, str, str]
+    """The placeholders for a statement's first three parameters."""
 
     def may_write(self) -> bool:
         """Whether a statement sent now would be in a transaction; no I/O."""
@@ -64,7 +64,7 @@ def _is_a(connection: object, module: str, *names: str) -> bool:
 
 
 class _Asyncpg:
-    placeholders = ("$1", "$2")
+    placeholders = ("$1", "$2", "$3")
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
@@ -81,7 +81,7 @@ class _Asyncpg:
 
 
 class _Psycopg:
-    placeholders = ("%s", "%s")
+    placeholders = ("%s", "%s", "%s")
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
@@ -106,7 +106,7 @@ class _Psycopg:
 class _Sqlite:
     """Its calls block the event loop, as every call of that connection does."""
 
-    placeholders = ("?", "?")
+    placeholders = ("?", "?", "?")
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection

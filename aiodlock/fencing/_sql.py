@@ -23,6 +23,7 @@ CREATE TABLE IF NOT EXISTS {once} (
     claimed_at TIMESTAMP WITH TIME ZONE NOT NULL DEFAULT CURRENT_TIMESTAMP
 );
 """
+_IS_VISIBLE: Final = "SELECT 1 WHERE to_regclass({0}) IS NOT NULL"
 _CLAIM: Final = (
     "INSERT INTO {fence} AS held (name, token) VALUES ({0}, {1}) ON CONFLICT (name) "
     "DO UPDATE SET token = excluded.token, claimed_at = CURRENT_TIMESTAMP "
@@ -48,6 +49,7 @@ class SqlFence:
     Args:
         table: The table of claims, `schema.table` if you like: letters, digits and `_`, the table
             at most 58 of them. `claim_once` has its own beside it, with `_once` behind the name.
+            Include the schema unless all connections have the same `search_path`.
 
     Raises:
         TypeError, ValueError: An argument is not what is allowed.
@@ -71,7 +73,8 @@ class SqlFence:
     async def create_tables(self, connection: object) -> None:
         """Run `ddl`, in the transaction that is open, if one is.
 
-        Two statements. Two processes that do it at the same moment may get an error of PostgreSQL.
+        On PostgreSQL, a table that is already on the search path is reused. Two processes that
+        create the tables at the same moment may get an error from PostgreSQL.
 
         Raises:
             TypeError: *connection* is none of those that the class takes.
@@ -80,7 +83,13 @@ class SqlFence:
         Cancellation: as of any statement of the connection.
         """
         gate = await gate_of(connection)
-        for statement in filter(str.strip, self.ddl.split(";")):
+        statements = filter(str.strip, self.ddl.split(";"))
+        for table, statement in zip(self._tables.values(), statements, strict=True):
+            # IF NOT EXISTS only checks the first schema of PostgreSQL's search path. A new table
+            # there would hide the claims in a later schema.
+            is_postgres = "?" not in gate.placeholders
+            if is_postgres and await gate.fetch(_IS_VISIBLE.format(*gate.placeholders), (table,)):
+                continue
             await gate.fetch(statement, ())
 
     async def claim(self, connection: object, lease: Fenced) -> None:

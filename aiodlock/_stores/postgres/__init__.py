@@ -13,12 +13,5 @@ def set_up_sql() -> str:
     """
     folder = resources.files(__name__) / "sql"
     files = ("tables", "queue", "shared", "lock", "entry")
-    return "\n".join(
-        [
-            "DO $aiodlock$ BEGIN\n",
-            "-- Several processes may run this at once.",
-            "PERFORM pg_advisory_xact_lock(hashtextextended('aiodlock', 0));\n",
-            *((folder / f"{file}.sql").read_text("utf-8") for file in files),
-            "END $aiodlock$;",
-        ]
-    )
+    definitions = "\n".join((folder / f"{file}.sql").read_text("utf-8") for file in files)
+    return (folder / "setup.sql").read_text("utf-8").format(definitions=definitions).rstrip()

@@ -16,18 +16,27 @@ import functools
 import json
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from operator import attrgetter
 from typing import Any, Final, Protocol
 
 import asyncpg
 
+from ..._core import clock
 from ..._core.store import NoAnswer
 from ..._core.tasks import stop
 from .database import Database, trouble
 from .verbs import Call, Outcome
 
 BATCH_MAX: Final = 100
-_STATEMENT: Final = "CALL aiodlock_v1($1, $2, NULL)"
+# The comment makes the text differ between clients whose timeouts differ: see `_CANCEL_ABANDONED`.
+_STATEMENT: Final = "CALL {schema}.aiodlock_v1($1, $2, $3, NULL) /* timeout {timeout_ms} ms */"
+_CANCEL_ABANDONED: Final = """
+SELECT pg_cancel_backend(pid) FROM pg_stat_activity
+WHERE datname = current_database() AND usename = session_user AND wait_event = 'SyncRep'
+  AND query = $1 AND query_start < now() - $2::int * interval '1 ms'
+"""
+_TIMEOUT_MAX_MS: Final = 2**31 - 1
 # A login takes several round trips, and the server starts a process for it.
 _CONNECT_MIN_S: Final = 2.0
 
@@ -50,7 +59,8 @@ class Batches:
     wants_to_hear = False
     hears = False
     _connection: Any = None
-    _fetch: Callable[[object, bool], Awaitable[str]]
+    _fetch: Callable[[str, object, bool], Awaitable[str]]
+    _warning: str | None = None
     _sender: asyncio.Task[None] | None = None
 
     def __init__(
@@ -121,9 +131,9 @@ class Batches:
         batch.sort(key=attrgetter("key"))
         rows = [call.leave() for call in batch]
         try:
-            reply = await self._fetch(rows, False)
+            reply = await self._execute(rows, skip_locked=False)
         except asyncpg.LockNotAvailableError:  # All was rolled back. Now skip the locked rows.
-            reply = await self._fetch(rows, True)
+            reply = await self._execute(rows, skip_locked=True)
         *answers, results = json.loads(reply)
         for call, answer in zip(batch, answers, strict=True):
             if answer == ["blocked"]:
@@ -136,14 +146,37 @@ class Batches:
                     self._listener.wake(message)
         batch.clear()
 
+    async def _execute(self, rows: object, *, skip_locked: bool) -> str:
+        self._warning = None
+        reply = await self._fetch(self._database.schema, rows, skip_locked)
+        # When the wait for a synchronous standby is cancelled, PostgreSQL reports success with only
+        # a warning. Its text is translated and it has no code of its own, so any warning counts.
+        if self._warning is not None:
+            raise NoAnswer(f"the commit may not have reached the standby: {self._warning}")
+        return reply
+
+    def _record_warning(self, connection: object, message: Any) -> None:
+        if connection is self._connection and message.severity_en == "WARNING":
+            self._warning = message.message
+
     async def _connect(self) -> None:
         self._connection = connection = await self._database.connect()
         connection.add_termination_listener(self._drop)
+        connection.add_log_listener(self._record_warning)
+        await self._database.pin_schema(connection)
         self.is_pooled = not await self._database.keeps_session(connection)
+        timeout_ms = min(clock.ttl_ms(self._request_timeout), _TIMEOUT_MAX_MS)
+        statement = _STATEMENT.format(schema=self._database.schema, timeout_ms=timeout_ms)
+        # A server process that waits for a standby does not notice that its client has left, so
+        # each timeout would leak one. A session of our own can time out on the server too. Behind a
+        # pooler that setting would affect other programs, so cancel the overdue calls instead.
         if self.is_pooled:
-            self._fetch = functools.partial(connection.fetchval, _STATEMENT)
+            with suppress(asyncpg.InsufficientPrivilegeError):
+                await connection.execute(_CANCEL_ABANDONED, statement, timeout_ms)
+            self._fetch = functools.partial(connection.fetchval, statement)
         else:
-            self._fetch = (await connection.prepare(_STATEMENT, name=self._channel)).fetchval
+            await connection.execute(f"SET statement_timeout = {timeout_ms}")
+            self._fetch = (await connection.prepare(statement, name=self._channel)).fetchval
 
     async def _listen(self) -> None:
         def receive(connection: object, _pid: int, _channel: str, message: str) -> None:

@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import itertools
 import re
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final
-from urllib.parse import parse_qsl, quote, urlencode
+from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import asyncpg
 
 from ..._core.errors import NotAllowedError
 from ..._core.store import NoAnswer
+from ..resolver import resolve
+from ..urls import Endpoint
+from .connector import AsyncpgLoop, connect_to_any
 
 _HOST: Final = r"(?:\[[\w:.%]+\]|[\w.%~-]*)(?::([0-9]{0,5}))?"
 _URL: Final = re.compile(
@@ -36,6 +39,10 @@ _REFUSED: Final = ("28", "3D000", "3F000", "42501", "42704", "22023")
 # PgBouncer has one SQLSTATE for all that goes wrong.
 _POOLER_REFUSES: Final = re.compile("authentication failed|no such|unsupported startup")
 _ALL_HOSTS_S: Final = 1.0  # Within this time each host of the URL is tried.
+_ALL_ADDRESSES_S: Final = 0.5  # The same for the addresses of one host.
+_FIND_SCHEMA: Final = (
+    "SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = 'aiodlock_lease'::regclass"
+)
 
 
 class Database:
@@ -44,6 +51,9 @@ class Database:
     Raises:
         TypeError, ValueError: It is no such URL. The words have no part of it.
     """
+
+    schema = ""
+    """The schema of the tables, as a quoted identifier. Empty until `pin_schema` has run."""
 
     def __init__(self, url: object) -> None:
         if not isinstance(url, str):
@@ -55,43 +65,52 @@ class Database:
         options, path = _options(parts["query"] or ""), parts["path"] or ""
         self._has_session = options.pop("pooler", None) == "session"
         self._hosts = tuple(_hosts(parts["hosts"], options))
-        if len(self._hosts) > 1:
-            options.setdefault("target_session_attrs", "read-write")
         self.address = f"postgresql://{','.join(self._hosts)}{path}"
         self._login = f"{parts['login'].replace('@', '%40')}@" if parts["login"] else ""
-        self._rest = f"{path}?{urlencode(options)}"
+        self._path, self._options = path, options
+        self._last_ip: str | None = None
 
     async def connect(self) -> Any:
-        """A connection that prepares no statement by itself, for a pooler would lose it.
+        """Connect to the first usable host, starting with the one that worked last.
 
-        asyncpg goes through the hosts, but never past a silent one. So more tries follow, each of
-        which begins at another host. If one of those fails, the first try may still succeed.
+        The connection caches no prepared statements, because a pooler would lose them. The caller
+        limits the time.
         """
         hosts = self._hosts
-
-        async def begin_at(index: int) -> Any:
-            await asyncio.sleep(_ALL_HOSTS_S * index / len(hosts))
-            order = hosts[index:] + hosts[:index]
-            url = f"postgresql://{self._login}{','.join(order)}{self._rest}"
-            connection = await asyncpg.connect(url, statement_cache_size=0)
-            self._hosts = order
-            return connection
-
-        tries = [asyncio.create_task(begin_at(index)) for index in range(len(hosts))]
-        first = tries[0]
         try:
-            while True:
-                done, _ = await asyncio.wait(tries, return_when=asyncio.FIRST_COMPLETED)
-                tries.remove(ended := done.pop())
-                if ended is first or not ended.exception():
-                    return ended.result()
-        except asyncio.CancelledError:
-            self._hosts = hosts[1:] + hosts[:1]  # The next caller may have as little time.
-            raise
-        finally:
-            for other in tries:
-                other.cancel()
-                other.add_done_callback(_discard)
+            host, connection = await connect_to_any(hosts, self._connect_to_host, _ALL_HOSTS_S)
+        except ExceptionGroup as group:
+            errors = group.exceptions
+        else:
+            self._hosts = (host, *(other for other in hosts if other != host))
+            return connection
+        raise _combine_errors(errors)
+
+    async def _connect_to_host(self, host: str) -> Any:
+        ips = sorted(await _resolve_host(host), key=lambda ip: ip != self._last_ip)
+        options = self._options
+        if len(self._hosts) > 1 or len(ips) > 1:
+            options = {"target_session_attrs": "read-write", **options}
+        url = f"postgresql://{self._login}{host}{self._path}?{urlencode(options)}"
+
+        async def connect(ip: str | None) -> Any:
+            return await asyncpg.connect(url, statement_cache_size=0, loop=AsyncpgLoop(ip))
+
+        try:
+            self._last_ip, connection = await connect_to_any(ips, connect, _ALL_ADDRESSES_S)
+        except ExceptionGroup as group:
+            errors = group.exceptions
+        else:
+            return connection
+        # A name often has an address that nothing listens on, such as ::1 for localhost. That must
+        # not hide a wrong password.
+        raise _combine_errors([each for each in errors if not isinstance(each, OSError)] or errors)
+
+    async def pin_schema(self, connection: Any) -> None:
+        """Look the tables up on the search path once, so that later changes to it do not matter."""
+        if not self.schema:
+            schema = await connection.fetchval(_FIND_SCHEMA)
+            self.schema = self.schema or schema  # Another connection may have been faster.
 
     @asynccontextmanager
     async def visit(self, within: float) -> AsyncIterator[Any]:
@@ -129,6 +148,8 @@ def trouble(error: BaseException, name: str) -> NotAllowedError | NoAnswer:
         or isinstance(error, asyncpg.ClientConfigurationError)
     ):
         meaning = NotAllowedError(f"PostgreSQL refuses: {words}", name=name)
+    elif isinstance(error, asyncpg.TargetServerAttributeNotMatched):
+        meaning = NoAnswer("the server is a standby, or is read-only")
     elif isinstance(error, FileNotFoundError):  # It does not say which.
         meaning = NoAnswer("a file is missing: sslrootcert, sslcert, sslkey or the Unix socket")
     else:
@@ -137,9 +158,20 @@ def trouble(error: BaseException, name: str) -> NotAllowedError | NoAnswer:
     return meaning
 
 
-def _discard(connecting: asyncio.Task[Any]) -> None:
-    if not connecting.cancelled() and not connecting.exception():
-        connecting.result().terminate()
+def _combine_errors(errors: Sequence[Exception]) -> Exception:
+    """Return one error for several servers. It is permanent only if all of them denied access."""
+    meanings = [trouble(error, "") for error in errors]
+    if len(errors) == 1 or all(isinstance(each, NotAllowedError) for each in meanings):
+        return errors[0]
+    return ConnectionError("; ".join(dict.fromkeys(map(str, meanings))))
+
+
+async def _resolve_host(host: str) -> Sequence[str | None]:
+    """Return the IP addresses of a URL's host, or `[None]` to leave the choice to asyncpg."""
+    name = unquote(host.partition(":")[0])
+    if not name or name.startswith(("/", "[")):  # PGHOST, a Unix socket, or an IPv6 address.
+        return [None]
+    return [address.ip for address in await resolve(Endpoint(name, 0))]
 
 
 def _options(query: str) -> dict[str, str]:

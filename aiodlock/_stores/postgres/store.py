@@ -70,10 +70,10 @@ class PostgresStore:
             case ["ours", value, *_]:
                 fencing_token = int(value.rpartition("/")[2])
                 return Granted(value, fencing_token, clock.deadline(call.sent_at, ttl_ms))
-            case ["refused", value, _, ttl_left, place, waiters, last_fencing_token]:
+            case ["refused", value, _, ttl_left, place, waiters, last_fencing_token, is_guarded]:
                 if self._batches.is_pooled and acquisition.token in self._ours:
                     self._lookout.refused(call.name, acquisition.token, last_fencing_token)
-                return Refused(value, max(0.0, ttl_left), place, waiters)
+                return Refused(value, max(0.0, ttl_left), place, waiters, is_guarded)
         raise _in_vain(acquisition, *answer)
 
     async def extend(
@@ -138,9 +138,11 @@ class PostgresStore:
         gate, name = await gate_of(connection), granting.acquisition.name
         if "?" in gate.placeholders:
             raise TypeError("guard() takes a connection to PostgreSQL; got one of SQLite")
-        statement = "SELECT aiodlock_v1_guard({}, {})".format(*gate.placeholders)
+        schema = self._database.schema
+        escaped = schema.replace("%", "%%") if "%s" in gate.placeholders else schema
+        statement = "SELECT {}.aiodlock_v1_guard({}, {}, {})".format(escaped, *gate.placeholders)
         try:
-            row = await gate.fetch(statement, (key_of(self._prefix, name), granting.value))
+            row = await gate.fetch(statement, (schema, key_of(self._prefix, name), granting.value))
         except Exception:  # A serialization error, where another got the name since the snapshot.
             with suppress(NoAnswer, LockError):
                 if not_ours := await look():
@@ -152,20 +154,22 @@ class PostgresStore:
         if row[0] is False and not_ours is None:
             raise RuntimeError(
                 f"this transaction cannot see the lease of {name!r}; begin it after the lock is "
-                "acquired, in the database and schema that the locks are in"
+                "acquired, in the database that the locks are in"
             )
         return not_ours
 
     async def inspect(self, name: str, *, within: float, tells_queue: bool = False) -> Standing:
         wish = "queue" if tells_queue else None
         answer = await self._insist(lambda: Call("inspect", self._prefix, name, text=wish), within)
-        now_us, last_fencing_token, inside, waiters, holders, queue = answer[3:]
+        now_us, last_fencing_token, inside, waiters, holders, queue, pids = answer[3:]
         holdings = tuple(
             Holding.of(value, max(0.0, left), now_us, reads_only=reads_only)
             for value, left, reads_only in holders
         )
         queued = tuple(Queued(*waiter) for waiter in queue)
-        return Standing(holdings, inside, queued, waiters, last_fencing_token)
+        return Standing(
+            holdings, inside, queued, waiters, last_fencing_token, guard_pids=tuple(pids)
+        )
 
     def key_of(self, name: str) -> str:
         return key_of(self._prefix, name)

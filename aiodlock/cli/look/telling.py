@@ -44,14 +44,15 @@ class Look:
         """Whether who asks now gets it: nobody holds, nobody alive waits."""
         standing = self.standing
         is_taken = standing.holders or standing.not_a_lock or standing.undecided
-        return not is_taken and self.longest_wait is None
+        return not (is_taken or standing.guard_pids) and self.longest_wait is None
 
     @property
     def is_idle(self) -> bool:
         """Whether there is nothing to tell, of any node."""
         votes = (vote for vote in self.standing.votes.values() if isinstance(vote, Standing))
         return not any(
-            each.holders or each.not_a_lock or each.waiters for each in (self.standing, *votes)
+            each.holders or each.not_a_lock or each.waiters or each.guard_pids
+            for each in (self.standing, *votes)
         )
 
     @property
@@ -83,6 +84,8 @@ class Look:
             if is_ticket(first.value):
                 return "ticket"
             return "kept" if _is_kept(first) else _KINDS[first.access]
+        if self.standing.guard_pids:
+            return "guarded"
         for waiter in self.standing.queue:
             return _KINDS[names.access_of(waiter.token)]
         return "free"
@@ -155,7 +158,7 @@ def held_as(look: Look) -> str:
 def lines(look: Look, *, waiters: int | None = None) -> list[str]:
     """All of it, for `show` and for `break`, with so many of the waiters."""
     standing = look.standing
-    is_held = standing.holders or standing.not_a_lock
+    is_held = standing.holders or standing.not_a_lock or standing.guard_pids
     facts = [("name", harmless(look.name)), ("key", harmless(look.key))]
     facts.append(("held as", held_as(look) if is_held else _free(look)))
     if standing.not_a_lock:
@@ -164,6 +167,7 @@ def lines(look: Look, *, waiters: int | None = None) -> list[str]:
         facts += _of_holding(holding)
     if standing.inside > len(standing.holders):
         facts.append(("", f"and {standing.inside - len(standing.holders)} more holders"))
+    facts += [("guarded by", _describe_guard(pid)) for pid in standing.guard_pids]
     if not standing.holders and standing.last_fencing_token:
         facts.append(("last fencing token", str(standing.last_fencing_token)))
     facts.append(("waiters", str(standing.waiters)))
@@ -186,9 +190,15 @@ def in_words(look: Look) -> str:
         ttl = "without a ttl" if first.ttl_left is None else f"ttl left {span(first.ttl_left)}"
         who = harmless(holder_of(first)) + _and_more(standing)
         return f"held by {who}, {ttl}, waiters: {standing.waiters}"
+    if standing.guard_pids:
+        return f"guarded by {_describe_guard(standing.guard_pids[0])}"
     if standing.undecided:
         return "the nodes that answer do not tell who holds it"
     return "free" if look.is_free else f"free, but waited for, waiters: {standing.waiters}"
+
+
+def _describe_guard(pid: int) -> str:
+    return f"an open transaction; to roll it back, run SELECT pg_terminate_backend({pid})"
 
 
 def as_json(look: Look) -> dict[str, Any]:
@@ -210,6 +220,7 @@ def as_json(look: Look) -> dict[str, Any]:
         "longest_wait": look.longest_wait,
         "last_fencing_token": standing.last_fencing_token,
         "not_a_lock": standing.not_a_lock,
+        "guard_pids": standing.guard_pids,
     }
 
 

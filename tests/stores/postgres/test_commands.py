@@ -29,6 +29,7 @@ async def test_set_up_is_asked_for_and_the_documented_rights_are_enough(
     pg: PostgresWorld, operator: Operator, caplog: pytest.LogCaptureFixture
 ) -> None:
     await pg.admin.execute("CREATE SCHEMA s; CREATE USER app; GRANT USAGE ON SCHEMA s TO app")
+    pg.push_async_callback(pg.admin.execute, "DROP SCHEMA s CASCADE; DROP USER app")
     owner = f"{pg.url}&search_path=s"
     app = owner.replace("postgres@", "app:secret@")
     lock = (await pg.at(app)).lock("a")
@@ -42,7 +43,9 @@ async def test_set_up_is_asked_for_and_the_documented_rights_are_enough(
         assert (told.code, "secret" in told.err) == (code, False)
     with pytest.raises(NotAllowedError, match="permission denied for table aiodlock_lease"):
         await lock.acquire()
-    assert "postgres-rights" in (await operator("doctor", "--json", "--url", app)).out
+    report = (await operator("doctor", "--json", "--url", app)).out
+    assert "postgres-rights" in report
+    assert "locks are in the schema s; also installed in: public" in report
     await pg.admin.execute("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA s TO app")
     async with lock as lease, over_asyncpg(app) as desk, desk.transaction():
         await lease.guard(desk.connection)
@@ -90,6 +93,30 @@ async def test_operator_sees_and_breaks_a_lock(pg: PostgresWorld, operator: Oper
     assert (await operator("wait", name)).code == 0
 
 
+@pytest.mark.parametrize("kind", ["lock", "writer"])
+async def test_guard_that_outlives_its_lease_is_reported(
+    pg: PostgresWorld,
+    operator: Operator,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    kind: str,
+) -> None:
+    lock, connection = getattr(await pg.new(), kind)("a"), await pg.connect()
+    await connection.execute("BEGIN")
+    async with lock as lease:
+        await lease.guard(connection)
+        assert (await operator("show", "a", "--json")).json["guard_pids"] == []
+    remedy = f"SELECT pg_terminate_backend({connection.get_server_pid()})"
+    assert "guarded" in (await operator("ls")).out
+    assert remedy in (await operator("show", "a")).out
+    assert remedy in (await operator("break", "--yes", "a")).err
+    monkeypatch.setattr("aiodlock._core.waiting.PATIENCE_S", 0)
+    waiting = asyncio.create_task(lock.acquire(wait_timeout=30))
+    await until(lambda: "until its guarded transaction ends" in caplog.text)
+    await pg.admin.execute(remedy)
+    assert await (await waiting).release()
+
+
 async def test_doctor_tells_of_each_danger_only_where_it_is(
     pg: PostgresWorld, operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -97,6 +124,9 @@ async def test_doctor_tells_of_each_danger_only_where_it_is(
         words = (await operator("doctor", "--json", "--url", url)).out.split('"')
         return {word.removeprefix("postgres-") for word in words if word.startswith("postgres-")}
 
+    assert await found(pg.url) == {"no-fsync", "no-idle-timeout"}
+    await pg.admin.execute("ALTER ROLE postgres SET idle_in_transaction_session_timeout = '1min'")
+    pg.push_async_callback(pg.admin.execute, "ALTER ROLE postgres RESET ALL")
     assert await found(pg.url) == {"no-fsync"}
     assert await found(f"{pg.url}&default_transaction_read_only=on") == {"no-fsync", "read-only"}
     standby = await asyncpg.connect(f"{pg.url}&replication=database")

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-import time
+import sys
 from contextlib import suppress
 
 import pytest
 
-from aiodlock import LeaseLostError, LostReason, NameTakenError, ServerUnreachable
-from tests.contract import SOON_S, TTL_S, two, waiters
+from aiodlock import (
+    LeaseLostError,
+    LockClient,
+    LockTimeout,
+    LostReason,
+    NameTakenError,
+    ServerUnreachable,
+)
+from tests.contract import two, waiters
 from tests.fencing_databases import POSTGRES_KINDS, Desk, over_asyncpg, over_sqlite3
 from tests.steps import cancel_at_every_step
 from tests.stores.postgres.world import PostgresWorld
-from tests.until import until
+from tests.until import HANG_LIMIT_S, until
 
 pytestmark = pytest.mark.deep
 
@@ -26,6 +33,7 @@ async def desk(pg: PostgresWorld, request: pytest.FixtureRequest) -> Desk:
 
 @pytest.mark.parametrize("desk", POSTGRES_KINDS, indirect=True)
 @pytest.mark.parametrize("kind", ["lock", "writer"])
+@pytest.mark.usefixtures("no_periodic_polls")
 async def test_next_holder_begins_when_the_transaction_ends(
     pg: PostgresWorld, desk: Desk, kind: str
 ) -> None:
@@ -35,34 +43,38 @@ async def test_next_holder_begins_when_the_transaction_ends(
     async with desk.transaction():
         await lease.guard(desk.connection)
         assert await lock.break_lock()
-        assert await lock.try_acquire() is None
-        waiting = asyncio.create_task(lock.acquire(wait_timeout=20))
+        with pytest.raises(LockTimeout) as refused:
+            await lock.acquire(wait_timeout=0)
+        assert refused.value.ttl_left == 0.05  # The first waiter retries after this time.
+        waiting = asyncio.create_task(lock.acquire())
+        await until(lambda: pg.admin.fetchval("SELECT count(*) FROM aiodlock_waiter"))
         assert not (await asyncio.wait([waiting], timeout=0.1))[0]
-    ended_at = time.monotonic()
-    async with await waiting:
-        assert time.monotonic() - ended_at < SOON_S
+    async with await asyncio.wait_for(waiting, HANG_LIMIT_S):
         with pytest.raises(LeaseLostError):
             async with desk.transaction():
                 await lease.guard(desk.connection)
     assert lease.state == "lost"
 
 
+@pytest.mark.usefixtures("no_periodic_polls")
 async def test_release_under_a_guard_wakes_the_waiter(pg: PostgresWorld, desk: Desk) -> None:
     ours, others = await two(pg)
-    async with desk.transaction(), ours.lock("a") as lease:
+    async with desk.transaction(), ours.lock("a", ttl=600) as lease:
         await lease.guard(desk.connection)
-        waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
+        waiting = asyncio.create_task(others.lock("a").acquire())
         await until(lambda: waiters(ours, 1))
         assert not (await asyncio.wait([waiting], timeout=0.2))[0]
-    await (await asyncio.wait_for(waiting, SOON_S)).release()
+    await (await asyncio.wait_for(waiting, HANG_LIMIT_S)).release()
 
 
 @pytest.mark.parametrize("isolation", ["read_committed", "repeatable_read"])
-async def test_watchdog_extends_past_a_guard(pg: PostgresWorld, desk: Desk, isolation: str) -> None:
+async def test_guard_does_not_block_extension(
+    pg: PostgresWorld, desk: Desk, isolation: str
+) -> None:
     locks, connection = await pg.new(), desk.connection
-    async with locks.lock("a", ttl=TTL_S) as lease, connection.transaction(isolation=isolation):
+    async with locks.lock("a") as lease, connection.transaction(isolation=isolation):
         await lease.guard(connection)
-        await asyncio.sleep(2 * TTL_S)
+        assert await lease.extend(600) > 300
         await lease.guard(connection)
         assert lease.is_held
 
@@ -127,13 +139,14 @@ async def test_term_and_reader_are_guarded_also_against_the_purge(
 
 
 async def test_no_adopter_and_no_other_kind_gets_past(pg: PostgresWorld, desk: Desk) -> None:
-    locks = await pg.new(request_timeout=1)
+    locks = await pg.new()
     async with desk.transaction():
         async with locks.all("a", "b") as leases:
             await leases.guard(desk.connection)
             ticket = await leases["a"].hand_over(within=20)
         with pytest.raises(ServerUnreachable):
-            await locks.adopt(ticket)
+            async with LockClient.from_url(pg.url, request_timeout=1) as impatient:
+                await impatient.adopt(ticket)
         with pytest.raises(NameTakenError):
             await locks.writer("b").try_acquire()
     async with locks.adopt(ticket), locks.writer("b"):
@@ -180,3 +193,18 @@ async def test_holder_cancelled_anywhere_leaves_nothing(pg: PostgresWorld, desk:
         assert await pg.left() == []
 
     await cancel_at_every_step(use, after, before=lambda: desk.rows("BEGIN"))
+
+
+async def test_guard_tightens_keepalives_until_transaction_ends(pg: PostgresWorld) -> None:
+    query = "SELECT name, setting::int FROM pg_settings WHERE name LIKE 'tcp%'"
+    await pg.admin.execute("SET tcp_keepalives_count = 2; SET tcp_user_timeout = '5min'")
+    before = await pg.admin.fetch(query)
+    async with (await pg.new()).lock("a") as lease, pg.admin.transaction():
+        await lease.guard(pg.admin)
+        assert dict(await pg.admin.fetch(query)) == {
+            "tcp_keepalives_idle": 10,
+            "tcp_keepalives_interval": 5,
+            "tcp_keepalives_count": 2,
+            "tcp_user_timeout": 30_000 if sys.platform == "linux" else 0,
+        }
+    assert await pg.admin.fetch(query) == before

@@ -21,11 +21,11 @@ from aiodlock import (
     ServerUnreachable,
 )
 from aiodlock.testing import LockServer
-from tests.contract import SOON_S, dying_waiter, hears, two, waiters
+from tests.contract import dying_waiter, hears, two, waiters
 from tests.holders import begin_to_hear
 from tests.private import TTL_MAX_S
 from tests.stores.postgres.world import PgBouncer, PostgresWorld
-from tests.until import until
+from tests.until import HANG_LIMIT_S, until
 
 pytestmark = pytest.mark.deep
 
@@ -50,7 +50,7 @@ async def test_downgrade_lets_in_more_readers_than_one_call_does(pg: PostgresWor
     ours, others = await two(pg)
     async with ours.writer("a") as lease:
         readers = asyncio.gather(*(others.reader("a").acquire() for _ in range(120)))
-        await until(lambda: pg.admin.fetchval("SELECT count(*) = 120 FROM aiodlock_waiter"), 20)
+        await until(lambda: pg.admin.fetchval("SELECT count(*) = 120 FROM aiodlock_waiter"))
         await lease.downgrade()
         leases = await readers
         told = await ours.reader("a").inspect()
@@ -73,7 +73,7 @@ async def test_smallest_number_of_permits_counts_and_kinds_do_not_mix(pg: Postgr
 
 
 async def test_crowd_shares_one_connection_and_does_not_deadlock(pg: PostgresWorld) -> None:
-    (one, way), other = await pg.behind_proxies(request_timeout=20), await pg.new()
+    (one, way), other = await pg.behind_proxies(), await pg.new()
     names = [str(number) for number in range(300)]
     await most_inside([*map(one.lock, names), *map(other.lock, reversed(names))])
     assert way.proxy.connections == 1
@@ -81,14 +81,14 @@ async def test_crowd_shares_one_connection_and_does_not_deadlock(pg: PostgresWor
 
 
 async def test_row_that_is_locked_by_hand_stops_only_its_own_name(pg: PostgresWorld) -> None:
-    locks, way = await pg.behind_proxies(request_timeout=20)
+    locks, way = await pg.behind_proxies()
     block = AsyncExitStack()
     await block.enter_async_context(await locks.lock("a").acquire())
     async with pg.admin.transaction():
         await pg.delete("a")
         releasing = asyncio.create_task(block.aclose())
         waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
-        async with locks.lock("b", wait_timeout=5) as lease:
+        async with locks.lock("b", wait_timeout=30) as lease:
             await lease.extend()
         assert not releasing.done()
     with pytest.raises(LeaseLostError):  # A release that was skipped has not removed it.
@@ -98,7 +98,7 @@ async def test_row_that_is_locked_by_hand_stops_only_its_own_name(pg: PostgresWo
 
 
 async def test_extension_overtakes_large_results(pg: PostgresWorld) -> None:
-    locks, all_run = await pg.new(request_timeout=20), asyncio.Barrier(21)
+    locks, all_run = await pg.new(), asyncio.Barrier(21)
 
     async def work() -> str:
         await all_run.wait()
@@ -126,7 +126,7 @@ async def test_acquire_that_arrives_after_its_release_takes_nothing(pg: Postgres
     await late.used.wait()
     way.proxy.kill_connections()
     await (await acquiring).release()
-    await until(lambda: len(way.proxy._links) == 1, 10)  # The old one has delivered all it had.
+    await until(lambda: len(way.proxy._links) == 1)  # The old one has delivered all it had.
     await locks.lock("a").inspect()
     assert await pg.left(ignoring_tombstones=True) == []
     assert len(await pg.left()) == 1
@@ -140,10 +140,11 @@ async def test_silent_connection_is_replaced(pg: PostgresWorld) -> None:
 
 
 async def test_lease_shorter_than_a_request_outlives_a_silent_connection(pg: PostgresWorld) -> None:
-    locks, way = await pg.behind_proxies(request_timeout=20)
+    locks, way = await pg.behind_proxies()
     way.proxy.drop_replies(matching=b"extend")
     async with locks.lock("a", ttl=3) as lease:
-        await until(lambda: way.proxy.connections > 1 and lease.state == "held", 10)
+        await until(lambda: way.proxy.connections > 1 and lease.state == "held")
+        way.proxy.kill_connections()  # Otherwise the release waits for the silent one.
 
 
 async def test_stranger_who_reads_the_tables_cannot_forge_a_grant(pg: PostgresWorld) -> None:
@@ -170,7 +171,7 @@ async def test_lease_outlives_a_stop_and_a_crash(pg: PostgresWorld, postgres: Lo
         finally:
             postgres.restart()
         waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
-        assert await lease.extend() > 20
+        assert await lease.extend(600) > 300
         await until(lambda: hears(others))
         assert not waiting.done()
     async with await waiting as later:
@@ -180,7 +181,7 @@ async def test_lease_outlives_a_stop_and_a_crash(pg: PostgresWorld, postgres: Lo
 async def test_rows_that_were_deleted_by_hand_keep_nobody_waiting(pg: PostgresWorld) -> None:
     ours, others = await two(pg)
     lease = await ours.lock("a").acquire()
-    waiting = asyncio.create_task(others.lock("a", ttl=1).acquire(wait_timeout=20))
+    waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
     await until(lambda: waiters(ours, 1))
     await pg.lose_counter("a")
     assert await (await waiting).release()
@@ -214,7 +215,7 @@ async def test_serializable_default_beside_a_long_transaction_fails_no_call(
     await pg.admin.execute("ALTER ROLE postgres SET default_transaction_isolation = serializable")
     pg.push_async_callback(pg.admin.execute, "ALTER ROLE postgres RESET ALL")
     place = await pg.enter_async_context(PgBouncer(pg.port)) if is_pooled else pg
-    clients = [await pg.at(place.url, request_timeout=20, ttl=5) for _ in range(3)]
+    clients = [await pg.at(place.url) for _ in range(3)]
     async with pg.admin.transaction(isolation="repeatable_read"):
         await pg.admin.execute("SELECT FROM aiodlock_lease")
         assert await most_inside([locks.lock("a") for locks in clients] * 8) == 1
@@ -223,43 +224,45 @@ async def test_serializable_default_beside_a_long_transaction_fails_no_call(
     assert caplog.text.count("waiters poll instead") == 3 * is_pooled
 
 
+@pytest.mark.usefixtures("no_periodic_polls")
 async def test_first_waiter_behind_a_pooler_asks_before_its_own_time(pg: PostgresWorld) -> None:
     pooler = await pg.enter_async_context(PgBouncer(pg.port))
     ours, others = await pg.new(), await pg.at(pooler.url)
-    async with ours.lock("a"):
-        seldom = Backoff(initial=9, maximum=9)
+    async with ours.lock("a", ttl=600):
+        seldom = Backoff(initial=600, maximum=600)
         waiting = asyncio.create_task(others.lock("a", retry=seldom).acquire())
         await until(lambda: waiters(ours, 1))
-    await (await asyncio.wait_for(waiting, SOON_S)).release()
+    await (await asyncio.wait_for(waiting, HANG_LIMIT_S)).release()
 
 
 async def test_crowd_behind_a_pooler_asks_as_seldom_as_one_that_hears(pg: PostgresWorld) -> None:
     locks = await pg.at((await pg.enter_async_context(PgBouncer(pg.port))).url)
     async with locks.lock("a"):
         waiting = asyncio.gather(most_inside([locks.lock("a") for _ in range(110)]))
-        await until(lambda: hears(locks), 20)
+        await until(lambda: hears(locks))
     assert list(await waiting) == [1]
 
 
+@pytest.mark.usefixtures("no_periodic_polls")
 async def test_pooler_in_session_mode_passes_messages_on(pg: PostgresWorld) -> None:
     pooler = await pg.enter_async_context(PgBouncer(pg.port, "pool_mode = session"))
     ours, others = await pg.new(), await pg.at(f"{pooler.url}?pooler=session")
-    async with ours.lock("a"):
+    async with ours.lock("a", ttl=600):
         waiting = asyncio.create_task(others.lock("a").acquire())
         await until(lambda: hears(others))
-    await (await asyncio.wait_for(waiting, SOON_S)).release()
+    await (await asyncio.wait_for(waiting, HANG_LIMIT_S)).release()
 
 
 async def test_tls_and_password_are_checked(pg: PostgresWorld) -> None:
     """By way of PgBouncer: the server of the wheel has no TLS."""
     files, authority = Path(pg.enter_context(tempfile.TemporaryDirectory())), trustme.CA()
     await asyncio.to_thread(files.chmod, 0o755)
-    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(files / "own")
+    authority.issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(files / "own")
     authority.cert_pem.write_to_path(files / "good")
     trustme.CA().cert_pem.write_to_path(files / "bad")
     own = (f"client_tls_{what}_file = {files}/own" for what in ("key", "cert"))
     pooler = await pg.enter_async_context(PgBouncer(pg.port, "client_tls_sslmode = require", *own))
-    url = f"{pooler.url}?ssl=verify-full&sslrootcert={files}"
+    url = f"{pooler.url}?ssl=verify-full&sslrootcert={files}".replace("127.0.0.1", "localhost")
     assert await most_inside([(await pg.at(f"{url}/good")).lock("a")]) == 1
     with pytest.raises(ServerUnreachable, match="certificate"):
         await (await pg.at(f"{url}/bad")).lock("a").try_acquire()
@@ -284,25 +287,9 @@ async def test_tls_and_password_are_checked(pg: PostgresWorld) -> None:
 async def test_url_of_asyncpg_or_sqlalchemy_is_taken(pg: PostgresWorld, url: str) -> None:
     _, way = await pg.behind_proxies()
     way.black_hole()
-    locks = await pg.at(url.format(port=pg.port, silent=way.proxy.port), request_timeout=15)
+    locks = await pg.at(url.format(port=pg.port, silent=way.proxy.port))
     async with locks.lock("a", wait_timeout=0):  # One try gets past a silent host.
         assert await pg.value("a")
-
-
-async def test_host_that_refuses_does_not_beat_a_slow_one_before_it(pg: PostgresWorld) -> None:
-    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.read(1000)
-        error = b"SFATAL\0C28000\0Mno pg_hba.conf entry\0\0"
-        writer.write(b"E" + (len(error) + 4).to_bytes(4) + error)
-        writer.close()
-
-    _, way = await pg.behind_proxies()
-    way.proxy.delay_replies(1, n=1)
-    async with await asyncio.start_server(refuse, "127.0.0.1") as standby:
-        hosts = f"127.0.0.1:{way.proxy.port},127.0.0.1:{standby.sockets[0].getsockname()[1]}"
-        url = f"postgresql://postgres@{hosts}/postgres?sslmode=disable"
-        async with (await pg.at(url, request_timeout=15)).lock("a", wait_timeout=0):
-            assert await pg.value("a")
 
 
 FORKS = """

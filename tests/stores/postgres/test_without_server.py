@@ -9,8 +9,6 @@ import pytest
 
 from aiodlock import LockClient
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
-
 
 @pytest.mark.parametrize(
     "rest",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, cast
@@ -31,6 +31,7 @@ class PostgresWorld(UrlWorld):
     label = "PostgreSQL"
     calls = {call: call.encode() for call in ("acquire", "extend", "release")}  # noqa: RUF012
     admin: Any
+    client_defaults: Mapping[str, Any] = {}
     kind: Callable[..., Lock] | None = None
     """What the `lock` of its clients makes, if not a plain lock."""
 
@@ -42,11 +43,18 @@ class PostgresWorld(UrlWorld):
         return f"postgresql://postgres@127.0.0.1:{port}/postgres?sslmode=disable"
 
     async def behind_proxies(self, **options: Any) -> tuple[LockClient, Way]:
-        locks, way = await super().behind_proxies(**options)
+        locks, way = await super().behind_proxies(**{**self.client_defaults, **options})
         return cast(LockClient, OfKind(locks, self.kind) if self.kind else locks), way
 
     async def at(self, url: str, **options: Any) -> LockClient:
+        options = {**self.client_defaults, **options}
         return await self.enter_async_context(LockClient.from_url(url, **options))
+
+    async def connect(self, url: str | None = None) -> Any:
+        """Open an asyncpg connection that is closed after the test."""
+        connection = await asyncpg.connect(url or self.url, statement_cache_size=0)
+        self.callback(connection.terminate)
+        return connection
 
     async def value(self, name: str) -> Any:
         return await self._about(name, f"SELECT value FROM aiodlock_lease WHERE {_HELD}")

@@ -4,17 +4,12 @@
 -- times in ms, a text. They come in the order of their names, so two clients cannot deadlock.
 -- _answers is a JSON array with an answer for each, and at its end the kept results by name.
 -- A row that stays locked makes all fail soon. With _skips, only its calls answer [blocked].
-CREATE OR REPLACE PROCEDURE aiodlock_v1(_calls text[], _skips bool, INOUT _answers json)
-LANGUAGE plpgsql AS $$
+-- _schema is the quoted name of this procedure's schema; the caller's search path is ignored.
+CREATE OR REPLACE PROCEDURE aiodlock_v1(
+  _schema text, _calls text[], _skips bool, INOUT _answers json
+) LANGUAGE plpgsql AS $$
 DECLARE
-  _c text[];
-  _row aiodlock_lease;
-  _answer json;
-  _all json[];
-  _kept text[];
-  _results json;
-  _new int := 0;
-  _must_last bool := false;
+  _must_last bool;
   _settings text;
 BEGIN
   -- Each statement must see what was committed while we waited for a row. Only a procedure can
@@ -28,8 +23,40 @@ BEGIN
     || set_config('enable_bitmapscan', 'off', true)
     || set_config('plan_cache_mode', 'force_generic_plan', true)
     -- A call that was given up must not act much later.
-    || set_config('lock_timeout', CASE WHEN _skips THEN '2s' ELSE '200ms' END, true);
+    || set_config('lock_timeout', CASE WHEN _skips THEN '2s' ELSE '200ms' END, true)
+    || set_config('search_path', _schema || ', pg_temp', true)
+    || set_config('client_min_messages', 'error', true);
 
+  SELECT * INTO _answers, _must_last FROM aiodlock_v1_dispatch(_calls, _skips);
+
+  -- A crash may forget a poll or a plain release: what is left then ends by itself. Never a grant.
+  -- A retry that finds its work done has still locked a row, which is a write. So its commit waits
+  -- until the standby also has the earlier attempt.
+  IF NOT _must_last THEN
+    _settings := set_config('synchronous_commit', 'off', true);
+  ELSIF current_setting('synchronous_commit') IN ('off', 'local') THEN
+    _settings := set_config('synchronous_commit', 'on', true);
+  END IF;
+  -- The client treats any warning as an unconfirmed commit, so send those of the commit only.
+  _settings := set_config('client_min_messages', 'warning', true);
+  COMMIT;  -- Before the answer is sent: a client that does not read it must not keep rows locked.
+END $$;
+
+-- Runs the calls of aiodlock_v1. This is a separate function because the type of _row can only be
+-- resolved after the search path is set. _must_last says whether the commit must be durable.
+CREATE OR REPLACE FUNCTION aiodlock_v1_dispatch(
+  _calls text[], _skips bool, OUT _answers json, OUT _must_last bool
+) LANGUAGE plpgsql AS $$
+DECLARE
+  _c text[];
+  _row aiodlock_lease;
+  _answer json;
+  _all json[];
+  _kept text[];
+  _results json;
+  _new int := 0;
+BEGIN
+  _must_last := false;
   FOREACH _c SLICE 1 IN ARRAY _calls LOOP
     IF _skips AND _c[1] NOT IN ('inspect', 'names') THEN
       PERFORM FROM aiodlock_lease WHERE name = _c[2] AND seat = '' FOR NO KEY UPDATE SKIP LOCKED;
@@ -60,7 +87,7 @@ BEGIN
     END LOOP;
     IF _c[1] = 'acquire' THEN
       _answer := aiodlock_v1_acquire(_row, _c[3], _c[4], _c[5]::int8, _c[6]::int8, _c[7]);
-      _must_last := _must_last OR _answer->>0 = 'ours' OR _answer->2->0 IS NOT NULL;
+      _must_last := _must_last OR _answer->>0 IN ('ours', 'kept') OR _answer->2->0 IS NOT NULL;
       IF _answer->>0 = 'kept' THEN
         _kept := _kept || _c[2];
       END IF;
@@ -88,32 +115,52 @@ BEGIN
   IF _new > 0 OR _row.name IS NOT NULL AND random() < 0.02 THEN
     PERFORM aiodlock_v1_purge(10 + 2 * _new);  -- Last, for it locks names out of order.
   END IF;
-  -- A crash may forget a poll or a plain release: what is left then ends by itself. Never a grant.
-  IF NOT _must_last THEN
-    _settings := set_config('synchronous_commit', 'off', true);
-  ELSIF current_setting('synchronous_commit') = 'off' THEN
-    _settings := set_config('synchronous_commit', 'on', true);
-  END IF;
-  COMMIT;  -- Before the answer is sent: a client that does not read it must not keep rows locked.
 END $$;
 
 -- The guard, in the user's transaction. True: this grant stands, and no other is made until the
 -- transaction ends. NULL: the row is locked, but an old snapshot cannot tell whose it is now.
-CREATE OR REPLACE FUNCTION aiodlock_v1_guard(_name text, _value text)
-RETURNS bool LANGUAGE plpgsql AS $$
+-- The SET clause restores the caller's search path on return.
+CREATE OR REPLACE FUNCTION aiodlock_v1_guard(_schema text, _name text, _value text)
+RETURNS bool LANGUAGE plpgsql SET search_path = pg_catalog AS $$
 DECLARE
   _token text := split_part(_value, '/', 1);
-  _seat text := CASE aiodlock_v1_tail(_token) WHEN '' THEN '' ELSE _token END;
+  _seat text;
 BEGIN
+  PERFORM set_config('search_path', _schema || ', pg_temp', true);
+  _seat := CASE aiodlock_v1_tail(_token) WHEN '' THEN '' ELSE _token END;
   PERFORM FROM aiodlock_lease WHERE name = _name AND seat = _seat AND value = _value FOR KEY SHARE;
-  IF FOUND AND current_setting('transaction_isolation') <> 'read committed' THEN
+  IF NOT FOUND THEN
+    RETURN false;
+  END IF;
+  PERFORM pg_try_advisory_xact_lock_shared(aiodlock_v1_guard_id(_name, _seat));
+  -- A row lock has no TTL, and by default the server notices a dead machine after two hours. Make
+  -- that 30 s until the transaction ends, but keep any stricter setting.
+  PERFORM set_config(setting, most::text, true)
+  FROM (VALUES ('tcp_keepalives_idle', 10), ('tcp_keepalives_interval', 5),
+               ('tcp_keepalives_count', 4), ('tcp_user_timeout', 30000)) limits (setting, most)
+  WHERE current_setting(setting)::int NOT BETWEEN 1 AND most;
+  IF current_setting('transaction_isolation') <> 'read committed' THEN
     RETURN NULL;
   END IF;
   -- Look again: this row lock gets past updates, and shows the row as it was before them.
-  RETURN FOUND AND EXISTS (
+  RETURN EXISTS (
     SELECT FROM aiodlock_lease
     WHERE name = _name AND seat = _seat AND value = _value AND ends > clock_timestamp());
 END $$;
+
+-- pg_locks does not list row locks, so a guard also takes a shared advisory lock with this key. It
+-- is only a marker for operators, and excludes nobody.
+CREATE OR REPLACE FUNCTION aiodlock_v1_guard_id(_name text, _seat text)
+RETURNS int8 LANGUAGE sql STABLE AS $$
+  SELECT hashtextextended(current_schema() || ' ' || _name || _seat, 0)
+$$;
+
+-- The advisory locks that may be such markers, with their server processes.
+CREATE OR REPLACE FUNCTION aiodlock_v1_guards() RETURNS TABLE (id int8, pid int) LANGUAGE sql AS $$
+  SELECT (classid::int8 << 32) | objid::int8, pid FROM pg_locks
+  WHERE locktype = 'advisory' AND objsubid = 1 AND pid IS NOT NULL
+    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+$$;
 
 -- Deletes so many notes that have ended, and names that nobody got for a day.
 CREATE OR REPLACE FUNCTION aiodlock_v1_purge(_most int) RETURNS void LANGUAGE plpgsql AS $$
@@ -136,7 +183,8 @@ BEGIN
 END $$;
 
 -- [seen, null, null, the time in microseconds, the last fencing token, how many hold, how many
---  wait, 200 holders as [value, seconds left, reads], 200 waiters as [token, waited, alive for]]
+--  wait, 200 holders as [value, seconds left, reads], 200 waiters as [token, waited, alive for],
+--  the server processes that still guard a lease that has ended]
 CREATE OR REPLACE FUNCTION aiodlock_v1_inspect(_name text, _tells_queue bool)
 RETURNS json LANGUAGE plpgsql AS $$
 BEGIN
@@ -151,13 +199,20 @@ BEGIN
       ARRAY(SELECT json_build_array(value, aiodlock_v1_left_s(ends), seat > '' AND most IS NULL)
             FROM holder ORDER BY ends LIMIT 200),
       ARRAY(SELECT json_build_array(token, -aiodlock_v1_left_s(came), aiodlock_v1_left_s(ends))
-            FROM waiter WHERE _tells_queue ORDER BY place LIMIT 200)));
+            FROM waiter WHERE _tells_queue ORDER BY place LIMIT 200),
+      -- Reading pg_locks is costly, so only the command line asks for it.
+      ARRAY(SELECT DISTINCT pid FROM aiodlock_v1_guards() WHERE _tells_queue AND id IN (
+              SELECT aiodlock_v1_guard_id(name, seat) FROM aiodlock_lease
+              WHERE name = _name AND ends <= clock_timestamp())
+            ORDER BY pid)));
 END $$;
 
--- [seen, null, null, the names that begin so and are held or waited for]. Names are ASCII.
+-- [seen, null, null, the names that begin so and are held, guarded or waited for]. Names are ASCII.
 CREATE OR REPLACE FUNCTION aiodlock_v1_names(_begin text) RETURNS json LANGUAGE plpgsql AS $$
 BEGIN
   RETURN json_build_array('seen', NULL, NULL, ARRAY(
     SELECT DISTINCT name FROM aiodlock_lease
-    WHERE name >= _begin AND name < _begin || chr(127) AND (ends > now() OR waiters > 0)));
+    WHERE name >= _begin AND name < _begin || chr(127)
+      AND (ends > now() OR waiters > 0
+           OR aiodlock_v1_guard_id(name, seat) IN (SELECT id FROM aiodlock_v1_guards()))));
 END $$;

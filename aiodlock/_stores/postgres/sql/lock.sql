@@ -5,7 +5,8 @@
 -- queue. _wish is NULL, 'result' (none is to be there), or the value of a ticket.
 --
 --   [ours, its value]
---   [refused, the value that ends first, told, its seconds left, place, waiters, fencing token]
+--   [refused, the value that ends first, told, its seconds left, place, waiters, fencing token,
+--    whether that value has ended but is guarded]
 --   [kept]  there is a result          [taken]    the name is locked as another kind
 --   [late, value]  no such ticket      [guarded]  the ticket is good, but not yet
 --   [given up]  a late copy, which nobody waits for
@@ -99,7 +100,7 @@ BEGIN
     CASE WHEN _first.ends > clock_timestamp() THEN aiodlock_v1_left_s(_first.ends) ELSE 0.05 END,
     -- Only the head acts on its place: to count the others would make long queues slow.
     CASE WHEN _alive_ms = 0 THEN -1 WHEN _head = _token THEN 0 ELSE 1 END,
-    _row.waiters, _row.fence);
+    _row.waiters, _row.fence, _first.ends <= now());
 END $$;
 
 -- The value that holds a plain lock, else NULL.
