@@ -71,8 +71,7 @@ class AsyncpgLoop:
     def create_future(self) -> asyncio.Future[Any]:
         """Return a future that never logs "Future exception was never retrieved".
 
-        asyncpg abandons a future when it is cancelled just before TLS negotiation. That also
-        happens to the cancel request that it starts after each timeout.
+        asyncpg abandons a future when it is cancelled just before TLS negotiation.
         """
         future = self._loop.create_future()
         future.add_done_callback(lambda done: done.cancelled() or done.exception())
