@@ -109,8 +109,7 @@ class Database:
     async def pin_schema(self, connection: Any) -> None:
         """Look the tables up on the search path once, so that later changes to it do not matter."""
         if not self.schema:
-            schema = await connection.fetchval(_FIND_SCHEMA)
-            self.schema = self.schema or schema  # Another connection may have been faster.
+            self.schema = await connection.fetchval(_FIND_SCHEMA)
 
     @asynccontextmanager
     async def visit(self, within: float) -> AsyncIterator[Any]:
