@@ -108,7 +108,7 @@ async def test_name_is_free_though_the_server_was_away_when_it_was_handed_over(
             await lease.hand_over(within=3600)
     finally:
         server.resume()
-    await until(lambda: is_clean(redis), 1)
+    await until(lambda: is_clean(redis), 1.01)  # A failed release is retried every second.
 
 
 async def test_late_copy_of_the_givers_acquire_gets_nothing(
