@@ -171,7 +171,9 @@ class _Crew:
                     case ("killed", at_ns):
                         self._leave(number, at_ns, was_killed=True)
                     case LostReason() as reason:
-                        _say(f"     process {number + 1} lost its lease: {reason.value}")
+                        _say(
+                            f"     process {number + 1} lost its lease ({reason.name}) and stopped"
+                        )
                     case str(why):
                         raise Failure(f"process {number + 1} crashed: {why}", 1)
                     case entry:
