@@ -27,6 +27,7 @@ from tests.private import _acquisition, _lock
 from tests.proxy import ChaosProxy
 from tests.steps import cancel_at_every_step
 from tests.until import until
+from tests.versions import SINCE_8
 
 NAME = "reports"
 TTL_S = 60.0
@@ -303,6 +304,7 @@ async def test_wait_without_an_answer_ends(far: Redis, proxy: ChaosProxy, redis:
     assert await is_free(redis)
 
 
+@SINCE_8  # The pool of redis-py 5 opens one connection at a time.
 async def test_waiters_hear_of_a_failure_together(proxy: ChaosProxy, redis: Redis) -> None:
     """Not one after the other."""
     await redis.set(NAME, "another")

@@ -172,6 +172,7 @@ async def in_vain(lock: Lock, wait_timeout: float, up_to: float | None = None) -
     assert caught.value.__cause__ is not None
 
 
+@SINCE_8  # Older versions do not send HELLO.
 async def test_connecting_and_asking_are_bounded_together(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
