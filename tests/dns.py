@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from typing import Any
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any, cast
 
 import pytest
+
+from tests.private import Endpoint, resolve
+from tests.virtual.loop import VirtualLoop
 
 
 def fake_dns(monkeypatch: pytest.MonkeyPatch, hosts: dict[str, list[str]]) -> dict[str, list[str]]:
@@ -19,3 +24,25 @@ def fake_dns(monkeypatch: pytest.MonkeyPatch, hosts: dict[str, list[str]]) -> di
 
     monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", getaddrinfo)
     return hosts
+
+
+def route_by_address(
+    monkeypatch: pytest.MonkeyPatch, servers: Mapping[str, Callable[[], asyncio.Protocol]]
+) -> None:
+    """Give each virtual server an IP address. As in asyncio, a name leads to its first address."""
+    loop = cast(VirtualLoop, asyncio.get_running_loop())
+    ports = {ip: loop.listen(factory) for ip, factory in servers.items()}
+    connect = loop.create_connection
+
+    async def create_connection(factory: Any, host: str, port: int, **options: Any) -> Any:
+        ip = (await resolve(Endpoint(host, port)))[0].ip
+        return await connect(factory, ip, ports.get(ip, 0))
+
+    monkeypatch.setattr(loop, "create_connection", create_connection)
+
+
+def frozen_server(port: int) -> socket.socket:
+    """Return a real socket on 127.0.0.2 that accepts connections but never responds."""
+    if sys.platform == "darwin":
+        pytest.skip("macOS has only one IPv4 loopback address")
+    return socket.create_server(("127.0.0.2", port))

@@ -50,7 +50,7 @@ from aiodlock._stores.redis.quorum.store import QuorumStore
 from aiodlock._stores.redis.redis_py import NAMELESS
 from aiodlock._stores.redis.standing import agreed
 from aiodlock._stores.redis.store import RedisStore
-from aiodlock._stores.resolver import AddressRotation, resolve
+from aiodlock._stores.resolver import AddressRotation, probe_servers, resolve
 from aiodlock._stores.urls import Endpoint, read_url
 from aiodlock._stores.zookeeper import line as _zk_line
 from aiodlock._stores.zookeeper import place as _zk_place

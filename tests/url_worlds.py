@@ -31,6 +31,7 @@ class UrlWorld(AsyncExitStack, ABC):
     def __init__(self, port: int) -> None:
         super().__init__()
         self.port = port
+        self.client_defaults: dict[str, Any] = {}
         self._proxies: list[ChaosProxy] = []
 
     @abstractmethod
@@ -43,7 +44,7 @@ class UrlWorld(AsyncExitStack, ABC):
     async def behind_proxies(self, **options: Any) -> tuple[LockClient, Way]:
         proxy = await self.enter_async_context(ChaosProxy(self.port, is_resp=False))
         self._proxies.append(proxy)
-        locks = LockClient.from_url(self.url_at(proxy.port), **options)
+        locks = LockClient.from_url(self.url_at(proxy.port), **self.client_defaults | options)
         return await self.enter_async_context(locks), Way(proxy, self.calls)
 
     async def cut_connections(self) -> None:

@@ -12,10 +12,13 @@ import contextlib
 import ipaddress
 import socket
 from collections import deque
-from collections.abc import Iterable
-from typing import NamedTuple
+from collections.abc import Awaitable, Callable, Iterable
+from typing import NamedTuple, TypeVar
 
+from .._core.store import NoAnswer
 from .urls import Endpoint
+
+_T = TypeVar("_T")
 
 
 class Address(NamedTuple):
@@ -86,3 +89,43 @@ class AddressRotation:
         addresses[index:index] = [address for address in found if address not in addresses]
         self._addresses = deque(a for a in addresses if a.endpoint != endpoint or a in found)
         return next(address for address in self._addresses if address in found)
+
+
+class FixedAddress(AddressRotation):
+    """A single resolved address, for talking to one particular server."""
+
+    def __init__(self, address: Address) -> None:
+        self._addresses = deque([address])
+
+    async def refresh(self) -> Address:
+        return self.current
+
+
+async def probe_servers(
+    endpoints: Iterable[Endpoint], probe: Callable[[Address], Awaitable[_T]], within: float
+) -> list[_T | NoAnswer]:
+    """Call *probe* concurrently for every server, and return each result or `NoAnswer`.
+
+    A name such as `localhost` lists the same server under IPv4 and IPv6, so only the family with
+    more responding servers is reported. *within* limits each lookup, in seconds.
+    """
+
+    async def probe_endpoint(endpoint: Endpoint) -> list[_T | BaseException]:
+        try:
+            async with asyncio.timeout(within):
+                addresses = await resolve(endpoint)
+        except OSError as error:
+            return [NoAnswer(f"{endpoint}: {str(error) or 'name resolution timed out'}")]
+        results = await asyncio.gather(*map(probe, addresses), return_exceptions=True)
+        families: dict[bool, list[_T | BaseException]] = {}
+        for address, result in zip(addresses, results, strict=True):
+            families.setdefault(":" in address.ip, []).append(result)
+        return max(families.values(), key=lambda f: sum(not isinstance(r, NoAnswer) for r in f))
+
+    outcomes: list[_T | NoAnswer] = []
+    for results in await asyncio.gather(*map(probe_endpoint, dict.fromkeys(endpoints))):
+        for result in results:
+            if isinstance(result, BaseException) and not isinstance(result, NoAnswer):
+                raise result
+            outcomes.append(result)
+    return outcomes

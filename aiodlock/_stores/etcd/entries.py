@@ -19,6 +19,7 @@ NEWEST_FIRST: Final = {"sort_target": "CREATE", "sort_order": "DESCEND"}
 _ESCAPES: Final = str.maketrans({"/": "%2F", "%": "%25"})
 _NOTE: Final = re.compile(r"[0-9]{12} ([0-9]{1,12}\.[0-9]{3})")
 _KEPT: Final = "kept"
+_COOLDOWN: Final = re.compile(rf"[0-9]{{12}} {_KEPT}")
 
 
 class Entry(NamedTuple):
@@ -31,9 +32,14 @@ class Entry(NamedTuple):
     note: str
 
     @property
+    def is_cooldown(self) -> bool:
+        """Whether the lock was released, and the key only remains for a cooldown."""
+        return bool(_COOLDOWN.fullmatch(self.note))
+
+    @property
     def owner(self) -> str:
         """Its owner token; nobody's where the name only stays taken."""
-        return names.retired(self.token) if self.note.endswith(_KEPT) else self.token
+        return names.retired(self.token) if self.is_cooldown else self.token
 
     @property
     def value(self) -> str:

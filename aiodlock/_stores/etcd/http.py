@@ -7,7 +7,7 @@ import re
 from typing import Final
 
 from ..._core import clock
-from ..urls import Endpoint
+from ..resolver import Address
 
 BROKEN: Final = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)
 """What is raised where the connection ends, or its other end speaks something else."""
@@ -22,7 +22,7 @@ class Connection:
     """To one member."""
 
     def __init__(
-        self, member: Endpoint, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self, member: Address, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         self.member = member
         self._reader = reader
@@ -41,8 +41,8 @@ class Connection:
         """POST *body*, or GET without one; returns when the answer begins."""
         self._used_at = clock.now()
         self._writer.write(
-            f"{'POST' if body else 'GET'} {path} HTTP/1.1\r\nHost: {self.member}\r\n{headers}"
-            f"Content-Length: {len(body)}\r\n\r\n{body}".encode("ascii")
+            f"{'POST' if body else 'GET'} {path} HTTP/1.1\r\nHost: {self.member.endpoint}\r\n"
+            f"{headers}Content-Length: {len(body)}\r\n\r\n{body}".encode("ascii")
         )
         head = (await self._reader.readuntil(b"\r\n\r\n")).lower()
         self._has_more = b"\ntransfer-encoding: chunked" in head

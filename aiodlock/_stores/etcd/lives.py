@@ -2,6 +2,11 @@
 
 How to think about it: a life serves one key at a time. Making one is a write, so it is laid by
 afterwards for the next key; then a lock costs two writes, not four.
+
+A leader that resumes after a freeze revokes the leases that have expired in its outdated view, even
+if its successor has renewed them. etcd's fix for this (etcd#15247) is incomplete as of 3.5.30. So a
+renewal only counts within the Raft term in which the lease was granted. After an election, keys
+move to new leases, which the former leader has never seen.
 """
 
 from __future__ import annotations
@@ -30,6 +35,7 @@ class Life:
     id: str
     seconds: int
     ends_at: float
+    epoch: int
 
 
 class Lives:
@@ -45,11 +51,26 @@ class Lives:
         life = next((life for life in reversed(self._spare) if life.seconds == seconds), None)
         if life is not None:
             self._spare.remove(life)
-            if life.ends_at > clock.now() and await self.prolong(life, until):
+            if (
+                life.ends_at > clock.now()
+                and self.is_current(life)
+                and await self.prolong(life, until)
+            ):
                 return life
-        sent_at = clock.now()
+        return await self.grant(ttl)
+
+    async def grant(self, ttl: float) -> Life:
+        """Create a new etcd lease that lasts at least *ttl* seconds."""
+        if not self._etcd.epoch:  # Learn the term first. Any user may look up an unused lease ID.
+            await self.left("1")
+        # Read the epoch before the request, because the response may come from a later term.
+        seconds, sent_at, epoch = whole(ttl), clock.now(), self._etcd.epoch
         made = await self._etcd.ask("lease/grant", {"TTL": seconds})
-        return Life(made["ID"], seconds, sent_at + seconds)
+        return Life(made["ID"], seconds, sent_at + seconds, epoch)
+
+    def is_current(self, life: Life) -> bool:
+        """Return whether no election has been observed since *life* was requested."""
+        return life.epoch == self._etcd.epoch
 
     async def prolong(self, life: Life, until: float) -> bool:
         """Renew it, unless it lasts *until* then anyway. False: it has ended."""
@@ -66,9 +87,9 @@ class Lives:
         if life is not None:
             self._spare.append(life)
 
-    async def end(self, life: Life) -> None:
+    async def end(self, life_id: str) -> None:
         """With its key; a request that names it fails from now on."""
-        await self._etcd.ask("lease/revoke", {"ID": life.id}, bearing=NOT_FOUND)
+        await self._etcd.ask("lease/revoke", {"ID": life_id}, bearing=NOT_FOUND)
 
     async def left(self, life_id: str) -> float | None:
         """Seconds, rounded up, of anybody's life; None for a key that has none."""
@@ -84,7 +105,7 @@ class Lives:
             with contextlib.suppress(NoAnswer, LockError, TimeoutError):
                 async with asyncio.timeout(_CLOSING_S):
                     while self._spare:
-                        await self.end(self._spare.pop())
+                        await self.end(self._spare.pop().id)
 
         await asyncio.gather(*(end_some() for _ in range(_CLOSING_AT_ONCE)))
 

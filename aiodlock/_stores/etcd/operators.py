@@ -12,14 +12,14 @@ from urllib.parse import unquote
 from ..._core.errors import NotAllowedError
 from ..._core.names import read_value
 from ..._core.store import Holding, NoAnswer, Queued, Standing
+from ..resolver import Address, probe_servers
 from .entries import OLDEST_FIRST, decoded, encoded, entries, path_of, under
 from .gateway import OUT_OF_RANGE, Gateway, revision_of
 from .lives import Lives, whole
+from .versions import has_known_bugs, parse_version
 
 _TOLD_MAX: Final = 20  # Of the waiters; each costs a request.
 _PAGE: Final = 1000
-# By its series, the first version without known faults of leases and reads.
-_MENDED: Final = {(3, 4): 42, (3, 5): 28, (3, 6): 9}
 _NEARLY_FULL: Final = 0.8
 
 
@@ -67,12 +67,9 @@ async def examine(
     etcd: Gateway, prefix: str, *, ttl: float, within: float
 ) -> list[tuple[str, str]]:
     """Ask each member of the URL by itself."""
-    endpoints = dict.fromkeys(etcd.url.endpoints)
-    asked = (_member(etcd.only(one, within / 3), prefix, within) for one in endpoints)
-    told = await asyncio.gather(*asked, return_exceptions=True)
-    for error in told:
-        if isinstance(error, BaseException) and not isinstance(error, NoAnswer):
-            raise error
+    told = await probe_servers(
+        etcd.url.endpoints, lambda address: _member(etcd, address, prefix, within), within / 3
+    )
     away = [str(error) for error in told if isinstance(error, NoAnswer)]
     if not (members := [member for member in told if isinstance(member, Member)]):
         raise NoAnswer("; ".join(away))
@@ -86,7 +83,8 @@ def findings(
     return [*_of_servers(members, ttl), *_of_space(members), *_of_failover(members, away)]
 
 
-async def _member(etcd: Gateway, prefix: str, within: float) -> Member:
+async def _member(cluster: Gateway, address: Address, prefix: str, within: float) -> Member:
+    etcd = cluster.only(address, within / 3)
     key = {"key": under(prefix)["key"], "count_only": True}
     voters, alarms = 0, []
     try:
@@ -100,14 +98,14 @@ async def _member(etcd: Gateway, prefix: str, within: float) -> Member:
                 # Not by the list of alarms: asking for that can harm old versions (etcd#14419).
                 alarms = (await etcd.ask("maintenance/status", {})).get("errors", [])
     except TimeoutError:
-        raise NoAnswer(f"{etcd.url.endpoints[0]}: no answer within {within:g} s") from None
+        raise NoAnswer(f"{address}: no answer within {within:g} s") from None
     finally:
         etcd.close()
     gauges = dict(re.findall(r"^etcd_(\w+_bytes) ([\d.e+]+)$", metrics, re.MULTILINE))
     return Member(
         cluster_id=now["header"].get("cluster_id", ""),
         voters=voters,
-        version="".join(re.findall(r'"etcdserver": ?"(\d+\.\d+\.\d+)', version)[:1]),
+        version=parse_version(version),
         size=float(gauges.get("mvcc_db_total_size_in_bytes", 0)),
         quota=float(gauges.get("server_quota_backend_bytes", 0)),
         has_alarm=any("NOSPACE" in alarm for alarm in alarms),
@@ -121,9 +119,7 @@ def _of_servers(members: Sequence[Member], ttl: float) -> Iterator[tuple[str, st
         if not version:
             yield "could-not-see", "the version: /version does not tell"
             continue
-        major, minor, patch = map(int, version.split("."))
-        is_old = (major, minor) < min(_MENDED) or patch < _MENDED.get((major, minor), 0)
-        yield "etcd-old-version" if is_old else "server", f"etcd {version}"
+        yield "etcd-old-version" if has_known_bugs(version) else "server", f"etcd {version}"
     if whole(ttl) != ttl:
         yield "etcd-whole-seconds", f"a ttl of {ttl:g} s is {whole(ttl)} s for etcd"
 

@@ -81,6 +81,8 @@ class Place:
         """Hold the name if nobody holds or waits."""
         said = await self._make(ttl, unless=self._all, otherwise=[{"request_range": self._first}])
         if self.revision:
+            if not await self._replace_outdated_lease(ttl, _nearly(ttl)):
+                raise NoAnswer("the key was deleted during a leader election")
             return self.granted(ttl)
         found = said["responses"][0]["response_range"]
         return Behind(entries(found)[0], int(found["count"]) - 1)
@@ -92,7 +94,7 @@ class Place:
             await self._move(alive, until)
         elif self.life is not None and not await self._lives.prolong(self.life, until):
             self._forget()
-        return bool(self.revision)
+        return await self._replace_outdated_lease(alive, until)
 
     async def queue(self, ttl: float, alive: float) -> Granted | Behind:
         """Stand in the queue, and hold the name if ours is the oldest key."""
@@ -130,11 +132,8 @@ class Place:
         until = max(self._promised, asked_at + ttl_ms / 1000)
         ttl = max(ttl_ms / 1000, self._promised - asked_at)
         if self.revision and not self.is_given_up and await self._last(ttl, until):
-            # The life goes on when its key was deleted. And only a majority can answer this.
-            found = entries(await self._etcd.ask("kv/range", {"key": self.key}))
-            if found and found[0].revision == self.revision:
-                self._promised = until
-                return clock.deadline(asked_at, ttl_ms)
+            self._promised = until
+            return clock.deadline(asked_at, ttl_ms)
         return NotOurs(await self._another())
 
     # Giving it up.
@@ -201,19 +200,38 @@ class Place:
 
     async def _end_doubt(self) -> None:
         if self._doubt is not None:
-            await self._lives.end(self._doubt)
+            await self._lives.end(self._doubt.id)
             self._doubt = None
 
     async def _last(self, ttl: float, until: float) -> bool:
         """Make the key last *until* then, and not much longer: its holder may die."""
         life = self.life
         if life is not None and (life.ends_at >= until or life.seconds == whole(ttl)):
-            return await self._lives.prolong(life, until)
-        return await self._move(ttl, until)
+            is_stored = await self._lives.prolong(life, until) and await self._exists()
+        else:
+            is_stored = await self._move(ttl, until)
+        return is_stored and await self._replace_outdated_lease(ttl, until)
+
+    async def _exists(self) -> bool:
+        """Confirm a renewal with a majority. A lease can be renewed after its key was deleted."""
+        found = entries(await self._etcd.ask("kv/range", {"key": self.key}))
+        return bool(found) and found[0].revision == self.revision
+
+    async def _replace_outdated_lease(self, ttl: float, until: float) -> bool:
+        """Move the key off a lease that a former leader may revoke. Return False if it is gone.
+
+        A holder must call this after a linearizable request, whose response has the current term.
+        Repeats only if there was another election, and at most until the request times out.
+        """
+        while self.life is not None and not self._lives.is_current(self.life):
+            await self._move(ttl, until)
+        return bool(self.revision)
 
     async def _move(self, ttl: float, until: float, *, is_kept: bool = False) -> bool:
         """Hang the key on another life. False: the key is gone."""
-        life = await self._lives.take(ttl, until)
+        # A cooldown needs a new etcd lease, because waiters rely on its remaining TTL. A former
+        # leader could have missed the renewal of a reused one, and report too little.
+        life = await (self._lives.grant(ttl) if is_kept else self._lives.take(ttl, until))
         old, self.life = self.life, None
         noted = {"key": self.key, "value": note(next(self._moves), is_kept=is_kept)}
         is_ours = created({"key": self.key}, self.revision)

@@ -11,7 +11,6 @@ seldom while it is far back. Else a poll only shows that the waiter lives, and t
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass, field
@@ -34,10 +33,11 @@ from ..._core.store import (
 from ..._core.waiting import LAST_TRY_S
 from ..requests import Requests, answer, insist
 from . import operators
+from .cleanup import CleanupTasks, ObservedCooldowns
 from .deletions import Deletions
 from .entries import path_of
 from .gateway import Gateway, Unreached
-from .lives import Life, Lives
+from .lives import Lives
 from .place import Behind, Place
 from .watch import Watch
 
@@ -52,8 +52,6 @@ _FRESH_S: Final = 2.0  # For so long a refusal may stand for the answer to a las
 # To join a queue takes so many calls. If they had to share one `request_timeout`, a busy etcd would
 # see the same clients begin again and again.
 _CALLS_OF_POLL: Final = 7
-# For so long we try to free a name that was kept: more than the choice of a leader takes.
-_FREEING_S: Final = 10.0
 
 
 @dataclass(slots=True)
@@ -86,17 +84,19 @@ class EtcdStore:
     def __init__(self, etcd: Gateway, prefix: str, request_timeout: float) -> None:
         self._etcd = etcd
         self._prefix = prefix
+        self._request_timeout = request_timeout
         self._requests = Requests(request_timeout)
         self._polls = Requests(_CALLS_OF_POLL * request_timeout)
         self._lanes = {lane: asyncio.Semaphore(most) for lane, most in _AT_ONCE.items()}
         self._lives = Lives(etcd)
         self._deletions = Deletions(etcd)
         self._watch = Watch(etcd, prefix, request_timeout)
-        # Bound: an entry for each task that acquires; a task for each name that is kept.
+        # Bound: an entry for each task that acquires.
         self._waiters: dict[str, Waiter] = {}
         self._names: dict[str, str] = {}
         self._lines: dict[str, _Line] = {}
-        self._freeing: set[asyncio.Task[None]] = set()
+        self._cleanup = CleanupTasks()
+        self._cooldowns = ObservedCooldowns()
 
     @property
     def hears(self) -> bool:
@@ -173,6 +173,12 @@ class EtcdStore:
         if isinstance(got, Granted):
             return got
         left = await self._lives.left(got.first.life_id)
+        # Zero proves nothing: a new leader also reports it for a lease that it has yet to apply.
+        if left and got.first.is_cooldown:
+            left = self._cooldowns.observe(got.first.life_id, left)
+            if left <= 0:
+                await self._lives.end(got.first.life_id)
+                raise NoAnswer("an overdue cooldown was removed; the attempt must be repeated")
         line.refused = Refused(got.first.value, left, len(place.ahead) - 1, got.waiters)
         line.refused_at = clock.now()
         return line.refused
@@ -209,9 +215,8 @@ class EtcdStore:
                     return await place.break_lock()
                 released = await place.release(keep_until)
             if released.removed and place.life is not None and keep_until is not None:
-                task = asyncio.create_task(self._free(place.life, keep_until), name="aiodlock kept")
-                self._freeing.add(task)
-                task.add_done_callback(self._freeing.discard)
+                revoke = partial(self._revoke, acquisition.name, place.life.id)
+                self._cleanup.schedule(place.life, keep_until, revoke)
             return released
 
         async def ask(within: float) -> Released:
@@ -221,15 +226,16 @@ class EtcdStore:
                 return Released(True, None, repeated=False)
             return await self._ask("release", acquisition.name, release, end - clock.now())
 
-        return await (insist(ask, within) if insists else ask(within))
+        try:
+            return await (insist(ask, within) if insists else ask(within))
+        except (NoAnswer, LockError):
+            if place.may_stand:  # The caller only retries until the key should have expired.
+                expires_at = place.life.ends_at if place.life else clock.now()
+                self._cleanup.schedule(place, expires_at, partial(ask, self._request_timeout))
+            raise
 
-    async def _free(self, life: Life, at: float) -> None:
-        """A name that was kept, on time. Without us etcd does it, but in whole seconds."""
-        while (left := at - clock.now()) > 0:  # noqa: ASYNC110 - a timer may be a moment early
-            await asyncio.sleep(left)
-        with contextlib.suppress(NoAnswer, LockError):
-            end = partial(self._lives.end, life)
-            await insist(partial(self._ask, "other", "", end), _FREEING_S)
+    async def _revoke(self, name: str, life_id: str) -> None:
+        await self._ask("other", name, partial(self._lives.end, life_id), self._request_timeout)
 
     async def inspect(self, name: str, *, within: float, tells_queue: bool = False) -> Standing:
         path = path_of(self._prefix, name)
@@ -248,10 +254,7 @@ class EtcdStore:
 
     async def aclose(self) -> None:
         try:
-            await self._requests.drain()  # A release may yet keep a name.
-            for task in self._freeing:
-                task.cancel()
-            await asyncio.gather(*self._freeing, return_exceptions=True)
+            await self._cleanup.aclose()
             await self._requests.drain()
             await self._polls.drain()
             await self._deletions.drain()

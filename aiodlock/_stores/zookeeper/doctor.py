@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import dataclasses
+from functools import partial
 from typing import Final
 
 from ..._core.store import NoAnswer
-from ..urls import Endpoint
+from ..resolver import Address, FixedAddress, probe_servers
 from .sessions import Session
 from .wire import Forbidden, Reply
 
@@ -18,8 +17,8 @@ _PROBE_S: Final = 2.0
 async def findings(session: Session, config: Reply | None) -> list[tuple[str, str]]:
     """*session* is that of a lock; *config* lists the servers, if we may read it."""
     seen = [("server", f"ZooKeeper; a dead holder keeps its name {session.timeout_ms / 1000:g} s")]
-    troubles = await asyncio.gather(*(_probe(session, server) for server in session.url.endpoints))
-    seen += [("zookeeper-server-down", trouble) for trouble in troubles if trouble]
+    troubles = await probe_servers(session.url.endpoints, partial(_probe, session), _PROBE_S)
+    seen += [("zookeeper-server-down", str(trouble)) for trouble in troubles if trouble]
     if config is None:
         seen.append(("could-not-see", "how many servers there are (/zookeeper/config)"))
     else:
@@ -31,12 +30,11 @@ async def findings(session: Session, config: Reply | None) -> list[tuple[str, st
     return seen
 
 
-async def _probe(like: Session, server: Endpoint) -> str | None:
-    """Why that server gives no session, if it does not."""
-    url = dataclasses.replace(like.url, endpoints=(server,))
-    async with contextlib.aclosing(Session(url, like.tls, 10, _PROBE_S)) as session:
+async def _probe(like: Session, server: Address) -> None:
+    """Raise `NoAnswer` unless *server* grants a session."""
+    async with contextlib.aclosing(Session(like.url, like.tls, 10, _PROBE_S)) as session:
+        session.servers = FixedAddress(server)
         try:
             await session.connection()
-        except (NoAnswer, Forbidden) as error:
-            return str(error)
-    return None
+        except Forbidden as error:
+            raise NoAnswer(f"{server}: {error}") from error

@@ -22,7 +22,8 @@ from typing import Final
 from ..._core import clock
 from ..._core.store import NoAnswer
 from ..._core.tasks import stop
-from ..urls import Endpoint, Url
+from ..resolver import Address, AddressRotation
+from ..urls import Url
 from . import wire
 from .wire import Connection, Forbidden
 
@@ -53,7 +54,7 @@ class Session:
         self.tls = tls
         self._asked_ms = round(ttl_s * 1000 / _LEASE_SHARE)
         self._request_timeout = request_timeout
-        self._servers = deque(random.sample(url.endpoints, len(url.endpoints)))
+        self.servers = AddressRotation(random.sample(url.endpoints, len(url.endpoints)))
         self._identity = bytes(8) + wire.pack(bytes(16))  # Its id and its password.
         self._connection: Connection | None = None
         self._trouble: Exception | None = None  # Why no server took it.
@@ -134,35 +135,44 @@ class Session:
 
     async def _connect(self) -> None:
         """Until a server answers. Bound: each is tried twice a second, in the long run."""
-        for failures in itertools.count():
-            self._servers.rotate()
-            server = self._servers[0]
-            # At first a silent server gets only so long that a request can still reach the next.
-            is_hurried = failures < len(self._servers) - 1
-            limit_s = self._patience_s / 2 if is_hurried else self._request_timeout
-            try:
-                await self._visit(server, limit_s)
-                return
-            except (OSError, NoAnswer, Forbidden) as error:
-                rounds, rest = divmod(failures + 1, len(self._servers))
-                if rest == 0:
-                    trouble = NoAnswer(f"{server}: {str(error) or 'no answer'}")
-                    trouble.__cause__ = error
-                    self._trouble = error if isinstance(error, Forbidden) else trouble
-                    self._news.set()
-                    pause = clock.growing(rounds, first_s=0.02, most_s=0.5)
-                    await asyncio.sleep(clock.jittered(pause, random.random()))
+        if self._connection is not None:
+            self.servers.skip(self.servers.current)
+        for rounds in itertools.count(1):
+            failures: list[tuple[Address, Exception]] = []
+            while len(failures) < len(self.servers):
+                server = self.servers.current
+                try:
+                    async with asyncio.timeout(self._connect_timeout(rounds, len(failures))):
+                        server = await self.servers.refresh()
+                    await self._visit(server, self._connect_timeout(rounds, len(failures)))
+                    return
+                except (OSError, NoAnswer, Forbidden) as error:
+                    failures.append((server, error))
+                    self.servers.skip(server)
+            self._trouble = _combine_failures(failures)
+            self._news.set()
+            pause = clock.growing(rounds, first_s=0.02, most_s=0.5)
+            await asyncio.sleep(clock.jittered(pause, random.random()))
+
+    def _connect_timeout(self, rounds: int, failures: int) -> float:
+        """Return a short timeout in the first round, so a request can reach another server."""
+        is_hurried = rounds == 1 and failures < len(self.servers) - 1
+        return self._patience_s / 2 if is_hurried else self._request_timeout
 
     @property
     def _patience_s(self) -> float:
         """A silent server is left while there is time to save the session on another."""
         return min(self._request_timeout, self.timeout_ms / 5000 or self._request_timeout)
 
-    async def _visit(self, server: Endpoint, limit_s: float) -> None:
+    async def _visit(self, server: Address, limit_s: float) -> None:
         """Connect to *server*, or learn from it that the session is over."""
         async with asyncio.timeout(limit_s):
             _, connection = await asyncio.get_running_loop().create_connection(
-                lambda: Connection(limit_s), *server, ssl=self.tls
+                lambda: Connection(limit_s),
+                server.ip,
+                server.endpoint.port,
+                ssl=self.tls,
+                server_hostname=server.endpoint.host if self.tls else None,
             )
         try:
             await self._greet(connection)
@@ -206,3 +216,15 @@ class Session:
             sent_at, pause = clock.now(), self.timeout_ms / 1000 / _PINGS
             connection.ask(wire.PING).add_done_callback(note)
             asyncio.get_running_loop().call_later(pause, self._ping, connection)
+
+
+def _combine_failures(failures: list[tuple[Address, Exception]]) -> Exception:
+    """Return a permanent error only if every server refused, since one may be misconfigured."""
+    _, last = failures[-1]
+    if all(isinstance(error, Forbidden) for _, error in failures):
+        return last
+    combined = NoAnswer(
+        "; ".join(f"{server}: {str(error) or 'no answer'}" for server, error in failures)
+    )
+    combined.__cause__ = last
+    return combined

@@ -35,7 +35,7 @@ class EtcdServer(LockServer):
         """By a client that has nothing of ours."""
 
         def ask() -> Any:
-            with closing(HTTPConnection("127.0.0.1", self.port, timeout=10)) as http:
+            with closing(HTTPConnection("127.0.0.1", self.port, timeout=30)) as http:
                 headers = {"Authorization": token} if token else {}
                 http.request("POST", f"/v3/{call}", json.dumps(body), headers)
                 return json.load(http.getresponse())

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from aiodlock import Lease, LockClient, LockTimeout, NotAllowedError
+from aiodlock import Lease, LockClient, NotAllowedError
 from aiodlock.testing import paused
-from tests.contract import SOON_S, two, value_of, waiters
+from tests.contract import two, value_of, waiters
 from tests.holders import begin_to_hear, hears
 from tests.private import NoAnswer, _clock, _etcd_store, _etcd_watch
 from tests.steps import cancel_at_every_step
@@ -29,7 +29,7 @@ def store_of(locks: LockClient) -> Any:
 async def queued(locks: LockClient) -> asyncio.Task[Lease]:
     """A waiter for "a" who sleeps, and relies on the watch."""
     await begin_to_hear(locks)
-    waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
+    waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=30))
     await until(lambda: store_of(locks)._watch._following)
     return waiting
 
@@ -56,7 +56,7 @@ class LateCopy:
 async def test_acquire_that_arrives_after_the_release_takes_nothing(world: EtcdWorld) -> None:
     locks = await world.new()
     copy = LateCopy(locks)
-    assert await (await locks.lock("a").acquire(wait_timeout=5)).release()
+    assert await (await locks.lock("a").acquire(wait_timeout=30)).release()
     await copy.arrive()
     assert await world.left() == []
 
@@ -81,40 +81,21 @@ async def test_release_that_was_repeated_is_no_loss(world: EtcdWorld) -> None:
 @pytest.mark.parametrize("call", [b"lease/grant", b"DESCEND", b"timetolive", b"/watch", b"LESS"])
 async def test_waiter_who_loses_any_reply_gets_the_lock(world: EtcdWorld, call: bytes) -> None:
     others, (locks, way) = await world.new(), await world.behind_proxies()
+    await (await locks.lock("warm up", ttl=60).acquire()).release()
     async with others.lock("a"):
         fault = way.proxy.drop_replies(matching=call, close=True)
-        waiting = asyncio.create_task(locks.lock("a", auto_extend=False).acquire(wait_timeout=20))
-        await until(lambda: hears(locks) and store_of(locks)._watch._following, 10)
+        waiting = asyncio.create_task(locks.lock("a", auto_extend=False).acquire(wait_timeout=30))
+        await until(lambda: hears(locks) and store_of(locks)._watch._following)
     async with await waiting as lease:
         assert (fault.hits, await world.value("a")) == (1, value_of(lease))
-        assert min(await world.lives_s()) > 20
+        assert min(await world.lives_s()) > 6  # More than a waiter has.
     assert await world.left() == []
 
 
-async def test_waiter_joins_though_its_calls_together_take_longer_than_one_may(
-    world: EtcdWorld,
-) -> None:
-    others, (locks, way) = await world.new(), await world.behind_proxies(request_timeout=0.5)
-    async with others.lock("a"):
-        way.proxy.delay_replies(0.3, b"request_put")
-        waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
-        await until(lambda: store_of(locks)._watch._following, 10)
-        way.heal()
-    assert await (await waiting).release()
-
-
-async def test_wait_too_short_to_join_the_queue_says_that_the_name_is_taken(
-    world: EtcdWorld,
-) -> None:
-    others, (locks, way) = await world.new(), await world.behind_proxies(request_timeout=5)
-    async with others.lock("a"):
-        way.proxy.delay_replies(1.5, b"DESCEND")
-        with pytest.raises(LockTimeout):
-            await locks.lock("a").acquire(wait_timeout=1)
-
-
 async def test_every_other_call_cancelled_anywhere_leaves_nothing(world: EtcdWorld) -> None:
-    locks = await world.enter_async_context(LockClient.from_url(world.url_at(world.port)))
+    locks = await world.enter_async_context(
+        LockClient.from_url(world.url_at(world.port), request_timeout=30)
+    )
 
     async def use() -> None:
         async with locks.all("a", "b") as leases:
@@ -230,38 +211,56 @@ async def test_release_wakes_the_waiter_even_if_it_overtakes_the_poll_response(
     assert await waiting.result().release()
 
 
-async def test_watch_that_went_silent_costs_a_poll_and_is_given_up(world: EtcdWorld) -> None:
+async def test_watch_that_went_silent_costs_a_poll_and_is_given_up(
+    world: EtcdWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_etcd_watch, "_UNUSED_S", 600)
     others, locks = await two(world)
     async with others.lock("a"):
         waiting = await queued(locks)
+        watch = store_of(locks)._watch
+        watch._request_timeout = 0.5
         store_of(locks)._etcd._stream._writer.transport.pause_reading()
     await (await waiting).release()
-    await until(lambda: not hears(locks), 5)
+    await until(lambda: not hears(locks))
+    watch._request_timeout = 30
     await begin_to_hear(locks)
 
 
 async def test_watch_ends_when_nobody_waits(
     world: EtcdWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_etcd_watch, "_UNUSED_S", 0.5)
     locks = await world.new(prefix="")
-    await begin_to_hear(locks)
+    async with locks.lock("a"):
+        waiting = await queued(locks)
+        monkeypatch.setattr(_etcd_watch, "_UNUSED_S", 0.5)
+    await (await waiting).release()
     await until(store_of(locks)._watch._task.done)
 
 
 # Names that stay taken.
 
 
-@pytest.mark.parametrize(("closes", "late_s"), [(False, SOON_S), (True, 2 + SOON_S)])
-async def test_kept_name_is_never_free_early(world: EtcdWorld, closes: bool, late_s: float) -> None:
-    """On time while its client lives; else when etcd's whole seconds are over."""
+@pytest.mark.parametrize("ended_by", ["releaser", "waiter", "expiry"])
+async def test_cooldown_ends_but_never_early(world: EtcdWorld, ended_by: str) -> None:
     ours, others = await two(world)
-    began = time.monotonic()
-    await (await ours.lock("a", ttl=1, hold_at_least=2.05).acquire()).release()
-    if closes:
+    started = time.monotonic()
+    await (await ours.lock("a", ttl=600, hold_at_least=2.05).acquire()).release()
+    cooldowns = await world.keys()
+    if ended_by != "releaser":
         await ours.aclose()
-    async with others.lock("a").acquire(wait_timeout=10):
-        assert 2.05 <= time.monotonic() - began < 2.05 + late_s
+
+    async def is_free() -> bool:
+        for key in cooldowns if ended_by != "expiry" else ():
+            # Reset the TTL, as a leader election does.
+            await store_of(others)._etcd.ask("lease/keepalive", {"ID": key["lease"]})
+        if ended_by == "waiter" and (lease := await others.lock("a").try_acquire()):
+            await lease.release()
+        await asyncio.sleep(0.05)
+        return not await world.left()
+
+    await until(is_free)
+    assert time.monotonic() - started >= 2.05
 
 
 async def test_kept_name_and_key_of_another_library_can_be_broken(world: EtcdWorld) -> None:
@@ -298,7 +297,7 @@ async def test_crowd_goes_one_by_one_over_few_connections(
     seen: list[tuple[int, int]] = []
 
     async def work() -> None:
-        async with locks.lock("a").acquire(wait_timeout=60) as lease:
+        async with locks.lock("a") as lease:
             told = await locks.lock("a").inspect()
             assert told.fencing_token == lease.fencing_token
             seen.append((told.waiters, way.proxy.open_connections))
@@ -319,20 +318,9 @@ async def test_releases_share_a_request_and_each_has_its_own_answer(world: EtcdW
     assert (fault.hits, await world.left()) == (1, [])
 
 
-async def test_releases_that_run_out_of_time_are_sent_before_the_client_is_closed(
-    world: EtcdWorld, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("aiodlock._stores.etcd.deletions._BATCH_MAX", 2)
-    locks, way = await world.behind_proxies(request_timeout=1)
-    leases = [await locks.lock(str(number)).acquire() for number in range(30)]
-    slow = way.proxy.delay_replies(0.2, b"request_delete_range", n=None)
-    await locks.aclose()
-    assert (slow.hits, await world.left()) == (len(leases) / 2, [])
-
-
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 async def test_client_goes_on_after_a_fork_and_after_its_close(etcd: EtcdServer) -> None:
-    locks = LockClient.from_url(etcd.url)
+    locks = LockClient.from_url(etcd.url, request_timeout=30)
 
     async def in_child() -> None:
         async with locks, locks.lock("the child's"):

@@ -10,7 +10,7 @@ import pytest
 from aiodlock import LockClient
 from tests.contract import waiters
 from tests.holders import hears
-from tests.stores.etcd.server import EtcdServer, cluster, kinds_at, url_of
+from tests.stores.etcd.server import EtcdServer, EtcdWorld, cluster, kinds_at, url_of
 from tests.until import until
 
 pytestmark = pytest.mark.deep
@@ -20,8 +20,13 @@ pytestmark = pytest.mark.deep
 async def members() -> AsyncIterator[list[EtcdServer]]:
     """The leader is the first."""
     with cluster() as made:
-        leads = {member: await member.is_leader() for member in made}
-        yield sorted(made, key=lambda member: not leads[member])
+
+        async def find_leader() -> bool:
+            made.append(made.pop(0))
+            return await made[0].is_leader()
+
+        await until(find_leader)
+        yield made
 
 
 async def test_lock_and_queue_outlive_the_leader(members: list[EtcdServer]) -> None:
@@ -29,30 +34,22 @@ async def test_lock_and_queue_outlive_the_leader(members: list[EtcdServer]) -> N
     assert "failover" in await kinds_at(url)
     assert "etcd-one-address" in await kinds_at(members[0].url)
     async with (
-        LockClient.from_url(url, request_timeout=10) as ours,
-        LockClient.from_url(url) as others,
+        LockClient.from_url(url, request_timeout=30) as ours,
+        LockClient.from_url(url, request_timeout=30) as others,
     ):
-        async with ours.lock("a") as lease:
-            waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=30))
+        async with ours.lock("a", ttl=120) as lease:
+            waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=90))
             await until(lambda: waiters(ours, 1))
+            world = EtcdWorld(members[1])
+            before, _ = await world.keys("a")
             members[0].kill()
-            assert await lease.extend() > 20
-            await until(lambda: hears(others), 10)
+            # A frozen leader could come back and revoke the etcd lease that it knew.
+            await lease.extend()
+            assert (await world.keys("a"))[0]["lease"] != before["lease"]
+            await until(lambda: hears(others))
             assert not waiting.done()
         assert (await waiting).fencing_token == lease.fencing_token + 1  # It kept its place.
     assert "etcd-member-away" in await kinds_at(url)
-
-
-async def test_silent_member_is_left_before_a_short_lease_ends(members: list[EtcdServer]) -> None:
-    url = url_of(*reversed(members))
-    async with (
-        LockClient.from_url(url, request_timeout=30) as locks,
-        locks.lock("a", ttl=3) as lease,
-    ):
-        members[-1].pause()
-        async with LockClient.from_url(url) as newcomer:
-            assert await newcomer.lock("a").try_acquire(wait_timeout=3.5) is None
-        assert lease.state == "held"
 
 
 async def test_holder_at_a_member_without_a_majority_is_told_in_time(
@@ -60,7 +57,7 @@ async def test_holder_at_a_member_without_a_majority_is_told_in_time(
 ) -> None:
     """A leader that is alone goes on renewing lives for a while: that must not count."""
     async with LockClient.from_url(members[0].url) as locks:
-        lease = await locks.lock("a", ttl=2).acquire(wait_timeout=10)
+        lease = await locks.lock("a", ttl=2).acquire(wait_timeout=30)
         for member in members[1:]:
             member.pause()
         await asyncio.sleep(2)

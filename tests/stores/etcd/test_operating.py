@@ -10,9 +10,10 @@ import trustme
 
 from aiodlock import LockClient, NotAllowedError, ServerUnreachable
 from tests.contract import waiters
+from tests.dns import fake_dns, frozen_server
 from tests.holders import begin_to_hear
 from tests.operators import PROGRAM, Operator
-from tests.private import _etcd_operators, _free_port
+from tests.private import Acquisition, NoAnswer, _etcd_operators, _free_port
 from tests.stores.etcd.server import EtcdServer, EtcdWorld, b64, kinds_at
 from tests.until import until
 
@@ -22,7 +23,7 @@ pytestmark = pytest.mark.deep
 async def use(url: str, prefix: str = "aiodlock:") -> None:
     """Hold, wait, hear and release."""
     async with (
-        LockClient.from_url(url, prefix=prefix) as locks,
+        LockClient.from_url(url, prefix=prefix, request_timeout=30) as locks,
         locks.lock("tried", wait_timeout=0),
     ):
         await begin_to_hear(locks)
@@ -31,7 +32,7 @@ async def use(url: str, prefix: str = "aiodlock:") -> None:
 async def test_tls_checks_both_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     authority, ca, pem = trustme.CA(), tmp_path / "ca.pem", tmp_path / "both.pem"
     authority.cert_pem.write_to_path(ca)
-    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(pem)
+    authority.issue_cert("127.0.0.1", "etcd.test").private_key_and_cert_chain_pem.write_to_path(pem)
     at = f"127.0.0.1:{_free_port()}"
     async with EtcdServer(
         *(f"--listen-client-urls=https://{at}", f"--cert-file={pem}", f"--key-file={pem}"),
@@ -42,8 +43,23 @@ async def test_tls_checks_both_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             await use(f"etcds://{at}?cert={pem}")
         monkeypatch.setenv("SSL_CERT_FILE", str(ca))
         await use(f"etcds://{at}?cert={pem}")
+        fake_dns(monkeypatch, {"etcd.test": ["127.0.0.1"], "other.test": ["127.0.0.1"]})
+        await use(f"etcds://{at.replace('127.0.0.1', 'etcd.test')}?cert={pem}")
         with pytest.raises(ServerUnreachable, match="mismatch"):
-            await use(f"etcds://{at.replace('127.0.0.1', 'localhost')}?cert={pem}")
+            await use(f"etcds://{at.replace('127.0.0.1', 'other.test')}?cert={pem}")
+
+
+async def test_each_address_of_a_host_name_is_a_member(
+    etcd: EtcdServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    fake_dns(monkeypatch, {"etcd.test": ["127.0.0.2", "127.0.0.1"]})
+    url = f"etcd://etcd.test:{etcd.port}"
+    with frozen_server(etcd.port):
+        async with LockClient.from_url(url) as locks, locks.lock("a", wait_timeout=30):
+            warnings = caplog.text.count("has known bugs")
+    kinds = await kinds_at(url)
+    assert "etcd-member-away" in kinds
+    assert warnings == int("etcd-old-version" in kinds)
 
 
 async def test_user_needs_the_prefix_alone_and_logs_in_again() -> None:
@@ -56,7 +72,7 @@ async def test_user_needs_the_prefix_alone_and_logs_in_again() -> None:
         right = {"permType": "READWRITE", "key": b64("aiodlock:"), "range_end": b64("aiodlock;")}
         await etcd.ask("auth/role/grant", name="app", perm=right)
         url = etcd.url.replace("//", "//app:se%2Fcret@")
-        async with LockClient.from_url(url) as locks, locks.lock("a") as lease:
+        async with LockClient.from_url(url, request_timeout=30) as locks, locks.lock("a") as lease:
             await etcd.ask("auth/enable")
             assert await lease.extend() > 20
             root = await etcd.ask("auth/authenticate", name="root", password="se/cret")
@@ -81,13 +97,15 @@ async def test_user_needs_the_prefix_alone_and_logs_in_again() -> None:
 async def test_full_quota_is_named_and_a_holder_goes_on() -> None:
     async with (
         EtcdServer("--quota-backend-bytes=500000") as etcd,
-        LockClient.from_url(etcd.url) as locks,
+        LockClient.from_url(etcd.url, request_timeout=30) as locks,
     ):
         async with locks.lock("a") as lease:
             with pytest.raises(AssertionError, match="space exceeded"):
                 await etcd.ask("kv/put", key=b64("large"), value=b64("x" * 600_000))
-            with pytest.raises(ServerUnreachable, match="quota is full"):
-                await locks.lock("b").try_acquire()
+            with pytest.raises(NoAnswer, match="quota is full"):
+                await locks._bound().store.acquire(
+                    Acquisition("b", "token"), ttl_ms=30_000, alive_ms=0, within=30
+                )
             assert await lease.extend() > 20
         assert (await locks.lock("a").inspect()).holder is None
         assert "etcd-quota-full" in await kinds_at(etcd.url)

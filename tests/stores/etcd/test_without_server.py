@@ -9,8 +9,7 @@ import pytest
 
 from aiodlock import LockClient, ServerUnreachable
 from tests.private import KINDS, _etcd_operators, _free_port, read_answer
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+from tests.virtual.loop import VirtualLoop
 
 
 @pytest.mark.parametrize(
@@ -42,11 +41,12 @@ def test_other_kinds_are_refused_with_a_sentence() -> None:
             getattr(locks, method)("a", **options)
 
 
+@pytest.mark.realtime
 async def test_closed_ports_are_named_and_leave_nothing_to_release(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     one, other = (f"127.0.0.1:{_free_port()}" for _ in range(2))
-    async with LockClient.from_url(f"etcd://me:secret@{one},{other}") as locks:
+    async with LockClient.from_url(f"etcd://me:secret@{one},{other}", request_timeout=60) as locks:
         with pytest.raises(ServerUnreachable, match=f"{one}.*{other}"):
             await locks.lock("a").try_acquire()
     assert caplog.messages == []
@@ -61,7 +61,7 @@ async def test_closed_ports_are_named_and_leave_nothing_to_release(
         b"-ERR unknown command\r\n\r\n",
     ],
 )
-async def test_another_service_grants_nothing(reply: bytes) -> None:
+async def test_another_service_grants_nothing(virtual_loop: VirtualLoop, reply: bytes) -> None:
     class Service(asyncio.Protocol):
         def connection_made(self, transport: Any) -> None:
             self.transport = transport
@@ -69,11 +69,9 @@ async def test_another_service_grants_nothing(reply: bytes) -> None:
         def data_received(self, data: bytes) -> None:
             self.transport.write(reply)
 
-    async with await asyncio.get_running_loop().create_server(Service, "127.0.0.1") as service:
-        url = f"etcd://127.0.0.1:{service.sockets[0].getsockname()[1]}"
-        async with LockClient.from_url(url) as locks:
-            with pytest.raises(ServerUnreachable):
-                await locks.lock("a").acquire(wait_timeout=0.05)
+    async with LockClient.from_url(f"etcd://127.0.0.1:{virtual_loop.listen(Service)}") as locks:
+        with pytest.raises(ServerUnreachable, match="an answer of"):
+            await locks.lock("a").acquire(wait_timeout=0.05)
 
 
 @pytest.mark.parametrize(

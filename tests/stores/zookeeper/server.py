@@ -35,13 +35,13 @@ class ZooKeeperServer(LockServer):
     @property
     def mode(self) -> str:
         """One of "standalone", "leader" and "follower"; "" while it serves nobody."""
-        return self.says("srvr").partition("Mode: ")[2].partition("\n")[0]
+        return self.says("srvr", 1).partition("Mode: ")[2].partition("\n")[0]
 
-    def says(self, word: str) -> str:
+    def says(self, word: str, timeout_s: float = 30) -> str:
         """Its answer to a command of four letters; "" for none."""
         with (
             contextlib.suppress(OSError),
-            socket.create_connection(("127.0.0.1", self.port), 1) as way,
+            socket.create_connection(("127.0.0.1", self.port), timeout_s) as way,
         ):
             way.sendall(word.encode())
             return b"".join(iter(lambda: way.recv(65536), b"")).decode()
@@ -79,7 +79,7 @@ class ZooKeeperServer(LockServer):
         """One of several only listens: it cannot serve before the others are there."""
         end = time.monotonic() + START_S
         while self.process.poll() is None and time.monotonic() < end:
-            if self.says("ruok") if self._number else self.mode:
+            if self.says("ruok", 1) if self._number else self.mode:
                 return True
             time.sleep(0.05)
         return False

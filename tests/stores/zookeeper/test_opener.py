@@ -8,8 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from aiodlock import Lease, LockClient, ServerUnreachable
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+from tests.virtual.loop import VirtualLoop
 
 URL = "zookeeper://me:secret@127.0.0.1"
 
@@ -43,7 +42,9 @@ def test_what_it_lacks_is_refused_with_a_sentence(make: Callable[[LockClient], o
 
 
 @pytest.mark.parametrize("words", [b"HTTP/1.1 400 Bad Request\r\n", b"\0\0\0\2ab"])
-async def test_server_of_another_protocol_is_named_without_the_password(words: bytes) -> None:
+async def test_server_of_another_protocol_is_named_without_the_password(
+    virtual_loop: VirtualLoop, words: bytes
+) -> None:
     class Stranger(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             assert isinstance(transport, asyncio.Transport)
@@ -53,9 +54,8 @@ async def test_server_of_another_protocol_is_named_without_the_password(words: b
             self.transport.write(words)
             self.transport.close()
 
-    async with await asyncio.get_running_loop().create_server(Stranger, "127.0.0.1") as server:
-        port = server.sockets[0].getsockname()[1]
-        async with LockClient.from_url(f"{URL}:{port}") as locks:
-            with pytest.raises(ServerUnreachable, match=f"{port}: .* does not speak") as error:
-                await locks.lock("a").acquire(wait_timeout=0.5)
+    port = virtual_loop.listen(Stranger)
+    async with LockClient.from_url(f"{URL}:{port}") as locks:
+        with pytest.raises(ServerUnreachable, match=f"{port}: .* does not speak") as error:
+            await locks.lock("a").acquire(wait_timeout=0.5)
     assert "secret" not in str(error.value)

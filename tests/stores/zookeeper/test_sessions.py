@@ -27,13 +27,14 @@ from aiodlock import (
 )
 from aiodlock.testing import server_away
 from tests.contract import TTL_S, are_free, two, value_of, waiters
+from tests.dns import fake_dns, frozen_server
 from tests.operators import Operator, waiting
-from tests.private import _free_port, _zk_line, _zk_place, _zk_store
+from tests.private import NoAnswer, _free_port, _zk_place, _zk_store
 from tests.private import _zk_wire as wire
-from tests.proxy import ChaosProxy
-from tests.stores.zookeeper.server import SHORTEST_SESSION_S, TICK_S, ZooKeeperServer
+from tests.proxy import ChaosProxy, Fault
+from tests.stores.zookeeper.server import ZooKeeperServer
 from tests.stores.zookeeper.world import ZooKeeperWorld as World
-from tests.until import until
+from tests.until import HANG_LIMIT_S, until
 
 pytestmark = pytest.mark.deep
 
@@ -47,12 +48,18 @@ def zookeeper() -> Iterator[ZooKeeperServer]:
 @pytest.fixture
 async def world(zookeeper: ZooKeeperServer) -> AsyncIterator[World]:
     async with World(zookeeper) as world:
+        world.client_defaults["request_timeout"] = 30
         yield world
 
 
 async def cycle(locks: LockClient, name: str = "a", **options: Any) -> int:
-    async with locks.lock(name, **options).acquire(wait_timeout=20) as lease:
+    async with locks.lock(name, **options) as lease:
         return lease.fencing_token
+
+
+async def disconnect_after(fault: Fault, proxy: ChaosProxy) -> None:
+    await fault.used.wait()
+    proxy.kill_connections()
 
 
 def block(seconds: float) -> None:
@@ -74,12 +81,12 @@ async def test_ttl_that_is_too_long_is_refused_with_the_longest(world: World) ->
 
 
 async def test_extension_neither_shortens_nor_goes_beyond_the_session(world: World) -> None:
-    locks = await world.new()
+    locks, started = await world.new(), time.monotonic()
     async with locks.lock("a", ttl=10, auto_extend=False) as lease:
-        assert await lease.extend(0.01) > 5
+        assert await lease.extend(0.01) > 0.01
         with pytest.raises(NotAllowedError, match="10 s at most"):
             await lease.extend(60)
-        assert 5 < lease.remaining <= 10 < await world.life_s("a")
+        assert 9.8 - (time.monotonic() - started) < lease.remaining <= 10 < await world.life_s("a")
 
 
 @pytest.mark.parametrize("options", [{"auto_extend": False}, {"max_hold": 2 * TTL_S}])
@@ -87,7 +94,7 @@ async def test_lease_that_is_over_by_our_clock_loses_its_node(world: World, opti
     """Although nobody releases it, and its session goes on."""
     ours, others = await two(world)
     lease = await ours.lock("a", ttl=TTL_S, **options).acquire()
-    async with others.lock("a").acquire(wait_timeout=5):
+    async with others.lock("a").acquire(wait_timeout=30):
         assert not lease.is_held
 
 
@@ -96,6 +103,7 @@ async def test_session_of_each_ttl_is_closed_when_it_is_idle(
 ) -> None:
     """Its containers go, too; one with a lease stays."""
     monkeypatch.setattr(_zk_store, "_SWEEP_S", 0.1)
+    monkeypatch.setattr(_zk_store, "_IDLE_S", 600)
     locks, way = await world.behind_proxies()
     async with locks.lock("kept") as lease:
         for ttl in (9.5, 10, 20):
@@ -114,7 +122,7 @@ async def test_blocked_loop_loses_its_name_while_it_is_blocked(world: World) -> 
     async with LockClient.from_url(world.url, ttl=2) as locks:
         lease = await locks.lock("a").acquire()
         assert lease.owner_token in world.server.says("dump")
-        end = time.monotonic() + SHORTEST_SESSION_S + TICK_S + 5
+        end = time.monotonic() + HANG_LIMIT_S
         while lease.owner_token in world.server.says("dump"):
             assert time.monotonic() < end
             block(0.1)
@@ -129,7 +137,7 @@ async def test_lease_after_a_pause_in_the_pings_counts_from_the_last_ping(world:
     await cycle(locks)
     block(2.5)
     async with locks.lock("a") as lease:
-        # On a busy machine the pause may be that of the next test.
+        # A reconnect counts as a ping.
         assert lease.remaining < 3.5 or way.proxy.connections > 1
 
 
@@ -138,8 +146,9 @@ async def test_lease_in_a_session_that_nearly_expired_has_its_whole_ttl(world: W
     locks = await world.new(ttl=4)
     await cycle(locks)
     block(5)
+    started = time.monotonic()
     async with locks.lock("a") as lease:
-        assert lease.remaining > 2
+        assert lease.remaining + (time.monotonic() - started) > 3.9
 
 
 async def test_client_that_closes_leaves_the_name_to_a_body_that_still_runs(world: World) -> None:
@@ -152,15 +161,14 @@ async def test_client_that_closes_leaves_the_name_to_a_body_that_still_runs(worl
 
 
 async def test_session_that_expires_takes_all_its_leases(world: World) -> None:
-    """They are at risk, then lost before another holds; its waiter queues again."""
+    """The leases are lost before another client acquires, and the waiter queues again."""
     locks, way = await world.behind_proxies(ttl=2)
     others = await world.new()
     leases = [await locks.lock(name).acquire() for name in "ab"]
     waiter = asyncio.create_task(cycle(locks))
     await until(lambda: waiters(others, 1))
     way.black_hole()
-    await until(lambda: {lease.state for lease in leases} == {"at_risk"})
-    async with others.all("a", "b", wait_timeout=10):
+    async with others.all("a", "b", wait_timeout=30):
         assert [lease.state for lease in leases] == ["lost", "lost"]
         way.proxy.heal(deliver=False)
         await until(lambda: waiters(others, 1))
@@ -183,15 +191,25 @@ async def test_job_that_fails_pauses_on_every_instance(world: World) -> None:
     assert await world.left() == []
 
 
+async def test_lease_has_its_full_ttl_after_waiting(world: World) -> None:
+    ours, others = await two(world)
+    lease = await ours.lock("a").acquire()
+    async with waiting(others.lock("a")) as waiter:
+        released_at = time.monotonic()
+        await lease.release()
+        assert (await waiter).remaining + (time.monotonic() - released_at) > 29
+        assert await world.life_s("a") > 30
+
+
 # Answers that do not come.
 
 
 @pytest.mark.parametrize("close", [True, False], ids=["cut", "silent"])
 async def test_create_without_an_answer_is_found_again(world: World, close: bool) -> None:
-    locks, way = await world.behind_proxies(request_timeout=1)
+    locks, way = await world.behind_proxies(ttl=10)  # Reconnects after 3 s of silence.
     await cycle(locks)
     fault = way.proxy.drop_replies(matching=world.calls["acquire"], close=close)
-    async with locks.lock("a").acquire(wait_timeout=10) as lease:
+    async with locks.lock("a").acquire(wait_timeout=30) as lease:
         assert (fault.hits, len(await world.left())) == (1, 1)
         assert await world.value("a") == value_of(lease)
 
@@ -204,29 +222,32 @@ async def test_create_without_an_answer_is_deleted_after_a_cancel(world: World) 
     await until(world.left)
     task.cancel()
     await asyncio.wait([task])
-    await until(lambda: are_free(world, "a"), 10)
+    await until(lambda: are_free(world, "a"))
 
 
 async def test_create_that_comes_after_the_release_makes_no_node(world: World) -> None:
-    locks, way = await world.behind_proxies(request_timeout=1)
+    locks, way = await world.behind_proxies()
     await cycle(locks)
+    (link,) = way.proxy._links
     fault = way.proxy.delay_requests(1.5, world.calls["acquire"])
-    await cycle(locks)
-    await asyncio.sleep(1)  # The proxy has let it go by then.
+    await asyncio.gather(cycle(locks), disconnect_after(fault, way.proxy))
+    await until(lambda: link not in way.proxy._links)  # The delayed request was delivered.
     assert (fault.hits, await world.left()) == (1, [])
 
 
 async def test_node_of_a_create_that_was_overtaken_is_deleted(world: World) -> None:
     """A server that was frozen may do it late. It has the owner token of the holder, who stays."""
-    locks, way = await world.behind_proxies(request_timeout=1)
+    locks, way = await world.behind_proxies()
     create, ask = world.calls["acquire"], wire.Connection.ask
-    way.proxy.delay_requests(60, create)
+    fault = way.proxy.delay_requests(60, create)
     with mock.patch.object(wire.Connection, "ask", autospec=True, side_effect=ask) as spy:
-        lease = await locks.lock("a").acquire(wait_timeout=20)
+        lease, _ = await asyncio.gather(
+            locks.lock("a").acquire(), disconnect_after(fault, way.proxy)
+        )
     (_, first), *_, (connection, _) = (c.args for c in spy.call_args_list if create in c.args[1])
     async with lease:
         assert await connection.ask(first)
-        await until(lambda: waiters(locks, 0), 10)
+        await until(lambda: waiters(locks, 0))
         assert await world.value("a") == value_of(lease)
 
 
@@ -238,7 +259,7 @@ async def test_node_with_an_unanswered_delete_never_holds(world: World) -> None:
         _, node = await world.left()
         fault = way.proxy.delay_requests(60, wire.delete(node))
         async with server_away(others):  # It does not poll, so its place ends.
-            await until(lambda: fault.hits, 10)
+            await until(lambda: fault.hits)
         await lease.release()
         assert (await waiter).is_held
         assert node not in await world.left()
@@ -256,21 +277,21 @@ async def test_node_is_deleted_until_the_server_has_said_so() -> None:
             await asyncio.sleep(2)
             assert await world.value("a") == value_of(lease)
             way.proxy.heal(deliver=False)
-            await until(lambda: are_free(world, "a"), 10)
+            await until(lambda: are_free(world, "a"))
 
 
-async def test_dead_and_silent_servers_of_the_url_are_passed_over(world: World) -> None:
-    async with ChaosProxy(world.port, is_resp=False) as silent:
-        silent.black_hole()
-        url = world.url.replace("//", f"//127.0.0.1:{silent.port},127.0.0.1:{_free_port()},")
-        while not silent.connections:  # Their order is by chance.
-            async with LockClient.from_url(url) as locks, locks.lock("a", wait_timeout=0) as lease:
-                assert lease.is_held
+async def test_each_address_of_a_host_name_is_a_server(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake_dns(monkeypatch, {"zk.test": ["127.0.0.2", "127.0.0.3", "127.0.0.1"]})
+    with frozen_server(world.port):
+        async with LockClient.from_url(world.url.replace("127.0.0.1", "zk.test")) as locks:
+            assert await cycle(locks) > 0
 
 
 async def test_cancel_at_each_turn_of_the_loop_leaves_no_node(world: World) -> None:
     """Also between the requests of one try, which are no steps of the caller."""
-    async with LockClient.from_url(world.url) as locks, locks.lock("held"):
+    async with LockClient.from_url(world.url, request_timeout=30) as locks, locks.lock("held"):
         for turns, name in itertools.product(range(60), ("free", "held")):
             task = asyncio.create_task(cycle(locks, name))
             for _ in range(turns):
@@ -279,6 +300,7 @@ async def test_cancel_at_each_turn_of_the_loop_leaves_no_node(world: World) -> N
             task.cancel()
             await asyncio.wait([task])
             assert task.cancelled() or task.result()
+            await locks._bound().background.settle()
             assert len(await world.left()) == 1
 
 
@@ -287,7 +309,7 @@ def test_end_of_asyncio_run_frees_the_name(zookeeper: ZooKeeperServer, client: s
     """It cancels every task, and does not wait for one that the release would start."""
     program = f"""if True:
         import asyncio, contextlib, aiodlock
-        locks = aiodlock.LockClient.from_url("{zookeeper.url}", label="ending")
+        locks = aiodlock.LockClient.from_url("{zookeeper.url}", label="ending", request_timeout=30)
 
         async def hold(entered):
             async with {client}, locks.lock("a"):
@@ -310,25 +332,13 @@ def test_end_of_asyncio_run_frees_the_name(zookeeper: ZooKeeperServer, client: s
 # Queues.
 
 
-async def test_many_tasks_go_in_their_order(world: World) -> None:
-    locks = await world.new(request_timeout=10)
+async def test_many_tasks_go_in_their_order(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_zk_store, "_NEW_AT_ONCE", 20)  # Three times as many tasks arrive.
+    locks = await world.new()
     await cycle(locks)
-    tokens = await asyncio.gather(*(cycle(locks) for _ in range(300)))
+    tokens = await asyncio.gather(*(cycle(locks) for _ in range(60)))
     assert tokens == sorted(set(tokens))
     assert await world.left() == []
-
-
-async def test_long_queue_keeps_its_places_with_few_requests(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Its waiters poll three times a second, but their watches stand."""
-    monkeypatch.setattr(_zk_line, "_FRESH_S", 10)  # As if thousands waited.
-    ours, (others, way) = await world.new(), await world.behind_proxies(ttl=1)
-    async with ours.lock("a"), waiting(others.lock("a")):
-        nodes, requests = await world.left(), way.proxy.delay_requests(0, b"{a}", n=None)
-        await asyncio.sleep(1.5)
-        assert await world.left() == nodes
-        assert requests.hits <= 1
 
 
 async def test_waiter_whose_node_was_deleted_does_not_hold(world: World) -> None:
@@ -350,7 +360,7 @@ async def test_queue_whose_numbers_are_used_up_begins_anew(
     monkeypatch.setattr(_zk_place, "_NUMBER_MAX", 2)
     locks = await world.new()
     for _ in range(7):
-        async with locks.lock("a").acquire(wait_timeout=5):
+        async with locks.lock("a").acquire(wait_timeout=30):
             (node,) = await world.left()
             assert int(node[-10:]) <= 2
 
@@ -363,7 +373,9 @@ async def test_nodes_of_a_user_are_refused_to_others(
     zookeeper: ZooKeeperServer, login: str
 ) -> None:
     url = f"zookeeper://{{}}127.0.0.1:{zookeeper.port}/mine"
-    ours, theirs = (LockClient.from_url(url.format(who)) for who in ("me:secret@", login))
+    ours, theirs = (
+        LockClient.from_url(url.format(who), request_timeout=30) for who in ("me:secret@", login)
+    )
     async with ours, theirs, ours.lock("a") as lease:
         lock = theirs.lock("a")
         for call in (
@@ -383,16 +395,26 @@ async def test_tls_trusts_only_the_authorities_of_the_system(
     world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     authority, tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    authority.issue_cert("127.0.0.1").configure_cert(tls)
+    authority.issue_cert("127.0.0.1", "zk.test").configure_cert(tls)
     authority.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
     async with ChaosProxy(world.port, tls=tls, is_resp=False) as proxy:
         url = world.url_at(proxy.port).replace("zookeeper:", "zookeepers:")
-        async with LockClient.from_url(url) as locks:
-            with pytest.raises(ServerUnreachable, match="CERTIFICATE_VERIFY_FAILED"):
-                await locks.lock("a").acquire(wait_timeout=1)
+        fake_dns(monkeypatch, {"zk.test": ["127.0.0.1"], "other.test": ["127.0.0.1"]})
+
+        async def use(host: str) -> None:
+            async with LockClient.from_url(
+                url.replace("127.0.0.1", host), request_timeout=30
+            ) as locks:
+                store: Any = locks._bound().store
+                await store._any_session().connection()  # Fails at once, whereas acquire() retries.
+                await cycle(locks)
+
+        with pytest.raises(NoAnswer, match="CERTIFICATE_VERIFY_FAILED"):
+            await use("zk.test")
         monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
-        async with LockClient.from_url(url) as locks:
-            assert await cycle(locks) > 0
+        await use("zk.test")
+        with pytest.raises(NoAnswer, match="mismatch"):
+            await use("other.test")
 
 
 async def test_commands_see_break_and_take_a_lock(

@@ -28,7 +28,7 @@ class ZooKeeperWorld(UrlWorld):
         self.server = server
         self.path = f"/worlds/{secrets.token_hex(4)}"
         self.url = self.url_at(server.port)
-        self._admin = ZooKeeperSession(read_url(self.url, port=0, example=""), None, 30, 5)
+        self._admin = ZooKeeperSession(read_url(self.url, port=0, example=""), None, 30, 30)
         self.push_async_callback(self._admin.aclose)
 
     def url_at(self, port: int) -> str:

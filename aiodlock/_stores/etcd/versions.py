@@ -1,0 +1,28 @@
+"""The etcd versions that mutual exclusion requires.
+
+In older ones, a leader with a stalled disk revokes live leases (etcd#15247), a revoked lease is
+reported as renewed (etcd#20547), or a paused member serves stale reads (etcd#20418).
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+_FIRST_FIXED_PATCH: Final = {(3, 4): 42, (3, 5): 28, (3, 6): 9}
+FIXED_VERSIONS: Final = ", ".join(
+    f"{major}.{minor}.{patch}+" for (major, minor), patch in _FIRST_FIXED_PATCH.items()
+)
+
+
+def parse_version(page: str) -> str:
+    """Return the server version from the `/version` page, or "" if there is none."""
+    found = re.search(r'"etcdserver": ?"(\d+\.\d+\.\d+)', page)
+    return found[1] if found else ""
+
+
+def has_known_bugs(version: str) -> bool:
+    """Return whether *version* has bugs that can give a lock two holders."""
+    major, minor, patch = map(int, version.split("."))
+    series = major, minor
+    return series < min(_FIRST_FIXED_PATCH) or patch < _FIRST_FIXED_PATCH.get(series, 0)
