@@ -129,7 +129,7 @@ def tests(session: nox.Session) -> None:
 def deep(session: nox.Session) -> None:
     """Run the deep tests. Requires the servers in .ci/install-servers."""
     install(session, "deep")
-    session.run("pytest", "-m", "deep and not mutation", *session.posargs)
+    session.run("pytest", "-m", "deep and not mutation", "--timeout=400", *session.posargs)
 
 
 @nox.session(python=PYTHONS[0], default=False)

@@ -12,7 +12,7 @@ from redis import Redis as BlockingRedis
 
 from aiodlock import Lease, LockClient
 from aiodlock.testing import LockServer, lock_server
-from tests import keys, wire
+from tests import keys
 from tests.private import Ballot, QuorumStore
 from tests.proxy import ChaosProxy
 from tests.timing import is_virtual
@@ -106,10 +106,11 @@ class Nodes:
         async def are_empty() -> bool:
             return await self.left() == {}
 
-        await until(are_empty, 5.0)
+        await until(are_empty, 20.0)  # Less than the default TTL, so expiry cannot pass it.
 
-    async def calls(self, command: str = "evalsha") -> list[int]:
-        return [await wire.calls(admin, command) for admin in self.admins]
+    def calls(self) -> list[int]:
+        """Return the number of `EVALSHA` requests that each proxy has received."""
+        return [proxy.requests["EVALSHA"] for proxy in self.proxies]
 
 
 @asynccontextmanager
@@ -149,4 +150,4 @@ async def warm(locks: LockClient, name: str = "warm") -> None:
     store = store_of(locks)
     async with locks.lock(name).acquire(wait_timeout=10) as lease:
         await lease.extend()
-    await until(lambda: all(not node._asked for node in store._nodes), 10.0)
+    await until(lambda: all(not node._asked for node in store._nodes))

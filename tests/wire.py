@@ -139,7 +139,7 @@ async def command(redis: Redis, *parts: str | bytes) -> Any:
 
 
 async def connections(redis: Redis, name: str) -> list[dict[str, Any]]:
-    return [client for client in await redis.client_list() if client["name"] == name]
+    return [client for client in await redis.client_list() if client.get("name") == name]
 
 
 async def received(redis: Redis) -> int:

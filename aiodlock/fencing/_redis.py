@@ -10,6 +10,7 @@ from typing import Any, Final, cast
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.client import Pipeline
 
+from .._stores.redis.connection.sentinel import execute_on_primary, uses_sentinel
 from .._stores.redis.connection.wire import in_words_of_redis_py
 from .._stores.redis.redis_py import check_replies
 from ._grant import Fenced, Grant, StaleFenceError, checked_name, grant_of
@@ -174,6 +175,8 @@ class RedisFence:
     async def _call(self, script: str, key: str, *arguments: Word) -> Any:
         # By text: no NOSCRIPT to come back from, and the text is short.
         with in_words_of_redis_py():
+            if uses_sentinel(self._redis):
+                return await execute_on_primary(self._redis, "EVAL", script, 1, key, *arguments)
             return await self._redis.eval(script, 1, key, *cast(Any, arguments))
 
 

@@ -15,6 +15,7 @@ from redis.asyncio.lock import Lock as RedisPyLock
 from redis.exceptions import LockError, LockNotOwnedError
 
 from .._core.tasks import running_task
+from .._stores.redis.connection.sentinel import execute_on_primary, uses_sentinel
 from .._stores.redis.redis_py import check_replies
 from ._acquisition import Acquisition, named, released
 from ._line import Line
@@ -266,7 +267,10 @@ class Lock(RedisPyLock):
         )
 
     async def _owned(self, token: bytes | None) -> bool:
-        stored = await self.redis.get(self.name)
+        if uses_sentinel(self.redis):
+            stored = await execute_on_primary(self.redis, "GET", self.name)
+        else:
+            stored = await self.redis.get(self.name)
         return token is not None and stored is not None and self._bytes(stored) == token
 
     async def _release(self, token: bytes | None) -> None:

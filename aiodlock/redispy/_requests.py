@@ -6,7 +6,7 @@ import hashlib
 from importlib import resources
 from typing import Any, Final, NamedTuple
 
-from redis.asyncio import Redis, RedisCluster
+from redis.asyncio import Connection, Redis, RedisCluster
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import (
@@ -20,6 +20,7 @@ from redis.exceptions import (
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
+from .._stores.redis.connection.sentinel import borrow_primary_connection, uses_sentinel
 from .._stores.redis.connection.wire import in_words_of_redis_py
 
 Client = Redis | RedisCluster
@@ -102,6 +103,9 @@ class _Copies:
         client, words = self._client, (command, which, *self._words)
         if isinstance(client, RedisCluster):
             return await self._to_node(client, words)
+        if uses_sentinel(client):
+            async with borrow_primary_connection(client) as connection:
+                return await self._exchange(client, connection, words)
         if client.single_connection_client:
             self.sent += 1
             return await client.execute_command(*words)  # type: ignore[no-untyped-call]
@@ -111,11 +115,16 @@ class _Copies:
         pool = client.connection_pool
         connection = await pool.get_connection()  # type: ignore[no-untyped-call]
         try:
-            self.sent += 1
-            await connection.send_command(*words)
-            return await client.parse_response(connection, str(words[0]))
+            return await self._exchange(client, connection, words)
         finally:
             await pool.release(connection)
+
+    async def _exchange(
+        self, client: Redis, connection: Connection, words: tuple[Word, ...]
+    ) -> Any:
+        self.sent += 1
+        await connection.send_command(*words)
+        return await client.parse_response(connection, str(words[0]))
 
     async def _to_node(self, cluster: RedisCluster, words: tuple[Word, ...]) -> Any:
         await cluster.initialize()

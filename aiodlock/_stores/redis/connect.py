@@ -17,6 +17,7 @@ from redis.exceptions import RedisError
 
 from .connection.cluster import Cluster
 from .connection.router import Primary, Router
+from .connection.sentinel import SentinelPrimary, uses_sentinel
 from .redis_py import check_clusters
 
 _ALLOWED: Final = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... or unix://PATH"
@@ -120,7 +121,8 @@ def router(
     """Makes the router, given what to call when a connection was lost."""
     if isinstance(redis, RedisCluster):
         return functools.partial(Cluster, redis, request_timeout=request_timeout)
-    return functools.partial(Primary, redis.connection_pool, request_timeout=request_timeout)
+    kind: type[Primary] = SentinelPrimary if uses_sentinel(redis) else Primary
+    return functools.partial(kind, redis.connection_pool, request_timeout=request_timeout)
 
 
 def with_new_pool(redis: Redis | RedisCluster) -> Redis:

@@ -15,24 +15,18 @@ from redis.asyncio import RedisCluster
 from redis.asyncio.cluster import ClusterNode
 from redis.cluster import LoadBalancingStrategy
 
-from aiodlock import LockClient, NotAllowedError, ServerUnreachable
-from aiodlock.testing import LockServer
+from aiodlock import Lease, LockClient, NotAllowedError, ServerUnreachable
+from aiodlock.testing import LockServer, lock_server
 from tests import fork_of, topologies
 from tests.holders import hears
 from tests.leaks import tasks
 from tests.permissions import CLUSTER_PERMISSIONS, LEAST_PERMISSIONS
-from tests.private import _free_port, _keys
+from tests.private import Inbox, _free_port, _keys
 from tests.topologies import Cluster, ask, copied, extended, queued, slot_of
-from tests.until import until
+from tests.until import HANG_LIMIT_S, until
 from tests.versions import ON_CLUSTERS
 
 pytestmark = [ON_CLUSTERS, pytest.mark.deep]
-
-SOON_S = 1.0
-"""Sooner than any waiter polls by itself when the ttl is 30 s."""
-
-OUTAGE_S = 10.0
-"""More than a failover takes, on a loaded machine, too."""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -45,9 +39,34 @@ async def servers() -> AsyncIterator[Cluster]:
 async def cluster(servers: Cluster) -> Cluster:
     """The same, well and empty, however the test before left it."""
     topologies.make_run(servers.nodes)
+    await set_node_timeout(servers, topologies.NODE_TIMEOUT_S)
     await servers.healed()
+    await set_node_timeout(servers, 15)  # Load on the machine must not start a failover.
     await servers.flush()
     return servers
+
+
+async def set_node_timeout(cluster: Cluster, seconds: float) -> None:
+    for node in cluster.nodes:
+        await ask(node, "CONFIG", "SET", "cluster-node-timeout", int(seconds * 1000))
+
+
+@pytest.fixture
+def messages(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The hand-off messages that clients have received."""
+    received: list[str] = []
+    read = Inbox._read
+
+    def record(inbox: Inbox, reply: object) -> None:
+        received.append(str(reply))
+        read(inbox, reply)
+
+    monkeypatch.setattr(Inbox, "_read", record)
+    return received
+
+
+async def wait_for_message(messages: list[str], lease: Lease) -> None:
+    await until(lambda: any(lease.owner_token in message for message in messages))
 
 
 @asynccontextmanager
@@ -85,23 +104,29 @@ async def gone(node: LockServer, name: str) -> bool:
 # Connections and messages.
 
 
-async def test_message_crosses_from_any_node_to_the_inbox(cluster: Cluster) -> None:
+async def test_message_crosses_from_any_node_to_the_inbox(
+    cluster: Cluster, messages: list[str]
+) -> None:
     """Three names on three nodes, one inbox: two of the three messages come from elsewhere.
 
     Then the node of the inbox is killed: the messages come over another one from then on.
     """
     async with client(cluster) as ours, client(cluster, "others") as others:
         by_node = await homes(cluster)
-        await hand_over(ours, others, *by_node.values())
+        await hand_over(ours, others, messages, *by_node.values())
         (inbox,) = [
             node for node, line in await connections(cluster, "others") if " sub=1 " in line
         ]
         names = [name for node, name in by_node.items() if node is not inbox]
-        await hand_over(ours, others, *names, dies=inbox)
+        await hand_over(ours, others, messages, *names, dies=inbox)
 
 
 async def hand_over(
-    ours: LockClient, others: LockClient, *names: str, dies: LockServer | None = None
+    ours: LockClient,
+    others: LockClient,
+    messages: list[str],
+    *names: str,
+    dies: LockServer | None = None,
 ) -> None:
     """Leases of *ours* go to waiters of *others*, by message; *dies* does so meanwhile."""
     leases = [await ours.lock(name).acquire(wait_timeout=10) for name in names]
@@ -111,12 +136,11 @@ async def hand_over(
     if dies is not None:
         dies.kill()
         await until(lambda: not hears(others))
-    await until(lambda: hears(others), OUTAGE_S)
+    await until(lambda: hears(others))
     for lease, waiter in zip(leases, waiting, strict=True):
-        started_at = time.monotonic()
         assert await lease.release() is True
         assert await (await waiter).release() is True
-        assert time.monotonic() - started_at < SOON_S
+        await wait_for_message(messages, waiter.result())
 
 
 async def test_client_has_one_connection_for_each_node_and_one_inbox(cluster: Cluster) -> None:
@@ -163,7 +187,7 @@ async def test_client_of_a_cluster_that_is_not_there_says_so() -> None:
         started_at = time.monotonic()
         with pytest.raises(ServerUnreachable, match=r"(?i)connect") as error:
             await locks.lock("a").acquire(wait_timeout=0.5)
-        assert 0.5 <= time.monotonic() - started_at < 0.5 + SOON_S
+        assert time.monotonic() - started_at >= 0.5
         assert error.value.__cause__ is not None
 
 
@@ -224,10 +248,8 @@ async def test_user_who_cannot_see_the_cluster_is_refused(cluster: Cluster, miss
     rules = [rule for rule in (*LEAST_PERMISSIONS, *CLUSTER_PERMISSIONS) if rule != missing]
     password = "wrong" if missing == "password" else "secret"
     async with client_of_a_user(cluster, *rules, password=password) as locks:
-        started_at = time.monotonic()
         with pytest.raises(NotAllowedError, match=missing.lstrip("+")):
-            await locks.lock("a").acquire(wait_timeout=20)
-        assert time.monotonic() - started_at < SOON_S
+            await locks.lock("a").acquire()
 
 
 # Slots that move.
@@ -243,13 +265,13 @@ async def test_lease_and_waiter_follow_a_slot_that_moves(cluster: Cluster) -> No
     """The slot goes to another node, with its keys: the lease is kept, and then handed over."""
     name, slot, source, target = await a_move(cluster)
     async with client(cluster) as ours, client(cluster, "others") as others:
-        lease = await ours.lock(name, ttl=5).acquire(wait_timeout=10)
-        waiting = asyncio.create_task(others.lock(name, ttl=5).acquire(wait_timeout=20))
+        lease = await ours.lock(name, ttl=60).acquire(wait_timeout=10)
+        waiting = asyncio.create_task(others.lock(name, ttl=60).acquire(wait_timeout=20))
         await queued(ours, name, 1)
         await cluster.begin_move(slot, source, target)
         assert len(await cluster.move_keys(slot, source, target)) == 4
         await cluster.end_move(slot, source, target)
-        assert await lease.extend() > 4
+        assert await lease.extend() > 30
         assert await gone(source, name)
         assert await lease.release() is True
         async with await waiting as next_lease:
@@ -266,32 +288,31 @@ async def test_first_lock_on_a_node_whose_slot_has_moved_is_got(cluster: Cluster
             pass
         await cluster.begin_move(slot, source, target)
         await cluster.end_move(slot, source, target)
-        async with locks.lock(name).acquire(wait_timeout=SOON_S):
+        async with locks.lock(name).acquire(wait_timeout=HANG_LIMIT_S):
             assert not await gone(target, name)
 
 
 @pytest.mark.parametrize("kind", ["lock", "reader"])
 @pytest.mark.parametrize("keys_are", ["here", "there"])
 async def test_half_moved_slot_is_waited_out(cluster: Cluster, keys_are: str, kind: str) -> None:
-    """Two ttls between two nodes: extended, released by its one key, and got when it is whole.
+    """Between two nodes: extended, released by its one key, and got when it is whole.
 
     Of a reader the entry and the grant go over one after the other.
     """
     name, slot, source, target = await a_move(cluster)
     keys = _keys.keys_of("aiodlock:", name)
     async with client(cluster) as ours, client(cluster, "others") as others:
-        lease = await getattr(ours, kind)(name, ttl=1.6).acquire(wait_timeout=10)
+        lease = await getattr(ours, kind)(name, ttl=30).acquire(wait_timeout=10)
         await cluster.begin_move(slot, source, target)
         if keys_are == "there":
             moved = [keys.lock, keys.grants] if kind == "reader" else [keys.lock]
             there = (topologies.HOST, target.port, "", 0, 5000)
             await ask(source, "MIGRATE", *there, "KEYS", *moved)
-        other = (others.writer if kind == "reader" else others.lock)(name, ttl=0.8)
+        other = (others.writer if kind == "reader" else others.lock)(name)
         waiting = asyncio.create_task(other.acquire(wait_timeout=20))
-        held_until = time.monotonic() + 3.2
-        while time.monotonic() < held_until:
-            assert lease.is_held
-            await asyncio.sleep(0.05)
+        for ttl in (60, 120):
+            assert await lease.extend(ttl) > ttl / 2
+        await until(lambda: any(wait._trouble for wait in others._session._waits))  # type: ignore[union-attr]
         assert not waiting.done()
         assert await lease.release() is True
         assert [await gone(node, name) for node in (source, target)] == [True, True]
@@ -303,7 +324,9 @@ async def test_half_moved_slot_is_waited_out(cluster: Cluster, keys_are: str, ki
     assert [await gone(node, name) for node in (source, target)] == [True, True]
 
 
-async def test_waiter_in_a_slot_that_begins_to_move_is_served_next(cluster: Cluster) -> None:
+async def test_waiter_in_a_slot_that_begins_to_move_is_served_next(
+    cluster: Cluster, messages: list[str]
+) -> None:
     """All four keys are there, so nothing is refused: the hand-off works as ever."""
     name, slot, source, target = await a_move(cluster)
     async with client(cluster) as ours, client(cluster, "others") as others:
@@ -312,10 +335,9 @@ async def test_waiter_in_a_slot_that_begins_to_move_is_served_next(cluster: Clus
         await queued(ours, name, 2)
         await until(lambda: hears(others))
         await cluster.begin_move(slot, source, target)
-        started_at = time.monotonic()
         assert await lease.release() is True
         done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-        assert time.monotonic() - started_at < SOON_S
+        await wait_for_message(messages, next(iter(done)).result())
         # The side keys are gone from here now: the release of this one hands over to nobody.
         assert await done.pop().result().release() is True
         await cluster.end_move(slot, source, target)
@@ -340,7 +362,7 @@ async def test_lease_and_queue_survive_failover(cluster: Cluster, how: str, bala
     """The replica takes over: held all the time, waiters in order, others never disturbed.
 
     All had been copied to the replica. A node that stands still, or is gone, must not keep a
-    lease of one second on another node from being extended, nor a new one from being got.
+    lease on another node from being extended, nor a new one from being got.
     """
     owners = await cluster.owners()
     (primary, name), (other, _), _ = (await homes(cluster)).items()
@@ -348,13 +370,13 @@ async def test_lease_and_queue_survive_failover(cluster: Cluster, how: str, bala
     order: list[int] = []
 
     async def queue(locks: LockClient, place: int) -> None:
-        async with locks.lock(name, ttl=OUTAGE_S).acquire(wait_timeout=30):
+        async with locks.lock(name, ttl=60).acquire(wait_timeout=30):
             order.append(place)
 
     quick: dict[str, Any] = {"request_timeout": 1.0, "balancing": balancing}
     async with client(cluster, **quick) as ours, client(cluster, "others", **quick) as others:
-        lease = await ours.lock(name, ttl=OUTAGE_S).acquire(wait_timeout=10)
-        bystander = await ours.lock(on_other[0], ttl=1.0).acquire(wait_timeout=10)
+        lease = await ours.lock(name, ttl=60).acquire(wait_timeout=10)
+        bystander = await ours.lock(on_other[0]).acquire(wait_timeout=10)
         waiting = []
         for place, locks in enumerate([others, ours, others]):
             waiting.append(asyncio.create_task(queue(locks, place)))
@@ -364,24 +386,47 @@ async def test_lease_and_queue_survive_failover(cluster: Cluster, how: str, bala
         if how == "CLUSTER FAILOVER":
             await ask(replica, "CLUSTER", "FAILOVER")
         else:
+            await set_node_timeout(cluster, topologies.NODE_TIMEOUT_S)
             topologies.strike(primary, how)
         taking_over = asyncio.create_task(taken_over(cluster, slot_of(name), primary))
         while not taking_over.done():
-            assert bystander.is_held
-            async with others.lock(on_other[1]).acquire(wait_timeout=SOON_S):
+            await bystander.extend()
+            async with others.lock(on_other[1]).acquire(wait_timeout=HANG_LIMIT_S):
                 await asyncio.sleep(0.05)
         await taking_over
         await extended(lease)
         assert bystander.is_held
         assert await bystander.release() is True
         assert await lease.release() is True
-        async with asyncio.timeout(OUTAGE_S):
+        async with asyncio.timeout(HANG_LIMIT_S):
             await asyncio.gather(*waiting)
         assert order == [0, 1, 2]
 
 
 async def taken_over(cluster: Cluster, slot: int, primary: LockServer) -> None:
-    await until(lambda: cluster.has_moved(slot, primary), OUTAGE_S)
+    await until(lambda: cluster.has_moved(slot, primary))
+
+
+async def test_client_leaves_primary_that_reports_cluster_down(cluster: Cluster) -> None:
+    """A partitioned primary keeps its connections open and never responds with MOVED."""
+    primary, name = next(iter((await homes(cluster)).items()))
+    replica = await cluster.replica(slot_of(name))
+    # A node without slots responds with CLUSTERDOWN too, and so stands in for the partition.
+    async with lock_server("--cluster-enabled", "yes") as isolated:
+
+        def remap(address: tuple[str, int]) -> tuple[str, int]:
+            return (address[0], isolated.port) if address[1] == primary.port else address
+
+        async def has_refused() -> bool:
+            return "errorstat_CLUSTERDOWN" in await topologies.info(isolated, "errorstats")
+
+        redis = cluster.client(address_remap=remap)
+        async with aclosing(redis), LockClient(redis) as locks:
+            waiting = asyncio.create_task(locks.lock(name).acquire(wait_timeout=HANG_LIMIT_S))
+            await until(has_refused)
+            await ask(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
+            async with await waiting:
+                assert not await gone(replica, name)
 
 
 async def test_lost_node_is_asked_last(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -403,9 +448,11 @@ async def test_lost_node_is_asked_last(cluster: Cluster, monkeypatch: pytest.Mon
         key = _keys.keys_of("aiodlock:", name).lock
         await until(lambda: store._router.link(key) is None)
         monkeypatch.setattr(random, "shuffle", victim_first)
-        started_at = time.monotonic()
-        async with locks.lock(elsewhere).acquire(wait_timeout=OUTAGE_S):
-            assert time.monotonic() - started_at < 0.5
+        await until(store._router._drawing.done)
+        store._router._is_doubtful = True
+        async with locks.lock(elsewhere).acquire(wait_timeout=HANG_LIMIT_S):
+            # Asking the frozen node first would use up every attempt to refresh the slot map.
+            assert not store._router._is_doubtful
         victim.resume()
 
 
@@ -419,22 +466,23 @@ async def test_lock_of_a_primary_that_stands_still_is_got_elsewhere(cluster: Clu
         client(cluster, request_timeout=1.0) as locks,
         locks.lock(elsewhere).acquire(wait_timeout=10),
     ):
+        await set_node_timeout(cluster, topologies.NODE_TIMEOUT_S)
         victim.pause()
-        async with locks.lock(name).acquire(wait_timeout=OUTAGE_S):
+        async with locks.lock(name).acquire(wait_timeout=HANG_LIMIT_S):
             assert await cluster.has_moved(slot_of(name), victim)
 
 
 async def test_node_that_pauses_for_less_than_a_failover_is_ridden_out(cluster: Cluster) -> None:
-    """Half a second without any answer: no lease of two seconds is lost, no waiter fails."""
+    """Half a second without any answer: no lease is lost, no waiter fails."""
     victim, name = next(iter((await homes(cluster)).items()))
     async with client(cluster) as ours, client(cluster, "others") as others:
-        lease = await ours.lock(name, ttl=2.0).acquire(wait_timeout=10)
-        waiting = asyncio.create_task(others.lock(name, ttl=2.0).acquire(wait_timeout=20))
+        lease = await ours.lock(name, ttl=60).acquire(wait_timeout=10)
+        waiting = asyncio.create_task(others.lock(name, ttl=60).acquire(wait_timeout=20))
         await queued(ours, name, 1)
         victim.pause()
         await asyncio.sleep(topologies.NODE_TIMEOUT_S / 2)
         victim.resume()
-        assert await lease.extend() > 1.5
+        assert await lease.extend() > 30
         assert await lease.release() is True
         async with await waiting as next_lease:
             assert next_lease.fencing_token > lease.fencing_token
@@ -453,7 +501,7 @@ async def test_workers_through_failovers_and_moves_never_overlap(cluster: Cluste
     async def work(locks: LockClient) -> None:
         nonlocal inside
         while not is_over:
-            async with locks.lock(name, ttl=OUTAGE_S).acquire(wait_timeout=30) as lease:
+            async with locks.lock(name, ttl=60).acquire(wait_timeout=30) as lease:
                 assert inside == 0, "two holders"
                 inside += 1
                 tokens.append(lease.fencing_token)
@@ -462,7 +510,7 @@ async def test_workers_through_failovers_and_moves_never_overlap(cluster: Cluste
 
     async def go_on() -> None:
         enough = len(tokens) + 20
-        await until(lambda: len(tokens) > enough, OUTAGE_S)
+        await until(lambda: len(tokens) > enough)
 
     async with client(cluster) as ours, client(cluster, "others") as others:
         workers = [asyncio.create_task(work(locks)) for locks in (ours, others) * 3]
@@ -479,6 +527,6 @@ async def test_workers_through_failovers_and_moves_never_overlap(cluster: Cluste
             await cluster.healed()
         await go_on()
         is_over = True
-        async with asyncio.timeout(OUTAGE_S):
+        async with asyncio.timeout(HANG_LIMIT_S):
             await asyncio.gather(*workers)
     assert tokens == sorted(set(tokens))

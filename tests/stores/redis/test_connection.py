@@ -23,7 +23,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError, ResponseError
 
 import aiodlock
-from aiodlock import Lease, LockClient, NotAllowedError, ServerUnreachable
+from aiodlock import Backoff, Lease, LockClient, NotAllowedError, ServerUnreachable
 from aiodlock.testing import LockServer, lock_server
 from tests import topologies, wire
 from tests.conftest import MakeClient
@@ -33,11 +33,7 @@ from tests.private import _mux, pack
 from tests.proxy import ChaosProxy
 from tests.until import until
 from tests.versions import SINCE_8
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
-
-SLACK_S = 0.25
-"""What a loaded machine may add to a bound of the contract."""
+from tests.virtual.timing import approx_s
 
 
 async def warm(locks: LockClient) -> None:
@@ -77,6 +73,7 @@ async def connected(redis: Redis, name: str, n: int) -> bool:
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.realtime
 async def test_link_has_a_reader_task_only_where_the_connection_is_tapped(
     server: LockServer, protocol: int
 ) -> None:
@@ -92,6 +89,7 @@ async def test_link_has_a_reader_task_only_where_the_connection_is_tapped(
         assert await has_reader(tapped)
 
 
+@pytest.mark.realtime
 async def test_link_callers_of_one_tick_are_few_writes(server: LockServer, redis: Redis) -> None:
     """The first of a hundred leaves at once, the others by the batch, so that the server begins."""
 
@@ -111,6 +109,7 @@ async def test_link_callers_of_one_tick_are_few_writes(server: LockServer, redis
         assert len(tap.writes) - before == 2 * writes
 
 
+@pytest.mark.realtime
 async def test_link_gives_each_caller_its_own_reply(locks: LockClient, redis: Redis) -> None:
     leases = await acquired(locks, 200)
     assert await stand(redis, *leases)
@@ -125,9 +124,9 @@ async def test_link_cancelled_callers_leave_the_others_their_own_replies(
     async with make_client(proxy.url) as locks:
         await warm(locks)
         before = proxy.connections
-        proxy.delay_replies(0.1, wire.sha("acquire"))
+        delay = proxy.delay_replies(0.1, wire.sha("acquire"))
         tasks = [asyncio.create_task(locks.lock(f"own {i}").acquire()) for i in range(60)]
-        await until(lambda: proxy.requests["EVALSHA"] >= 60)
+        await until(lambda: delay.hits == 60)
         for task in tasks[::2]:
             task.cancel()
         results = await asyncio.gather(*tasks, return_exceptions=True)
@@ -183,8 +182,8 @@ async def test_client_on_the_slow_path_has_three_connections(
 # Deadlines, and when the connection is given up.
 
 
-async def wait_in_vain(locks: LockClient, wait_timeout: float, within_s: float = SLACK_S) -> None:
-    """Acquiring gives up when its time is over, and not much later."""
+async def wait_in_vain(locks: LockClient, wait_timeout: float, within_s: float = 0.006) -> None:
+    """Acquiring gives up after its timeout, a last try of 0.1 s, and *within_s* for timers."""
     with wire.Watch() as watch, pytest.raises(ServerUnreachable):
         await locks.lock(f"in vain {wait_timeout}").acquire(wait_timeout=wait_timeout)
     assert wait_timeout <= watch.s < wait_timeout + 0.1 + within_s
@@ -210,7 +209,7 @@ async def test_link_silent_for_request_timeout_is_given_up(
         task = asyncio.create_task(locks.lock("a").acquire(wait_timeout=5))
         with wire.Watch() as watch:
             await until(lambda: proxy.connections > before)
-        assert 0.3 < watch.s < 0.4 + SLACK_S
+        assert 0.4 <= watch.s <= 0.4 + Backoff().initial + 0.003  # The waiter pauses once.
         lease = await task
         assert await stand(redis, lease)
         await until(lambda: proxy.open_connections <= 2)  # An inbox is there if it is needed.
@@ -269,7 +268,7 @@ async def test_wait_ends_in_a_loop_that_stalls(make_client: MakeClient, proxy: C
         stalling = asyncio.create_task(stall())
         try:
             async with asyncio.timeout(4):
-                await wait_in_vain(locks, 0.3, 6 * 0.13 + SLACK_S)
+                await wait_in_vain(locks, 0.3, 7 * 0.13)
         finally:
             stalling.cancel()
             proxy.heal()
@@ -342,6 +341,7 @@ async def test_link_killed_while_idle_is_replaced_unnoticed(
         assert await lease.release()
 
 
+@pytest.mark.realtime
 async def test_lock_stands_in_the_database_of_the_clients_options(
     server: LockServer, redis: Redis
 ) -> None:
@@ -376,7 +376,7 @@ async def test_server_may_restart(server: LockServer, locks: LockClient, redis: 
     server.restart()
     with wire.Watch() as watch:
         leases = await acquired(locks, 20)
-    assert watch.s < 1 + SLACK_S
+    assert watch.s <= Backoff().initial + 0.003
     assert await stand(redis, *leases)
     assert await released(leases) == [True] * 20
 
@@ -479,12 +479,28 @@ async def a_busy_script(redis: Redis) -> AsyncIterator[None]:
             assert isinstance(running.exception(), ResponseError)
 
 
-async def is_told(locks: LockClient, wait_timeout: float, words: str) -> bool:
-    """Whether the error of an acquisition in vain says what the server said."""
+@pytest.mark.parametrize("wait_timeout", [0.0, 0.25])
+@pytest.mark.parametrize("is_new", [False, True], ids=["connected client", "new client"])
+@pytest.mark.parametrize("code", ["READONLY", "OOM", "MISCONF", "BUSY", "LOADING"])
+async def test_temporary_server_error_is_the_cause_of_a_failed_wait(
+    make_client: MakeClient, server: Any, code: str, is_new: bool, wait_timeout: float
+) -> None:
+    """A new client reports it too, although its permission check outlasts the wait."""
+    locks = make_client(request_timeout=1.0 if is_new else 0.3)
+    if not is_new:
+        await warm(locks)
+    server.script_error = f"{code} try again later"
     with pytest.raises(ServerUnreachable) as caught:
         await locks.lock("b").acquire(wait_timeout=wait_timeout)
-    cause = caught.value.__cause__
-    return isinstance(cause, RedisError) and words in str(cause)
+    assert isinstance(caught.value.__cause__, RedisError)
+    assert "try again later" in str(caught.value.__cause__)
+    server.script_error = None
+
+
+def was_refused(locks: LockClient, words: str) -> bool:
+    """Return whether a waiter's last request failed with a server error that contains *words*."""
+    assert locks._session is not None
+    return any(words in str(wait._trouble) for wait in locks._session._waits)
 
 
 @pytest.mark.parametrize(
@@ -496,29 +512,21 @@ async def is_told(locks: LockClient, wait_timeout: float, words: str) -> bool:
         pytest.param(a_busy_script, "BUSY", id="BUSY"),
     ],
 )
+@pytest.mark.realtime
 async def test_server_that_cannot_now_is_ridden_out(
     trouble: Callable[[Redis], AbstractAsyncContextManager[None]], words: str
 ) -> None:
-    """Who may wait gets the lock afterwards, who may not gets the cause, a lease is kept."""
-
-    async def newcomer_is_told() -> bool:
-        """Also where the wait ends before it has given up asking what it may do."""
-        async with LockClient.from_url(server.url, request_timeout=1.0) as newcomer:
-            return await is_told(newcomer, 0.25, words)
-
+    """A waiter gets the lock afterwards, and a held lease is kept."""
     with lock_server() as server:
         async with (
             Redis.from_url(server.url, decode_responses=True) as redis,
-            LockClient.from_url(server.url, request_timeout=0.3) as locks,
+            LockClient.from_url(server.url, request_timeout=30) as locks,
         ):
             await warm(locks)
-            lease = await locks.lock("kept", ttl=20).acquire()
+            lease = await locks.lock("kept", ttl=60).acquire()
             async with trouble(redis):
                 waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=30))
-                for wait_timeout in (0.0, 0.25):
-                    # On a loaded machine a try may end before the server has said why.
-                    await until(lambda wait=wait_timeout: is_told(locks, wait, words))  # type: ignore[misc]
-                await until(newcomer_is_told, 15)
+                await until(lambda: was_refused(locks, words))
                 assert not waiting.done()
             granted = await waiting
             assert lease.is_held
@@ -556,19 +564,20 @@ async def test_server_that_refuses_each_connection_gets_20_a_second_at_most(refu
             await released(leases)
 
 
+@pytest.mark.realtime
 async def test_server_that_loads_is_ridden_out(tmp_path: Path) -> None:
-    """LOADING: it is up, and reads its snapshot for some time."""
+    """LOADING: it is up, and reads its snapshot slowly until the test speeds it up."""
 
     async def loads() -> bool:
         with suppress(RedisConnectionError):  # the old connection is noticed to be dead once
             return bool((await redis.info("persistence"))["loading"])
         return False
 
-    slow = ("--key-load-delay", "500", "--loading-process-events-interval-bytes", "1024")
+    slow = ("--key-load-delay", "20000", "--loading-process-events-interval-bytes", "1024")
     with lock_server("--dir", str(tmp_path), "--rdbcompression", "no", *slow) as server:
         async with (
             Redis.from_url(server.url, decode_responses=True) as redis,
-            LockClient.from_url(server.url, request_timeout=0.3) as locks,
+            LockClient.from_url(server.url, request_timeout=30) as locks,
         ):
             # Large enough that the server looks up from each, to say that it is loading.
             await redis.eval("for i = 1, 2000 do redis.call('SET', i, string.rep('x', 500)) end", 0)
@@ -576,22 +585,24 @@ async def test_server_that_loads_is_ridden_out(tmp_path: Path) -> None:
             await redis.save()
             server.restart()
             await until(loads)
-            await until(lambda: is_told(locks, 0.0, "loading"))
-            assert await loads()
-            async with locks.lock("a").acquire(wait_timeout=10):
+            waiting = asyncio.create_task(locks.lock("a").acquire())
+            await until(lambda: was_refused(locks, "loading"))
+            await redis.config_set("key-load-delay", 0)
+            async with await waiting:
                 assert not await loads()
 
 
 # Who may not.
 
 
-async def test_wrong_password_is_told_at_once(server: LockServer) -> None:
+@pytest.mark.realtime
+async def test_wrong_password_is_told_at_once(proxy: ChaosProxy) -> None:
     """Also where redis-py would try ten times more, as a `Redis(host=...)` does by default."""
-    client = Redis(port=server.port, username="nobody", password="wrong")
-    async with client, LockClient(client) as locks:
-        with wire.Watch() as watch, pytest.raises(NotAllowedError):
+    client = Redis(port=proxy.port, username="nobody", password="wrong")
+    async with client, LockClient(client, request_timeout=120) as locks:
+        with pytest.raises(NotAllowedError):
             await locks.lock("a").acquire()
-        assert watch.s < 1  # redis-py: 3 to 5 s
+        assert proxy.connections == 1
 
 
 @pytest.mark.parametrize(
@@ -603,15 +614,17 @@ async def test_wrong_password_is_told_at_once(server: LockServer) -> None:
         (("--rename-command", "HELLO", ""), "?protocol=3", "the option protocol=2 helps"),
     ],
 )
+@pytest.mark.realtime
 async def test_login_is_told_what_it_lacks(option: tuple[str, ...], query: str, need: str) -> None:
     """At once: waiting is no use."""
     with lock_server(*option) as server:
         async with LockClient.from_url(f"{server.url}{query}") as locks:
             with pytest.raises(NotAllowedError, match=need):
-                await locks.lock("a").acquire(wait_timeout=20)
+                await locks.lock("a").acquire()
 
 
 @pytest.mark.parametrize("rule", ["-evalsha", "-zadd"])
+@pytest.mark.realtime
 async def test_user_who_may_not_is_told_about_the_lock_it_asked_for(
     server: LockServer, redis: Redis, rule: str
 ) -> None:
@@ -622,7 +635,7 @@ async def test_user_who_may_not_is_told_about_the_lock_it_asked_for(
     ):
         names = [f"a{i}" for i in range(5)]
         results = await asyncio.gather(
-            *(locks.lock(name).acquire(wait_timeout=1) for name in names), return_exceptions=True
+            *(locks.lock(name).acquire() for name in names), return_exceptions=True
         )
         assert [type(result) for result in results] == [NotAllowedError] * 5
         assert [getattr(result, "name", None) for result in results] == names
@@ -655,7 +668,7 @@ def returning(reply: str) -> bytes:
 
 
 @asynccontextmanager
-async def garbled(server: LockServer) -> AsyncIterator[tuple[str, list[bytes]]]:
+async def garbled(server: LockServer | ChaosProxy) -> AsyncIterator[tuple[str, list[bytes]]]:
     """A way to *server* on which the last of the list is asked in place of the next request."""
     instead: list[bytes] = []
 
@@ -673,13 +686,13 @@ async def garbled(server: LockServer) -> AsyncIterator[tuple[str, list[bytes]]]:
             ways.create_task(pass_on(reader, to_server[1], instead))
             ways.create_task(pass_on(to_server[0], writer, []))
 
-    async with await asyncio.start_server(relay, "127.0.0.1", 0) as listening:
+    with contextlib.closing(await asyncio.start_server(relay, "127.0.0.1", 0)) as listening:
         port = listening.sockets[0].getsockname()[1]
         yield f"redis://127.0.0.1:{port}", instead
 
 
 async def test_credentials_that_the_server_dropped_are_given_again(
-    server: LockServer, redis: Redis, make_client: MakeClient
+    proxy: ChaosProxy, make_client: MakeClient
 ) -> None:
     """NOAUTH on a connection that was logged in: a new one is, and nobody notices."""
 
@@ -687,16 +700,16 @@ async def test_credentials_that_the_server_dropped_are_given_again(
         async with locks.lock("a"):
             return True
 
-    async with garbled(server) as (url, instead), make_client(url) as locks:
+    async with garbled(proxy) as (url, instead), make_client(url) as locks:
         refusal = returning("redis.error_reply('NOAUTH Authentication required.')")
         await warm(locks)
         lease = await locks.lock("kept", ttl=1.2).acquire()
-        before = await wire.received(redis)
+        before = proxy.connections
         instead.append(refusal)
         await until(lambda: not instead)  # the watchdog is the first to meet it
         await asyncio.sleep(0.3)
         assert lease.state == "held"
-        assert await wire.received(redis) > before
+        assert proxy.connections > before
         for call in (lease.extend, locks.lock("a").inspect, use, lease.release):
             assert not (await locks.lock("b").inspect()).held  # it is connected again
             instead.append(refusal)
@@ -733,6 +746,7 @@ async def test_reply_of_another_shape_is_no_answer(
         await locks.aclose()
 
 
+@pytest.mark.realtime
 async def test_connection_with_an_error_left_of_its_login_is_not_used(
     server: LockServer, redis: Redis
 ) -> None:
@@ -893,12 +907,12 @@ def test_url_that_is_wrong_is_refused_where_the_client_is_made(url: str, door: s
     assert "percent-encoded" in str(refused.value)
 
 
-def test_pool_of_one_connection_is_refused(server: LockServer) -> None:
+def test_pool_of_one_connection_is_refused() -> None:
     """At construction: a request and a subscription cannot share it."""
     with pytest.raises(ValueError, match="at least 2 connections"):
-        LockClient(Redis(port=server.port, max_connections=1))
+        LockClient(Redis(max_connections=1))
     with pytest.raises(ValueError, match="at least 2 connections"):
-        LockClient.from_url(f"{server.url}?max_connections=1")
+        LockClient.from_url("redis://localhost?max_connections=1")
 
 
 async def test_pool_of_two_connections_is_enough(
@@ -916,7 +930,7 @@ async def test_pool_of_two_connections_is_enough(
         with wire.Watch() as watch:
             await theirs.release()
             lease = await waiting
-        assert watch.s < SLACK_S
+        assert watch.s == approx_s(0)
         proxy.kill_connections()
         assert await lease.extend() > 0
         silent = wire.stall(proxy, "extend")
@@ -948,7 +962,7 @@ async def test_pool_without_room_for_the_inbox_means_polling_with_one_warning(
                 await theirs.release()
                 with wire.Watch() as watch:
                     assert await (await waiting).release()
-                assert watch.s < 1 + SLACK_S  # as with `retry=Backoff()`
+                assert watch.s <= Backoff().maximum  # as with `retry=Backoff()`
                 await until(lambda: not subscribes())  # it tries only while somebody waits
             assert not hears(locks)
             assert len(wire.warnings_of(caplog)) == 1, wire.warnings_of(caplog)
@@ -971,7 +985,7 @@ async def test_blocking_pool_is_not_waited_for(make_client: MakeClient, server: 
         await theirs.release()
         with wire.Watch() as watch:
             assert await (await waiting).release()
-        assert watch.s < 1 + SLACK_S  # as with `retry=Backoff()`
+        assert watch.s <= Backoff().maximum  # as with `retry=Backoff()`
         ping: Any = client.ping()
         pinging = asyncio.create_task(ping)
         await asyncio.sleep(0.05)
@@ -1025,7 +1039,7 @@ async def test_client_however_it_decodes_locks_the_same(
         with wire.Watch() as watch:
             await theirs.release()
             lease = await waiting
-        assert watch.s < SLACK_S  # by message: the next poll is 2 s away
+        assert watch.s == approx_s(0)  # by message: the next poll is 2 s away
         info = await locks.lock(name).inspect()
         assert info.holder is not None
         assert (info.holder[:4], info.fencing_token) == ("one:", lease.fencing_token)
@@ -1039,10 +1053,11 @@ async def test_client_however_it_decodes_locks_the_same(
 
 
 async def test_case_031_053_body_that_uses_up_the_pool_keeps_its_lock_before_fifty_waiters(
-    server: LockServer,
+    proxy: ChaosProxy,
 ) -> None:
     """Commands, extensions, release and hand-offs go on, all over one pool of the user's."""
-    pool = BlockingConnectionPool.from_url(server.url, max_connections=5, timeout=20)
+    proxy.delay_replies(0.05, b"INCR")
+    pool = BlockingConnectionPool.from_url(proxy.url, max_connections=5, timeout=20)
     async with Redis.from_pool(pool) as shared, LockClient(shared) as locks:
         lock = locks.lock("n", ttl=0.4)
         order: list[int] = []
@@ -1087,6 +1102,8 @@ def private_names(source: str) -> list[str]:
     for node in ast.walk(ast.parse(source)):
         match node:
             case ast.Attribute(value=ast.Name(id="self" | "cls")) | ast.Attribute(attr="_replace"):
+                continue
+            case ast.Attribute(value=ast.Call(func=ast.Name(id="super"))):
                 continue
             case ast.Attribute(attr=name) if name.startswith("_") and not name.startswith("__"):
                 found.append(name)

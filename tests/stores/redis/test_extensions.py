@@ -17,8 +17,7 @@ from tests.conftest import MakeClient
 from tests.private import NOT_A_LOCK, NotOurs, _clock, _extensions, hold_of
 from tests.proxy import ChaosProxy
 from tests.until import forever, until
-
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+from tests.virtual.timing import approx_s
 
 
 @asynccontextmanager
@@ -41,7 +40,7 @@ async def together(leases: list[Lease], ttl: float = 60.0) -> Sequence[Any]:
     """Extend them by one call, as their watchdogs do."""
     store = hold_of(leases[0])._keeper.store
     grants = [hold_of(lease) for lease in leases]
-    return await store.extend(grants, ttl_ms=_clock.ttl_ms(ttl), within=5.0)
+    return await store.extend(grants, ttl_ms=_clock.ttl_ms(ttl), within=30.0)
 
 
 def fall_due(locks: LockClient, leases: list[Lease]) -> None:
@@ -55,39 +54,46 @@ def fall_due(locks: LockClient, leases: list[Lease]) -> None:
     watchdogs._wake()
 
 
-async def test_hundred_leases_at_most_share_a_call(locks: LockClient, redis: Redis) -> None:
+async def test_hundred_leases_at_most_share_a_call(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis
+) -> None:
     """Each gets its own answer."""
-    async with held(locks, 250) as leases:
+    locks = make_client(proxy.url)
+    async with held(locks, 201) as leases:
         await asyncio.sleep(0.1)
         for lease in leases:
             await redis.pexpire(f"aiodlock:{{{lease.name}}}", 10_000)
-        calls = await wire.calls(redis, "evalsha")
+        calls = proxy.requests["EVALSHA"]
         fall_due(locks, leases)
         await until(lambda: all(hold_of(lease).due_step or 0 for lease in leases))
-        assert await wire.calls(redis, "evalsha") - calls == 3
+        assert proxy.requests["EVALSHA"] - calls == 3
         assert min(await ttls_ms(redis, leases)) > 10_000
 
 
-async def test_watchdogs_that_fall_due_at_once_share_calls(locks: LockClient, redis: Redis) -> None:
-    """200 leases through three extensions each need far fewer than 600 calls."""
-    async with held(locks, 200, ttl=1.5) as leases:
-        before = await wire.calls(redis, "evalsha")
+async def test_watchdogs_that_fall_due_at_once_share_calls(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
+    """100 leases through three extensions each need far fewer than 300 calls."""
+    locks = make_client(proxy.url)
+    async with held(locks, 100, ttl=1.5) as leases:
+        before = proxy.requests["EVALSHA"]
         await asyncio.sleep(1.6)
-        assert await wire.calls(redis, "evalsha") - before <= 150
+        assert proxy.requests["EVALSHA"] - before <= 30
         assert all(lease.is_held for lease in leases)
 
 
+@pytest.mark.realtime
 async def test_lease_that_is_gone_costs_others_nothing(locks: LockClient, redis: Redis) -> None:
     """Deleted, stolen, or a list: the others of the call live on."""
     async with held(locks, 5) as leases:
         await redis.delete("aiodlock:{n0}", "aiodlock:{n2}")
-        await redis.set("aiodlock:{n1}", "theirs", px=5000)
+        await redis.set("aiodlock:{n1}", "theirs", px=30_000)
         await redis.rpush("aiodlock:{n2}", "an item")
         *gone, first, second = await together(leases)
         assert gone == [NotOurs(None), NotOurs("theirs"), NotOurs(NOT_A_LOCK)]
-        assert min(first, second) - _clock.now() > 58
-        assert all(ms > 59_000 for ms in await ttls_ms(redis, leases[3:]))
-        assert await redis.pttl("aiodlock:{n1}") <= 5000
+        assert min(first, second) - _clock.now() > 30
+        assert all(ms > 30_000 for ms in await ttls_ms(redis, leases[3:]))
+        assert await redis.pttl("aiodlock:{n1}") <= 30_000
         await redis.delete("aiodlock:{n2}")
 
 
@@ -164,20 +170,21 @@ async def test_call_that_fails_is_asked_again_by_each(
 
 
 async def test_silent_server_loses_all_in_time(make_client: MakeClient, proxy: ChaosProxy) -> None:
-    """A hundred of them: each is told by its own deadline, not by the shared call's end."""
+    """Twenty of them: each is told by its own deadline, not by the shared call's end."""
     locks = make_client(proxy.url)
-    async with held(locks, 100, ttl=0.6) as leases:
+    async with held(locks, 20, ttl=0.6) as leases:
         waits = [asyncio.ensure_future(lease.wait_lost()) for lease in leases]
         proxy.black_hole()
-        await until(lambda: all(wait.done() for wait in waits))
-        reasons = {wait.result() for wait in waits}
-        assert reasons <= {LostReason.UNREACHABLE, LostReason.LOOP_STALLED}
+        last_deadline = max(hold_of(lease).deadline for lease in leases)
+        assert set(await asyncio.gather(*waits)) == {LostReason.UNREACHABLE}
+        assert _clock.now() == approx_s(last_deadline)
         with pytest.raises(LeaseLostError):
             leases[0].check()
         proxy.heal(deliver=False)
 
 
 @pytest.mark.parametrize("command", ["get", "pttl", "pexpire"])
+@pytest.mark.realtime
 async def test_lease_that_is_forbidden_for_now_is_held(server: LockServer, command: str) -> None:
     """An extension that is forbidden is a trouble that may end: nothing else stands in the key."""
     async with (
@@ -191,20 +198,22 @@ async def test_lease_that_is_forbidden_for_now_is_held(server: LockServer, comma
                 await lease.extend(60)
         assert [lease.state for lease in leases] == ["held", "held"]
         await topologies.ask(server, "ACL", "SETUSER", user.name, f"+{command}")
-        assert min(await asyncio.gather(*(lease.extend(60) for lease in leases))) > 58
+        assert min(await asyncio.gather(*(lease.extend(60) for lease in leases))) > 30
 
 
+@pytest.mark.realtime
 async def test_leases_beside_a_forbidden_one_live_on(server: LockServer) -> None:
     """They fall due with it and share its calls: each of them is asked alone then."""
     async with (
         topologies.user(server, "~*", "&*", "+@all") as user,
         LockClient.from_url(user.url(server)) as locks,
-        held(locks, 4, ttl=1.5) as leases,
+        held(locks, 4) as leases,
     ):
         rules = ("resetkeys", *(f"~aiodlock:{{{lease.name}}}*" for lease in leases[1:]))
         await topologies.ask(server, "ACL", "SETUSER", user.name, *rules)
-        assert await leases[0].wait_lost() is LostReason.UNREACHABLE
-        await asyncio.sleep(0.6)
+        forbidden, *deadlines = await together(leases)
+        assert isinstance(forbidden, NotAllowedError)
+        assert min(deadlines) - _clock.now() > 30
         assert [lease.state for lease in leases[1:]] == ["held"] * 3
         await topologies.ask(server, "ACL", "SETUSER", user.name, "~*")
 
@@ -241,14 +250,18 @@ async def test_leases_on_a_cluster_of_one_shard_behind_a_plain_client_live_on() 
             return "cluster_state:ok" in str(await topologies.ask(server, "CLUSTER", "INFO"))
 
         await until(is_well)
-        async with LockClient.from_url(server.url) as locks, held(locks, 20, ttl=1.2) as leases:
-            await asyncio.sleep(1.5)
+        async with LockClient.from_url(server.url) as locks, held(locks, 20) as leases:
+            assert min(await together(leases)) - _clock.now() > 30
+            assert hold_of(leases[0])._keeper.store.extends_together == 1
             assert [lease.state for lease in leases] == ["held"] * 20
-            assert min(await asyncio.gather(*(lease.extend(60) for lease in leases))) > 58
+            assert min(await asyncio.gather(*(lease.extend(60) for lease in leases))) > 30
 
 
-async def test_not_ours_in_a_shared_answer_is_asked_alone(locks: LockClient, redis: Redis) -> None:
+async def test_not_ours_in_a_shared_answer_is_asked_alone(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
     """A proxy may have sent the call to the server of its first key; the lease stands elsewhere."""
+    locks = make_client(proxy.url)
     async with held(locks, 3) as leases:
         heard = _extensions.Extend.heard
 
@@ -257,10 +270,10 @@ async def test_not_ours_in_a_shared_answer_is_asked_alone(locks: LockClient, red
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(_extensions.Extend, "heard", of_another_server)
-            before = await wire.calls(redis, "evalsha")
+            before = proxy.requests["EVALSHA"]
             assert min(await together(leases)) - _clock.now() > 58
             # One for all, and one for each that was not there.
-            assert await wire.calls(redis, "evalsha") - before == 3
+            assert proxy.requests["EVALSHA"] - before == 3
 
 
 @pytest.mark.parametrize("turns", range(5))

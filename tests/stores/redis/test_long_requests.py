@@ -11,7 +11,7 @@ from redis.asyncio import Redis
 from aiodlock import LockClient
 from aiodlock.testing import lock_server
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+pytestmark = pytest.mark.realtime
 
 
 @pytest.mark.parametrize(("policy", "stays"), [("volatile-lru", False), ("noeviction", True)])
@@ -19,7 +19,7 @@ async def test_long_request_takes_a_lock_only_by_eviction(policy: str, stays: bo
     async with (
         lock_server("--maxmemory", "8mb", "--maxmemory-policy", policy) as server,
         Redis.from_url(server.url) as redis,
-        LockClient(redis) as locks,
+        LockClient(redis, request_timeout=30) as locks,
     ):
         await redis.acl_setuser("other", enabled=True, nopass=True)
         lease = await locks.lock("n").acquire()

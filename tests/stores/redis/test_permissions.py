@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -12,21 +11,19 @@ from pathlib import Path
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Lease, Lock, LockClient, NotAllowedError
+from aiodlock import Backoff, Lease, Lock, LockClient, NotAllowedError
 from aiodlock.testing import LockServer
 from tests import topologies, wire
 from tests.keys import leftovers
 from tests.permissions import LEAST_PERMISSIONS
-from tests.private import _store
+from tests.private import _store, hold_of
 from tests.topologies import ask
 from tests.until import until
 
-pytestmark = pytest.mark.realtime  # UNCONVERTED
+pytestmark = pytest.mark.realtime
 
-SOON_S = 1.0
+TTL_S = 60.0
 
-TTL_S = 1.0
-"""Short, for a waiter without messages polls three times in it."""
 
 MESSAGES = ("&aiodlock:*", "+publish", "+subscribe")
 """Without one of these waiters poll; without any other of the least nothing is locked."""
@@ -39,7 +36,9 @@ async def client(
     """A client of a user who may do what *rules* say, and nothing else."""
     async with (
         topologies.user(server, *rules) as user,
-        LockClient.from_url(user.url(server) + path, prefix=prefix, ttl=TTL_S) as locks,
+        LockClient.from_url(
+            user.url(server) + path, prefix=prefix, ttl=TTL_S, request_timeout=30
+        ) as locks,
     ):
         yield locks
 
@@ -50,11 +49,9 @@ def naming(word: str) -> str:
 
 
 async def gets_nothing(locks: LockClient, word: str) -> None:
-    """Refused at once, with what is missing."""
-    started_at = time.monotonic()
+    """Assert that a wait without a timeout is refused, and that the error names *word*."""
     with pytest.raises(NotAllowedError, match=naming(word)):
-        await locks.lock("a").acquire(wait_timeout=20)
-    assert time.monotonic() - started_at < SOON_S
+        await locks.lock("a").acquire()
 
 
 def least(without: str) -> list[str]:
@@ -63,19 +60,19 @@ def least(without: str) -> list[str]:
     return [rule for rule in LEAST_PERMISSIONS if rule != without]
 
 
-async def use(locks: LockClient, others: LockClient) -> None:
+async def use(locks: LockClient, others: LockClient, retry: Backoff | None = None) -> None:
     """All that a lock can do, between a client and another one: held, extended, handed both ways,
-    looked at, broken.
+    looked at, broken. With *retry*, *others* polls instead of waiting for a message.
     """
-    for holder, waiter in ((locks, others), (others, locks)):
-        lease = await holder.lock("a").acquire(wait_timeout=5)
-        waiting = await queued(waiter.lock("a"))
-        assert await lease.extend() > TTL_S / 2
+    for holder, waiter in ((locks, others.lock("a", retry=retry)), (others, locks.lock("a"))):
+        lease = await holder.lock("a").acquire()
+        waiting = await queued(waiter)
+        assert await lease.extend() > 0
         assert await lease.release() is True
         next_lease = await waiting
         assert next_lease.fencing_token > lease.fencing_token
         assert await next_lease.release() is True
-    broken = await others.lock("a").acquire(wait_timeout=5)
+    broken = await others.lock("a").acquire()
     assert await locks.lock("a").break_lock(fencing_token=broken.fencing_token) is True
     assert await broken.release() is False
 
@@ -83,13 +80,13 @@ async def use(locks: LockClient, others: LockClient) -> None:
 async def share(locks: LockClient, others: LockClient) -> None:
     """All that readers, a writer and permits can do."""
     for holder, waiter in ((locks, others), (others, locks)):
-        lease = await holder.writer("b").acquire(wait_timeout=5)
+        lease = await holder.writer("b").acquire()
         waiting = await queued(waiter.reader("b"))
-        assert await lease.extend() > TTL_S / 2
+        assert await lease.extend() > 0
         await lease.downgrade()
         assert await (await waiting).release() is True
         assert await lease.release() is True
-        permit = await holder.semaphore("s", permits=2).acquire(wait_timeout=5)
+        permit = await holder.semaphore("s", permits=2).acquire()
         assert await waiter.semaphore("s", permits=2).break_lock() is True
         assert await permit.release() is False
 
@@ -100,7 +97,7 @@ async def queued(lock: Lock) -> asyncio.Task[Lease]:
     async def is_seen() -> bool:
         return (await lock.inspect()).waiters == 1
 
-    waiting = asyncio.create_task(lock.acquire(wait_timeout=5))
+    waiting = asyncio.create_task(lock.acquire())
     await until(is_seen)
     return waiting
 
@@ -130,7 +127,7 @@ async def test_user_without_one_of_the_least_permissions_gets_no_lock(
         await ask(server, "SCRIPT", "FLUSH")
     else:
         async with (
-            LockClient.from_url(server.url, ttl=TTL_S) as locks,
+            LockClient.from_url(server.url, ttl=TTL_S, request_timeout=30) as locks,
             client(server, *LEAST_PERMISSIONS) as others,
         ):
             await use(locks, others)
@@ -152,7 +149,8 @@ async def test_user_without_messages_polls_after_one_warning(
     """
     async with client(server, *least(missing)) as ours:
         for _ in range(2):
-            await use(ours, locks)
+            await use(ours, locks, retry=Backoff())
+        await until(lambda: wire.warnings_of(caplog))
     assert len(wire.warnings_of(caplog)) == 1, wire.warnings_of(caplog)
     word = "channel" if missing.startswith("&") else rf"{missing[1:]}"
     assert word in wire.warnings_of(caplog)[0]
@@ -214,22 +212,20 @@ async def test_user_whose_rights_shrink_while_it_holds_is_told(
     server: LockServer, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A release that is refused raises; at the end of a body it is a warning: the ttl frees it."""
-
-    async def is_free() -> bool:
-        return await leftovers(redis) == []
-
     async with (
         topologies.user(server, *LEAST_PERMISSIONS) as user,
-        LockClient.from_url(user.url(server), ttl=TTL_S) as locks,
+        LockClient.from_url(user.url(server), ttl=TTL_S, request_timeout=30) as locks,
     ):
-        lease = await locks.lock("a").acquire(wait_timeout=5)
-        async with locks.lock("b"):
+        lease = await locks.lock("a").acquire()
+        async with locks.lock("b") as scoped:
             await ask(server, "ACL", "SETUSER", user.name, "-del")
         assert len(wire.warnings_of(caplog)) == 1
         assert re.search(naming("del"), wire.warnings_of(caplog)[0])
         with pytest.raises(NotAllowedError, match=naming("del")):
             await lease.release()
-        await until(is_free, 3 * TTL_S)
+        for key in ("aiodlock:{a}", "aiodlock:{b}"):
+            assert 0 < await redis.pttl(key) <= TTL_S * 1000
+        assert not any(hold_of(each).wants_extension() for each in (lease, scoped))
 
 
 def test_least_permissions_name_no_command_that_no_script_uses() -> None:

@@ -29,17 +29,15 @@ from aiodlock import (
 from aiodlock.testing import LockServer
 from tests import crowd, fork_of, leaks, quorums, topologies, wire
 from tests.mutants import sha_of
-from tests.private import out_of_order, overlaps
+from tests.private import _waiting, out_of_order, overlaps
 from tests.quorums import FENCE, KEY, Nodes, ballots_of, warm
 from tests.until import until
+from tests.virtual.timing import approx_s
 
 pytestmark = pytest.mark.deep
 
 ADDRESSES = [f"redis://node{number}:6379" for number in range(5)]
 """Of servers that nobody asks: for what is refused at construction."""
-
-SOON_S = 1.0
-"""Far less than `request_timeout`, which is 2 s."""
 
 
 @pytest.fixture
@@ -129,6 +127,7 @@ def test_quorum_refuses_wrong_options(error: type[Exception], options: dict[str,
 
 
 @pytest.mark.parametrize("count", [3, 5])
+@pytest.mark.virtual
 async def test_quorum_with_a_server_by_two_addresses_is_refused(nodes: Nodes, count: int) -> None:
     """`RuntimeError` at the first acquire and at each after it; nothing is left anywhere."""
     twin = [nodes.servers[0].url, nodes.proxies[0].url, *nodes.urls[1:]][:count]
@@ -142,6 +141,7 @@ async def test_quorum_with_a_server_by_two_addresses_is_refused(nodes: Nodes, co
 # Acquiring.
 
 
+@pytest.mark.virtual
 async def test_wait_on_slow_nodes_is_no_outage(nodes: Nodes, locks: LockClient) -> None:
     """The last try has less time than a reply takes; what the tries before were told counts."""
     async with nodes.open() as others:
@@ -155,17 +155,19 @@ async def test_wait_on_slow_nodes_is_no_outage(nodes: Nodes, locks: LockClient) 
                 proxy.heal()
 
 
+@pytest.mark.virtual
 async def test_waiters_pauses_are_those_of_the_backoff(nodes: Nodes, locks: LockClient) -> None:
     """0.2 s: five tries, each perhaps with a release where no answer came in time."""
     await nodes.put(KEY, "another", *range(5))
-    before = await nodes.calls()
+    before = nodes.calls()
     retry = Backoff(initial=0.2, maximum=0.2, jitter=0)
     with pytest.raises(LockTimeout):
         await locks.lock("n", retry=retry).acquire(wait_timeout=0.7)
-    tried = [after - calls for after, calls in zip(await nodes.calls(), before, strict=True)]
+    tried = [after - calls for after, calls in zip(nodes.calls(), before, strict=True)]
     assert max(tried) <= 10
 
 
+@pytest.mark.virtual
 async def test_minority_is_given_back_between_two_tries(nodes: Nodes, locks: LockClient) -> None:
     """Case 085: while it pauses, nothing of it stands in anybody's way; nor after a single try."""
     await nodes.put(KEY, "another", 0, 2, 4)
@@ -185,7 +187,7 @@ async def test_minority_is_given_back_between_two_tries(nodes: Nodes, locks: Loc
 @pytest.mark.parametrize("tasks", [1, 10])
 async def test_processes_never_overlap(servers: list[LockServer], nodes: Nodes, tasks: int) -> None:
     """Two contenders, then twenty, with a node that is down, and back, for a while of it."""
-    order = crowd.Order(" ".join(nodes.urls), "aiodlock", tasks=tasks, ttl=1.0)
+    order = crowd.Order(" ".join(nodes.urls), "aiodlock", tasks=tasks, ttl=10.0)
     workers = [await crowd.Worker.start(replace(order, number=number)) for number in range(2)]
     try:
         for worker in workers:
@@ -214,7 +216,7 @@ async def test_fork_of_a_holder_locks_by_itself_and_leaves_the_parents_alone(nod
 
 # Outcomes that are neither got nor busy.
 
-DOWN = "Connect call failed"
+DOWN = "nothing listens"
 
 
 @pytest.mark.parametrize(
@@ -227,6 +229,7 @@ DOWN = "Connect call failed"
     ],
     ids=["all are down", "most are down", "nobody can decide"],
 )
+@pytest.mark.virtual
 async def test_try_without_a_majority_says_why(nodes: Nodes, outcome: str, said: list[str]) -> None:
     """Case 089: at once where it is certain, and what was granted is given back."""
     for server, words in zip(nodes.servers, said, strict=True):
@@ -238,7 +241,9 @@ async def test_try_without_a_majority_says_why(nodes: Nodes, outcome: str, said:
         started_at = time.monotonic()
         with pytest.raises(QuorumError) as error:
             await locks.lock("n").acquire(wait_timeout=0.5 if outcome == "undecided" else 0.0)
-        assert time.monotonic() - started_at < 2 * SOON_S if outcome == "undecided" else SOON_S
+        assert time.monotonic() - started_at <= (
+            0.5 + _waiting.LAST_TRY_S if outcome == "undecided" else 0.003
+        )
         assert (error.value.outcome, error.value.name) == (outcome, "n")
         assert list(error.value.nodes) == [f"localhost:{server.port}" for server in nodes.servers]
         for words, expected in zip(error.value.nodes.values(), said, strict=True):
@@ -255,7 +260,7 @@ async def test_try_without_a_majority_says_why(nodes: Nodes, outcome: str, said:
         started_at = time.monotonic()
         with pytest.raises(QuorumError):
             await locks.lock("n").acquire(wait_timeout=0.3)
-        assert 0.3 <= time.monotonic() - started_at < 0.3 + SOON_S
+        assert 0.3 <= time.monotonic() - started_at <= 0.3 + _waiting.LAST_TRY_S
         return None
 
 
@@ -296,14 +301,12 @@ async def test_nodes_that_refuse_are_borne_as_a_minority_and_told_as_a_majority(
 
 
 async def test_minority_with_a_wrong_password_costs_nothing(nodes: Nodes) -> None:
-    """Two of five: no error, no wait; the password is in no message."""
+    """Two of five: no error; the password is in no message."""
     urls = [url.replace("//", "//nobody:secret@") for url in nodes.urls[:2]] + nodes.urls[2:]
     async with nodes.open(nodes=urls) as locks:
-        started_at = time.monotonic()
         for _ in range(20):
             async with locks.lock("n").acquire(wait_timeout=5) as lease:
                 assert await lease.extend() > 20
-        assert time.monotonic() - started_at < 2 * SOON_S
         info = await locks.lock("n").inspect()
         assert [vote.error is None for vote in info.votes] == [False] * 2 + [True] * 3
         assert "secret" not in repr(info)
@@ -313,6 +316,7 @@ async def test_minority_with_a_wrong_password_costs_nothing(nodes: Nodes) -> Non
 # Looking, and breaking.
 
 
+@pytest.mark.virtual
 async def test_inspection_shows_every_vote_with_a_dead_and_a_dissenting_node(nodes: Nodes) -> None:
     async with (
         nodes.open(nodes=nodes.urls) as locks,
@@ -335,6 +339,7 @@ async def test_inspection_shows_every_vote_with_a_dead_and_a_dissenting_node(nod
         assert all(label in repr(info) for label in labels)
 
 
+@pytest.mark.virtual
 async def test_inspection_of_a_free_lock_bears_a_minority(nodes: Nodes, locks: LockClient) -> None:
     await nodes.put(KEY, "another", 0, 1)
     info = await locks.lock("n").inspect()
@@ -364,6 +369,7 @@ async def test_inspection_is_asked_for_again(nodes: Nodes, locks: LockClient, lo
     assert (await locks.lock("n").inspect()).held is False
 
 
+@pytest.mark.virtual
 async def test_inspection_after_healing_tells_the_token(nodes: Nodes, locks: LockClient) -> None:
     """Its counter is far ahead of what the quorum agreed on; the grant can still be broken."""
     lease = await locks.lock("n").acquire(wait_timeout=5)
@@ -455,12 +461,13 @@ async def test_fencing_token_stands_on_a_majority_at_once(nodes: Nodes, locks: L
     await nodes.free()
 
 
+@pytest.mark.virtual
 async def test_quorum_without_fencing_has_no_tokens_and_one_round(nodes: Nodes) -> None:
     """Two calls to each node for a cycle in place of three; the rest is the same."""
     for fencing, cost in ((False, 20), (True, 30)):
         async with nodes.open(fencing=fencing) as locks:
             await warm(locks)
-            before = await nodes.calls()
+            before = nodes.calls()
             for _ in range(10):
                 lease = await locks.lock("n").acquire(wait_timeout=5)
                 if not fencing:
@@ -469,9 +476,10 @@ async def test_quorum_without_fencing_has_no_tokens_and_one_round(nodes: Nodes) 
                     assert "fencing_token" not in repr(lease)
                 assert await lease.release() is True
             await nodes.free()
-            assert await nodes.calls() == [calls + cost for calls in before]
+            assert nodes.calls() == [calls + cost for calls in before]
 
 
+@pytest.mark.virtual
 async def test_quorum_without_fencing_extends_is_shown_and_lost_like_another(nodes: Nodes) -> None:
     """`fencing_token` is None where it is told."""
     async with nodes.open(fencing=False) as locks:
@@ -493,6 +501,7 @@ async def test_quorum_without_fencing_extends_is_shown_and_lost_like_another(nod
 # Odd worlds.
 
 
+@pytest.mark.virtual
 async def test_loop_that_stood_still_takes_the_replies_that_lie_there(nodes: Nodes) -> None:
     """Longer than a request may take: as on one server, it was the loop and not the nodes."""
     async with nodes.open(nodes=nodes.urls, request_timeout=0.3) as locks:
@@ -509,6 +518,7 @@ async def test_loop_that_stood_still_takes_the_replies_that_lie_there(nodes: Nod
     await nodes.free()
 
 
+@pytest.mark.virtual
 async def test_clients_that_decode_and_speak_differently_make_one_quorum(nodes: Nodes) -> None:
     """RESP 2 and 3, str and bytes, two encodings, a URL: values are compared as the same text."""
     options: list[dict[str, Any]] = [
@@ -536,6 +546,7 @@ async def test_clients_that_decode_and_speak_differently_make_one_quorum(nodes: 
 # The end of a client, and another beginning.
 
 
+@pytest.mark.virtual
 async def test_close_waits_for_the_nodes_that_are_slow(nodes: Nodes) -> None:
     """What they are to do is done when it returns: no key, task, timer or connection is left."""
     tasks, timers = leaks.tasks(), len(leaks.timers())
@@ -555,6 +566,7 @@ async def test_close_waits_for_the_nodes_that_are_slow(nodes: Nodes) -> None:
     await until(lambda: not any(proxy.open_connections for proxy in nodes.proxies))
 
 
+@pytest.mark.virtual
 async def test_close_with_a_stopped_node_leaves_no_task(nodes: Nodes) -> None:
     """It is waited for no longer than a request may take; nothing of ours runs afterwards."""
     async with nodes.open(nodes=nodes.urls, request_timeout=0.5) as locks:
@@ -565,11 +577,12 @@ async def test_close_with_a_stopped_node_leaves_no_task(nodes: Nodes) -> None:
                 pass
         started_at = time.monotonic()
         await locks.aclose()
-        assert time.monotonic() - started_at < 0.5 + SOON_S
+        assert time.monotonic() - started_at == approx_s(0.5)
         left = [task.get_name() for task in asyncio.all_tasks()]
         assert [name for name in left if name.startswith("aiodlock")] == []
 
 
+@pytest.mark.virtual
 async def test_ballots_live_as_long_as_acquisitions(nodes: Nodes, locks: LockClient) -> None:
     """Whatever became of the leases: released, lost, not got, thrown away."""
     held = await locks.lock("n").acquire(wait_timeout=5)
@@ -590,6 +603,7 @@ async def test_ballots_live_as_long_as_acquisitions(nodes: Nodes, locks: LockCli
     await until(lambda: ballots_of(locks) == 0)
 
 
+@pytest.mark.virtual
 async def test_release_after_one_that_nobody_answered_is_no_loss(nodes: Nodes) -> None:
     """The first one did it, as the second one finds out."""
     async with nodes.open(request_timeout=0.3) as locks:

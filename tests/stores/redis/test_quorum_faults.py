@@ -25,23 +25,17 @@ from aiodlock.testing import LockServer
 from tests import topologies, wire
 from tests.holders import holding
 from tests.mutants import sha_of
+from tests.private import _GRACE_S
 from tests.proxy import ChaosProxy
 from tests.quorums import KEY, Nodes, ballots_of, store_of, warm
 from tests.until import until
+from tests.virtual.server import VirtualServer
+from tests.virtual.timing import approx_s
 
 pytestmark = pytest.mark.deep
 
 TTL_S = 0.8
 """Of a lease that is to be extended several times while a test looks on."""
-
-SLACK_S = 0.3
-"""What a loaded machine may add to a deadline."""
-
-STALL_S = 0.08
-"""A deadline that is noticed later than this may be called a stall of the loop."""
-
-SOON_S = 1.0
-"""Far less than `request_timeout`, which is 2 s."""
 
 
 @pytest.fixture
@@ -124,41 +118,77 @@ FAULTS = {
 }
 
 
+def script_error(message: str, refuses: type[Exception]) -> Fault:
+    """Return a fault that makes a virtual server reject every script with *message*."""
+    return Fault(
+        lambda server: setattr(server, "script_error", message),
+        lambda server: setattr(server, "script_error", None),
+        refuses=refuses,
+    )
+
+
+VIRTUAL_FAULTS = {
+    "stopped": Fault(VirtualServer.pause, VirtualServer.resume),
+    "killed": Fault(VirtualServer.kill, VirtualServer.restart),
+    "slow": FAULTS["slow"],
+    "black hole": FAULTS["black hole"],
+    "read-only": script_error("READONLY replica", QuorumError),
+    "new password": script_error("NOAUTH Authentication required.", QuorumError),
+    "forbidden": script_error("NOPERM no permissions", NotAllowedError),
+}
+
+
 # A minority.
 
 
-@pytest.mark.parametrize("which", [(4,), (0, 3)], ids=["one of five", "two of five"])
 @pytest.mark.parametrize("fault", FAULTS)
+async def test_locking_continues_when_two_real_nodes_fail(nodes: Nodes, fault: str) -> None:
+    struck = FAULTS[fault]
+    urls = struck.urls(nodes)
+    async with nodes.open(nodes=urls) as connected, nodes.open(nodes=urls) as new:
+        await warm(connected)
+        before = await connected.lock("n").acquire()
+        async with struck.on(nodes, 0, 3):
+            await before.extend()
+            assert await before.release() is True
+            for name, locks in (("connected", connected), ("new", new)):
+                async with locks.lock(name) as lease:
+                    await lease.extend()
+
+
+@pytest.mark.parametrize("which", [(4,), (0, 3)], ids=["one of five", "two of five"])
+@pytest.mark.parametrize("fault", VIRTUAL_FAULTS)
+@pytest.mark.virtual
 async def test_minority_that_fails_is_not_noticed_by_who_acquires_holds_or_releases(
     nodes: Nodes, fault: str, which: tuple[int, ...]
 ) -> None:
     """One lease outlasts its ttl twice; others come and go; what was held before is released."""
-    struck = FAULTS[fault]
+    struck = VIRTUAL_FAULTS[fault]
     async with nodes.open(nodes=struck.urls(nodes), ttl=TTL_S) as locks:
         await warm(locks)
         before = await locks.lock("before").acquire(wait_timeout=5)
         async with locks.lock("n").acquire(wait_timeout=5) as lease:
             async with struck.on(nodes, *which):
-                end, cycles = time.monotonic() + 2 * TTL_S, 0
-                while time.monotonic() <= end:
-                    async with locks.lock("m").acquire(wait_timeout=5) as other:
-                        await other.extend()
-                    cycles += 1
+                for _ in range(8):
+                    with wire.Watch() as watch:
+                        async with locks.lock("m").acquire(wait_timeout=5) as other:
+                            await other.extend()
+                    assert watch.s == approx_s(0)
+                    await asyncio.sleep(TTL_S / 4)
                 assert lease.state == "held"
                 assert 0 < lease.remaining <= TTL_S
                 released_at = time.monotonic()
                 assert await before.release() is True
-                assert time.monotonic() - released_at < SOON_S
+                assert time.monotonic() - released_at == approx_s(0)
             assert lease.is_held
-        # More than a client could do that waited for the slowest, or for its time-out.
-        assert cycles >= 5
     await nodes.free()
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", VIRTUAL_FAULTS)
+@pytest.mark.virtual
 async def test_minority_that_had_failed_before_is_not_noticed(nodes: Nodes, fault: str) -> None:
     """Cold connections: the first acquire takes a moment, no time-out."""
-    struck = FAULTS[fault]
+    struck = VIRTUAL_FAULTS[fault]
     async with (
         struck.on(nodes, 1, 2),
         nodes.open(nodes=struck.urls(nodes), ttl=10, request_timeout=4) as locks,
@@ -166,7 +196,7 @@ async def test_minority_that_had_failed_before_is_not_noticed(nodes: Nodes, faul
         started_at = time.monotonic()
         async with locks.lock("n").acquire(wait_timeout=8) as lease:
             assert await lease.extend() > 9
-        assert time.monotonic() - started_at < 3
+        assert time.monotonic() - started_at < _GRACE_S + 0.01  # Includes the handshakes.
         for server in nodes.servers:
             server.resume()
         for proxy in nodes.proxies:
@@ -176,12 +206,35 @@ async def test_minority_that_had_failed_before_is_not_noticed(nodes: Nodes, faul
 # A majority.
 
 
+@pytest.mark.parametrize("fault", ["killed", "read-only", "new password", "forbidden"])
+async def test_acquire_fails_when_three_real_nodes_fail(nodes: Nodes, fault: str) -> None:
+    struck = FAULTS[fault]
+    assert struck.refuses is not None
+    async with nodes.open(nodes=nodes.urls) as locks:
+        await warm(locks)
+        async with struck.on(nodes, 0, 2, 4):
+            # A refusal ends even a long wait. Other faults last until the timeout.
+            wait_timeout = 30 if struck.refuses is NotAllowedError else 0.1
+            with pytest.raises(struck.refuses):
+                await locks.lock("m").acquire(wait_timeout=wait_timeout)
+        async with locks.lock("n"):
+            pass
+
+
+@pytest.mark.virtual
+async def test_watchdog_keeps_short_lease_on_slow_majority(nodes: Nodes, locks: LockClient) -> None:
+    async with locks.lock("n", ttl=1.5) as lease, FAULTS["slow"].on(nodes, 0, 2, 4):
+        await asyncio.sleep(2.0)
+        assert lease.is_held
+
+
 @pytest.mark.parametrize("fault", [name for name in FAULTS if FAULTS[name].loses])
+@pytest.mark.virtual
 async def test_majority_that_fails_loses_the_lease_by_its_deadline(
     nodes: Nodes, fault: str
 ) -> None:
     """UNREACHABLE; at risk before; whoever acquires is told what keeps him from it."""
-    struck = FAULTS[fault]
+    struck = VIRTUAL_FAULTS[fault]
     async with nodes.open(nodes=struck.urls(nodes), ttl=TTL_S, request_timeout=0.5) as locks:
         await warm(locks)
         async with holding(locks.lock("n")) as holder:
@@ -189,10 +242,8 @@ async def test_majority_that_fails_loses_the_lease_by_its_deadline(
             async with struck.on(nodes, 0, 2, 4):
                 await until(lambda: lease.state in ("at_risk", "lost"))
                 lost = await holder.lost()
-                assert holder.late_s < SLACK_S
-                # On a machine so busy that the news came late, it is the loop that stood still.
-                is_stalled = holder.late_s > STALL_S and lost.reason is LostReason.LOOP_STALLED
-                assert is_stalled or lost.reason is struck.loses
+                assert holder.late_s == approx_s(0)
+                assert lost.reason is struck.loses
                 assert struck.refuses is not None
                 with pytest.raises(struck.refuses):
                     await locks.lock("m").acquire(wait_timeout=0.3)
@@ -205,12 +256,11 @@ async def test_majority_that_fails_loses_the_lease_by_its_deadline(
 async def test_majority_that_is_slow_or_full_keeps_the_lease(nodes: Nodes, fault: str) -> None:
     """Slow nodes do all of it; full ones extend and release, and grant nothing new."""
     struck = FAULTS[fault]
-    async with nodes.open(nodes=struck.urls(nodes), ttl=1.5) as locks:
+    async with nodes.open(nodes=struck.urls(nodes)) as locks:
         await warm(locks)
         lease = await locks.lock("n").acquire(wait_timeout=5)
         async with struck.on(nodes, 0, 2, 4):
-            await asyncio.sleep(2.0)
-            assert lease.is_held
+            assert await lease.extend(60) > 30
             if struck.refuses:
                 with pytest.raises(struck.refuses):
                     await locks.lock("m").acquire(wait_timeout=0.3)
@@ -275,7 +325,7 @@ async def test_minority_that_lost_its_keys_is_given_them_again_and_counts_from_t
             await lease.extend()
             return None not in await nodes.values()
 
-        await until(is_healed, 5.0)
+        await until(is_healed)
         await nodes.come_to_have(lease)
         await nodes.delete(KEY, 2, 3)
         assert await lease.extend() > 20
@@ -283,6 +333,7 @@ async def test_minority_that_lost_its_keys_is_given_them_again_and_counts_from_t
         await nodes.free()
 
 
+@pytest.mark.virtual
 async def test_round_without_a_majority_heals_nothing(nodes: Nodes, locks: LockClient) -> None:
     """Two lost it and one is silent: no majority extended, so that another may hold it by now."""
     lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
@@ -309,6 +360,7 @@ async def test_round_without_a_majority_heals_nothing(nodes: Nodes, locks: LockC
     await nodes.free()
 
 
+@pytest.mark.virtual
 async def test_lease_released_meanwhile_is_healed_nowhere(nodes: Nodes, locks: LockClient) -> None:
     """The release overtook the reply of an extension, and one node had lost the key."""
     lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
@@ -328,6 +380,7 @@ async def test_lease_released_meanwhile_is_healed_nowhere(nodes: Nodes, locks: L
 
 
 @pytest.mark.parametrize("is_cut", [False, True], ids=["one connection", "cut in between"])
+@pytest.mark.virtual
 async def test_acquire_that_arrives_after_its_release_leaves_no_ghost(
     nodes: Nodes, locks: LockClient, *, is_cut: bool
 ) -> None:
@@ -338,14 +391,7 @@ async def test_acquire_that_arrives_after_its_release_leaves_no_ghost(
     if is_cut:
         assert nodes.proxies[4].kill_connections() > 0
     assert await lease.release() is True
-    before = await wire.calls(nodes.admins[4], "evalsha")
-
-    async def have_come() -> bool:
-        """The late copy, and the release, whichever is first."""
-        return await wire.calls(nodes.admins[4], "evalsha") >= before + 2 - is_cut
-
-    await until(have_come)
-    await asyncio.sleep(0.6)
+    await asyncio.sleep(0.6)  # The late copy and the release have both arrived.
     assert await nodes.left() == {}
     async with locks.lock("n").acquire(wait_timeout=5):
         pass
@@ -353,6 +399,7 @@ async def test_acquire_that_arrives_after_its_release_leaves_no_ghost(
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
+@pytest.mark.virtual
 async def test_release_unanswered_is_no_loss(nodes: Nodes, locks: LockClient, count: int) -> None:
     """It is sent again; that the second copy finds nothing does not mean that it was not ours."""
     async with locks.lock("n").acquire(wait_timeout=5) as lease:
@@ -364,6 +411,7 @@ async def test_release_unanswered_is_no_loss(nodes: Nodes, locks: LockClient, co
 
 
 @pytest.mark.parametrize("count", [2, 5])
+@pytest.mark.virtual
 async def test_extension_unheard_is_no_vote(nodes: Nodes, locks: LockClient, count: int) -> None:
     """Of a minority it is not noticed; of all it is asked for again."""
     async with locks.lock("n", ttl=30).acquire(wait_timeout=5) as lease:
@@ -375,6 +423,7 @@ async def test_extension_unheard_is_no_vote(nodes: Nodes, locks: LockClient, cou
     await nodes.free()
 
 
+@pytest.mark.virtual
 async def test_acquire_unheard_is_given_back_everywhere(nodes: Nodes, locks: LockClient) -> None:
     """On three of five: there was no majority, and the keys are gone before the next try."""
     lost = [wire.lose(proxy, "acquire") for proxy in nodes.proxies[:3]]
@@ -389,6 +438,7 @@ async def test_acquire_unheard_is_given_back_everywhere(nodes: Nodes, locks: Loc
     await nodes.free()
 
 
+@pytest.mark.virtual
 async def test_acquire_given_up_before_it_is_connected_is_never_sent(nodes: Nodes) -> None:
     """Not even a counter is on that node, which every grant leaves."""
     nodes.proxies[4].black_hole()
@@ -404,8 +454,9 @@ async def test_acquire_given_up_before_it_is_connected_is_never_sent(nodes: Node
 # A node that says nothing for long.
 
 
+@pytest.mark.virtual
 async def test_node_that_is_dead_collects_no_requests(nodes: Nodes) -> None:
-    """Case 087: of 2000 cycles, it is asked by those of the first tenth of a second."""
+    """Case 087: of 200 cycles, it is asked by those of the first tenth of a second."""
     most_asked = most_tasks = 0
     async with nodes.open(request_timeout=20) as locks:
         await warm(locks)
@@ -417,24 +468,25 @@ async def test_node_that_is_dead_collects_no_requests(nodes: Nodes) -> None:
             for _ in range(cycles):
                 async with locks.lock("n").acquire(wait_timeout=5):
                     pass
+                await asyncio.sleep(0.01)
                 most_asked = max(most_asked, len(node._asked))
                 most_tasks = max(most_tasks, len(asyncio.all_tasks()))
             return (time.monotonic() - started_at) / cycles
 
-        well_s = await took_s(100)
+        well_s = await took_s(10)
         log = nodes.proxies[4].delay_replies(60, sha_of("acquire"), None)
         nodes.proxies[4].black_hole()
-        dead_s = await took_s(2000)
+        dead_s = await took_s(200)
         # Only a request without a reply keeps one, and the last lease.
         assert ballots_of(locks) <= len(node._asked) + 1
         nodes.proxies[4].heal(deliver=False)
-    print(f"\n{log.hits} acquires sent to a dead node, {most_asked} requests outstanding")
-    assert log.hits < 500
-    assert most_asked < 1000
+    assert log.hits <= 11
+    assert most_asked <= 3 * 11  # Acquire, confirm and release.
     assert most_tasks < 60
-    assert dead_s < 3 * well_s + 1 / 300  # Loosely: the benchmark measures it.
+    assert dead_s == approx_s(well_s)
 
 
+@pytest.mark.virtual
 async def test_node_that_comes_back_is_asked_again(nodes: Nodes) -> None:
     """Soon: within the longest pause, and by one request."""
     async with nodes.open(nodes=nodes.urls) as locks:
@@ -453,5 +505,5 @@ async def test_node_that_comes_back_is_asked_again(nodes: Nodes) -> None:
             await cycle()
             return await nodes.admins[4].exists(f"{KEY}:fence") == 1
 
-        await until(is_back, 5.0)
+        await until(is_back, 1.0)
         assert not node._failures

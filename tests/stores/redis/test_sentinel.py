@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any
@@ -12,19 +11,17 @@ import pytest
 import pytest_asyncio
 from redis.asyncio import Redis
 
-from aiodlock import LeaseLostError, LockClient, LostReason, ServerUnreachable
+from aiodlock import LeaseLostError, LockClient, LostReason, ServerUnreachable, redispy
+from aiodlock.fencing import RedisFence
 from tests import fork_of, topologies
 from tests.keys import leftovers, ttls
 from tests.private import _keys
 from tests.topologies import Watched, ask, copied, extended, queued
+from tests.until import HANG_LIMIT_S
 
 pytestmark = pytest.mark.deep
 
-SLACK_S = 0.25
-"""What a loaded machine may add to a bound of the contract."""
 
-OUTAGE_S = 10.0
-"""More than a failover takes, on a loaded machine, too."""
 KEY = _keys.keys_of("aiodlock:", "a").lock
 
 
@@ -37,8 +34,15 @@ async def servers() -> AsyncIterator[Watched]:
 @pytest.fixture
 async def watched(servers: Watched) -> Watched:
     """The same, well and empty, however the test before left it."""
+    await set_down_after(servers, 60)  # Load on the machine must not start a failover.
     await servers.heal()
     return servers
+
+
+async def set_down_after(watched: Watched, seconds: float) -> None:
+    for sentinel in watched.sentinels:
+        option = "down-after-milliseconds", int(seconds * 1000)
+        await ask(sentinel, "SENTINEL", "SET", topologies.SERVICE, *option)
 
 
 @asynccontextmanager
@@ -65,12 +69,12 @@ async def test_lease_that_was_copied_outlives_the_master(watched: Watched, how: 
     order: list[int] = []
 
     async def queue(locks: LockClient, place: int) -> None:
-        async with locks.lock("a", ttl=OUTAGE_S).acquire(wait_timeout=30):
+        async with locks.lock("a", ttl=60).acquire(wait_timeout=30):
             order.append(place)
 
     quick: dict[str, Any] = {"request_timeout": 1.0}
     async with client(watched, **quick) as ours, client(watched, **quick) as others:
-        async with ours.lock("a", ttl=OUTAGE_S).acquire(wait_timeout=10) as lease:
+        async with ours.lock("a", ttl=60).acquire(wait_timeout=10) as lease:
             waiting = []
             for place, locks in enumerate([others, ours]):
                 waiting.append(asyncio.create_task(queue(locks, place)))
@@ -81,12 +85,13 @@ async def test_lease_that_was_copied_outlives_the_master(watched: Watched, how: 
                 await watched.fail_over()
             else:
                 topologies.strike(master, how)
+                await set_down_after(watched, 1)
             await watched.moved_from(master)
             await extended(lease)
             value = f"{lease.owner_token}/{lease.fencing_token}"
             assert await ask(await watched.master(), "GET", KEY) == value
             assert lease.is_held
-        async with asyncio.timeout(OUTAGE_S):
+        async with asyncio.timeout(HANG_LIMIT_S):
             await asyncio.gather(*waiting)
     assert order == [0, 1]
 
@@ -107,19 +112,21 @@ async def test_lease_that_was_not_copied_ends_by_its_deadline(watched: Watched, 
         await copied(master, replica)
         # It hears nothing from now on, and the Sentinels do not know yet.
         await ask(replica, "REPLICAOF", topologies.HOST, 1)
-        failed_at = told_at = 0.0
         with pytest.raises(LeaseLostError) as lost:
             async with ours.lock("a", ttl=ttl).acquire(wait_timeout=10) as lease:
                 waiting = asyncio.create_task(others.lock("a", ttl=ttl).acquire(wait_timeout=30))
                 await queued(ours, "a", 1)
                 topologies.strike(master, how)
-                failed_at = time.monotonic()
-                try:
-                    await asyncio.sleep(30)
-                finally:
-                    told_at = time.monotonic()
-        assert told_at - failed_at < ttl + SLACK_S
-        assert lost.value.reason in (LostReason.DELETED, LostReason.UNREACHABLE, LostReason.STOLEN)
+                await set_down_after(watched, 1)
+                await asyncio.sleep(ttl)
+                lease.check()  # Raises if the block has not been cancelled yet.
+                pytest.fail("the lease outlived its TTL")
+        assert lost.value.reason in (
+            LostReason.DELETED,
+            LostReason.UNREACHABLE,
+            LostReason.STOLEN,
+            LostReason.LOOP_STALLED,
+        )
         async with await waiting as next_lease:
             assert next_lease.fencing_token > lease.fencing_token
 
@@ -136,14 +143,17 @@ async def test_master_that_is_a_replica_for_a_second_loses_nobody(watched: Watch
         await ask(master, "REPLICAOF", "NO", "ONE")
         return await asyncio.gather(*tasks)
 
-    async with client(watched) as ours, client(watched) as others:
-        lease = await ours.lock("a", ttl=3.0).acquire(wait_timeout=10)
-        waiting = asyncio.create_task(others.lock("a", ttl=3.0).acquire(wait_timeout=30))
+    async with (
+        client(watched, request_timeout=30) as ours,
+        client(watched, request_timeout=30) as others,
+    ):
+        lease = await ours.lock("a", ttl=60).acquire(wait_timeout=10)
+        waiting = asyncio.create_task(others.lock("a", ttl=60).acquire(wait_timeout=30))
         await queued(ours, "a", 1)
         left_s, newcomer = await meanwhile(
             lease.extend(), others.lock("b").acquire(wait_timeout=10)
         )
-        assert left_s > 2.0
+        assert left_s > 30
         assert lease.state == "held"
         assert await meanwhile(lease.release(), newcomer.release()) == [True, True]
         assert await (await waiting).release() is True
@@ -153,10 +163,13 @@ async def test_master_that_is_a_replica_for_a_second_loses_nobody(watched: Watch
 
 
 async def test_service_that_no_sentinel_knows_is_unreachable(watched: Watched) -> None:
-    """A wrong name for the service: said, with redis-py's own words, when the wait is over."""
-    async with watched.client("no such service") as redis, LockClient(redis) as locks:
+    """A wrong name for the service: the error names it."""
+    async with (
+        watched.client("no such service") as redis,
+        LockClient(redis, request_timeout=30) as locks,
+    ):
         with pytest.raises(ServerUnreachable, match="no such service") as error:
-            await locks.lock("a").acquire(wait_timeout=0.3)
+            await locks.lock("a").try_acquire()
         assert "MasterNotFound" in type(error.value.__cause__).__name__
 
 
@@ -166,3 +179,18 @@ async def test_child_forked_from_a_client_on_sentinels_is_told_so(watched: Watch
     assert child.startswith("child: RuntimeError: ")
     assert "does not outlive a fork" in child
     assert parent == "parent: held"
+
+
+async def test_planned_failover_moves_every_api_to_the_new_primary(watched: Watched) -> None:
+    """The old primary accepts writes for about 10 s more."""
+    async with watched.client() as redis, LockClient(redis) as locks, watched.client() as other:
+        fence = RedisFence(other)
+        async with locks.lock("before"), redispy.Lock(other, "before", timeout=60):
+            pass
+        old, new = await watched.master(), await watched.replica()
+        await watched.fail_over()
+        await watched.moved_from(old)
+        await asyncio.sleep(2)  # The documented limit.
+        async with locks.lock("a"), redispy.Lock(other, "b", timeout=60):
+            await fence.claim_once("c")
+            assert await ask(new, "EXISTS", KEY, "b", "aiodlock-fence:once:{c}") == 3

@@ -27,7 +27,7 @@ async def locks(nodes: Nodes) -> AsyncIterator[LockClient]:
     async with nodes.open() as client:
         async with client.writer("warm").acquire(wait_timeout=10) as lease:
             await lease.extend()
-        await until(lambda: all(not node._asked for node in store_of(client)._nodes), 10.0)
+        await until(lambda: all(not node._asked for node in store_of(client)._nodes))
         yield client
 
 
@@ -89,7 +89,7 @@ async def test_writer_that_reads_is_healed_as_a_reader(nodes: Nodes, locks: Lock
             await lease.extend()
             return await stands(nodes, reads=True)
 
-        await until(is_healed, 5.0)
+        await until(is_healed)
         for node in (3, 4):
             await nodes.admins[node].delete(KEY)
             await nodes.put(KEY, "another", node)
@@ -100,6 +100,7 @@ async def test_writer_that_reads_is_healed_as_a_reader(nodes: Nodes, locks: Lock
     await until(functools.partial(is_absent, nodes, *ALL))
 
 
+@pytest.mark.virtual
 async def test_downgrade_without_a_majority_raises_and_can_be_repeated(
     nodes: Nodes, locks: LockClient
 ) -> None:

@@ -218,7 +218,7 @@ class Caller:
                 held = await Held.take(source)
                 try:
                     # Again, with no pause before it is sent: the caller may have left meanwhile.
-                    return _NOT_NEEDED if unless() else await _ask(call, held, sent_on)
+                    return _NOT_NEEDED if unless() else await _ask(call, held, sent_on, router)
                 finally:
                     await held.give_back()
         except (NoAnswer, *FAILURES) as error:
@@ -238,11 +238,11 @@ class Caller:
         if isinstance(reply, NoAnswer):
             raise reply
         if isinstance(reply, ClusterDownError):
-            self._router.doubt()
+            self._router.doubt(call.key)
         raise trouble(reply, call.name) from reply
 
 
-async def _ask(call: Call, held: Held, sent_on: AskError | None) -> Any:
+async def _ask(call: Call, held: Held, sent_on: AskError | None, router: Router) -> Any:
     """The reply over *held*. A node to which the slot is still moving wants ASKING first."""
     asking = command("ASKING") if sent_on and not isinstance(sent_on, MovedError) else b""
 
@@ -258,5 +258,6 @@ async def _ask(call: Call, held: Held, sent_on: AskError | None) -> Any:
         reply = await exchange(by_text=True)
     if not isinstance(reply, Exception) and not (type(reply) is list and call.fits(reply)):
         return call.misfit(reply)
+    await router.confirm(held)
     call.heard(held.number, reply)
     return reply

@@ -14,7 +14,7 @@ from ...._core.store import NoAnswer
 from ...._core.tasks import stop
 from .link import Link
 from .router import Primary
-from .wire import FAILURES, REFUSALS, Source, too_slow, words_of
+from .wire import FAILURES, REFUSALS, Held, Source, too_slow, words_of
 
 
 class NodeSource:
@@ -94,8 +94,14 @@ class Cluster:
             raise NoAnswer(f"the cluster sends us to {error.host}:{error.port}, an unknown node")
         return NodeSource(node)
 
-    def doubt(self) -> None:
-        self._is_doubtful = True
+    def doubt(self, key: str) -> None:
+        # A partitioned primary keeps its connections and never learns where to redirect them.
+        self._doubt(self.node(key))
+        if not self._is_closed:
+            self._start_drawing()
+
+    async def confirm(self, held: Held) -> None:
+        """Do nothing: a replaced node responds with MOVED or CLUSTERDOWN."""
 
     async def inbox_source(self, within: float) -> Source:
         primaries = self._cluster.get_primaries()
@@ -139,11 +145,14 @@ class Cluster:
         self._doubt(node)
         self._on_lost()
 
-    async def _draw(self, within: float) -> Exception | None:
-        """Draw the map, once for all who ask at the same time: what went wrong?"""
+    def _start_drawing(self) -> asyncio.Task[Exception | None]:
         if self._drawing is None or self._drawing.done():
             self._drawing = asyncio.create_task(self._draw_once(), name="aiodlock cluster map")
-        drawing = self._drawing
+        return self._drawing
+
+    async def _draw(self, within: float) -> Exception | None:
+        """Draw the map, once for all who ask at the same time: what went wrong?"""
+        drawing = self._start_drawing()
         await asyncio.wait((drawing,), timeout=within)
         if not drawing.done() or drawing.cancelled():
             return too_slow("map of the cluster", self._failure)

@@ -39,8 +39,11 @@ class Router(Protocol):
     async def redirect(self, error: AskError) -> Source:
         """Where a request that was answered with *error* (MOVED or ASK) belongs."""
 
-    def doubt(self) -> None:
-        """What was known about the primaries may be wrong."""
+    def doubt(self, key: str) -> None:
+        """Look for a new primary of *key*, because the current one says the cluster is down."""
+
+    async def confirm(self, held: Held) -> None:
+        """Raise redis-py's `ConnectionError` if a borrowed connection's server was replaced."""
 
     async def inbox_source(self, within: float) -> Source:
         """Where the connection for messages comes from; asked anew after each loss.
@@ -98,8 +101,11 @@ class Primary:
             "this server is one node of a cluster: give LockClient a RedisCluster"
         ) from error
 
-    def doubt(self) -> None:
+    def doubt(self, key: str) -> None:
         """There is nothing to doubt."""
+
+    async def confirm(self, held: Held) -> None:
+        """Do nothing: only the server itself can report that it was replaced."""
 
     async def inbox_source(self, within: float) -> Source:
         if self._link is None:
@@ -128,10 +134,13 @@ class Primary:
             self._failure = error
             return error
         self._failure = None
-        link = Link(held, self._request_timeout, self._forget)
+        link = self._create_link(held)
         if link.closing is None:
             self._link = link
         return None
+
+    def _create_link(self, held: Held) -> Link:
+        return Link(held, self._request_timeout, self._forget)
 
     async def _take(self) -> Held:
         """A connection, in `request_timeout`; the first try has a quarter of it.
