@@ -14,8 +14,8 @@ from redis.asyncio import Redis
 from aiodlock import AllLeases, Lease, LeaseLostError, Lock, LockClient, Term
 from tests import leaks
 from tests.private import Inbox, QueueStore, RedisStore, Script, Watchdog, _clock, hold_of
+from tests.timing import approx_s
 from tests.until import HANG_LIMIT_S, until
-from tests.virtual.timing import approx_s
 
 KEY = "aiodlock:{n}"
 

@@ -16,3 +16,8 @@ LEAST_PERMISSIONS: Final = (
 
 # What redis-py needs besides, to find its way in a cluster.
 CLUSTER_PERMISSIONS: Final = ("+cluster|slots", "+command")
+
+
+def naming(word: str) -> str:
+    """A pattern for a refusal that names *word*; Redis 6.2 and 7.0 do not say what a script may."""
+    return rf"{word}|script can't run this command or subcommand"

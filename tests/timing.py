@@ -9,6 +9,8 @@ from contextlib import contextmanager
 from typing import Any, Final
 from unittest import mock
 
+import pytest
+
 from tests.private import _clock, _waiting
 from tests.virtual.loop import VirtualLoop
 
@@ -19,6 +21,11 @@ RESOLUTION_S: Final = 0.005
 def is_virtual() -> bool:
     """Return whether the test runs on the virtual clock."""
     return isinstance(asyncio.get_running_loop(), VirtualLoop)
+
+
+def approx_s(seconds: float) -> object:
+    """Match *seconds* to within 3 ms, which covers a few virtual round trips and TTL rounding."""
+    return pytest.approx(seconds, abs=0.003)
 
 
 def assert_elapsed(since: float, seconds: float = 0.0, *, up_to: float | None = None) -> None:

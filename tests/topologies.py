@@ -10,12 +10,13 @@ import ssl
 import subprocess
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trustme
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.cluster import ClusterNode
@@ -466,3 +467,20 @@ async def user(server: LockServer, *rules: str) -> AsyncIterator[User]:
         yield somebody
     finally:
         await ask(server, "ACL", "DELUSER", somebody.name)
+
+
+def module_fixture(function: Callable[..., AsyncIterator[object]]) -> Any:
+    """Turn an async generator into a module-scoped fixture with its own event loop.
+
+    Because each test chooses its loop factory, pytest-asyncio would tear down a module-scoped async
+    fixture after every test, and so restart its servers.
+    """
+
+    @functools.wraps(function)
+    def fixture(**arguments: object) -> Iterator[object]:
+        manager = asynccontextmanager(function)(**arguments)
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+            yield runner.run(manager.__aenter__())
+            runner.run(manager.__aexit__(None, None, None))
+
+    return pytest.fixture(scope="module")(fixture)

@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 
 import pytest
-import pytest_asyncio
 import redis
 
 from aiodlock import LockClient
@@ -22,7 +21,7 @@ from tests.private import ExitCode
 from tests.programs import Program
 from tests.quorums import KEY, Nodes
 from tests.runs import Run
-from tests.topologies import Cluster
+from tests.topologies import Cluster, module_fixture
 from tests.until import until
 from tests.versions import REDIS_PY
 
@@ -31,7 +30,7 @@ pytestmark = pytest.mark.deep
 # A cluster
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
+@module_fixture
 async def cluster() -> AsyncIterator[Cluster]:
     if REDIS_PY < 8:
         pytest.skip("locks on a cluster need redis-py 8")

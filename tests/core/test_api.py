@@ -54,8 +54,8 @@ from tests.keys import leftovers
 from tests.private import LockOptions
 from tests.programs import ROOT
 from tests.proxy import ChaosProxy
+from tests.timing import approx_s
 from tests.until import until
-from tests.virtual.timing import approx_s
 
 KEY = "aiodlock:{n}"
 

@@ -6,7 +6,7 @@ import asyncio
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any, cast
 
@@ -27,11 +27,10 @@ from tests.keys import is_clean, leftovers
 from tests.proxy import ChaosProxy
 from tests.quorums import Nodes
 from tests.steps import Check, Scenario, Steps, cancel_at_every_step
+from tests.timing import approx_s
 from tests.until import forever, until
 from tests.versions import ANYIO
-from tests.virtual.loop import VirtualLoop
 from tests.virtual.server import VirtualServer
-from tests.virtual.timing import approx_s
 
 KEY = "aiodlock:{x}"
 QUEUE = f"{KEY}:queue"
@@ -716,16 +715,6 @@ async def test_native_cancel_in_the_clean_up_of_a_cancelled_scope_is_not_swallow
 
 
 # A mark on a parameter makes these CPU-heavy tests deep but leaves them on the virtual clock.
-@pytest.fixture(params=[pytest.param("virtual", marks=pytest.mark.deep)])
-async def nodes(virtual_loop: VirtualLoop) -> AsyncIterator[Nodes]:
-    """Five virtual servers, each behind a proxy."""
-    servers: list[Any] = [VirtualServer(virtual_loop) for _ in range(5)]
-    async with AsyncExitStack() as stack:
-        proxies = [await stack.enter_async_context(ChaosProxy(server.port)) for server in servers]
-        nodes = Nodes(servers, proxies)
-        for admin in nodes.admins:
-            await stack.enter_async_context(admin)
-        yield nodes
 
 
 @pytest.fixture
@@ -736,6 +725,7 @@ async def quorum(nodes: Nodes) -> AsyncIterator[LockClient]:
         yield locks
 
 
+@pytest.mark.virtual
 async def test_quorum_with_slow_nodes_cancelled_anywhere(nodes: Nodes, quorum: LockClient) -> None:
     """Replies of some are on their way, requests of others."""
     nodes.proxies[0].delay_replies(0.02)
@@ -744,6 +734,7 @@ async def test_quorum_with_slow_nodes_cancelled_anywhere(nodes: Nodes, quorum: L
     assert (await play(lambda: block(quorum), nodes.free)).steps >= 4
 
 
+@pytest.mark.virtual
 async def test_quorum_first_acquire_cancelled_anywhere(nodes: Nodes) -> None:
     """Connecting and loading the scripts are under way, on each node by itself."""
     clients: list[LockClient] = []
@@ -759,6 +750,7 @@ async def test_quorum_first_acquire_cancelled_anywhere(nodes: Nodes) -> None:
     assert done.steps >= 4
 
 
+@pytest.mark.virtual
 async def test_quorum_minority_cancelled_anywhere(nodes: Nodes, quorum: LockClient) -> None:
     """Another stands on three of five; cancelled while trying, giving back, pausing."""
     lock = quorum.lock("n", retry=Backoff(initial=0.01, maximum=0.02))
@@ -780,6 +772,7 @@ async def test_quorum_minority_cancelled_anywhere(nodes: Nodes, quorum: LockClie
     assert done.steps >= 4
 
 
+@pytest.mark.virtual
 async def test_quorum_with_one_stopped_cancelled_anywhere(nodes: Nodes, quorum: LockClient) -> None:
     """On those that run at once, and on the stopped one when it goes on, its ttl at the latest."""
     nodes.servers[3].pause()
@@ -796,6 +789,7 @@ async def test_quorum_with_one_stopped_cancelled_anywhere(nodes: Nodes, quorum: 
     await nodes.free()
 
 
+@pytest.mark.virtual
 async def test_quorum_hold_and_extend_cancelled_anywhere(nodes: Nodes, quorum: LockClient) -> None:
     """By hand, by the watchdog, and with a node that is healed by it."""
 
@@ -813,6 +807,7 @@ async def test_quorum_hold_and_extend_cancelled_anywhere(nodes: Nodes, quorum: L
 
 
 @pytest.mark.parametrize("slow_s", [0.0, 0.01])
+@pytest.mark.virtual
 async def test_quorum_release_cancelled(nodes: Nodes, quorum: LockClient, slow_s: float) -> None:
     """A second one is quiet."""
     leases: list[Lease] = []
@@ -832,6 +827,7 @@ async def test_quorum_release_cancelled(nodes: Nodes, quorum: LockClient, slow_s
     await play(act, nodes.free, before=before, after=after)
 
 
+@pytest.mark.virtual
 async def test_quorum_close_cancelled_anywhere(nodes: Nodes) -> None:
     closing = Closing(lambda: LockClient.quorum(nodes.urls), nodes.left)
     await play(closing.close, nodes.free, before=closing.before, after=closing.after)

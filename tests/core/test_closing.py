@@ -25,8 +25,8 @@ from tests.conftest import MakeClient
 from tests.holders import KEY, Holder, are_queued, begin_to_hear, inbox_of
 from tests.keys import is_clean
 from tests.proxy import ChaosProxy
+from tests.timing import approx_s
 from tests.until import until
-from tests.virtual.timing import approx_s
 from tests.wire import warnings_of
 
 QUEUE = f"{KEY}:queue"

@@ -21,8 +21,8 @@ from tests.keys import is_clean, ttls
 from tests.private import _names
 from tests.proxy import ChaosProxy
 from tests.ticks import Order, Run, runs_of
+from tests.timing import approx_s
 from tests.until import forever, until
-from tests.virtual.timing import approx_s
 
 HOLD_S = 20.0
 

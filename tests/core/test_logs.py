@@ -19,8 +19,8 @@ from aiodlock.testing import LockServer
 from tests import programs
 from tests.conftest import MakeClient
 from tests.proxy import ChaosProxy
+from tests.timing import approx_s
 from tests.until import until
-from tests.virtual.timing import approx_s
 
 KEY = "aiodlock:{x}"
 OF_A_RECORD = set(vars(logging.makeLogRecord({}))) | {"message", "asctime"}

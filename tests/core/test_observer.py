@@ -37,8 +37,8 @@ from tests.simulation import users
 from tests.simulation.chaos import FAULTS
 from tests.simulation.one import simulate
 from tests.simulation.quorum_chaos import QUORUM_FAULTS
+from tests.timing import approx_s
 from tests.until import forever, until
-from tests.virtual.timing import approx_s
 
 TTL_S = 0.3
 KEY = "aiodlock:{x}"

@@ -24,8 +24,8 @@ from tests.private import Ticket, hold_of
 from tests.programs import Program
 from tests.proxy import ChaosProxy
 from tests.steps import cancel_at_every_step
+from tests.timing import approx_s
 from tests.until import until
-from tests.virtual.timing import approx_s
 
 WITHIN_S = 600.0
 

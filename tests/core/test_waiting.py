@@ -20,10 +20,10 @@ from tests.holders import hears, inbox_of
 from tests.keys import leftovers
 from tests.private import RedisStore, _clock, _waiting
 from tests.proxy import ChaosProxy
+from tests.timing import approx_s
 from tests.until import until
 from tests.versions import SINCE_8
 from tests.virtual.server import VirtualServer
-from tests.virtual.timing import approx_s
 
 LAST_TRY_S = 0.1
 """How long the answer to the last try is awaited (design, issue 2)."""

@@ -28,9 +28,8 @@ from tests.holders import are_queued, drive_into_its_block, watchdogs
 from tests.keys import is_clean, leftovers
 from tests.private import out_of_order, overlaps
 from tests.proxy import ChaosProxy
-from tests.timing import RESOLUTION_S, assert_elapsed
+from tests.timing import RESOLUTION_S, approx_s, assert_elapsed
 from tests.until import forever, until
-from tests.virtual.timing import approx_s
 
 
 def key(name: str) -> str:

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 import pytest
-import pytest_asyncio
 import redis as redis_py
 from redis.asyncio import BlockingConnectionPool, ConnectionPool, Redis, RedisCluster
 from redis.auth.token import SimpleToken
@@ -28,6 +27,7 @@ from tests.contract import CONNECTION_RULES, waiters
 from tests.permissions import LEAST_PERMISSIONS
 from tests.private import hold_of
 from tests.timing import frequent_renewals
+from tests.topologies import module_fixture
 from tests.until import HANG_LIMIT_S, forever, until
 from tests.versions import ON_CLUSTERS, REDIS_PY
 from tests.worlds import (
@@ -221,7 +221,7 @@ if REDIS_PY >= 8:
     )
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
+@module_fixture
 async def standing(session_server: LockServer) -> AsyncIterator[Standing]:
     """Every server, started at once."""
     async with AsyncExitStack() as stack:

@@ -28,7 +28,7 @@ TASKS = 1000
 async def test_thousand_tasks_with_ten_permits_are_never_more_than_ten_inside(
     redis: Redis, make_client: MakeClient, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Each has its turns, and a cycle costs about two calls."""
+    """Each has its turns, and a cycle costs about three calls: queue, confirm and release."""
     clients = [make_client(), make_client()]
     inside, most = 0, 0
     turns = [0] * TASKS
@@ -67,12 +67,12 @@ async def test_thousand_tasks_with_ten_permits_are_never_more_than_ten_inside(
     assert most == PERMITS
     assert jain >= 0.99
     # A waiter polls each 2 s beside that, while its wait is longer.
-    assert calls / cycles <= 2.3 + seconds / 1.8 * TASKS / cycles
+    assert calls / cycles <= 3.3 + seconds / 1.8 * TASKS / cycles
     assert await leftovers(redis) == []
 
 
 @pytest.mark.deep
-async def test_cycle_of_short_waits_costs_little_more_than_two_calls(
+async def test_cycle_of_short_waits_costs_little_more_than_three_calls(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """Forty tasks in two clients: nobody waits as long as a poll."""
@@ -89,7 +89,7 @@ async def test_cycle_of_short_waits_costs_little_more_than_two_calls(
 
     await asyncio.gather(*(work(clients[number % 2]) for number in range(40)))
     assert cycles == 2000
-    assert (await wire.calls(redis, "evalsha") - calls) / cycles <= 2.3
+    assert (await wire.calls(redis, "evalsha") - calls) / cycles <= 3.3
 
 
 async def test_permits_are_given_by_arrival_and_as_many_as_there_is_room_for(

@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 import pytest
-import pytest_asyncio
 
 from tests.contract import Rule, rules
-from tests.topologies import SERVICE, Watched, ask, watched
+from tests.topologies import SERVICE, Watched, ask, module_fixture, watched
 from tests.worlds import REDIS_RULES, RedisWorld, on_sentinels
 
 pytestmark = pytest.mark.deep
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
+@module_fixture
 async def sentinels() -> AsyncIterator[Watched]:
     """They do not take a busy machine for a dead master: each rule looks at one server."""
     async with watched() as made:

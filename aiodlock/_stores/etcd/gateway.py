@@ -109,11 +109,13 @@ class Gateway:
 
     async def _check_version(self) -> None:
         """Warn once about an old etcd. Costs one request each time the member changes."""
-        if not self._should_check_version or self._checked_member == self._members.current:
+        is_due = self._should_check_version and self._checked_member != self._members.current
+        if not is_due:
             return
         async with self._exchange("/version", "", "") as connection:
             version = parse_version((await connection.read()).decode(errors="replace"))
         self._checked_member = connection.member
+        # A concurrent request may have warned in the meantime.
         if self._should_check_version and version and has_known_bugs(version):
             self._should_check_version = False
             _log.warning(

@@ -11,7 +11,7 @@ import pytest
 from aiodlock import Lease, LockClient, LockTimeout, ServerUnreachable
 from tests.dns import fake_dns, route_by_address
 from tests.stores.etcd.fake import FakeEtcd
-from tests.virtual.timing import approx_s
+from tests.timing import approx_s
 
 IPS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
 

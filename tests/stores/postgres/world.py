@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, cast
@@ -31,7 +31,6 @@ class PostgresWorld(UrlWorld):
     label = "PostgreSQL"
     calls = {call: call.encode() for call in ("acquire", "extend", "release")}  # noqa: RUF012
     admin: Any
-    client_defaults: Mapping[str, Any] = {}
     kind: Callable[..., Lock] | None = None
     """What the `lock` of its clients makes, if not a plain lock."""
 
@@ -43,7 +42,7 @@ class PostgresWorld(UrlWorld):
         return f"postgresql://postgres@127.0.0.1:{port}/postgres?sslmode=disable"
 
     async def behind_proxies(self, **options: Any) -> tuple[LockClient, Way]:
-        locks, way = await super().behind_proxies(**{**self.client_defaults, **options})
+        locks, way = await super().behind_proxies(**options)
         return cast(LockClient, OfKind(locks, self.kind) if self.kind else locks), way
 
     async def at(self, url: str, **options: Any) -> LockClient:

@@ -10,7 +10,6 @@ from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
 import pytest
-import pytest_asyncio
 from redis.asyncio import RedisCluster
 from redis.asyncio.cluster import ClusterNode
 from redis.cluster import LoadBalancingStrategy
@@ -22,14 +21,14 @@ from tests.holders import hears
 from tests.leaks import tasks
 from tests.permissions import CLUSTER_PERMISSIONS, LEAST_PERMISSIONS
 from tests.private import Inbox, _free_port, _keys
-from tests.topologies import Cluster, ask, copied, extended, queued, slot_of
+from tests.topologies import Cluster, ask, copied, extended, module_fixture, queued, slot_of
 from tests.until import HANG_LIMIT_S, until
 from tests.versions import ON_CLUSTERS
 
 pytestmark = [ON_CLUSTERS, pytest.mark.deep]
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
+@module_fixture
 async def servers() -> AsyncIterator[Cluster]:
     async with topologies.cluster(replicas=True) as made:
         yield made

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import itertools
 import math
+import re
 import shutil
 import time
 import traceback
@@ -29,11 +30,12 @@ from tests import topologies, wire
 from tests.conftest import MakeClient
 from tests.holders import hears
 from tests.keys import leftovers
+from tests.permissions import naming
 from tests.private import _mux, pack
 from tests.proxy import ChaosProxy
+from tests.timing import approx_s
 from tests.until import until
 from tests.versions import SINCE_8
-from tests.virtual.timing import approx_s
 
 
 async def warm(locks: LockClient) -> None:
@@ -466,7 +468,7 @@ async def a_busy_script(redis: Redis) -> AsyncIterator[None]:
         except ResponseError as error:
             return str(error).startswith("BUSY")
 
-    await redis.config_set("busy-reply-threshold", 10)
+    await redis.config_set("lua-time-limit", 10)
     async with Redis(port=redis.connection_pool.connection_kwargs["port"]) as other:
         script: Any = other.eval("while true do end", 0)
         running = asyncio.create_task(script)
@@ -565,8 +567,10 @@ async def test_server_that_refuses_each_connection_gets_20_a_second_at_most(refu
 
 
 @pytest.mark.realtime
-async def test_server_that_loads_is_ridden_out(tmp_path: Path) -> None:
+async def test_server_that_loads_is_ridden_out(tmp_path: Path, redis: Redis) -> None:
     """LOADING: it is up, and reads its snapshot slowly until the test speeds it up."""
+    if not await redis.config_get("loading-process-events-interval-bytes"):
+        pytest.skip("Redis 6.2 does not respond while it loads a small snapshot")
 
     async def loads() -> bool:
         with suppress(RedisConnectionError):  # the old connection is noticed to be dead once
@@ -639,7 +643,7 @@ async def test_user_who_may_not_is_told_about_the_lock_it_asked_for(
         )
         assert [type(result) for result in results] == [NotAllowedError] * 5
         assert [getattr(result, "name", None) for result in results] == names
-        assert rule[1:] in str(results[0])
+        assert re.search(naming(rule[1:]), str(results[0]))
     assert await leftovers(redis) == []
 
 
@@ -1086,7 +1090,7 @@ async def test_case_031_053_body_that_uses_up_the_pool_keeps_its_lock_before_fif
 
 def test_store_uses_only_public_names_of_redis_py() -> None:
     """No attribute with an underscore of anything but our own objects, save the transport."""
-    rooms = sorted((Path(aiodlock.__file__).parent / "_stores").rglob("*.py"))
+    rooms = sorted((Path(aiodlock.__file__).parent / "_stores" / "redis").rglob("*.py"))
     assert len(rooms) >= 5
     assert {room.name: names for room in rooms if (names := private_names(room.read_text()))} == {
         "stream.py": ["_writer"]

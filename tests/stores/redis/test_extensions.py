@@ -16,8 +16,8 @@ from tests import topologies, wire
 from tests.conftest import MakeClient
 from tests.private import NOT_A_LOCK, NotOurs, _clock, _extensions, hold_of
 from tests.proxy import ChaosProxy
+from tests.timing import approx_s
 from tests.until import forever, until
-from tests.virtual.timing import approx_s
 
 
 @asynccontextmanager

@@ -15,7 +15,7 @@ from aiodlock import Backoff, Lease, Lock, LockClient, NotAllowedError
 from aiodlock.testing import LockServer
 from tests import topologies, wire
 from tests.keys import leftovers
-from tests.permissions import LEAST_PERMISSIONS
+from tests.permissions import LEAST_PERMISSIONS, naming
 from tests.private import _store, hold_of
 from tests.topologies import ask
 from tests.until import until
@@ -41,11 +41,6 @@ async def client(
         ) as locks,
     ):
         yield locks
-
-
-def naming(word: str) -> str:
-    """A pattern for a refusal that names *word*; Redis 6.2 and 7.0 do not say what a script may."""
-    return rf"{word}|script can't run this command or subcommand"
 
 
 async def gets_nothing(locks: LockClient, word: str) -> None:
@@ -153,7 +148,7 @@ async def test_user_without_messages_polls_after_one_warning(
         await until(lambda: wire.warnings_of(caplog))
     assert len(wire.warnings_of(caplog)) == 1, wire.warnings_of(caplog)
     word = "channel" if missing.startswith("&") else rf"{missing[1:]}"
-    assert word in wire.warnings_of(caplog)[0]
+    assert re.search(naming(word), wire.warnings_of(caplog)[0])
 
 
 async def test_user_of_another_prefix_is_not_allowed(server: LockServer, redis: Redis) -> None:

@@ -31,8 +31,8 @@ from tests import crowd, fork_of, leaks, quorums, topologies, wire
 from tests.mutants import sha_of
 from tests.private import _waiting, out_of_order, overlaps
 from tests.quorums import FENCE, KEY, Nodes, ballots_of, warm
+from tests.timing import approx_s
 from tests.until import until
-from tests.virtual.timing import approx_s
 
 pytestmark = pytest.mark.deep
 

@@ -28,9 +28,9 @@ from tests.mutants import sha_of
 from tests.private import _GRACE_S
 from tests.proxy import ChaosProxy
 from tests.quorums import KEY, Nodes, ballots_of, store_of, warm
+from tests.timing import approx_s
 from tests.until import until
 from tests.virtual.server import VirtualServer
-from tests.virtual.timing import approx_s
 
 pytestmark = pytest.mark.deep
 

@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-import pytest_asyncio
 from redis.asyncio import Redis
 
 from aiodlock import LeaseLostError, LockClient, LostReason, ServerUnreachable, redispy
@@ -16,7 +15,7 @@ from aiodlock.fencing import RedisFence
 from tests import fork_of, topologies
 from tests.keys import leftovers, ttls
 from tests.private import _keys
-from tests.topologies import Watched, ask, copied, extended, queued
+from tests.topologies import Watched, ask, copied, extended, module_fixture, queued
 from tests.until import HANG_LIMIT_S
 
 pytestmark = pytest.mark.deep
@@ -25,7 +24,7 @@ pytestmark = pytest.mark.deep
 KEY = _keys.keys_of("aiodlock:", "a").lock
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
+@module_fixture
 async def servers() -> AsyncIterator[Watched]:
     async with topologies.watched() as made:
         yield made

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from redis.asyncio import Redis
@@ -18,12 +18,12 @@ from aiodlock.fencing import RedisFence
 from tests import leaks, wire
 from tests.holders import hears
 from tests.proxy import ChaosProxy
+from tests.timing import approx_s
 from tests.topologies import HOST, SERVICE
 from tests.until import until
 from tests.virtual.loop import VirtualLoop
 from tests.virtual.sentinel import VirtualSentinel
 from tests.virtual.server import VirtualServer
-from tests.virtual.timing import approx_s
 
 FOLLOW_S = 2.0
 """The documented limit for accepting a reply from a replaced primary."""
@@ -46,7 +46,7 @@ class Deployment:
         redis = manager.master_for(SERVICE)
         for client in (*manager.sentinels, redis):
             self.stack.push_async_callback(client.aclose)
-        return redis
+        return cast(Redis, redis)
 
     async def locks(self, **options: Any) -> LockClient:
         return await self.stack.enter_async_context(LockClient(self.redis(**options)))

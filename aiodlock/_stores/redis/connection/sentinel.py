@@ -65,6 +65,7 @@ async def _timeout_while_running(seconds: float) -> AsyncIterator[None]:
     Otherwise a blocked loop would look like a Sentinel outage, which leaves replies unchecked.
     """
     loop = asyncio.get_running_loop()
+    timer: asyncio.Handle
 
     def tick(left: int) -> None:
         nonlocal timer
