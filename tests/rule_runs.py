@@ -22,7 +22,7 @@ from tests.mutants import ROOT, Mutant
 from tests.rules import Proof
 
 # Most of a test's time is waiting, so that there may be more processes than cores.
-PROCESSES: Final = 3
+PROCESSES: Final = 6
 RUN_LIMIT_S: Final = 20.0
 ALL_LIMIT_S: Final = 900.0
 # What a fault raises that is none, but a slip in its text.

@@ -213,7 +213,9 @@ class Lock:
 
     async def _break(self, standing: str) -> bool:
         value = names.read_value(standing)
-        token = value.owner_token if value else standing
+        # All cooldowns of a client have the same owner token. Match the whole value, so that a late
+        # request cannot end the next one.
+        token = value.owner_token if value and not names.is_cooldown(standing) else standing
         grant = Acquisition(self._name, token, is_shared=self._kind.is_shared)
         store = self._session().store
         within = self._options.request_timeout

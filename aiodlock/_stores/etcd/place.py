@@ -175,7 +175,7 @@ class Place:
         """Release for another, who holds or waits. A name that it has kept stays taken."""
         first = entries(await self._etcd.ask("kv/range", self._first))
         repeated = self._releases > 0
-        if first and first[0].owner == self.token:
+        if first and self.token in (first[0].owner, first[0].value):
             self._releases += 1
             return Released(await self._delete(first[0].key), None, repeated)
         if first and first[0].key != self.key:

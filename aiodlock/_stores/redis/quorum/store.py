@@ -173,6 +173,9 @@ class QuorumStore:
         """
         ballot: Ballot | None = acquisition.traces
         if ballot is None:  # Who breaks a lock is not its holder, also where it is ours.
+            if names.is_cooldown(acquisition.token):
+                # The nodes can store different fencing tokens, so match the owner token alone.
+                acquisition = Acquisition(acquisition.name, acquisition.token.partition("/")[0])
             ballot = Ballot.of_another(acquisition, len(self._nodes))
         was_over, ballot.is_over = ballot.is_over, True
         kind = releasing(is_shared=ballot.is_shared, keep_until=keep_until)
