@@ -41,8 +41,6 @@ from tests.steps import Mode, cancel_at_every_step
 from tests.timing import RESOLUTION_S, assert_elapsed, frequent_renewals, is_virtual, poll_interval
 from tests.until import HANG_LIMIT_S, forever, until
 
-SOON_S = 1.0
-"""Sooner than any waiter polls by itself when the ttl is 30 s."""
 
 TTL_S = 0.6
 """The TTL of a lease that is meant to expire."""
