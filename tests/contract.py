@@ -41,7 +41,6 @@ from tests.steps import Mode, cancel_at_every_step
 from tests.timing import RESOLUTION_S, assert_elapsed, frequent_renewals, is_virtual, poll_interval
 from tests.until import HANG_LIMIT_S, forever, until
 
-
 TTL_S = 0.6
 """The TTL of a lease that is meant to expire."""
 
