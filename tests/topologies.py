@@ -446,15 +446,16 @@ class NoTokenError(Exception):
 
 
 class Cloud(CredentialProvider):
-    """Logs in as the default user, unless it is away."""
+    """Provides the credentials of `user`, or of the default user, unless `is_away` is set."""
 
-    def __init__(self) -> None:
+    def __init__(self, user: User | None = None) -> None:
         self.is_away = False
+        self._user = user or User("default", "any")
 
     async def get_credentials_async(self) -> tuple[str, str]:
         if self.is_away:
             raise NoTokenError("no token")
-        return "default", "any"
+        return self._user.name, self._user.password
 
 
 @asynccontextmanager

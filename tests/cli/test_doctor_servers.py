@@ -251,7 +251,7 @@ async def test_user_with_the_least_permissions_shows_no_fault(server: LockServer
         told = await doctor(somebody.url(server))
     assert (told.code, told.kinds) == (0, {"could-not-see"})
     assert told.ok.keys() == {"server", "clock", "permissions", "messages", "latency"}
-    assert told.ok["server"] == "Valkey 9.1.2 standalone" or "Redis" in told.ok["server"]
+    assert re.fullmatch(r"(Valkey|Redis) \d+\.\d+\.\d+ standalone", told.ok["server"])
     assert "INFO" in told.output
     assert "NOPERM" in told.output
 

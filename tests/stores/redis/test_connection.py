@@ -655,15 +655,17 @@ async def test_refused_port_is_told_within_the_wait_of_a_client_with_retries() -
 
 
 async def test_waiter_waits_on_while_no_token_can_be_had(server: LockServer) -> None:
-    cloud = topologies.Cloud()
-    cloud.is_away = True
-    redis = Redis(port=server.port, credential_provider=cloud)
-    async with redis, LockClient(redis) as locks:
-        waiting = asyncio.create_task(locks.lock("a").acquire())
-        await asyncio.sleep(0.3)
-        assert not waiting.done()
-        cloud.is_away = False
-        await (await waiting).release()
+    # Unlike Redis, fakeredis rejects AUTH for a user without a password.
+    async with topologies.user(server, "~*", "&*", "+@all") as user:
+        cloud = topologies.Cloud(user)
+        cloud.is_away = True
+        redis = Redis(port=server.port, credential_provider=cloud)
+        async with redis, LockClient(redis) as locks:
+            waiting = asyncio.create_task(locks.lock("a").acquire())
+            await asyncio.sleep(0.3)
+            assert not waiting.done()
+            cloud.is_away = False
+            await (await waiting).release()
 
 
 def returning(reply: str) -> bytes:
