@@ -220,8 +220,8 @@ def oldest(session: nox.Session) -> None:
     install(session)
     session.install("--no-config", "fastapi==0.120.4", "httpx")  # Its TestClient knows no httpx2.
     session.run("python", "-c", FASTAPI_IS_REFUSED)
-    lowest = ("--no-config", "--upgrade", "--resolution=lowest-direct", "-e", ".[fastapi,otel]")
-    session.install(*lowest, "opentelemetry-sdk", "httpx>=0.28")
+    lowest = ("--no-config", "--upgrade", "--resolution=lowest-direct")
+    session.install(*lowest, "-e", ".[etcd,fastapi,otel]", "opentelemetry-sdk", "httpx>=0.28")
     session.run("pytest", *session.posargs)
 
 

@@ -148,7 +148,8 @@ class LockClient:
         Raises:
             TypeError, ValueError: An argument is not what is allowed; the words never have a part
                 of the URL.
-            RuntimeError: `memory://` without fakeredis, or `postgresql://` without asyncpg.
+            RuntimeError: The URL needs an extra that is not installed, or the installed redis-py
+                is not supported. The message says what to install.
         """
         return cls(
             _stores.opener_of(url),  # type: ignore[arg-type]

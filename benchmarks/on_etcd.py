@@ -7,7 +7,7 @@ our HTTP client, and leases that are made once and never renewed.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from contextlib import aclosing, asynccontextmanager
 from functools import partial
 
 from aiodlock._stores.etcd.entries import encoded
@@ -32,7 +32,7 @@ async def lock_service(url: str) -> AsyncIterator[Locks]:
         await etcd.ask("lock/unlock", {"key": got["key"]})
         spare.append(lease)
 
-    with closing(etcd):
+    async with aclosing(etcd):
         yield lock
 
 

@@ -35,7 +35,7 @@ from aiodlock._stores import redis as _store
 from aiodlock._stores.etcd import operators as _etcd_operators
 from aiodlock._stores.etcd import store as _etcd_store
 from aiodlock._stores.etcd import watch as _etcd_watch
-from aiodlock._stores.etcd.gateway import read_answer
+from aiodlock._stores.etcd.gateway import Gateway, Unreached, read_answer
 from aiodlock._stores.postgres.verbs import key_of as postgres_key_of
 from aiodlock._stores.redis import connect as _source
 from aiodlock._stores.redis import extensions as _extensions

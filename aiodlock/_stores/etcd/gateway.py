@@ -19,7 +19,7 @@ from ..._core.errors import NotAllowedError
 from ..._core.store import NoAnswer
 from ..resolver import Address, AddressRotation, FixedAddress
 from ..urls import Url
-from .http import BROKEN, Connection
+from .http import HTTP_ERRORS, Exchange, HttpClient, Response, describe_error
 from .versions import FIXED_VERSIONS, has_known_bugs, parse_version
 
 _log = logging.getLogger("aiodlock")
@@ -30,8 +30,8 @@ Json: TypeAlias = Mapping[str, Any]
 # The codes of gRPC.
 _INVALID, NOT_FOUND, _DENIED, _NOT_SET_UP, OUT_OF_RANGE, _NO_LOGIN = 3, 5, 7, 9, 11, 16
 _OLD_LOGIN: Final = ("revision of auth store is old", "user name is empty")
-# With the second one a member without a leader refuses at once, and ends its watches.
-_HEADERS: Final = "Content-Type: application/json\r\nGrpc-Metadata-hasleader: true\r\n"
+# Makes a member without a leader reject requests at once and end its watches.
+_HEADERS: Final = {"Grpc-Metadata-hasleader": "true"}
 
 
 class Unreached(NoAnswer):
@@ -39,7 +39,7 @@ class Unreached(NoAnswer):
 
 
 class Gateway:
-    """Bound: a connection for each request under way; it is kept for the next one."""
+    """A client for etcd's JSON gateway that logs in and fails over between members."""
 
     def __init__(self, url: Url, tls: ssl.SSLContext | None, request_timeout: float) -> None:
         self.url = url
@@ -51,10 +51,8 @@ class Gateway:
         self._request_timeout = request_timeout
         self._should_check_version = True
         self._checked_member: Address | None = None
-        self._idle: list[Connection] = []
-        self._busy: set[Connection] = set()
-        self._stream: Connection | None = None
-        self._login: str | None = None if url.user else ""  # A header; None: we must ask for it.
+        self._http: HttpClient | None = None  # Created on first use: aiohttp needs a running loop.
+        self._login: str | None = None if url.user else ""  # The token, or None before logging in.
         self._logging_in = asyncio.Lock()
 
     async def ask(self, call: str, body: Json, *, bearing: int | None = None) -> Json:
@@ -75,21 +73,16 @@ class Gateway:
         return self._checked(member, said, bearing)
 
     async def page(self, path: str) -> str:
-        """What the member tells beside its gateway."""
-        async with self._exchange(path, "", "") as connection:
-            return (await connection.read()).decode(errors="replace")
+        """Return a page outside the JSON API, such as `/metrics`."""
+        async with self._exchange(path) as response:
+            return (await response.read()).decode(errors="replace")
 
     @contextlib.asynccontextmanager
-    async def stream(self, call: str, body: Json) -> AsyncIterator[Connection]:
-        """A connection of its own, with an answer in each line. The caller limits the time."""
+    async def stream(self, call: str, body: Json) -> AsyncIterator[Response]:
+        """Start a call that responds with one message per line. The caller limits the time."""
         login = await self._log_in()
-        connection = self._stream = await self._connect()
-        try:
-            await connection.request(f"/v3/{call}", _HEADERS + login, json.dumps(body))
-            yield connection
-        finally:
-            self._busy.discard(connection)
-            connection.close()
+        async with self._exchange(f"/v3/{call}", login, body, is_stream=True) as response:
+            yield response
 
     def only(self, member: Address, request_timeout: float) -> Gateway:
         """Return a gateway to one member for `doctor`, which reports versions itself."""
@@ -97,10 +90,11 @@ class Gateway:
         gateway._members, gateway._should_check_version = FixedAddress(member), False
         return gateway
 
-    def close(self) -> None:
-        """The connections that nobody uses."""
-        while self._idle:
-            self._idle.pop().close()
+    async def aclose(self) -> None:
+        """Close all connections."""
+        http, self._http = self._http, None
+        if http:
+            await http.aclose()
 
     @property
     def _patience_s(self) -> float:
@@ -112,9 +106,9 @@ class Gateway:
         is_due = self._should_check_version and self._checked_member != self._members.current
         if not is_due:
             return
-        async with self._exchange("/version", "", "") as connection:
-            version = parse_version((await connection.read()).decode(errors="replace"))
-        self._checked_member = connection.member
+        async with self._exchange("/version") as response:
+            version = parse_version((await response.read()).decode(errors="replace"))
+        self._checked_member = response.member
         # A concurrent request may have warned in the meantime.
         if self._should_check_version and version and has_known_bugs(version):
             self._should_check_version = False
@@ -122,7 +116,7 @@ class Gateway:
                 "etcd %s at %s has known bugs that can give a lock several holders; "
                 "upgrade every member to a fixed version (%s)",
                 version,
-                connection.member,
+                response.member,
                 FIXED_VERSIONS,
             )
 
@@ -132,13 +126,12 @@ class Gateway:
             if self._login is None or self._login == old:
                 user = {"name": self.url.user, "password": self.url.password}
                 member, said = await self._post("auth/authenticate", "", user)
-                token = self._checked(member, said, _NOT_SET_UP).get("token")
-                self._login = f"Authorization: {token}\r\n" if token else ""
+                self._login = str(self._checked(member, said, _NOT_SET_UP).get("token", ""))
             return self._login
 
     async def _post(self, call: str, login: str, body: Json) -> tuple[Address, Json]:
-        async with self._exchange(f"/v3/{call}", _HEADERS + login, json.dumps(body)) as connection:
-            return connection.member, read_answer(await connection.read())
+        async with self._exchange(f"/v3/{call}", login, body) as response:
+            return response.member, read_answer(await response.read())
 
     def _checked(self, member: Address, said: Json, bearing: int | None) -> Json:
         if "code" not in said:
@@ -163,75 +156,54 @@ class Gateway:
         raise NoAnswer(f"{member}: {words}")
 
     @contextlib.asynccontextmanager
-    async def _exchange(self, path: str, headers: str, body: str) -> AsyncIterator[Connection]:
-        connection = await self._connect()
-        try:
-            async with asyncio.timeout(self._patience_s):
-                await connection.request(path, headers, body)
-                yield connection
-        except BaseException as error:  # A cancel too: it says that the time is over.
-            connection.close()
-            self._leave(connection.member)
-            if isinstance(error, BROKEN):
-                raise NoAnswer(self._words(connection.member, error)) from error
-            raise
-        else:
-            self._idle.append(connection)
-        finally:
-            self._busy.discard(connection)
-
-    async def _connect(self) -> Connection:
-        idle = self._idle
-        while idle and not (idle[-1].is_usable and idle[-1].member == self._members.current):
-            idle.pop().close()
-        connection = idle.pop() if idle else await self._dial()
-        self._busy.add(connection)
-        return connection
-
-    async def _dial(self) -> Connection:
-        seen: list[str] = []
+    async def _exchange(
+        self, path: str, login: str = "", body: Json | None = None, *, is_stream: bool = False
+    ) -> AsyncIterator[Response]:
+        """Send a request to the first member that accepts a connection."""
+        http = self._http = self._http or HttpClient(self._tls)
+        headers = {**_HEADERS, "Authorization": login} if login else _HEADERS
+        failures: list[str] = []
         cause = None
-        while len(seen) < len(self._members):
-            member = self._members.current
+        while len(failures) < len(self._members):
+            exchange = Exchange(self._members.current, is_stream=is_stream)
             try:
                 # Stay with a member that is in use, even if DNS gives a different answer each time.
-                if not any(other.member == member and other.is_usable for other in self._busy):
+                if not http.is_connected(exchange.member):
                     async with asyncio.timeout(self._patience_s):
-                        member = await self._members.refresh()
-                host, port = member.endpoint
-                async with asyncio.timeout(self._patience_s):
-                    streams = await asyncio.open_connection(
-                        member.ip, port, ssl=self._tls, server_hostname=host if self._tls else None
-                    )
-                return Connection(member, *streams)
-            except asyncio.CancelledError:
-                self._leave(member)
-                raise
-            except OSError as error:
-                self._leave(member)
-                seen.append(self._words(member, error))
+                        exchange.member = await self._members.refresh()
+                async with http.send(exchange, path, headers, body, self._patience_s) as response:
+                    yield response
+                return
+            except BaseException as error:  # Includes cancellation: the caller ran out of time.
+                if not (is_stream and exchange.may_be_sent):  # A healthy member's watch ends too.
+                    self._leave(exchange.member)
+                if not isinstance(error, HTTP_ERRORS):
+                    raise
+                failures.append(f"{exchange.member}: {self._describe_failure(exchange, error)}")
+                if exchange.may_be_sent:
+                    raise NoAnswer(failures[-1]) from error
                 cause = error
         if self.url.user:
-            self._login = None  # A cluster that is made anew hangs on a token of the old one.
-        raise Unreached("; ".join(seen)) from cause
+            self._login = None  # A rebuilt cluster hangs on a token from the old one.
+        raise Unreached("; ".join(failures)) from cause
 
     def _leave(self, member: Address) -> None:
-        """Go on with the next, unless another request has seen to that."""
+        """Fail over to the next member, unless another request already has."""
         if member != self._members.current:
             return
-        self.close()
         self._members.skip(member)
-        for connection in self._busy:
-            # Where there is no other member, requests may still be answered.
-            if connection.member != self._members.current or connection is self._stream:
-                connection.close()
+        # Idle connections and the watch may be dead too. Requests in flight are kept only if
+        # there is no other member, because they may still be answered.
+        current = self._members.current
+        if self._http:
+            self._http.abort(lambda each: each.is_done or each.is_stream or each.member != current)
 
-    def _words(self, member: Address, error: BaseException) -> str:
+    def _describe_failure(self, exchange: Exchange, error: BaseException) -> str:
+        if exchange.is_aborted:
+            return "the request was aborted because the client disconnected from this member"
         if isinstance(error, TimeoutError):
-            return f"{member}: no answer within {self._patience_s:.2g} s"
-        if isinstance(error, EOFError | ConnectionResetError):
-            return f"{member}: the connection was closed (if always: is TLS set up on both ends?)"
-        return f"{member}: {error}"
+            return f"no answer within {self._patience_s:.2g} s"
+        return describe_error(error)
 
 
 def _rejects_token(response: Json) -> bool:
@@ -240,7 +212,7 @@ def _rejects_token(response: Json) -> bool:
     )
 
 
-def read_answer(text: bytearray) -> Json:
+def read_answer(text: bytes | bytearray) -> Json:
     """An answer, or an error with `code` and `message`, in whichever form a version writes them.
 
     Raises:

@@ -1,83 +1,202 @@
-"""As much of HTTP/1.1 as etcd needs: one request at a time, and never one again by itself."""
+"""HTTP requests to etcd members, on aiohttp.
+
+aiohttp retries only idempotent methods, and every call that changes a lock is a POST, so no such
+call is ever sent twice. This module adds what failover needs: it knows whether a failed request
+may have been sent, and it can drop the connections to a member.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import re
-from typing import Final
+import contextlib
+import os
+import ssl
+import weakref
+from collections.abc import AsyncIterator, Callable, Mapping
+from typing import Any, Final
 
-from ..._core import clock
 from ..resolver import Address
+from ..urls import Endpoint
 
-BROKEN: Final = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)
-"""What is raised where the connection ends, or its other end speaks something else."""
+try:
+    import aiohttp
+except ModuleNotFoundError as missing:
+    raise RuntimeError("etcd needs aiohttp: pip install 'aiodlock[etcd]'") from missing
 
-_LENGTH: Final = re.compile(rb"\ncontent-length: *(\d+)")
+HTTP_ERRORS: Final = (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError, ValueError)
+"""Raised when a connection fails or the response is invalid."""
+
 _BYTES_MAX: Final = 32 << 20
-# A router may forget an idle connection, and tell nobody.
-_IDLE_S: Final = 60.0
+_IDLE_S: Final = 60.0  # A router may drop an idle connection silently.
 
 
-class Connection:
-    """To one member."""
+class Exchange:
+    """The state of one request to a member."""
 
-    def __init__(
-        self, member: Address, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
+    def __init__(self, member: Address, *, is_stream: bool) -> None:
         self.member = member
-        self._reader = reader
-        self._writer = writer
-        self._used_at = clock.now()
-        self._body = bytearray()  # Has come, and was not taken yet.
-        self._has_more = False
+        self.is_stream = is_stream
+        self.may_be_sent = False
+        self.is_aborted = False
+        self.is_done = False
 
-    @property
-    def is_usable(self) -> bool:
-        """Whether it is open, as far as we know."""
-        is_closed = self._reader.at_eof() or self._writer.is_closing()
-        return not is_closed and clock.now() - self._used_at < _IDLE_S
 
-    async def request(self, path: str, headers: str, body: str) -> None:
-        """POST *body*, or GET without one; returns when the answer begins."""
-        self._used_at = clock.now()
-        self._writer.write(
-            f"{'POST' if body else 'GET'} {path} HTTP/1.1\r\nHost: {self.member.endpoint}\r\n"
-            f"{headers}Content-Length: {len(body)}\r\n\r\n{body}".encode("ascii")
-        )
-        head = (await self._reader.readuntil(b"\r\n\r\n")).lower()
-        self._has_more = b"\ntransfer-encoding: chunked" in head
-        if not self._has_more:
-            if not (length := _LENGTH.search(head)):
-                raise ValueError(f"not an answer of etcd: {head[:40]!r}")
-            await self._take(int(length[1]))
+class Response:
+    """The body of a member's response."""
+
+    def __init__(self, member: Address, response: aiohttp.ClientResponse) -> None:
+        self.member = member
+        self._response = response
 
     async def read(self) -> bytearray:
-        """The whole answer."""
-        while self._has_more:
-            await self._take_chunk()
-        body, self._body = self._body, bytearray()
-        return body
+        """Return the whole body."""
+        body = bytearray()
+        while max(len(body), self._response.content_length or 0) <= _BYTES_MAX:
+            if not (chunk := await self._response.content.readany()):
+                return body
+            body += chunk
+        raise ValueError(f"an answer of more than {_BYTES_MAX} bytes")
 
-    async def read_line(self) -> bytearray:
-        """The next line of an answer that goes on; empty at its end."""
-        while self._has_more and b"\n" not in self._body:
-            await self._take_chunk()
-        line, _, self._body = self._body.partition(b"\n")
-        return line
+    async def read_line(self) -> bytes:
+        """Return the next line of a stream, or `b""` at its end."""
+        return await self._response.content.readline()
 
-    def close(self) -> None:
-        """At once: a silent server would not answer the good-bye of TLS."""
-        if not self._writer.is_closing():
-            self._writer.transport.abort()
 
-    async def _take_chunk(self) -> None:
-        size = int(await self._reader.readuntil(b"\r\n"), 16)
-        await self._take(size)
-        self._has_more = size > 0
-        while await self._reader.readuntil(b"\r\n") != b"\r\n":
-            pass  # Headers may follow the last chunk.
+class _TrackingConnector(aiohttp.TCPConnector):
+    """A connection pool that knows which exchange last used each connection."""
 
-    async def _take(self, size: int) -> None:
-        if len(self._body) + size > _BYTES_MAX:
-            raise ValueError(f"an answer of more than {_BYTES_MAX} bytes")
-        self._body += await self._reader.readexactly(size)
+    def __init__(self, tls: ssl.SSLContext | None) -> None:
+        # No connection limit, because an extension must not queue behind waiters. The resolver
+        # is never used; naming one keeps aiohttp from starting aiodns where that is installed.
+        super().__init__(
+            ssl=tls or True, limit=0, keepalive_timeout=_IDLE_S, resolver=aiohttp.ThreadedResolver()
+        )
+        self.users: dict[asyncio.Transport, Exchange] = {}
+        self.on_connect: dict[object, Callable[[asyncio.Transport], None]] = {}  # By task.
+
+    async def connect(self, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
+        connection = await super().connect(*args, **kwargs)
+        if (transport := connection.transport) is None:
+            connection.close()
+            raise ConnectionResetError
+        if transport not in self.users:
+            for closed in [each for each in self.users if each.is_closing()]:
+                self._drop(closed)
+        self.on_connect[asyncio.current_task()](transport)
+        return connection
+
+    def abort(self, select: Callable[[Exchange], bool]) -> None:
+        """Drop every connection whose current or last exchange is selected."""
+        for transport, exchange in tuple(self.users.items()):
+            if select(exchange):
+                exchange.is_aborted |= not exchange.is_done
+                self._drop(transport)
+
+    def _drop(self, transport: asyncio.Transport) -> None:
+        del self.users[transport]
+        # A normal TLS shutdown would wait for a silent server. On early releases of Python 3.11
+        # and 3.12, aborting a TLS transport that is already closed raises AttributeError.
+        with contextlib.suppress(AttributeError):
+            transport.abort()
+
+    def __del__(self, _warnings: Any = None) -> None:
+        """Do nothing. In a forked child, aiohttp would close the parent's connections here."""
+
+
+class HttpClient:
+    """Sends requests. Keeps one connection per concurrent request, until it is idle for 60 s."""
+
+    def __init__(self, tls: ssl.SSLContext | None) -> None:
+        self._scheme = "https" if tls else "http"
+        self._connector = _TrackingConnector(tls)
+        self._session = aiohttp.ClientSession(
+            connector=self._connector,
+            timeout=aiohttp.ClientTimeout(total=None),  # The default ends a watch after 5 minutes.
+            cookie_jar=aiohttp.DummyCookieJar(),
+            trust_env=False,  # Ignore HTTP_PROXY and .netrc.
+            skip_auto_headers=["Accept-Encoding"],
+            auto_decompress=False,
+            read_bufsize=_BYTES_MAX // 2,  # aiohttp limits a line to twice this size.
+        )
+        loop = asyncio.get_running_loop()
+        self._finalizer = weakref.finalize(
+            self, _discard, self._session, self._connector, loop, os.getpid()
+        )
+
+    def is_connected(self, member: Address) -> bool:
+        """Return whether a connection to *member* is open."""
+        users = self._connector.users.items()
+        return any(user.member == member and not each.is_closing() for each, user in users)
+
+    @contextlib.asynccontextmanager
+    async def send(
+        self, exchange: Exchange, path: str, headers: Mapping[str, str], body: object, within: float
+    ) -> AsyncIterator[Response]:
+        """POST *body* as JSON, or GET if it is None. Enters the block when the response begins.
+
+        Connecting may take *within* seconds. So may the rest, unless the exchange is a stream.
+        """
+        connector, task, limit = self._connector, asyncio.current_task(), asyncio.timeout(within)
+
+        def on_connect(transport: asyncio.Transport) -> None:
+            connector.users[transport], exchange.may_be_sent = exchange, True
+            now = asyncio.get_running_loop().time()
+            limit.reschedule(None if exchange.is_stream else now + within)
+
+        if self._session.closed:
+            raise ConnectionAbortedError("the client was closed")
+        endpoint = exchange.member.endpoint
+        connector.on_connect[task] = on_connect
+        try:
+            async with (
+                limit,
+                self._session.request(
+                    "GET" if body is None else "POST",
+                    f"{self._scheme}://{Endpoint(exchange.member.ip, endpoint.port)}{path}",
+                    json=body,
+                    headers={"Host": str(endpoint), **headers},
+                    server_hostname=endpoint.host if self._scheme == "https" else None,
+                    allow_redirects=False,
+                ) as response,
+            ):
+                yield Response(exchange.member, response)
+        except BaseException:
+            exchange.is_done = True
+            connector.abort(lambda user: user is exchange)
+            raise
+        finally:
+            exchange.is_done = True
+            connector.on_connect.pop(task, None)
+
+    def abort(self, select: Callable[[Exchange], bool]) -> None:
+        """Drop every connection whose current or last exchange is selected."""
+        self._connector.abort(select)
+
+    async def aclose(self) -> None:
+        """Close all connections."""
+        self._finalizer.detach()
+        self.abort(lambda _: True)
+        await self._session.close()
+
+
+def _discard(
+    session: aiohttp.ClientSession,
+    connector: _TrackingConnector,
+    loop: asyncio.AbstractEventLoop,
+    pid: int,
+) -> None:
+    """Clean up after a client that was never closed, without aiohttp's error log."""
+    session.detach()
+    if pid == os.getpid() and not loop.is_closed():  # A forked child shares the parent's sockets.
+        loop.call_soon_threadsafe(connector.abort, lambda _: True)
+
+
+def describe_error(error: BaseException) -> str:
+    """Return a short description of one of `HTTP_ERRORS`, without aiohttp's connection details."""
+    if isinstance(error, aiohttp.ClientOSError) and error.__cause__:
+        error = error.__cause__
+    if isinstance(error, aiohttp.ServerDisconnectedError | ConnectionResetError):
+        return "the connection was closed (if always: is TLS set up on both ends?)"
+    if isinstance(error, aiohttp.ClientResponseError):
+        return f"not an answer of etcd: {' '.join(error.message.split())[:120]}"
+    return str(error)

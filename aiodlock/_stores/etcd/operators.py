@@ -100,7 +100,7 @@ async def _member(cluster: Gateway, address: Address, prefix: str, within: float
     except TimeoutError:
         raise NoAnswer(f"{address}: no answer within {within:g} s") from None
     finally:
-        etcd.close()
+        await etcd.aclose()
     gauges = dict(re.findall(r"^etcd_(\w+_bytes) ([\d.e+]+)$", metrics, re.MULTILINE))
     return Member(
         cluster_id=now["header"].get("cluster_id", ""),

@@ -261,7 +261,7 @@ class EtcdStore:
             await self._watch.aclose()
             await self._lives.aclose()
         finally:
-            self._etcd.close()
+            await self._etcd.aclose()
         await asyncio.sleep(0)  # Sockets close in the next turn of the loop.
 
     def _place(self, acquisition: Acquisition) -> Place:

@@ -21,7 +21,6 @@ from ..._core.store import NoAnswer
 from ..._core.tasks import stop
 from .entries import Entry, under
 from .gateway import Gateway, Json, read_answer, revision_of
-from .http import BROKEN
 from .place import Place
 
 _GONE_MAX: Final = 2000
@@ -84,7 +83,7 @@ class Watch:
     async def _run(self) -> None:
         try:
             # Whatever ends it: waiters poll meanwhile, and their polls tell of the trouble.
-            with contextlib.suppress(NoAnswer, LockError, *BROKEN):
+            with contextlib.suppress(NoAnswer, LockError, TimeoutError):
                 async with asyncio.timeout(None) as self._limit:
                     self._expect_word()
                     await self._listen()
@@ -99,9 +98,9 @@ class Watch:
         await asyncio.sleep(_AGAIN_S)  # No new one begins until then.
 
     async def _listen(self) -> None:
-        async with self._etcd.stream("watch", self._request) as connection:
+        async with self._etcd.stream("watch", self._request) as response:
             while True:
-                said = read_answer(await connection.read_line())
+                said = read_answer(await response.read_line())
                 if "code" in said or said.get("canceled"):
                     return
                 self._hear(said)

@@ -10,6 +10,23 @@ from base64 import b64decode
 from dataclasses import dataclass, field
 from typing import Any
 
+import pytest
+
+
+def connect_without_sockets(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make aiohttp connect by address, because the virtual loop cannot use a real socket."""
+    loop: Any = asyncio.get_running_loop()
+    connect = loop.create_connection
+
+    async def start_connection(addr_infos: Any, **options: Any) -> Any:
+        return addr_infos[0][4]
+
+    async def create_connection(factory: Any, *, sock: Any, **options: Any) -> Any:
+        return await connect(factory, *sock[:2])
+
+    monkeypatch.setattr("aiohappyeyeballs.start_connection", start_connection)
+    monkeypatch.setattr(loop, "create_connection", create_connection)
+
 
 class FakeEtcd:
     """Keys and leases, shared by three members at 10.0.0.1 to 10.0.0.3."""

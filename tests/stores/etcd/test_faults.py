@@ -220,7 +220,9 @@ async def test_watch_that_went_silent_costs_a_poll_and_is_given_up(
         waiting = await queued(locks)
         watch = store_of(locks)._watch
         watch._request_timeout = 0.5
-        store_of(locks)._etcd._stream._writer.transport.pause_reading()
+        users = store_of(locks)._etcd._http._connector.users
+        (stream,) = (each for each, user in users.items() if user.is_stream and not user.is_done)
+        stream.pause_reading()
     await (await waiting).release()
     await until(lambda: not hears(locks))
     watch._request_timeout = 30

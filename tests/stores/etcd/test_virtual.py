@@ -10,7 +10,7 @@ import pytest
 
 from aiodlock import Lease, LockClient, LockTimeout, ServerUnreachable
 from tests.dns import fake_dns, route_by_address
-from tests.stores.etcd.fake import FakeEtcd
+from tests.stores.etcd.fake import FakeEtcd, connect_without_sockets
 from tests.timing import approx_s
 
 IPS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
@@ -21,6 +21,7 @@ async def fake(monkeypatch: pytest.MonkeyPatch) -> FakeEtcd:
     cluster = FakeEtcd()
     fake_dns(monkeypatch, {"all": IPS})
     route_by_address(monkeypatch, {ip: cluster.members[i].accept for i, ip in enumerate(IPS)})
+    connect_without_sockets(monkeypatch)
     return cluster
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from aiodlock import LockClient, ServerUnreachable
 from tests.private import KINDS, _etcd_operators, _free_port, read_answer
+from tests.stores.etcd.fake import connect_without_sockets
 from tests.virtual.loop import VirtualLoop
 
 
@@ -61,7 +62,11 @@ async def test_closed_ports_are_named_and_leave_nothing_to_release(
         b"-ERR unknown command\r\n\r\n",
     ],
 )
-async def test_another_service_grants_nothing(virtual_loop: VirtualLoop, reply: bytes) -> None:
+async def test_another_service_grants_nothing(
+    virtual_loop: VirtualLoop, monkeypatch: pytest.MonkeyPatch, reply: bytes
+) -> None:
+    connect_without_sockets(monkeypatch)
+
     class Service(asyncio.Protocol):
         def connection_made(self, transport: Any) -> None:
             self.transport = transport
