@@ -47,7 +47,7 @@ from aiodlock._stores.redis.connection.wire import Script, digest, pack, with_in
 from aiodlock._stores.redis.quorum.ballot import Ballot, Part
 from aiodlock._stores.redis.quorum.round import _GRACE_S, Outcome, Round, Tally
 from aiodlock._stores.redis.quorum.store import QuorumStore
-from aiodlock._stores.redis.redis_py import NAMELESS
+from aiodlock._stores.redis.redis_py import CLUSTER_INTERNALS, INTERNALS, NAMELESS
 from aiodlock._stores.redis.standing import agreed
 from aiodlock._stores.redis.store import RedisStore
 from aiodlock._stores.resolver import AddressRotation, probe_servers, resolve

@@ -85,6 +85,10 @@ class _PostgresServer(LockServer):
         await asyncio.to_thread(self._stop)
 
     def pause(self) -> None:
+        if importlib.util.find_spec("psutil") is None:
+            raise RuntimeError(
+                "pause() on PostgreSQL needs psutil: pip install 'aiodlock[testing]'"
+            )
         super().pause()
         self._is_paused = True
         self._signal_children(signal.SIGSTOP)

@@ -18,7 +18,7 @@ from redis.exceptions import RedisError
 from .connection.cluster import Cluster
 from .connection.router import Primary, Router
 from .connection.sentinel import SentinelPrimary, uses_sentinel
-from .redis_py import check_clusters
+from .redis_py import check_clusters, check_internals
 
 _ALLOWED: Final = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... or unix://PATH"
 # Options of redis-py that are objects: a text in their place fails later, in its midst.
@@ -46,7 +46,9 @@ def of_server(url: str) -> Redis:
     Raises:
         ValueError: It is none, or has options that redis-py has not. Nothing that was said about it
             is told: it may be a part of the password.
+        RuntimeError: The installed redis-py is not supported.
     """
+    check_internals()
     try:
         _check_parts(url)
         redis = Redis.from_url(url)
@@ -106,6 +108,7 @@ def checked(redis: object) -> Redis | RedisCluster:
         check_clusters()
         most = redis.get_connection_kwargs().get("max_connections")
     else:
+        check_internals()
         most = redis.connection_pool.max_connections
     if most is not None and most < 2:
         raise ValueError(

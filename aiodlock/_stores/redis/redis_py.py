@@ -1,8 +1,9 @@
-"""Where the versions of redis-py that we allow differ."""
+"""Differences between the supported versions of redis-py, and the internals we rely on."""
 
 from __future__ import annotations
 
 import inspect
+import pkgutil
 from typing import Any, Final
 
 import redis
@@ -17,18 +18,53 @@ NAMELESS: Final[dict[str, Any]] = (
     else {"lib_name": None, "lib_version": None}  # before 7.2
 )
 
+# Undocumented names, which a minor release could remove. `Connection._writer` is not listed
+# because connection/stream.py falls back to redis-py's public methods without it.
+INTERNALS: Final = (
+    "redis.asyncio:ConnectionPool.get_available_connection",
+    "redis.asyncio:ConnectionPool.ensure_connection",
+    "redis.asyncio:Connection.set_re_auth_token",
+    "redis.asyncio.connection:BaseParser.parse_error",
+    "redis.client:NEVER_DECODE",
+)
+CLUSTER_INTERNALS: Final = (
+    "redis.asyncio.cluster:ClusterNode.acquire_connection",
+    "redis.asyncio.cluster:ClusterNode.release",
+    "redis.asyncio.cluster:NodesManager.move_slot",
+    "redis.asyncio.cluster:NodesManager.initialize",
+)
 
-def check_clusters() -> None:
-    """Whether locks can be kept on a cluster.
+
+def check_internals(names: tuple[str, ...] = INTERNALS, oldest: str = "5.3") -> None:
+    """Check that the installed redis-py has every internal in *names*.
 
     Raises:
-        RuntimeError: redis-py is too old.
+        RuntimeError: One is missing. The message recommends versions from *oldest* on.
     """
-    # The first that can be told which node has failed.
+    for name in names:
+        try:
+            pkgutil.resolve_name(name)
+        except (AttributeError, ImportError):
+            raise RuntimeError(
+                f"redis-py {redis.__version__} is not supported: it has no "
+                f"{name.replace(':', '.')}. Install another version: "
+                f"pip install 'redis>={oldest},<9,!={redis.__version__}'"
+            ) from None
+
+
+def check_clusters() -> None:
+    """Check that the installed redis-py supports locks on a cluster.
+
+    Raises:
+        RuntimeError: redis-py is too old, or lacks an internal that we rely on.
+    """
+    # Only since 8.0 can redis-py be told which node has failed.
     if int(redis.__version__.split(".")[0]) < 8:
         raise RuntimeError(
-            f"locks on a cluster need redis-py 8.0 or newer; this is {redis.__version__}"
+            f"locks on a cluster need redis-py 8.0 or newer; this is {redis.__version__}. "
+            "Upgrade it: pip install 'redis>=8,<9'"
         )
+    check_internals(INTERNALS + CLUSTER_INTERNALS, oldest="8")
 
 
 def check_replies(client: Redis | RedisCluster) -> None:

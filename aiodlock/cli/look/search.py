@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from redis import client as redis_client
 from redis.asyncio import Redis, RedisCluster
-from redis.client import NEVER_DECODE
 
 from aiodlock._core import names
 from aiodlock._core.store import NoAnswer
@@ -154,7 +154,7 @@ async def _find(redis: Any, prefix: str, pattern: str, limit: int, found: set[st
     # Bound: the cursor comes back to 0 when all keys were looked at.
     while len(found) <= limit:
         command = ("SCAN", cursor, "MATCH", glob, "COUNT", _COUNT)
-        reply = await redis.execute_command(*command, **{NEVER_DECODE: True})
+        reply = await redis.execute_command(*command, **{redis_client.NEVER_DECODE: True})
         found.update(_matching((name_of(text(key), prefix) for key in reply[1]), pattern))
         cursor = int(reply[0])
         if cursor == 0:

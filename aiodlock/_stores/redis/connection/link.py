@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import hiredis
-from redis.asyncio.connection import BaseParser  # type: ignore[attr-defined]
+from redis.asyncio import connection as redis_connection
 from redis.exceptions import AuthenticationError, NoScriptError, ReadOnlyError
 
 from ...._core.store import NoAnswer
@@ -62,7 +62,9 @@ class Link(asyncio.Protocol):
         self._has_grace = True
         self.closing: asyncio.Task[None] | None = None
         self._is_full = False
-        self._replies = hiredis.Reader(replyError=BaseParser.parse_error, notEnoughData=_NO_MORE)
+        # Not imported by name, so that `check_internals` gets to report its absence.
+        parser = redis_connection.BaseParser  # type: ignore[attr-defined]
+        self._replies = hiredis.Reader(replyError=parser.parse_error, notEnoughData=_NO_MORE)
         self._transport = transport_of(held.connection) or Streams(held, self._hear, self.drop)
         if not isinstance(self._transport, Streams):
             self._protocol_before = self._transport.get_protocol()
