@@ -69,6 +69,7 @@ class Terminal:
     def __init__(self, url: str, *program: str, columns: int = 80, rows: int = 24) -> None:
         self._program = program
         self._environment = os.environ | {"AIODLOCK_URL": url, "PS1": "prompt> ", "ENV": ""}
+        self._environment["TERM"] = "xterm"
         for size in ("LINES", "COLUMNS"):  # They would hide that of the terminal.
             self._environment.pop(size, None)
         self._size = struct.pack("HHHH", rows, columns, 0, 0)

@@ -86,7 +86,7 @@ from aiodlock.cli.run import _command
 from aiodlock.cli.run import child as _child
 from aiodlock.cli.run.course import _end_in_time, _status
 from aiodlock.cli.run.shell import Inbox as SignalInbox
-from aiodlock.cli.screen import cut, harmless, padded, quoted, shortened, span, width
+from aiodlock.cli.screen import harmless, quoted, span
 from aiodlock.cli.table import Cell, Tone, can_colour, table
 from aiodlock.redispy import _acquisition, _line, _lock
 from aiodlock.testing._server import _binary, _death_pact, _free_port

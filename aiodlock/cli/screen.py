@@ -1,8 +1,7 @@
-"""Text from a server, as a terminal can show it without acting on it."""
+"""Escaping of untrusted text for terminals, and formatting of durations."""
 
 from __future__ import annotations
 
-import unicodedata
 from typing import Final
 
 _SHORT: Final = {"\n": r"\n", "\r": r"\r", "\t": r"\t", "\x1b": r"\e", "\\": r"\\"}
@@ -23,32 +22,6 @@ def harmless(text: str) -> str:
 def quoted(name: str) -> str:
     """*name* within a sentence."""
     return f"'{harmless(name)}'"
-
-
-def width(text: str) -> int:
-    """How many columns of a terminal *text* takes."""
-    return sum(map(_columns, text))
-
-
-def padded(text: str, columns: int, *, right: bool = False) -> str:
-    """*text* with blanks behind it, or before it, up to *columns*."""
-    blanks = " " * (columns - width(text))
-    return blanks + text if right else text + blanks
-
-
-def cut(text: str, columns: int) -> str:
-    """As much of *text* as fits into *columns*."""
-    taken = 0
-    for index, char in enumerate(text):
-        taken += _columns(char)
-        if taken > columns:
-            return text[:index]
-    return text
-
-
-def shortened(text: str, columns: int) -> str:
-    """*text*; where it does not fit into *columns*, as much of it as does, and `>`."""
-    return text if width(text) <= columns else cut(text, columns - 1) + ">"
 
 
 def span(seconds: float) -> str:
@@ -76,9 +49,3 @@ def _shown(char: str) -> str:
     if code < 0x80:
         return rf"\x{code:02x}"
     return rf"\u{code:04x}" if code < 0x10000 else rf"\U{code:08x}"
-
-
-def _columns(char: str) -> int:
-    if unicodedata.combining(char) or unicodedata.category(char) in ("Mn", "Me"):
-        return 0
-    return 2 if unicodedata.east_asian_width(char) in "WF" else 1

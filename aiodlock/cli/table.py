@@ -1,33 +1,31 @@
-"""An aligned table of text cells, coloured where the reader's terminal can show it."""
+"""Text tables for the CLI. rich is imported on first use, to keep other commands fast."""
 
-import os
+import io
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, TextIO
 
-from aiodlock.cli.screen import padded, shortened, width
+_GAP: Final = 2
+_MIN_TRUNCATED_WIDTH: Final = 8
+# rich needs about a millisecond per row, and `ls --limit` allows 100,000 rows.
+_MAX_RICH_ROWS: Final = 200
 
 
 class Tone(StrEnum):
-    """How a cell is meant; the value is its terminal colour."""
+    """Whether a cell is good or bad news. The value is a rich style."""
 
     PLAIN = ""
-    GOOD = "\x1b[32m"
-    BAD = "\x1b[31m"
+    GOOD = "green"
+    BAD = "red"
 
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """A text of the table, and whether it is good news."""
+    """A table cell. Escape untrusted text with `harmless()`: rich keeps escape sequences."""
 
     text: str
     tone: Tone = Tone.PLAIN
-
-
-_HEAD_LEAST: Final = 5
-_LEAST: Final = 8
-"""Columns that are left of a text that may be cut."""
 
 
 def table(
@@ -38,53 +36,68 @@ def table(
     columns: int | None = None,
     may_cut: Collection[int] = (),
 ) -> list[str]:
-    """The lines of the table: *head*, a rule, the rows; figures stand to the right.
+    """Return the lines of a table: the header, a rule and the rows. Integers are right-aligned.
 
-    To fit into *columns* of a terminal, as far as that is possible, the head is cut, and the cells
-    of the columns *may_cut*; what was cut ends with `>`.
+    Args:
+        head: The column titles.
+        rows: The cells of each row.
+        coloured: Whether to color the cells according to their tone.
+        columns: The width to fit the table into. By default, nothing is truncated.
+        may_cut: The indexes of the columns that may be truncated with an ellipsis. The other
+            columns keep their width, even if the table is then wider than `columns`.
     """
-    texts = list(zip(head, *map(_texts, rows), strict=True))
-    widths = [max(map(width, column)) for column in texts]
-    if columns is not None:
-        least = [max([min(width(first), _HEAD_LEAST), *map(width, rest)]) for first, *rest in texts]
-        widths = _narrowed(widths, least, columns - 2 * (len(head) - 1), may_cut)
-    lines = [_line([Cell(text) for text in head], widths, coloured=False)]
-    lines.append("  ".join("-" * width for width in widths))
-    return lines + [_line(row, widths, coloured=coloured) for row in rows]
+    from rich.cells import cell_len
+    from rich.console import Console
+    from rich.table import Table
+    from rich.text import Text
+
+    texts = [head, *([cell.text for cell in row] for row in rows)]
+    widths = [max(map(cell_len, column)) for column in zip(*texts, strict=True)]
+    rule = ["-" * width for width in widths]
+    if len(rows) > _MAX_RICH_ROWS and columns is None and not coloured:
+        return [_pad_row(line, widths) for line in (head, rule, *texts[1:])]
+
+    def to_text(cell: Cell) -> Text:
+        # In a plain string, rich would interpret "[b]" as markup and ":lock:" as an emoji.
+        justify: Final = "right" if cell.text.isdecimal() else "left"
+        return Text(cell.text, cell.tone, justify=justify, no_wrap=True)
+
+    grid = Table.grid(padding=(0, _GAP, 0, 0), collapse_padding=False)
+    for index, width in enumerate(widths):
+        if index in may_cut:
+            grid.add_column(min_width=min(width, _MIN_TRUNCATED_WIDTH))
+        else:
+            grid.add_column(min_width=width, no_wrap=True)
+    # Given less than the minimum, rich would hide some columns and truncate numbers.
+    minimum = sum(column.min_width or 0 for column in grid.columns) + _GAP * (len(widths) - 1)
+    grid.add_row(*(to_text(Cell(title)) for title in head))
+    grid.add_row(*(Text(dashes, overflow="crop", no_wrap=True) for dashes in rule))
+    for row in rows:
+        grid.add_row(*map(to_text, row))
+    output = io.StringIO()
+    Console(
+        file=output,
+        width=max(columns, minimum) if columns else sum(widths) + _GAP * len(widths),
+        color_system="standard" if coloured else None,
+        force_terminal=False,
+        legacy_windows=False,
+    ).print(grid, crop=False)
+    return [line.rstrip() for line in output.getvalue().splitlines()]
 
 
-def _narrowed(
-    widths: list[int], least: list[int], room: int, may_cut: Collection[int]
-) -> list[int]:
-    """*widths* that need no more than *room*: the head gives way first, then the widest text."""
-    narrow = list(widths)
-    for index, need in enumerate(least):
-        if index not in may_cut:
-            narrow[index] -= min(max(0, sum(narrow) - room), max(0, widths[index] - need))
-    # Bound: each turn takes a column away from what may be cut.
-    while sum(narrow) > room:
-        widest = max(may_cut, key=lambda index: narrow[index], default=None)
-        if widest is None or narrow[widest] <= _LEAST:
-            break
-        narrow[widest] -= 1
-    return narrow
+def _pad_row(texts: Sequence[str], widths: Sequence[int]) -> str:
+    from rich.cells import set_cell_size
+
+    padded = (
+        text.rjust(width) if text.isdecimal() else set_cell_size(text, width)
+        for text, width in zip(texts, widths, strict=True)
+    )
+    return (" " * _GAP).join(padded).rstrip()
 
 
 def can_colour(stream: TextIO) -> bool:
-    """Whether *stream* is a terminal whose user has not asked for no colour."""
-    return stream.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+    """Return whether to use color on `stream`, respecting `NO_COLOR` and `FORCE_COLOR`."""
+    from rich.console import Console
 
-
-def _texts(row: Sequence[Cell]) -> list[str]:
-    return [cell.text for cell in row]
-
-
-def _line(row: Sequence[Cell], widths: Sequence[int], *, coloured: bool) -> str:
-    cells = zip(row, widths, strict=True)
-    return "  ".join(_cell(cell, columns, coloured) for cell, columns in cells).rstrip()
-
-
-def _cell(cell: Cell, columns: int, coloured: bool) -> str:
-    # Padded before it is coloured: the colour's own characters take no room on the screen.
-    text = padded(shortened(cell.text, columns), columns, right=cell.text.isdecimal())
-    return f"{cell.tone}{text}\x1b[0m" if coloured and cell.tone else text
+    console = Console(file=stream)
+    return console.color_system is not None and not console.no_color

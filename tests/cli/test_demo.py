@@ -8,6 +8,7 @@ import os
 import re
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -166,6 +167,17 @@ async def test_demo_that_is_ended_leaves_nothing(
         assert "Traceback" not in demo.seen
         assert words in demo.seen
     assert code < 0 or list(tmp_path.iterdir()) == []  # noqa: ASYNC240
+
+
+@pytest.mark.deep
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+async def test_demo_shows_progress_without_a_thread(server: LockServer) -> None:
+    """The demo forks its workers, which is unsafe in a process with several threads."""
+    async with Terminal("", *PROGRAM, "demo", "--url", server.url) as demo:
+        await demo.shows("overlaps", times=3)
+        assert "Threads:\t1\n" in Path(f"/proc/{demo.process.pid}/status").read_text()  # noqa: ASYNC240
+        demo.type(b"\x03")
+        assert await demo.ended() == 130
 
 
 @pytest.mark.deep

@@ -153,6 +153,13 @@ async def test_ls_keeps_control_characters_out(operator: Operator, locks: LockCl
     }
 
 
+async def test_ls_prints_names_verbatim_to_a_pipe(operator: Operator, locks: LockClient) -> None:
+    names = ["[/x]", "a[b]", "app:lock:42", "n" * 400]
+    async with locks.all(*names):
+        result = await operator("ls")
+    assert [line.split()[0] for line in result.out.splitlines()[2:]] == names
+
+
 async def test_ls_of_a_large_keyspace_asks_by_scan_and_changes_nothing(
     operator: Operator, locks: LockClient, redis: Redis
 ) -> None:

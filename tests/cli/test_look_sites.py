@@ -10,6 +10,7 @@ from contextlib import aclosing
 
 import pytest
 import redis
+from rich.text import Text
 
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
@@ -183,9 +184,11 @@ async def _watched(url: str, word: str, *options: str) -> list[str]:
 
 
 async def test_ls_watching_without_a_terminal_tells_block_after_block(
-    server: LockServer, locks: LockClient
+    server: LockServer, locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without an escape sequence, or each as a document in a line; SIGTERM ends it well."""
+    """A pipe gets no escape sequences, even with FORCE_COLOR. SIGTERM exits with code 0."""
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    monkeypatch.setenv("TERM", "xterm")
     async with locks.lock("a"):
         assert "\x1b" not in "".join(await _watched(server.url, server.url))
         rounds = [json.loads(line) for line in await _watched(server.url, "names", "--json")]
@@ -196,36 +199,63 @@ async def test_ls_watching_without_a_terminal_tells_block_after_block(
 WATCH = (*PROGRAM, "ls", "--watch", "0.1")
 
 
-async def test_ls_watching_in_a_terminal_draws_anew(server: LockServer, locks: LockClient) -> None:
-    """No wider and no higher than the terminal; Ctrl-C ends it well."""
-    async with (
-        locks.all(*(f"a rather long name {number}" for number in range(9))),
-        Terminal(server.url, *WATCH, columns=50, rows=8) as terminal,
-    ):
-        await terminal.shows("\x1b[H", times=3)
+async def _watch_screen(url: str, *, columns: int, rows: int = 24) -> list[str]:
+    """Return the lines of one frame of `ls --watch`, after checking that Ctrl-C exits cleanly."""
+    async with Terminal(url, *WATCH, columns=columns, rows=rows) as terminal:
+        await terminal.shows("redis://", times=3)
         terminal.type(b"\x03")
         assert await terminal.ended() == 0
-    assert terminal.seen.startswith("\x1b[2J\x1b[H")
-    first = terminal.seen.split("\x1b[H")[1]
-    lines = first.replace("\x1b[K", "").replace("\x1b[J", "").split("\r\n")
-    assert (len(lines), lines[-1]) == (8, "")
-    assert max(map(len, lines)) < 50
-    assert "and 6 more" in lines[-2]
+    assert "\x1b[?1049l" in terminal.text  # Leaves the alternate screen.
+    frame = next(part for part in terminal.seen.split("\x1b[H") if "redis://" in part)
+    return [Text.from_ansi(line).plain.rstrip() for line in frame.split("\r\n")]
 
 
-async def test_ls_watching_in_a_usual_terminal_shows_every_number_whole(
+async def test_ls_watch_fits_the_terminal_and_counts_hidden_rows(
     server: LockServer, locks: LockClient
 ) -> None:
-    """80 columns, however long a name is."""
-    async with (
-        locks.lock("a") as one,
-        locks.lock("n" * 400) as other,
-        Terminal(server.url, *WATCH) as terminal,
-    ):
-        await terminal.shows("\x1b[H", times=3)
-    for lease in (one, other):
-        assert f"{lease.fencing_token}\x1b[K" in terminal.seen
-    assert "nn> " in terminal.seen
+    async with locks.all(*(f"a rather long name {number}" for number in range(20))):
+        lines = await _watch_screen(server.url, columns=50, rows=8)
+    assert len(lines) == 8
+    assert max(map(len, lines)) <= 50
+    assert sum(line.startswith("a rathe") for line in lines) == 4
+    assert "and 16 more" in lines[-1]
+
+
+async def test_ls_watch_does_not_render_rows_below_the_screen(
+    server: LockServer, locks: LockClient
+) -> None:
+    """A long name would widen the first column if its row were rendered."""
+    async with locks.all(*"abcdefgh", "z" * 30):
+        lines = await _watch_screen(server.url, columns=140, rows=8)
+    assert lines[1].startswith("name  held as")
+
+
+async def test_ls_watch_shows_whole_numbers_in_80_columns(
+    server: LockServer, locks: LockClient
+) -> None:
+    async with locks.lock("a") as one, locks.lock("n" * 400) as other:
+        lines = await _watch_screen(server.url, columns=80)
+    assert [int(line.split()[-1]) for line in lines[3:5]] == [
+        one.fencing_token,
+        other.fencing_token,
+    ]
+    assert lines[4].startswith("n" * 14)
+    assert "n… " in lines[4]
+
+
+@pytest.mark.parametrize(("encoding", "ellipsis"), [("utf-8", "…"), ("ascii", "?")])
+async def test_ls_watch_shows_names_literally_in_60_columns(
+    server: LockServer,
+    locks: LockClient,
+    monkeypatch: pytest.MonkeyPatch,
+    encoding: str,
+    ellipsis: str,
+) -> None:
+    monkeypatch.setenv("PYTHONIOENCODING", encoding)
+    async with locks.all("\x1b[31m", ":lock:", "[/x]", "n" * 400):
+        lines = await _watch_screen(server.url, columns=60)
+    names = [line.split()[0] for line in lines[3:7]]
+    assert names == [r"\e[31m", ":lock:", "[/x]", "n" * 7 + ellipsis]
 
 
 async def test_ls_watching_through_an_outage_goes_on(server: LockServer) -> None:

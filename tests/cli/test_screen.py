@@ -1,4 +1,4 @@
-"""Text made harmless, and measured, for terminals."""
+"""Escaping, tables and colors in the CLI."""
 
 from __future__ import annotations
 
@@ -8,20 +8,9 @@ import subprocess
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from rich.cells import cell_len
 
-from tests.private import (
-    Cell,
-    Tone,
-    can_colour,
-    cut,
-    harmless,
-    padded,
-    quoted,
-    shortened,
-    span,
-    table,
-    width,
-)
+from tests.private import Cell, Tone, can_colour, harmless, quoted, span, table
 
 
 @given(st.text(st.characters(), max_size=30))
@@ -68,47 +57,60 @@ def test_harmless_text_can_be_given_back_through_a_shell(name: str) -> None:
     assert done.stdout.decode() == name
 
 
-def test_width_counts_the_columns_of_a_terminal() -> None:
-    """Wide characters take two, marks on another character none."""
-    assert [width(text) for text in ("abc", "日本", "e\u0301", "")] == [3, 4, 1, 0]
-
-
-def test_cut_text_fits_and_halves_no_wide_character() -> None:
-    assert [cut("a日本", columns) for columns in (0, 1, 2, 3, 9)] == ["", "a", "a", "a日", "a日本"]
-
-
-def test_padded_text_is_as_wide_as_asked() -> None:
-    assert (padded("日", 4), padded("日", 4, right=True)) == ("日  ", "  日")
-
-
 def test_table_with_wide_characters_stays_aligned() -> None:
     rows = [[Cell("日本"), Cell("x")], [Cell("abcde"), Cell("x")]]
     lines = table(("a", "b"), rows, coloured=False)
-    assert [width(line[: line.rindex(line[-1])]) for line in (lines[0], *lines[2:])] == [7, 7, 7]
+    assert [cell_len(line[: line.rindex(line[-1])]) for line in (lines[0], *lines[2:])] == [7, 7, 7]
 
 
-def test_table_without_room_cuts_the_head_and_what_may_be_cut() -> None:
-    """Never a number, and it says that something was cut."""
-    rows = [[Cell("a name that is long"), Cell("1796036624600362"), Cell("7")], [Cell("b")] * 3]
-    head = ("name", "fencing token of it", "queue")
+@pytest.mark.parametrize("name", ["app:lock:42", "a[b]", "[/x]", "[red]a[/red]", "a\\[b]"])
+def test_table_does_not_interpret_markup_or_emoji_codes(name: str) -> None:
+    assert table((name,), [[Cell(name)]], coloured=False) == [name, "-" * len(name), name]
+
+
+@pytest.mark.parametrize("variable", ["COLUMNS=20", "TERM=dumb", "FORCE_COLOR=1"])
+def test_table_without_a_width_is_never_truncated(
+    variable: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(*variable.split("="))
+    rows = [[Cell("long name " * 100 + "end"), Cell("7", Tone.BAD)]]
+    lines = table(("name", "n"), rows, coloured=False, may_cut=(0,))
+    assert lines[2:] == [f"{rows[0][0].text}  7"]
+
+
+def test_narrow_table_truncates_only_the_allowed_columns() -> None:
+    rows = [[Cell("a name that is long"), Cell("1796036624600362"), Cell("7")]]
+    head = ("name", "fencing token", "queue")
     fits, narrow = (
         table(head, rows, coloured=False, columns=columns, may_cut=(0,)) for columns in (80, 40)
     )
     assert fits == table(head, rows, coloured=False)
-    assert narrow[0].split() == ["name", "fencing", "token", "o>", "queue"]
-    assert narrow[2] == "a name that is>  1796036624600362      7"
-    assert max(map(width, narrow)) <= 40
+    assert narrow == [
+        "name             fencing token     queue",
+        "---------------  ----------------  -----",
+        "a name that is…  1796036624600362      7",
+    ]
 
 
-def test_table_with_too_little_room_leaves_numbers_whole() -> None:
-    """The terminal is narrower than they are: who shows the line marks where it ends."""
+@pytest.mark.parametrize("columns", [5, 10, 20])
+def test_table_that_cannot_fit_keeps_names_visible_and_numbers_whole(columns: int) -> None:
     rows = [[Cell("a name that is long"), Cell("1796036624600362")]]
-    (*_, line) = table(("name", "token"), rows, coloured=False, columns=20, may_cut=(0,))
-    assert line == "a name >  1796036624600362"
+    (*_, line) = table(("name", "token"), rows, coloured=False, columns=columns, may_cut=(0,))
+    assert line == "a name …  1796036624600362"
 
 
-def test_table_with_colours_stays_aligned() -> None:
-    """They take no room; figures stand to the right."""
+def test_large_table_looks_the_same_without_using_rich_for_layout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    head = ("name", "queue", "holder")
+    rows = [[Cell("日本語"), Cell("7"), Cell("[b]")], [Cell("e\u0301"), Cell("-"), Cell("")]]
+    small = table(head, rows, coloured=False)
+    monkeypatch.setattr("rich.table.Table", None)
+    assert table(head, rows * 500, coloured=False) == small[:2] + small[2:] * 500
+
+
+def test_table_with_colours_stays_aligned(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("NO_COLOR", raising=False)
     rows = [[Cell("one"), Cell("7", Tone.BAD)], [Cell("three"), Cell("1234")]]
     lines = table(("lock", "n"), rows, coloured=True)
     assert lines == ["lock   n", "-----  ----", "one    \x1b[31m   7\x1b[0m", "three  1234"]
@@ -127,15 +129,12 @@ def test_colour_is_for_terminals_whose_user_wants_it(
     is_terminal: bool, term: str, no_color: str, is_wanted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """NO_COLOR and dumb terminals are respected."""
+    monkeypatch.delenv("FORCE_COLOR", raising=False)
     monkeypatch.setenv("TERM", term)
     monkeypatch.setenv("NO_COLOR", no_color)
     stream = io.StringIO()
     monkeypatch.setattr(stream, "isatty", lambda: is_terminal)
     assert bool(can_colour(stream)) is is_wanted
-
-
-def test_shortened_text_says_so() -> None:
-    assert [shortened("1796036", columns) for columns in (6, 7)] == ["17960>", "1796036"]
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,8 @@ from typing import Final
 
 from redis import Redis
 from redis.exceptions import RedisError
+from rich.console import Console
+from rich.progress import BarColumn, Progress, TimeElapsedColumn
 
 from aiodlock import LostReason
 from aiodlock._stores import is_redis
@@ -51,12 +53,11 @@ def tell(url: str, seconds: float) -> bool:
             f" {TTL_S:g} s. In the middle of the first long job its process is killed (SIGKILL)."
             " The same with three locks:"
         )
-        try:
+        with _show_progress(len(locks)) as progress:
             for number, lock in enumerate(locks, 1):
                 _say(f"{number}/{len(LOCKS)}  {lock}")
-                histories.append(_watched(lock, url, prefix, seconds / len(LOCKS)))
-        finally:
-            _draw("")
+                histories.append(_watched(lock, url, prefix, seconds / len(LOCKS), progress))
+                progress.advance(progress.task_ids[0])
     head = ("lock", "grants", "two inside", "after the kill", "fencing tokens")
     rows = [*map(row, locks, histories)]
     print("", *table(head, rows, coloured=can_colour(sys.stdout)), "", sep="\n")
@@ -66,6 +67,27 @@ def tell(url: str, seconds: float) -> bool:
     for lock, why in zip(locks, LOCKS.values(), strict=True):
         _say(f"{lock}. {why}", "- ")
     return True
+
+
+@contextmanager
+def _show_progress(total: int) -> Iterator[Progress]:
+    """Yield a progress display with one task. It is visible only in a terminal."""
+    progress = Progress(
+        "{task.description}",
+        BarColumn(bar_width=24),
+        TimeElapsedColumn(),
+        console=Console(),
+        auto_refresh=False,  # A refresh thread would make it unsafe to fork the workers.
+        redirect_stderr=False,
+        transient=True,
+    )
+    progress.add_task("", total=total)
+    if not (sys.stdout.isatty() and progress.console.is_interactive):
+        yield progress
+        return
+    with progress:
+        progress.console.show_cursor()  # Otherwise Ctrl-Z would leave the shell without a cursor.
+        yield progress
 
 
 @contextmanager
@@ -83,9 +105,11 @@ def _stage(url: str, prefix: str) -> Iterator[str]:
                 redis.delete(*(key for lock in LOCKS for key in keys_of(prefix, lock)))
 
 
-def _watched(lock: str, url: str, prefix: str, seconds: float) -> list[Interval]:
-    """Who was inside when, while processes took turns under *lock* for about so many *seconds*."""
-    crew = _Crew(lock, url, prefix)
+def _watched(
+    lock: str, url: str, prefix: str, seconds: float, progress: Progress
+) -> list[Interval]:
+    """Run the workers under `lock` for about `seconds`, and return when each one held it."""
+    crew = _Crew(lock, url, prefix, progress)
     try:
         crew.until(lambda: len({stay.worker for stay in crew.history}) == _WORKERS)
         crew.assign(0, Job(_INTO_ITS_JOB_S, is_fatal=True))
@@ -126,7 +150,8 @@ def _passed(seconds: float) -> Callable[[], bool]:
 class _Crew:
     """Processes that take turns under one lock, and who of them was inside when."""
 
-    def __init__(self, lock: str, url: str, prefix: str) -> None:
+    def __init__(self, lock: str, url: str, prefix: str, progress: Progress) -> None:
+        self._progress = progress
         self.history: list[Interval] = []
         self._inside: dict[int, tuple[int, int | None]] = {}
         self._workers = []
@@ -137,7 +162,7 @@ class _Crew:
             self._workers.append((worker, ours))
 
     def until(self, is_so: Callable[[], bool]) -> None:
-        """Hear what the workers say, and show it, until *is_so*."""
+        """Read the workers' reports and update the progress display until `is_so()` is true."""
         is_too_late = _passed(_LIMIT_S)
         while not is_so():
             if is_too_late():
@@ -146,7 +171,8 @@ class _Crew:
             for number in range(_WORKERS):
                 self._hear(number)
             grants, inside = len(self.history) + len(self._inside), len(self._inside)
-            _draw(f"{grants:9} grants  {inside} inside  {len(overlaps(self.history)):3} overlaps")
+            status = f"{grants:9} grants  {inside} inside  {len(overlaps(self.history)):3} overlaps"
+            self._progress.update(self._progress.task_ids[0], description=status, refresh=True)
 
     def assign(self, number: int, job: Job) -> None:
         """Queue *job* for worker *number*."""
@@ -252,13 +278,6 @@ def is_as_promised(no_expiry: list[Cell], unchecked: list[Cell], ours: list[Cell
 
 
 def _say(text: str, bullet: str = "") -> None:
-    """Print *text* for good, in place of what `_draw` drew."""
-    _draw("")
+    """Print `text`, wrapped. While the progress bar is visible, rich puts it above the bar."""
     rest = " " * len(bullet)
     print(textwrap.fill(text, 79, initial_indent=bullet, subsequent_indent=rest), flush=True)
-
-
-def _draw(text: str) -> None:
-    """Show *text* on a terminal until something else is printed."""
-    if sys.stdout.isatty():
-        print(f"{text}\x1b[K", end="\r", flush=True)

@@ -5,21 +5,23 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import shutil
+import io
 import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from aiodlock import ServerUnreachable
 from aiodlock.cli.connecting import add_connection_options, seconds, shown, speak, urls_of
 from aiodlock.cli.look.shares import table_of
 from aiodlock.cli.look.telling import HEAD, MAY_CUT, as_json, print_json, row, say
-from aiodlock.cli.screen import harmless, shortened
+from aiodlock.cli.screen import harmless
 from aiodlock.cli.table import table
 
 if TYPE_CHECKING:
+    from rich.console import ConsoleDimensions
+
     from aiodlock.cli.look.search import Listing
     from aiodlock.cli.look.site import Site
 
@@ -102,8 +104,8 @@ async def _list(args: argparse.Namespace) -> int:
 
     async with site_of(args) as site:
         if args.watch is not None:
-            with _until_signal() as ended:
-                await _watch(site, args, ended)
+            with _until_signal() as ended, _open_display(args) as show:
+                await _watch(site, args, ended, show)
             return 0
         listing = await listing_of(site, args.pattern, limit=args.limit)
     if args.json:
@@ -115,18 +117,16 @@ async def _list(args: argparse.Namespace) -> int:
     return 0
 
 
-async def _watch(site: Site, args: argparse.Namespace, ended: asyncio.Event) -> None:
-    """Until *ended*; a server that is silent for a while, after the first time, is waited for."""
+async def _watch(
+    site: Site, args: argparse.Namespace, ended: asyncio.Event, show: Callable[[Listing, str], None]
+) -> None:
+    """Show listings until `ended` is set. Only the first query fails if the server is down."""
     from aiodlock.cli.look.search import listing_of
 
-    screen = _Screen()
     listing, trouble = await listing_of(site, args.pattern, limit=args.limit), ""
     took = 0.0
     while not ended.is_set():
-        if args.json:
-            print_json(_as_json(listing, args) | {"trouble": trouble or None}, indent=None)
-        else:
-            screen.show(_block(listing, trouble, args, screen.columns))
+        show(listing, trouble)
         # A large keyspace is searched for half of the time at most.
         await asyncio.sleep(max(args.watch, took))
         started = time.monotonic()
@@ -161,50 +161,60 @@ def _until_signal() -> Iterator[asyncio.Event]:
             loop.remove_signal_handler(number)
 
 
-class _Screen:
-    """Where block after block is shown: in a terminal in one place, elsewhere one after another."""
+@contextlib.contextmanager
+def _open_display(args: argparse.Namespace) -> Iterator[Callable[[Listing, str], None]]:
+    """Yield a function that shows a listing: full screen in a terminal, otherwise appended."""
+    from rich.console import Console
+    from rich.live import Live
+    from rich.text import Text
 
-    def __init__(self) -> None:
-        self._is_drawn_over = sys.stdout.isatty()
-        self._is_first = True
+    console = Console()
+    live = Live(console=console, screen=True, auto_refresh=False)
 
-    @property
-    def columns(self) -> int | None:
-        """How wide a line may be; one column stays free, because a full line would wrap."""
-        return shutil.get_terminal_size().columns - 1 if self._is_drawn_over else None
+    def append(listing: Listing, trouble: str) -> None:
+        if args.json:
+            print_json(_as_json(listing, args) | {"trouble": trouble or None}, indent=None)
+        else:
+            print(*_heading(listing, trouble, args), *_table(listing), "", sep="\n", flush=True)
 
-    def show(self, block: list[str]) -> None:
-        """Show *block*, in a terminal as much of it as fits."""
-        if not self._is_drawn_over:
-            print("\n".join([*block, ""]), flush=True)
-            return
-        columns, rows = self.columns or 0, shutil.get_terminal_size().lines
-        if len(block) > rows - 1:
-            hidden = len(block) - (rows - 2)
-            block = [*block[: rows - 2], f"... and {hidden} more: the terminal is too small"]
-        # Each line is overwritten and the rest of it erased, so that nothing flickers. One row
-        # stays free, because a full one would scroll.
-        drawn = "".join(f"{shortened(line, columns)}\x1b[K\n" for line in block)
-        start = "\x1b[2J\x1b[H" if self._is_first else "\x1b[H"
-        print(f"{start}{drawn}\x1b[J", end="", flush=True)
-        self._is_first = False
+    def redraw(listing: Listing, trouble: str) -> None:
+        lines = _fit_to_screen(_heading(listing, trouble, args), listing, console.size)
+        live.update(Text("\n".join(lines), no_wrap=True, overflow="ellipsis"), refresh=True)
+
+    # With FORCE_COLOR set, rich considers even a pipe interactive.
+    if args.json or not (sys.stdout.isatty() and console.is_interactive):
+        yield append
+        return
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="replace")  # Not every encoding has rich's ellipsis.
+    with live:
+        console.show_cursor()  # Otherwise Ctrl-Z would leave the shell without a cursor.
+        yield redraw
 
 
-def _table(listing: Listing, columns: int | None = None) -> list[str]:
-    rows = [row(look) for look in listing.looks]
+def _fit_to_screen(heading: list[str], listing: Listing, size: ConsoleDimensions) -> list[str]:
+    """Return the lines that fit on the screen, without rendering the rows that cannot."""
+    lines = heading + _table(listing, size.width, size.height)
+    if len(lines) <= size.height:
+        return lines
+    skipped = len(listing.shares[size.height :]) + len(listing.looks[size.height :])
+    visible = lines[: size.height - 1]
+    hidden = len(lines) - len(visible) + skipped
+    return [*visible, f"... and {hidden} more: the terminal is too small"]
+
+
+def _table(listing: Listing, columns: int | None = None, max_rows: int | None = None) -> list[str]:
+    rows = [row(look) for look in listing.looks[:max_rows]]
     names = table(HEAD, rows, coloured=False, columns=columns, may_cut=MAY_CUT)
-    return table_of(listing.shares, columns) + names
+    return table_of(listing.shares[:max_rows], columns) + names
 
 
-def _block(
-    listing: Listing, trouble: str, args: argparse.Namespace, columns: int | None
-) -> list[str]:
+def _heading(listing: Listing, trouble: str, args: argparse.Namespace) -> list[str]:
     servers = ", ".join(map(shown, urls_of(args)))
     title = f"{time.strftime('%H:%M:%S')}  {servers}  {harmless(args.prefix + args.pattern)}"
-    told = _table(listing, columns)
     if trouble:
-        return [title, f"no answer now; what follows is old: {harmless(trouble)}", *told]
-    return [title, *_missing(listing, args), *told]
+        return [title, f"no answer now; what follows is old: {harmless(trouble)}"]
+    return [title, *_missing(listing, args)]
 
 
 def _missing(listing: Listing, args: argparse.Namespace) -> list[str]:

@@ -17,7 +17,7 @@ from aiodlock.cli.connecting import ExitCode, Failure
 from aiodlock.cli.screen import harmless, span
 from aiodlock.cli.table import Cell, table
 
-HEAD: Final = ("name", "held as", "holder", "ttl left", "queue", "longest wait", "fencing token")
+HEAD: Final = ("name", "held as", "holder", "ttl", "queue", "wait", "fencing token")
 MAY_CUT: Final = (HEAD.index("name"), HEAD.index("holder"))
 """Where there is little room: a part of a number would be another one."""
 # Of the 32 digits of a client id: enough to tell clients apart, and to find one in a log.
