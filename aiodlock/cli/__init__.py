@@ -13,14 +13,14 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import NoReturn, cast
 
-from aiodlock.cli import demo, postgres, run
+from aiodlock.cli import completion, demo, postgres, run
 from aiodlock.cli.connecting import ExitCode, Failure
 from aiodlock.cli.doctor import command as doctor
 from aiodlock.cli.look import break_, ls, show, wait
 
 __all__ = ["main"]
 
-_COMMANDS = (run, ls, show, wait, break_, doctor, postgres, demo)
+_COMMANDS = (run, ls, show, wait, break_, doctor, postgres, demo, completion)
 _INTERRUPTED = 130  # what a shell reports for a program that Ctrl-C ended
 _READER_GONE = 141  # the same for SIGPIPE
 
@@ -65,6 +65,7 @@ def _parser() -> argparse.ArgumentParser:
         description="Distributed locks on Redis, Valkey, PostgreSQL, etcd and ZooKeeper.",
     )
     parser.add_argument("--version", action="version", version=_version())
+    parser.set_defaults(root_parser=parser)
     subparsers = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     for command in _COMMANDS:
         command.add_to(subparsers)

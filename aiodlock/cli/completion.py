@@ -1,0 +1,31 @@
+"""`aiodlock completion`: print a shell completion script."""
+
+from __future__ import annotations
+
+import argparse
+
+
+def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+    """Add the `completion` command."""
+    parser = subparsers.add_parser(
+        "completion",
+        help="print a shell completion script",
+        description="Print a script that completes aiodlock's commands and options. To use it in"
+        ' bash, add this line to ~/.bashrc: eval "$(aiodlock completion bash)"',
+    )
+    parser.add_argument("shell", choices=("bash", "zsh", "tcsh"), help="the target shell")
+    parser.set_defaults(run=_run, commands=subparsers.choices)
+
+
+def _run(args: argparse.Namespace) -> int:
+    import shtab
+
+    if args.shell == "zsh":
+        # While zsh expects a free-form argument such as NAME, it completes no options unless it
+        # is told that the argument cannot start with a hyphen.
+        for command in args.commands.values():
+            for action in command._actions:  # noqa: SLF001 - argparse has no public accessor
+                if not action.option_strings and not action.choices:
+                    action.complete = {"zsh": f"_guard '^-*' {action.metavar}"}
+    print(shtab.complete(args.root_parser, args.shell))
+    return 0

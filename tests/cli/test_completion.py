@@ -1,0 +1,57 @@
+"""`aiodlock completion`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.operators import Terminal, code_of_main
+
+pytestmark = pytest.mark.realtime
+
+
+@pytest.mark.parametrize(
+    ("typed", "completed"),
+    [
+        ("doc", "doctor"),
+        ("ls --wat", "ls --watch"),
+        ("run --no-w", "run --no-wait"),
+        ("demo --store po", "demo --store postgres"),
+        ("completion z", "completion zsh"),
+    ],
+)
+async def test_tab_completes_in_bash(
+    typed: str,
+    completed: str,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    assert code_of_main("completion", "bash") == 0
+    rcfile = tmp_path / "bashrc"
+    echo_arguments = 'aiodlock() { echo "arguments: $*."; }'
+    rcfile.write_text(f"{capsys.readouterr().out}\n{echo_arguments}\nPS1='ready> '\n")
+    monkeypatch.setenv("HOME", str(tmp_path))  # Isolates the user's history and key bindings.
+    async with Terminal("", "bash", "--rcfile", str(rcfile)) as bash:
+        await bash.shows("ready> ")
+        bash.type(f"aiodlock {typed}\t\n".encode())
+        await bash.shows("ready> ")
+    assert f"arguments: {completed}." in bash.seen
+
+
+@pytest.mark.parametrize(
+    ("shell", "registration"), [("zsh", "#compdef aiodlock"), ("tcsh", "complete aiodlock")]
+)
+def test_script_is_generated_for_the_requested_shell(
+    shell: str, registration: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert code_of_main("completion", shell) == 0
+    script = capsys.readouterr().out
+    assert registration in script
+    assert "doctor" in script
+
+
+def test_zsh_script_allows_options_before_the_lock_name(capsys: pytest.CaptureFixture[str]) -> None:
+    assert code_of_main("completion", "zsh") == 0
+    assert "_guard '^-*' NAME" in capsys.readouterr().out
