@@ -32,9 +32,7 @@ from ._core.options import (
     checked_on_lost,
     checked_reentrant,
     checked_wait,
-    habit_among,
     wait_of,
-    with_hints,
 )
 from ._core.session import BLOCKS_S, Session
 from ._core.store import Opener
@@ -211,7 +209,6 @@ class LockClient:
             observer=observer,
         )
 
-    @with_hints
     def lock(
         self,
         name: str,
@@ -260,7 +257,6 @@ class LockClient:
         kind = REENTRANT if checked_reentrant(reentrant) else EXCLUSIVE
         return Lock(self._bound, names.shared_name(name), options, kind)
 
-    @with_hints
     def all(
         self,
         *names: str,
@@ -300,7 +296,6 @@ class LockClient:
             tells_body=tells_body,
         )
 
-    @with_hints
     def election(
         self,
         name: str,
@@ -334,7 +329,6 @@ class LockClient:
         )
         return Election(lock)
 
-    @with_hints
     def adopt(
         self,
         ticket: str,
@@ -650,12 +644,11 @@ class LockClient:
             raise ValueError(self._opener.lacks[ability])
 
     def _shared(self, kind: LockKind, name: str, options: SharedOptions) -> tuple[str, Options]:
-        """The name and the options of a lock that several may hold, checked."""
+        """Validate and return the name and options of a read-write lock or semaphore."""
         self._need(kind)
         unknown = options.keys() - SharedOptions.__annotations__.keys()
         if unknown:
-            habit = habit_among(unknown)
-            raise TypeError(f"this kind of lock has {habit or f'no option {min(unknown)!r}'}")
+            raise TypeError(f"got an unexpected keyword argument {min(unknown)!r}")
         return names.shared_name(name), self._options(**options)
 
     @property

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
-import sys
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from . import names
 from .errors import LockTimeout
 from .kind import EXCLUSIVE, Kind
 from .lease import Lease, hold_of
-from .options import UNSET, Options, Unset, check_fencing_token, wait_of, with_hints
+from .options import UNSET, Options, Unset, check_fencing_token, wait_of
 from .session import Session
 from .store import NOT_A_LOCK, Acquisition, NoAnswer, Standing, taken
 from .tasks import may_await, running_task
 
-_P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 
@@ -60,17 +57,6 @@ class LockInfo(_Info):
 _Described = TypeVar("_Described", bound=LockInfo)
 
 
-def _marked_async(function: Callable[_P, _T]) -> Callable[_P, _T]:
-    """Mocks and decorators take *function*, which returns a coroutine, for an `async def`."""
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(function)
-        inspect.markcoroutinefunction(inspect.unwrap(function))  # Mocks of 3.13 look there.
-    else:  # 3.11 has no such mark, and runs a function the same with this flag.
-        code = function.__code__
-        function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
-    return function
-
-
 class Lock:
     """A name with options; shared by as many tasks as you like. Made by `LockClient.lock`.
 
@@ -96,7 +82,6 @@ class Lock:
         """Seconds that a lease lasts unless it is extended."""
         return self._options.ttl
 
-    @with_hints
     def acquire(self, *, wait_timeout: float | Unset | None = UNSET) -> Acquiring:
         """Wait for the lease: `await lock.acquire()`, or `async with lock.acquire() as lease`.
 
@@ -119,25 +104,23 @@ class Lock:
         """
         return Acquiring(self._wait(wait_of(wait_timeout, self._options.wait_timeout)))
 
-    @_marked_async
-    @with_hints
-    def try_acquire(
-        self, *, wait_timeout: float | Unset | None = 0.0
-    ) -> Coroutine[Any, Any, Lease | None]:
-        """The lease, or None if it was not got in time: look before you enter it.
+    async def try_acquire(self, *, wait_timeout: float | Unset | None = 0.0) -> Lease | None:
+        """Acquire the lock and return its lease, or return None if the wait times out.
 
-        One script call by default, which does not queue: None also on a free lock that others
-        wait for. A lost reply is asked for again within `request_timeout`.
+        By default, this makes one attempt and does not join the queue, so it also returns None
+        for a free lock that others are waiting for. If the reply is lost, the request is retried
+        within `request_timeout`. Cancellation behaves as in `acquire`.
 
         Args:
-            wait_timeout: As for `acquire`. Default: 0, one request.
+            wait_timeout: Maximum wait in seconds, or None for no limit. Defaults to one attempt.
 
         Raises:
-            ServerUnreachable, NotAllowedError, NameTakenError, RuntimeError: As for `acquire`.
-
-        Cancellation: as for `acquire`.
+            ServerUnreachable, NotAllowedError, NameTakenError, RuntimeError: See `acquire`.
         """
-        return _Trying(self._try(wait_timeout))
+        try:
+            return await self._acquire(wait_of(wait_timeout, self._options.wait_timeout))
+        except LockTimeout:
+            return None
 
     async def inspect(self) -> LockInfo:
         """What stands under the name now.
@@ -205,12 +188,6 @@ class Lock:
     async def _wait(self, wait_timeout: float | None) -> Lease:
         return await self._acquire(wait_timeout)  # Not before it is awaited, in its loop.
 
-    async def _try(self, wait_timeout: float | Unset | None) -> Lease | None:
-        try:
-            return await self._acquire(wait_of(wait_timeout, self._options.wait_timeout))
-        except LockTimeout:
-            return None
-
     async def _break(self, standing: str) -> bool:
         value = names.read_value(standing)
         # All cooldowns of a client have the same owner token. Match the whole value, so that a late
@@ -247,13 +224,14 @@ class Lock:
             ) from error.origin
 
 
-class _Coroutine(Coroutine[Any, Any, _T]):
-    """A coroutine that can have further methods."""
+class Acquiring(Coroutine[Any, Any, Lease]):
+    """A pending acquisition. Either await it or enter it with `async with`, but only once."""
 
-    def __init__(self, coroutine: Coroutine[Any, Any, _T]) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, Lease]) -> None:
         self._coroutine = coroutine
+        self._lease: Lease | None = None
 
-    def __await__(self) -> Generator[Any, Any, _T]:
+    def __await__(self) -> Generator[Any, Any, Lease]:
         return self._coroutine.__await__()
 
     def send(self, value: Any) -> Any:
@@ -264,36 +242,6 @@ class _Coroutine(Coroutine[Any, Any, _T]):
 
     def close(self) -> None:
         self._coroutine.close()
-
-
-class _Trying(_Coroutine[Lease | None]):
-    """Tells whoever enters it what to write in its place.
-
-    In all else it stands for its coroutine: a wrapper that awaits only what `inspect.iscoroutine`
-    accepts would give it to its caller as a lease.
-    """
-
-    __class__ = types.CoroutineType  # type: ignore[assignment]
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._coroutine, name)
-
-    async def __aenter__(self) -> None:
-        self.close()
-        raise TypeError(
-            "try_acquire() gives a lease or None, so it cannot be entered: did you mean "
-            "`if lease := await lock.try_acquire():`, and then `async with lease:`? "
-            "Or `async with lock.acquire(wait_timeout=0):`, which raises LockTimeout"
-        )
-
-    async def __aexit__(self, *_: object) -> None:
-        """Python looks for this before it enters."""
-
-
-class Acquiring(_Coroutine[Lease]):
-    """An acquisition under way: to be awaited, or entered with `async with`; once."""
-
-    _lease: Lease | None = None
 
     async def __aenter__(self) -> Lease:
         self._lease = await (await self._coroutine).__aenter__()

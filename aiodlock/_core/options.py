@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 import enum
-import functools
 import math
 import numbers
-from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Final, Literal, NamedTuple, ParamSpec, TypedDict, TypeVar
+from typing import Final, Literal, NamedTuple, TypedDict
 
 from . import clock
-
-_P = ParamSpec("_P")
-
-_T = TypeVar("_T")
 
 
 class Unset(enum.Enum):
@@ -151,35 +145,3 @@ def check_fencing_token(fencing_token: object) -> None:
     """Return if it is one, or None."""
     if fencing_token is not None and type(fencing_token) is not int:
         raise TypeError(f"fencing_token must be an int or None; got {fencing_token!r}")
-
-
-# What redis-py's lock, and others like it, call what is meant.
-_HABITS: Final = {
-    "timeout": "ttl, or wait_timeout",
-    "blocking_timeout": "wait_timeout",
-    "blocking": "`await lock.try_acquire()`",
-    "sleep": "retry=Backoff(...)",
-}
-
-
-def habit_among(options: Iterable[str]) -> str | None:
-    """What to say if one of *options* is redis-py's: which one of ours was meant."""
-    habits = (
-        f"no option {name!r}: did you mean {_HABITS[name]}?" for name in options if name in _HABITS
-    )
-    return next(habits, None)
-
-
-def with_hints(function: Callable[_P, _T]) -> Callable[_P, _T]:
-    """*function*, whose `TypeError` for an option of redis-py's names the one of ours."""
-
-    @functools.wraps(function)
-    def called(*args: _P.args, **kwargs: _P.kwargs) -> _T:
-        try:
-            return function(*args, **kwargs)
-        except TypeError:
-            if habit := habit_among(kwargs):
-                raise TypeError(f"{function.__name__}() has {habit}") from None
-            raise
-
-    return called

@@ -309,25 +309,10 @@ def test_bad_input_is_refused_at_construction_with_what_is_allowed(what: str) ->
 @pytest.mark.parametrize(
     "call", ["lock", "all", "election", "reader", "locked", "acquire", "try_acquire"]
 )
-def test_option_of_other_libraries_is_refused_with_ours(call: str) -> None:
-    def attempt(**options: Any) -> None:
-        if call.endswith("acquire"):
-            getattr(lock(), call)(**options)
-        getattr(client(), call)("n", **options)
-
-    with pytest.raises(TypeError, match=r"'timeout': did you mean ttl, or wait_timeout\?"):
-        attempt(timeout=1)
-    with pytest.raises(TypeError, match=r"'blocking_timeout': did you mean wait_timeout\?"):
-        attempt(blocking_timeout=1)
-    with pytest.raises(TypeError, match=r"did you mean `await lock.try_acquire\(\)`\?"):
-        attempt(blocking=1)
-
-
-async def test_entering_a_try_says_what_was_meant(locks: LockClient) -> None:
-    with pytest.raises(TypeError, match=r"did you mean `if lease := await lock.try_acquire\(\):`"):
-        async with locks.lock("n").try_acquire():  # type: ignore[attr-defined]
-            pass
-    assert not (await locks.lock("n").inspect()).held
+def test_unknown_option_is_rejected(call: str) -> None:
+    target, args = (lock(), ()) if call.endswith("acquire") else (client(), ("n",))
+    with pytest.raises(TypeError, match="unexpected keyword argument 'timeout'"):
+        getattr(target, call)(*args, timeout=1)
 
 
 async def test_try_is_a_coroutine_to_tasks_and_to_mocks(locks: LockClient) -> None:
