@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 import zipfile
+from datetime import UTC, datetime
 from pathlib import Path
 
 import nox
@@ -192,13 +193,19 @@ def mutmut(session: nox.Session) -> None:
 
 @nox.session(python=PYTHONS[0], default=False)
 def release(session: nox.Session) -> None:
-    """Make what a person publishes, of the version behind ``--``: changelog, wheel, source."""
+    """Update the version and changelog, and build the distributions. Usage: `-- VERSION`."""
     (version,) = session.posargs
     project = Path("pyproject.toml")
     text = project.read_text()
     project.write_text(re.sub(r'(?m)^version = ".*"$', f'version = "{version}"', text, count=1))
-    session.install("towncrier")
-    session.run("towncrier", "build", "--yes", "--version", version)
+    changelog = Path("CHANGELOG.md")
+    entries, unreleased = changelog.read_text("utf-8"), f"## {version} (unreleased)"
+    if unreleased in entries:
+        dated = f"## {version} ({datetime.now(UTC).date()})"
+        changelog.write_text(entries.replace(unreleased, dated), "utf-8")
+    else:
+        session.install("towncrier")
+        session.run("towncrier", "build", "--yes", "--version", version)
     shutil.rmtree("dist", ignore_errors=True)
     session.run("uv", "build")
     for package in sorted(Path("dist").glob("aiodlock-*")):
