@@ -183,14 +183,6 @@ def redispy(session: nox.Session, redis: str) -> None:
     session.run("python", "-m", "tests.redis_py_own", f"{into}/redis-{found}.tar.gz")
 
 
-@nox.session(python="3.13", default=False)  # On 3.11.7 its call tracking ends the interpreter.
-def mutmut(session: nox.Session) -> None:
-    """Spoil the pure modules line by line; people look at what survives."""
-    session.install("-e", ".", "--group", "test", "--group", "mutmut")
-    session.run("mutmut", "run", "--max-children", "2", success_codes=[0, 1])
-    session.run("mutmut", "results")
-
-
 @nox.session(python=PYTHONS[0], default=False)
 def release(session: nox.Session) -> None:
     """Update the version and changelog, and build the distributions. Usage: `-- VERSION`."""
