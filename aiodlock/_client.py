@@ -124,15 +124,14 @@ class LockClient:
         label: str | None = None,
         observer: Observer | None = None,
     ) -> Self:
-        """A client with connections of its own, which it closes; the scheme chooses the store.
+        """Create a client that owns its connections. The URL scheme selects the backend.
 
-        `redis://`, `rediss://` and `unix://` as redis-py reads them, its options in the query.
-        `postgresql://` as asyncpg or SQLAlchemy do. `etcd://a,b,c` and `zookeeper://a,b,c/path`;
-        with TLS, `etcds://` and `zookeepers://`.
-        `memory://` runs on fakeredis in this process, for tests; clients with the same
-        `memory://<word>` share one memory, and `memory://` alone is shared with nobody.
-        `zookeeper://user:password@a:2181,b:2181/path` is ZooKeeper; `zookeepers://` with TLS.
-        `etcd://user:password@a:2379,b:2379` names members of etcd; `etcds://` is with TLS.
+        - Redis: `redis://`, `rediss://` or `unix://`, with redis-py's query options.
+        - PostgreSQL: `postgresql://`, as accepted by asyncpg or SQLAlchemy.
+        - etcd: `etcd://user:password@a:2379,b:2379`, or `etcds://` for TLS.
+        - ZooKeeper: `zookeeper://user:password@a:2181,b:2181/path`, or `zookeepers://` for TLS.
+        - In-process fakeredis, for tests: `memory://` is private to the client, and clients with
+          the same `memory://<word>` share their locks.
 
         Args:
             url: Where the server is.

@@ -174,7 +174,6 @@ def _end(span: Span | None, outcome: str) -> None:
 
 
 def _described(event: LockEvent) -> dict[str, Any]:
-    """What a span carries."""
     described: dict[str, Any] = {
         _NAME: event.name,
         _KIND: event.kind,

@@ -158,7 +158,6 @@ class Waiting:
         """Before the first try."""
 
     def _ask(self, now: float) -> Awaitable[Granted | Refused]:
-        """One try."""
         self._is_poked = False
         left = self._ends_at - now
         return self._store.acquire(
@@ -404,6 +403,5 @@ async def rest(wake: asyncio.Future[None], pause: float) -> None:
 
 
 def rouse(wake: asyncio.Future[None]) -> None:
-    """Once is enough."""
     if not wake.done():
         wake.set_result(None)

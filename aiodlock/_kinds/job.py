@@ -200,7 +200,6 @@ def tell_cut_off(lost: LeaseLostError) -> None:
 
 
 def _tell(hold: Hold, error: BaseException) -> None:
-    """That the work failed."""
     fields, validity = hold.log_fields, hold.validity
     _log.error("the work of %r failed: %s", hold.name, error, exc_info=error, extra=fields)
     if validity.is_open and validity.observed is not None:

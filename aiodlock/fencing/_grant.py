@@ -66,7 +66,6 @@ def grant_of(lease: Fenced) -> Grant:
 
 
 def checked_name(name: str, what: str = "name") -> str:
-    """*name*, if it is one."""
     if not isinstance(name, str):
         raise TypeError(f"{what} must be a str; got {name!r}")
     if not 0 < len(name.encode("utf-8", "surrogatepass")) <= _NAME_BYTES_MAX:

@@ -28,8 +28,6 @@ _GAP_SLEEPS: Final = 1.2
 
 
 class Turn:
-    """One who waits."""
-
     __slots__ = ("_wake", "_was_told", "asks", "sleep")
 
     def __init__(self, sleep: float, *, asks: bool) -> None:
@@ -39,7 +37,6 @@ class Turn:
         self._wake: asyncio.Future[None] | None = None
 
     def tell(self) -> None:
-        """Something has changed."""
         self._was_told = True
         if self._wake is not None:
             rouse(self._wake)

@@ -29,7 +29,6 @@ class Group:
         self.bell = Lock(session, f"{name}:", options, READER)  # No name of a list is empty.
 
     async def standing(self) -> Standing:
-        """Who is inside."""
         return await self.joining._inspect()  # noqa: SLF001 - users get no owner tokens
 
     async def rings(self) -> set[str]:

@@ -39,8 +39,6 @@ class Life:
 
 
 class Lives:
-    """Those of one client."""
-
     def __init__(self, etcd: Gateway) -> None:
         self._etcd = etcd
         self._spare: deque[Life] = deque(maxlen=_SPARE_MAX)

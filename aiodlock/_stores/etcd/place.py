@@ -251,7 +251,6 @@ class Place:
         return int((await self._etcd.ask("kv/deleterange", {"key": key})).get("deleted", 0)) > 0
 
     async def _another(self) -> str | None:
-        """Who holds in our place."""
         first = entries(await self._etcd.ask("kv/range", self._first))
         return first[0].value if first and first[0].key != self.key else None
 

@@ -76,8 +76,6 @@ class _Line:
 
 
 class EtcdStore:
-    """A `QueueStore` and a `TellingStore`."""
-
     has_queue = True
     extends_together = 1
 

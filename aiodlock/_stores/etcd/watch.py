@@ -46,7 +46,6 @@ class Watch:
 
     @property
     def hears(self) -> bool:
-        """Whether it stands."""
         return self._since < math.inf
 
     def want(self) -> None:
@@ -67,7 +66,6 @@ class Watch:
             wake()
 
     def unfollow(self, place: Place) -> None:
-        """Tell it nothing."""
         if place.ahead and place in self._following.get(place.ahead[-1].key, ()):
             del self._following[place.ahead[-1].key]
 
@@ -77,7 +75,6 @@ class Watch:
             self._expect_word()
 
     async def aclose(self) -> None:
-        """Its task has ended then."""
         await stop(self._task)
 
     async def _run(self) -> None:

@@ -33,7 +33,6 @@ class Lookout:
         self._lines: dict[str, _Line] = {}
 
     def refused(self, name: str, token: str, last_fencing_token: int) -> None:
-        """*token* waits for *name*."""
         line = self._lines.get(name)
         if line is None:
             line = self._lines[name] = _Line(self._after(_FIRST_S, name), last_fencing_token)

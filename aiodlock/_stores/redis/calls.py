@@ -75,7 +75,6 @@ class Us:
         self._prefix = prefix
 
     def keys(self, name: str) -> Keys:
-        """Those of *name*."""
         return _addressed(self._prefix, name, is_shared=False)[0]
 
     def traces(self, acquisition: Acquisition) -> Traces:
@@ -131,7 +130,6 @@ class Acquire(Call):
             self._us.on_standing(text(reply[1]))
 
     def answer(self, reply: list[Any]) -> Granted | Refused:
-        """What *reply* says."""
         if reply[0] == 1:
             value = names.value_of(self._acquisition.token, reply[1])
             return Granted(value, reply[1], clock.deadline(self.sent_at, self._ttl_ms))
@@ -176,7 +174,6 @@ class Release(Call):
             self._us.on_release(reply[0], text(reply[1]))
 
     def answer(self, reply: list[Any]) -> Released:
-        """What *reply* says."""
         standing = None if reply[0] == 2 else maybe_text(reply[1])
         return Released(reply[0] == 1, standing, self._traces.releases > 1)
 
@@ -273,5 +270,4 @@ def _addressed(prefix: str, name: str, is_shared: bool) -> tuple[Keys, bytes]:
 # Kept: a process has few ttls.
 @functools.lru_cache(maxsize=64)
 def _packed_ms(ttl_ms: int, alive_ms: int) -> bytes:
-    """Both."""
     return pack(str(ttl_ms), str(alive_ms))

@@ -29,7 +29,6 @@ _OBJECTS: Final = re.compile(
 
 
 def of_url(url: str) -> Redis:
-    """A new client for *url*."""
     if not isinstance(url, str):
         raise TypeError(
             "url must be a str such as redis://localhost:6379/0, rediss://, unix:// or memory://; "

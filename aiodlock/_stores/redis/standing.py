@@ -29,7 +29,6 @@ class Inspect(SimpleCall):
         return len(reply) >= _HEAD and len(reply) % 3 == 0 and type(reply[2]) is bytes
 
     def answer(self, reply: list[Any]) -> Standing:
-        """What *reply* says."""
         now_us, last, other, inside, waiters, told, *rest = reply
         items = iter(rest)
         threes = list(zip(items, items, items, strict=True))

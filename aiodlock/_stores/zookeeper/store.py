@@ -45,8 +45,6 @@ _USUAL_TTL_MS: Final = 30_000
 
 
 class ZooKeeperStore:
-    """A `QueueStore` and a `TellingStore`."""
-
     has_queue = True
     hears = True  # Events come with the answers; the end of a connection wakes all who watch.
     extends_together = 100

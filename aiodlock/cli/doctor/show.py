@@ -46,7 +46,7 @@ def as_text(findings: Sequence[Finding], plan: Plan, *, coloured: bool) -> str:
 
 
 def as_json(findings: Sequence[Finding], plan: Plan, exit_code: int) -> str:
-    """The same for a program."""
+    """Format the report as JSON."""
     return json.dumps(
         {
             "worst": worst(findings),
@@ -119,5 +119,4 @@ def _verdict(findings: Sequence[Finding], plan: Plan) -> str:
 
 
 def _in_order(items: Iterable[_T]) -> list[_T]:
-    """Each once."""
     return list(dict.fromkeys(items))

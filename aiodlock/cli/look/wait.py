@@ -94,8 +94,6 @@ async def _wait(args: argparse.Namespace) -> int:
 
 
 class _Waiting:
-    """Asks again and again."""
-
     def __init__(self, stack: AsyncExitStack, args: argparse.Namespace, started: float) -> None:
         self._stack = stack
         self._site: Site | None = None

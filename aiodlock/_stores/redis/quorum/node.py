@@ -145,7 +145,6 @@ class Node:
         then(answer)
 
     def _note(self, answer: list[Any] | LockError | NoAnswer, asked_at: float) -> None:
-        """Its state of health."""
         now = self._loop.time()
         # A key that is not a lock says nothing about the server.
         if isinstance(answer, list | NameTakenError):
