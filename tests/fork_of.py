@@ -6,7 +6,6 @@ import asyncio
 import os
 import sys
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Any
 
 from redis.asyncio import BlockingConnectionPool, ConnectionPool, Redis, RedisCluster
@@ -14,9 +13,9 @@ from redis.asyncio.sentinel import Sentinel, SentinelConnectionPool
 
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
+from tests.programs import output_of
 
 HOST = "127.0.0.1"
-LIMIT_S = 60
 
 
 class OwnPool(ConnectionPool):
@@ -44,16 +43,8 @@ KINDS: dict[str, Callable[[list[int]], Redis | RedisCluster]] = {
 
 
 async def outcome(kind: str, servers: Sequence[LockServer]) -> list[str]:
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-W", "error", "-m", "tests.fork_of", kind),
-        *(str(server.port) for server in servers),
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT,
-        cwd=Path(__file__).parent.parent,
-    )
-    async with asyncio.timeout(LIMIT_S):
-        said, _ = await process.communicate()
-    return said.decode().splitlines()
+    ports = (str(server.port) for server in servers)
+    return await output_of("-W", "error", "-m", "tests.fork_of", kind, *ports)
 
 
 async def fork(redis: Redis | RedisCluster, locks: LockClient) -> None:

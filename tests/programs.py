@@ -142,9 +142,15 @@ async def output_of(
 
 
 def run(script: str, *options: str, **env: str) -> tuple[int, str, str]:
-    """Run *script* to its end: its exit code, and what it wrote to stdout and to stderr."""
+    """Run Python source code. Return the exit code, stdout and stderr."""
+    return run_python(*options, "-c", script, **env)
+
+
+def run_python(*arguments: str, **env: str) -> tuple[int, str, str]:
+    """Run Python with *arguments*. Return the exit code, stdout and stderr."""
     done = subprocess.run(
-        [sys.executable, *options, "-c", script],
+        [sys.executable, *arguments],
+        cwd=ROOT,
         check=False,
         capture_output=True,
         text=True,

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing.pool
-import os
 import random
-import subprocess
-import sys
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from functools import partial
@@ -16,7 +13,7 @@ from typing import Final, NamedTuple
 import pytest
 
 from aiodlock import QuorumError
-from tests.mutants import ROOT
+from tests.programs import run_python
 from tests.simulation import many
 from tests.simulation.chaos import FAULTS
 from tests.simulation.many import Caught
@@ -129,12 +126,10 @@ def test_seed_in_another_process_has_the_same_history(world: tuple[str, ...]) ->
     """A replay shows what happened, whatever the process hashes by; and no other seed does."""
 
     def history(seed: int, hash_seed: str) -> str:
-        command = [sys.executable, "-m", "tests.simulation", *world, "--seed", str(seed)]
-        environment = os.environ | {"PYTHONHASHSEED": hash_seed}
-        done = subprocess.run(
-            command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True
-        )
-        assert "breaches: []" in done.stdout
-        return done.stdout.partition("history ")[2]
+        arguments = ("-m", "tests.simulation", *world, "--seed", str(seed))
+        code, stdout, stderr = run_python(*arguments, PYTHONHASHSEED=hash_seed)
+        assert code == 0, stderr
+        assert "breaches: []" in stdout
+        return stdout.partition("history ")[2]
 
     assert history(3, "0") == history(3, "4711") != history(4, "0")

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
-import subprocess
-import sys
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
@@ -18,7 +15,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 
 from aiodlock.testing import lock_server, memory_client, postgres_server
 from tests.private import _binary
-from tests.programs import Program, output_of
+from tests.programs import Program, output_of, run_python
 from tests.runs import is_alive
 from tests.until import until
 
@@ -216,8 +213,8 @@ def test_postgres_leaves_no_file_that_could_block_another_user() -> None:
     program = "from aiodlock.testing import postgres_server\nwith postgres_server(): pass"
     with tempfile.TemporaryDirectory() as shared:
         Path(shared).chmod(0o1777)
-        environment = os.environ | {"TMPDIR": shared, "XDG_RUNTIME_DIR": shared}
-        subprocess.run([sys.executable, "-c", program], env=environment, check=True)
+        code, _, stderr = run_python("-c", program, TMPDIR=shared, XDG_RUNTIME_DIR=shared)
+        assert code == 0, stderr
         assert list(Path(shared).iterdir()) == []
 
 

@@ -24,6 +24,7 @@ from tests.keys import leftovers, ttls
 from tests.operators import code_of_main
 from tests.private import SignalInbox as Inbox
 from tests.private import _child, shown
+from tests.programs import run_python
 from tests.proxy import ChaosProxy
 from tests.quorums import Nodes
 from tests.runs import FAMILY, LIMIT_S, SHORT_TTL, STUBBORN, Run, is_alive, run, state_of
@@ -222,15 +223,12 @@ for name in ("SIGHUP", "SIGQUIT", "SIGUSR1"):
 from aiodlock.cli import main
 sys.exit(main())
 """
-    program = [sys.executable, "-c", python]
-    used, helped = (
-        subprocess.run([*program, *argv], check=False, capture_output=True, text=True)
-        for argv in (("run", "n", "--", "true"), ("--help",))
-    )
+    code, _, stderr = run_python("-c", python, "run", "n", "--", "true")
     said = "aiodlock: `aiodlock run` needs Linux or macOS; the other commands work here\n"
-    assert (used.returncode, used.stderr) == (64, said)
-    assert "    wait " in helped.stdout
-    assert "    run " not in helped.stdout
+    assert (code, stderr) == (64, said)
+    _, usage, _ = run_python("-c", python, "--help")
+    assert "    wait " in usage
+    assert "    run " not in usage
 
 
 # Waiting

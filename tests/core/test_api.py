@@ -12,8 +12,6 @@ import inspect
 import math
 import pickle
 import pkgutil
-import subprocess
-import sys
 import time
 import tomllib
 import uuid
@@ -52,7 +50,7 @@ from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.keys import leftovers
 from tests.private import LockOptions
-from tests.programs import ROOT
+from tests.programs import ROOT, run_python
 from tests.proxy import ChaosProxy
 from tests.timing import approx_s
 from tests.until import until
@@ -1014,15 +1012,9 @@ asyncio.run(main(sys.argv[1]))
 @pytest.mark.deep
 def test_interpreter_without_asserts_has_the_same_outcomes(server: LockServer) -> None:
     """`python -O` drops assert statements; none of them may do anything."""
-    ran = subprocess.run(
-        [sys.executable, "-O", "-W", "error", "-c", OUTCOMES, server.url],
-        check=False,
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
-    assert ran.stderr == ""
-    assert ran.stdout.splitlines() == [
+    _, stdout, stderr = run_python("-O", "-W", "error", "-c", OUTCOMES, server.url)
+    assert stderr == ""
+    assert stdout.splitlines() == [
         *("held None", "held True", "LockTimeout", "True False", "DELETED", "refused", "0")
     ]
 

@@ -6,8 +6,6 @@ import asyncio
 import inspect
 import logging
 import socket
-import subprocess
-import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -24,6 +22,7 @@ from tests.balance import imbalance, noted_blocking
 from tests.conftest import MakeClient
 from tests.holders import wait_for_renewal
 from tests.private import _clock, _waiting
+from tests.programs import run_python
 from tests.until import until
 
 pytestmark = pytest.mark.deep
@@ -294,5 +293,5 @@ def test_first_use_in_a_process_reads_no_file_in_the_loop(server: LockServer) ->
         "asyncio.run(main())\n"
         "os._exit(0)"  # What was patched to note it may crash an interpreter that ends.
     )
-    command = [sys.executable, "-c", program, server.url]
-    subprocess.run(command, check=True, timeout=60, cwd=Path(__file__).parents[2])
+    code, _, stderr = run_python("-c", program, server.url)
+    assert code == 0, stderr

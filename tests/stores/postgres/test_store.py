@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import tempfile
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
@@ -24,6 +23,7 @@ from aiodlock.testing import LockServer
 from tests.contract import dying_waiter, hears, two, waiters
 from tests.holders import begin_to_hear
 from tests.private import TTL_MAX_S
+from tests.programs import output_of
 from tests.stores.postgres.world import PgBouncer, PostgresWorld
 from tests.until import HANG_LIMIT_S, until
 
@@ -307,6 +307,5 @@ loop.run_until_complete(locks.aclose())
 async def test_forked_child_leaves_the_parents_connection_alone(pg: PostgresWorld) -> None:
     _, way = await pg.behind_proxies()
     url = pg.url_at(way.proxy.port)
-    process = await asyncio.create_subprocess_exec(sys.executable, "-c", FORKS, url)
-    assert await process.wait() == 0
+    await output_of("-c", FORKS, url)
     assert way.proxy.connections == 2

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 
 from aiodlock import LockClient
+from tests.programs import run
 
 
 @pytest.mark.parametrize(
@@ -34,6 +32,7 @@ def test_only_a_url_of_postgres_needs_the_driver() -> None:
         "import sys; sys.modules['asyncpg'] = None; from aiodlock.cli import main;"
         "main(['postgres', 'sql']); main(['postgres', 'create', '--url', 'postgresql://'])"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
-    assert b"CREATE TABLE" in done.stdout
-    assert b"pip install 'aiodlock[postgres]'" in done.stderr
+    code, stdout, stderr = run(program)
+    assert code == 0, stderr
+    assert "CREATE TABLE" in stdout
+    assert "pip install 'aiodlock[postgres]'" in stderr

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import ssl
-import subprocess
-import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -31,6 +29,7 @@ from tests.dns import fake_dns, frozen_server
 from tests.operators import Operator, waiting
 from tests.private import NoAnswer, _free_port, _zk_place, _zk_store
 from tests.private import _zk_wire as wire
+from tests.programs import Program, run_python
 from tests.proxy import ChaosProxy, Fault
 from tests.stores.zookeeper.server import ZooKeeperServer
 from tests.stores.zookeeper.world import ZooKeeperWorld as World
@@ -322,10 +321,8 @@ def test_end_of_asyncio_run_frees_the_name(zookeeper: ZooKeeperServer, client: s
 
         asyncio.run(main())
     """
-    ran = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, timeout=30, check=True
-    )
-    assert not ran.stderr
+    code, _, stderr = run_python("-c", program)
+    assert (code, stderr) == (0, "")
     assert "/ending:" not in zookeeper.says("dump")
 
 
@@ -433,10 +430,8 @@ async def test_commands_see_break_and_take_a_lock(
         with pytest.raises(LeaseLostError):
             await lease.extend()
     assert (await operator("wait", name)).code == 0
-    run = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "aiodlock", "run", name, "--", "sh", "-c", "exit 7"
-    )
-    assert (await run.wait(), await world.left()) == (7, [])
+    async with Program("-m", "aiodlock", "run", name, "--", "sh", "-c", "exit 7") as program:
+        assert (await program.ends(), await world.left()) == (7, [])
 
 
 async def test_doctor_tells_of_each_danger(
