@@ -21,7 +21,7 @@ _FILES: Final = [
     f"/{path.relative_to(ROOT).as_posix()}"
     for folder in ("aiodlock", "tests")
     for path in sorted((ROOT / folder).rglob("*"))
-    if path.suffix in {".py", ".lua"}
+    if path.suffix in {".py", ".lua", ".sql"}
 ]
 
 
@@ -44,19 +44,41 @@ class Mutant(NamedTuple):
         assert len(files) == 1, f"Expected one file that ends with {self.file!r}, found {files}"
         return ROOT / files[0][1:]
 
+    @property
+    def is_sql(self) -> bool:
+        return self.file.endswith(".sql")
+
     @contextmanager
     def applied(self) -> Iterator[None]:
-        """Functions in use have the new code too; scripts, what is sent."""
+        """Apply the mutation in this process, without changing the file.
+
+        Python and Lua mutations take effect at once. An SQL mutation only affects databases that
+        are set up while it is applied.
+        """
         sound = self.path.read_text()
         assert sound.count(self.old) == 1, f"no such text: {self}"
         assert self.old != self.new, f"no change: {self}"
         spoilt = sound.replace(self.old, self.new)
         if self.file.endswith(".lua"):
             changed = _script_changed(with_includes(sound), with_includes(spoilt))
+        elif self.is_sql:
+            changed = _file_changed(self.path, spoilt)
         else:
             changed = _module_changed(self.path.relative_to(ROOT), spoilt, sound.index(self.old))
         with changed:
             yield
+
+
+@contextmanager
+def _file_changed(file: Path, text: str) -> Iterator[None]:
+    """Make `Path.read_text` return *text* for *file*."""
+    original = Path.read_text
+
+    def read_text(path: Path, *args: Any, **kwargs: Any) -> str:
+        return text if path.samefile(file) else original(path, *args, **kwargs)
+
+    with mock.patch.object(Path, "read_text", read_text):
+        yield
 
 
 @contextmanager

@@ -10,7 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Generator, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import ExitStack
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final, NamedTuple
@@ -136,7 +136,7 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
         return None
     items = {item.nodeid: item for item in session.items if isinstance(item, pytest.Function)}
     told = [
-        (number, _run(items.get(f"tests/{test}"), Mutant(*fault).applied()))
+        (number, _run(items.get(f"tests/{test}"), Mutant(*fault)))
         for number, (fault, test) in json.loads(Path(place).read_text())
     ]
     Path(place).write_text(json.dumps(told))
@@ -175,21 +175,27 @@ def pytest_runtest_makereport(
     return (yield)
 
 
-def _run(item: pytest.Function | None, fault: AbstractContextManager[Any]) -> tuple[list[str], str]:
-    """The names of what failed, and its first line."""
+def _run(item: pytest.Function | None, mutation: Mutant) -> tuple[list[str], str]:
+    """Run a test with a mutation. Return the names of the error types and the first error."""
     if item is None:
         return [], "no such test"
     item.stash[_TOLD] = []
     item._initrequest()
     with ExitStack() as stack:
         try:
-            stack.enter_context(fault)
+            stack.enter_context(mutation.applied())
         except Exception as error:
             return [], repr(error)
-        # Whatever it shares with other tests ends too, but for the server of the session.
+        # Tear down all fixtures after the test, except for the session's servers.
         following: Any = item.session
-        runtestprotocol(item, log=False, nextitem=following)
+        if mutation.is_sql:
+            # PostgreSQL keeps the functions it was set up with, so this test needs its own server.
+            item.session._setupstate.teardown_exact(None)
+            following = None
+        setup, *_ = runtestprotocol(item, log=False, nextitem=following)
     told = item.stash[_TOLD]
+    if setup.failed and mutation.is_sql:  # Invalid SQL must not count as a detected mutation.
+        return [], f"setup failed: {told[0]!r}"
     errors = [name for error in told for name in names_of(error)]
     return errors, repr(told[0])[:200] if told else ""
 

@@ -17,7 +17,7 @@ from tests.holders import begin_to_hear, hears
 from tests.private import NoAnswer, _clock, _etcd_store, _etcd_watch
 from tests.steps import cancel_at_every_step
 from tests.stores.etcd.server import EtcdServer, EtcdWorld, b64
-from tests.until import until
+from tests.until import HANG_LIMIT_S, until
 
 pytestmark = pytest.mark.deep
 
@@ -69,6 +69,17 @@ async def test_extension_that_arrives_after_a_longer_one_shortens_nothing(world:
         await lease.extend(600)
         await copy.arrive()
         assert min(await world.lives_s()) > 500
+
+
+async def test_deadline_is_measured_from_before_the_request(world: EtcdWorld) -> None:
+    locks, way = await world.behind_proxies(request_timeout=HANG_LIMIT_S)
+    await (await locks.lock("a").acquire()).release()
+    way.proxy.delay_replies(1, world.calls["acquire"], n=1)
+    async with locks.lock("a", ttl=30, auto_extend=False) as lease:
+        assert lease.remaining <= 29
+        way.proxy.delay_replies(1, world.calls["extend"], n=1)
+        await lease.extend()
+        assert lease.remaining <= 29
 
 
 async def test_release_that_was_repeated_is_no_loss(world: EtcdWorld) -> None:

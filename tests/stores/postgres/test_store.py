@@ -132,6 +132,31 @@ async def test_acquire_that_arrives_after_its_release_takes_nothing(pg: Postgres
     assert len(await pg.left()) == 1
 
 
+async def test_deadline_is_measured_from_before_the_request(pg: PostgresWorld) -> None:
+    locks, way = await pg.behind_proxies(request_timeout=HANG_LIMIT_S)
+    await (await locks.lock("a").acquire()).release()
+    way.proxy.delay_replies(1, pg.calls["acquire"], n=1)
+    async with locks.lock("a", ttl=30, auto_extend=False) as lease:
+        assert lease.remaining <= 29
+        way.proxy.delay_replies(1, pg.calls["extend"], n=1)
+        await lease.extend()
+        assert lease.remaining <= 29
+
+
+@pytest.mark.parametrize("kind", ["lock", "writer"])
+async def test_fencing_token_increases_after_the_clock_is_set_back(
+    pg: PostgresWorld, kind: str
+) -> None:
+    lock = getattr(await pg.new(), kind)("a")
+    await (await lock.acquire()).release()
+    # Tokens are timestamps in microseconds, so this is like setting the clock back an hour.
+    last_token = await pg.admin.fetchval(
+        "UPDATE aiodlock_lease SET fence = fence + 3600e6 WHERE seat = '' RETURNING fence"
+    )
+    async with lock as lease:
+        assert lease.fencing_token > last_token
+
+
 async def test_silent_connection_is_replaced(pg: PostgresWorld) -> None:
     locks, way = await pg.behind_proxies(request_timeout=0.5)
     way.proxy.drop_replies(matching=b"acquire")

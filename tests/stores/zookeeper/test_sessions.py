@@ -140,6 +140,17 @@ async def test_lease_after_a_pause_in_the_pings_counts_from_the_last_ping(world:
         assert lease.remaining < 3.5 or way.proxy.connections > 1
 
 
+async def test_deadline_is_measured_from_before_the_request(world: World) -> None:
+    locks, way = await world.behind_proxies(request_timeout=HANG_LIMIT_S)
+    await cycle(locks)  # Create the parent znodes, so that the delayed create succeeds.
+    way.proxy.delay_replies(1, world.calls["acquire"], n=1)
+    async with locks.lock("a", ttl=30, auto_extend=False) as lease:
+        assert lease.remaining <= 29
+        way.proxy.delay_replies(1, world.calls["extend"], n=1)
+        await lease.extend()
+        assert lease.remaining <= 29
+
+
 async def test_lease_in_a_session_that_nearly_expired_has_its_whole_ttl(world: World) -> None:
     """From the last ping it would have 1 s, and be lost before the next ping counts."""
     locks = await world.new(ttl=4)
