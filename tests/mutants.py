@@ -17,19 +17,13 @@ from unittest import mock
 from tests.private import Script, digest, pack, with_includes
 
 ROOT: Final = Path(__file__).parent.parent
-_FILES: Final = [
-    f"/{path.relative_to(ROOT).as_posix()}"
-    for folder in ("aiodlock", "tests")
-    for path in sorted((ROOT / folder).rglob("*"))
-    if path.suffix in {".py", ".lua", ".sql"}
-]
 
 
 class Mutant(NamedTuple):
     """One change of one file, for as long as it is ``applied()``: this process runs the spoilt one.
 
     Attributes:
-        file: The end of its path, as long as no other file has it.
+        file: Path of the file, relative to the repository root.
         old: Text that occurs exactly once in it.
         new: What stands there instead.
     """
@@ -40,9 +34,7 @@ class Mutant(NamedTuple):
 
     @property
     def path(self) -> Path:
-        files = [file for file in _FILES if file.endswith(f"/{self.file}")]
-        assert len(files) == 1, f"Expected one file that ends with {self.file!r}, found {files}"
-        return ROOT / files[0][1:]
+        return ROOT / self.file
 
     @property
     def is_sql(self) -> bool:
@@ -64,7 +56,7 @@ class Mutant(NamedTuple):
         elif self.is_sql:
             changed = _file_changed(self.path, spoilt)
         else:
-            changed = _module_changed(self.path.relative_to(ROOT), spoilt, sound.index(self.old))
+            changed = _module_changed(Path(self.file), spoilt, sound.index(self.old))
         with changed:
             yield
 

@@ -31,11 +31,11 @@ def test_rule_that_is_put_out_is_noticed(ran: dict[Proof, Outcome], proof: Proof
 TEST = "core/test_watchdog.py::test_validity_never_moves_its_deadline_back"
 ANSWERED = "max(self._answered, deadline)"
 CONTROLS = {
-    Proof(Mutant("state.py", ANSWERED, "deadline"), TEST): "AssertionError",
-    Proof(Mutant("state.py", ANSWERED, f"({ANSWERED})"), TEST): "",
-    Proof(Mutant("state.py", "a line that there is not", ""), TEST): "no such text",
-    Proof(Mutant("state.py", ANSWERED, "self.there_is_not"), TEST): "there_is_not",
-    Proof(Mutant("state.py", ANSWERED, "deadline"), f"{TEST}_not"): "no such test",
+    Proof(Mutant("aiodlock/_core/state.py", ANSWERED, "deadline"), TEST): "AssertionError",
+    Proof(Mutant("aiodlock/_core/state.py", ANSWERED, f"({ANSWERED})"), TEST): "",
+    Proof(Mutant("aiodlock/_core/state.py", "a line that there is not", ""), TEST): "no such text",
+    Proof(Mutant("aiodlock/_core/state.py", ANSWERED, "self.there_is_not"), TEST): "there_is_not",
+    Proof(Mutant("aiodlock/_core/state.py", ANSWERED, "deadline"), f"{TEST}_not"): "no such test",
 }
 
 

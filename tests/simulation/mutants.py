@@ -38,8 +38,8 @@ def nothing(*_: object) -> None:
     """In place of what should be done."""
 
 
-_FROM_REPLY: Final = ("clock.py", "return sent_at + ttl_s", "return now() + ttl_s")
-_NO_DRIFT: Final = ("clock.py", " - ttl_s * _DRIFT_SHARE - _DRIFT_S", "")
+_FROM_REPLY: Final = ("aiodlock/_core/clock.py", "return sent_at + ttl_s", "return now() + ttl_s")
+_NO_DRIFT: Final = ("aiodlock/_core/clock.py", " - ttl_s * _DRIFT_SHARE - _DRIFT_S", "")
 _NO_REQUEST: Final = "if not acquisition.may_stand"
 _PUT: Final = 'self._server.put(self.lock, b"%s/%d" % (token, fencing_token), '
 
@@ -49,75 +49,88 @@ _OF_ONE: Final = (
     Mutant("clocks run 3 % apart", {"faults": ("stop_host",), "rate_share": 0.03}),
     changed(
         "a confirmed hand-off keeps its short TTL",
-        *("model.py", "self._server.live_at_least(self.lock, ttl_ms)", "ttl_ms", "stop_host"),
+        *("tests/model.py", "self._server.live_at_least(self.lock, ttl_ms)", "ttl_ms", "stop_host"),
     ),
-    changed("no tombstone", "model.py", 'args[1] == b"1"', "False", "stall", "uneven", "cut"),
+    changed("no tombstone", "tests/model.py", 'args[1] == b"1"', "False", "stall", "uneven", "cut"),
     changed(
         "acquire sent again after it was given up",
-        *("link.py", "if call.is_waited_for:\n                self._send"),
+        *(
+            "aiodlock/_stores/redis/connection/link.py",
+            "if call.is_waited_for:\n                self._send",
+        ),
         *("if True:\n                self._send", "script_flush", "slow"),
     ),
     changed(
         "release without a look at the owner",
-        *("model.py", "value is not None and (value == token or _is_of(token, value))"),
+        *("tests/model.py", "value is not None and (value == token or _is_of(token, value))"),
         "value is not None",
     ),
     changed(
         "extend makes a key again",
-        *("model.py", "ours = standing == value"),
+        *("tests/model.py", "ours = standing == value"),
         "ours = standing == value or (standing is None and not self.put(lock, value, ttl_ms))",
         *("evict", "flushall"),
     ),
     changed(
         "release hands nothing on",
-        *("model.py", "for _ in range(DEAD_MAX):\n            head, left_ms = self._head(keeps"),
+        *(
+            "tests/model.py",
+            "for _ in range(DEAD_MAX):\n            head, left_ms = self._head(keeps",
+        ),
         "for _ in ():\n            head, left_ms = self._head(keeps",
     ),
     changed(
         "fencing token is the time",
-        *("model.py", "max(self.last_fencing_token() + 1, self._server.now_us)"),
+        *("tests/model.py", "max(self.last_fencing_token() + 1, self._server.now_us)"),
         *("self._server.now_us", "step"),
     ),
     changed(
         "granted to a dead waiter",
-        *("model.py", "if left_ms > 0:\n                return head, left_ms"),
+        *("tests/model.py", "if left_ms > 0:\n                return head, left_ms"),
         "return head, LIVENESS_MS_MAX",
         *("kill_host", "stop_host"),
     ),
     changed(
         "last come, first served",
-        *("model.py", "max(highest + 1, self._server.now_us)", "-self._server.now_us"),
+        *("tests/model.py", "max(highest + 1, self._server.now_us)", "-self._server.now_us"),
     ),
-    changed("hand-off without a ttl", "model.py", f"{_PUT}ttl_ms)", f"{_PUT}None)"),
+    changed("hand-off without a ttl", "tests/model.py", f"{_PUT}ttl_ms)", f"{_PUT}None)"),
     changed(
         "a lost reply locks its own caller out",
-        *("model.py", "value is not None and _is_of(token, value)", "False"),
+        *("tests/model.py", "value is not None and _is_of(token, value)", "False"),
     ),
     changed(
         "nothing is given up on cancel",
-        *("session.py", _NO_REQUEST, "if isinstance(error, asyncio.CancelledError)"),
+        *("aiodlock/_core/session.py", _NO_REQUEST, "if isinstance(error, asyncio.CancelledError)"),
     ),
     changed(
         "nothing is given up on timeout",
-        *("session.py", _NO_REQUEST, "if isinstance(error, TimeoutError)"),
+        *("aiodlock/_core/session.py", _NO_REQUEST, "if isinstance(error, TimeoutError)"),
     ),
-    changed("extends when it is too late", "clock.py", "valid_s / 3", "valid_s * 1.1"),
+    changed(
+        "extends when it is too late", "aiodlock/_core/clock.py", "valid_s / 3", "valid_s * 1.1"
+    ),
     changed(
         "messages wake nobody",
-        *("redis/store.py", "on_message=self._wake", "on_message=len"),
+        *("aiodlock/_stores/redis/store.py", "on_message=self._wake", "on_message=len"),
     ),
     replaced("nobody tells of the deadline", Watchdog, "_watch_deadline", nothing),
     replaced("watchdog that goes on", Watchdog, "stop", nothing),
-    changed("clean-up without its shield", "tasks.py", "CancelScope(shield=True)", "CancelScope()"),
+    changed(
+        "clean-up without its shield",
+        "aiodlock/_core/tasks.py",
+        "CancelScope(shield=True)",
+        "CancelScope()",
+    ),
     replaced("clean-up in the cancelled task", Background, "finish", lambda _, work, *_names: work),
     replaced("wait without an end", QueuedWait, "_is_over", lambda _: False),
     replaced("silent connection is kept", Link, "_judge", nothing, "silence"),
 )
 _OF_SHARED: Final = (
-    changed("who is inside sets no limit", "shared_model.py", "members[:1]", "[]"),
+    changed("who is inside sets no limit", "tests/shared_model.py", "members[:1]", "[]"),
     changed(
         "holders go early",
-        *("shared_model.py", "self._server.now_ms, DEAD_MAX", "self._server.now_ms + 50, 9"),
+        *("tests/shared_model.py", "self._server.now_ms, DEAD_MAX", "self._server.now_ms + 50, 9"),
         "slow",
         options={"ttl_s": 0.1},
     ),
@@ -128,7 +141,7 @@ _OUTLIVERS: Final = {"ttl_s": 1.0, "hold_s": 3.0, "auto_extend_share": 0.0, "can
 _SLOW_OUTLIVERS: Final = _OUTLIVERS | {"ttl_s": 10.0, "hold_s": 30.0}
 # Who breaks locks that are held for long.
 _BREAKERS: Final = {"ttl_s": 3.0, "hold_s": 1.0, "auto_extend_share": 1.0, "breaks": 6}
-_STORE: Final = "quorum/store.py"
+_STORE: Final = "aiodlock/_stores/redis/quorum/store.py"
 _ASKED: Final = (
     "node.ask(call, within, partial(self._hear_confirm, ballot, index, round_, heal))\n"
     "        outcome = await round_.settled()"
@@ -138,11 +151,11 @@ _CONFIRM: Final = ", fencing_token) = keys, args\n        value = self.string(lo
 _OF_QUORUM: Final = (
     changed(
         "the second round leaves the counters",
-        *("model.py", "self.put(fence, fencing_token, FENCE_MS)", "pass"),
+        *("tests/model.py", "self.put(fence, fencing_token, FENCE_MS)", "pass"),
     ),
     changed(
         "the second round lowers a counter",
-        *("model.py", "(_number(self.string(fence)) or 0) < int(fencing_token)", "True"),
+        *("tests/model.py", "(_number(self.string(fence)) or 0) < int(fencing_token)", "True"),
     ),
     changed(
         "fencing without a second round",
@@ -166,7 +179,12 @@ _OF_QUORUM: Final = (
         options=_BREAKERS,
         first=60,
     ),
-    changed("half of the nodes are a majority", "round.py", "nodes // 2 + 1", "nodes // 2"),
+    changed(
+        "half of the nodes are a majority",
+        "aiodlock/_stores/redis/quorum/round.py",
+        "nodes // 2 + 1",
+        "nodes // 2",
+    ),
     changed(
         "deadline of the slowest node",
         *(_STORE, "min(grant.deadline for", "max(grant.deadline for"),
@@ -188,25 +206,29 @@ _OF_QUORUM: Final = (
     ),
     changed(
         "a try is not undone",
-        *("waiting.py", "await self._store.release(self.acquisition, within=within)", "pass"),
+        *(
+            "aiodlock/_core/waiting.py",
+            "await self._store.release(self.acquisition, within=within)",
+            "pass",
+        ),
     ),
     changed(
         "the next try has the same owner token",
         *(
-            "waiting.py",
+            "aiodlock/_core/waiting.py",
             "self.acquisition = self._host.new_acquisition(self.acquisition.name, self.kind)",
             "pass",
         ),
     ),
     changed(
         "confirm makes a key again",
-        *("model.py", _CONFIRM),
+        *("tests/model.py", _CONFIRM),
         f'{_CONFIRM} or self.put(lock, b"%s/%s" % (token, fencing_token), int(ttl_ms))'
         " or self.string(lock)",
     ),
     changed(
         "confirm takes another's key",
-        *("model.py", f"{_CONFIRM}\n        if value is None or not _is_of(token, value):"),
+        *("tests/model.py", f"{_CONFIRM}\n        if value is None or not _is_of(token, value):"),
         f"{_CONFIRM}\n        if value is None:",
     ),
     replaced("what is unsent leaves after the release", Part, "give_up", nothing),
