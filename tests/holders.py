@@ -139,14 +139,15 @@ async def drive_into_its_block(work: Any, redis: Redis, key: str = KEY) -> None:
 
 
 def watchdogs() -> list[str]:
-    """The tasks that extend leases."""
+    """Return the names of the watchdog tasks and their children."""
     names = (task.get_name() for task in asyncio.all_tasks())
-    ours = "aiodlock watchdog", "aiodlock extending"
-    return sorted(name for name in names if name.startswith(ours))
+    return sorted(name for name in names if name.startswith("aiodlock watchdog"))
 
 
 def watchdog_timers() -> list[asyncio.TimerHandle]:
-    return timers_of(Watchdog)
+    """Return the deadline timers of individual leases."""
+    timers: list[Any] = timers_of(Watchdog)
+    return [timer for timer in timers if timer._callback.__name__ == "_watch_deadline"]
 
 
 def timers_of(owner: type) -> list[asyncio.TimerHandle]:

@@ -26,7 +26,7 @@ from aiodlock._core.store import (
 from aiodlock._core.tasks import Background
 from aiodlock._core.ticket import Ticket
 from aiodlock._core.waiting import QueuedWait
-from aiodlock._core.watchdog import Watchdog, Watchdogs
+from aiodlock._core.watchdog import Watchdog
 from aiodlock._kinds.share import group as _group
 from aiodlock._kinds.share import listing as _listing
 from aiodlock._kinds.share import member as _member

@@ -60,7 +60,7 @@ class Keeper(Protocol):
     loop: asyncio.AbstractEventLoop
 
     def stop(self, hold: Hold) -> asyncio.Task[None] | None:
-        """Extend it no more; the task that is still to end, if there is one."""
+        """Stop extending a lease. Return the watchdog task if this cancelled it."""
 
     def forget(self, hold: Hold) -> None:
         """Nothing of it is left that we could remove."""
@@ -77,7 +77,7 @@ class Hold:
     is_release_confirmed = False
     """Whether the server confirmed the release, and so stored the cooldown, if any."""
     due_step: int | None = None
-    """When its watchdog is to wake, while it rests."""
+    """The time step of its next extension, while one is scheduled."""
     lease: weakref.ref[object] | None = None
     """The lease, where its task may get it again."""
     blocks: tuple[Block, ...] = ()
@@ -475,7 +475,7 @@ class Hold:
             self.is_release_confirmed = released.removed
             self.is_gone = True
             self._keeper.forget(self)
-            if ending is not None:  # It is cancelled: one turn of the loop.
+            if ending is not None and not ending.done():  # The cancelled watchdog task.
                 await asyncio.wait((ending,))
             return released
         except (NoAnswer, NotAllowedError):  # A login can fail briefly during maintenance.

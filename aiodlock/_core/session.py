@@ -16,7 +16,7 @@ from .options import Options
 from .store import Acquisition, NoAnswer, Opener, Store
 from .tasks import Background, running_loop
 from .waiting import QueuedWait, RetryingWait, Silence, Waiting, closed_error
-from .watchdog import Watchdogs
+from .watchdog import Watchdog
 
 _log = logging.getLogger("aiodlock")
 
@@ -33,7 +33,7 @@ class Session:
         self.loop = asyncio.get_running_loop()
         self.is_closing = False
         self.background = Background()
-        self._watchdogs = Watchdogs(store)
+        self._watchdog = Watchdog(store)
         self._holder = holder
         self._audience = audience
         self.silence = Silence(opener.address)
@@ -66,7 +66,7 @@ class Session:
             if wait.has_waited:
                 hold.has_waited = True
             self._holds[name] = (*self._holds.get(name, ()), hold)
-            self._watchdogs.watch(hold)
+            self._watchdog.watch(hold)
             return kind.lease(hold)
         except BaseException as error:
             if observed is not None:
@@ -115,12 +115,11 @@ class Session:
             raise
 
     def stop(self, hold: Hold) -> asyncio.Task[None] | None:
-        """Extend it no more; the task that is still to end, if there is one."""
-        return self._watchdogs.stop(hold)
+        """Stop extending a lease. Return the watchdog task if this cancelled it."""
+        return self._watchdog.stop(hold)
 
     def forget(self, hold: Hold) -> None:
         """Nothing of it is left that we could remove."""
-        self._watchdogs.forget(hold.token)
         own = self._holds.pop(hold.name, ())
         if own != (hold,) and (others := tuple(other for other in own if other is not hold)):
             self._holds[hold.name] = others
@@ -153,7 +152,7 @@ class Session:
                     extra=hold.log_fields,
                 )
             hold.abandon()
-        await self._watchdogs.aclose()
+        await self._watchdog.aclose()
         await self.store.aclose()
 
     async def _end_waits(self) -> None:

@@ -1,11 +1,11 @@
-"""Extends the leases of a client: a hold at rest is one entry in a table, with no task or timer.
+"""The watchdog: one task per client that extends its leases in the background.
 
-How to think about it: a hold is due when a third of its time is over. One timer wakes all that are
-due at about the same time, and one call extends them; then they rest again. Most holds end long
-before that, so a young one is only noted.
+A lease is due when a third of its remaining time has passed. The task (`Watchdog._run`) starts when
+the first lease is due, so a short lock never starts it, and is cancelled when no lease is left.
 
-Only trouble has an object of its own: a `Watchdog` asks again, and tells of the deadline by a timer
-that no silent server can delay. So does that of a hold that nobody extends.
+The task never waits for the server. Each batch of extensions runs in a child task, and a lease that
+may expire has a deadline timer, so an unresponsive server delays neither other extensions nor the
+report of a lost lease.
 """
 
 from __future__ import annotations
@@ -13,198 +13,264 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from typing import Final
+from collections.abc import Coroutine
+from contextvars import Context
+from typing import Any, Final
 
 from . import clock
 from .errors import LockError
 from .hold import Hold
 from .state import Asked
 from .store import NoAnswer, Store
-from .tasks import running_task, stop
+from .tasks import stop
 
 _RETRY_FIRST_S: Final = 0.02
 _RETRY_MAX_S: Final = 1.0
-_RETRY_LEAST_S: Final = 0.005
-# For so long a hold is young, if it is valid for much longer.
-_YOUNG_S: Final = 0.1
+# Most leases are released within this time, which saves the cost of scheduling them.
+_SCHEDULING_DELAY_S: Final = 0.1
+
+_Batch = dict[Hold, Asked]
 
 
-class Watchdogs:
-    """Knows when each hold is due. Bound: one entry for each that is not gone."""
+class Watchdog:
+    """Extends the leases of one client and reports those that expire.
+
+    A lease that needs extending is in exactly one of `_unscheduled`, `_scheduled` and `_in_flight`.
+    No collection has more than one entry per lease.
+
+    Tasks and timers serve all callers, so they run in an empty context: they neither see nor keep
+    alive the context variables of the caller that happened to start them.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._loop = asyncio.get_running_loop()
-        self._extending: set[asyncio.Task[None]] = set()
-        self._awake: dict[str, Watchdog] = {}  # By owner token.
-        self._young: dict[str, Hold] = {}
-        self._growing: asyncio.TimerHandle | None = None
-        self._resting: dict[int, dict[str, Hold]] = {}  # By the step in which they are due.
-        self._timer: asyncio.TimerHandle | None = None
-        self._wake_step = math.inf
+        self._unscheduled: dict[Hold, None] = {}  # An ordered set.
+        self._scheduled: dict[int, dict[Hold, None]] = {}  # By the time step when they are due.
+        self._in_flight: set[Hold] = set()
+        self._failures: dict[Hold, int] = {}  # Consecutive failed extensions.
+        self._deadline_timers: dict[Hold, asyncio.TimerHandle] = {}
+        self._scheduling_timer: asyncio.TimerHandle | None = None
+        self._wakeup_timer: asyncio.TimerHandle | None = None
+        self._wakeup_step = math.inf
+        self._wakeup = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        self._all_tasks: set[asyncio.Task[None]] = set()
 
     def watch(self, hold: Hold) -> None:
-        """From now on look after *hold*: it rests, unless it is over or not to be extended."""
+        """Schedule the next extension of a lease or, if there is none, watch its deadline."""
         if not (hold.options.auto_extend and hold.wants_extension()):
-            if hold.validity.is_open:
-                self._awake[hold.token] = Watchdog(hold, self)
-        elif hold.validity.left > 10 * _YOUNG_S:
-            self._young[hold.token] = hold
-            if self._growing is None:
-                self._growing = self._loop.call_later(_YOUNG_S, self._grow)
+            self._watch_deadline(hold)
+            self._cancel_if_idle()
+        elif hold.validity.left > 10 * _SCHEDULING_DELAY_S:
+            self._unscheduled[hold] = None
+            if self._scheduling_timer is None:
+                self._scheduling_timer = self._loop.call_later(
+                    _SCHEDULING_DELAY_S, self._schedule_pending, context=Context()
+                )
         else:
-            self._rest(hold)
-
-    def _grow(self) -> None:
-        young, self._young, self._growing = self._young, {}, None
-        for hold in young.values():
-            self._rest(hold, age=_YOUNG_S)
-
-    def _rest(self, hold: Hold, age: float = 0.0) -> None:
-        """Until a third of the time is over that it had *age* seconds ago."""
-        pause = clock.extension_delay(hold.validity.left + age, random.random()) - age
-        step = hold.due_step = clock.step_at_end(self._loop.time(), pause)
-        self._resting.setdefault(step, {})[hold.token] = hold
-        if step < self._wake_step:
-            self._wake_at(step)
+            self._schedule_extension(hold)
 
     def stop(self, hold: Hold) -> asyncio.Task[None] | None:
-        """Extend it no more; the task that is still to end, if there is one."""
-        if self._young.pop(hold.token, None) is not None:
-            return None
-        step, hold.due_step = hold.due_step, None
-        if step is not None:
-            resting = self._resting[step]
-            del resting[hold.token]
-            if not resting:
-                del self._resting[step]
-            return None
-        watchdog = self._awake.get(hold.token)
-        return None if watchdog is None else watchdog.stop()
-
-    def forget(self, token: str) -> None:
-        """Drop its watchdog: the hold is gone, or rests again."""
-        self._awake.pop(token, None)
+        """Stop watching a lease. If it was the last one, cancel the task and return it."""
+        self._unscheduled.pop(hold, None)
+        if hold.due_step is not None:
+            self._unschedule(hold)
+        self._in_flight.discard(hold)
+        if self._deadline_timers or self._failures:
+            self._clear_failures(hold)
+        return None if self._task is None else self._cancel_if_idle()
 
     async def aclose(self) -> None:
-        """No timer and no task is left."""
-        for timer in (self._growing, self._timer):
+        """Cancel the remaining timers and tasks, after every lease has been stopped."""
+        for timer in (self._scheduling_timer, self._wakeup_timer):
             if timer is not None:
                 timer.cancel()
-        await stop(*self._extending)
+        await stop(*self._all_tasks)
 
-    def _wake_at(self, step: int) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._wake_step = step
-        self._timer = self._loop.call_at(step * clock.STEP_S, self._wake)
-
-    def _wake(self) -> None:
-        self._wake_step = math.inf
-        now = round(self._loop.time() / clock.STEP_S)  # A timer may be a moment early.
-        steps = sorted(step for step in self._resting if step <= now)
-        # By what is asked for, and the power of two of the time that is left.
-        due: dict[tuple[int, int], list[tuple[Hold, Asked]]] = {}
-        # A list: an observer that is told of one loss may find others, which then rest no more.
-        for hold in [hold for step in steps for hold in self._resting[step].values()]:
-            self.stop(hold)
-            try:
-                hold.notice_deadline()
-            except Exception as error:  # One that fails must not keep the others asleep.
-                message = f"the loss of {hold.name!r} was not told"
-                self._loop.call_exception_handler({"message": message, "exception": error})
-            if hold.wants_extension():
-                asked = hold.validity.ask(hold.options.ttl)
-                kind = asked.ttl_ms, math.frexp(hold.validity.left)[1]
-                due.setdefault(kind, []).append((hold, asked))
-            else:
-                self.watch(hold)
-        for (ttl_ms, _), those in due.items():
-            most = self._store.extends_together
-            for first in range(0, len(those), most):
-                self._begin(those[first : first + most], ttl_ms)
-        if self._resting:
-            self._wake_at(min(self._resting))
-
-    def _begin(self, due: list[tuple[Hold, Asked]], ttl_ms: int) -> None:
-        task = self._loop.create_task(self._extend(due, ttl_ms), name="aiodlock extending")
-        self._extending.add(task)
-
-        def end(task: asyncio.Task[None]) -> None:
-            # Not by the task itself: it may be cancelled before its first step.
-            self._extending.discard(task)
-            for hold, _ in due:
-                self.watch(hold)
-
-        task.add_done_callback(end)
-
-    async def _extend(self, due: list[tuple[Hold, Asked]], ttl_ms: int) -> None:
-        """All of them by one call; who got no answer gets a watchdog. *due* is empty then."""
-        answers = await self._store.extend(
-            [hold for hold, _ in due],
-            ttl_ms=ttl_ms,
-            within=min(hold.validity.left for hold, _ in due) / 2,
-        )
-        for answer in reversed(answers):
-            hold, asked = due[-1]
-            if not isinstance(answer, LockError | NoAnswer):
-                hold.hear(answer, asked)
-                self.watch(hold)
-            elif hold.wants_extension():
-                self._awake[hold.token] = Watchdog(hold, self, insists=True)
-            del due[-1]
-
-
-class Watchdog:
-    """Tells one hold of its deadline; gets it extended, if it *insists*."""
-
-    def __init__(self, hold: Hold, watchdogs: Watchdogs, *, insists: bool = False) -> None:
-        self._hold = hold
-        self._watchdogs = watchdogs
-        self._task: asyncio.Task[None] | None = None
-        self._end: asyncio.TimerHandle | None = None
-        self._watch_deadline()
-        if insists:
-            self._task = hold.loop.create_task(self._run(), name=f"aiodlock watchdog {hold.name}")
-
-    def stop(self) -> asyncio.Task[None] | None:
-        """Extend no more; the task that is still to end, if there is one."""
-        if self._end is not None:
-            self._end.cancel()
-        task = self._task
-        if task is None or task.done() or task is running_task() or self._hold.loop.is_closed():
-            return None
-        task.cancel()
-        return task
-
-    def _watch_deadline(self) -> None:
-        """Until it is over; at once where the loop stood still that long."""
-        if self._hold.notice_deadline():
-            left = self._hold.validity.left
-            self._end = self._hold.loop.call_later(left, self._watch_deadline)
+    # The task
 
     async def _run(self) -> None:
-        """After a try in vain: ask until there is an answer, or the hold is over."""
-        hold, failures = self._hold, 1
-        while True:
-            hold.validity.endanger()
-            await asyncio.sleep(_pause(failures, hold.validity.left))
-            # After a suspend this wakes before the timer of the deadline does.
-            hold.notice_deadline()
+        """Extend leases as they become due, until cancelled."""
+        children: set[asyncio.Task[None]] = set()
+        try:
+            while True:
+                await self._sleep_until_due()
+                children = {child for child in children if not child.done()}
+                children.update(map(self._start_batch, self._take_due_batches()))
+        except asyncio.CancelledError:
+            await stop(*children)
+            raise
+
+    async def _sleep_until_due(self) -> None:
+        self._wakeup.clear()
+        self._set_wakeup_timer()
+        await self._wakeup.wait()
+
+    def _take_due_batches(self) -> list[_Batch]:
+        """Remove the due leases from the schedule and group those that can share a request."""
+        batches: list[_Batch] = []
+        latest: dict[tuple[int, int], _Batch] = {}
+        for hold in self._check_due_leases():
+            self._unschedule(hold)
             if not hold.wants_extension():
-                return
-            try:
-                await hold.extend_once(hold.options.ttl, within=hold.validity.left / 2)
-            except (NoAnswer, LockError):
-                failures += 1
+                self.watch(hold)
+                continue
+            self._in_flight.add(hold)
+            request = hold.validity.ask(hold.options.ttl)
+            if hold in self._failures:
+                # Retry it alone, in case it is the reason why its batch failed.
+                batches.append({hold: request})
+                continue
+            # The most urgent lease sets the timeout of a batch, so only group leases whose
+            # remaining times are within a factor of two.
+            key = request.ttl_ms, math.frexp(hold.validity.left)[1]
+            if key not in latest or len(latest[key]) >= self._store.extends_together:
+                latest[key] = {}
+                batches.append(latest[key])
+            latest[key][hold] = request
+        return batches
+
+    def _start_batch(self, batch: _Batch) -> asyncio.Task[None]:
+        def reschedule_unanswered(_: object) -> None:
+            for hold in batch:
+                self._in_flight.discard(hold)
+                self.watch(hold)
+
+        child = self._create_task(self._extend(batch), "aiodlock watchdog batch")
+        # A `finally` block would not run if the child is cancelled before its first step.
+        child.add_done_callback(reschedule_unanswered)
+        return child
+
+    async def _extend(self, batch: _Batch) -> None:
+        """Extend a batch with one request, and remove each lease from it once it is handled."""
+        holds = list(batch)
+        # Wait for only half of the remaining time, to leave room for a retry.
+        timeout = min(hold.validity.left for hold in holds) / 2
+        replies = await self._store.extend(holds, ttl_ms=batch[holds[0]].ttl_ms, within=timeout)
+        for hold, reply in zip(holds, replies, strict=True):
+            if not isinstance(reply, LockError | NoAnswer):
+                hold.hear(reply, batch[hold])
+                self._clear_failures(hold)
+            del batch[hold]
+            self._in_flight.discard(hold)
+            if isinstance(reply, LockError | NoAnswer) and hold.wants_extension():
+                self._schedule_retry(hold)
             else:
-                break
-        self.stop()
-        self._watchdogs.forget(hold.token)
-        self._watchdogs.watch(hold)
+                self.watch(hold)
 
+    # Starting and stopping the task
 
-def _pause(failures: int, left: float) -> float:
-    """Seconds until the next try, which leaves time for more."""
-    pause = clock.growing(failures, first_s=_RETRY_FIRST_S, most_s=_RETRY_MAX_S)
-    return min(pause, max(_RETRY_LEAST_S, left / 4))
+    def _set_wakeup_timer(self, step: int | None = None) -> None:
+        """Wake up no later than `step`, which defaults to the earliest scheduled step."""
+        earliest = min(self._scheduled, default=math.inf) if step is None else step
+        if earliest < self._wakeup_step:
+            if self._wakeup_timer is not None:
+                self._wakeup_timer.cancel()
+            self._wakeup_step = earliest
+            self._wakeup_timer = self._loop.call_at(
+                earliest * clock.STEP_S, self._wake, context=Context()
+            )
+
+    def _wake(self) -> None:
+        """Wake the task if a lease is due, or start it if it is not running."""
+        self._wakeup_step = math.inf
+        # Checking here reports a lease that expired while the event loop was blocked one iteration
+        # earlier than the task could.
+        if not self._check_due_leases():
+            self._set_wakeup_timer()
+        elif self._task is None or self._task.done() or self._task.cancelling():
+            self._task = self._create_task(self._run(), "aiodlock watchdog")
+            # If it is cancelled from outside, the timer replaces it when the next lease is due.
+            # Replacing it at once would defeat shutdown code that cancels tasks until none is left.
+            self._task.add_done_callback(lambda _: self._set_wakeup_timer())
+        else:
+            self._wakeup.set()
+
+    def _cancel_if_idle(self) -> asyncio.Task[None] | None:
+        if self._unscheduled or self._scheduled or self._in_flight:
+            return None
+        task, self._task = self._task, None
+        if task is None or self._loop.is_closed():
+            return None
+        if not task.cancelling():  # A second cancellation would interrupt its wait for children.
+            task.cancel()
+        return task
+
+    def _create_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        task = self._loop.create_task(work, name=name, context=Context())
+        # `asyncio.run()` cancels tasks only once. If a lease that is never released becomes due
+        # while other tasks clean up, this task starts too late for that and is destroyed with the
+        # loop. That is harmless, since the lease expires, and asyncio has no public way to say so.
+        task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001
+        self._all_tasks.add(task)
+        task.add_done_callback(self._all_tasks.discard)
+        return task
+
+    # The schedule
+
+    def _schedule_pending(self) -> None:
+        pending, self._unscheduled, self._scheduling_timer = self._unscheduled, {}, None
+        for hold in pending:
+            self._schedule_extension(hold, age=_SCHEDULING_DELAY_S)
+
+    def _schedule_extension(self, hold: Hold, age: float = 0.0) -> None:
+        """Schedule a lease for a third of the time that it had left `age` seconds ago."""
+        delay = clock.extension_delay(hold.validity.left + age, random.random()) - age
+        self._schedule(hold, clock.step_at_end(self._loop.time(), delay))
+
+    def _schedule_retry(self, hold: Hold) -> None:
+        """Back off exponentially, but leave time for more attempts before the deadline."""
+        failures = self._failures[hold] = self._failures.get(hold, 0) + 1
+        backoff = clock.growing(failures, first_s=_RETRY_FIRST_S, most_s=_RETRY_MAX_S)
+        step = clock.step_at_end(self._loop.time(), min(backoff, hold.validity.left / 4))
+        self._schedule(hold, max(step, self._current_step() + 1))
+        self._watch_deadline(hold)
+        hold.validity.endanger()
+
+    def _schedule(self, hold: Hold, step: int) -> None:
+        hold.due_step = step
+        self._scheduled.setdefault(step, {})[hold] = None
+        self._set_wakeup_timer(step)
+
+    def _unschedule(self, hold: Hold) -> None:
+        step, hold.due_step = hold.due_step, None
+        if step is not None:
+            del self._scheduled[step][hold]
+            if not self._scheduled[step]:
+                del self._scheduled[step]
+
+    def _current_step(self) -> int:
+        return round(self._loop.time() / clock.STEP_S)  # A timer may fire slightly early.
+
+    # Deadlines
+
+    def _check_due_leases(self) -> list[Hold]:
+        """Report the due leases that have expired, and return the others."""
+        now = self._current_step()
+        steps = sorted(step for step in self._scheduled if step <= now)
+        # Iterate over a copy, because reporting a loss removes leases from the schedule.
+        due = [hold for step in steps for hold in self._scheduled[step]]
+        for hold in due:
+            try:
+                hold.notice_deadline()
+            except Exception as error:  # One failure must not affect the other leases.
+                message = f"failed to report the loss of lease {hold.name!r}"
+                self._loop.call_exception_handler({"message": message, "exception": error})
+        return [hold for hold in due if hold.due_step is not None]
+
+    def _watch_deadline(self, hold: Hold) -> None:
+        """Report the lease as lost at its deadline, which may move in the meantime."""
+        self._cancel_deadline_timer(hold)
+        if hold.notice_deadline():
+            self._deadline_timers[hold] = self._loop.call_later(
+                hold.validity.left, self._watch_deadline, hold, context=Context()
+            )
+
+    def _cancel_deadline_timer(self, hold: Hold) -> None:
+        if (timer := self._deadline_timers.pop(hold, None)) is not None:
+            timer.cancel()
+
+    def _clear_failures(self, hold: Hold) -> None:
+        self._failures.pop(hold, None)
+        self._cancel_deadline_timer(hold)

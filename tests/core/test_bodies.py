@@ -981,13 +981,13 @@ async def test_coroutine_thrown_away_after_its_deadline_waits_for_the_loop(
         await until(lambda: entered)
         time.sleep(1)  # noqa: ASYNC251 - nobody notices the deadline
         assert locks._session is not None
-        watchdogs = locks._session._watchdogs
-        before = {step: set(due) for step, due in watchdogs._resting.items()}
+        watchdog = locks._session._watchdog
+        before = {step: set(due) for step, due in watchdog._scheduled.items()}
         del task  # Not earlier, or an automatic collection could destroy it before the deadline.
         gc.collect()
         assert len(before) == 1
-        assert {step: set(due) for step, due in watchdogs._resting.items()} == before
-        await until(lambda: not watchdogs._resting)
+        assert {step: set(due) for step, due in watchdog._scheduled.items()} == before
+        await until(lambda: not watchdog._scheduled)
     assert errors == ["Task was destroyed but it is pending!: None"]
     await until(lambda: is_clean(redis), 0.01)
 

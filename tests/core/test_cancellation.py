@@ -37,8 +37,8 @@ QUEUE = f"{KEY}:queue"
 REQUEST_TIMEOUT_S = 0.5
 # A cancelled caller waits for its release at most that long (design §7).
 CANCELLED_S = 1.0
-# What a connection keeps for all its requests, and a client for all its watchdogs: one timer each.
-KEPT_FOR_ALL = ("Link._on_time", "Watchdogs._wake", "Watchdogs._grow")
+# Timers that all requests of a connection, or all leases of a client, share.
+KEPT_FOR_ALL = ("Link._on_time", "Watchdog._wake", "Watchdog._schedule_pending")
 
 
 def strays() -> list[str]:
@@ -342,7 +342,7 @@ async def test_release_cancelled_anywhere(stage: Stage, slow: LockClient, extend
     async def before() -> None:
         await stage.hold(slow.lock("x", ttl=0.3))
         if extending:
-            await until(watchdogs)
+            await until(lambda: "aiodlock watchdog batch" in watchdogs())
 
     async def after() -> None:
         assert stage.held[0].state == "released"

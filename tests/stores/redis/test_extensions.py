@@ -14,6 +14,7 @@ from aiodlock import Lease, LeaseLostError, LockClient, LostReason, NotAllowedEr
 from aiodlock.testing import LockServer, lock_server
 from tests import topologies, wire
 from tests.conftest import MakeClient
+from tests.holders import watchdogs
 from tests.private import NOT_A_LOCK, NotOurs, _clock, _extensions, hold_of
 from tests.proxy import ChaosProxy
 from tests.timing import approx_s
@@ -44,14 +45,12 @@ async def together(leases: list[Lease], ttl: float = 60.0) -> Sequence[Any]:
 
 
 def fall_due(locks: LockClient, leases: list[Lease]) -> None:
-    """At once, all of them."""
+    """Make all of the leases due now."""
     assert locks._session is not None
-    watchdogs = locks._session._watchdogs
+    watchdog = locks._session._watchdog
     for hold in map(hold_of, leases):
-        watchdogs.stop(hold)
-        hold.due_step = 0
-        watchdogs._resting.setdefault(0, {})[hold.token] = hold
-    watchdogs._wake()
+        watchdog.stop(hold)
+        watchdog._schedule(hold, 0)
 
 
 async def test_hundred_leases_at_most_share_a_call(
@@ -116,9 +115,10 @@ async def test_leases_whose_extension_is_cancelled_are_extended_all_the_same(
     async with held(locks, 3, ttl=1.5) as leases:
         ends = [hold_of(lease).deadline for lease in leases]
         with monkeypatch.context() as patch:
-            patch.setattr(hold_of(leases[0])._keeper.store, "extend", forever)
+            patch.setattr(hold_of(leases[0])._keeper.store, "extend", lambda *_, **__: forever())
             fall_due(locks, leases)
-            tasks = [task for task in asyncio.all_tasks() if "extending" in task.get_name()]
+            await until(lambda: "aiodlock watchdog batch" in watchdogs())
+            tasks = [task for task in asyncio.all_tasks() if "batch" in task.get_name()]
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)

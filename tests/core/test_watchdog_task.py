@@ -1,0 +1,239 @@
+"""The lifecycle of the watchdog task: start, end, cancellation, shutdown and context."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import gc
+import weakref
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import Lease, LockClient, LostReason
+from tests.holders import KEY, wait_for_renewal, watchdog_timers, watchdogs
+from tests.private import NoAnswer, _clock, hold_of
+from tests.until import forever, until
+
+WATCHDOG = "aiodlock watchdog"
+BATCH = "aiodlock watchdog batch"
+
+
+def tasks_named(*names: str) -> list[asyncio.Task[Any]]:
+    return [task for task in asyncio.all_tasks() if task.get_name() in names]
+
+
+def break_extensions(
+    monkeypatch: pytest.MonkeyPatch, lease: Lease, *, failures: int
+) -> list[list[str]]:
+    """Fail the first requests that include `lease` and hang the rest. Return their lock names."""
+    store = hold_of(lease)._keeper.store
+    real_extend = store.extend
+    requests: list[list[str]] = []
+
+    async def extend(holds: Sequence[Any], **options: Any) -> Any:
+        if hold_of(lease) not in holds:
+            return await real_extend(holds, **options)
+        requests.append(sorted(hold.name for hold in holds))
+        if len(requests) > failures:
+            await forever()
+        return [NoAnswer()] * len(holds)
+
+    monkeypatch.setattr(store, "extend", extend)
+    return requests
+
+
+async def test_one_task_serves_all_leases_until_the_last_is_released(locks: LockClient) -> None:
+    for _ in range(2):  # The second round needs a new task.
+        first = await locks.lock("a", ttl=0.6).acquire()
+        second = await locks.lock("b", ttl=3).acquire()
+        assert watchdogs() == []
+        await wait_for_renewal(first)
+        (task,) = tasks_named(WATCHDOG)
+        await wait_for_renewal(first, second)
+        await first.release()
+        await wait_for_renewal(second)
+        assert tasks_named(WATCHDOG) == [task]
+        await second.release()
+        assert task.cancelled()
+        assert watchdogs() == []
+
+
+async def test_task_ends_when_the_last_lease_is_lost(locks: LockClient, redis: Redis) -> None:
+    lease = await locks.lock("n", ttl=0.6).acquire()
+    await wait_for_renewal(lease)
+    (task,) = tasks_named(WATCHDOG)
+    await redis.delete(KEY)
+    assert await lease.wait_lost() is LostReason.DELETED
+    await asyncio.wait([task], timeout=0.001)
+    assert watchdogs() == []
+
+
+async def test_lock_released_before_its_first_extension_starts_no_task(locks: LockClient) -> None:
+    async with locks.lock("n", ttl=3):
+        for _ in range(80):
+            await asyncio.sleep(0.01)
+            assert watchdogs() == []
+    await asyncio.sleep(1)  # The wakeup timer fires with nothing to do.
+    assert watchdogs() == []
+
+
+async def test_release_cancels_an_unanswered_extension(
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lease = await locks.lock("n", ttl=0.6).acquire()
+    requests = break_extensions(monkeypatch, lease, failures=1)
+    await until(lambda: len(requests) == 2)
+    assert await lease.release() is True
+    assert (watchdogs(), watchdog_timers()) == ([], [])
+
+
+async def test_hanging_request_delays_neither_other_extensions_nor_the_loss(
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with locks.lock("healthy", ttl=0.3) as healthy:
+        stuck = await locks.lock("stuck", ttl=3).acquire()
+        break_extensions(monkeypatch, stuck, failures=1)
+        assert await asyncio.wait_for(stuck.wait_lost(), 4) is LostReason.UNREACHABLE
+        assert 0 <= _clock.now() - hold_of(stuck).deadline <= 0.001
+        assert healthy.state == "held"
+        await stuck.release()
+
+
+async def test_lease_that_fails_its_batch_is_retried_alone(
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_clock, "step_at_end", lambda now, _: int(now / _clock.STEP_S) + 20)
+    bad, good = await asyncio.gather(*(locks.lock(n, ttl=3).acquire() for n in ("bad", "good")))
+    requests = break_extensions(monkeypatch, bad, failures=1)
+    await wait_for_renewal(good)
+    assert requests == [["bad", "good"], ["bad"]]
+    assert (bad.state, good.state) == ("at_risk", "held")
+    await asyncio.gather(bad.release(), good.release())
+
+
+async def test_retries_back_off_exponentially(
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lease = await locks.lock("n", ttl=3).acquire()
+    requests = break_extensions(monkeypatch, lease, failures=100)
+    await until(lambda: requests)
+    await asyncio.sleep(0.4)
+    assert len(requests) == 5  # Retries follow after 20, 40, 80 and 160 ms.
+    await lease.release()
+
+
+@pytest.mark.parametrize("steps", range(8))
+async def test_lease_survives_cancellation_at_every_step(locks: LockClient, steps: int) -> None:
+    """With `steps=0`, the task is cancelled before its first step."""
+    loop = asyncio.get_running_loop()
+    cancelled: list[asyncio.Task[Any]] = []
+
+    def cancel_after(remaining: int) -> None:
+        if remaining:
+            loop.call_soon(cancel_after, remaining - 1)
+        else:
+            cancelled.extend(task for task in tasks_named(WATCHDOG, BATCH) if task.cancel())
+
+    def create_task(loop: Any, work: Any, **options: Any) -> asyncio.Task[Any]:
+        if work.__qualname__ == "Watchdog._run":
+            loop.set_task_factory(original_factory)
+            loop.call_soon(cancel_after, steps)
+        return asyncio.Task(work, loop=loop, **options)
+
+    async with locks.lock("n", ttl=0.6) as lease:
+        original_factory = loop.get_task_factory()
+        loop.set_task_factory(create_task)
+        await asyncio.sleep(2)
+        assert cancelled
+        assert all(task.cancelled() for task in cancelled)
+        assert lease.state == "held"
+        assert len(tasks_named(WATCHDOG)) == 1
+
+
+async def test_lease_survives_cancelling_all_tasks() -> None:
+    before = asyncio.all_tasks()
+    async with LockClient.from_url("memory://") as locks, locks.lock("n", ttl=0.6) as lease:
+        await wait_for_renewal(lease)
+        (watchdog,) = tasks_named(WATCHDOG)
+        tasks = asyncio.all_tasks() - before
+        for task in tasks:
+            task.cancel()
+        async with asyncio.timeout(0.001):
+            await asyncio.gather(*tasks, return_exceptions=True)
+        assert watchdog.cancelled()
+        assert watchdogs() == []
+        await asyncio.sleep(2)
+        assert lease.state == "held"
+
+
+@pytest.mark.usefixtures("aiodlock_virtual_clock")
+@pytest.mark.filterwarnings("ignore:.*thrown away while held:ResourceWarning")
+@pytest.mark.parametrize("cleanup_s", [0, 2])
+@pytest.mark.parametrize("work_s", [0, 1], ids=["not started", "running"])
+def test_asyncio_run_exits_promptly_and_quietly_with_a_lease_held(
+    caplog: pytest.LogCaptureFixture, work_s: float, cleanup_s: float
+) -> None:
+    """The lease also stays valid while another task cleans up."""
+    kept: list[object] = []
+    states: list[str] = []
+
+    async def worker(lease: Lease) -> None:
+        try:
+            await forever()
+        finally:
+            await asyncio.sleep(cleanup_s)
+            states.append(lease.state)
+
+    async def extend(holds: Sequence[Any], *, ttl_ms: int, within: float) -> list[float]:
+        return [_clock.deadline(_clock.now(), ttl_ms)] * len(holds)
+
+    async def main() -> float:
+        lease = await LockClient.from_url("memory://").lock("shutdown", ttl=0.6).acquire()
+        # A real request would reopen the connection, whose tasks are not under test here.
+        vars(hold_of(lease)._keeper.store)["extend"] = extend
+        kept.extend([lease, asyncio.create_task(worker(lease))])
+        await asyncio.sleep(work_s)
+        return _clock.now()
+
+    returned_at = asyncio.run(main())
+    assert _clock.now() - returned_at == pytest.approx(cleanup_s, abs=0.05)
+    assert states == ["held"]
+    kept.clear()
+    gc.collect()
+    assert [record.message for record in caplog.records if record.name == "asyncio"] == []
+
+
+class Request:
+    """An object that an application stores in a context variable."""
+
+
+@pytest.mark.parametrize(("ttl", "auto_extend"), [(0.9, True), (30, True), (30, False)])
+async def test_callers_context_is_neither_inherited_nor_kept_alive(
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch, ttl: float, *, auto_extend: bool
+) -> None:
+    current = contextvars.ContextVar[Request]("current")
+    async with locks.lock("connect", auto_extend=False) as first:
+        store = hold_of(first)._keeper.store
+    real_extend = store.extend
+    seen: list[Request | None] = []
+
+    async def extend(holds: Sequence[Any], **options: Any) -> Any:
+        seen.append(current.get(None))
+        return await real_extend(holds, **options)
+
+    async def handle() -> tuple[Lease, weakref.ref[Request]]:
+        current.set(Request())
+        lease = await locks.lock("n", ttl=ttl, auto_extend=auto_extend).acquire()
+        return lease, weakref.ref(current.get())
+
+    monkeypatch.setattr(store, "extend", extend)
+    lease, request = await asyncio.create_task(handle())
+    await asyncio.sleep(0.01)
+    gc.collect()
+    assert request() is None
+    await asyncio.sleep(ttl / 2)
+    assert seen == ([None] if auto_extend else [])
+    await lease.release()
