@@ -51,7 +51,7 @@ markdown_extensions:
   - pymdownx.inlinehilite
   - pymdownx.superfences
   - pymdownx.snippets:
-      base_path: [aiodlock/_stores/redis/lua, docs/examples, build/cli]
+      base_path: [aiodlock/_backends/redis/lua, docs/examples, build/cli]
       check_paths: true
 
 plugins:

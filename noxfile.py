@@ -135,9 +135,9 @@ def deep(session: nox.Session) -> None:
 
 @nox.session(python=PYTHONS[0], default=False)
 def mutation(session: nox.Session) -> None:
-    """Check that every mutation in tests/rules.txt is detected. Select some with `-- -k TEXT`."""
+    """Check that every mutation in tests/mutation/cases.txt is detected. Select some with `-- -k TEXT`."""
     install(session, "deep")
-    session.run("pytest", "-m", "mutation", "tests/test_rules.py", *session.posargs)
+    session.run("pytest", "-m", "mutation", "tests/mutation/test_mutants.py", *session.posargs)
 
 
 @nox.session(python=PYTHONS[0], default=False)
@@ -180,7 +180,7 @@ def redispy(session: nox.Session, redis: str) -> None:
     into = session.create_tmp()
     which = ("--no-deps", "--no-binary", "redis", f"redis=={found}")
     session.run("python", "-m", "pip", "download", "-q", *which, "-d", into)
-    session.run("python", "-m", "tests.redis_py_own", f"{into}/redis-{found}.tar.gz")
+    session.run("python", "-m", "tests.tools.upstream_redispy", f"{into}/redis-{found}.tar.gz")
 
 
 @nox.session(python=PYTHONS[0], default=False)

@@ -1,7 +1,7 @@
 """Distributed locks for asyncio, on Redis, Valkey, PostgreSQL, etcd and ZooKeeper.
 
 To read the code, follow a name down: `_client` makes a lock (`_core/lock`), whose acquisition
-(`_core/session`) waits (`_core/waiting`) until the store (`_stores/redis/store`) grants it: by a
+(`_core/session`) waits (`_core/waiting`) until the store (`_backends/redis/store`) grants it: by a
 call (`calls`) that is sent (`connection/caller`, `link`) to a script (`lua/acquire.lua`). Then
 back up: a `Hold` stands behind the lease (`_core/hold`, `lease`), which the watchdog (`watchdog`)
 extends until its block ends (`block`).
@@ -18,15 +18,15 @@ from ._core.errors import (
     QuorumError,
     ServerUnreachable,
 )
+from ._core.events import FailedEvent, LockEvent, LostEvent, NotAcquiredEvent, Observer
 from ._core.lease import Lease
 from ._core.lock import Lock, LockInfo, Vote
-from ._core.observer import FailedEvent, LockEvent, LostEvent, NotAcquiredEvent, Observer
 from ._core.options import Backoff
-from ._kinds.all import AllLeases, AllLocks
-from ._kinds.election import Election, Leader, Term
-from ._kinds.share.share import Share
-from ._kinds.shared import Holder, Reader, Semaphore, SharedInfo, Writer
-from ._kinds.threads import run_in_thread
+from ._recipes.election import Election, Leader, Term
+from ._recipes.multi_lock import AllLeases, AllLocks
+from ._recipes.partition.partitioner import Share
+from ._recipes.shared_lock import Holder, Reader, Semaphore, SharedInfo, Writer
+from ._recipes.threads import run_in_thread
 
 __all__ = [
     "AllLeases",

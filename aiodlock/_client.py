@@ -13,14 +13,14 @@ import weakref
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Self, TypeVar, Unpack
 
-from . import _stores
-from ._core import clock, names
-from ._core.kind import EXCLUSIVE
+from . import _backends
+from ._core import clock
+from ._core import tokens as names
+from ._core.backend import Opener
+from ._core.events import LockKind, Observer, checked_observer
 from ._core.lease import Lease
 from ._core.lock import Acquiring, Lock
-from ._core.names import checked_name
 from ._core.observed import Audience
-from ._core.observer import LockKind, Observer, checked_observer
 from ._core.options import (
     UNSET,
     Backoff,
@@ -34,22 +34,23 @@ from ._core.options import (
     checked_wait,
     wait_of,
 )
-from ._core.session import BLOCKS_S, Session
-from ._core.store import Opener
+from ._core.policy import EXCLUSIVE
+from ._core.runtime import BLOCKS_S, Session
 from ._core.tasks import may_await, outlast, running_loop, running_task
 from ._core.ticket import Ticket
-from ._kinds.adopted import Adopted
-from ._kinds.all import AllLocks
-from ._kinds.decorated import ResultTemplate, decorator
-from ._kinds.election import Election
-from ._kinds.job import Job, check_async, checked_retry
-from ._kinds.json_types import check_return_type
-from ._kinds.once import ONCE, Once
-from ._kinds.reentrant import REENTRANT
-from ._kinds.share.group import Group
-from ._kinds.share.member import Member
-from ._kinds.share.share import Share
-from ._kinds.shared import READER, WRITER, Reader, Semaphore, Writer, checked_permits
+from ._core.tokens import checked_name
+from ._recipes.adoption import Adopted
+from ._recipes.decorators import ResultTemplate, decorator
+from ._recipes.election import Election
+from ._recipes.job import Job, check_async, checked_retry
+from ._recipes.json_types import check_return_type
+from ._recipes.multi_lock import AllLocks
+from ._recipes.once import ONCE, Once
+from ._recipes.partition.group import Group
+from ._recipes.partition.member import Member
+from ._recipes.partition.partitioner import Share
+from ._recipes.reentrant import REENTRANT
+from ._recipes.shared_lock import READER, WRITER, Reader, Semaphore, Writer, checked_permits
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis, RedisCluster
@@ -149,7 +150,7 @@ class LockClient:
                 is not supported. The message says what to install.
         """
         return cls(
-            _stores.opener_of(url),  # type: ignore[arg-type]
+            _backends.opener_of(url),  # type: ignore[arg-type]
             prefix=prefix,
             ttl=ttl,
             wait_timeout=wait_timeout,
@@ -193,7 +194,7 @@ class LockClient:
 
         Source: "Distributed Locks with Redis" (Redis documentation), the Redlock algorithm.
         """
-        from ._stores.redis.opener import Quorum, checked_nodes
+        from ._backends.redis.factory import Quorum, checked_nodes
 
         servers = checked_nodes(nodes)
         if not isinstance(fencing, bool):
@@ -764,7 +765,7 @@ def _opener_of(redis: object) -> Opener:
     if isinstance(redis, Opener):
         return redis
     # Imported only now: redis-py takes half a second, and no event loop is to wait for the scripts.
-    from ._stores.redis.opener import Server
+    from ._backends.redis.factory import Server
 
     return Server(redis)
 

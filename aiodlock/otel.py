@@ -13,7 +13,7 @@ except ModuleNotFoundError:
 from opentelemetry.metrics import Histogram, Meter, MeterProvider
 from opentelemetry.trace import Span, StatusCode, TracerProvider
 
-from ._core.observer import FailedEvent, LockEvent, LostEvent, NotAcquiredEvent, Observer
+from ._core.events import FailedEvent, LockEvent, LostEvent, NotAcquiredEvent, Observer
 
 __all__ = ["OtelObserver"]
 

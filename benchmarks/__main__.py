@@ -8,10 +8,10 @@ import functools
 import sys
 from pathlib import Path
 
-from ._report import markdown, write_into
-from ._results import Results
-from ._rows import ROWS, chosen
-from ._run import Plan, prepare, run
+from .harness.results import Results
+from .harness.runner import Plan, prepare, run
+from .report.markdown import markdown, write_into
+from .scenarios import ROWS, chosen
 
 ROUNDS = 5
 
@@ -91,7 +91,7 @@ def _report(results: Results) -> None:
 
 
 def _plot(results: Results, directory: Path) -> None:
-    from ._plots import draw
+    from .report.plots import draw
 
     for path in draw(results, directory):
         _say(f"drawn: {path}")

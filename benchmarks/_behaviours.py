@@ -11,12 +11,12 @@ from typing import Any, Final
 from redis.asyncio import Redis
 
 from aiodlock.testing import LockServer, lock_server
-from tests.proxy import ChaosProxy
-from tests.until import until
+from tests.support.polling import until
+from tests.support.proxy import ChaosProxy
 
 from ._orders import Order
-from .clients import CLIENTS
-from .clients._api import Client, Pair
+from .adapters import CLIENTS
+from .adapters.base import Client, Pair
 
 ASYNC_CLIENTS: Final = (
     *("aiodlock", "redis-py", "fifo", "pottery", "coredis", "redis-lock-py"),

@@ -10,14 +10,14 @@ from dataclasses import replace
 
 from aiodlock.testing import LockServer, lock_server
 
-from ._hand import Hand
 from ._orders import Order
-from ._reduce import Measured, Raw, reduced
-from ._rows import Row
-from ._server import Observer
 from ._stage import DONE, END, GO, READY
-from ._trouble import Trouble, befalling
-from .clients import CLIENTS
+from .adapters import CLIENTS
+from .harness.faults import Trouble, befalling
+from .harness.metrics import Measured, Raw, reduced
+from .harness.server_stats import Observer
+from .harness.worker_process import Hand
+from .scenarios import Row
 
 READY_WITHIN_S = 45.0
 DONE_WITHIN_S = 30.0
@@ -57,7 +57,7 @@ async def server_version() -> str:
 @asynccontextmanager
 async def _servers(row: Row) -> AsyncIterator[Sequence[LockServer]]:
     if row.nodes > 1:
-        from tests.topologies import cluster
+        from tests.support.servers.redis import cluster
 
         async with cluster() as made:
             yield made.nodes

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from ._results import Results, Summary
 from ._tables import number, table
-from .clients import CLIENTS
+from .adapters import CLIENTS
+from .harness.results import Results, Summary
 
 FIGURES: Final = (
     ("cycle-1", "client_cpu_us", "your CPU for one lock and release, µs"),

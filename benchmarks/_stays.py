@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from aiodlock.cli.demo import story
+from aiodlock.cli.demo import scenario as story
 
 
 class Stay(NamedTuple):

@@ -14,12 +14,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from . import _machine
 from ._behaviours import ASYNC_CLIENTS, TRIALS, try_one
 from ._measure import server_version
 from ._overview import label
 from ._tables import table
-from .clients import CLIENTS
+from .adapters import CLIENTS
+from .harness import environment as _machine
 
 DOCS: Final = Path(__file__).parents[1] / "docs"
 PAGE: Final = DOCS / "explanation" / "comparison.md"

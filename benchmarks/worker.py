@@ -14,10 +14,10 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from . import clients
+from . import adapters as clients
 from ._orders import Order
 from ._stage import Stage
-from .work import WORKS
+from .workloads import WORKS
 
 CLOSE_WITHIN_S = 3.0
 

@@ -8,12 +8,13 @@ import warnings
 from collections.abc import Callable
 from typing import Self
 
-from . import clock, names
-from .block import Block
+from . import clock
+from . import tokens as names
+from .backend import HandOver
+from .controller import Hold
 from .errors import LockError, LostReason
-from .hold import Hold
+from .scope import Block
 from .state import State
-from .store import HandOver
 from .ticket import Ticket
 
 

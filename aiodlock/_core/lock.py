@@ -7,13 +7,13 @@ import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import Any, NamedTuple, TypeVar
 
-from . import names
+from . import tokens as names
+from .backend import NOT_A_LOCK, Acquisition, NoAnswer, Standing, taken
 from .errors import LockTimeout
-from .kind import EXCLUSIVE, Kind
 from .lease import Lease, hold_of
 from .options import UNSET, Options, Unset, check_fencing_token, wait_of
-from .session import Session
-from .store import NOT_A_LOCK, Acquisition, NoAnswer, Standing, taken
+from .policy import EXCLUSIVE, Kind
+from .runtime import Session
 from .tasks import may_await, running_task
 
 _T = TypeVar("_T")

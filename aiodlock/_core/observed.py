@@ -8,19 +8,12 @@ import logging
 import sys
 from typing import Final
 
-from . import clock, names
+from . import clock
+from . import tokens as names
 from .errors import LockTimeout, LostReason, ResultKept, ServerUnreachable
-from .names import Access
-from .observer import (
-    FailedEvent,
-    LockEvent,
-    LockKind,
-    LostEvent,
-    NotAcquiredEvent,
-    Observer,
-    Outcome,
-)
+from .events import FailedEvent, LockEvent, LockKind, LostEvent, NotAcquiredEvent, Observer, Outcome
 from .tasks import running_loop
+from .tokens import Access
 
 _log = logging.getLogger("aiodlock")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 from typing import NamedTuple
 
-from . import names
+from . import tokens as names
 
 
 class Ticket(NamedTuple):

@@ -18,10 +18,10 @@ from contextvars import Context
 from typing import Any, Final
 
 from . import clock
+from .backend import NoAnswer, Store
+from .controller import Hold
 from .errors import LockError
-from .hold import Hold
 from .state import Asked
-from .store import NoAnswer, Store
 from .tasks import stop
 
 _RETRY_FIRST_S: Final = 0.02

@@ -4,4 +4,4 @@
 from PyInstaller.utils.hooks import collect_data_files, collect_submodules  # type: ignore[import-untyped]
 
 datas = collect_data_files("aiodlock")
-hiddenimports = collect_submodules("aiodlock._stores")  # A store is imported by its name.
+hiddenimports = collect_submodules("aiodlock._backends")  # A store is imported by its name.

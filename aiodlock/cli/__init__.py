@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import NoReturn, cast
 
 from aiodlock.cli import completion, demo, postgres, run
-from aiodlock.cli.connecting import ExitCode, Failure
+from aiodlock.cli.admin import break_, ls, show, wait
 from aiodlock.cli.doctor import command as doctor
-from aiodlock.cli.look import break_, ls, show, wait
+from aiodlock.cli.options import ExitCode, Failure
 
 __all__ = ["main"]
 

@@ -10,10 +10,10 @@ from redis.asyncio import Redis, RedisCluster
 from redis.exceptions import ResponseError
 
 from aiodlock import LockError, ServerUnreachable
-from aiodlock._stores import is_redis
-from aiodlock._stores.redis.connection.wire import trouble
-from aiodlock._stores.redis.redis_py import check_clusters
-from aiodlock.cli.connecting import ExitCode, Failure
+from aiodlock._backends import is_redis
+from aiodlock._backends.redis.compat import check_clusters
+from aiodlock._backends.redis.connection.protocol import trouble
+from aiodlock.cli.options import ExitCode, Failure
 
 REQUEST_S: Final = 2.0
 """What one request may take, or a connection."""

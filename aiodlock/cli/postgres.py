@@ -8,10 +8,10 @@ import sys
 from typing import Final
 
 from aiodlock import NotAllowedError
-from aiodlock._core.store import NoAnswer
-from aiodlock._stores.postgres import set_up_sql
-from aiodlock.cli.connecting import ExitCode, Failure, shown, urls_of
+from aiodlock._backends.postgres import set_up_sql
+from aiodlock._core.backend import NoAnswer
 from aiodlock.cli.help import HelpFormatter
+from aiodlock.cli.options import ExitCode, Failure, shown, urls_of
 
 _LIMIT_S: Final = 15.0
 
@@ -57,7 +57,7 @@ def execute(url: str, statements: str) -> str:
     Raises:
         Failure: It does not answer, or refuses.
     """
-    from aiodlock._stores.postgres.database import Database
+    from aiodlock._backends.postgres.connection import Database
 
     async def run() -> str:
         async with Database(url).visit(_LIMIT_S) as connection:

@@ -20,11 +20,11 @@ from fastapi.responses import JSONResponse
 from fastapi.websockets import WebSocketState
 
 from .._client import LockClient
-from .._core import names
+from .._core import tokens as names
 from .._core.errors import LeaseLostError, LockError, LockTimeout, ServerUnreachable
 from .._core.lease import Lease
 from ..fencing import StaleFenceError
-from .path_name import PathName, invalid
+from ._name_template import PathName, invalid
 
 __all__ = ["Locked", "install"]
 

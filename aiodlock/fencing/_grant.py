@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from aiodlock import LockError
-from aiodlock._core import names
+from aiodlock._core import tokens as names
 
 _NAME_BYTES_MAX: Final = 512
 _TOKEN_MAX: Final = 2**63 - 1  # what a BIGINT holds

@@ -10,9 +10,9 @@ from typing import Any, Final, cast
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.client import Pipeline
 
-from .._stores.redis.connection.sentinel import execute_on_primary, uses_sentinel
-from .._stores.redis.connection.wire import in_words_of_redis_py
-from .._stores.redis.redis_py import check_replies
+from .._backends.redis.compat import check_replies
+from .._backends.redis.connection.protocol import in_words_of_redis_py
+from .._backends.redis.connection.sentinel import execute_on_primary, uses_sentinel
 from ._grant import Fenced, Grant, StaleFenceError, checked_name, grant_of
 
 _PREFIX_BYTES_MAX: Final = 128

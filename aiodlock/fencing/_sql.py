@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from aiodlock._stores.gates import Gate, Row, gate_of
+from aiodlock._backends.sql_adapters import Gate, Row, gate_of
 
 from ._grant import Fenced, Grant, StaleFenceError, checked_name, grant_of
 

@@ -12,9 +12,9 @@ from redis.asyncio.lock import Lock as RedisPyLock
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from .._core import clock
+from .._core.acquire import rest, rouse
 from .._core.tasks import Background
-from .._core.waiting import rest, rouse
-from ._requests import UNANSWERED, Client, Key, Script, ask, script
+from ._scripts import UNANSWERED, Client, Key, Script, ask, script
 
 T = TypeVar("T")
 

@@ -14,13 +14,13 @@ from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.lock import Lock as RedisPyLock
 from redis.exceptions import LockError, LockNotOwnedError
 
+from .._backends.redis.compat import check_replies
+from .._backends.redis.connection.sentinel import execute_on_primary, uses_sentinel
 from .._core.tasks import running_task
-from .._stores.redis.connection.sentinel import execute_on_primary, uses_sentinel
-from .._stores.redis.redis_py import check_replies
 from ._acquisition import Acquisition, named, released
-from ._line import Line
-from ._requests import Client, Script, ask
+from ._scripts import Client, Script, ask
 from ._tokens import OneToken, Owner, TaskTokens
+from ._wait_queue import Line
 
 _log = logging.getLogger("aiodlock")
 _redis_py_log = logging.getLogger(RedisPyLock.__module__)

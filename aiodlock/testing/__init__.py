@@ -9,9 +9,9 @@ import contextlib
 from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any
 
+from ._faults import lose_lease, paused, server_away
 from ._postgres import postgres_server
-from ._server import LockServer, lock_server
-from ._trouble import lose_lease, paused, server_away
+from ._redis import LockServer, lock_server
 
 try:
     import pytest

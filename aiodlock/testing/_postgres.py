@@ -12,9 +12,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from aiodlock._stores.postgres import set_up_sql
+from aiodlock._backends.postgres import set_up_sql
 
-from ._server import START_LIMIT_S, LockServer, find_installed_server
+from ._redis import START_LIMIT_S, LockServer, find_installed_server
 
 _SETTINGS = (
     *("listen_addresses=127.0.0.1", "unix_socket_directories=", "fsync=off"),

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.chaos.plans import PLANS, Plan
 from tests.chaos.report import text
-from tests.chaos.run import run_plan
+from tests.chaos.runner import run_plan
 
 LEAST_S = 3.0
 """What a plan gets, however little there is for all."""

@@ -10,12 +10,22 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from aiodlock.testing import LockServer
-from tests.chaos.crew import TTLS_S, Crew, Worker
 from tests.chaos.journal import Stay, Wait, now_ns
 from tests.chaos.worker import is_proxied
-from tests.private import NS_PER_S, _keys
-from tests.proxy import ChaosProxy, Fault
-from tests.topologies import HOST, Cluster, Watched, ask, info, make_run, slot_of, strike, well
+from tests.chaos.worker_pool import TTLS_S, Crew, Worker
+from tests.support.internals import NS_PER_S, _keys
+from tests.support.proxy import ChaosProxy, Fault
+from tests.support.servers.redis import (
+    HOST,
+    Cluster,
+    Watched,
+    ask,
+    info,
+    make_run,
+    slot_of,
+    strike,
+    well,
+)
 
 LONG_S = max(TTLS_S) * 1.2
 SHORT_S = 0.3

@@ -12,7 +12,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.private import NS_PER_S, Interval, _clock
+from tests.support.internals import NS_PER_S, Interval, _clock
 
 NEVER_NS = 1 << 62
 

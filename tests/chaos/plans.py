@@ -9,7 +9,7 @@ from typing import Literal
 
 from tests.chaos import faults
 from tests.chaos.faults import LONG_S, SHORT_S, Kind
-from tests.proxy import ChaosProxy, Fault
+from tests.support.proxy import ChaosProxy, Fault
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.chaos.run import Outcome
+from tests.chaos.runner import Outcome
 
 MOST_PROBLEMS = 12
 

@@ -25,12 +25,12 @@ from aiodlock import (
     LockTimeout,
     ServerUnreachable,
 )
-from tests import leaks
 from tests.chaos import journal
+from tests.chaos.config import Order
+from tests.chaos.fenced_counter import RefusedError, Resource
 from tests.chaos.journal import Pen, at_ns, now_ns
-from tests.chaos.order import Order
-from tests.chaos.resource import RefusedError, Resource
-from tests.private import _clock, hold_of
+from tests.support import leaks
+from tests.support.internals import _clock, hold_of
 
 TICK_S = 0.005
 LAG_TICK_S = 0.01

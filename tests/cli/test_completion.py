@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.operators import Terminal, code_of_main
+from tests.support.cli_runner import Terminal, code_of_main
 
 pytestmark = pytest.mark.realtime
 

@@ -18,18 +18,11 @@ import pytest
 from redis import Redis as BlockingRedis
 
 from aiodlock.testing import LockServer
-from tests.operators import PROGRAM, Terminal, code_of_main
-from tests.private import (
-    NS_PER_S,
-    Interval,
-    is_as_promised,
-    out_of_order,
-    overlaps,
-    row,
-)
-from tests.programs import Program
-from tests.runs import is_alive
-from tests.until import until
+from tests.support.cli_runner import PROGRAM, Terminal, code_of_main
+from tests.support.internals import NS_PER_S, Interval, is_as_promised, out_of_order, overlaps, row
+from tests.support.polling import until
+from tests.support.processes.base import Program
+from tests.support.processes.cli_run import is_alive
 
 
 def stay(enter: float, leave: float, token: int | None = None, *, killed: bool = False) -> Interval:

@@ -12,8 +12,8 @@ import pytest
 from redis.exceptions import AuthenticationError, BusyLoadingError, InvalidResponse, ResponseError
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from tests.operators import code_of_main
-from tests.private import (
+from tests.support.cli_runner import code_of_main
+from tests.support.internals import (
     CHECKS,
     KINDS,
     Clock,

@@ -18,9 +18,7 @@ from redis.exceptions import RedisError, ResponseError
 
 from aiodlock import LockClient
 from aiodlock.testing import LockServer, lock_server
-from tests import topologies
-from tests.permissions import CLUSTER_PERMISSIONS, LEAST_PERMISSIONS
-from tests.private import (
+from tests.support.internals import (
     Plan,
     _doctor_ask,
     _doctor_asker,
@@ -30,10 +28,12 @@ from tests.private import (
     facts_of,
     findings,
 )
-from tests.programs import Program
-from tests.proxy import ChaosProxy
-from tests.topologies import ask, user
-from tests.until import until
+from tests.support.polling import until
+from tests.support.processes.base import Program
+from tests.support.proxy import ChaosProxy
+from tests.support.servers import redis as topologies
+from tests.support.servers.permissions import CLUSTER_PERMISSIONS, LEAST_PERMISSIONS
+from tests.support.servers.redis import ask, user
 
 pytestmark = pytest.mark.deep
 

@@ -19,17 +19,26 @@ from redis.asyncio import Redis
 
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
-from tests.holders import script_digest
-from tests.keys import leftovers, ttls
-from tests.operators import code_of_main
-from tests.private import SignalInbox as Inbox
-from tests.private import _child, shown
-from tests.programs import run_python
-from tests.proxy import ChaosProxy
-from tests.quorums import Nodes
-from tests.runs import FAMILY, LIMIT_S, SHORT_TTL, STUBBORN, Run, is_alive, run, state_of
-from tests.topologies import user
-from tests.until import until
+from tests.support.cli_runner import code_of_main
+from tests.support.holders import script_digest
+from tests.support.internals import SignalInbox as Inbox
+from tests.support.internals import _child, shown
+from tests.support.polling import until
+from tests.support.processes.base import run_python
+from tests.support.processes.cli_run import (
+    FAMILY,
+    LIMIT_S,
+    SHORT_TTL,
+    STUBBORN,
+    Run,
+    is_alive,
+    run,
+    state_of,
+)
+from tests.support.proxy import ChaosProxy
+from tests.support.redis.keys import leftovers, ttls
+from tests.support.servers.quorum import Nodes
+from tests.support.servers.redis import user
 
 pytestmark = pytest.mark.deep
 

@@ -12,10 +12,10 @@ from redis.asyncio import Redis
 
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
-from tests.keys import leftovers
-from tests.operators import LIMIT_S, Terminal
-from tests.runs import SHORT_TTL, state_of
-from tests.until import until
+from tests.support.cli_runner import LIMIT_S, Terminal
+from tests.support.polling import until
+from tests.support.processes.cli_run import SHORT_TTL, state_of
+from tests.support.redis.keys import leftovers
 
 pytestmark = pytest.mark.deep
 

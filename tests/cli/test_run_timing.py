@@ -12,10 +12,10 @@ from redis.asyncio import Redis
 from aiodlock import LeaseLostError, LockClient
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.holders import KEY
-from tests.private import _child, _end_in_time, _status
-from tests.proxy import ChaosProxy
-from tests.until import until
+from tests.support.holders import KEY
+from tests.support.internals import _child, _end_in_time, _status
+from tests.support.polling import until
+from tests.support.proxy import ChaosProxy
 
 
 class StubbornChild:

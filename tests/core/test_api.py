@@ -48,12 +48,12 @@ from aiodlock import (
 )
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.keys import leftovers
-from tests.private import LockOptions
-from tests.programs import ROOT, run_python
-from tests.proxy import ChaosProxy
-from tests.timing import approx_s
-from tests.until import until
+from tests.support.internals import LockOptions
+from tests.support.polling import until
+from tests.support.processes.base import ROOT, run_python
+from tests.support.proxy import ChaosProxy
+from tests.support.redis.keys import leftovers
+from tests.support.timing import approx_s
 
 KEY = "aiodlock:{n}"
 

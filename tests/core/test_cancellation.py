@@ -20,17 +20,19 @@ from redis.asyncio import Redis
 from aiodlock import Backoff, Lease, LeaseLostError, Lock, LockClient, LockTimeout
 from aiodlock.fastapi import Locked, install
 from aiodlock.testing import LockServer
-from tests import leaks, programs, quorums
 from tests.conftest import MakeClient
-from tests.holders import are_queued, hears, watchdogs
-from tests.keys import is_clean, leftovers
-from tests.proxy import ChaosProxy
-from tests.quorums import Nodes
-from tests.steps import Check, Scenario, Steps, cancel_at_every_step
-from tests.timing import approx_s
-from tests.until import forever, until
-from tests.versions import ANYIO
-from tests.virtual.server import VirtualServer
+from tests.support import leaks
+from tests.support.cancellation import Check, Scenario, Steps, cancel_at_every_step
+from tests.support.compat import ANYIO
+from tests.support.holders import are_queued, hears, watchdogs
+from tests.support.polling import forever, until
+from tests.support.processes import base as programs
+from tests.support.proxy import ChaosProxy
+from tests.support.redis.keys import is_clean, leftovers
+from tests.support.servers import quorum as quorums
+from tests.support.servers.quorum import Nodes
+from tests.support.timing import approx_s
+from tests.support.virtual.redis import VirtualServer
 
 KEY = "aiodlock:{x}"
 QUEUE = f"{KEY}:queue"

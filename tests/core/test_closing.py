@@ -20,14 +20,15 @@ from redis.asyncio import Redis
 
 from aiodlock import Lease, LeaseLostError, LockClient, LostReason
 from aiodlock.testing import LockServer
-from tests import leaks, programs
 from tests.conftest import MakeClient
-from tests.holders import KEY, Holder, are_queued, begin_to_hear, inbox_of
-from tests.keys import is_clean
-from tests.proxy import ChaosProxy
-from tests.timing import approx_s
-from tests.until import until
-from tests.wire import warnings_of
+from tests.support import leaks
+from tests.support.holders import KEY, Holder, are_queued, begin_to_hear, inbox_of
+from tests.support.polling import until
+from tests.support.processes import base as programs
+from tests.support.proxy import ChaosProxy
+from tests.support.redis.keys import is_clean
+from tests.support.redis.traffic import warnings_of
+from tests.support.timing import approx_s
 
 QUEUE = f"{KEY}:queue"
 # How long a closing client waits for bodies (design §3).

@@ -12,11 +12,11 @@ from redis.asyncio import Redis
 
 from aiodlock import Lease, LeaseLostError, LockClient, LockTimeout, ServerUnreachable
 from aiodlock.redispy import Lock as DropInLock
-from tests import wire
-from tests.by_hand import A, B, D, World
 from tests.conftest import MakeClient
-from tests.holders import KEY, KINDS, begin_to_hear, lease_of
-from tests.keys import leftovers
+from tests.support.holders import KEY, KINDS, begin_to_hear, lease_of
+from tests.support.redis import traffic as wire
+from tests.support.redis.keys import leftovers
+from tests.support.redis.script_driver import A, B, D, World
 
 T = TypeVar("T")
 

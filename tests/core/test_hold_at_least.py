@@ -13,16 +13,16 @@ from redis.asyncio import Redis
 
 from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachable
 from aiodlock.testing import LockServer
-from tests import wire
-from tests.by_hand import ONE, A, B, ByHand, C
 from tests.conftest import MakeClient
-from tests.holders import KEY, are_queued
-from tests.keys import is_clean, ttls
-from tests.private import _names
-from tests.proxy import ChaosProxy
-from tests.ticks import Order, Run, runs_of
-from tests.timing import approx_s
-from tests.until import forever, until
+from tests.support.holders import KEY, are_queued
+from tests.support.internals import _names
+from tests.support.polling import forever, until
+from tests.support.processes.cron_service import Order, Run, runs_of
+from tests.support.proxy import ChaosProxy
+from tests.support.redis import traffic as wire
+from tests.support.redis.keys import is_clean, ttls
+from tests.support.redis.script_driver import ONE, A, B, ByHand, C
+from tests.support.timing import approx_s
 
 HOLD_S = 20.0
 
@@ -207,7 +207,7 @@ async def test_lost_reply_to_the_release_prolongs_nothing(
     async with locks.lock("warm", hold_at_least=0.01):
         pass
     async with locks.lock("n", hold_at_least=HOLD_S) as lease:
-        fault = wire.lose(proxy, "retire")
+        fault = wire.lose(proxy, "release_with_cooldown")
         ends_at = time.monotonic() + HOLD_S
     assert fault.hits == 1
     await assert_kept(redis, lease, ends_at - time.monotonic())
@@ -269,7 +269,9 @@ async def retire(
     name: ByHand, token: str, life_ms: int, *, tombstone: bool = False
 ) -> tuple[int, str | None]:
     keys = (name.keys.lock, name.keys.alive)[: 1 + tombstone]
-    answer, value = await name._call("retire", keys, token, _names.retired(token), str(life_ms))
+    answer, value = await name._call(
+        "release_with_cooldown", keys, token, _names.retired(token), str(life_ms)
+    )
     return int(answer), value
 
 

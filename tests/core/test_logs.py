@@ -16,11 +16,11 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 from aiodlock import LeaseLostError, LockClient, LockTimeout
 from aiodlock.redispy import Lock as DropIn
 from aiodlock.testing import LockServer
-from tests import programs
 from tests.conftest import MakeClient
-from tests.proxy import ChaosProxy
-from tests.timing import approx_s
-from tests.until import until
+from tests.support.polling import until
+from tests.support.processes import base as programs
+from tests.support.proxy import ChaosProxy
+from tests.support.timing import approx_s
 
 KEY = "aiodlock:{x}"
 OF_A_RECORD = set(vars(logging.makeLogRecord({}))) | {"message", "asctime"}

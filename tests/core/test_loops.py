@@ -17,10 +17,12 @@ from redis import Redis as BlockingRedis
 
 from aiodlock import Lock, LockClient
 from aiodlock.testing import LockServer
-from tests import fork_of, leaks, programs
-from tests.kinds import test_kinds
-from tests.until import until
-from tests.whole_life import WHOLE_LIFE, whole_life
+from tests.contract import test_redis_clients as test_kinds
+from tests.support import leaks
+from tests.support.polling import until
+from tests.support.processes import base as programs
+from tests.support.processes import forking as fork_of
+from tests.support.processes.smoke import WHOLE_LIFE, whole_life
 
 pytestmark = pytest.mark.deep
 
@@ -85,7 +87,7 @@ def test_program_under_flags_of_the_interpreter_does_the_same(
     """A whole program: what it sees is what it should, and it says nothing on stderr."""
     if loop == "uvloop":
         uvloop_factory()
-    script = f"import tests.whole_life as it; it.main({server.url!r}, {loop!r})"
+    script = f"import tests.support.processes.smoke as it; it.main({server.url!r}, {loop!r})"
     code, said, errors = programs.run(script, *flags, PYTHONPATH=str(programs.ROOT))
     assert (errors, code) == ("", 0)
     assert json.loads(said) == WHOLE_LIFE

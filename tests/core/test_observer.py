@@ -28,17 +28,17 @@ from aiodlock import (
     ServerUnreachable,
 )
 from aiodlock.testing import LockServer
-from tests import leaks
 from tests.conftest import MakeClient
-from tests.private import METHODS, LockEvent, hold_of
-from tests.proxy import ChaosProxy
-from tests.recorder import Recorder
 from tests.simulation import users
-from tests.simulation.chaos import FAULTS
+from tests.simulation.faults import FAULTS
 from tests.simulation.one import simulate
 from tests.simulation.quorum_chaos import QUORUM_FAULTS
-from tests.timing import approx_s
-from tests.until import forever, until
+from tests.support import leaks
+from tests.support.internals import METHODS, LockEvent, hold_of
+from tests.support.polling import forever, until
+from tests.support.proxy import ChaosProxy
+from tests.support.recorder import Recorder
+from tests.support.timing import approx_s
 
 TTL_S = 0.3
 KEY = "aiodlock:{x}"

@@ -11,10 +11,10 @@ import pytest
 from redis.asyncio import Redis
 
 from aiodlock.testing import LockServer
-from tests.crowd import KEY, Crowd, Order, permits_of
-from tests.keys import leftovers
-from tests.private import Interval, out_of_order, overlaps
-from tests.until import HANG_LIMIT_S, until
+from tests.support.internals import Interval, out_of_order, overlaps
+from tests.support.polling import HANG_LIMIT_S, until
+from tests.support.processes.contenders import KEY, Crowd, Order, permits_of
+from tests.support.redis.keys import leftovers
 
 pytestmark = pytest.mark.deep
 

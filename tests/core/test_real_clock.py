@@ -13,7 +13,7 @@ import pytest
 
 from aiodlock import LockClient, LostReason
 from tests.conftest import MakeClient
-from tests.proxy import ChaosProxy
+from tests.support.proxy import ChaosProxy
 
 pytestmark = pytest.mark.deep
 

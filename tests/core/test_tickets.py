@@ -14,18 +14,18 @@ from redis.asyncio import Redis
 
 from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachable
 from aiodlock.testing import LockServer
-from tests import wire
-from tests.by_hand import A, ByHand
 from tests.conftest import MakeClient
-from tests.holders import KEY, are_queued
-from tests.keys import is_clean
-from tests.mutants import sha_of, text_of
-from tests.private import Ticket, hold_of
-from tests.programs import Program
-from tests.proxy import ChaosProxy
-from tests.steps import cancel_at_every_step
-from tests.timing import approx_s
-from tests.until import until
+from tests.mutation.mutant import sha_of, text_of
+from tests.support.cancellation import cancel_at_every_step
+from tests.support.holders import KEY, are_queued
+from tests.support.internals import Ticket, hold_of
+from tests.support.polling import until
+from tests.support.processes.base import Program
+from tests.support.proxy import ChaosProxy
+from tests.support.redis import traffic as wire
+from tests.support.redis.keys import is_clean
+from tests.support.redis.script_driver import A, ByHand
+from tests.support.timing import approx_s
 
 WITHIN_S = 600.0
 

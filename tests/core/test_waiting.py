@@ -14,16 +14,17 @@ from redis.asyncio import Redis
 
 from aiodlock import Backoff, Lease, Lock, LockClient, LockTimeout, ServerUnreachable
 from aiodlock.testing import LockServer
-from tests import topologies, wire
 from tests.conftest import MakeClient
-from tests.holders import hears, inbox_of
-from tests.keys import leftovers
-from tests.private import RedisStore, _clock, _waiting
-from tests.proxy import ChaosProxy
-from tests.timing import approx_s
-from tests.until import until
-from tests.versions import SINCE_8
-from tests.virtual.server import VirtualServer
+from tests.support.compat import SINCE_8
+from tests.support.holders import hears, inbox_of
+from tests.support.internals import RedisStore, _clock, _waiting
+from tests.support.polling import until
+from tests.support.proxy import ChaosProxy
+from tests.support.redis import traffic as wire
+from tests.support.redis.keys import leftovers
+from tests.support.servers import redis as topologies
+from tests.support.timing import approx_s
+from tests.support.virtual.redis import VirtualServer
 
 LAST_TRY_S = 0.1
 """How long the answer to the last try is awaited (design, issue 2)."""

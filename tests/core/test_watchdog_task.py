@@ -13,9 +13,9 @@ import pytest
 from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient, LostReason
-from tests.holders import KEY, wait_for_renewal, watchdog_timers, watchdogs
-from tests.private import NoAnswer, _clock, hold_of
-from tests.until import forever, until
+from tests.support.holders import KEY, wait_for_renewal, watchdog_timers, watchdogs
+from tests.support.internals import NoAnswer, _clock, hold_of
+from tests.support.polling import forever, until
 
 WATCHDOG = "aiodlock watchdog"
 BATCH = "aiodlock watchdog batch"

@@ -7,8 +7,8 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
-from tests import mutants
-from tests.private import Background, Link, Part, QueuedWait, Watchdog
+from tests.mutation import mutant as mutants
+from tests.support.internals import Background, Link, Part, QueuedWait, Watchdog
 
 
 class Mutant(NamedTuple):
@@ -49,70 +49,95 @@ _OF_ONE: Final = (
     Mutant("clocks run 3 % apart", {"faults": ("stop_host",), "rate_share": 0.03}),
     changed(
         "a confirmed hand-off keeps its short TTL",
-        *("tests/model.py", "self._server.live_at_least(self.lock, ttl_ms)", "ttl_ms", "stop_host"),
+        *(
+            "tests/support/redis/model.py",
+            "self._server.live_at_least(self.lock, ttl_ms)",
+            "ttl_ms",
+            "stop_host",
+        ),
     ),
-    changed("no tombstone", "tests/model.py", 'args[1] == b"1"', "False", "stall", "uneven", "cut"),
+    changed(
+        "no tombstone",
+        "tests/support/redis/model.py",
+        'args[1] == b"1"',
+        "False",
+        "stall",
+        "uneven",
+        "cut",
+    ),
     changed(
         "acquire sent again after it was given up",
         *(
-            "aiodlock/_stores/redis/connection/link.py",
+            "aiodlock/_backends/redis/connection/multiplexer.py",
             "if call.is_waited_for:\n                self._send",
         ),
         *("if True:\n                self._send", "script_flush", "slow"),
     ),
     changed(
         "release without a look at the owner",
-        *("tests/model.py", "value is not None and (value == token or _is_of(token, value))"),
+        *(
+            "tests/support/redis/model.py",
+            "value is not None and (value == token or _is_of(token, value))",
+        ),
         "value is not None",
     ),
     changed(
         "extend makes a key again",
-        *("tests/model.py", "ours = standing == value"),
+        *("tests/support/redis/model.py", "ours = standing == value"),
         "ours = standing == value or (standing is None and not self.put(lock, value, ttl_ms))",
         *("evict", "flushall"),
     ),
     changed(
         "release hands nothing on",
         *(
-            "tests/model.py",
+            "tests/support/redis/model.py",
             "for _ in range(DEAD_MAX):\n            head, left_ms = self._head(keeps",
         ),
         "for _ in ():\n            head, left_ms = self._head(keeps",
     ),
     changed(
         "fencing token is the time",
-        *("tests/model.py", "max(self.last_fencing_token() + 1, self._server.now_us)"),
+        *(
+            "tests/support/redis/model.py",
+            "max(self.last_fencing_token() + 1, self._server.now_us)",
+        ),
         *("self._server.now_us", "step"),
     ),
     changed(
         "granted to a dead waiter",
-        *("tests/model.py", "if left_ms > 0:\n                return head, left_ms"),
+        *("tests/support/redis/model.py", "if left_ms > 0:\n                return head, left_ms"),
         "return head, LIVENESS_MS_MAX",
         *("kill_host", "stop_host"),
     ),
     changed(
         "last come, first served",
-        *("tests/model.py", "max(highest + 1, self._server.now_us)", "-self._server.now_us"),
+        *(
+            "tests/support/redis/model.py",
+            "max(highest + 1, self._server.now_us)",
+            "-self._server.now_us",
+        ),
     ),
-    changed("hand-off without a ttl", "tests/model.py", f"{_PUT}ttl_ms)", f"{_PUT}None)"),
+    changed(
+        "hand-off without a ttl", "tests/support/redis/model.py", f"{_PUT}ttl_ms)", f"{_PUT}None)"
+    ),
     changed(
         "a lost reply locks its own caller out",
-        *("tests/model.py", "value is not None and _is_of(token, value)", "False"),
+        *("tests/support/redis/model.py", "value is not None and _is_of(token, value)", "False"),
     ),
     changed(
         "nothing is given up on cancel",
-        *("aiodlock/_core/session.py", _NO_REQUEST, "if isinstance(error, asyncio.CancelledError)"),
+        *("aiodlock/_core/runtime.py", _NO_REQUEST, "if isinstance(error, asyncio.CancelledError)"),
     ),
     changed(
         "nothing is given up on timeout",
-        *("aiodlock/_core/session.py", _NO_REQUEST, "if isinstance(error, TimeoutError)"),
+        *("aiodlock/_core/runtime.py", _NO_REQUEST, "if isinstance(error, TimeoutError)"),
     ),
     changed(
         "extends when it is too late", "aiodlock/_core/clock.py", "valid_s / 3", "valid_s * 1.1"
     ),
     changed(
         "messages wake nobody",
-        *("aiodlock/_stores/redis/store.py", "on_message=self._wake", "on_message=len"),
+        *("aiodlock/_backends/redis/backend.py", "on_message=self._wake", "on_message=len"),
     ),
     replaced("nobody tells of the deadline", Watchdog, "_watch_deadline", nothing),
     replaced("watchdog that goes on", Watchdog, "stop", nothing),
@@ -127,10 +152,16 @@ _OF_ONE: Final = (
     replaced("silent connection is kept", Link, "_judge", nothing, "silence"),
 )
 _OF_SHARED: Final = (
-    changed("who is inside sets no limit", "tests/shared_model.py", "members[:1]", "[]"),
+    changed(
+        "who is inside sets no limit", "tests/support/redis/shared_model.py", "members[:1]", "[]"
+    ),
     changed(
         "holders go early",
-        *("tests/shared_model.py", "self._server.now_ms, DEAD_MAX", "self._server.now_ms + 50, 9"),
+        *(
+            "tests/support/redis/shared_model.py",
+            "self._server.now_ms, DEAD_MAX",
+            "self._server.now_ms + 50, 9",
+        ),
         "slow",
         options={"ttl_s": 0.1},
     ),
@@ -141,7 +172,7 @@ _OUTLIVERS: Final = {"ttl_s": 1.0, "hold_s": 3.0, "auto_extend_share": 0.0, "can
 _SLOW_OUTLIVERS: Final = _OUTLIVERS | {"ttl_s": 10.0, "hold_s": 30.0}
 # Who breaks locks that are held for long.
 _BREAKERS: Final = {"ttl_s": 3.0, "hold_s": 1.0, "auto_extend_share": 1.0, "breaks": 6}
-_STORE: Final = "aiodlock/_stores/redis/quorum/store.py"
+_STORE: Final = "aiodlock/_backends/redis/quorum/backend.py"
 _ASKED: Final = (
     "node.ask(call, within, partial(self._hear_confirm, ballot, index, round_, heal))\n"
     "        outcome = await round_.settled()"
@@ -151,11 +182,15 @@ _CONFIRM: Final = ", fencing_token) = keys, args\n        value = self.string(lo
 _OF_QUORUM: Final = (
     changed(
         "the second round leaves the counters",
-        *("tests/model.py", "self.put(fence, fencing_token, FENCE_MS)", "pass"),
+        *("tests/support/redis/model.py", "self.put(fence, fencing_token, FENCE_MS)", "pass"),
     ),
     changed(
         "the second round lowers a counter",
-        *("tests/model.py", "(_number(self.string(fence)) or 0) < int(fencing_token)", "True"),
+        *(
+            "tests/support/redis/model.py",
+            "(_number(self.string(fence)) or 0) < int(fencing_token)",
+            "True",
+        ),
     ),
     changed(
         "fencing without a second round",
@@ -181,7 +216,7 @@ _OF_QUORUM: Final = (
     ),
     changed(
         "half of the nodes are a majority",
-        "aiodlock/_stores/redis/quorum/round.py",
+        "aiodlock/_backends/redis/quorum/voting.py",
         "nodes // 2 + 1",
         "nodes // 2",
     ),
@@ -207,7 +242,7 @@ _OF_QUORUM: Final = (
     changed(
         "a try is not undone",
         *(
-            "aiodlock/_core/waiting.py",
+            "aiodlock/_core/acquire.py",
             "await self._store.release(self.acquisition, within=within)",
             "pass",
         ),
@@ -215,20 +250,23 @@ _OF_QUORUM: Final = (
     changed(
         "the next try has the same owner token",
         *(
-            "aiodlock/_core/waiting.py",
+            "aiodlock/_core/acquire.py",
             "self.acquisition = self._host.new_acquisition(self.acquisition.name, self.kind)",
             "pass",
         ),
     ),
     changed(
         "confirm makes a key again",
-        *("tests/model.py", _CONFIRM),
+        *("tests/support/redis/model.py", _CONFIRM),
         f'{_CONFIRM} or self.put(lock, b"%s/%s" % (token, fencing_token), int(ttl_ms))'
         " or self.string(lock)",
     ),
     changed(
         "confirm takes another's key",
-        *("tests/model.py", f"{_CONFIRM}\n        if value is None or not _is_of(token, value):"),
+        *(
+            "tests/support/redis/model.py",
+            f"{_CONFIRM}\n        if value is None or not _is_of(token, value):",
+        ),
         f"{_CONFIRM}\n        if value is None:",
     ),
     replaced("what is unsent leaves after the release", Part, "give_up", nothing),

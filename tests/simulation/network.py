@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
-from tests.simulation.world import Host, World
+from tests.simulation.scheduler import Host, World
 
 
 class Weather:

@@ -12,11 +12,11 @@ from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Any
 
-from tests.simulation.course import Simulation
 from tests.simulation.quorum_course import QuorumSimulation
-from tests.simulation.shared import SharedSimulation
+from tests.simulation.scenario import Simulation
+from tests.simulation.scheduler import RATE_SHARE, Endless
+from tests.simulation.shared_locks import SharedSimulation
 from tests.simulation.virtual import under_seed
-from tests.simulation.world import RATE_SHARE, Endless
 
 
 @dataclass

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from tests.simulation.chaos import FAULTS, Chaos
-from tests.simulation.world import RATE_SHARE
+from tests.simulation.faults import FAULTS, Chaos
+from tests.simulation.scheduler import RATE_SHARE
 
 
 class QuorumChaos(Chaos):

@@ -6,12 +6,12 @@ import random
 from typing import Final
 
 from aiodlock import Backoff
-from tests.simulation.course import Simulation
+from tests.simulation.config import Setting
 from tests.simulation.quorum_chaos import QuorumChaos
 from tests.simulation.quorum_referee import QuorumReferee
-from tests.simulation.setting import Setting
+from tests.simulation.scenario import Simulation
+from tests.simulation.scheduler import Host
 from tests.simulation.users import client_of, redis_of
-from tests.simulation.world import Host
 
 # What a newcomer needs beside the ttl that may stand, and a pause between its tries.
 _SLACK_S: Final = 0.5

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tests.simulation.referee import CLEANED_S, Belief, Referee
-from tests.simulation.scripts import ScriptReferee, is_nobodys, owner, short
-from tests.simulation.world import World
+from tests.simulation.lease_checker import CLEANED_S, Belief, Referee
+from tests.simulation.scheduler import World
+from tests.simulation.script_checker import ScriptReferee, is_nobodys, owner, short
 
 
 class QuorumReferee(Referee):

@@ -7,18 +7,27 @@ from typing import Any, Final, TypeAlias
 
 import hiredis
 
-from tests.model import Kept, ServerError
-from tests.private import Script, digest
-from tests.shared_model import SharedModel
 from tests.simulation.network import Wire
-from tests.simulation.world import World
+from tests.simulation.scheduler import World
+from tests.support.internals import Script, digest
+from tests.support.redis.model import Kept, ServerError
+from tests.support.redis.shared_model import SharedModel
 
 Answer: TypeAlias = "int | bytes | str | ServerError | list[Answer] | None"
 # Told of each script that ran: its name, keys, arguments, reply (None: an error).
 OnScript: TypeAlias = Callable[[str, list[bytes], list[bytes], "list[Any] | None"], None]
 
 _SCRIPTS: Final = (
-    *("acquire", "extend", "release", "retire", "discard", "inspect", "probe", "confirm"),
+    *(
+        "acquire",
+        "extend",
+        "release",
+        "release_with_cooldown",
+        "discard",
+        "inspect",
+        "probe",
+        "confirm",
+    ),
 )
 # Somewhere in 2023; true time 0 of every simulation.
 _BEGAN_AT_US: Final = 1_700_000_000_000_000

@@ -12,11 +12,11 @@ from typing import Final
 from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient, Observer
-from tests.private import hold_of
-from tests.simulation.acts import PREFIX, Act, Choice, Options
-from tests.simulation.referee import Belief, Referee
-from tests.simulation.world import Host
-from tests.versions import BARE
+from tests.simulation.lease_checker import Belief, Referee
+from tests.simulation.scheduler import Host
+from tests.simulation.workload import PREFIX, Act, Choice, Options
+from tests.support.compat import BARE
+from tests.support.internals import hold_of
 
 # Of one task: more only take longer.
 _ACTS_MAX: Final = 15

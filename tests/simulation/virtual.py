@@ -14,8 +14,8 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 from unittest import mock
 
-from tests.private import _clock, _hold, _names, _waiting, _watchdog
-from tests.simulation.world import HostLoop
+from tests.simulation.scheduler import HostLoop
+from tests.support.internals import _clock, _hold, _names, _waiting, _watchdog
 
 
 class Chance(random.Random):

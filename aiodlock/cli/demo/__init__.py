@@ -7,8 +7,8 @@ import signal
 import sys
 from contextlib import ExitStack
 
-from aiodlock._stores import is_redis
-from aiodlock.cli.connecting import ExitCode, Failure, urls_of
+from aiodlock._backends import is_redis
+from aiodlock.cli.options import ExitCode, Failure, urls_of
 
 
 def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -46,7 +46,7 @@ def _run(args: argparse.Namespace) -> int:
     if not 10 <= args.seconds <= 600:  # Also refuses nan.
         args.parser.error("--seconds must be from 10 to 600")
     # Here and not above: they load half of redis-py, which other commands can do without.
-    from aiodlock.cli.demo.story import tell
+    from aiodlock.cli.demo.scenario import tell
     from aiodlock.testing import lock_server, postgres_server
 
     embedded = postgres_server if args.store == "postgres" else lock_server

@@ -10,7 +10,7 @@ from typing import Final
 from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient
-from aiodlock._stores.redis.keys import keys_of
+from aiodlock._backends.redis.keys import keys_of
 
 TTL_S: Final = 1.0
 LOCKS: Final = {

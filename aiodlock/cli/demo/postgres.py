@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
 
-from aiodlock._stores.postgres.database import Database
-from aiodlock.cli.connecting import Failure
+from aiodlock._backends.postgres.connection import Database
+from aiodlock.cli.options import Failure
 from aiodlock.cli.postgres import execute
 
 

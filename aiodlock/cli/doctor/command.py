@@ -11,17 +11,17 @@ import math
 import sys
 from typing import TYPE_CHECKING
 
-from aiodlock._core import names
+from aiodlock._backends import is_redis
+from aiodlock._core import tokens as names
 from aiodlock._core.clock import TTL_MAX_S, TTL_MIN_S
-from aiodlock._stores import is_redis
-from aiodlock.cli import connecting
+from aiodlock.cli import options as connecting
 from aiodlock.cli.table import can_colour
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from aiodlock.cli.doctor.catalog import Finding
     from aiodlock.cli.doctor.facts import Facts, Plan
-    from aiodlock.cli.doctor.kinds import Finding
 
 
 def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -49,9 +49,9 @@ def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
 
 def _run(args: argparse.Namespace) -> int:
     # Here and not above: `--help` can do without redis-py.
-    from aiodlock.cli.doctor import show
+    from aiodlock.cli.doctor import report as show
+    from aiodlock.cli.doctor.catalog import Severity
     from aiodlock.cli.doctor.facts import Plan
-    from aiodlock.cli.doctor.kinds import Severity
 
     connecting.speak(args)
     urls = connecting.urls_of(args)
@@ -71,9 +71,9 @@ def _run(args: argparse.Namespace) -> int:
 
 async def examined(urls: Sequence[str], plan: Plan) -> tuple[list[Finding], int]:
     """What is found at *urls*, all of them asked at once, with the exit code for that."""
-    from aiodlock.cli.doctor.ask import facts_of
-    from aiodlock.cli.doctor.findings import findings
-    from aiodlock.cli.doctor.quorum import between
+    from aiodlock.cli.doctor.checks import findings
+    from aiodlock.cli.doctor.collect import facts_of
+    from aiodlock.cli.doctor.quorum_checks import between
     from aiodlock.cli.doctor.store import findings_at
 
     if not is_redis(urls[0]):
@@ -93,7 +93,7 @@ _SILENT = ("unreachable", "not-redis", "certificate")
 
 def exit_code(nodes: Sequence[Facts], found: Sequence[Finding]) -> int:
     """1 and 2 are what monitoring takes for a warning and for worse; no lock at all is 69."""
-    from aiodlock.cli.doctor.kinds import Severity, worst
+    from aiodlock.cli.doctor.catalog import Severity, worst
 
     silent = [node for node in nodes if node.trouble is not None and node.trouble[0] in _SILENT]
     if silent and len(nodes) - len(silent) < len(nodes) // 2 + 1:

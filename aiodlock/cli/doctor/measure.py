@@ -9,9 +9,9 @@ from typing import Final
 from redis.asyncio.client import PubSub
 from redis.exceptions import ResponseError
 
-from aiodlock._core import names
-from aiodlock._stores.redis.keys import inbox_of
-from aiodlock.cli.doctor.asker import Asker
+from aiodlock._backends.redis.keys import inbox_of
+from aiodlock._core import tokens as names
+from aiodlock.cli.doctor.connection import Asker
 from aiodlock.cli.doctor.facts import Clock, said
 
 # Of anything that is measured: at most so many, or so long.

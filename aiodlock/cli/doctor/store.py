@@ -8,11 +8,11 @@ from typing import Final
 
 from aiodlock import LockClient, LockError, NotAllowedError
 from aiodlock._core import clock
-from aiodlock._core.store import NoAnswer
-from aiodlock.cli.connecting import shown, telling
+from aiodlock._core.backend import NoAnswer
+from aiodlock.cli.doctor.catalog import KINDS, Finding
+from aiodlock.cli.doctor.checks import speed
 from aiodlock.cli.doctor.facts import Plan
-from aiodlock.cli.doctor.findings import speed
-from aiodlock.cli.doctor.kinds import KINDS, Finding
+from aiodlock.cli.options import shown, telling
 
 _EXAMINE_S: Final = 8.0
 # So many locks are tried, for so long at most.

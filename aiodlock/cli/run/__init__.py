@@ -10,7 +10,8 @@ from contextlib import AsyncExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from aiodlock import LockClient, LockError, LockTimeout, ServerUnreachable
-from aiodlock.cli.connecting import (
+from aiodlock.cli.help import HelpFormatter
+from aiodlock.cli.options import (
     ExitCode,
     Failure,
     add_connection_options,
@@ -20,7 +21,6 @@ from aiodlock.cli.connecting import (
     speak,
     urls_of,
 )
-from aiodlock.cli.help import HelpFormatter
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -167,7 +167,7 @@ def _run(args: argparse.Namespace) -> int:
             _job(client, args)
     except (TypeError, ValueError) as error:
         _refuse(str(error))
-    from aiodlock.cli.run.shell import interrupt_our_group
+    from aiodlock.cli.run.signals import interrupt_our_group
 
     code = asyncio.run(_ran(command, client, args))
     if code == _INTERRUPTED:
@@ -178,7 +178,7 @@ def _run(args: argparse.Namespace) -> int:
 async def _ran(command: list[str], client: LockClient, args: argparse.Namespace) -> int:
     """The exit code; on a cluster, if the server is a node of one."""
     from aiodlock.cli.cluster import REQUEST_S, cluster_at
-    from aiodlock.cli.run.course import run_again, run_under
+    from aiodlock.cli.run.supervisor import run_again, run_under
 
     urls = urls_of(args)
     # Who waits for the lock waits for the server too.

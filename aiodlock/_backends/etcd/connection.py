@@ -1,0 +1,236 @@
+"""Asks a cluster in JSON: which member, with which login, and what its errors mean.
+
+How to think about it: any member can answer anything, so we stay with one until it fails, is
+silent or has no leader. Then all requests go to the next. A request that may have been done is
+never repeated here: only its caller knows what a second copy means.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import ssl
+from collections.abc import AsyncIterator, Mapping
+from typing import Any, Final, TypeAlias
+
+from ..._core.backend import NoAnswer
+from ..._core.errors import NotAllowedError
+from ..resolver import Address, AddressRotation, FixedAddress
+from ..urls import Url
+from .protocol import HTTP_ERRORS, Exchange, HttpClient, Response, describe_error
+from .versions import FIXED_VERSIONS, has_known_bugs, parse_version
+
+_log = logging.getLogger("aiodlock")
+
+Json: TypeAlias = Mapping[str, Any]
+"""etcd writes large numbers as text, and leaves out what is 0, false or empty."""
+
+# The codes of gRPC.
+_INVALID, NOT_FOUND, _DENIED, _NOT_SET_UP, OUT_OF_RANGE, _NO_LOGIN = 3, 5, 7, 9, 11, 16
+_OLD_LOGIN: Final = ("revision of auth store is old", "user name is empty")
+# Makes a member without a leader reject requests at once and end its watches.
+_HEADERS: Final = {"Grpc-Metadata-hasleader": "true"}
+
+
+class Unreached(NoAnswer):
+    """No member took a connection: nothing was sent."""
+
+
+class Gateway:
+    """A client for etcd's JSON gateway that logs in and fails over between members."""
+
+    def __init__(self, url: Url, tls: ssl.SSLContext | None, request_timeout: float) -> None:
+        self.url = url
+        self.epoch = 0
+        """Increases whenever a response shows a different Raft term. 0 before the first one."""
+        self._raft_term: str | None = None
+        self._tls = tls
+        self._members = AddressRotation(url.endpoints)
+        self._request_timeout = request_timeout
+        self._should_check_version = True
+        self._checked_member: Address | None = None
+        self._http: HttpClient | None = None  # Created on first use: aiohttp needs a running loop.
+        self._login: str | None = None if url.user else ""  # The token, or None before logging in.
+        self._logging_in = asyncio.Lock()
+
+    async def ask(self, call: str, body: Json, *, bearing: int | None = None) -> Json:
+        """The answer; an empty one in place of the error whose code it is *bearing*.
+
+        Raises:
+            NoAnswer: It may have been done, or be done later.
+            NotAllowedError: It was not done. The error has no name yet.
+        """
+        await self._check_version()
+        login = await self._log_in()
+        member, said = await self._post(call, login, body)
+        if self.url.user and _rejects_token(said):
+            member, said = await self._post(call, await self._log_in(old=login), body)
+            if _rejects_token(said):  # The password was accepted, so this member is at fault.
+                self._leave(member)
+                raise NoAnswer(f"{member}: {said['message']}")
+        return self._checked(member, said, bearing)
+
+    async def page(self, path: str) -> str:
+        """Return a page outside the JSON API, such as `/metrics`."""
+        async with self._exchange(path) as response:
+            return (await response.read()).decode(errors="replace")
+
+    @contextlib.asynccontextmanager
+    async def stream(self, call: str, body: Json) -> AsyncIterator[Response]:
+        """Start a call that responds with one message per line. The caller limits the time."""
+        login = await self._log_in()
+        async with self._exchange(f"/v3/{call}", login, body, is_stream=True) as response:
+            yield response
+
+    def only(self, member: Address, request_timeout: float) -> Gateway:
+        """Return a gateway to one member for `doctor`, which reports versions itself."""
+        gateway = Gateway(self.url, self._tls, request_timeout)
+        gateway._members, gateway._should_check_version = FixedAddress(member), False
+        return gateway
+
+    async def aclose(self) -> None:
+        """Close all connections."""
+        http, self._http = self._http, None
+        if http:
+            await http.aclose()
+
+    @property
+    def _patience_s(self) -> float:
+        """The timeout for one member, which leaves time to try the next."""
+        return self._request_timeout / min(2, len(self._members))
+
+    async def _check_version(self) -> None:
+        """Warn once about an old etcd. Costs one request each time the member changes."""
+        is_due = self._should_check_version and self._checked_member != self._members.current
+        if not is_due:
+            return
+        async with self._exchange("/version") as response:
+            version = parse_version((await response.read()).decode(errors="replace"))
+        self._checked_member = response.member
+        # A concurrent request may have warned in the meantime.
+        if self._should_check_version and version and has_known_bugs(version):
+            self._should_check_version = False
+            _log.warning(
+                "etcd %s at %s has known bugs that can give a lock several holders; "
+                "upgrade every member to a fixed version (%s)",
+                version,
+                response.member,
+                FIXED_VERSIONS,
+            )
+
+    async def _log_in(self, old: str | None = None) -> str:
+        """One asks for all: to check a password costs etcd about 0.1 s."""
+        async with self._logging_in:
+            if self._login is None or self._login == old:
+                user = {"name": self.url.user, "password": self.url.password}
+                member, said = await self._post("auth/authenticate", "", user)
+                self._login = str(self._checked(member, said, _NOT_SET_UP).get("token", ""))
+            return self._login
+
+    async def _post(self, call: str, login: str, body: Json) -> tuple[Address, Json]:
+        async with self._exchange(f"/v3/{call}", login, body) as response:
+            return response.member, read_answer(await response.read())
+
+    def _checked(self, member: Address, said: Json, bearing: int | None) -> Json:
+        if "code" not in said:
+            # Not "greater": terms start again when a cluster is restored from a backup.
+            if (term := said["header"].get("raft_term", self._raft_term)) != self._raft_term:
+                self._raft_term = term
+                self.epoch += 1
+            return said
+        code, words = said["code"], said["message"]
+        if code == NOT_FOUND and "lease" not in words:
+            code = None  # This address does not serve the path. Another member may.
+        elif code == bearing:
+            return {}
+        if code in (_INVALID, _DENIED, OUT_OF_RANGE, _NO_LOGIN):
+            if code != OUT_OF_RANGE:
+                words += "; the URL needs user and password of one who may write under the prefix"
+            raise NotAllowedError(f"etcd refuses: {words}", name="")
+        if words.endswith("space exceeded"):
+            words += "; its quota is full: compact, defragment, then disarm the alarm"
+        elif code != NOT_FOUND:
+            self._leave(member)
+        raise NoAnswer(f"{member}: {words}")
+
+    @contextlib.asynccontextmanager
+    async def _exchange(
+        self, path: str, login: str = "", body: Json | None = None, *, is_stream: bool = False
+    ) -> AsyncIterator[Response]:
+        """Send a request to the first member that accepts a connection."""
+        http = self._http = self._http or HttpClient(self._tls)
+        headers = {**_HEADERS, "Authorization": login} if login else _HEADERS
+        failures: list[str] = []
+        cause = None
+        while len(failures) < len(self._members):
+            exchange = Exchange(self._members.current, is_stream=is_stream)
+            try:
+                # Stay with a member that is in use, even if DNS gives a different answer each time.
+                if not http.is_connected(exchange.member):
+                    async with asyncio.timeout(self._patience_s):
+                        exchange.member = await self._members.refresh()
+                async with http.send(exchange, path, headers, body, self._patience_s) as response:
+                    yield response
+                return
+            except BaseException as error:  # Includes cancellation: the caller ran out of time.
+                if not (is_stream and exchange.may_be_sent):  # A healthy member's watch ends too.
+                    self._leave(exchange.member)
+                if not isinstance(error, HTTP_ERRORS):
+                    raise
+                failures.append(f"{exchange.member}: {self._describe_failure(exchange, error)}")
+                if exchange.may_be_sent:
+                    raise NoAnswer(failures[-1]) from error
+                cause = error
+        if self.url.user:
+            self._login = None  # A rebuilt cluster hangs on a token from the old one.
+        raise Unreached("; ".join(failures)) from cause
+
+    def _leave(self, member: Address) -> None:
+        """Fail over to the next member, unless another request already has."""
+        if member != self._members.current:
+            return
+        self._members.skip(member)
+        # Idle connections and the watch may be dead too. Requests in flight are kept only if
+        # there is no other member, because they may still be answered.
+        current = self._members.current
+        if self._http:
+            self._http.abort(lambda each: each.is_done or each.is_stream or each.member != current)
+
+    def _describe_failure(self, exchange: Exchange, error: BaseException) -> str:
+        if exchange.is_aborted:
+            return "the request was aborted because the client disconnected from this member"
+        if isinstance(error, TimeoutError):
+            return f"no answer within {self._patience_s:.2g} s"
+        return describe_error(error)
+
+
+def _rejects_token(response: Json) -> bool:
+    return bool(
+        response.get("code") == _NO_LOGIN or response.get("message", "").endswith(_OLD_LOGIN)
+    )
+
+
+def read_answer(text: bytes | bytearray) -> Json:
+    """An answer, or an error with `code` and `message`, in whichever form a version writes them.
+
+    Raises:
+        ValueError: It is neither.
+    """
+    with contextlib.suppress(ValueError):
+        match json.loads(text):
+            case {"result": {"header": _} as said} | ({"header": _} as said):
+                return dict(said)
+            case (
+                {"code": int(code), "message": str(words)}
+                | {"error": {"code": int(code), "message": str(words)}}
+                | {"error": {"grpc_code": int(code), "message": str(words)}}
+            ):
+                return {"code": code, "message": words}
+    raise ValueError(f"not an answer of etcd's JSON gateway: {bytes(text[:120])!r}")
+
+
+def revision_of(said: Json) -> int:
+    """How far etcd's history had come when it *said* that."""
+    return int(said["header"].get("revision", 0))

@@ -1,0 +1,81 @@
+"""What `aiodlock doctor` sees in a database; `diagnostics.toml` says what each finding means."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from .connection import Database
+
+_LONG_S: Final = 60
+_FACTS: Final = """
+SELECT current_setting('server_version') AS version,
+  pg_is_in_recovery() OR current_setting('transaction_read_only')::bool AS reads_only,
+  current_setting('fsync')::bool AS fsync,
+  current_setting('autovacuum')::bool AS autovacuum,
+  current_setting('synchronous_standby_names') <> '' AS waits_for_standby,
+  current_setting('idle_in_transaction_session_timeout') AS idle_timeout,
+  ARRAY(SELECT relnamespace::regnamespace::text FROM pg_class
+        WHERE relname = 'aiodlock_lease' ORDER BY 1) AS schemas,
+  (SELECT count(*) FROM pg_stat_replication) AS standbys,
+  (SELECT coalesce(date_part('epoch', now() - min(xact_start)), 0) FROM pg_stat_activity
+   WHERE datname = current_database() AND backend_type = 'client backend'
+     AND coalesce(backend_xmin, backend_xid) IS NOT NULL) AS oldest_s,
+  ARRAY(SELECT verb || ' on ' || name
+        FROM unnest('{aiodlock_lease,aiodlock_waiter,aiodlock_note}'::text[]) name,
+          unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) verb
+        WHERE NOT has_table_privilege($1::text || '.' || name, verb)) AS missing
+"""
+
+
+async def examined(database: Database, within: float) -> list[tuple[str, str]]:
+    """Each finding's id, and what was seen."""
+    async with database.visit(within) as connection:
+        await database.pin_schema(connection)
+        facts = dict(await connection.fetchrow(_FACTS, database.schema), schema=database.schema)
+        facts["keeps_session"] = await database.keeps_session(connection)
+    return [*_of_the_server(facts), *_check_setup(facts), *_of_its_use(facts)]
+
+
+def _check_setup(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    in_use = f"locks are in the schema {facts['schema']}"
+    if others := [schema for schema in facts["schemas"] if schema != facts["schema"]]:
+        yield "postgres-several-schemas", f"{in_use}; also installed in: {', '.join(others)}"
+    else:
+        yield "server", in_use
+    if facts["idle_timeout"] == "0":
+        yield "postgres-no-idle-timeout", "idle_in_transaction_session_timeout is 0"
+
+
+def _of_the_server(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    yield (
+        "postgres-read-only" if facts["reads_only"] else "server",
+        f"PostgreSQL {facts['version']}",
+    )
+    if facts["fsync"]:
+        yield "restart", "a lease is on disk before it is granted"
+    else:
+        yield "postgres-no-fsync", "fsync is off"
+    if facts["waits_for_standby"]:
+        yield "failover", "a grant waits for a standby"
+    elif facts["standbys"]:
+        yield "postgres-standby-lags", f"standbys that no grant waits for: {facts['standbys']}"
+    else:
+        yield "failover", "no standby is connected"
+
+
+def _of_its_use(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    if facts["missing"]:
+        yield "postgres-rights", f"missing: {', '.join(facts['missing'])}"
+    else:
+        yield "permissions", "this role may use the tables"
+    if facts["keeps_session"]:
+        yield "messages", "waiters are told at once"
+    else:
+        yield "postgres-pooler", "a pooler stands before the server"
+    if facts["oldest_s"] > _LONG_S:
+        yield "postgres-dead-rows", f"a transaction has been open for {facts['oldest_s']:.0f} s"
+    elif not facts["autovacuum"]:
+        yield "postgres-dead-rows", "autovacuum is off"
+    else:
+        yield "leftovers", "autovacuum is on, and this role sees no long transaction"

@@ -1,0 +1,151 @@
+"""From what the user has to a client of redis-py."""
+
+from __future__ import annotations
+
+import codecs
+import functools
+import re
+import weakref
+from collections.abc import Callable
+from typing import Any, Final
+from urllib.parse import unquote, urlsplit
+
+from redis.asyncio import Redis, RedisCluster
+from redis.asyncio.client import Pipeline
+from redis.asyncio.sentinel import SentinelConnectionPool
+from redis.exceptions import RedisError
+
+from .compat import check_clusters, check_internals
+from .connection.cluster import Cluster
+from .connection.router import Primary, Router
+from .connection.sentinel import SentinelPrimary, uses_sentinel
+
+_ALLOWED: Final = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... or unix://PATH"
+# Options of redis-py that are objects: a text in their place fails later, in its midst.
+_OBJECTS: Final = re.compile(
+    r"[?&](credential_provider|retry|redis_connect_func|event_dispatcher|\w+_class"
+    r"|maint_\w+|maintenance_\w+|driver_info|himport_registry|socket_keepalive_options)="
+)
+
+
+def of_url(url: str) -> Redis:
+    if not isinstance(url, str):
+        raise TypeError(
+            "url must be a str such as redis://localhost:6379/0, rediss://, unix:// or memory://; "
+            f"got a {type(url).__qualname__}"
+        )
+    if url.startswith("memory://"):
+        return _memory(url.removeprefix("memory://"))
+    return of_server(url)
+
+
+def of_server(url: str) -> Redis:
+    """A new client for the server at *url*.
+
+    Raises:
+        ValueError: It is none, or has options that redis-py has not. Nothing that was said about it
+            is told: it may be a part of the password.
+        RuntimeError: The installed redis-py is not supported.
+    """
+    check_internals()
+    try:
+        _check_parts(url)
+        redis = Redis.from_url(url)
+        options = redis.connection_pool.connection_kwargs
+        # Only a connection knows which options there are.
+        redis.connection_pool.connection_class(**options)
+        codecs.lookup(options.get("encoding", "utf-8"))
+    except (AttributeError, LookupError, TypeError, ValueError, RedisError):
+        raise ValueError(
+            f"not the URL of a server. Allowed is {_ALLOWED}; special characters in a password are "
+            "percent-encoded, options after ? are those of redis-py. Outside a quorum there are "
+            "also postgresql://, etcd:// and zookeeper://"
+        ) from None
+    return redis
+
+
+def _check_parts(url: str) -> None:
+    """Refuse what redis-py leaves out, silently: it may be the rest of a password."""
+    parts = urlsplit(url)
+    if parts.scheme == "unix":
+        is_whole = not parts.netloc.rpartition("@")[2]  # A socket has no host before its path.
+    else:
+        database = unquote(parts.path).replace("/", "")
+        is_whole = not database or database.isdecimal()
+    options = [option for option in parts.query.split("&") if option]
+    if (
+        not is_whole
+        or parts.fragment
+        or not all("=" in option for option in options)
+        or _OBJECTS.search(url)
+    ):
+        raise ValueError
+
+
+def _memory(word: str) -> Redis:
+    try:
+        from fakeredis import FakeAsyncRedis, FakeServer
+    except ImportError:
+        raise RuntimeError("memory:// needs fakeredis: pip install 'aiodlock[testing]'") from None
+    server = _memories.get(word) if word else None
+    if server is None:
+        server = FakeServer()
+        if word:
+            _memories[word] = server
+    return FakeAsyncRedis(server=server)
+
+
+def checked(redis: object) -> Redis | RedisCluster:
+    """*redis* if locks can be kept there."""
+    if not isinstance(redis, Redis | RedisCluster) or isinstance(redis, Pipeline):
+        # By its type: the thing itself may be a URL with a password.
+        raise TypeError(
+            "LockClient takes a redis.asyncio.Redis or RedisCluster (and LockClient.from_url a "
+            f"URL); got a {type(redis).__module__}.{type(redis).__qualname__}"
+        )
+    if isinstance(redis, RedisCluster):
+        check_clusters()
+        most = redis.get_connection_kwargs().get("max_connections")
+    else:
+        check_internals()
+        most = redis.connection_pool.max_connections
+    if most is not None and most < 2:
+        raise ValueError(
+            "LockClient needs a pool of at least 2 connections, one for requests and one for "
+            "messages; got max_connections=1"
+        )
+    return redis
+
+
+def router(
+    redis: Redis | RedisCluster, *, request_timeout: float
+) -> Callable[[Callable[[], None]], Router]:
+    """Makes the router, given what to call when a connection was lost."""
+    if isinstance(redis, RedisCluster):
+        return functools.partial(Cluster, redis, request_timeout=request_timeout)
+    kind: type[Primary] = SentinelPrimary if uses_sentinel(redis) else Primary
+    return functools.partial(kind, redis.connection_pool, request_timeout=request_timeout)
+
+
+def with_new_pool(redis: Redis | RedisCluster) -> Redis:
+    """The same server and options, with none of the connections.
+
+    Raises:
+        RuntimeError: redis-py cannot copy clients of a cluster or of Sentinels.
+    """
+    if isinstance(redis, RedisCluster) or isinstance(redis.connection_pool, SentinelConnectionPool):
+        raise RuntimeError(
+            "a client of a cluster or of Sentinels does not outlive a fork: make one, and a "
+            "LockClient, in the child"
+        )
+    pool = redis.connection_pool
+    return type(redis)(
+        connection_pool=type(pool)(
+            connection_class=pool.connection_class,
+            max_connections=pool.max_connections,
+            **pool.connection_kwargs,
+        )
+    )
+
+
+_memories: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()

@@ -1,0 +1,399 @@
+"""Follow the primary that the Sentinels name.
+
+redis-py asks the Sentinels only when it connects, and a replaced primary accepts writes until it is
+demoted: about 10 s after a planned failover, and indefinitely in a partition. So a reply counts
+only if the Sentinels, asked at most `_MAX_AGE_S` before it arrived, named no other server. While no
+Sentinel responds, the last known primary stays in use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+import math
+import weakref
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final, NamedTuple, TypeGuard, cast
+
+from redis.asyncio import Connection, Redis, RedisCluster
+from redis.asyncio.sentinel import MasterNotFoundError, Sentinel, SentinelConnectionPool
+from redis.exceptions import ConnectionError as RedisConnectionError
+
+from ...._core import clock
+from ...._core.tasks import stop
+from .multiplexer import Link
+from .protocol import Held, text, words_of
+from .router import Primary
+
+_log = logging.getLogger("aiodlock")
+
+_POLL_INTERVAL_S: Final = 0.5
+_CHECK_TIMEOUT_S: Final = 0.5
+_QUERY_TIMEOUT_S: Final = 2.0
+_TICK_S: Final = 0.02
+# Below the documented 2 s, but longer than two checks that time out and the pause between them.
+_MAX_AGE_S: Final = 1.75
+# How long the last report of an unreachable Sentinel can overrule a reachable minority.
+_REPORT_TTL_S: Final = 60.0
+_REPLACED: Final = "the Sentinels have named a new primary"
+
+Address = tuple[str, int]
+
+
+class _SentinelReport(NamedTuple):
+    address: Address
+    epoch: int
+    asked_at: float
+
+
+class _RecordedSentinel(NamedTuple):
+    """A stand-in for a Sentinel client that repeats one reply."""
+
+    masters: dict[str, Any]
+
+    async def sentinel_masters(self) -> dict[str, Any]:
+        return self.masters
+
+
+@asynccontextmanager
+async def _timeout_while_running(seconds: float) -> AsyncIterator[None]:
+    """Time out after *seconds*, not counting time during which the event loop was blocked.
+
+    Otherwise a blocked loop would look like a Sentinel outage, which leaves replies unchecked.
+    """
+    loop = asyncio.get_running_loop()
+    timer: asyncio.Handle
+
+    def tick(left: int) -> None:
+        nonlocal timer
+        if left:
+            timer = loop.call_later(_TICK_S, tick, left - 1)
+        else:
+            timeout.reschedule(loop.time())
+
+    async with asyncio.timeout(None) as timeout:
+        timer = loop.call_soon(tick, round(seconds / _TICK_S))
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+
+class SentinelMonitor:
+    """Track the primary of one service by asking all its Sentinels concurrently.
+
+    At most one check runs at a time, and one query per Sentinel. A slow query outlives its check
+    for up to `_QUERY_TIMEOUT_S`, and its report still counts.
+    """
+
+    def __init__(self, manager: Sentinel, service: str) -> None:
+        self.address: Address | None = None
+        self.loop = asyncio.get_running_loop()
+        self._manager = manager
+        self._service = service
+        self._checked_at = -math.inf
+        self._checking: asyncio.Task[None] | None = None
+        self._queries: dict[Redis, asyncio.Task[None]] = {}
+        self._reports: dict[Redis, _SentinelReport] = {}
+        self._errors: dict[Redis, str] = {}
+        self._has_warned = False
+
+    def covers(self, instant: float) -> bool:
+        """Return whether the last check is recent enough for a reply received at *instant*."""
+        return instant - self._checked_at < _MAX_AGE_S
+
+    def is_primary(self, connection: Connection) -> bool:
+        """Return whether *connection* leads to the last known primary."""
+        return (connection.host, connection.port) == self.address
+
+    def invalidate(self) -> None:
+        """Make the next `resolve` ask the Sentinels."""
+        self._checked_at = -math.inf
+
+    def start_check(self) -> asyncio.Task[None]:
+        """Ask the Sentinels, unless a check is already running. The task never raises."""
+        if self._checking is None or self._checking.done():
+            self._checking = self.loop.create_task(self._check(), name="aiodlock sentinel check")
+        return self._checking
+
+    async def resolve(self) -> Address:
+        """Return the primary's address, asking the Sentinels first if the last check is too old.
+
+        Raises:
+            MasterNotFoundError: No Sentinel has named a primary yet.
+        """
+        called_at = clock.now()
+        if self.address is None or not self.covers(called_at):
+            await asyncio.wait((self.start_check(),))
+        if not self.covers(called_at):  # The check that was in progress began too long ago.
+            await asyncio.wait((self.start_check(),))
+        if self.address is None:
+            raise MasterNotFoundError(
+                f"no Sentinel named a primary for {self._service!r}: {self._describe_errors()}"
+            )
+        return self.address
+
+    async def confirm(self, connection: Connection) -> None:
+        """Raise redis-py's `ConnectionError` if the server of *connection* has been replaced."""
+        await self.resolve()
+        if not self.is_primary(connection):
+            raise RedisConnectionError(_REPLACED)
+
+    async def aclose(self) -> None:
+        """Cancel the running check and queries."""
+        await stop(self._checking, *self._queries.values())
+
+    async def _check(self) -> None:
+        started_at = clock.now()
+        # Without a known primary there is nothing to fall back on, so wait for longer.
+        limit = _CHECK_TIMEOUT_S + (0 if self.address else _QUERY_TIMEOUT_S)
+        with suppress(TimeoutError):
+            async with _timeout_while_running(limit):
+                await self._query_majority(started_at)
+        self._discard_reports(started_at)
+        self._checked_at = started_at
+        self._warn_if_unreachable()
+
+    async def _query_majority(self, started_at: float) -> None:
+        """Query each Sentinel once, and return when a majority has reported or all have ended."""
+        unasked = list(self._manager.sentinels)
+        while True:
+            unasked = [sentinel for sentinel in unasked if not self._start_query(sentinel)]
+            running = [query for query in self._queries.values() if not query.done()]
+            if not running or self._has_majority(since=started_at):
+                return
+            await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+
+    def _has_majority(self, *, since: float) -> bool:
+        count = sum(report.asked_at >= since for report in self._reports.values())
+        return count > len(self._manager.sentinels) // 2
+
+    def _start_query(self, sentinel: Redis) -> bool:
+        """Query *sentinel*, or return False if its previous query is still running."""
+        if sentinel in self._queries and not self._queries[sentinel].done():
+            return False
+        self._queries[sentinel] = self.loop.create_task(
+            self._query(sentinel), name="aiodlock sentinel query"
+        )
+        return True
+
+    async def _query(self, sentinel: Redis) -> None:
+        try:
+            async with _timeout_while_running(_QUERY_TIMEOUT_S):
+                self._reports[sentinel] = await self._fetch_report(sentinel)
+        except Exception as error:  # Includes whatever a credential provider raises.
+            self._errors[sentinel] = words_of(error)
+        else:
+            self._errors.pop(sentinel, None)
+            self._has_warned = False
+            self._choose_primary()
+
+    async def _fetch_report(self, sentinel: Any) -> _SentinelReport:
+        asked_at = clock.now()
+        state = (await sentinel.sentinel_masters()).get(self._service)
+        if state is None:
+            raise MasterNotFoundError("unknown service name")
+        if "failover_in_progress" in state["flags"]:
+            # Until the failover ends, its leader lists the old address with the new epoch.
+            host, port = await sentinel.execute_command(
+                "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._service
+            )
+            state |= {"ip": text(host), "port": int(port)}
+        # A primary that seems to be down has still replaced its predecessor.
+        state |= {"is_sdown": False, "is_odown": False}
+        # Let redis-py read the reply, so that `min_other_sentinels`, `force_master_ip` and
+        # subclasses that translate addresses keep working.
+        manager: Any = copy.copy(self._manager)
+        manager.sentinels = [_RecordedSentinel({self._service: state})]
+        host, port = await manager.discover_master(self._service)
+        return _SentinelReport((host, port), int(state["config-epoch"]), asked_at)
+
+    def _choose_primary(self) -> None:
+        """Prefer the highest epoch, as Sentinels do; then the most reports; then no change."""
+        votes = Counter((report.epoch, report.address) for report in self._reports.values())
+        if votes:
+            _, self.address = max(
+                votes, key=lambda vote: (vote[0], votes[vote], vote[1] == self.address)
+            )
+
+    def _discard_reports(self, started_at: float) -> None:
+        """Forget unreachable Sentinels, because epochs restart when a service is set up again."""
+        has_majority = self._has_majority(since=started_at)
+        self._reports = {
+            sentinel: report
+            for sentinel, report in self._reports.items()
+            if report.asked_at > started_at - _REPORT_TTL_S
+            and not (has_majority and sentinel in self._errors)
+        }
+        if any(report.asked_at >= started_at for report in self._reports.values()):
+            self._choose_primary()
+
+    def _warn_if_unreachable(self) -> None:
+        all_failed = len(self._errors) == len(self._manager.sentinels)
+        if self.address and all_failed and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "no Sentinel responds for %r, using the last known primary: %s",
+                self._service,
+                self._describe_errors(),
+            )
+
+    def _describe_errors(self) -> str:
+        return "; ".join(sorted(set(self._errors.values()))) or "timed out"
+
+
+class SentinelSource:
+    """The connections of a Sentinel pool, connected to the primary that a monitor names."""
+
+    def __init__(self, pool: SentinelConnectionPool, monitor: SentinelMonitor) -> None:
+        self._pool: Any = pool
+        self._monitor = monitor
+
+    def get_available_connection(self) -> Connection:
+        return cast(Connection, self._pool.get_available_connection())
+
+    async def ensure_connection(self, connection: Any) -> None:
+        address = await self._monitor.resolve()
+        if self._pool.master_address != address:  # As redis-py does when it finds a new primary.
+            self._pool.master_address = address
+            await self._pool.disconnect(inuse_connections=False)
+        if (connection.host, connection.port) != address:
+            await connection.disconnect(nowait=True)
+        if not connection.is_connected:
+            await connection.connect_to(address)
+        await self._pool.ensure_connection(connection)
+
+    async def release(self, connection: Connection) -> None:
+        await self._pool.release(connection)
+
+
+class SentinelLink(Link):
+    """A link that polls the Sentinels, and closes when they name another primary.
+
+    After the event loop was blocked, replies are withheld until the Sentinels have been asked
+    again. There is at most one withheld reply per outstanding request.
+    """
+
+    def __init__(
+        self,
+        held: Held,
+        request_timeout: float,
+        on_lost: Callable[[Link], None],
+        monitor: SentinelMonitor,
+    ) -> None:
+        super().__init__(held, request_timeout, on_lost)
+        self._monitor = monitor
+        self._withheld: deque[tuple[float, list[Any]]] = deque()  # With the time of arrival.
+        self._poll_timer = self._loop.call_soon(self._poll)
+
+    def drop(self, cause: Exception | str) -> None:
+        self._poll_timer.cancel()
+        super().drop(cause)
+
+    def _poll(self) -> None:
+        self._monitor.start_check().add_done_callback(self._on_checked)
+
+    def _on_checked(self, _: object) -> None:
+        if self.closing is not None:
+            return
+        pause = _POLL_INTERVAL_S if self._monitor.covers(clock.now()) else 0
+        self._poll_timer = self._loop.call_later(pause, self._poll)
+        try:
+            self._deliver()
+        except Exception as error:
+            self.drop(error)
+
+    def _hear(self, replies: Iterable[Any]) -> None:
+        self._withheld.append((clock.now(), list(replies)))
+        self._deliver()
+
+    def _deliver(self) -> None:
+        if not self._monitor.is_primary(self._held.connection):
+            self.drop(_REPLACED)
+            return
+        while self._withheld and self._monitor.covers(self._withheld[0][0]):
+            super()._hear(self._withheld.popleft()[1])
+
+    def _judge(self, now: float) -> None:
+        if self._withheld:  # The server has responded, so wait for the check instead of timing out.
+            self._watch(now + _TICK_S)
+        else:
+            super()._judge(now)
+
+
+class SentinelPrimary(Primary):
+    """The router for a client from `Sentinel.master_for`."""
+
+    def __init__(
+        self, pool: SentinelConnectionPool, on_lost: Callable[[], None], request_timeout: float
+    ) -> None:
+        self._monitor = SentinelMonitor(pool.sentinel_manager, pool.service_name)
+        super().__init__(SentinelSource(pool, self._monitor), on_lost, request_timeout)
+
+    async def confirm(self, held: Held) -> None:
+        await self._monitor.confirm(held.connection)
+
+    async def aclose(self) -> None:
+        try:
+            await super().aclose()
+        finally:
+            await self._monitor.aclose()
+
+    async def _take(self) -> Held:
+        # Nothing polls without a link. A lost connection often means a failover, so ask now.
+        self._monitor.start_check()
+        return await super()._take()
+
+    def _create_link(self, held: Held) -> Link:
+        return SentinelLink(held, self._request_timeout, self._forget, self._monitor)
+
+
+def uses_sentinel(client: Redis | RedisCluster) -> TypeGuard[Redis]:
+    """Return whether *client* comes from `Sentinel.master_for`."""
+    pool = getattr(client, "connection_pool", None)
+    return isinstance(pool, SentinelConnectionPool) and pool.is_master
+
+
+_monitors: Final[weakref.WeakKeyDictionary[object, SentinelMonitor]] = weakref.WeakKeyDictionary()
+
+
+@asynccontextmanager
+async def borrow_primary_connection(client: Redis) -> AsyncIterator[Connection]:
+    """Lend a connection to the current primary, for APIs that cannot be closed and so never poll.
+
+    Raises:
+        redis.ConnectionError: The primary is unreachable, or was replaced before the block ended.
+    """
+    pool = cast(SentinelConnectionPool, client.connection_pool)
+    monitor = _monitors.get(pool)
+    if monitor is None or monitor.loop is not asyncio.get_running_loop():
+        monitor = _monitors[pool] = SentinelMonitor(pool.sentinel_manager, pool.service_name)
+    await monitor.resolve()  # First, so that waiting for the Sentinels occupies no connection.
+    source = SentinelSource(pool, monitor)
+    connection = source.get_available_connection()
+    try:
+        await source.ensure_connection(connection)
+        yield connection
+        await monitor.confirm(connection)
+    except RedisConnectionError:
+        monitor.invalidate()
+        raise
+    finally:
+        await source.release(connection)
+
+
+async def execute_on_primary(client: Redis, command: str, *arguments: Any) -> Any:
+    """Run a command on the current primary, with the retry policy of *client*."""
+
+    async def execute() -> Any:
+        async with borrow_primary_connection(client) as connection:
+            await connection.send_command(command, *arguments)
+            return await client.parse_response(connection, command)
+
+    retry = client.get_retry()
+    return await (
+        retry.call_with_retry(execute, lambda _: asyncio.sleep(0)) if retry else execute()
+    )

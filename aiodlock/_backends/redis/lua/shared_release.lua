@@ -1,0 +1,73 @@
+-- Gives an acquisition of a name that several may hold up, waiting or granted; of a writer, also
+-- only its right to write. Waiters who may enter now do.
+--
+-- KEYS  1 lock (zset)   2 fence (string)   3 queue (zset)   4 alive (zset)   5 grants (zset); as in
+--       shared_acquire.lua
+-- ARGV  1 owner token
+--       2 1: leave a tombstone that refuses late copies of this acquisition for 60 s; 0: do not;
+--         r: go on as a reader
+--       3 what every inbox channel begins with
+--       4 the caller's client id: its own waiters hear of a hand-off by this reply, not by message
+--
+-- Returns  {1 if it was ours (r: is ours) else 0, then the owner token of each of the caller's
+--           waiters that must be woken}
+
+local token, inboxes, own_client_id = ARGV[1], ARGV[3], ARGV[4]
+
+-- Nobody waits: the hot path.
+if ARGV[2] == '0' and redis.call('EXISTS', KEYS[3], KEYS[4]) == 0 then
+  local removed = redis.call('ZREM', KEYS[1], token)
+  redis.pcall('ZREM', KEYS[5], token, '+' .. token)
+  return {removed}
+end
+
+-- A key of the wrong type must not keep us in the queue.
+local end_ms = redis.pcall('ZSCORE', KEYS[1], token)
+local was_ours = type(end_ms) == 'string' and 1 or 0
+
+-- A side key of the wrong type must not keep the lock, either: nobody can be waiting there.
+local last = redis.pcall('GET', KEYS[2])
+local granted = redis.pcall('ZSCORE', KEYS[5], token)
+for _, probe in ipairs({last, granted, redis.pcall('ZSCORE', KEYS[3], token),
+                        redis.pcall('ZSCORE', KEYS[4], token)}) do
+  if type(probe) == 'table' and probe.err then
+    if was_ours == 0 or ARGV[2] == 'r' then
+      return probe
+    end
+    redis.call('ZREM', KEYS[1], token)
+    redis.pcall('ZREM', KEYS[5], token, '+' .. token)
+    return {1}
+  end
+end
+last = tonumber(last or 0) or 0
+
+local time = redis.call('TIME')
+local now_us = time[1] * 1000000 + time[2]
+local now_ms = math.floor(now_us / 1000)
+
+redis.call('ZREM', KEYS[3], token)
+redis.call('ZREM', KEYS[4], token)
+if ARGV[2] == '1' then
+  redis.call('ZADD', KEYS[4], string.format('%.0f', now_ms + 60000), '!' .. token)
+  if redis.call('PTTL', KEYS[4]) < 60000 then
+    redis.call('PEXPIRE', KEYS[4], 60000)
+  end
+end
+-- From here on a lock of the wrong type is an error: we are out of the queue.
+if ARGV[2] ~= 'r' then
+  redis.call('ZREM', KEYS[1], token)
+  redis.call('ZREM', KEYS[5], token, '+' .. token)
+elseif granted and was_ours == 1 and tonumber(end_ms) > now_ms then
+  redis.call('ZADD', KEYS[5], 0, '+' .. token)
+else
+  was_ours = 0
+end
+local ttl_ms, reads = nil, false  -- Nobody polls here.
+
+-- include shared_admit
+
+let_in()
+note_grants()
+wake_newest_if_cut()
+table.insert(told, 1, was_ours)
+return told

@@ -1,0 +1,131 @@
+"""Host name resolution for backends that fail over between servers.
+
+One host name can cover several servers, as a Kubernetes headless service does. asyncio stops at the
+first address that accepts a TCP connection, even if that server is frozen, so the backends resolve
+names themselves and treat each address as a separate server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import socket
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from typing import NamedTuple, TypeVar
+
+from .._core.backend import NoAnswer
+from .urls import Endpoint
+
+_T = TypeVar("_T")
+
+
+class Address(NamedTuple):
+    """One address of a URL's endpoint. Connect to `ip`, but verify TLS against `endpoint.host`."""
+
+    endpoint: Endpoint
+    ip: str = ""
+    """Empty until the host name has been resolved."""
+
+    def __str__(self) -> str:
+        suffix = "" if self.ip in ("", self.endpoint.host) else f" ({self.ip})"
+        return f"{self.endpoint}{suffix}"
+
+
+async def resolve(endpoint: Endpoint) -> list[Address]:
+    """Return the endpoint's addresses, in the resolver's order. The caller limits the time.
+
+    Raises:
+        OSError: The host name could not be resolved.
+    """
+    with contextlib.suppress(ValueError):
+        ipaddress.ip_address(endpoint.host)
+        return [Address(endpoint, endpoint.host)]
+    records = await asyncio.get_running_loop().getaddrinfo(*endpoint, type=socket.SOCK_STREAM)
+    if not records:
+        raise OSError("the host name has no addresses")
+    # Numeric formatting does no I/O, and keeps the scope of a link-local IPv6 address.
+    flags = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
+    ips = dict.fromkeys(socket.getnameinfo(record[4], flags)[0] for record in records)
+    return [Address(endpoint, ip) for ip in ips]
+
+
+class AddressRotation:
+    """The known addresses of a cluster, in the order in which to try them.
+
+    A host name is resolved only when its turn comes, so a slow or failing lookup counts as the
+    failure of one server.
+    """
+
+    def __init__(self, endpoints: Iterable[Endpoint]) -> None:
+        self._addresses = deque(map(Address, dict.fromkeys(endpoints)))
+
+    def __len__(self) -> int:
+        return len(self._addresses)
+
+    @property
+    def current(self) -> Address:
+        """The address in use, or the next one to try."""
+        return self._addresses[0]
+
+    def skip(self, address: Address) -> None:
+        """Move on from a failed address, unless another caller already has."""
+        if address == self.current:
+            self._addresses.rotate(-1)
+
+    async def refresh(self) -> Address:
+        """Resolve the current host name again, and return the address to connect to.
+
+        Addresses that still exist keep their order, so a failed one stays at the back.
+
+        Raises:
+            OSError: The host name could not be resolved.
+        """
+        endpoint = self.current.endpoint
+        found = await resolve(endpoint)
+        addresses = list(self._addresses)
+        index = [address.endpoint for address in addresses].index(endpoint) + 1
+        addresses[index:index] = [address for address in found if address not in addresses]
+        self._addresses = deque(a for a in addresses if a.endpoint != endpoint or a in found)
+        return next(address for address in self._addresses if address in found)
+
+
+class FixedAddress(AddressRotation):
+    """A single resolved address, for talking to one particular server."""
+
+    def __init__(self, address: Address) -> None:
+        self._addresses = deque([address])
+
+    async def refresh(self) -> Address:
+        return self.current
+
+
+async def probe_servers(
+    endpoints: Iterable[Endpoint], probe: Callable[[Address], Awaitable[_T]], within: float
+) -> list[_T | NoAnswer]:
+    """Call *probe* concurrently for every server, and return each result or `NoAnswer`.
+
+    A name such as `localhost` lists the same server under IPv4 and IPv6, so only the family with
+    more responding servers is reported. *within* limits each lookup, in seconds.
+    """
+
+    async def probe_endpoint(endpoint: Endpoint) -> list[_T | BaseException]:
+        try:
+            async with asyncio.timeout(within):
+                addresses = await resolve(endpoint)
+        except OSError as error:
+            return [NoAnswer(f"{endpoint}: {str(error) or 'name resolution timed out'}")]
+        results = await asyncio.gather(*map(probe, addresses), return_exceptions=True)
+        families: dict[bool, list[_T | BaseException]] = {}
+        for address, result in zip(addresses, results, strict=True):
+            families.setdefault(":" in address.ip, []).append(result)
+        return max(families.values(), key=lambda f: sum(not isinstance(r, NoAnswer) for r in f))
+
+    outcomes: list[_T | NoAnswer] = []
+    for results in await asyncio.gather(*map(probe_endpoint, dict.fromkeys(endpoints))):
+        for result in results:
+            if isinstance(result, BaseException) and not isinstance(result, NoAnswer):
+                raise result
+            outcomes.append(result)
+    return outcomes

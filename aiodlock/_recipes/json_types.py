@@ -1,0 +1,70 @@
+"""Check whether the declared return type of a function survives a round trip through JSON."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import types
+import typing
+from collections.abc import Callable, Iterator, Mapping
+from typing import Annotated, Any, Final, ForwardRef, Literal, get_args, get_origin
+
+from .decorators import get_signature
+
+_JSON_TYPES: Final = (str, int, float, bool, types.NoneType, list, dict)
+
+
+def check_return_type(function: Callable[..., Any]) -> None:
+    """Raise TypeError if JSON cannot restore the return type. Accept what cannot be resolved."""
+    original = inspect.unwrap(function)
+    namespace = dict(getattr(original, "__globals__", {}))
+    with contextlib.suppress(TypeError, ValueError):
+        namespace.update(inspect.getclosurevars(original).nonlocals)
+    hint = get_signature(function).return_annotation
+    for unsupported in _find_unsupported(hint, _JSON_TYPES, namespace, []):
+        raise TypeError(
+            f"once() stores results as JSON, which cannot restore {unsupported} in the return type "
+            f"of {getattr(function, '__name__', 'the function')}(). Pass dumps and loads; for a "
+            "pydantic model, dumps=Model.model_dump_json, loads=Model.model_validate_json"
+        )
+
+
+def _find_unsupported(
+    hint: Any, restored: tuple[type, ...], namespace: dict[str, Any], seen: list[object]
+) -> Iterator[str]:
+    """Yield the classes in `hint` that none of the `restored` types satisfies."""
+    if hint is Any or hint is inspect.Signature.empty or (hint, restored) in seen:
+        return
+    seen.append((hint, restored))  # Types can be recursive.
+    origin = get_origin(hint) or hint
+    # Evaluating an annotation can raise anything, and so can issubclass() with a protocol.
+    with contextlib.suppress(Exception):
+        if (parts := _expand(hint, namespace)) is None:
+            parts = list(get_args(hint))
+            if not any(issubclass(each, origin) for each in restored):
+                yield origin.__name__
+            elif parts and issubclass(origin, Mapping):
+                for key in _find_unsupported(parts.pop(0), (str,), namespace, seen):
+                    yield f"{key} keys"
+        for part in parts:
+            yield from _find_unsupported(part, restored, namespace, seen)
+
+
+def _expand(hint: Any, namespace: dict[str, Any]) -> list[Any] | None:
+    """Return the types that a typing construct refers to, or None for an ordinary class."""
+    origin, parts = get_origin(hint) or hint, list(get_args(hint))
+    if isinstance(hint, str | ForwardRef):
+        parts = [eval(hint if isinstance(hint, str) else hint.__forward_arg__, namespace)]
+    elif origin is Annotated:
+        parts = parts[:1]
+    elif origin is Literal:
+        parts = [type(value) for value in parts]
+    elif isinstance(hint, typing.NewType):
+        parts = [hint.__supertype__]
+    elif hasattr(origin, "__value__"):  # A `type` statement.
+        parts.append(origin.__value__)
+    elif hasattr(origin, "__required_keys__"):  # A TypedDict, also from typing_extensions.
+        parts.extend(typing.get_type_hints(origin).values())
+    elif isinstance(origin, type) and origin is not types.UnionType:
+        return None
+    return parts

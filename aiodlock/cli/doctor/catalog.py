@@ -1,0 +1,78 @@
+"""Every kind of finding of `aiodlock doctor`, out of the diagnostics.toml here and in the stores."""
+
+from __future__ import annotations
+
+import enum
+import tomllib
+from collections.abc import Iterable
+from dataclasses import dataclass
+from importlib import resources
+from typing import Final
+
+
+class Severity(enum.StrEnum):
+    """How bad a finding is."""
+
+    OK = "ok"
+    NOTE = "note"
+    WARNING = "warning"
+    DANGER = "danger"
+
+    @property
+    def rank(self) -> int:
+        """Larger is worse."""
+        return list(Severity).index(self)
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """One thing that may be found.
+
+    Attributes:
+        id: Its heading in the documentation; a kind that is ok has that of its check.
+        check: What was looked at.
+        why: What it does to a lock; "" where all is well.
+        remedy: What to do.
+    """
+
+    id: str
+    check: str
+    severity: Severity
+    why: str = ""
+    remedy: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """What was seen that makes it one of its kind; *address* is "" for what concerns all nodes."""
+
+    kind: Kind
+    text: str
+    address: str = ""
+
+
+def worst(findings: Iterable[Finding]) -> Severity:
+    """How bad the worst of them is."""
+    severities = [finding.kind.severity for finding in findings]
+    return max(severities, key=lambda severity: severity.rank, default=Severity.OK)
+
+
+CHECKS: Final = (
+    *("server", "cluster", "memory", "restart", "failover", "clock", "permissions"),
+    *("messages", "latency", "leftovers", "connections", "quorum"),
+)
+
+
+def _read() -> dict[str, Kind]:
+    """By id; for each check there is one besides that says all is well."""
+    folders = (resources.files(__package__), *resources.files("aiodlock._backends").iterdir())
+    files = [folder / "diagnostics.toml" for folder in folders]
+    text = "".join(file.read_text("utf-8") for file in files if file.is_file())
+    kinds = {check: Kind(check, check, Severity.OK) for check in CHECKS}
+    for id_, told in tomllib.loads(text).items():
+        why, remedy = (" ".join(told[words].split()) for words in ("why", "remedy"))
+        kinds[id_] = Kind(id_, told["check"], Severity(told["severity"]), why, remedy)
+    return kinds
+
+
+KINDS: Final = _read()

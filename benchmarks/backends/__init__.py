@@ -1,0 +1,1 @@
+"""Benchmarks of PostgreSQL, etcd and ZooKeeper against the locks commonly used on them."""

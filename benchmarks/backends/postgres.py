@@ -1,0 +1,37 @@
+"""aiodlock on PostgreSQL, beside advisory locks out of a pool and beside Valkey; no fsync."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+
+import asyncpg
+
+from aiodlock.testing import lock_server, postgres_server
+
+from .compare import Locks, compare, ours
+
+
+@asynccontextmanager
+async def _advisory(url: str) -> AsyncIterator[Locks]:
+    @asynccontextmanager
+    async def lock(name: str) -> AsyncIterator[None]:
+        async with pool.acquire() as connection:
+            await connection.execute("SELECT pg_advisory_lock(hashtext($1))", name)
+            yield
+            await connection.execute("SELECT pg_advisory_unlock(hashtext($1))", name)
+
+    async with asyncpg.create_pool(url, min_size=1) as pool:
+        yield lock
+
+
+if __name__ == "__main__":
+    with postgres_server() as postgres, lock_server() as valkey:
+        compare(
+            {
+                "pg_advisory_lock": partial(_advisory, postgres.url),
+                "aiodlock on PostgreSQL": ours(postgres.url),
+                "aiodlock on Valkey": ours(valkey.url),
+            }
+        )

@@ -1,0 +1,1 @@
+"""Runs benchmark scenarios in worker processes and collects their measurements."""

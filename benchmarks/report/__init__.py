@@ -1,0 +1,1 @@
+"""Renders benchmark results as Markdown and charts."""

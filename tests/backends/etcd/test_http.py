@@ -1,0 +1,182 @@
+"""The aiohttp defaults that would be wrong for locks, and the errors that failover depends on."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from typing import Any
+
+import pytest
+
+from tests.support.dns import route_by_address
+from tests.support.internals import Gateway, NoAnswer, Unreached, read_url
+from tests.support.servers.etcd import EtcdServer
+from tests.support.virtual.etcd import connect_without_sockets
+
+OK = b'HTTP/1.1 200 OK\r\nSet-Cookie: a=b\r\nContent-Length: 14\r\n\r\n{"header": {}}'
+
+
+class Member:
+    """Sends `response` to every request. Stays silent for `b""`, and disconnects for None."""
+
+    def __init__(self) -> None:
+        self.response: bytes | None = OK
+        self.requests: list[bytes] = []
+        self.transports: list[Any] = []
+
+    def accept(self) -> asyncio.Protocol:
+        member = self
+
+        class Connection(asyncio.Protocol):
+            def connection_made(self, transport: Any) -> None:
+                self.transport = transport
+                member.transports.append(transport)
+
+            def data_received(self, data: bytes) -> None:
+                member.requests.append(data)
+                if member.response is None:
+                    self.transport.close()
+                else:
+                    self.transport.write(member.response)
+
+        return Connection()
+
+
+@pytest.fixture
+async def member(monkeypatch: pytest.MonkeyPatch) -> Member:
+    member = Member()
+    route_by_address(monkeypatch, {"10.0.0.1": member.accept, "10.0.0.2": Member().accept})
+    connect_without_sockets(monkeypatch)
+    return member
+
+
+def new_gateway(hosts: str = "10.0.0.1") -> Gateway:
+    gateway = Gateway(read_url(f"etcd://{hosts}", port=2379, example=""), None, request_timeout=2)
+    gateway._should_check_version = False
+    return gateway
+
+
+@pytest.fixture
+async def gateway(member: Member) -> AsyncIterator[Gateway]:
+    async with aclosing(new_gateway()) as gateway:
+        yield gateway
+
+
+async def test_proxy_variables_are_ignored(
+    gateway: Gateway, member: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("HTTP_PROXY", "http_proxy"):
+        monkeypatch.setenv(name, "http://10.0.0.2:3128")
+    await gateway.ask("kv/put", {})
+    assert member.requests[0].startswith(b"POST /v3/kv/put ")
+
+
+async def test_connection_is_reused_without_cookies(member: Member, gateway: Gateway) -> None:
+    for _ in range(2):
+        await gateway.ask("kv/put", {})
+    assert len(member.transports) == 1
+    assert b"cookie" not in member.requests[1].lower()
+
+
+async def test_redirect_is_not_followed(gateway: Gateway, member: Member) -> None:
+    member.response = b"HTTP/1.1 307 x\r\nLocation: http://10.0.0.2/\r\nContent-Length: 0\r\n\r\n"
+    with pytest.raises(NoAnswer, match="not an answer of etcd"):
+        await gateway.ask("kv/put", {})
+
+
+async def test_requests_do_not_queue_for_a_connection(gateway: Gateway, member: Member) -> None:
+    member.response = b""
+    calls = asyncio.gather(*(gateway.ask("kv/put", {}) for _ in range(120)), return_exceptions=True)
+    await asyncio.sleep(1)
+    assert len(member.requests) == 120
+    await calls
+
+
+async def test_stream_allows_long_silence_and_long_lines(gateway: Gateway, member: Member) -> None:
+    member.response = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+    line = b"x" * (2 << 20) + b"\n"
+    async with gateway.stream("watch", {}) as response:
+        chunk = b"%x\r\n%s\r\n" % (len(line), line)
+        asyncio.get_running_loop().call_later(3600, member.transports[0].write, chunk)
+        assert await response.read_line() == line
+
+
+async def test_request_on_a_broken_connection_is_not_resent(
+    gateway: Gateway, member: Member
+) -> None:
+    await gateway.ask("kv/range", {})
+    member.response = None
+    with pytest.raises(NoAnswer, match="the connection was closed") as error:
+        await gateway.ask("kv/put", {})
+    assert not isinstance(error.value, Unreached)
+    assert len(member.requests) == 2
+
+
+async def test_connect_timeout_means_that_nothing_was_sent(
+    gateway: Gateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aiohappyeyeballs.start_connection", lambda **_: asyncio.sleep(60))
+    with pytest.raises(Unreached, match="no answer within 2 s"):
+        await gateway.ask("kv/put", {})
+
+
+async def test_timeout_drops_idle_connections(gateway: Gateway, member: Member) -> None:
+    await asyncio.gather(*(gateway.ask("kv/range", {}) for _ in range(3)))
+    member.response = b""
+    with pytest.raises(NoAnswer, match="no answer within 2 s"):
+        await gateway.ask("kv/put", {})
+    await asyncio.sleep(0.01)
+    assert [transport.is_closing() for transport in member.transports] == [True] * 3
+
+
+async def test_request_aborted_by_a_failover_is_not_reported_as_a_timeout(member: Member) -> None:
+    member.response = b""
+    async with aclosing(new_gateway("10.0.0.1,10.0.0.2")) as gateway:
+        first = asyncio.create_task(gateway.ask("kv/put", {}))
+        await asyncio.sleep(0.9)
+        with pytest.raises(NoAnswer, match="the request was aborted") as error:
+            await gateway.ask("kv/put", {})
+        assert not isinstance(error.value, Unreached)
+        with pytest.raises(NoAnswer, match="no answer within 1 s"):
+            await first
+
+
+async def test_garbage_collection_closes_connections_silently(
+    member: Member, caplog: pytest.LogCaptureFixture
+) -> None:
+    await new_gateway().ask("kv/put", {})
+    gc.collect()
+    await asyncio.sleep(0.01)
+    assert member.transports[0].is_closing()
+    assert caplog.messages == []
+
+
+EXIT_WITHOUT_CLOSING = """
+import asyncio, os, sys
+from aiodlock import LockClient
+
+locks = LockClient.from_url(sys.argv[1], request_timeout=30)
+loop = asyncio.new_event_loop()
+lease = loop.run_until_complete(locks.lock("a").acquire())
+connections = set(locks._session.store._etcd._http._connector.users)
+if not os.fork():
+    sys.exit()  # Unlike multiprocessing, this runs finalizers.
+assert os.wait()[1] == 0
+assert loop.run_until_complete(lease.release())
+assert set(locks._session.store._etcd._http._connector.users) == connections
+"""
+
+
+@pytest.mark.deep
+def test_exit_without_closing_is_silent_and_a_child_keeps_the_parent_connected(
+    etcd: EtcdServer,
+) -> None:
+    command = [sys.executable, "-c", EXIT_WITHOUT_CLOSING, etcd.url]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    assert "Unclosed" not in result.stderr
+    assert "Traceback" not in result.stderr

@@ -1,0 +1,113 @@
+"""What needs no etcd: URLs, what is refused, the answers of other versions, the doctor's rules."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from aiodlock import LockClient, ServerUnreachable
+from tests.support.internals import KINDS, _etcd_operators, _free_port, read_answer
+from tests.support.virtual.etcd import connect_without_sockets
+from tests.support.virtual.loop import VirtualLoop
+
+
+@pytest.mark.parametrize(
+    ("url", "words"),
+    [
+        ("etcd://me:secret@a/0", "without a path"),
+        ("etcd://me:secret@a?cacert=x", "etcds://"),
+        ("etcds://me:secret@a?cacert=/no/secret", "PEM files"),
+        ("etcds://me:secret@a?key=/no/secret", "with its cert"),
+        ("etcd+x://me:secret@a", "must look like"),
+    ],
+)
+def test_bad_url_is_refused_at_once(url: str, words: str) -> None:
+    with pytest.raises(ValueError, match=words) as error:
+        LockClient.from_url(url)
+    assert "secret" not in str(error.value)
+
+
+def test_other_kinds_are_refused_with_a_sentence() -> None:
+    locks = LockClient.from_url("etcd://a")
+    for method, options in [
+        ("semaphore", {"permits": 2}),
+        ("reader", {}),
+        ("writer", {}),
+        ("once", {"keep": 1}),
+        ("adopt", {}),
+    ]:
+        with pytest.raises(ValueError, match=r"on etcd there is no .*: use lock"):
+            getattr(locks, method)("a", **options)
+
+
+@pytest.mark.realtime
+async def test_closed_ports_are_named_and_leave_nothing_to_release(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    one, other = (f"127.0.0.1:{_free_port()}" for _ in range(2))
+    async with LockClient.from_url(f"etcd://me:secret@{one},{other}", request_timeout=60) as locks:
+        with pytest.raises(ServerUnreachable, match=f"{one}.*{other}"):
+            await locks.lock("a").try_acquire()
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        b"HTTP/1.1 404 Not Found\r\nContent-Length: 3\r\n\r\n404",
+        b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}",
+        b"HTTP/1.1 200 OK\r\nContent-Length: 99999999999\r\n\r\n",
+        b"-ERR unknown command\r\n\r\n",
+    ],
+)
+async def test_another_service_grants_nothing(
+    virtual_loop: VirtualLoop, monkeypatch: pytest.MonkeyPatch, reply: bytes
+) -> None:
+    connect_without_sockets(monkeypatch)
+
+    class Service(asyncio.Protocol):
+        def connection_made(self, transport: Any) -> None:
+            self.transport = transport
+
+        def data_received(self, data: bytes) -> None:
+            self.transport.write(reply)
+
+    async with LockClient.from_url(f"etcd://127.0.0.1:{virtual_loop.listen(Service)}") as locks:
+        with pytest.raises(ServerUnreachable, match="an answer of"):
+            await locks.lock("a").acquire(wait_timeout=0.05)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        b'{"error": "no leader", "code": 14, "message": "no leader"}',
+        b'{"code": 14, "message": "no leader"}',
+        b'{"error": {"grpc_code": 14, "http_code": 503, "message": "no leader"}}',
+        b'{"error": {"code": 14, "message": "no leader"}}',
+    ],
+)
+def test_errors_of_calls_and_streams_are_read_in_both_forms(text: bytes) -> None:
+    """3.6 has another version of the gateway than 3.4 and 3.5."""
+    assert read_answer(bytearray(text)) == {"code": 14, "message": "no leader"}
+
+
+@pytest.mark.parametrize(
+    ("change", "kind"),
+    [
+        *(
+            ({"version": old}, "etcd-old-version")
+            for old in ("3.3.99", "3.4.41", "3.5.27", "3.6.8")
+        ),
+        *(({"version": new}, None) for new in ("3.4.42", "3.6.9", "3.7.0")),
+        ({"size": 80}, "etcd-quota-near"),
+        ({"cluster_id": "2"}, "etcd-several-clusters"),
+        ({"version": ""}, "could-not-see"),
+        ({"voters": 0}, "could-not-see"),
+    ],
+)
+def test_doctor_finds_what_is_wrong_with_one_member(change: Any, kind: str | None) -> None:
+    well = _etcd_operators.Member("1", 3, "3.5.28", 79, 100, False, 5, True)
+    found = _etcd_operators.findings([well._replace(**change), well], [], ttl=30)
+    assert [id_ for id_, _ in found if KINDS[id_].why] == ([kind] if kind else [])

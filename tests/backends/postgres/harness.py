@@ -1,0 +1,130 @@
+"""PostgreSQL as a world of the contract; PgBouncer before it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, cast
+
+import asyncpg
+
+from aiodlock import Lock, LockClient
+from aiodlock.testing import LockServer
+from tests.contract.harness import UrlWorld, Way
+from tests.contract.test_shared_locks import OfKind
+from tests.support.internals import postgres_key_of
+
+_HELD = "name = $1 AND ends > clock_timestamp()"
+_LEFT = """
+SELECT value FROM aiodlock_lease WHERE ends > now() OR seat > '' OR waiters <> 0
+UNION ALL SELECT token FROM aiodlock_waiter
+UNION ALL SELECT about FROM aiodlock_note WHERE result IS NOT NULL OR NOT $1"""
+_LIVES = """
+SELECT aiodlock_v1_left_s(greatest(ends, purge_at)) FROM aiodlock_lease
+UNION ALL SELECT aiodlock_v1_left_s(ends) FROM aiodlock_waiter"""
+
+
+class PostgresWorld(UrlWorld):
+    label = "PostgreSQL"
+    calls = {call: call.encode() for call in ("acquire", "extend", "release")}  # noqa: RUF012
+    admin: Any
+    kind: Callable[..., Lock] | None = None
+    """What the `lock` of its clients makes, if not a plain lock."""
+
+    @property
+    def url(self) -> str:
+        return self.url_at(self.port)
+
+    def url_at(self, port: int) -> str:
+        return f"postgresql://postgres@127.0.0.1:{port}/postgres?sslmode=disable"
+
+    async def behind_proxies(self, **options: Any) -> tuple[LockClient, Way]:
+        locks, way = await super().behind_proxies(**options)
+        return cast(LockClient, OfKind(locks, self.kind) if self.kind else locks), way
+
+    async def at(self, url: str, **options: Any) -> LockClient:
+        options = {**self.client_defaults, **options}
+        return await self.enter_async_context(LockClient.from_url(url, **options))
+
+    async def connect(self, url: str | None = None) -> Any:
+        """Open an asyncpg connection that is closed after the test."""
+        connection = await asyncpg.connect(url or self.url, statement_cache_size=0)
+        self.callback(connection.terminate)
+        return connection
+
+    async def value(self, name: str) -> Any:
+        return await self._about(name, f"SELECT value FROM aiodlock_lease WHERE {_HELD}")
+
+    async def life_s(self, name: str) -> Any:
+        query = f"SELECT aiodlock_v1_left_s(ends) FROM aiodlock_lease WHERE {_HELD}"
+        return await self._about(name, query)
+
+    async def lives_s(self) -> list[float]:
+        return [row[0] for row in await self.admin.fetch(_LIVES)]
+
+    async def left(self, *, ignoring_tombstones: bool = False) -> list[str]:
+        return [row[0] for row in await self.admin.fetch(_LEFT, ignoring_tombstones)]
+
+    async def put(self, name: str, value: str) -> None:
+        query = """INSERT INTO aiodlock_lease VALUES ($1, '', $2, now() + '30 s')
+            ON CONFLICT (name, seat) DO UPDATE SET value = $2, ends = excluded.ends"""
+        await self._about(name, query, value)
+
+    async def delete(self, name: str) -> None:
+        await self._about(name, f"UPDATE aiodlock_lease SET ends = 'epoch' WHERE {_HELD}")
+
+    async def lose_counter(self, name: str) -> None:
+        await self._about(name, "DELETE FROM aiodlock_lease WHERE name = $1")
+
+    async def set_clock_back(self, name: str) -> None:
+        await self._about(name, f"UPDATE aiodlock_lease SET ends = ends + '1 h' WHERE {_HELD}")
+
+    async def _about(self, name: str, query: str, *more: object) -> Any:
+        return await self.admin.fetchval(query, postgres_key_of("aiodlock:", name), *more)
+
+
+@asynccontextmanager
+async def on_postgres(server: LockServer) -> AsyncIterator[PostgresWorld]:
+    """With empty tables."""
+    async with PostgresWorld(server.port) as world:
+        world.admin = await asyncpg.connect(world.url)
+        world.push_async_callback(world.admin.close)
+        for table in ("lease", "waiter", "note"):
+            await world.admin.execute(f"DELETE FROM aiodlock_{table}")
+        yield world
+
+
+class PgBouncer(LockServer):
+    """In transaction mode. Its user is `app`, with the password `se/cret`."""
+
+    _user = "nobody" if os.geteuid() == 0 else None
+
+    def __init__(self, server_port: int, *settings: str) -> None:
+        super().__init__()
+        self._server_port = server_port
+        self._settings = settings
+
+    @property
+    def url(self) -> str:
+        return f"postgresql://app:se%2Fcret@127.0.0.1:{self.port}/postgres"
+
+    def _command(self, working_dir: Path) -> list[str]:
+        program = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
+        assert program, "these tests need PgBouncer: apt-get install pgbouncer"
+        lines = (
+            f"[databases]\npostgres = host=127.0.0.1 port={self._server_port} user=postgres",
+            f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {self.port}\nunix_socket_dir =",
+            f"auth_type = md5\nauth_file = {working_dir}/users",
+            "pool_mode = transaction\nserver_round_robin = 1",
+            *self._settings,
+        )
+        working_dir.chmod(0o755)
+        (working_dir / "users").write_text('"app" "se/cret"\n')
+        (working_dir / "ini").write_text("\n".join(lines))
+        return [program, str(working_dir / "ini")]
+
+    def _is_ready(self) -> bool:
+        return "process up" in self._log_tail()

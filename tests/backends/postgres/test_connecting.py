@@ -1,0 +1,94 @@
+"""Choosing among several hosts and addresses, and abandoning connection attempts."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import socket
+import sys
+from typing import Any
+
+import pytest
+
+from aiodlock import NotAllowedError, ServerUnreachable
+from aiodlock._backends.postgres.connection import Database
+from tests.backends.postgres.harness import PostgresWorld
+from tests.support import leaks
+
+pytestmark = pytest.mark.deep
+
+TOO_MANY_CONNECTIONS, ACCESS_DENIED = "53300", "28000"
+
+
+async def start_rejecting_host(pg: PostgresWorld, sqlstate: str) -> str:
+    async def reject(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1000)
+        error = f"SFATAL\0C{sqlstate}\0Mrejected with {sqlstate}\0\0".encode()
+        writer.write(b"E" + (len(error) + 4).to_bytes(4) + error)
+        writer.close()
+
+    server = await pg.enter_async_context(await asyncio.start_server(reject, "127.0.0.1"))
+    return f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+
+
+async def acquire_at(pg: PostgresWorld, *hosts: str, user: str = "postgres") -> None:
+    locks = await pg.at(f"postgresql://{user}@{','.join(hosts)}/postgres?sslmode=disable")
+    async with locks.lock("a", wait_timeout=0):
+        assert await pg.value("a")
+
+
+@pytest.fixture
+def two_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Resolve `db.test` to 127.0.0.2 and then 127.0.0.1."""
+    original = socket.getaddrinfo
+
+    def getaddrinfo(host: str, *args: Any, **options: Any) -> list[Any]:
+        ips = ("127.0.0.2", "127.0.0.1") if host == "db.test" else (host,)
+        return [record for ip in ips for record in original(ip, *args, **options)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+
+
+@pytest.mark.parametrize("sqlstate", [TOO_MANY_CONNECTIONS, ACCESS_DENIED])
+async def test_rejecting_host_does_not_hide_primary(pg: PostgresWorld, sqlstate: str) -> None:
+    await acquire_at(pg, await start_rejecting_host(pg, sqlstate), f"127.0.0.1:{pg.port}")
+
+
+async def test_rejecting_host_does_not_beat_slow_primary(pg: PostgresWorld) -> None:
+    _, way = await pg.behind_proxies()
+    way.proxy.delay_replies(1, n=1)
+    standby = await start_rejecting_host(pg, ACCESS_DENIED)
+    await acquire_at(pg, f"127.0.0.1:{way.proxy.port}", standby)
+
+
+async def test_denial_is_permanent_only_if_all_hosts_agree(pg: PostgresWorld) -> None:
+    denying = await start_rejecting_host(pg, ACCESS_DENIED)
+    with pytest.raises(ServerUnreachable, match=f"{ACCESS_DENIED}.*{TOO_MANY_CONNECTIONS}"):
+        await acquire_at(pg, denying, await start_rejecting_host(pg, TOO_MANY_CONNECTIONS))
+    with pytest.raises(NotAllowedError):
+        await acquire_at(pg, denying, await start_rejecting_host(pg, ACCESS_DENIED))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+@pytest.mark.usefixtures("two_addresses")
+class TestSeveralAddresses:
+    async def test_frozen_address_is_skipped(self, pg: PostgresWorld) -> None:
+        with socket.create_server(("127.0.0.2", pg.port)):
+            await acquire_at(pg, f"db.test:{pg.port}")
+
+    async def test_unused_address_does_not_hide_login_error(self, pg: PostgresWorld) -> None:
+        with pytest.raises(NotAllowedError, match="nobody"):
+            await acquire_at(pg, f"db.test:{pg.port}", user="nobody")
+
+
+async def test_cancelled_connect_logs_nothing() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as frozen, leaks.loop_errors() as errors:
+        database = Database(f"postgresql://app@127.0.0.1:{frozen.getsockname()[1]}/db")
+        for steps in range(20):
+            connecting = asyncio.create_task(database.connect())
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            connecting.cancel()
+            await asyncio.wait([connecting])
+        gc.collect()
+    assert not errors

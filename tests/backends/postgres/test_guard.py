@@ -1,0 +1,210 @@
+"""`lease.guard`: no grant gets past a transaction, and no late holder into one."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import suppress
+
+import pytest
+
+from aiodlock import (
+    LeaseLostError,
+    LockClient,
+    LockTimeout,
+    LostReason,
+    NameTakenError,
+    ServerUnreachable,
+)
+from tests.backends.postgres.harness import PostgresWorld
+from tests.contract.cases import two, waiters
+from tests.support.cancellation import cancel_at_every_step
+from tests.support.polling import HANG_LIMIT_S, until
+from tests.support.servers.sql import POSTGRES_KINDS, Desk, over_asyncpg, over_sqlite3
+
+pytestmark = pytest.mark.deep
+
+
+@pytest.fixture
+async def desk(pg: PostgresWorld, request: pytest.FixtureRequest) -> Desk:
+    over = POSTGRES_KINDS[getattr(request, "param", "asyncpg")]
+    return await pg.enter_async_context(over(pg.url.partition("?")[0]))
+
+
+@pytest.mark.parametrize("desk", POSTGRES_KINDS, indirect=True)
+@pytest.mark.parametrize("kind", ["lock", "writer"])
+@pytest.mark.usefixtures("no_periodic_polls")
+async def test_next_holder_begins_when_the_transaction_ends(
+    pg: PostgresWorld, desk: Desk, kind: str
+) -> None:
+    """Not before, though the lock was broken; the old one then gets into no other."""
+    lock = getattr(await pg.new(), kind)("100% \0 :a")
+    lease = await lock.acquire()
+    async with desk.transaction():
+        await lease.guard(desk.connection)
+        assert await lock.break_lock()
+        with pytest.raises(LockTimeout) as refused:
+            await lock.acquire(wait_timeout=0)
+        assert refused.value.ttl_left == 0.05  # The first waiter retries after this time.
+        waiting = asyncio.create_task(lock.acquire())
+        await until(lambda: pg.admin.fetchval("SELECT count(*) FROM aiodlock_waiter"))
+        assert not (await asyncio.wait([waiting], timeout=0.1))[0]
+    async with await asyncio.wait_for(waiting, HANG_LIMIT_S):
+        with pytest.raises(LeaseLostError):
+            async with desk.transaction():
+                await lease.guard(desk.connection)
+    assert lease.state == "lost"
+
+
+@pytest.mark.usefixtures("no_periodic_polls")
+async def test_release_under_a_guard_wakes_the_waiter(pg: PostgresWorld, desk: Desk) -> None:
+    ours, others = await two(pg)
+    async with desk.transaction(), ours.lock("a", ttl=600) as lease:
+        await lease.guard(desk.connection)
+        waiting = asyncio.create_task(others.lock("a").acquire())
+        await until(lambda: waiters(ours, 1))
+        assert not (await asyncio.wait([waiting], timeout=0.2))[0]
+    await (await asyncio.wait_for(waiting, HANG_LIMIT_S)).release()
+
+
+@pytest.mark.parametrize("isolation", ["read_committed", "repeatable_read"])
+async def test_guard_does_not_block_extension(
+    pg: PostgresWorld, desk: Desk, isolation: str
+) -> None:
+    locks, connection = await pg.new(), desk.connection
+    async with locks.lock("a") as lease, connection.transaction(isolation=isolation):
+        await lease.guard(connection)
+        assert await lease.extend(600) > 300
+        await lease.guard(connection)
+        assert lease.is_held
+
+
+@pytest.mark.parametrize("desk", ["asyncpg", "psycopg", "sqlalchemy-session"], indirect=True)
+@pytest.mark.parametrize("isolation", ["REPEATABLE READ", "SERIALIZABLE"])
+async def test_old_snapshot_does_not_let_a_late_holder_in(
+    pg: PostgresWorld, desk: Desk, isolation: str
+) -> None:
+    """Whether the next one was granted the name, or took it by an update that no row lock sees."""
+    ours, others = await two(pg)
+    for name in ("granted", "updated"):
+        with pytest.raises(LeaseLostError) as lost:
+            async with ours.lock(name) as lease, desk.transaction():
+                await desk.rows(f"SET TRANSACTION ISOLATION LEVEL {isolation}")
+                await desk.rows("SELECT 1")
+                await (pg.delete(name) if name == "granted" else pg.put(name, "another's"))
+                if later := await others.lock(name).try_acquire():
+                    pg.push_async_callback(later.release)
+                await lease.guard(desk.connection)
+                pytest.fail("let in")
+        assert lost.value.reason is LostReason.STOLEN
+
+
+async def test_no_write_is_lost_under_leases_that_run_out(pg: PostgresWorld) -> None:
+    await pg.admin.execute("CREATE TABLE total AS SELECT 0 AS n")
+    locks, commits = await pg.new(), list[int]()
+
+    async def work() -> None:
+        async with over_asyncpg(pg.url) as desk:
+            while len(commits) < 8:
+                # Not from the queue: a lease that is handed over stands for a second.
+                if not (lease := await locks.lock("a", ttl=0.1, auto_extend=False).try_acquire()):
+                    await asyncio.sleep(0.02)
+                    continue
+                with suppress(LeaseLostError):
+                    async with desk.transaction():
+                        await lease.guard(desk.connection)
+                        n = await desk.value("SELECT n FROM total")
+                        await asyncio.sleep(0.2)
+                        await desk.rows(f"UPDATE total SET n = {n + 1}")
+                    commits.append(n)
+
+    await asyncio.wait_for(asyncio.gather(work(), work(), work()), 30)
+    assert await pg.admin.fetchval("SELECT n FROM total") == len(commits)
+
+
+async def test_term_and_reader_are_guarded_also_against_the_purge(
+    pg: PostgresWorld, desk: Desk
+) -> None:
+    locks = await pg.new()
+    async with desk.transaction():
+        async with locks.election("a") as term, locks.reader("b") as lease:
+            await term.guard(desk.connection)
+            await lease.guard(desk.connection)
+        await pg.admin.execute("UPDATE aiodlock_lease SET purge_at = 'epoch' WHERE seat = ''")
+        await pg.admin.execute("SELECT aiodlock_v1_purge(10)")
+        assert await locks.lock("a").try_acquire() is None
+        assert await locks.writer("b").try_acquire() is None
+    async with locks.election("a"), locks.writer("b"):
+        pass
+
+
+async def test_no_adopter_and_no_other_kind_gets_past(pg: PostgresWorld, desk: Desk) -> None:
+    locks = await pg.new()
+    async with desk.transaction():
+        async with locks.all("a", "b") as leases:
+            await leases.guard(desk.connection)
+            ticket = await leases["a"].hand_over(within=20)
+        with pytest.raises(ServerUnreachable):
+            async with LockClient.from_url(pg.url, request_timeout=1) as impatient:
+                await impatient.adopt(ticket)
+        with pytest.raises(NameTakenError):
+            await locks.writer("b").try_acquire()
+    async with locks.adopt(ticket), locks.writer("b"):
+        pass
+
+
+@pytest.mark.parametrize("desk", ["asyncpg", "psycopg-autocommit"], indirect=True)
+async def test_guard_that_would_protect_nothing_is_refused(pg: PostgresWorld, desk: Desk) -> None:
+    lock = (await pg.new()).lock("a")
+    async with lock as lease, over_sqlite3(":memory:") as sqlite:
+        with pytest.raises(RuntimeError, match="inside a transaction"):
+            await lease.guard(desk.connection)
+        for wrong in (None, sqlite.connection):
+            with pytest.raises(TypeError, match="connection"):
+                await lease.guard(wrong)
+    async with desk.transaction():
+        with pytest.raises(RuntimeError, match="was released"):
+            await lease.guard(desk.connection)
+        await desk.rows("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        await desk.rows("SELECT 1")
+        async with lock as lease:
+            with pytest.raises(RuntimeError, match="begin it after the lock"):
+                await lease.guard(desk.connection)
+
+
+async def test_holder_cancelled_anywhere_leaves_nothing(pg: PostgresWorld, desk: Desk) -> None:
+    """With a guard, an extension, a ticket, a downgrade and a kept result."""
+    locks, tickets = await pg.new(), list[str]()
+
+    async def use() -> None:
+        async with locks.lock("a") as lease:
+            await lease.guard(desk.connection)
+            await lease.extend()
+        tickets.append(await (await locks.lock("b").acquire()).hand_over(within=20))
+        async with locks.adopt(tickets[-1]), locks.writer("c") as lease:
+            await lease.downgrade()
+        await locks.once("d", keep=20)(asyncio.sleep)(0)
+
+    async def after() -> None:
+        await desk.rows("ROLLBACK")
+        with suppress(IndexError, LeaseLostError):
+            await (await locks.adopt(tickets.pop())).release()
+        await pg.admin.execute("DELETE FROM aiodlock_note WHERE result IS NOT NULL")
+        assert await pg.left() == []
+
+    await cancel_at_every_step(use, after, before=lambda: desk.rows("BEGIN"))
+
+
+async def test_guard_tightens_keepalives_until_transaction_ends(pg: PostgresWorld) -> None:
+    query = "SELECT name, setting::int FROM pg_settings WHERE name LIKE 'tcp%'"
+    await pg.admin.execute("SET tcp_keepalives_count = 2; SET tcp_user_timeout = '5min'")
+    before = await pg.admin.fetch(query)
+    async with (await pg.new()).lock("a") as lease, pg.admin.transaction():
+        await lease.guard(pg.admin)
+        assert dict(await pg.admin.fetch(query)) == {
+            "tcp_keepalives_idle": 10,
+            "tcp_keepalives_interval": 5,
+            "tcp_keepalives_count": 2,
+            "tcp_user_timeout": 30_000 if sys.platform == "linux" else 0,
+        }
+    assert await pg.admin.fetch(query) == before

@@ -1,0 +1,56 @@
+"""What is built on top of locks works on PostgreSQL too: `share`, and the test kit."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from aiodlock import Lease, LeaseLostError, ServerUnreachable
+from aiodlock.testing import lose_lease, paused, server_away
+from tests.backends.postgres.harness import PostgresWorld
+from tests.contract.cases import two
+from tests.support.polling import until
+
+pytestmark = pytest.mark.deep
+
+
+async def test_names_are_shared_out_and_come_back(pg: PostgresWorld) -> None:
+    async def serve(name: str, lease: Lease) -> None:
+        await asyncio.Future()
+
+    (ours, others), names = await two(pg), set("abcdef")
+    async with ours.share("bots", names, serve) as first:
+        await until(lambda: set(first.owned) == names)
+        async with others.share("bots", names, serve) as second:
+            await until(lambda: len(first.owned) == len(second.owned) == 3)
+            assert {*first.owned, *second.owned} == names
+            assert len({await first.owner(name) for name in names}) == 2
+        await until(lambda: set(first.owned) == names)
+    assert await pg.left(ignoring_tombstones=True) == []
+
+
+@pytest.mark.parametrize("kind", ["lock", "writer"])
+async def test_pause_lets_another_in_only_before_the_guard(pg: PostgresWorld, kind: str) -> None:
+    locks = await pg.new()
+    lease = await getattr(locks, kind)("a").acquire()
+    async with paused(locks) as other, getattr(other, kind)("a", wait_timeout=0):
+        pass
+    async with pg.admin.transaction():
+        with pytest.raises(LeaseLostError):
+            await lease.guard(pg.admin)
+        lease = await getattr(locks, kind)("a").acquire()
+        await lease.guard(pg.admin)
+        async with paused(locks) as other:
+            assert await getattr(other, kind)("a").try_acquire() is None
+
+
+async def test_lease_outlives_a_short_absence_and_can_be_taken_away(pg: PostgresWorld) -> None:
+    locks = await pg.new()
+    lease = await locks.lock("a").acquire()
+    async with server_away(locks, 20):
+        with pytest.raises(ServerUnreachable):
+            await locks.lock("b").try_acquire()
+    assert lease.remaining > 10  # Extended: the absence took 20 s of its 30 s.
+    await lose_lease(locks, "a")
+    assert (lease.state, await pg.left()) == ("lost", [])

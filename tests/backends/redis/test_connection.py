@@ -1,0 +1,1121 @@
+"""The connection: many callers on one, and what happens to them when it breaks."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import contextlib
+import itertools
+import math
+import re
+import shutil
+import time
+import traceback
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from redis.asyncio import BlockingConnectionPool, Connection, ConnectionPool, Redis
+from redis.asyncio.retry import Retry
+from redis.backoff import ConstantBackoff
+from redis.exceptions import ConnectionError as RedisConnectionError
+from redis.exceptions import RedisError, ResponseError
+
+import aiodlock
+from aiodlock import Backoff, Lease, LockClient, NotAllowedError, ServerUnreachable
+from aiodlock.testing import LockServer, lock_server
+from tests.conftest import MakeClient
+from tests.support.compat import SINCE_8
+from tests.support.holders import hears
+from tests.support.internals import _mux, pack
+from tests.support.polling import until
+from tests.support.proxy import ChaosProxy
+from tests.support.redis import traffic as wire
+from tests.support.redis.keys import leftovers
+from tests.support.servers import redis as topologies
+from tests.support.servers.permissions import naming
+from tests.support.timing import approx_s
+
+
+async def warm(locks: LockClient) -> None:
+    """Connect both connections, and have every script in the server's cache."""
+    lock = locks.lock("warm")
+    async with lock as lease:
+        await lease.extend()
+        await lock.inspect()
+        waiting = asyncio.create_task(lock.acquire())
+        await until(lambda: hears(locks))
+    await (await waiting).release()
+
+
+async def acquired(locks: LockClient, n: int, prefix: str = "own", **options: Any) -> list[Lease]:
+    """Leases of *n* names, all asked for in the same turn of the loop."""
+    return await asyncio.gather(
+        *(locks.lock(f"{prefix} {i}", **options).acquire() for i in range(n))
+    )
+
+
+async def released(leases: list[Lease]) -> list[bool]:
+    """What each release says, all sent in the same turn of the loop."""
+    return await asyncio.gather(*(lease.release() for lease in leases))
+
+
+async def stand(redis: Redis, *leases: Lease) -> bool:
+    """Whether the server has what each of them was told."""
+    values = await redis.mget([f"aiodlock:{{{lease.name}}}" for lease in leases])
+    return values == [f"{lease.owner_token}/{lease.fencing_token}" for lease in leases]
+
+
+async def connected(redis: Redis, name: str, n: int) -> bool:
+    return len(await wire.connections(redis, name)) == n
+
+
+# One write, one reader, two connections.
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.realtime
+async def test_link_has_a_reader_task_only_where_the_connection_is_tapped(
+    server: LockServer, protocol: int
+) -> None:
+    """If a new redis-py hid its transport, everything else would still pass, only slower."""
+
+    async def has_reader(client: Redis) -> bool:
+        async with LockClient(client) as locks, locks.lock("name"):
+            return "aiodlock reader" in {task.get_name() for task in asyncio.all_tasks()}
+
+    async with Redis.from_url(server.url, protocol=protocol) as plain:
+        assert not await has_reader(plain)
+    async with wire.tapped(server.url, wire.Tap()) as tapped:
+        assert await has_reader(tapped)
+
+
+@pytest.mark.realtime
+async def test_link_callers_of_one_tick_are_few_writes(server: LockServer, redis: Redis) -> None:
+    """The first of a hundred leaves at once, the others by the batch, so that the server begins."""
+
+    async def reads() -> int:
+        return int((await redis.info("stats"))["total_reads_processed"])
+
+    writes = 1 + math.ceil(99 / _mux._BATCH)
+    tap = wire.Tap()
+    async with wire.tapped(server.url, tap) as client, LockClient(client) as locks:
+        await warm(locks)
+        before, reads_before = len(tap.writes), await reads()
+        leases = await acquired(locks, 100)
+        assert b"".join(tap.writes[before:]).count(b"\r\nEVALSHA\r\n") == 100
+        assert len(tap.writes) - before == writes
+        assert await reads() - reads_before <= 10 + writes  # of 16 KiB each, and the question
+        assert await released(leases) == [True] * 100
+        assert len(tap.writes) - before == 2 * writes
+
+
+@pytest.mark.realtime
+async def test_link_gives_each_caller_its_own_reply(locks: LockClient, redis: Redis) -> None:
+    leases = await acquired(locks, 200)
+    assert await stand(redis, *leases)
+    assert await released(leases) == [True] * 200
+    assert await leftovers(redis) == []
+
+
+async def test_link_cancelled_callers_leave_the_others_their_own_replies(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis
+) -> None:
+    """Every second caller leaves while its reply is on the way: no reconnect, no mix-up."""
+    async with make_client(proxy.url) as locks:
+        await warm(locks)
+        before = proxy.connections
+        delay = proxy.delay_replies(0.1, wire.sha("acquire"))
+        tasks = [asyncio.create_task(locks.lock(f"own {i}").acquire()) for i in range(60)]
+        await until(lambda: delay.hits == 60)
+        for task in tasks[::2]:
+            task.cancel()
+        results = await asyncio.gather(*tasks, return_exceptions=True)
+        assert [type(result) for result in results] == [asyncio.CancelledError, Lease] * 30
+        leases = [result for result in results if isinstance(result, Lease)]
+        assert await stand(redis, *leases)
+        assert proxy.connections == before
+        assert await released(leases) == [True] * 30
+        assert await leftovers(redis) == []
+
+
+async def test_link_gives_late_replies_to_nobody_else(proxy: ChaosProxy, redis: Redis) -> None:
+    """Thirty callers give up in a black hole; what they asked for is answered, to nobody."""
+    tap = wire.Tap()
+    async with wire.tapped(proxy.url, tap) as client, LockClient(client) as locks:
+        await warm(locks)
+        proxy.black_hole()
+        tried = await asyncio.gather(
+            *(locks.lock(f"own {i}").acquire(wait_timeout=0.2) for i in range(30)),
+            return_exceptions=True,
+        )
+        assert [type(result) for result in tried] == [ServerUnreachable] * 30
+        asked = asyncio.create_task(acquired(locks, 60))
+        await asyncio.sleep(0.05)
+        proxy.heal()
+        leases = await asked
+        assert await stand(redis, *leases)
+        assert await released(leases) == [True] * 60
+        assert tap.most_open <= 3
+    assert await leftovers(redis, ignoring_tombstones=True) == []
+
+
+async def test_client_on_the_slow_path_has_three_connections(
+    proxy: ChaosProxy, redis: Redis
+) -> None:
+    """Ten leases are kept over one borrowed connection at a time while the link is silent."""
+    tap = wire.Tap()
+    async with wire.tapped(proxy.url, tap) as client, LockClient(client) as locks:
+        await warm(locks)
+        leases = await acquired(locks, 10, ttl=0.9)
+        assert tap.most_open == 2
+        silent = wire.stall(proxy, "extend")
+        await until(lambda: silent.hits == 1)
+        end = time.monotonic() + 1.0
+        while time.monotonic() < end:
+            assert await stand(redis, *leases)
+            await asyncio.sleep(0.05)
+        assert tap.most_open == 3
+        assert [lease.is_held for lease in leases] == [True] * 10
+        assert await released(leases) == [True] * 10
+
+
+# Deadlines, and when the connection is given up.
+
+
+async def wait_in_vain(locks: LockClient, wait_timeout: float, within_s: float = 0.006) -> None:
+    """Acquiring gives up after its timeout, a last try of 0.1 s, and *within_s* for timers."""
+    with wire.Watch() as watch, pytest.raises(ServerUnreachable):
+        await locks.lock(f"in vain {wait_timeout}").acquire(wait_timeout=wait_timeout)
+    assert wait_timeout <= watch.s < wait_timeout + 0.1 + within_s
+
+
+async def test_request_has_its_own_deadline(make_client: MakeClient, proxy: ChaosProxy) -> None:
+    """Two that go out together into a black hole end each at its own time."""
+    async with make_client(proxy.url) as locks:
+        await warm(locks)
+        proxy.black_hole()
+        await asyncio.gather(wait_in_vain(locks, 0.2), wait_in_vain(locks, 0.7))
+        proxy.heal()
+
+
+async def test_link_silent_for_request_timeout_is_given_up(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis
+) -> None:
+    """Not before, and then the next one serves whoever still waits."""
+    async with make_client(proxy.url, request_timeout=0.4) as locks:
+        await warm(locks)
+        before = proxy.connections
+        wire.stall(proxy, "acquire")
+        task = asyncio.create_task(locks.lock("a").acquire(wait_timeout=5))
+        with wire.Watch() as watch:
+            await until(lambda: proxy.connections > before)
+        assert 0.4 <= watch.s <= 0.4 + Backoff().initial + 0.003  # The waiter pauses once.
+        lease = await task
+        assert await stand(redis, lease)
+        await until(lambda: proxy.open_connections <= 2)  # An inbox is there if it is needed.
+        assert await lease.release()
+
+
+async def test_request_out_of_time_drops_no_other(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
+    """A short wait ends on a slow server; the one behind it is answered over the same link."""
+    async with make_client(proxy.url, request_timeout=2) as locks:
+        await warm(locks)
+        late = proxy.delay_replies(0.6, wire.sha("acquire"))
+        long = asyncio.create_task(locks.lock("long").acquire(wait_timeout=5))
+        await wait_in_vain(locks, 0.1)
+        assert late.hits == 3  # both, and the last try of the short one
+        lease = await long
+        assert late.hits == 3  # none was sent again
+        assert await lease.release()
+
+
+@pytest.mark.parametrize(
+    ("wait_timeout", "delay_s"),
+    [
+        pytest.param(0.0, 0.0, id="one request to a fast server"),
+        pytest.param(5.0, 0.0, id="a wait on a fast server"),
+        pytest.param(5.0, 0.2, id="a wait on a slow server"),
+    ],
+)
+async def test_loop_that_stalls_does_not_drop_the_link(
+    make_client: MakeClient, proxy: ChaosProxy, wait_timeout: float, delay_s: float
+) -> None:
+    """The loop stood still for longer than `request_timeout`, not the server."""
+    async with make_client(proxy.url, request_timeout=0.4) as locks:
+        await warm(locks)
+        before = proxy.connections
+        proxy.delay_replies(delay_s, wire.sha("acquire"))
+        task = asyncio.create_task(locks.lock("a").acquire(wait_timeout=wait_timeout))
+        await asyncio.sleep(0)  # it has handed its request over
+        time.sleep(0.6)  # noqa: ASYNC251 - the fault
+        assert await (await task).release()
+        assert proxy.connections == before
+
+
+async def test_wait_ends_in_a_loop_that_stalls(make_client: MakeClient, proxy: ChaosProxy) -> None:
+    """A busy loop is late at every turn; a deadline that waits for a punctual one never comes."""
+
+    async def stall() -> None:
+        while True:
+            time.sleep(0.13)  # noqa: ASYNC251 - the fault
+            await asyncio.sleep(0)
+
+    async with make_client(proxy.url) as locks:
+        await warm(locks)
+        proxy.black_hole()
+        stalling = asyncio.create_task(stall())
+        try:
+            async with asyncio.timeout(4):
+                await wait_in_vain(locks, 0.3, 7 * 0.13)
+        finally:
+            stalling.cancel()
+            proxy.heal()
+
+
+async def test_short_waits_spoil_no_long_one(make_client: MakeClient, proxy: ChaosProxy) -> None:
+    """A new client on a slow server: what is asked once for all is not bounded by the hastiest."""
+    locks = make_client(proxy.url)
+
+    async def hurry() -> None:
+        async with asyncio.TaskGroup() as group:
+            for n in range(1000):
+                group.create_task(ask(n))
+                await asyncio.sleep(0.01)
+
+    async def ask(n: int) -> None:
+        with suppress(ServerUnreachable):
+            await locks.lock(f"short {n}").try_acquire(wait_timeout=0.02)
+
+    proxy.delay_replies(0.15)
+    hasty = asyncio.create_task(hurry())
+    try:
+        await asyncio.sleep(0.05)
+        with wire.Watch() as watch:
+            lease = await locks.lock("long").acquire(wait_timeout=5)
+        assert watch.s < 2
+        assert lease.is_held
+    finally:
+        hasty.cancel()
+    await asyncio.wait((hasty,))
+    assert hasty.cancelled()
+    proxy.heal()
+    assert await lease.release()
+
+
+@pytest.mark.parametrize("call", ["try_acquire", "acquire"])
+async def test_first_acquire_cancelled_in_a_black_hole_spoils_no_later_one(
+    make_client: MakeClient, proxy: ChaosProxy, call: str
+) -> None:
+    """Its failure is its own, though it was the one that asked first."""
+    async with make_client(proxy.url, request_timeout=0.4) as locks:
+        assert not (await locks.lock("a").inspect()).held  # connected, and no more
+        proxy.black_hole()
+        cancelled = asyncio.create_task(locks.lock("a").acquire())
+        await asyncio.sleep(0.05)
+        cancelled.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await cancelled
+        await asyncio.sleep(0.5)
+        proxy.heal(deliver=False)
+        await until(lambda: proxy.open_connections == 0)
+        lease = await getattr(locks.lock("a"), call)()
+        assert await lease.release()
+
+
+# Connections that are killed.
+
+
+async def test_link_killed_while_idle_is_replaced_unnoticed(
+    make_client: MakeClient, server: LockServer, redis: Redis
+) -> None:
+    async with make_client(f"{server.url}?client_name=idle") as locks:
+        await warm(locks)
+        lease = await locks.lock("kept", ttl=5).acquire()
+        for client in await wire.connections(redis, "idle"):
+            await redis.client_kill_filter(_id=client["id"])
+        async with locks.lock("a").acquire(wait_timeout=0.5):
+            pass
+        assert lease.is_held
+        assert await lease.release()
+
+
+@pytest.mark.realtime
+async def test_lock_stands_in_the_database_of_the_clients_options(
+    server: LockServer, redis: Redis
+) -> None:
+    """Not where `select` has left a connection of the pool: a reset would lead back from there."""
+    async with Redis.from_url(server.url) as users:
+        await users.select(1)
+        async with LockClient(users) as locks, locks.lock("n"):
+            assert await redis.exists("aiodlock:{n}") == 1
+
+
+async def test_link_killed_with_requests_outstanding_is_replaced_for_all(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis
+) -> None:
+    """Forty acquires lose their replies together, three times: each is granted, once."""
+    async with make_client(proxy.url) as locks:
+        await warm(locks)
+        log = wire.logged(proxy)
+        proxy.delay_replies(0.3, wire.sha("acquire"), 120)
+        task = asyncio.create_task(acquired(locks, 40, ttl=5))
+        for sent in (40, 80, 120):
+            await until(lambda sent=sent: log["EVALSHA"] >= sent)  # type: ignore[misc]
+            assert proxy.kill_connections("commands") == 1
+        leases = await task
+        assert await stand(redis, *leases)
+        assert await released(leases) == [True] * 40
+        assert await leftovers(redis, ignoring_tombstones=True) == []
+
+
+async def test_server_may_restart(server: LockServer, locks: LockClient, redis: Redis) -> None:
+    """Connections, scripts and data are gone: it connects and loads them anew."""
+    await warm(locks)
+    server.restart()
+    with wire.Watch() as watch:
+        leases = await acquired(locks, 20)
+    assert watch.s <= Backoff().initial + 0.003
+    assert await stand(redis, *leases)
+    assert await released(leases) == [True] * 20
+
+
+async def test_scripts_forgotten_are_sent_once_each_however_many_call(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis
+) -> None:
+    """One `EVAL` per script; the rest go by digest behind it."""
+    async with make_client(proxy.url) as locks:
+        await warm(locks)
+        held = await acquired(locks, 50, "held")
+        await redis.script_flush()
+        log = wire.logged(proxy)
+        leases, was_released, infos = await asyncio.gather(
+            acquired(locks, 50),
+            released(held),
+            asyncio.gather(*(locks.lock("free").inspect() for _ in range(50))),
+        )
+        assert await stand(redis, *leases)
+        assert was_released == [True] * 50
+        assert [info.held for info in infos] == [False] * 50
+        assert (log["EVAL"], log["EVALSHA"], log["SCRIPT"]) == (3, 150 + 147, 0)
+        assert await released(leases) == [True] * 50
+
+
+async def test_acquire_given_up_before_noscript_is_not_sent_again(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis
+) -> None:
+    """It would come after its own release; that one is sent with its text, and runs."""
+    async with make_client(proxy.url) as locks:
+        await warm(locks)
+        await redis.script_flush()
+        log = wire.logged(proxy)
+        proxy.delay_replies(0.2, wire.sha("acquire"), 1)
+        task = asyncio.create_task(locks.lock("given up").acquire())
+        await until(lambda: log["EVALSHA"] == 1)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        assert log["EVAL"] == 1  # the release
+        assert await redis.exists("aiodlock:{given up}:fence") == 0  # no acquire ever ran
+        assert await leftovers(redis) == []
+
+
+# Servers that cannot now.
+
+
+@asynccontextmanager
+async def a_replica(redis: Redis) -> AsyncIterator[None]:
+    """As a primary that was demoted."""
+    await redis.replicaof("127.0.0.1", 1)
+    yield
+    await redis.replicaof("NO", "ONE")
+
+
+@asynccontextmanager
+async def out_of_memory(redis: Redis) -> AsyncIterator[None]:
+    """Under the policy noeviction."""
+    await redis.config_set("maxmemory", 1)
+    yield
+    await redis.config_set("maxmemory", 0)
+
+
+@asynccontextmanager
+async def a_disk_that_fails(redis: Redis) -> AsyncIterator[None]:
+    """The directory for snapshots is gone."""
+
+    async def has_failed() -> bool:
+        return bool((await redis.info("persistence"))["rdb_last_bgsave_status"] == "err")
+
+    shutil.rmtree(str((await redis.config_get("dir"))["dir"]))
+    await redis.config_set("save", "3600 1")
+    with suppress(ResponseError):
+        await redis.bgsave()
+    await until(has_failed)
+    yield
+    await redis.config_set("stop-writes-on-bgsave-error", "no")
+
+
+@asynccontextmanager
+async def a_busy_script(redis: Redis) -> AsyncIterator[None]:
+    """Somebody's script does not end."""
+
+    async def is_busy() -> bool:
+        try:
+            return not await redis.ping()
+        except ResponseError as error:
+            return str(error).startswith("BUSY")
+
+    await redis.config_set("lua-time-limit", 10)
+    async with Redis(port=redis.connection_pool.connection_kwargs["port"]) as other:
+        script: Any = other.eval("while true do end", 0)
+        running = asyncio.create_task(script)
+        await until(is_busy)
+        try:
+            yield
+        finally:
+            await redis.script_kill()
+            await asyncio.wait({running})
+            assert isinstance(running.exception(), ResponseError)
+
+
+@pytest.mark.parametrize("wait_timeout", [0.0, 0.25])
+@pytest.mark.parametrize("is_new", [False, True], ids=["connected client", "new client"])
+@pytest.mark.parametrize("code", ["READONLY", "OOM", "MISCONF", "BUSY", "LOADING"])
+async def test_temporary_server_error_is_the_cause_of_a_failed_wait(
+    make_client: MakeClient, server: Any, code: str, is_new: bool, wait_timeout: float
+) -> None:
+    """A new client reports it too, although its permission check outlasts the wait."""
+    locks = make_client(request_timeout=1.0 if is_new else 0.3)
+    if not is_new:
+        await warm(locks)
+    server.script_error = f"{code} try again later"
+    with pytest.raises(ServerUnreachable) as caught:
+        await locks.lock("b").acquire(wait_timeout=wait_timeout)
+    assert isinstance(caught.value.__cause__, RedisError)
+    assert "try again later" in str(caught.value.__cause__)
+    server.script_error = None
+
+
+def was_refused(locks: LockClient, words: str) -> bool:
+    """Return whether a waiter's last request failed with a server error that contains *words*."""
+    assert locks._session is not None
+    return any(words in str(wait._trouble) for wait in locks._session._waits)
+
+
+@pytest.mark.parametrize(
+    ("trouble", "words"),
+    [
+        pytest.param(a_replica, "read only", id="READONLY"),
+        pytest.param(out_of_memory, "maxmemory", id="OOM"),
+        pytest.param(a_disk_that_fails, "MISCONF", id="MISCONF"),
+        pytest.param(a_busy_script, "BUSY", id="BUSY"),
+    ],
+)
+@pytest.mark.realtime
+async def test_server_that_cannot_now_is_ridden_out(
+    trouble: Callable[[Redis], AbstractAsyncContextManager[None]], words: str
+) -> None:
+    """A waiter gets the lock afterwards, and a held lease is kept."""
+    with lock_server() as server:
+        async with (
+            Redis.from_url(server.url, decode_responses=True) as redis,
+            LockClient.from_url(server.url, request_timeout=30) as locks,
+        ):
+            await warm(locks)
+            lease = await locks.lock("kept", ttl=60).acquire()
+            async with trouble(redis):
+                waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=30))
+                await until(lambda: was_refused(locks, words))
+                assert not waiting.done()
+            granted = await waiting
+            assert lease.is_held
+            assert await stand(redis, lease, granted)
+            assert await released([lease, granted]) == [True, True]
+            assert await leftovers(redis, ignoring_tombstones=True) == []
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("refusal", ["READONLY", "NOAUTH"])
+async def test_server_that_refuses_each_connection_gets_20_a_second_at_most(refusal: str) -> None:
+    """However many wait: as after a failover, where the old name leads to the demoted primary."""
+    login: dict[str, Any] = {"protocol": 2, "driver_info": None}  # It says nothing before a script.
+    with lock_server() as server:
+        redis = Redis(port=server.port, **login)
+        async with redis, LockClient(redis) as locks, Redis(port=server.port) as admin:
+            leases = await acquired(locks, 100)
+            waits = [asyncio.create_task(locks.lock(lease.name).acquire()) for lease in leases]
+            await until(lambda: hears(locks))
+            if refusal == "READONLY":
+                await admin.replicaof("127.0.0.1", 1)
+            else:
+                await admin.config_set("requirepass", "secret")
+                await admin.client_kill_filter(_type="normal", skipme=True)
+            await asyncio.sleep(1)
+            began_at, before = time.monotonic(), await wire.received(admin)
+            await asyncio.sleep(2)
+            made = await wire.received(admin) - before
+            assert 2 <= made <= 20 * (time.monotonic() - began_at) + 1
+            for wait in waits:
+                wait.cancel()
+            await asyncio.wait(waits)
+            await admin.replicaof("NO", "ONE")
+            await admin.config_set("requirepass", "")
+            await released(leases)
+
+
+@pytest.mark.realtime
+async def test_server_that_loads_is_ridden_out(tmp_path: Path, redis: Redis) -> None:
+    """LOADING: it is up, and reads its snapshot slowly until the test speeds it up."""
+    if not await redis.config_get("loading-process-events-interval-bytes"):
+        pytest.skip("Redis 6.2 does not respond while it loads a small snapshot")
+
+    async def loads() -> bool:
+        with suppress(RedisConnectionError):  # the old connection is noticed to be dead once
+            return bool((await redis.info("persistence"))["loading"])
+        return False
+
+    slow = ("--key-load-delay", "20000", "--loading-process-events-interval-bytes", "1024")
+    with lock_server("--dir", str(tmp_path), "--rdbcompression", "no", *slow) as server:
+        async with (
+            Redis.from_url(server.url, decode_responses=True) as redis,
+            LockClient.from_url(server.url, request_timeout=30) as locks,
+        ):
+            # Large enough that the server looks up from each, to say that it is loading.
+            await redis.eval("for i = 1, 2000 do redis.call('SET', i, string.rep('x', 500)) end", 0)
+            await warm(locks)
+            await redis.save()
+            server.restart()
+            await until(loads)
+            waiting = asyncio.create_task(locks.lock("a").acquire())
+            await until(lambda: was_refused(locks, "loading"))
+            await redis.config_set("key-load-delay", 0)
+            async with await waiting:
+                assert not await loads()
+
+
+# Who may not.
+
+
+@pytest.mark.realtime
+async def test_wrong_password_is_told_at_once(proxy: ChaosProxy) -> None:
+    """Also where redis-py would try ten times more, as a `Redis(host=...)` does by default."""
+    client = Redis(port=proxy.port, username="nobody", password="wrong")
+    async with client, LockClient(client, request_timeout=120) as locks:
+        with pytest.raises(NotAllowedError):
+            await locks.lock("a").acquire()
+        assert proxy.connections == 1
+
+
+@pytest.mark.parametrize(
+    ("option", "query", "need"),
+    [
+        (("--requirepass", "secret"), "", "it wants a password"),
+        (("--requirepass", "secret"), "?protocol=2", "it wants a password"),
+        # As behind a proxy that does not know it; redis-py goes without in some cases.
+        (("--rename-command", "HELLO", ""), "?protocol=3", "the option protocol=2 helps"),
+    ],
+)
+@pytest.mark.realtime
+async def test_login_is_told_what_it_lacks(option: tuple[str, ...], query: str, need: str) -> None:
+    """At once: waiting is no use."""
+    with lock_server(*option) as server:
+        async with LockClient.from_url(f"{server.url}{query}") as locks:
+            with pytest.raises(NotAllowedError, match=need):
+                await locks.lock("a").acquire()
+
+
+@pytest.mark.parametrize("rule", ["-evalsha", "-zadd"])
+@pytest.mark.realtime
+async def test_user_who_may_not_is_told_about_the_lock_it_asked_for(
+    server: LockServer, redis: Redis, rule: str
+) -> None:
+    """Five names at once, one question to the server about all: each error has its own name."""
+    async with (
+        topologies.user(server, "+@all", "~*", "&*", rule) as user,
+        LockClient.from_url(user.url(server)) as locks,
+    ):
+        names = [f"a{i}" for i in range(5)]
+        results = await asyncio.gather(
+            *(locks.lock(name).acquire() for name in names), return_exceptions=True
+        )
+        assert [type(result) for result in results] == [NotAllowedError] * 5
+        assert [getattr(result, "name", None) for result in results] == names
+        assert re.search(naming(rule[1:]), str(results[0]))
+    assert await leftovers(redis) == []
+
+
+async def test_refused_port_is_told_within_the_wait_of_a_client_with_retries() -> None:
+    """Its ten retries would take four seconds."""
+    async with Redis(port=1) as client, LockClient(client) as locks:
+        for wait in (0.0, 0.3):
+            await wait_in_vain(locks, wait)
+
+
+async def test_waiter_waits_on_while_no_token_can_be_had(server: LockServer) -> None:
+    # Unlike Redis, fakeredis rejects AUTH for a user without a password.
+    async with topologies.user(server, "~*", "&*", "+@all") as user:
+        cloud = topologies.Cloud(user)
+        cloud.is_away = True
+        redis = Redis(port=server.port, credential_provider=cloud)
+        async with redis, LockClient(redis) as locks:
+            waiting = asyncio.create_task(locks.lock("a").acquire())
+            await asyncio.sleep(0.3)
+            assert not waiting.done()
+            cloud.is_away = False
+            await (await waiting).release()
+
+
+def returning(reply: str) -> bytes:
+    """A request to which the server answers with this Lua value, and does nothing else."""
+    return b"*3\r\n" + pack("EVAL", f"return {reply}", "0")
+
+
+@asynccontextmanager
+async def garbled(server: LockServer | ChaosProxy) -> AsyncIterator[tuple[str, list[bytes]]]:
+    """A way to *server* on which the last of the list is asked in place of the next request."""
+    instead: list[bytes] = []
+
+    async def pass_on(
+        reader: asyncio.StreamReader, writer: asyncio.StreamWriter, swap: list[bytes]
+    ) -> None:
+        with contextlib.suppress(ConnectionError):  # Whoever gives up may reset it.
+            while data := await reader.read(65536):
+                writer.write(swap.pop() if swap else data)
+        writer.close()
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        to_server = await asyncio.open_connection("127.0.0.1", server.port)
+        async with asyncio.TaskGroup() as ways:
+            ways.create_task(pass_on(reader, to_server[1], instead))
+            ways.create_task(pass_on(to_server[0], writer, []))
+
+    with contextlib.closing(await asyncio.start_server(relay, "127.0.0.1", 0)) as listening:
+        port = listening.sockets[0].getsockname()[1]
+        yield f"redis://127.0.0.1:{port}", instead
+
+
+async def test_credentials_that_the_server_dropped_are_given_again(
+    proxy: ChaosProxy, make_client: MakeClient
+) -> None:
+    """NOAUTH on a connection that was logged in: a new one is, and nobody notices."""
+
+    async def use() -> bool:
+        async with locks.lock("a"):
+            return True
+
+    async with garbled(proxy) as (url, instead), make_client(url) as locks:
+        refusal = returning("redis.error_reply('NOAUTH Authentication required.')")
+        await warm(locks)
+        lease = await locks.lock("kept", ttl=1.2).acquire()
+        before = proxy.connections
+        instead.append(refusal)
+        await until(lambda: not instead)  # the watchdog is the first to meet it
+        await asyncio.sleep(0.3)
+        assert lease.state == "held"
+        assert proxy.connections > before
+        for call in (lease.extend, locks.lock("a").inspect, use, lease.release):
+            assert not (await locks.lock("b").inspect()).held  # it is connected again
+            instead.append(refusal)
+            assert await call()
+            assert not instead
+
+
+@pytest.mark.parametrize(
+    ("act", "reply"),
+    [
+        *itertools.product(
+            ["try_acquire", "extend", "release", "inspect"],
+            ["{}", "{1}", "redis.status_reply('OK')", "1", "false"],
+        ),
+        ("inspect", "{0, 'a refused acquire', 1, 0, 0, 7}"),
+    ],
+)
+async def test_reply_of_another_shape_is_no_answer(
+    make_client: MakeClient, server: LockServer, reply: str, act: str
+) -> None:
+    """A broken proxy sent it: the caller neither waits for ever nor gets an error of ours."""
+    async with garbled(server) as (url, instead):
+        locks = make_client(url, ttl=5, request_timeout=0.3)
+        lock = locks.lock("garbled")
+        await (await lock.acquire()).release()
+        lease = await lock.acquire() if act in ("extend", "release") else None
+        instead += [returning(reply)] * 10_000
+        async with asyncio.timeout(10):
+            with pytest.raises(ServerUnreachable):
+                await getattr(lease or lock, act)()
+        instead.clear()
+        if lease is not None:
+            await lease.release()
+        await locks.aclose()
+
+
+@pytest.mark.realtime
+async def test_connection_with_an_error_left_of_its_login_is_not_used(
+    server: LockServer, redis: Redis
+) -> None:
+    """As where redis-py before 6.2 took a push for that reply; the next push could be a grant."""
+
+    class Behind(ConnectionPool):
+        async def ensure_connection(self, connection: Any) -> None:
+            await super().ensure_connection(connection)
+            await connection.send_command("CLIENT", "NONSENSE")
+
+    pool = Behind.from_url(server.url, protocol=3)
+    async with Redis.from_pool(pool) as client, LockClient(client) as locks:
+        with pytest.raises(ServerUnreachable, match="NONSENSE"):
+            await locks.lock("a").try_acquire()
+    assert await redis.keys() == []
+
+
+# The user's pool.
+
+
+@SINCE_8
+async def test_users_pool_is_handed_back_as_it_was(server: LockServer, redis: Redis) -> None:
+    """Settings, counts and use: after `aclose()` nothing says that we were there."""
+
+    class Mine(Retry):
+        """Older versions of redis-py give each connection a copy."""
+
+    tap = wire.Tap()
+    retry = Mine(ConstantBackoff(0.01), 4)
+    options: dict[str, Any] = {"socket_timeout": 7, "retry": retry, "client_name": "mine"}
+    async with wire.tapped(server.url, tap, **options) as client:
+        assert await client.ping()
+        async with LockClient(client) as locks:
+            await warm(locks)
+            for ours in await wire.connections(redis, "mine"):
+                await redis.client_kill_filter(_id=ours["id"])
+            await warm(locks)
+            assert await client.ping()
+            assert await connected(redis, "mine", 3)
+        await until(lambda: connected(redis, "mine", 1))
+        assert {connection.socket_timeout for connection in tap.made} == {7}
+        assert {type(connection.retry) for connection in tap.made} == {Mine}
+        idle, used = (n for n, _ in client.connection_pool.get_connection_count())
+        assert (idle, used) == (len(tap.made), 0)
+        assert await client.ping()
+
+
+async def test_users_client_stays_open_and_ours_is_closed(server: LockServer, redis: Redis) -> None:
+    """A user's connections outside the lock client are not touched by its end."""
+
+    async def id_of(connection: Any) -> int:
+        await connection.send_command("CLIENT", "ID")
+        return int(await connection.read_response())
+
+    async with Redis.from_url(f"{server.url}?client_name=theirs") as client:
+        async with LockClient(client) as locks:
+            assert await client.ping()
+            async with locks.lock("a"):
+                theirs: Any = await client.connection_pool.get_connection()  # type: ignore[no-untyped-call]
+                before = await id_of(theirs)
+        assert await id_of(theirs) == before  # it was not closed, and opened again
+        await client.connection_pool.release(theirs)
+        assert await client.ping()
+    async with LockClient.from_url(f"{server.url}?client_name=ours") as locks:
+        await warm(locks)
+        assert await connected(redis, "ours", 2)
+    await until(lambda: connected(redis, "ours", 0))
+
+
+async def test_users_client_closed_too_early_leaves_a_working_lock_and_no_connection(
+    server: LockServer, redis: Redis
+) -> None:
+    """redis-py closes our connections, too, and would open them anew in the caller's own task."""
+    client = Redis.from_url(f"{server.url}?client_name=early")
+    locks = LockClient(client)
+    lease = await locks.lock("a", ttl=5).acquire()
+    waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=5))
+    await until(lambda: hears(locks))
+    await client.aclose()
+    assert await lease.extend() > 0
+    assert await lease.release()
+    assert await (await waiting).release()
+    await locks.aclose()
+    await until(lambda: connected(redis, "early", 0))
+    assert await leftovers(redis, ignoring_tombstones=True) == []
+
+
+class _FailingPool(ConnectionPool):
+    async def release(self, connection: Any) -> None:
+        await super().release(connection)
+        raise ValueError("mine")
+
+
+async def test_users_pool_that_fails_to_take_a_connection_back_stops_nobody(
+    server: LockServer, redis: Redis, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Nobody waits for that, so it is logged; requests and messages go on over new ones."""
+    pool = _FailingPool.from_url(f"{server.url}?client_name=failing")
+    async with LockClient(Redis(connection_pool=pool)) as locks:
+        lease = await locks.lock("a").acquire()
+        waiting = asyncio.create_task(locks.lock("a").acquire())
+        await until(lambda: hears(locks))
+        for connection in await wire.connections(redis, "failing"):
+            await redis.client_kill_filter(_id=connection["id"])
+        await until(lambda: wire.warnings_of(caplog))
+        await until(lambda: hears(locks))
+        assert await lease.release()
+        assert await (await waiting).release()
+    assert set(wire.warnings_of(caplog)) == {
+        "the pool did not take a connection back: ValueError: mine"
+    }
+    await pool.disconnect()
+
+
+async def test_clients_on_one_pool_hinder_nobody(server: LockServer, redis: Redis) -> None:
+    """Each has its two connections; the end of one leaves the other its own."""
+    async with Redis.from_url(f"{server.url}?client_name=shared") as client:
+        async with LockClient(client) as one, LockClient(client) as two:
+            lease = await one.lock("a").acquire()
+            waiting = asyncio.create_task(two.lock("a").acquire(wait_timeout=5))
+            await until(lambda: hears(two))
+            assert await connected(redis, "shared", 3)  # nobody waits in the first one
+            await lease.release()
+            theirs = await waiting
+            await one.aclose()
+            await until(lambda: connected(redis, "shared", 2))
+            assert await theirs.extend() > 0
+            assert await theirs.release()
+        await until(lambda: connected(redis, "shared", 0))
+
+
+@pytest.mark.parametrize("door", ["from_url", "quorum"])
+@pytest.mark.parametrize(
+    "url",
+    [
+        # redis-py would take these for database 0, where nobody looks.
+        *("redis://h/s3cret", "rediss://h/0/s3cret"),
+        # Passwords with a character that should have been escaped.
+        *("redis://:s3cret#9@h:6379", "redis://app:s3cret/9@h:6379", "redis://:s3cret?9@h"),
+        *("redis://app:12#s3cret@h", "redis://app:12/s3cret@h", "redis://app:12?s3cret@h"),
+        *("redis://app:12?s3cret=9@h", "redis://[s3cret@h", "s3cret"),
+        *("unix://app:12/s3cret@/redis.sock", "unix://:s3cret/9@/redis.sock"),
+        # Without its third slash the first folder is missing.
+        "unix://run/s3cret.sock",
+        # Options that redis-py has not, or not for this kind of server.
+        *("redis://h?ssl_cert_reqs=none", "redis://h?timeout=5", "redis://h?decode_response=True"),
+        *("redis://h?retry=3", "redis://h?protocol=9", "redis://h?encoding=s3cret"),
+    ],
+)
+def test_url_that_is_wrong_is_refused_where_the_client_is_made(url: str, door: str) -> None:
+    """Any part of it may be one of the password."""
+    with pytest.raises(ValueError, match="not the URL of a server") as refused:
+        if door == "from_url":
+            LockClient.from_url(url)
+        else:
+            LockClient.quorum(["redis://a", "redis://b", url])
+    assert "s3cret" not in "".join(traceback.format_exception(refused.value))
+    assert "percent-encoded" in str(refused.value)
+
+
+def test_pool_of_one_connection_is_refused() -> None:
+    """At construction: a request and a subscription cannot share it."""
+    with pytest.raises(ValueError, match="at least 2 connections"):
+        LockClient(Redis(max_connections=1))
+    with pytest.raises(ValueError, match="at least 2 connections"):
+        LockClient.from_url("redis://localhost?max_connections=1")
+
+
+async def test_pool_of_two_connections_is_enough(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis
+) -> None:
+    """Hand-offs, lost connections and a silent link; only the third one is never had."""
+    async with (
+        make_client(f"{proxy.url}?max_connections=2", request_timeout=0.4) as locks,
+        make_client() as others,
+    ):
+        await warm(locks)
+        theirs = await others.lock("a").acquire()
+        waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=5))
+        await topologies.queued(others, "a", 1)
+        with wire.Watch() as watch:
+            await theirs.release()
+            lease = await waiting
+        assert watch.s == approx_s(0)
+        proxy.kill_connections()
+        assert await lease.extend() > 0
+        silent = wire.stall(proxy, "extend")
+        with suppress(ServerUnreachable):
+            await lease.extend()
+        assert silent.hits == 1
+        assert lease.is_held
+        assert await lease.extend() > 0
+        assert await lease.release()
+        assert await leftovers(redis, ignoring_tombstones=True) == []
+
+
+async def test_pool_without_room_for_the_inbox_means_polling_with_one_warning(
+    make_client: MakeClient, server: LockServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Two waits one after the other, one warning; no waiter fails, and later it subscribes."""
+
+    def subscribes() -> bool:
+        return any(task.get_name() == "aiodlock inbox" for task in asyncio.all_tasks())
+
+    pool = ConnectionPool.from_url(server.url, max_connections=2)
+    async with Redis.from_pool(pool) as client, make_client() as others:
+        taken: Connection = await pool.get_connection()  # type: ignore[no-untyped-call]
+        async with LockClient(client) as locks:
+            for _ in range(2):
+                theirs = await others.lock("a").acquire()
+                waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=10))
+                await asyncio.sleep(0.15)  # it tries to subscribe, some times
+                await theirs.release()
+                with wire.Watch() as watch:
+                    assert await (await waiting).release()
+                assert watch.s <= Backoff().maximum  # as with `retry=Backoff()`
+                await until(lambda: not subscribes())  # it tries only while somebody waits
+            assert not hears(locks)
+            assert len(wire.warnings_of(caplog)) == 1, wire.warnings_of(caplog)
+            await pool.release(taken)
+            async with locks.lock("a"):
+                waiting = asyncio.create_task(locks.lock("a").acquire())
+                await until(lambda: hears(locks), 8)
+            assert await (await waiting).release()
+
+
+async def test_blocking_pool_is_not_waited_for(make_client: MakeClient, server: LockServer) -> None:
+    """Exhausted, it costs the inbox only; what we give back wakes a task that waits for it."""
+    pool = BlockingConnectionPool.from_url(server.url, max_connections=2, timeout=5)
+    async with Redis.from_pool(pool) as client, make_client() as others:
+        taken: Connection = await pool.get_connection()  # type: ignore[no-untyped-call]
+        locks = LockClient(client)
+        theirs = await others.lock("a").acquire()
+        waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=5))
+        await asyncio.sleep(0.1)
+        await theirs.release()
+        with wire.Watch() as watch:
+            assert await (await waiting).release()
+        assert watch.s <= Backoff().maximum  # as with `retry=Backoff()`
+        ping: Any = client.ping()
+        pinging = asyncio.create_task(ping)
+        await asyncio.sleep(0.05)
+        assert not pinging.done()
+        await locks.aclose()
+        assert await pinging
+        await pool.release(taken)
+
+
+async def test_client_of_one_connection_lends_us_others(server: LockServer, redis: Redis) -> None:
+    """`single_connection_client=True` keeps its own for its commands."""
+    client = Redis(port=server.port, single_connection_client=True, client_name="single")
+    async with client:
+        assert await client.ping()
+        async with LockClient(client) as locks:
+            await warm(locks)
+            leases = await acquired(locks, 5)
+            assert await asyncio.gather(*(client.ping() for _ in range(5))) == [True] * 5
+            assert await connected(redis, "single", 3)
+            assert await released(leases) == [True] * 5
+        assert await client.ping()
+        await until(lambda: connected(redis, "single", 1))
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("decode", [False, True])
+@pytest.mark.parametrize("encoding", ["utf-8", "latin-1"])
+async def test_client_however_it_decodes_locks_the_same(
+    server: LockServer, redis: Redis, protocol: int, decode: bool, encoding: str
+) -> None:
+    """Keys, holders, foreign values and hand-offs by message do not depend on the user's choice."""
+    # Case 097.
+    options: dict[str, Any] = {
+        "port": server.port,
+        "protocol": protocol,
+        "decode_responses": decode,
+        "encoding": encoding,
+    }
+    name = "Straße {1} 日本"
+    key = "aiodlock:{Straße %7B1%7D 日本}"
+    async with (
+        Redis(**options) as client,
+        LockClient(client, label="one") as locks,
+        LockClient.from_url(server.url) as others,
+    ):
+        theirs = await others.lock(name).acquire()
+        assert await redis.get(key) == f"{theirs.owner_token}/{theirs.fencing_token}"
+        waiting = asyncio.create_task(locks.lock(name).acquire(wait_timeout=5))
+        await until(lambda: redis.zcard(f"{key}:queue"))
+        await until(lambda: hears(locks))
+        with wire.Watch() as watch:
+            await theirs.release()
+            lease = await waiting
+        assert watch.s == approx_s(0)  # by message: the next poll is 2 s away
+        info = await locks.lock(name).inspect()
+        assert info.holder is not None
+        assert (info.holder[:4], info.fencing_token) == ("one:", lease.fencing_token)
+        assert await lease.extend() > 0
+        assert await lease.release()
+        await redis.set(key, "jemand, ganz fremd: ü", px=5000)
+        foreign = await locks.lock(name).inspect()
+        assert foreign.holder == "jemand, ganz fremd: ü"
+        assert await locks.lock(name).try_acquire() is None
+        assert await locks.lock(name).break_lock()
+
+
+async def test_case_031_053_body_that_uses_up_the_pool_keeps_its_lock_before_fifty_waiters(
+    proxy: ChaosProxy,
+) -> None:
+    """Commands, extensions, release and hand-offs go on, all over one pool of the user's."""
+    proxy.delay_replies(0.05, b"INCR")
+    pool = BlockingConnectionPool.from_url(proxy.url, max_connections=5, timeout=20)
+    async with Redis.from_pool(pool) as shared, LockClient(shared) as locks:
+        lock = locks.lock("n", ttl=0.4)
+        order: list[int] = []
+
+        async def all_wait() -> bool:
+            return (await lock.inspect()).waiters == 50
+
+        async def wait_for_it(number: int) -> None:
+            async with lock:
+                order.append(number)
+
+        async with lock as lease:
+            waiters = [asyncio.create_task(wait_for_it(number)) for number in range(50)]
+            await until(all_wait)
+            ends_at = time.monotonic() + 1.2
+            while time.monotonic() < ends_at:
+                await asyncio.gather(*(shared.incr("work") for _ in range(10)))
+                lease.check()
+            assert (await lock.inspect()).fencing_token == lease.fencing_token
+        await asyncio.gather(*waiters)
+        assert order == list(range(50))
+
+
+# What of redis-py is used.
+
+
+def test_store_uses_only_public_names_of_redis_py() -> None:
+    """No attribute with an underscore of anything but our own objects, save the transport."""
+    rooms = sorted((Path(aiodlock.__file__).parent / "_backends" / "redis").rglob("*.py"))
+    assert len(rooms) >= 5
+    assert {room.name: names for room in rooms if (names := private_names(room.read_text()))} == {
+        "stream.py": ["_writer"]
+    }
+    # The check is no use unless it sees one.
+    assert private_names("held.connection._writer.write(b'')\nself._mine = 1") == ["_writer"]
+    assert private_names("from redis.asyncio.connection import _x") == ["_x"]
+
+
+def private_names(source: str) -> list[str]:
+    """The names with an underscore that are taken from anything but `self` and our own rooms."""
+    found = []
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Attribute(value=ast.Name(id="self" | "cls")) | ast.Attribute(attr="_replace"):
+                continue
+            case ast.Attribute(value=ast.Call(func=ast.Name(id="super"))):
+                continue
+            case ast.Attribute(attr=name) if name.startswith("_") and not name.startswith("__"):
+                found.append(name)
+            case ast.ImportFrom(level=0, names=names):
+                found += [alias.name for alias in names if alias.name.startswith("_")]
+            case ast.Call(func=ast.Name(id="getattr"), args=[_, ast.Constant(value=str(name)), *_]):
+                found += [name] if name.startswith("_") else []
+    return found

@@ -1,0 +1,933 @@
+"""The same random calls on a real server and on the model: answers, messages and keys agree.
+
+When did a call happen? The server tells the time before and after it, and whatever the call wrote
+or answered from its own TIME (a fencing token, a place in the queue) lies in between: the model
+learns the microsecond from there. Where nothing tells it, every millisecond in between may have
+been the one, and one of them must explain all that is seen. So numbers made from TIME must be
+equal to the microsecond. What the server makes from its other clock, the one by which keys expire,
+may differ by the milliseconds in between, mostly none. After each call the model takes the ends of
+lives from the server, so that differences do not add up.
+
+``AIODLOCK_EXAMPLES=20000`` makes a long run of it.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import socket
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from types import ModuleType
+from typing import Any, ClassVar, Final, NamedTuple, Self, TypeAlias
+
+import hiredis
+import pytest
+from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import strategies as st
+
+from aiodlock.testing import LockServer
+from tests.mutation.mutant import texts
+from tests.support.internals import _keys, _names, digest
+from tests.support.redis import model as model_module
+from tests.support.redis.model import Kept, Model, ServerError
+from tests.support.redis.script_driver import ONE, OTHER, PREFIX, A, B, C, client_id
+
+pytestmark = pytest.mark.deep
+
+EXAMPLES: Final = int(os.environ.get("AIODLOCK_EXAMPLES", "150"))
+
+NAMES: Final = [_keys.keys_of(PREFIX, name) for name in ("one", "other")]
+KINDS: Final = ("lock", "fence", "queue", "alive")
+TOKENS: Final = [A, B, C, f"{ONE}:2", f"{OTHER}:2"]
+INBOXES: Final = _keys.inbox_prefix(PREFIX).encode()
+AHEAD: Final = str(2**52).encode()
+
+# One picture of all keys: ends of lives first, then the time, then what may take longer to tell.
+DUMP: Final = b"""
+local keys, lives, found = redis.call('KEYS', '*'), {}, {}
+for n, key in ipairs(keys) do
+  lives[n] = redis.call('PTTL', key)
+end
+local time = redis.call('TIME')
+for n, key in ipairs(keys) do
+  local kind = redis.call('TYPE', key).ok
+  local value
+  if kind == 'string' then
+    value = redis.call('GET', key)
+  elseif kind == 'zset' then
+    value = redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
+  else
+    value = redis.call('LRANGE', key, 0, -1)
+  end
+  found[n] = {key, kind, lives[n], value}
+end
+return {time, found}
+"""
+TIME: Final = (b"TIME",)
+CALLER: Final = b"caller"
+
+Dump: TypeAlias = Mapping[bytes, Kept]
+Message: TypeAlias = tuple[bytes, bytes]
+Call: TypeAlias = tuple[str, list[bytes], list[bytes]]
+
+
+class Difference(AssertionError):
+    """Model and server do not agree."""
+
+
+# What a sequence is made of: each step knows what the server is sent, and what it does to a model.
+
+
+@dataclass(frozen=True)
+class Step:
+    """A call on one name; most steps are of one."""
+
+    name: int
+
+    def key(self, kind: str) -> bytes:
+        return bytes(getattr(NAMES[self.name], kind), "ascii")
+
+    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+        """What the server is sent; the last reply counts."""
+        raise NotImplementedError
+
+    def apply(self, model: Model, world: World) -> object:
+        """What the model answers; ...: it does not matter."""
+        raise NotImplementedError
+
+
+@dataclass(frozen=True)
+class Script(Step):
+    """A call of a script of ours; some items of its reply count the rest of a life."""
+
+    ms_left_at: ClassVar[tuple[int, ...]] = ()
+
+    def call(self, world: World) -> Call:
+        """The script's name, the keys, the arguments."""
+        raise NotImplementedError
+
+    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+        script, keys, args = self.call(world)
+        sha = digest(world.texts[script]).encode()
+        return [(b"EVALSHA", sha, b"%d" % len(keys), *keys, *args)]
+
+    def apply(self, model: Model, world: World) -> object:
+        return model.run(*self.call(world))
+
+    def keys(self) -> list[bytes]:
+        return [self.key(kind) for kind in KINDS]
+
+    def value_of(self, world: World, token: str) -> bytes:
+        """What stands in the lock if it is the token's; else the token."""
+        value = world.value(self.key("lock")) or b""
+        return value if value.startswith(token.encode() + b"/") else token.encode()
+
+
+@dataclass(frozen=True)
+class Acquire(Script):
+    ms_left_at = (2,)
+    token: str
+    ttl_ms: int = 30_000
+    alive_ms: int = 6_000
+
+    def call(self, world: World) -> Call:
+        args = [self.token.encode(), b"%d" % self.ttl_ms, b"%d" % self.alive_ms, INBOXES]
+        return "acquire", self.keys(), args
+
+
+@dataclass(frozen=True)
+class Release(Script):
+    token: str
+    tombstone: bool = False
+    by_other_client: bool = False
+
+    def call(self, world: World) -> Call:
+        client = client_id(A if self.by_other_client else self.token)
+        tombstone = b"1" if self.tombstone else b"0"
+        return "release", self.keys(), [self.token.encode(), tombstone, INBOXES, client.encode()]
+
+
+@dataclass(frozen=True)
+class Retire(Script):
+    """A release after which the name stays taken."""
+
+    token: str
+    life_ms: int = 10_000
+    tombstone: bool = False
+
+    def call(self, world: World) -> Call:
+        keys = [self.key("lock"), self.key("alive")][: 1 + self.tombstone]
+        nobody = _names.retired(self.token).encode()
+        return "release_with_cooldown", keys, [self.token.encode(), nobody, b"%d" % self.life_ms]
+
+
+@dataclass(frozen=True)
+class BreakLock(Script):
+    """What breaks a lock that is not ours: its whole value stands for the token."""
+
+    def call(self, world: World) -> Call:
+        whole = world.value(self.key("lock")) or b"nothing"
+        return "release", self.keys(), [whole, b"0", INBOXES, b"nobody"]
+
+
+@dataclass(frozen=True)
+class Extend(Script):
+    """Of both names at once: for the one by the token's own value, if it has one."""
+
+    ms_left_at = (1, 3)
+    token: str
+    ttl_ms: int = 30_000
+    stale: bool = False
+
+    def call(self, world: World) -> Call:
+        values = []
+        locks = [bytes(keys.lock, "ascii") for keys in (NAMES[self.name], NAMES[1 - self.name])]
+        for lock in locks:
+            value = world.value(lock)
+            ours = value is not None and value.startswith(self.token.encode() + b"/")
+            values.append(value if ours and not self.stale else self.token.encode() + b"/1")
+        return "extend", locks, [b"%d" % self.ttl_ms, *(value or b"" for value in values)]
+
+
+@dataclass(frozen=True)
+class Confirm(Script):
+    """On a node of a quorum: with a fencing token so far *above* its counter; None: with none."""
+
+    ms_left_at = (1,)
+    token: str
+    ttl_ms: int = 30_000
+    above: int | None = 0
+
+    def call(self, world: World) -> Call:
+        last = world.value(self.key("fence")) or b""
+        counter = int(last) if last.isdigit() else 10
+        fencing_token = b"0" if self.above is None else b"%d" % max(1, counter + self.above)
+        keys = [self.key("lock"), self.key("fence")]
+        return "confirm", keys, [self.token.encode(), b"%d" % self.ttl_ms, fencing_token]
+
+
+@dataclass(frozen=True)
+class Discard(Script):
+    token: str
+
+    def call(self, world: World) -> Call:
+        return "discard", [self.key("lock")], [self.token.encode()]
+
+
+@dataclass(frozen=True)
+class HandOver(Script):
+    """By the token's own value, if it has one."""
+
+    token: str
+    within_ms: int = 10_000
+
+    def call(self, world: World) -> Call:
+        value = self.value_of(world, self.token)
+        args = [value, value.replace(b"/", b"/0"), b"%d" % self.within_ms]
+        return "hand_over", [self.key("lock")], args
+
+
+@dataclass(frozen=True)
+class Adopt(Acquire):
+    """By what stands there, if that waits; else by another ticket."""
+
+    alive_ms: int = 0
+
+    def call(self, world: World) -> Call:
+        _, keys, args = super().call(world)
+        value = world.value(self.key("lock")) or b""
+        return "adopt", keys, [*args, value if b"/0" in value else b"another"]
+
+
+@dataclass(frozen=True)
+class RunOnce(Acquire):
+    def call(self, world: World) -> Call:
+        _, keys, args = super().call(world)
+        return "run_once", [*keys, self.key("result")], args
+
+
+@dataclass(frozen=True)
+class Keep(Script):
+    """The end of the token's run, if it has the lock."""
+
+    token: str
+    keep_ms: int = 10_000
+
+    def call(self, world: World) -> Call:
+        value = self.value_of(world, self.token)
+        args = [value, f"of {self.token}".encode(), b"%d" % self.keep_ms, INBOXES]
+        return "store_result", [self.key("lock"), self.key("queue"), self.key("result")], args
+
+
+@dataclass(frozen=True)
+class Inspect(Script):
+    tells_queue: bool = True
+    ms_left_at = (7,)  # That of a string; a sorted set tells them with the time.
+
+    def call(self, world: World) -> Call:
+        return "inspect", [*self.keys(), self.key("grants")], [b"%d" % self.tells_queue]
+
+
+@dataclass(frozen=True)
+class Probe(Script):
+    """On the lock's key, where a probe of ours never goes, too: it says what it does there."""
+
+    kind: str = "probe"
+
+    def call(self, world: World) -> Call:
+        key = self.key("lock") + b":probe" if self.kind == "probe" else self.key(self.kind)
+        return "probe", [key], [INBOXES + b"me"]
+
+
+@dataclass(frozen=True)
+class Set(Step):
+    """Somebody else's SET, with a TTL or without one."""
+
+    kind: str
+    value: bytes
+    px: int | None = None
+
+    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+        life = () if self.px is None else (b"PX", b"%d" % self.px)
+        return [(b"SET", self.key(self.kind), self.value, *life)]
+
+    def apply(self, model: Model, world: World) -> object:
+        model.set(self.key(self.kind), self.value, px=self.px)
+        return b"OK"
+
+
+@dataclass(frozen=True)
+class Delete(Step):
+    """DEL by an operator, or an eviction."""
+
+    kind: str
+
+    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+        return [(b"DEL", self.key(self.kind))]
+
+    def apply(self, model: Model, world: World) -> object:
+        return model.delete(self.key(self.kind))
+
+
+@dataclass(frozen=True)
+class WrongType(Step):
+    """A list where one of ours should be."""
+
+    kind: str
+
+    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+        key = self.key(self.kind)
+        return [(b"DEL", key), (b"RPUSH", key, b"item")]
+
+    def apply(self, model: Model, world: World) -> object:
+        model.delete(self.key(self.kind))
+        model.push(self.key(self.kind), b"item")
+        return 1
+
+
+@dataclass(frozen=True)
+class Add(Step):
+    """Members that are there as if the clock had been stepped, or their time had passed.
+
+    Args:
+        after_ms: The score in `alive`: so long after now.
+        place: The score in `queue`; None: none.
+        count: So many, with a number behind the member's name.
+    """
+
+    member: str
+    after_ms: int | None
+    place: int | None = None
+    count: int = 0
+
+    def scores(self, world: World) -> list[tuple[bytes, dict[bytes, float]]]:
+        names = [f"{self.member}{n}" for n in range(10_000, 10_000 + self.count)]
+        members = [name.encode() for name in names or [self.member]]
+        scores: list[tuple[bytes, dict[bytes, float]]] = []
+        if self.after_ms is not None:
+            until_ms = world.now_us // 1000 + self.after_ms
+            scores.append((self.key("alive"), dict.fromkeys(members, until_ms)))
+        if self.place is not None:
+            scores.append((self.key("queue"), dict.fromkeys(members, self.place)))
+        return scores
+
+    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+        commands: list[tuple[bytes, ...]] = [(b"PING",)]
+        for key, scores in self.scores(world):
+            pairs = [part for member, score in scores.items() for part in (b"%d" % score, member)]
+            commands.append((b"ZADD", key, *pairs))
+        return commands
+
+    def apply(self, model: Model, world: World) -> object:
+        for key, scores in self.scores(world):
+            with suppress(ServerError):
+                model.zadd(key, scores)
+        return ...
+
+
+@dataclass(frozen=True)
+class Expire(Step):
+    """Another life for a key: a longer one, or one that is soon over."""
+
+    kind: str
+    life_ms: int
+
+    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+        return [(b"PEXPIRE", self.key(self.kind), b"%d" % self.life_ms)]
+
+    def apply(self, model: Model, world: World) -> object:
+        model.pexpire(self.key(self.kind), self.life_ms)
+        return ...
+
+
+@dataclass(frozen=True)
+class Flush(Step):
+    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+        return [(b"FLUSHALL",)]
+
+    def apply(self, model: Model, world: World) -> object:
+        model.flushall()
+        return b"OK"
+
+
+@dataclass(frozen=True)
+class Mute(Step):
+    """Nobody may publish any more; or everybody may again."""
+
+    muted: bool
+
+    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+        rule = b"resetchannels" if self.muted else b"allchannels"
+        return [(b"ACL", b"SETUSER", CALLER, rule)]
+
+    def apply(self, model: Model, world: World) -> object:
+        world.is_muted = self.muted
+        return b"OK"
+
+
+@dataclass(frozen=True)
+class Sleep(Step):
+    """So long that whatever was short is over."""
+
+    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+        # The server sleeps for us, and tells when it is over.
+        return [(b"BLPOP", b"nobody pushes here", b"0.2")]
+
+    def apply(self, model: Model, world: World) -> object:
+        return None
+
+
+# The two sides, and how they are compared.
+
+
+class Seen(NamedTuple):
+    """What a step did on the server, between which times, us."""
+
+    before_us: int
+    after_us: int
+    reply: object
+    messages: list[Message]
+    keys: Dump
+    keys_us: int
+
+    @property
+    def slack_ms(self) -> int:
+        return self.after_us // 1000 - self.before_us // 1000
+
+    def instants(self) -> Iterator[int]:
+        """When the script may have looked at the clock: where it tells, that comes first."""
+        for number in _numbers(self.reply, self.keys):
+            if self.before_us <= number <= self.after_us:
+                yield int(number)
+        yield self.before_us
+        yield from range((self.before_us // 1000 + 1) * 1000, self.after_us, 1000)
+        yield self.after_us
+
+
+class World:
+    """A server and a model that are given the same steps."""
+
+    module: ClassVar[ModuleType] = model_module
+    model: ClassVar[str] = "Model"
+
+    def __init__(self, server: LockServer) -> None:
+        self.texts = texts()
+        self.now_us = 0
+        self.is_muted = False
+        self.runs = 0
+        self.steps = 0
+        self.branches = Branches(self.module)
+        self._keys: Dump = {}
+        self._said: list[Message] = []
+        self._model_us = 0
+        make = getattr(self.branches.twin, self.model)
+        self._model: Model = make(lambda: self._model_us, self._publish)
+        self._ear = Line(server.port)
+        self._line = Line(server.port)
+
+    def __enter__(self) -> Self:
+        self._ear.ask((b"PSUBSCRIBE", b"*"))
+        user = (b"ACL", b"SETUSER", CALLER, b"on", b"nopass", b"~*", b"+@all", b"allchannels")
+        loads = [(b"SCRIPT", b"LOAD", text.encode()) for text in self.texts.values()]
+        self._line.ask(user, (b"AUTH", CALLER, b"any"), *loads)
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self._line.ask((b"ACL", b"DELUSER", CALLER))
+        self._line.close()
+        self._ear.close()
+
+    def run(self, sequence: Sequence[Step]) -> None:
+        """From empty.
+
+        Raises:
+            Difference: After one of the steps.
+        """
+        self.runs += 1
+        for step in (Flush(0), Mute(0, muted=False), *sequence):
+            self._take(step)
+
+    def value(self, lock: bytes) -> bytes | None:
+        """What stood in it after the last step."""
+        kept = self._keys.get(lock)
+        return kept.value if kept is not None and isinstance(kept.value, bytes) else None
+
+    def _take(self, step: Step) -> None:
+        seen = self._on_server(step)
+        told: list[str] = []
+        for now_us in seen.instants():
+            problem = self._problem(step, now_us, seen)
+            if problem is None:
+                break
+            told.append(problem)
+        else:
+            raise Difference(f"{step}\n{told[0]}")
+        self.branches.confirm()
+        self.steps += 1
+        self._keys, self.now_us = seen.keys, seen.keys_us
+
+    def _on_server(self, step: Step) -> Seen:
+        before, *replies, after = self._line.ask(TIME, *step.commands(self), TIME)
+        keys, keys_us = self._picture()
+        return Seen(_us(before), _us(after), replies[-1], self._heard(), keys, keys_us)
+
+    def _heard(self) -> list[Message]:
+        """Whatever was published before is heard before the answer to our PING."""
+        self._ear.send((b"PING",))
+        heard: list[Message] = []
+        while (said := self._ear.read())[0] != b"pong":
+            heard.append((said[2], said[3]))
+        return heard
+
+    def _picture(self) -> tuple[Dump, int]:
+        """All keys, with the very ends of their lives: read within one millisecond."""
+        for _ in range(1000):
+            before, (time, found) = self._line.ask(TIME, (b"EVAL", DUMP, b"0"))
+            now_us = _us(time)
+            if now_us // 1000 == _us(before) // 1000:
+                return _dump(found, now_us // 1000), now_us
+        raise AssertionError("the server never answers within a millisecond")
+
+    def _problem(self, step: Step, now_us: int, seen: Seen) -> str | None:
+        """What the step at *now_us* does not explain."""
+        self._said.clear()
+        self.branches.forget()
+        self._model.load(self._keys)
+        self._model_us = now_us
+        try:
+            reply = step.apply(self._model, self)
+        except ServerError as error:
+            reply = error
+        self._model_us = seen.keys_us
+        keys = self._model.dump()
+        if not _alike(step, reply, seen):
+            return f"the model answers {reply}, the server {seen.reply!r}"
+        if self._said != seen.messages:
+            return f"the model publishes {self._said}, the server {seen.messages}"
+        for key in {*keys, *seen.keys}:
+            if not _agree(keys.get(key), seen.keys.get(key), seen):
+                return f"{key!r}: model {keys.get(key)}, server {seen.keys.get(key)}"
+        return None
+
+    def _publish(self, channel: bytes, text: bytes) -> None:
+        if self.is_muted:
+            raise ServerError("NOPERM")
+        self._said.append((channel, text))
+
+
+def _alike(step: Step, expected: object, seen: Seen) -> bool:
+    """Whether the model's reply is the server's; of ms left within what the times allow."""
+    if expected is ...:
+        return True
+    if not isinstance(expected, list):
+        return _same(expected, seen.reply)
+    if not isinstance(seen.reply, list) or len(expected) != len(seen.reply):
+        return False
+    if isinstance(step, Probe):
+        return bool(expected[0]) == bool(seen.reply[0])  # The words are each server's own.
+    left = step.ms_left_at if isinstance(step, Script) else ()
+    return all(
+        _same(ours, theirs) or (at in left and _is_near(ours, theirs, seen.slack_ms))
+        for at, (ours, theirs) in enumerate(zip(expected, seen.reply, strict=True))
+    )
+
+
+def _same(ours: object, theirs: object) -> bool:
+    if isinstance(ours, ServerError):  # Redis 6.2 and 7 put words of their own around it.
+        return isinstance(theirs, hiredis.ReplyError) and str(ours) in str(theirs)
+    return ours == theirs
+
+
+def _is_near(ours: object, theirs: object, slack_ms: int) -> bool:
+    if not (isinstance(ours, int) and isinstance(theirs, int)):
+        return False
+    return min(ours, theirs) >= 0 and abs(ours - theirs) <= slack_ms
+
+
+def _agree(ours: Kept | None, theirs: Kept | None, seen: Seen) -> bool:
+    """Whether one key is the same on both sides; it may have died just now on one of them."""
+    if ours is None or theirs is None:
+        kept = ours or theirs
+        assert kept is not None
+        return (
+            kept.ends_at_ms is not None and kept.ends_at_ms - seen.slack_ms <= seen.keys_us // 1000
+        )
+    if ours.value != theirs.value or (ours.ends_at_ms is None) != (theirs.ends_at_ms is None):
+        return False
+    if ours.ends_at_ms is None or theirs.ends_at_ms is None:
+        return True
+    return abs(ours.ends_at_ms - theirs.ends_at_ms) <= seen.slack_ms
+
+
+class Line:
+    """A connection of our own: what redis-py reads between the lines must not be in the way."""
+
+    def __init__(self, port: int) -> None:
+        self._socket = socket.create_connection(("127.0.0.1", port), timeout=60)
+        self._reader = hiredis.Reader()
+
+    def ask(self, *commands: tuple[bytes, ...]) -> list[Any]:
+        """The replies to commands sent at once, errors among them."""
+        self.send(*commands)
+        return [self.read() for _ in commands]
+
+    def send(self, *commands: tuple[bytes, ...]) -> None:
+        # Its types know of commands with one word only.
+        packed = [hiredis.pack_command(command) for command in commands]  # type: ignore[arg-type]
+        self._socket.sendall(b"".join(packed))
+
+    def read(self) -> Any:
+        while (reply := self._reader.gets()) is False:
+            data = self._socket.recv(65_536)
+            assert data, "the server has closed the connection"
+            self._reader.feed(data)
+        return reply
+
+    def close(self) -> None:
+        self._socket.close()
+
+
+def _us(time: Sequence[bytes]) -> int:
+    return int(time[0]) * 1_000_000 + int(time[1])
+
+
+def _dump(found: Sequence[Any], now_ms: int) -> Dump:
+    return {
+        key: Kept(_value(kind, value), None if ttl_ms == -1 else now_ms + ttl_ms)
+        for key, kind, ttl_ms, value in found
+    }
+
+
+def _value(kind: bytes, value: Any) -> Any:
+    if kind == b"string":
+        return value
+    if kind == b"list":
+        return tuple(value)
+    return tuple(zip(value[::2], map(float, value[1::2]), strict=True))
+
+
+def _numbers(reply: object, keys: Dump) -> Iterator[float]:
+    """Whatever may have been made from the time of the call."""
+    for item in reply if isinstance(reply, list) else ():
+        if isinstance(item, int):
+            yield item
+    for kept in keys.values():
+        if isinstance(kept.value, bytes):
+            if kept.value.isdigit():
+                yield int(kept.value)
+        else:
+            yield from (entry[1] for entry in kept.value if isinstance(entry, tuple))
+
+
+class Branches:
+    """Which way each condition and loop of a module went: its *twin*, which is marked, tells."""
+
+    def __init__(self, module: ModuleType) -> None:
+        file = str(module.__file__)
+        source = Path(file).read_text()
+        marker = _Marker(source)
+        tree = ast.fix_missing_locations(marker.visit(ast.parse(source)))
+        self._places = marker.places
+        self._new: set[tuple[int, bool]] = set()
+        self._went: set[tuple[int, bool]] = set()
+        self.twin: Any = ModuleType(module.__name__)
+        vars(self.twin).update(_went=self._note, _each=self._each)
+        exec(compile(tree, file, "exec"), vars(self.twin))
+        vars(self.twin)["ServerError"] = ServerError  # That of those who call it.
+
+    def forget(self) -> None:
+        """What went since the last `confirm` was no good."""
+        self._new.clear()
+
+    def confirm(self) -> None:
+        """The server has done what went since `forget`."""
+        self._went |= self._new
+
+    @property
+    def missed(self) -> list[str]:
+        """The ways that none went; a loop is over where it is false."""
+        return [
+            f"{place} is never {way}"
+            for number, place in enumerate(self._places)
+            for way in (True, False)
+            if (number, way) not in self._went
+        ]
+
+    def _note(self, number: int, value: Any) -> Any:
+        self._new.add((number, bool(value)))
+        return value
+
+    def _each(self, number: int, items: Iterable[Any]) -> Iterator[Any]:
+        for item in items:
+            self._note(number, True)
+            yield item
+        self._note(number, False)
+
+
+class _Marker(ast.NodeTransformer):
+    """Lets each condition and loop tell its number, but for assertions."""
+
+    def __init__(self, source: str) -> None:
+        self.places: list[str] = []
+        self._source = source
+
+    def visit_Assert(self, node: ast.Assert) -> ast.AST:
+        return node
+
+    def generic_visit(self, node: ast.AST) -> ast.AST:
+        super().generic_visit(node)
+        match node:
+            case ast.If() | ast.IfExp() | ast.While():
+                node.test = self._marked("_went", node.test)
+            case ast.BoolOp():  # The last one decides nothing here.
+                node.values[:-1] = [self._marked("_went", value) for value in node.values[:-1]]
+            case ast.comprehension():
+                node.ifs = [self._marked("_went", test) for test in node.ifs]
+            case ast.For():
+                node.iter = self._marked("_each", node.iter)
+        return node
+
+    def _marked(self, how: str, node: ast.expr) -> ast.expr:
+        self.places.append(f"line {node.lineno}: {ast.get_source_segment(self._source, node)}")
+        number = ast.Constant(len(self.places) - 1)
+        return ast.copy_location(ast.Call(ast.Name(how, ast.Load()), [number, node], []), node)
+
+
+# The sequences.
+
+name = st.sampled_from([0, 0, 0, 1])
+token = st.sampled_from(TOKENS)
+kind = st.sampled_from(KINDS)
+ttl_ms = st.sampled_from([30_000, 10_000, 150])
+lives = st.sampled_from([-1_000, 0, 3_000, 3_600_000, None])
+life_ms = st.sampled_from([None, 10_000, 150])
+LOCK_VALUES: Final = [
+    b"foreign",
+    b"",
+    b"/7",
+    *(t.encode() + end for t in (A, C) for end in (b"", b"/", b"/x", b"/8")),
+]
+FENCES: Final = [b"abc", b"", b"0", b"-5", b"12.5", b"7", AHEAD]
+
+
+def weighted(*choices: tuple[int, st.SearchStrategy[Step]]) -> st.SearchStrategy[Step]:
+    """One of them, each so often; `one_of` takes every choice for one, however often it stands."""
+    pool = [choice for weight, choice in choices for _ in range(weight)]
+    return st.sampled_from(pool).flatmap(lambda choice: choice)
+
+
+steps = weighted(
+    (30, st.builds(Acquire, name, token, ttl_ms, st.sampled_from([6_000, 6_000, 1_000, 150, 0]))),
+    (15, st.builds(Release, name, token, st.sampled_from([False, False, True]), st.booleans())),
+    (6, st.builds(Extend, name, token, ttl_ms, st.sampled_from([False, False, True]))),
+    (5, st.builds(Retire, name, token, ttl_ms, st.sampled_from([False, False, True]))),
+    (6, st.builds(Confirm, name, token, ttl_ms, st.sampled_from([-7, -1, 0, 1, 7, None]))),
+    (3, st.builds(HandOver, name, token, ttl_ms)),
+    (3, st.builds(Adopt, name, token, ttl_ms)),
+    (3, st.builds(RunOnce, name, token, ttl_ms)),
+    (3, st.builds(Keep, name, token, ttl_ms)),
+    (2, st.builds(BreakLock, name)),
+    (2, st.builds(Discard, name, token)),
+    (1, st.builds(Inspect, name, st.booleans())),
+    (1, st.builds(Probe, name, st.sampled_from(["probe", "probe", "lock", "queue"]))),
+    # What strangers and the world do.
+    (1, st.builds(Mute, name, st.booleans())),
+    (2, st.builds(Set, name, st.just("lock"), st.sampled_from(LOCK_VALUES), life_ms)),
+    (2, st.builds(Set, name, st.just("fence"), st.sampled_from(FENCES), life_ms)),
+    (5, st.builds(Delete, name, kind)),
+    (2, st.builds(WrongType, name, kind)),
+    (2, st.builds(Add, name, token, lives, st.sampled_from([None, 5, 2**52]))),
+    (1, st.builds(Add, name, token.map("!{}".format), lives)),
+    (2, st.builds(Expire, name, kind, st.sampled_from([60_000, 100]))),
+)
+rarities = weighted(
+    (1, st.builds(Sleep, name)),
+    (1, st.builds(Flush, name)),
+    (1, st.sampled_from([Add(0, f"{OTHER}:", -1, 1, count) for count in (49, 50, 51)])),
+    (6, steps),
+)
+halves = st.lists(steps, min_size=10, max_size=30)
+sequences = st.builds(lambda *parts: [*parts[0], parts[1], *parts[2]], halves, rarities, halves)
+
+
+# Where chance seldom leads.
+DEAD: Final = f"{OTHER}:"
+BY_HAND: Final[list[list[Step]]] = [
+    # Fifty dead waiters and one more: a release leaves the lock free, a poll is told to go on.
+    [Acquire(0, A), Add(0, DEAD, -1, 1, 51), Release(0, A), Inspect(0), Acquire(0, A)],
+    [Acquire(0, A), Add(0, DEAD, -1, 1, 51), Delete(0, "lock"), Acquire(0, C)],
+    [Acquire(0, A), Add(0, DEAD, -1, 1, 51), Delete(0, "lock"), Acquire(0, C, alive_ms=0)],
+    # Fifty, and a live one.
+    [Acquire(0, A), Acquire(0, B), Add(0, DEAD, -1, 1, 50), Delete(0, "lock"), Acquire(0, C)],
+    [Acquire(0, A), Acquire(0, B), Add(0, DEAD, -1, 1, 50), Release(0, A), Inspect(0)],
+    [Acquire(0, A), Acquire(0, B), Add(0, DEAD, -1, 1, 49), Release(0, A), Inspect(0)],
+    [Add(0, "!x:y:", -1, None, 51), Acquire(0, A), Acquire(0, B), Acquire(0, B)],
+    # Waiting for another, of the same client and of another, heard and unheard.
+    [Acquire(0, A), Acquire(0, C), Acquire(0, B), Release(0, A), Mute(0, True), Release(0, C)],
+    [Mute(0, True), Probe(0), Acquire(0, A), Acquire(0, B), Delete(0, "lock"), Acquire(0, C)],
+    [Acquire(0, A), Acquire(0, B), Acquire(0, C), Delete(0, "lock"), Release(0, B)],
+    # Another's, by a token that begins alike; one's own again, for a shorter time and a longer.
+    [Acquire(0, C), Acquire(0, A), Release(0, A), Discard(0, A), Extend(0, A), Inspect(0)],
+    [Acquire(0, A), Acquire(0, A, 10_000), Acquire(0, A, 60_000), Extend(0, A, 10_000)],
+    [Acquire(0, A, 10_000), Extend(0, A), Extend(1, A), Extend(0, A, stale=True)],
+    [Acquire(0, A), Acquire(0, B), Set(0, "lock", f"{B}/7".encode()), Acquire(0, B)],
+    [Acquire(0, A), Discard(0, B), Discard(0, A), Discard(0, A), Release(0, A)],
+    [Set(0, "lock", b"foreign"), Acquire(0, A), Inspect(0), BreakLock(0), BreakLock(0)],
+    # Confirmed with a token that is larger, smaller, equal, none; of another, of nobody.
+    *(
+        [Acquire(0, A), Confirm(0, A, ttl_ms, above), Delete(0, "lock")]
+        for ttl_ms in (60_000, 10_000)
+        for above in (5, -5, 0, None)
+    ),
+    [Acquire(0, C), Confirm(0, A), Confirm(0, C, above=5), Confirm(1, C), Confirm(0, C, above=-9)],
+    [Acquire(0, A), Delete(0, "fence"), Confirm(0, A), Delete(0, "lock"), Confirm(0, A)],
+    [Acquire(0, A), Set(0, "lock", f"{A}/7".encode()), Confirm(0, A), Confirm(0, A, above=None)],
+    *([Acquire(0, A), Set(0, "fence", last), Confirm(0, A), Acquire(0, B)] for last in FENCES),
+    *([Acquire(0, A), WrongType(0, kind), Confirm(0, A), Confirm(0, A, 1, None)] for kind in KINDS),
+    # A tombstone, its refusal, and its end.
+    [Release(0, A, tombstone=True), Acquire(0, A), Release(0, A, tombstone=True)],
+    [Acquire(0, A), Release(0, C, tombstone=True), Acquire(0, B), Acquire(0, C)],
+    [Release(0, A, tombstone=True), Add(0, f"!{A}", -1), Acquire(0, B), Acquire(0, A)],
+    # A name that stays taken: for longer or shorter, by nobody who could prolong or release it.
+    [Acquire(0, A), Retire(0, A), Retire(0, A, 60_000), Extend(0, A), Release(0, A), Inspect(0)],
+    [Acquire(0, A, 150), Retire(0, A, 60_000), Acquire(0, A), Acquire(0, B), BreakLock(0)],
+    [Acquire(0, C), Retire(0, A), Retire(0, B), Retire(0, C, tombstone=True), Acquire(0, C)],
+    [Acquire(0, A), Acquire(0, B), Retire(0, B), Retire(0, A, 150), Sleep(0), Acquire(0, B)],
+    [Retire(0, A), Retire(0, A, tombstone=True), Acquire(0, B), Acquire(0, A)],
+    # Handed over and adopted, once; and what else is tried with a ticket.
+    [Acquire(0, A), HandOver(0, A), HandOver(0, A), Extend(0, A), Adopt(0, B), Adopt(0, B)],
+    [Adopt(0, A), Acquire(0, A), Adopt(0, B), HandOver(0, B), HandOver(0, A), Release(0, A)],
+    [Acquire(0, A), HandOver(0, A), Release(0, B, tombstone=True), Adopt(0, B), Adopt(0, C)],
+    # One runs, two wait; each asks again. A late end of the run, and one that has no lease.
+    [RunOnce(0, A), RunOnce(0, B), RunOnce(0, C), Keep(0, A), Keep(0, A), RunOnce(0, B)],
+    [RunOnce(0, A), Keep(0, B), Add(0, DEAD, 6_000, 1, 501), Keep(0, A), RunOnce(0, C)],
+    # Free, but somebody waits for it who would share it.
+    *(
+        [Add(0, f"{C}{tail}", 6_000, 1), Acquire(0, A, alive_ms=alive_ms), Acquire(0, B)]
+        for tail in ("r", "w", "s3", "x")
+        for alive_ms in (6_000, 0)
+    ),
+    [Add(0, f"{C}r", None, 1), Acquire(0, A), Acquire(0, A, alive_ms=0)],
+    [Acquire(0, A), Add(0, f"{C}r", None, 1), Release(0, A), Release(0, B), Inspect(0)],
+    [Acquire(0, A), Add(0, f"{C}r", -1, 1), Acquire(0, B), Release(0, A), Release(0, B)],
+    *(
+        [*first, Add(0, f"{C}{tail}", 6_000, 1), Release(0, A), Acquire(0, B)]
+        for tail in ("r", "w", "s3", "x")
+        for first in ([], [Acquire(0, A)])
+    ),
+    # What stood before the clock stepped back, or was evicted.
+    [Acquire(0, A), Acquire(0, B), Add(0, B, 3_600_000, 2**52), Acquire(0, C), Release(0, A)],
+    [Acquire(0, A), Acquire(0, B), Add(0, B, 3_600_000), Delete(0, "lock"), Acquire(0, C)],
+    [Acquire(0, A), Acquire(0, B), Delete(0, "alive"), Acquire(0, C, alive_ms=0), Release(0, A)],
+    [Acquire(0, A), Acquire(0, B), Acquire(0, C), Delete(0, "queue"), Add(0, B, -1), Acquire(0, C)],
+    [Acquire(0, A), Acquire(0, B), Delete(0, "alive"), Release(0, A)],
+    [Acquire(0, A), Acquire(0, B), Delete(0, "fence"), Acquire(0, B)],
+    # Dead ones before a live one; one further back that is only slow.
+    [*(Acquire(0, t) for t in TOKENS), Add(0, B, -1), Add(0, TOKENS[4], -1), Acquire(0, C)],
+    [*(Acquire(0, t) for t in (A, B, C)), Add(0, B, -1), Acquire(0, B), Release(0, A)],
+    [*(Acquire(0, t) for t in (A, B, C)), Add(0, B, -1), Release(0, A, by_other_client=True)],
+    # Fencing tokens that are none, or ahead of the clock; a grant that says nothing of its own.
+    *([Set(0, "fence", last), Acquire(0, A), Acquire(0, B), Release(0, A)] for last in FENCES),
+    [Set(0, "fence", AHEAD), Acquire(0, A), Acquire(0, B), Delete(0, "lock"), Acquire(0, C)],
+    [Set(0, "lock", f"{A}/x".encode()), Acquire(0, A), Extend(0, A), Release(0, A)],
+    # Keys of another type.
+    *(
+        [Acquire(0, A), Acquire(0, B), WrongType(0, kind), *calls]
+        for kind in KINDS
+        for calls in (
+            [Release(0, A)],
+            [Retire(0, A, tombstone=True)],
+            [Acquire(0, B), Release(0, B, True)],
+        )
+    ),
+    *([WrongType(0, kind), Acquire(0, B), Release(0, B), Extend(0, B)] for kind in KINDS),
+    *([WrongType(0, kind), Inspect(0)] for kind in KINDS),
+    [Acquire(0, A), Probe(0, "lock"), Acquire(0, B)],
+    [WrongType(0, "lock"), Discard(0, A), Probe(0, "lock"), Probe(0, "queue"), Probe(0)],
+    # Last, since they take their time: what is over by itself.
+    [Acquire(0, A, 150), Acquire(0, B, alive_ms=150), Acquire(0, C), Sleep(0), Acquire(0, C)],
+    [Release(0, A, tombstone=True), Acquire(0, B), Expire(0, "alive", 100), Sleep(0), Inspect(0)],
+]
+
+
+def agree_by_chance(world: World, sequences: st.SearchStrategy[list[Step]]) -> None:
+    """So many sequences.
+
+    Raises:
+        Difference: The smallest sequence that there was time to find.
+    """
+
+    @settings(
+        max_examples=EXAMPLES,
+        deadline=None,
+        database=None,
+        report_multiple_bugs=False,
+        phases=[Phase.generate, Phase.shrink],
+        suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
+    )
+    @given(sequences)
+    def agree(sequence: list[Step]) -> None:
+        world.run(sequence)
+
+    agree()
+    print(f"{world.runs} sequences, {world.steps} calls and steps")
+
+
+def test_model_and_server_after_calls_made_by_hand_agree(server: LockServer) -> None:
+    """Answers, messages and keys; and there is no branch of the model that was not compared."""
+    with World(server) as world:
+        world.run([Acquire(0, A), Release(0, A)])
+        missed = world.branches.missed  # The negative control of the count.
+        assert any("name.is_free_and_alone() is never False" in place for place in missed)
+        assert not any("name.is_free_and_alone() is never True" in place for place in missed)
+        for sequence in BY_HAND:
+            world.run(sequence)
+        assert world.branches.missed == []
+
+
+def test_model_and_server_after_any_calls_agree(server: LockServer) -> None:
+    with World(server) as world:
+        agree_by_chance(world, sequences)

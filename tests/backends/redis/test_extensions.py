@@ -1,0 +1,291 @@
+"""Extensions that fall due together share a call, nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import Lease, LeaseLostError, LockClient, LostReason, NotAllowedError
+from aiodlock.testing import LockServer, lock_server
+from tests.conftest import MakeClient
+from tests.support.holders import watchdogs
+from tests.support.internals import NOT_A_LOCK, NotOurs, _clock, _extensions, hold_of
+from tests.support.polling import forever, until
+from tests.support.proxy import ChaosProxy
+from tests.support.redis import traffic as wire
+from tests.support.servers import redis as topologies
+from tests.support.timing import approx_s
+
+
+@asynccontextmanager
+async def held(locks: LockClient, count: int, *, ttl: float = 30) -> AsyncIterator[list[Lease]]:
+    """As many leases, each of its own name, with every script known to the server."""
+    leases = await asyncio.gather(*(locks.lock(f"n{i}", ttl=ttl).acquire() for i in range(count)))
+    await leases[0].extend()
+    yield leases
+    await asyncio.gather(*(lease.release() for lease in leases))
+
+
+async def ttls_ms(redis: Redis, leases: list[Lease]) -> list[int]:
+    async with redis.pipeline() as pipe:
+        for lease in leases:
+            pipe.pttl(f"aiodlock:{{{lease.name}}}")
+        return list(await pipe.execute())
+
+
+async def together(leases: list[Lease], ttl: float = 60.0) -> Sequence[Any]:
+    """Extend them by one call, as their watchdogs do."""
+    store = hold_of(leases[0])._keeper.store
+    grants = [hold_of(lease) for lease in leases]
+    return await store.extend(grants, ttl_ms=_clock.ttl_ms(ttl), within=30.0)
+
+
+def fall_due(locks: LockClient, leases: list[Lease]) -> None:
+    """Make all of the leases due now."""
+    assert locks._session is not None
+    watchdog = locks._session._watchdog
+    for hold in map(hold_of, leases):
+        watchdog.stop(hold)
+        watchdog._schedule(hold, 0)
+
+
+async def test_hundred_leases_at_most_share_a_call(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis
+) -> None:
+    """Each gets its own answer."""
+    locks = make_client(proxy.url)
+    async with held(locks, 201) as leases:
+        await asyncio.sleep(0.1)
+        for lease in leases:
+            await redis.pexpire(f"aiodlock:{{{lease.name}}}", 10_000)
+        calls = proxy.requests["EVALSHA"]
+        fall_due(locks, leases)
+        await until(lambda: all(hold_of(lease).due_step or 0 for lease in leases))
+        assert proxy.requests["EVALSHA"] - calls == 3
+        assert min(await ttls_ms(redis, leases)) > 10_000
+
+
+async def test_watchdogs_that_fall_due_at_once_share_calls(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
+    """100 leases through three extensions each need far fewer than 300 calls."""
+    locks = make_client(proxy.url)
+    async with held(locks, 100, ttl=1.5) as leases:
+        before = proxy.requests["EVALSHA"]
+        await asyncio.sleep(1.6)
+        assert proxy.requests["EVALSHA"] - before <= 30
+        assert all(lease.is_held for lease in leases)
+
+
+@pytest.mark.realtime
+async def test_lease_that_is_gone_costs_others_nothing(locks: LockClient, redis: Redis) -> None:
+    """Deleted, stolen, or a list: the others of the call live on."""
+    async with held(locks, 5) as leases:
+        await redis.delete("aiodlock:{n0}", "aiodlock:{n2}")
+        await redis.set("aiodlock:{n1}", "theirs", px=30_000)
+        await redis.rpush("aiodlock:{n2}", "an item")
+        *gone, first, second = await together(leases)
+        assert gone == [NotOurs(None), NotOurs("theirs"), NotOurs(NOT_A_LOCK)]
+        assert min(first, second) - _clock.now() > 30
+        assert all(ms > 30_000 for ms in await ttls_ms(redis, leases[3:]))
+        assert await redis.pttl("aiodlock:{n1}") <= 30_000
+        await redis.delete("aiodlock:{n2}")
+
+
+async def test_leases_that_are_all_gone_are_told_of_by_one_try(
+    locks: LockClient, redis: Redis
+) -> None:
+    """As after a FLUSHALL: no answer is ours, and that is an answer."""
+    async with held(locks, 3) as leases:
+        await redis.flushall()
+        assert await together(leases) == [NotOurs(None)] * 3
+
+
+async def test_leases_whose_extension_is_cancelled_are_extended_all_the_same(
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Somebody cancels every task that there is; or a part of the user's raises what it should not.
+
+    They rest again, and are asked for a third of what is left later.
+    """
+    async with held(locks, 3, ttl=1.5) as leases:
+        ends = [hold_of(lease).deadline for lease in leases]
+        with monkeypatch.context() as patch:
+            patch.setattr(hold_of(leases[0])._keeper.store, "extend", lambda *_, **__: forever())
+            fall_due(locks, leases)
+            await until(lambda: "aiodlock watchdog batch" in watchdogs())
+            tasks = [task for task in asyncio.all_tasks() if "batch" in task.get_name()]
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+        await until(lambda: min(hold_of(lease).deadline for lease in leases) > max(ends))
+        assert [lease.state for lease in leases] == ["held"] * 3
+
+
+async def test_released_lease_of_a_closing_client_is_not_extended(locks: LockClient) -> None:
+    """Its block counts until the release is answered."""
+    with pytest.raises(LeaseLostError):
+        async with locks.lock("n") as lease:
+            hold = hold_of(lease)
+            hold.lose(LostReason.CLOSED, tell_blocks=False)
+            assert hold.wants_extension()
+            hold.retire()
+            assert not hold.wants_extension()
+
+
+async def test_released_lease_is_not_extended(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis
+) -> None:
+    """Two share a call, which is sent again, for the server lost its scripts: for one of them."""
+    async with held(make_client(proxy.url), 2) as leases:
+        values = [f"{lease.owner_token}/{lease.fencing_token}" for lease in leases]
+        sent = [proxy.delay_replies(0.0, value.encode()) for value in values]
+        await redis.script_flush()
+        extending = asyncio.create_task(together(leases))
+        await asyncio.sleep(0)
+        assert await leases[0].release() is True
+        assert (await extending)[1] - _clock.now() > 58
+        assert [fault.hits for fault in sent] == [1, 1]  # By the first value in a request.
+
+
+@pytest.mark.parametrize("fault", ["the connection breaks", "the reply is lost"])
+async def test_call_that_fails_is_asked_again_by_each(
+    make_client: MakeClient, proxy: ChaosProxy, fault: str
+) -> None:
+    """A trouble of the shared call is nobody's loss."""
+    locks = make_client(proxy.url)
+    async with held(locks, 20, ttl=3) as leases:
+        rule = wire.lose(proxy, "extend") if fault == "the reply is lost" else None
+        before = hold_of(leases[0]).deadline
+        fall_due(locks, leases)
+        if rule is None:
+            assert proxy.kill_connections() > 0
+        await until(lambda: all(hold_of(lease).deadline > before for lease in leases))
+        assert rule is None or rule.hits == 1
+        assert [lease.state for lease in leases] == ["held"] * 20
+
+
+async def test_silent_server_loses_all_in_time(make_client: MakeClient, proxy: ChaosProxy) -> None:
+    """Twenty of them: each is told by its own deadline, not by the shared call's end."""
+    locks = make_client(proxy.url)
+    async with held(locks, 20, ttl=0.6) as leases:
+        waits = [asyncio.ensure_future(lease.wait_lost()) for lease in leases]
+        proxy.black_hole()
+        last_deadline = max(hold_of(lease).deadline for lease in leases)
+        assert set(await asyncio.gather(*waits)) == {LostReason.UNREACHABLE}
+        assert _clock.now() == approx_s(last_deadline)
+        with pytest.raises(LeaseLostError):
+            leases[0].check()
+        proxy.heal(deliver=False)
+
+
+@pytest.mark.parametrize("command", ["get", "pttl", "pexpire"])
+@pytest.mark.realtime
+async def test_lease_that_is_forbidden_for_now_is_held(server: LockServer, command: str) -> None:
+    """An extension that is forbidden is a trouble that may end: nothing else stands in the key."""
+    async with (
+        topologies.user(server, "~*", "&*", "+@all") as user,
+        LockClient.from_url(user.url(server)) as locks,
+        held(locks, 2) as leases,
+    ):
+        await topologies.ask(server, "ACL", "SETUSER", user.name, f"-{command}")
+        for lease in leases:
+            with pytest.raises(NotAllowedError):
+                await lease.extend(60)
+        assert [lease.state for lease in leases] == ["held", "held"]
+        await topologies.ask(server, "ACL", "SETUSER", user.name, f"+{command}")
+        assert min(await asyncio.gather(*(lease.extend(60) for lease in leases))) > 30
+
+
+@pytest.mark.realtime
+async def test_leases_beside_a_forbidden_one_live_on(server: LockServer) -> None:
+    """They fall due with it and share its calls: each of them is asked alone then."""
+    async with (
+        topologies.user(server, "~*", "&*", "+@all") as user,
+        LockClient.from_url(user.url(server)) as locks,
+        held(locks, 4) as leases,
+    ):
+        rules = ("resetkeys", *(f"~aiodlock:{{{lease.name}}}*" for lease in leases[1:]))
+        await topologies.ask(server, "ACL", "SETUSER", user.name, *rules)
+        forbidden, *deadlines = await together(leases)
+        assert isinstance(forbidden, NotAllowedError)
+        assert min(deadlines) - _clock.now() > 30
+        assert [lease.state for lease in leases[1:]] == ["held"] * 3
+        await topologies.ask(server, "ACL", "SETUSER", user.name, "~*")
+
+
+async def test_lease_with_little_time_hurries_nobody(
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It shares no call with those that may wait longer."""
+    async with held(locks, 3) as leases:
+        hasty = hold_of(leases[1])
+        hasty.validity.deadline = _clock.now() + 1
+        store, times = hasty._keeper.store, []
+        extend = store.extend
+
+        async def seen(grants: Any, *, ttl_ms: int, within: float) -> Any:
+            times.append((len(grants), round(within, 1)))
+            return await extend(grants, ttl_ms=ttl_ms, within=within)
+
+        monkeypatch.setattr(store, "extend", seen)
+        fall_due(locks, leases)
+        await until(lambda: len(times) == 2)
+        (of_two, longer), (of_one, shorter) = times
+        assert (of_two, of_one, shorter) == (2, 1, 0.5)
+        assert longer > 14
+
+
+@pytest.mark.deep
+async def test_leases_on_a_cluster_of_one_shard_behind_a_plain_client_live_on() -> None:
+    """CROSSSLOT says that calls cannot be shared there: each is asked alone from then on."""
+    async with lock_server("--cluster-enabled", "yes") as server:
+        await topologies.ask(server, "CLUSTER", "ADDSLOTS", *range(16384))
+
+        async def is_well() -> bool:
+            return "cluster_state:ok" in str(await topologies.ask(server, "CLUSTER", "INFO"))
+
+        await until(is_well)
+        async with LockClient.from_url(server.url) as locks, held(locks, 20) as leases:
+            assert min(await together(leases)) - _clock.now() > 30
+            assert hold_of(leases[0])._keeper.store.extends_together == 1
+            assert [lease.state for lease in leases] == ["held"] * 20
+            assert min(await asyncio.gather(*(lease.extend(60) for lease in leases))) > 30
+
+
+async def test_not_ours_in_a_shared_answer_is_asked_alone(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
+    """A proxy may have sent the call to the server of its first key; the lease stands elsewhere."""
+    locks = make_client(proxy.url)
+    async with held(locks, 3) as leases:
+        heard = _extensions.Extend.heard
+
+        def of_another_server(call: _extensions.Extend, number: int, reply: Any) -> None:
+            heard(call, number, reply if len(reply) == 2 else [*reply[:2], 0, None, 0, None])
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(_extensions.Extend, "heard", of_another_server)
+            before = proxy.requests["EVALSHA"]
+            assert min(await together(leases)) - _clock.now() > 58
+            # One for all, and one for each that was not there.
+            assert proxy.requests["EVALSHA"] - before == 3
+
+
+@pytest.mark.parametrize("turns", range(5))
+async def test_extension_under_way_when_a_client_closes_ends(locks: LockClient, turns: int) -> None:
+    """Whichever step it has come to: nobody waits for ever."""
+    async with held(locks, 2) as leases:
+        extending = [asyncio.ensure_future(lease.extend(60)) for lease in leases]
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        closing = asyncio.ensure_future(locks.aclose())
+        async with asyncio.timeout(5):
+            results = await asyncio.gather(*extending, return_exceptions=True)
+            await closing
+    assert all(isinstance(result, float | LeaseLostError | RuntimeError) for result in results)

@@ -1,0 +1,524 @@
+"""Replies that are lost, requests that arrive twice or after their end: nothing is guessed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import Lease, LockClient, LockTimeout, ServerUnreachable
+from aiodlock.testing import LockServer
+from tests.support.polling import until
+from tests.support.proxy import ChaosProxy, Fault
+from tests.support.redis import traffic as wire
+from tests.support.redis.keys import leftovers
+from tests.support.timing import RESOLUTION_S
+
+REQUEST_TIMEOUT_S = 0.6
+
+Damage = Callable[[ChaosProxy, str], Fault]
+
+
+def reset(proxy: ChaosProxy, script: str) -> Fault:
+    """The server did it; instead of its reply comes a reset."""
+    return wire.lose(proxy, script)
+
+
+def silent(proxy: ChaosProxy, script: str) -> Fault:
+    """The server did it; the connection brings nothing any more."""
+    return wire.stall(proxy, script)
+
+
+def late(proxy: ChaosProxy, script: str) -> Fault:
+    """The reply comes after half a `request_timeout`, when a copy may be sent elsewhere."""
+    return proxy.delay_replies(0.33, wire.sha(script), 1)
+
+
+def unsent(proxy: ChaosProxy, script: str) -> Fault:
+    """The request never arrives, nor what is behind it."""
+    return proxy.delay_requests(wire.FOR_EVER_S, wire.sha(script), 1)
+
+
+@dataclass
+class Case:
+    """One client behind a proxy of its own, with keys of its own."""
+
+    proxy: ChaosProxy
+    locks: LockClient
+    redis: Redis
+    prefix: str
+    damage: Damage
+
+    @property
+    def key(self) -> str:
+        """Of the name "a"."""
+        return f"{self.prefix}{{a}}"
+
+    def strike(self, script: str) -> Fault:
+        """Damage the next call of *script*."""
+        return self.damage(self.proxy, script)
+
+    def others(self) -> LockClient:
+        """Another client, on the server itself, for the same keys."""
+        server_url = f"redis://127.0.0.1:{self.proxy.server_port}"
+        return LockClient.from_url(server_url, prefix=self.prefix)
+
+    async def stands(self, lease: Lease) -> bool:
+        """Whether the server has this grant, with a TTL."""
+        is_ours = await self.redis.get(self.key) == f"{lease.owner_token}/{lease.fencing_token}"
+        return is_ours and int(await self.redis.pttl(self.key)) > 0
+
+    async def left(self) -> list[str]:
+        """The keys that nobody should need any more."""
+        return await leftovers(self.redis, self.prefix, ignoring_tombstones=True)
+
+    async def is_free(self) -> bool:
+        return not await self.redis.exists(self.key)
+
+
+@asynccontextmanager
+async def case(
+    server: LockServer, prefix: str = "", damage: Damage = reset, **options: Any
+) -> AsyncIterator[Case]:
+    """A connected client that has used every script."""
+    options = {"request_timeout": REQUEST_TIMEOUT_S, "prefix": f"{prefix}:", **options}
+    async with (
+        Redis.from_url(server.url, decode_responses=True) as redis,
+        ChaosProxy(server.port) as proxy,
+        LockClient.from_url(proxy.url, **options) as locks,
+    ):
+        async with locks.lock("warm") as lease:
+            await lease.extend()
+            await locks.lock("warm").inspect()
+        try:
+            yield Case(proxy, locks, redis, f"{prefix}:", damage)
+        finally:
+            proxy.heal()
+
+
+async def for_each(
+    server: LockServer,
+    scenario: Callable[[Case], Awaitable[object]],
+    damages: Iterable[Damage] = (reset, silent, late, unsent),
+    **options: Any,
+) -> None:
+    """Run *scenario* under each damage, all at the same time."""
+
+    async def run(damage: Damage) -> None:
+        async with case(server, getattr(damage, "__name__", ""), damage, **options) as prepared:
+            await scenario(prepared)
+
+    await wire.at_once({repr(damage): run(damage) for damage in damages})
+
+
+# Acquire.
+
+
+@pytest.mark.parametrize("wait_timeout", [0.0, 2.0])
+async def test_acquire_whose_reply_is_lost_is_granted(
+    server: LockServer, wait_timeout: float
+) -> None:
+    """Case 003: Asked again, the server says that it is ours; after the release nothing is left."""
+
+    async def scenario(case: Case) -> None:
+        fault = case.strike("acquire")
+        lease = await case.locks.lock("a", ttl=5).acquire(wait_timeout=wait_timeout)
+        assert fault.hits == 1
+        assert await case.stands(lease)
+        assert await lease.release()
+        assert await case.left() == []
+
+    await for_each(server, scenario)
+
+
+async def test_second_copy_is_not_sent_once_the_first_was_answered(server: LockServer) -> None:
+    """The reply comes while a connection for the copy is made; the lease is over before that is."""
+    async with case(server, request_timeout=0.8) as slow:
+        slow.proxy.delay_replies(0.5, wire.sha("acquire"), 1)  # the copy is thought of at 0.4
+        slow.proxy.delay_replies(0.3, b"HELLO")
+        before = slow.proxy.connections
+        lease = await slow.locks.lock("a", ttl=20).acquire(wait_timeout=0)
+        assert slow.proxy.connections == before + 1
+        assert await lease.release()
+        await until(lambda: slow.proxy.open_connections == 1, limit_s=0.51)  # The spare is closed.
+        assert await slow.left() == []
+
+
+@pytest.mark.parametrize("wait_timeout", [0.0, 2.0])
+async def test_first_acquire_of_a_client_whose_first_reply_is_lost_is_granted(
+    server: LockServer, wait_timeout: float
+) -> None:
+    """Whatever it asks first, losing the reply to that is like losing any other."""
+
+    async def scenario(case: Case) -> None:
+        async with LockClient.from_url(
+            case.proxy.url, prefix=case.prefix, request_timeout=REQUEST_TIMEOUT_S
+        ) as locks:
+            fault = case.strike("")
+            lease = await locks.lock("a", ttl=5).acquire(wait_timeout=wait_timeout)
+            assert fault.hits == 1
+            assert await case.stands(lease)
+            assert await lease.release()
+
+    await for_each(server, scenario, (reset, silent))
+
+
+@pytest.mark.parametrize("wait_timeout", [0.0, 3.0])
+async def test_grant_that_arrives_after_its_ttl_is_not_believed(
+    server: LockServer, wait_timeout: float
+) -> None:
+    """It is over when its reply comes; asked again, the lock is granted anew."""
+    async with case(server, request_timeout=2) as slow:
+        fault = slow.proxy.delay_replies(0.4, wire.sha("acquire"), 1)
+        lease = await slow.locks.lock("a", ttl=0.3).acquire(wait_timeout=wait_timeout)
+        assert fault.hits == 1
+        assert lease.is_held
+        assert await slow.stands(lease)
+        assert await lease.release()
+
+
+async def test_grants_that_all_arrive_after_their_ttl_are_given_up(server: LockServer) -> None:
+    """On a server slower than the ttl there is no lease, and nothing is left of the tries."""
+    async with case(server, request_timeout=2) as slow:
+        slow.proxy.delay_replies(0.3, wire.sha("acquire"))
+        with wire.Watch() as watch, pytest.raises(ServerUnreachable):
+            await slow.locks.lock("a", ttl=0.15).acquire(wait_timeout=0.8)
+        assert watch.s == pytest.approx(0.8 + 0.1, abs=RESOLUTION_S)
+        await slow.locks.aclose()
+        assert await slow.left() == []
+
+
+async def test_waiter_whose_grant_is_lost_is_granted(server: LockServer) -> None:
+    """No message comes either: the poll that found the lock free has to be repeated."""
+
+    async def scenario(case: Case) -> None:
+        async with case.others() as others:
+            theirs = await others.lock("a").acquire()
+            case.proxy.drop_messages()
+            waiting = asyncio.create_task(case.locks.lock("a").acquire())
+            await until(lambda: case.redis.zcard(f"{case.key}:queue"))
+            await until(lambda: case.proxy.requests["SUBSCRIBE"])
+            releasing = asyncio.create_task(theirs.release())
+            fault = case.strike("acquire")
+            assert await releasing
+            lease = await waiting
+            assert fault.hits == 1
+            assert await case.stands(lease)
+            assert lease.fencing_token > theirs.fencing_token
+            assert await lease.release()
+            assert await case.left() == []
+
+    await for_each(server, scenario, ttl=1)
+
+
+async def test_try_acquire_whose_reply_is_lost_says_none_only_of_a_lock_that_another_has(
+    server: LockServer,
+) -> None:
+    """A refusal that was lost is asked for again, and comes out as it was."""
+
+    async def scenario(case: Case) -> None:
+        async with case.others() as others, others.lock("a"):
+            fault = case.strike("acquire")
+            assert await case.locks.lock("a").try_acquire() is None
+            assert fault.hits == 1
+
+    await for_each(server, scenario)
+
+
+async def test_try_acquire_without_any_answer_raises_and_leaves_nothing(
+    server: LockServer,
+) -> None:
+    """It may have been granted: that is no `None`, and it is given back."""
+    async with case(server, damage=silent) as hole:
+        fault = hole.strike("acquire")
+        trying = asyncio.create_task(hole.locks.lock("a").try_acquire())
+        await until(lambda: fault.hits == 1)
+        hole.proxy.black_hole()
+        with wire.Watch() as watch, pytest.raises(ServerUnreachable):
+            await trying
+        assert watch.s == pytest.approx(REQUEST_TIMEOUT_S, abs=RESOLUTION_S)
+        assert not await hole.is_free()
+        hole.proxy.heal(deliver=False)
+        await until(hole.is_free, limit_s=REQUEST_TIMEOUT_S)
+        await hole.locks.aclose()
+        assert await hole.left() == []
+
+
+# Release, extend, inspect: sent again within `request_timeout`, over a connection that works.
+
+
+async def test_release_whose_reply_is_lost_frees_the_lock_without_an_exception(
+    server: LockServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Case 005: By hand or at the end of a block, whose body succeeded under the lock."""
+
+    async def scenario(case: Case) -> None:
+        async with case.locks.lock("a") as lease:
+            fault = case.strike("release")
+        assert fault.hits == 1
+        assert await lease.wait_lost() is None
+        assert await case.left() == []
+        lease = await case.locks.lock("a").acquire()
+        fault = case.strike("release")
+        with wire.Watch() as watch:
+            was_removed = await lease.release()
+        assert fault.hits == 1
+        assert watch.s < REQUEST_TIMEOUT_S + RESOLUTION_S
+        # Of two copies that arrive, either may be the one that is heard.
+        assert was_removed or case.damage is not unsent
+        assert lease.state == "released"
+        assert await case.left() == []
+        assert await lease.release() is False
+
+    await for_each(server, scenario)
+    assert wire.warnings_of(caplog) == []
+
+
+async def test_release_whose_reply_is_lost_has_handed_over_once(server: LockServer) -> None:
+    """The second copy must not take the lock from the waiter who got it by the first."""
+
+    async def scenario(case: Case) -> None:
+        lease = await case.locks.lock("a").acquire()
+        async with case.others() as others:
+            waiting = asyncio.create_task(others.lock("a").acquire())
+            await until(lambda: case.redis.zcard(f"{case.key}:queue"))
+            fault = case.strike("release")
+            assert await lease.release() is False
+            assert fault.hits == 1
+            theirs = await waiting
+            assert await case.stands(theirs)
+            assert await theirs.extend() > 0
+            assert await theirs.release()
+
+    await for_each(server, scenario, (reset, silent))
+
+
+async def test_extend_and_inspect_whose_replies_are_lost_answer(server: LockServer) -> None:
+    async def scenario(case: Case) -> None:
+        async with case.locks.lock("a", ttl=5) as lease:
+            fault = case.strike("extend")
+            assert await lease.extend(20) > 18
+            assert fault.hits == 1
+            assert lease.state == "held"
+            assert await case.stands(lease)
+            fault = case.strike("inspect")
+            info = await case.locks.lock("a").inspect()
+            assert fault.hits == 1
+            assert (info.held, info.fencing_token) == (True, lease.fencing_token)
+
+    await for_each(server, scenario, request_timeout=2)
+
+
+async def test_watchdog_whose_reply_is_lost_keeps_the_lease(server: LockServer) -> None:
+    """A body of twice the ttl ends with its lock."""
+
+    async def scenario(case: Case) -> None:
+        async with case.locks.lock("a", ttl=1.0) as lease:
+            fault = case.strike("extend")
+            await asyncio.sleep(2.0)
+            assert lease.state == "held"
+            assert await case.stands(lease)
+            assert fault.hits == 1
+        assert await case.left() == []
+
+    await for_each(server, scenario, request_timeout=2)
+
+
+# Many.
+
+
+class EveryNth(Fault):
+    """Strikes one of *n* acquires, extensions and releases."""
+
+    def __init__(self, n: int) -> None:
+        super().__init__(b"", None, close=True)
+        self._n = n
+        self._seen = 0
+        self._scripts = [wire.sha(script) for script in ("acquire", "extend", "release")]
+
+    def strikes(self, frame: bytes) -> bool:
+        is_ours = any(script in frame for script in self._scripts)
+        self._seen += is_ours
+        is_hit = is_ours and self._seen % self._n == 0
+        self.hits += is_hit
+        return is_hit
+
+
+async def test_cycles_that_lose_every_nth_reply_all_succeed(server: LockServer) -> None:
+    """Acquire, extend and release are hit in turn; tokens grow, nothing is left, none is lost."""
+
+    async def cycles(n: int) -> None:
+        async with case(server, f"every {n}", request_timeout=5) as lossy:
+            fault = EveryNth(n)
+            lossy.proxy.reply_drops.append(fault)
+            tokens = []
+            for _ in range(7):
+                async with lossy.locks.lock("a", ttl=5) as lease:
+                    assert await lease.extend() > 0
+                    assert await lossy.stands(lease)
+                    tokens.append(lease.fencing_token)
+                assert await lossy.left() == []
+            assert tokens == sorted(set(tokens))
+            assert fault.hits >= 3
+
+    await wire.at_once({f"every {n}": cycles(n) for n in (2, 3, 4, 5, 7)})
+
+
+# Requests of which a first copy was held back, its connection cut, and a second did the work.
+
+
+class Copy:
+    """A request that is held back by the proxy, for so long."""
+
+    def __init__(self, case: Case, script: str, seconds: float) -> None:
+        self._fault = case.proxy.delay_requests(seconds, wire.sha(script))
+        self._seconds = seconds
+        self._now = asyncio.get_running_loop().time
+
+    async def is_sent(self) -> None:
+        """Until the client has sent it, and believes that it is under way."""
+        await until(lambda: self._fault.hits == 1)
+        self._due = self._now() + self._seconds
+
+    async def has_come(self) -> None:
+        """Until the server has done it; the proxy runs in this loop, and was due before us."""
+        assert self._now() < self._due, "the copy has arrived already"
+        await asyncio.sleep(self._due - self._now() + RESOLUTION_S)
+
+
+async def test_copy_that_arrives_late_leaves_the_holder_alone(server: LockServer) -> None:
+    """Of an acquire: its own lease; of a release or an extension: the next one's."""
+
+    async def scenario(script: str) -> None:
+        async with case(server, script, request_timeout=2) as late, late.others() as others:
+            lock = late.locks.lock("a", ttl=5)
+            lease = None if script == "acquire" else await lock.acquire()
+            copy = Copy(late, script, 0.6)
+            call: Any = getattr(lease or lock, script)
+            calling = asyncio.create_task(call())
+            await copy.is_sent()
+            late.proxy.kill_connections("commands")
+            answer = await calling
+            assert answer
+            if script == "extend":
+                assert lease is not None
+                assert await lease.release()
+            if lease is not None:
+                answer = await others.lock("a", ttl=4).acquire(wait_timeout=0)
+            await copy.has_come()
+            assert await late.stands(answer)
+            assert int(await late.redis.pttl(late.key)) <= answer.ttl * 1000
+            assert await late.redis.exists(f"{late.key}:queue") == 0
+            assert await answer.release()
+            assert await late.left() == []
+
+    await wire.at_once({script: scenario(script) for script in ("acquire", "release", "extend")})
+
+
+async def test_try_acquire_whose_first_copy_is_late_does_not_take_the_lock_it_was_refused(
+    server: LockServer,
+) -> None:
+    """Told `None`, the caller is gone; the copy comes when the lock is free again."""
+    async with case(server, request_timeout=2) as late, late.others() as others:
+        copy = Copy(late, "acquire", 0.7)
+        trying = asyncio.create_task(late.locks.lock("a").try_acquire())
+        await copy.is_sent()
+        async with others.lock("a"):
+            late.proxy.kill_connections("commands")
+            assert await trying is None
+            await until(lambda: late.redis.zcard(f"{late.key}:alive"))  # it told of itself
+        await copy.has_come()
+        assert await late.left() == []
+
+
+@pytest.mark.realtime
+async def test_requests_that_arrive_twice_are_done_once(server: LockServer, redis: Redis) -> None:
+    """Each script is run again, by somebody else, right behind: nothing differs."""
+    tap = wire.Tap()
+    async with wire.tapped(server.url, tap) as client, LockClient(client) as locks:
+        async with locks.lock("warm") as lease:
+            await lease.extend()
+
+        def last_script() -> list[bytes]:
+            """The last script call, as its arguments."""
+            call = next(w for w in reversed(tap.writes) if b"\r\nEVALSHA\r\n" in w)
+            parts = call.split(b"\r\n")
+            assert len(parts) == 2 * int(parts[0][1:]) + 2  # one call, no line break inside
+            return parts[2::2]
+
+        async def stands_after_a_copy(lease: Lease) -> bool:
+            await wire.command(redis, *last_script())
+            value = await redis.get(f"aiodlock:{{{lease.name}}}")
+            return bool(value == f"{lease.owner_token}/{lease.fencing_token}")
+
+        lease = await locks.lock("a").acquire()
+        assert await stands_after_a_copy(lease)
+        assert await leftovers(redis) == ["aiodlock:{a}"]
+        await lease.extend()
+        assert await stands_after_a_copy(lease)
+        assert await lease.release()
+        releasing = last_script()
+        theirs = await locks.lock("a").acquire()
+        await wire.command(redis, *releasing)
+        assert await stands_after_a_copy(theirs)
+        with pytest.raises(LockTimeout):
+            await locks.lock("a").acquire(wait_timeout=0)
+        assert await theirs.release()
+        assert await leftovers(redis) == []
+
+
+# A server that is away for longer than a request may take.
+
+
+async def acquired_in_vain(case: Case) -> None:
+    """Granted without an answer, and given up the same way."""
+    case.proxy.drop_replies(1000, wire.sha("acquire"))
+    case.proxy.delay_requests(wire.FOR_EVER_S, wire.sha("release"), None)
+    with pytest.raises(ServerUnreachable):
+        await case.locks.lock("a", ttl=600).acquire(wait_timeout=0.2)
+
+
+@pytest.mark.parametrize("what", ["block", "acquisition"])
+async def test_release_goes_on_in_the_background_until_it_is_answered(
+    server: LockServer, what: str
+) -> None:
+    """Else a pause of some seconds takes the name for the rest of a long ttl."""
+    async with case(server, request_timeout=0.3) as away:
+        if what == "block":
+            async with away.locks.lock("a", ttl=600):
+                away.proxy.black_hole()
+        else:
+            await acquired_in_vain(away)
+            await asyncio.sleep(0.5)  # It is given up in the background, for 0.3 s.
+        assert not await away.is_free()
+        away.proxy.heal(deliver=False)
+        await until(away.is_free, limit_s=1 + RESOLUTION_S)  # One attempt per second.
+
+
+async def test_client_that_closes_does_not_wait_for_a_release_that_goes_on(
+    server: LockServer,
+) -> None:
+    """It tries once more itself, for as long as a request may take."""
+    async with case(server, request_timeout=0.3) as away:
+        async with away.locks.lock("a", ttl=600):
+            away.proxy.black_hole()
+        async with asyncio.timeout(0.3 + RESOLUTION_S):
+            await away.locks.aclose()
+
+
+async def test_client_that_closes_tries_once_more_to_release_what_it_gave_up(
+    server: LockServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It has no lease of it. Now the server is back."""
+    async with case(server, request_timeout=0.3) as away:
+        await acquired_in_vain(away)
+        await until(lambda: "giving up 'a' failed" in caplog.text)
+        assert not await away.is_free()
+        away.proxy.heal(deliver=False)
+        await away.locks.aclose()
+        assert await away.is_free()

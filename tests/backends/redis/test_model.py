@@ -1,0 +1,224 @@
+"""The model alone, where no real server can be led: clocks that step while calls are made."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import pytest
+from hypothesis import Phase, given, settings
+from hypothesis import strategies as st
+
+from tests.mutation.mutant import Mutant
+from tests.support.internals import _keys
+from tests.support.redis import script_driver as by_hand
+from tests.support.redis.model import Kept, Model, Reply
+
+KEYS: Final = [key.encode() for key in _keys.keys_of(by_hand.PREFIX, "name")]
+LOCK, FENCE, QUEUE, ALIVE = KEYS
+INBOXES: Final = _keys.inbox_prefix(by_hand.PREFIX).encode()
+TOKENS: Final = [token.encode() for token in (by_hand.A, by_hand.B, by_hand.C, by_hand.D)]
+A, B, _, _ = TOKENS
+BEGAN_AT_US: Final = 1_700_000_000_000_000
+HOUR_MS: Final = 3_600_000
+
+
+class Hand:
+    """A model whose clock we turn."""
+
+    def __init__(self) -> None:
+        self.now_us = BEGAN_AT_US
+        self.model = Model(lambda: self.now_us)
+
+    def step(self, ms: int) -> None:
+        """Time passes; less than 0: somebody sets the clock back."""
+        self.now_us += ms * 1000
+
+    def acquire(self, token: bytes, ttl_ms: int = 30_000, alive_ms: int = 6_000) -> Reply:
+        args = [token, b"%d" % ttl_ms, b"%d" % alive_ms, INBOXES]
+        return self.model.run("acquire", KEYS, args)
+
+    def release(self, token: bytes, *, tombstone: bool = False) -> Reply:
+        return self.model.run("release", KEYS, [token, b"%d" % tombstone, INBOXES, b"nobody"])
+
+    def inspect(self) -> Reply:
+        return self.model.run("inspect", [*KEYS, LOCK + b":grants"], [b"0"])
+
+
+class Picture(NamedTuple):
+    """What stands in the model at some instant."""
+
+    keys: dict[bytes, Kept]
+    value: bytes | None
+    queue: list[bytes]
+    alive: dict[bytes, float]
+
+    @property
+    def holder(self) -> bytes | None:
+        return None if self.value is None else self.value.partition(b"/")[0]
+
+    @property
+    def ends_at_ms(self) -> int:
+        return self.keys[LOCK].ends_at_ms or 0
+
+
+def picture(hand: Hand) -> Picture:
+    keys = hand.model.dump()
+    value, queue, alive = (keys[key].value if key in keys else () for key in (LOCK, QUEUE, ALIVE))
+    members = [
+        dict(entry for entry in found if isinstance(entry, tuple)) for found in (queue, alive)
+    ]
+    return Picture(keys, value if isinstance(value, bytes) else None, list(members[0]), members[1])
+
+
+def test_key_at_the_end_of_its_life_is_gone_a_millisecond_later() -> None:
+    """As on a real server: at the very millisecond it is still there, with 0 ms left."""
+    hand = Hand()
+    hand.acquire(A, ttl_ms=100)
+    hand.step(100)
+    assert hand.inspect()[7] == 0
+    hand.step(1)
+    assert hand.inspect()[3:] == [0, 0, 0]
+
+
+@pytest.mark.parametrize("writes_back", [False, True])
+def test_largest_counter_of_a_majority_grows_only_if_it_is_written_back(
+    *, writes_back: bool
+) -> None:
+    """Five nodes, of which the clock of one is ahead: the counter-example of the page on quorums.
+
+    The next majority has not got that node; nothing has failed.
+    """
+    ahead_us = 5_000_000
+    nodes = [Hand() for _ in range(5)]
+    nodes[0].now_us += ahead_us
+    largest = []
+    for token, majority in ((A, nodes[:3]), (B, nodes[2:])):
+        counters = [reply[1] for reply in (node.acquire(token) for node in majority)]
+        fencing_token = max(counter for counter in counters if isinstance(counter, int))
+        largest.append(fencing_token - BEGAN_AT_US)
+        for node in majority:
+            args = [token, b"30000", b"%d" % fencing_token]
+            if writes_back:
+                assert node.model.run("confirm", [LOCK, FENCE], args) == [1, 30_000]
+            node.release(token)
+        for node in nodes:
+            node.step(1_000)
+    assert largest == [ahead_us, ahead_us + 1 if writes_back else 1_000_000]
+
+
+# Any calls, while the clock does what it likes.
+
+
+class Move(NamedTuple):
+    """A call, and how far the clock goes before it."""
+
+    call: str
+    token: bytes
+    ms: int
+    ttl_ms: int
+    alive_ms: int
+
+
+moves = st.builds(
+    Move,
+    st.sampled_from([*["acquire"] * 6, "release", "release", "bury", "extend", "extend", "evict"]),
+    st.sampled_from(TOKENS),
+    st.sampled_from([0, 0, 1, 500, 2_000, 7_000, -1, -2_000, -HOUR_MS, HOUR_MS]),
+    st.sampled_from([100, 10_000, 30_000]),
+    st.sampled_from([0, 1_000, 6_000, 6_000]),
+)
+# The fence key lives for a day: no sequence may last that long.
+sequences = st.lists(moves, min_size=5, max_size=20)
+
+
+def keeps_the_rules(sequence: list[Move]) -> None:
+    """Whatever holds without trust in the clock, after each call."""
+    hand = Hand()
+    largest = 0
+    for move in sequence:
+        hand.step(move.ms)
+        before = picture(hand)
+        holds = make(hand, move, before)
+        after = picture(hand)
+        told = f"{move}\n  before {before}\n  after  {after}"
+        assert all(kept.ends_at_ms is not None for kept in after.keys.values()), told
+        assert after.holder == expected_holder(move, before, hand.now_us // 1000), told
+        assert after.holder not in {*after.queue, *after.alive}, told
+        assert not holds or after.holder == move.token, told
+        if after.value is not None and after.value != before.value:
+            fencing_token = int(after.value.rpartition(b"/")[2])
+            assert fencing_token > largest, told
+            largest = fencing_token
+        elif after.value is not None:
+            assert after.ends_at_ms >= before.ends_at_ms, told
+        stay = [waiter for waiter in before.queue if waiter in after.queue]
+        assert after.queue[: len(stay)] == stay, told
+
+
+def make(hand: Hand, move: Move, before: Picture) -> bool:
+    """Whether the call says that its token holds."""
+    match move.call:
+        case "acquire":
+            return hand.acquire(move.token, move.ttl_ms, move.alive_ms)[0] == 1
+        case "extend":
+            value = before.value if before.holder == move.token else None
+            args = [b"%d" % move.ttl_ms, value or move.token + b"/1"]
+            return hand.model.run("extend", [LOCK], args)[0] == 1
+        case "evict":
+            hand.model.delete(ALIVE if move.alive_ms else QUEUE)
+        case _:
+            hand.release(move.token, tombstone=move.call == "bury")
+    return False
+
+
+def expected_holder(move: Move, before: Picture, now_ms: int) -> bytes | None:
+    """Who holds after *move*, if there is justice: the live waiters go by arrival."""
+    alive, newcomer = dict(before.alive), None
+    if move.call == "acquire":
+        if before.holder is not None or b"!" + move.token in alive:
+            return before.holder
+        newcomer = move.token
+        if move.alive_ms:
+            alive[move.token] = now_ms + move.alive_ms
+    elif move.call not in ("release", "bury") or before.holder not in (None, move.token):
+        return before.holder
+    # A waiter without a liveness, which was evicted, counts as live.
+    live = [waiter for waiter in before.queue if alive.get(waiter, now_ms + 1) > now_ms]
+    if newcomer is None and move.token in live:
+        live.remove(move.token)
+    return live[0] if live else newcomer
+
+
+@pytest.mark.deep
+@settings(max_examples=500, deadline=None)
+@given(sequences)
+def test_model_whose_clock_steps_keeps_the_rules(sequence: list[Move]) -> None:
+    """TTLs, grants in the order of arrival, tokens that grow, lives that are not cut.
+
+    They hold on the server too, for `test_differential` finds no difference.
+    """
+    keeps_the_rules(sequence)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("self.last_fencing_token() + 1", "0"),
+        ("_next_fencing_token()\n        self.leave(token)", "_next_fencing_token()\n        pass"),
+        ("highest + 1", "0"),
+        ("self._server.live_at_least(self.alive, life_ms)", "pass"),
+        ("if left_ms >= life_ms:", "if False:"),
+        ("name.purge()\n        if value is None:", "name.purge()\n        if True:"),
+        ("if head in (None, token):", "if True:"),
+    ],
+)
+def test_model_with_a_spoilt_line_breaks_a_rule(old: str, new: str) -> None:
+    """The negative control."""
+
+    @settings(max_examples=2000, deadline=None, derandomize=True, phases=[Phase.generate])
+    @given(sequences)
+    def check(sequence: list[Move]) -> None:
+        keeps_the_rules(sequence)
+
+    with Mutant("tests/support/redis/model.py", old, new).applied(), pytest.raises(AssertionError):
+        check()

@@ -1,0 +1,639 @@
+"""Leases on five independent servers: what a majority says is so."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import time
+import warnings
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis, RedisCluster
+
+from aiodlock import (
+    Backoff,
+    LeaseLostError,
+    LockClient,
+    LockTimeout,
+    LostReason,
+    NameTakenError,
+    NotAllowedError,
+    QuorumError,
+    Vote,
+)
+from aiodlock.testing import LockServer
+from tests.mutation.mutant import sha_of
+from tests.support import leaks
+from tests.support.internals import _waiting, out_of_order, overlaps
+from tests.support.polling import until
+from tests.support.processes import contenders as crowd
+from tests.support.processes import forking as fork_of
+from tests.support.redis import traffic as wire
+from tests.support.servers import quorum as quorums
+from tests.support.servers import redis as topologies
+from tests.support.servers.quorum import FENCE, KEY, Nodes, ballots_of, warm
+from tests.support.timing import approx_s
+
+pytestmark = pytest.mark.deep
+
+ADDRESSES = [f"redis://node{number}:6379" for number in range(5)]
+"""Of servers that nobody asks: for what is refused at construction."""
+
+
+@pytest.fixture
+async def locks(nodes: Nodes) -> AsyncIterator[LockClient]:
+    async with nodes.open() as client:
+        await warm(client)
+        yield client
+
+
+# What it is made of.
+
+USERS_OWN: Any = Redis(host="a", password="secret")
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ("redis://a:1", "redis://a:1"),
+        ("redis://localhost:1", "redis://127.0.0.1:1"),
+        ("redis://localhost:1", "redis://[::1]:1"),
+        ("redis://a", "redis://a:6379/0"),
+        ("redis://a:1/0", "redis://a:1/1"),
+        ("redis://:secret@a:1", "redis://user:secret@a:1"),
+        ("redis://LOCALHOST:1", "redis://localhost:1"),
+        ("unix:///tmp/s", "unix:///tmp/s?db=1"),
+        ("memory://one", "memory://one"),
+        (USERS_OWN, USERS_OWN),
+        (USERS_OWN, "redis://a:6379"),
+    ],
+)
+def test_quorum_with_a_server_twice_is_refused(one: Any, other: Any) -> None:
+    """However its address is written; the message names it, without its password."""
+    with pytest.raises(ValueError, match=r"each once; got .* twice") as refused:
+        LockClient.quorum([one, "redis://b:2", other])
+    assert "secret" not in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "error", "words"),
+    [
+        ([], ValueError, "at least 3 independent servers"),
+        (ADDRESSES[:2], ValueError, "at least 3 independent servers"),
+        ([*ADDRESSES, "http://:secret@a"], ValueError, "redis://"),
+        # Its replicas may lose a lock, so that it is no server of its own to the others.
+        ([*ADDRESSES, RedisCluster(host="a")], ValueError, "got a RedisCluster"),
+        *(
+            ([*ADDRESSES, wrong], TypeError, type(wrong).__qualname__)
+            for wrong in (b"redis://:secret@a", None, 6379, ("a", 6379))
+        ),
+        # Above all one URL, which is a sequence, too.
+        *(
+            (wrong, TypeError, f"in a list; got a {type(wrong).__qualname__}")
+            for wrong in ("redis://:secret@a,redis://b", b"redis://a", USERS_OWN, {"a"}, None, 5)
+        ),
+    ],
+)
+def test_quorum_of_other_things_is_refused(nodes: Any, error: type[Exception], words: str) -> None:
+    with pytest.raises(error, match=words) as refused:
+        LockClient.quorum(nodes)
+    assert "secret" not in str(refused.value)
+
+
+def test_quorum_of_an_even_number_is_made_with_a_warning() -> None:
+    """It is shown where the user's call is; an odd number needs none, nor a running loop."""
+    with pytest.warns(UserWarning, match="quorum of 4 bears .* one of 3") as seen:
+        LockClient.quorum(ADDRESSES[:4])
+    assert [warning.filename for warning in seen] == [__file__]
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        # `memory://` alone is shared with nobody: these are three.
+        for nodes in (ADDRESSES[:3], ADDRESSES, ["memory://"] * 3):
+            assert repr(LockClient.quorum(nodes)).startswith("<LockClient new")
+
+
+@pytest.mark.parametrize(
+    ("error", "options"),
+    [
+        *((TypeError, {"fencing": wrong}) for wrong in (None, 1, "yes")),
+        *((ValueError, {"ttl": 0}), (ValueError, {"label": "a b"}), (TypeError, {"prefix": None})),
+        *((ValueError, {"wait_timeout": -1}), (TypeError, {"request_timeout": None})),
+    ],
+)
+def test_quorum_refuses_wrong_options(error: type[Exception], options: dict[str, Any]) -> None:
+    (name,) = options
+    with pytest.raises(error, match=name):
+        LockClient.quorum(ADDRESSES, **options)
+
+
+@pytest.mark.parametrize("count", [3, 5])
+@pytest.mark.virtual
+async def test_quorum_with_a_server_by_two_addresses_is_refused(nodes: Nodes, count: int) -> None:
+    """`RuntimeError` at the first acquire and at each after it; nothing is left anywhere."""
+    twin = [nodes.servers[0].url, nodes.proxies[0].url, *nodes.urls[1:]][:count]
+    async with nodes.open(nodes=twin) as locks:
+        for _ in range(3):
+            with pytest.raises(RuntimeError, match="same server"):
+                await locks.lock("n").acquire(wait_timeout=5)
+            await nodes.free()
+
+
+# Acquiring.
+
+
+@pytest.mark.virtual
+async def test_wait_on_slow_nodes_is_no_outage(nodes: Nodes, locks: LockClient) -> None:
+    """The last try has less time than a reply takes; what the tries before were told counts."""
+    async with nodes.open() as others:
+        await warm(others)
+        async with locks.lock("n").acquire(wait_timeout=5):
+            for proxy in nodes.proxies:
+                proxy.delay_requests(0.15, n=None)
+            with pytest.raises(LockTimeout):
+                await others.lock("n").acquire(wait_timeout=1.0)
+            for proxy in nodes.proxies:
+                proxy.heal()
+
+
+@pytest.mark.virtual
+async def test_waiters_pauses_are_those_of_the_backoff(nodes: Nodes, locks: LockClient) -> None:
+    """0.2 s: five tries, each perhaps with a release where no answer came in time."""
+    await nodes.put(KEY, "another", *range(5))
+    before = nodes.calls()
+    retry = Backoff(initial=0.2, maximum=0.2, jitter=0)
+    with pytest.raises(LockTimeout):
+        await locks.lock("n", retry=retry).acquire(wait_timeout=0.7)
+    tried = [after - calls for after, calls in zip(nodes.calls(), before, strict=True)]
+    assert max(tried) <= 10
+
+
+@pytest.mark.virtual
+async def test_minority_is_given_back_between_two_tries(nodes: Nodes, locks: LockClient) -> None:
+    """Case 085: while it pauses, nothing of it stands in anybody's way; nor after a single try."""
+    await nodes.put(KEY, "another", 0, 2, 4)
+    assert await locks.lock("n").try_acquire() is None
+    await nodes.come_to("another", None, "another", None, "another")
+    retry = Backoff(initial=0.5, maximum=0.5, jitter=0)
+    waiting = asyncio.create_task(locks.lock("n", retry=retry).acquire(wait_timeout=60))
+    await until(lambda: locks._session is not None and locks._session._waits)
+    (tries,) = locks._session._waits  # type: ignore[union-attr]
+    first = tries.acquisition
+    await until(lambda: tries.acquisition is not first)
+    await nodes.come_to("another", None, "another", None, "another")
+    waiting.cancel()
+    await asyncio.wait([waiting])
+
+
+@pytest.mark.parametrize("tasks", [1, 10])
+async def test_processes_never_overlap(servers: list[LockServer], nodes: Nodes, tasks: int) -> None:
+    """Two contenders, then twenty, with a node that is down, and back, for a while of it."""
+    order = crowd.Order(" ".join(nodes.urls), "aiodlock", tasks=tasks, ttl=10.0)
+    workers = [await crowd.Worker.start(replace(order, number=number)) for number in range(2)]
+    try:
+        for worker in workers:
+            await worker.ready()
+        for _ in range(2):
+            await asyncio.sleep(2.0)
+            servers[4].kill()
+            await asyncio.sleep(0.5)
+            servers[4].restart()
+        # Everybody was inside.
+        await until(lambda: all(len({s.worker for s in w.ended}) == tasks for w in workers), 30.0)
+    finally:
+        await asyncio.gather(*(worker.kill(counts_as_killed=False) for worker in workers))
+    stays = [stay for worker in workers for stay in worker.ended]
+    print(f"\n{len(stays)} stays of {2 * tasks} contenders in two processes")
+    assert sum(worker.losses for worker in workers) == 0
+    assert overlaps(stays) == []
+    assert out_of_order(stays) == []
+
+
+async def test_fork_of_a_holder_locks_by_itself_and_leaves_the_parents_alone(nodes: Nodes) -> None:
+    """The child has lost the parent's lease, and locks over connections of its own."""
+    assert await fork_of.outcome("quorum", nodes.servers) == ["child: held", "parent: held"]
+    await nodes.free()
+
+
+# Outcomes that are neither got nor busy.
+
+DOWN = "nothing listens"
+
+
+@pytest.mark.parametrize(
+    ("outcome", "said"),
+    [
+        ("unreachable", [DOWN] * 5),
+        ("unreachable", [DOWN] * 3 + [""] * 2),
+        # It may be anybody's.
+        ("undecided", [DOWN, *["another holds it"] * 2, *["granted"] * 2]),
+    ],
+    ids=["all are down", "most are down", "nobody can decide"],
+)
+@pytest.mark.virtual
+async def test_try_without_a_majority_says_why(nodes: Nodes, outcome: str, said: list[str]) -> None:
+    """Case 089: at once where it is certain, and what was granted is given back."""
+    for server, words in zip(nodes.servers, said, strict=True):
+        if words == DOWN:
+            server.kill()
+    async with nodes.open(nodes=nodes.urls) as locks:
+        if outcome == "undecided":
+            await nodes.put(KEY, "another", 1, 2)
+        started_at = time.monotonic()
+        with pytest.raises(QuorumError) as error:
+            await locks.lock("n").acquire(wait_timeout=0.5 if outcome == "undecided" else 0.0)
+        assert time.monotonic() - started_at <= (
+            0.5 + _waiting.LAST_TRY_S if outcome == "undecided" else 0.003
+        )
+        assert (error.value.outcome, error.value.name) == (outcome, "n")
+        assert list(error.value.nodes) == [f"localhost:{server.port}" for server in nodes.servers]
+        for words, expected in zip(error.value.nodes.values(), said, strict=True):
+            assert expected in words
+            assert (DOWN in words) == (expected == DOWN)
+        assert DOWN in str(error.value)
+        with pytest.raises(QuorumError) as error:
+            await locks.lock("n").inspect()
+        assert error.value.outcome == outcome
+        if said != [DOWN] * 5:
+            return await until(lambda: is_absent(nodes, 3, 4))
+        with pytest.raises(QuorumError):
+            await locks.lock("n").break_lock()
+        started_at = time.monotonic()
+        with pytest.raises(QuorumError):
+            await locks.lock("n").acquire(wait_timeout=0.3)
+        assert 0.3 <= time.monotonic() - started_at <= 0.3 + _waiting.LAST_TRY_S
+        return None
+
+
+async def is_absent(nodes: Nodes, *which: int) -> bool:
+    return [await nodes.admins[node].exists(KEY) for node in which] == [0] * len(which)
+
+
+@pytest.mark.parametrize("refusal", [NotAllowedError, NameTakenError])
+@pytest.mark.parametrize("count", [2, 3])
+async def test_nodes_that_refuse_are_borne_as_a_minority_and_told_as_a_majority(
+    nodes: Nodes, count: int, refusal: type[NotAllowedError | NameTakenError]
+) -> None:
+    """Two, or three, of five forbid scripts, or have a list under the name, which stays."""
+    async with AsyncExitStack() as stack:
+        urls = nodes.urls
+        for number, server in enumerate(nodes.servers[:count]):
+            if refusal is NameTakenError:
+                assert await nodes.admins[number].rpush(KEY, "not a lock") == 1
+            else:
+                rules = ("+@all", "-@scripting", "~*", "&*")
+                user = await stack.enter_async_context(topologies.user(server, *rules))
+                urls[number] = user.url(server)
+        locks = await stack.enter_async_context(nodes.open(nodes=urls))
+        lock = locks.lock("n")
+        if count < 3:
+            for _ in range(5):
+                async with lock.acquire(wait_timeout=5) as lease:
+                    await lease.extend()
+        else:
+            for call in (lock.acquire(wait_timeout=5), lock.try_acquire(), lock.inspect()):
+                with pytest.raises(refusal) as error:
+                    await call
+                assert error.value.name == "n"
+        await until(lambda: is_absent(nodes, *range(count, 5)))
+        if refusal is NameTakenError:
+            for admin in nodes.admins[:count]:
+                assert await admin.lrange(KEY, 0, -1) == ["not a lock"]
+
+
+async def test_minority_with_a_wrong_password_costs_nothing(nodes: Nodes) -> None:
+    """Two of five: no error; the password is in no message."""
+    urls = [url.replace("//", "//nobody:secret@") for url in nodes.urls[:2]] + nodes.urls[2:]
+    async with nodes.open(nodes=urls) as locks:
+        for _ in range(20):
+            async with locks.lock("n").acquire(wait_timeout=5) as lease:
+                assert await lease.extend() > 20
+        info = await locks.lock("n").inspect()
+        assert [vote.error is None for vote in info.votes] == [False] * 2 + [True] * 3
+        assert "secret" not in repr(info)
+    await nodes.free()
+
+
+# Looking, and breaking.
+
+
+@pytest.mark.virtual
+async def test_inspection_shows_every_vote_with_a_dead_and_a_dissenting_node(nodes: Nodes) -> None:
+    async with (
+        nodes.open(nodes=nodes.urls) as locks,
+        locks.lock("n").acquire(wait_timeout=5) as lease,
+    ):
+        holder = lease.holder
+        await nodes.come_to_have(lease)
+        nodes.servers[0].kill()
+        await nodes.put(KEY, "another", 1)
+        info = await locks.lock("n").inspect()
+        assert (info.held, info.holder, info.waiters) == (True, holder, 0)
+        assert info.fencing_token == lease.fencing_token
+        assert info.ttl_left is not None
+        assert 20 < info.ttl_left <= 30
+        labels = [f"localhost:{server.port}" for server in nodes.servers]
+        assert [vote.node for vote in info.votes] == labels
+        assert [vote.holder for vote in info.votes] == [None, "another", holder, holder, holder]
+        assert [vote.error is None for vote in info.votes] == [False, True, True, True, True]
+        assert isinstance(info.votes[0], Vote)
+        assert all(label in repr(info) for label in labels)
+
+
+@pytest.mark.virtual
+async def test_inspection_of_a_free_lock_bears_a_minority(nodes: Nodes, locks: LockClient) -> None:
+    await nodes.put(KEY, "another", 0, 1)
+    info = await locks.lock("n").inspect()
+    assert (info.held, info.holder, info.ttl_left, info.fencing_token) == (False, None, None, None)
+    assert [vote.holder for vote in info.votes] == ["another"] * 2 + [None] * 3
+
+
+@pytest.mark.parametrize(("endless", "left_s"), [(1, 30), (2, 30), (3, None)])
+async def test_inspection_of_keys_without_ttl_says_how_long_a_majority_stands(
+    nodes: Nodes, locks: LockClient, endless: int, left_s: int | None
+) -> None:
+    """Those without one stand the longest; the majority is over when the first of its keys is."""
+    for index, admin in enumerate(nodes.admins[:3]):
+        await admin.set(KEY, "another", px=None if index < endless else 30_000)
+    ttl_left = (await locks.lock("n").inspect()).ttl_left
+    assert ttl_left is None if left_s is None else 20 < (ttl_left or 0) <= left_s
+
+
+@pytest.mark.parametrize("lost", ["the replies", "the connections"])
+async def test_inspection_is_asked_for_again(nodes: Nodes, locks: LockClient, lost: str) -> None:
+    """On every node at once: it changes nothing, so that it can be repeated while there is time."""
+    for proxy in nodes.proxies:
+        if lost == "the replies":
+            wire.lose(proxy, "inspect")
+        else:
+            assert proxy.kill_connections() > 0
+    assert (await locks.lock("n").inspect()).held is False
+
+
+@pytest.mark.virtual
+async def test_inspection_after_healing_tells_the_token(nodes: Nodes, locks: LockClient) -> None:
+    """Its counter is far ahead of what the quorum agreed on; the grant can still be broken."""
+    lease = await locks.lock("n").acquire(wait_timeout=5)
+    await nodes.come_to_have(lease)
+    await nodes.delete(KEY, 0)
+    await nodes.put(FENCE, 8 * 10**15, 0)
+    await lease.extend()
+    await nodes.come_to_have(lease)
+    assert (await locks.lock("n").inspect()).fencing_token == lease.fencing_token
+    assert await locks.lock("n").break_lock(fencing_token=lease.fencing_token) is True
+    await nodes.free()
+    with pytest.raises(LeaseLostError):
+        await lease.extend()
+    assert await lease.release() is False
+
+
+async def test_break_of_a_foreign_lock_frees_it_everywhere(nodes: Nodes, locks: LockClient) -> None:
+    """What another library wrote to most of the nodes."""
+    await nodes.put(KEY, "another", 0, 1, 2)
+    assert await locks.lock("n").break_lock() is True
+    await nodes.free()
+
+
+# Fencing.
+
+DRIFTS = [0, 5 * 10**14, 10**15, 2 * 10**15, 3 * 10**15]
+"""How far the counters of the nodes are ahead of the clock, in microseconds: years."""
+
+MAJORITIES = list(itertools.combinations(range(5), 3))
+
+
+async def drift(nodes: Nodes) -> None:
+    """As if each node's clock went differently, or had lost its counter."""
+    now_us = time.time_ns() // 1000
+    for node, ahead in enumerate(DRIFTS):
+        await nodes.put(FENCE, now_us + ahead, node)
+
+
+async def grant_on(nodes: Nodes, locks: LockClient, majority: tuple[int, ...]) -> int:
+    """The fencing token of a grant that only *majority* could give."""
+    others = [node for node in range(5) if node not in majority]
+    await nodes.put(KEY, "another", *others)
+    async with locks.lock("n").acquire(wait_timeout=10) as lease:
+        token = lease.fencing_token
+    await until(lambda: is_absent(nodes, *majority))
+    await nodes.delete(KEY, *others)
+    return token
+
+
+async def test_fencing_tokens_grow_over_any_majorities(nodes: Nodes, locks: LockClient) -> None:
+    """From each majority of five to each other one, with counters that are years apart.
+
+    The largest counter of a majority is not enough, for the next majority may not have it.
+    """
+    for first, second in itertools.permutations(MAJORITIES, 2):
+        await nodes.delete_fences()
+        await drift(nodes)
+        earlier = await grant_on(nodes, locks, first)
+        assert earlier < await grant_on(nodes, locks, second), (first, second)
+
+
+async def test_fencing_tokens_grow_while_minorities_forget(nodes: Nodes, locks: LockClient) -> None:
+    """Forty grants on random majorities; before each, one node outside the last one is emptied.
+
+    Such a node did not know the last token, so that nothing is lost with it.
+    """
+    chance = random.Random(7)
+    await drift(nodes)
+    last, majority = 0, MAJORITIES[0]
+    for turn in range(40):
+        emptied = chance.choice([node for node in range(5) if node not in majority])
+        await nodes.admins[emptied].flushall()
+        majority = chance.choice(MAJORITIES)
+        token = await grant_on(nodes, locks, majority)
+        assert token > last, turn
+        last = token
+
+
+async def test_fencing_token_stands_on_a_majority_at_once(nodes: Nodes, locks: LockClient) -> None:
+    """In the lock and in the counter; on the others a moment later, each with a TTL."""
+    await drift(nodes)
+    async with locks.lock("n").acquire(wait_timeout=5) as lease:
+        counters = [int(value or 0) for value in await nodes.values(FENCE)]
+        assert sum(counter >= lease.fencing_token for counter in counters) >= 3
+        assert (await nodes.values()).count(f"{lease.owner_token}/{lease.fencing_token}") >= 3
+        await nodes.come_to_have(lease)
+        assert min([await admin.pttl(KEY) for admin in nodes.admins]) > 20_000
+        assert 20 < lease.remaining < 30
+    await nodes.free()
+
+
+@pytest.mark.virtual
+async def test_quorum_without_fencing_has_no_tokens_and_one_round(nodes: Nodes) -> None:
+    """Two calls to each node for a cycle in place of three; the rest is the same."""
+    for fencing, cost in ((False, 20), (True, 30)):
+        async with nodes.open(fencing=fencing) as locks:
+            await warm(locks)
+            before = nodes.calls()
+            for _ in range(10):
+                lease = await locks.lock("n").acquire(wait_timeout=5)
+                if not fencing:
+                    with pytest.raises(RuntimeError, match="fencing"):
+                        _ = lease.fencing_token
+                    assert "fencing_token" not in repr(lease)
+                assert await lease.release() is True
+            await nodes.free()
+            assert nodes.calls() == [calls + cost for calls in before]
+
+
+@pytest.mark.virtual
+async def test_quorum_without_fencing_extends_is_shown_and_lost_like_another(nodes: Nodes) -> None:
+    """`fencing_token` is None where it is told."""
+    async with nodes.open(fencing=False) as locks:
+        lease = await locks.lock("n").acquire(wait_timeout=5)
+        assert await lease.extend(60) > 50
+        info = await locks.lock("n").inspect()
+        assert (info.held, info.fencing_token, info.holder) == (True, None, lease.holder)
+        await warm(locks)  # Nobody is asked any more.
+        await nodes.delete(KEY, *range(5))
+        with pytest.raises(LeaseLostError) as lost:
+            await lease.extend()
+        assert (lost.value.reason, lost.value.fencing_token) == (LostReason.DELETED, None)
+        assert await lease.release() is False
+        with pytest.raises(LeaseLostError):  # Its client broke it, but it did not know.
+            async with locks.lock("n").acquire(wait_timeout=5):
+                assert await locks.lock("n").break_lock() is True
+
+
+# Odd worlds.
+
+
+@pytest.mark.virtual
+async def test_loop_that_stood_still_takes_the_replies_that_lie_there(nodes: Nodes) -> None:
+    """Longer than a request may take: as on one server, it was the loop and not the nodes."""
+    async with nodes.open(nodes=nodes.urls, request_timeout=0.3) as locks:
+        await warm(locks)
+        acquiring = asyncio.create_task(locks.lock("n").try_acquire())
+        await asyncio.sleep(0)
+        time.sleep(0.6)  # noqa: ASYNC251 - the loop stands still, on purpose
+        lease = await acquiring
+        assert lease is not None
+        releasing = asyncio.create_task(lease.release())
+        await asyncio.sleep(0)
+        time.sleep(0.6)  # noqa: ASYNC251 - again
+        assert await releasing is True
+    await nodes.free()
+
+
+@pytest.mark.virtual
+async def test_clients_that_decode_and_speak_differently_make_one_quorum(nodes: Nodes) -> None:
+    """RESP 2 and 3, str and bytes, two encodings, a URL: values are compared as the same text."""
+    options: list[dict[str, Any]] = [
+        {"decode_responses": True, "protocol": 3},
+        {"protocol": 2, "encoding": "latin-1"},
+        {"protocol": 3},
+        {"decode_responses": True, "protocol": 2},
+    ]
+    async with AsyncExitStack() as stack:
+        theirs = [
+            await stack.enter_async_context(Redis.from_url(url, **each))
+            for url, each in zip(nodes.urls, options, strict=False)
+        ]
+        locks = await stack.enter_async_context(LockClient.quorum([*theirs, nodes.urls[4]]))
+        lock = locks.lock("ключ é")
+        async with lock.acquire(wait_timeout=5) as lease:
+            assert await lease.extend(60) > 50
+            assert await lock.try_acquire() is None
+            info = await lock.inspect()
+            assert (info.fencing_token, info.holder) == (lease.fencing_token, lease.holder)
+            assert len({vote.holder for vote in info.votes}) == 1
+        await nodes.free()
+
+
+# The end of a client, and another beginning.
+
+
+@pytest.mark.virtual
+async def test_close_waits_for_the_nodes_that_are_slow(nodes: Nodes) -> None:
+    """What they are to do is done when it returns: no key, task, timer or connection is left."""
+    tasks, timers = leaks.tasks(), len(leaks.timers())
+    async with nodes.open() as locks:
+        await warm(locks)
+        for proxy in nodes.proxies[:2]:
+            proxy.delay_requests(0.06, n=None)
+        for _ in range(5):
+            async with locks.lock("n").acquire(wait_timeout=5):
+                pass
+        lease = await locks.lock("n").acquire(wait_timeout=5)
+        await locks.aclose()
+        assert lease.state == "released"
+        assert await nodes.left() == {}
+    assert leaks.tasks() - tasks == {} or not await leaks.settled(tasks)
+    assert len(leaks.timers()) <= timers + 2 * len(nodes.proxies)
+    await until(lambda: not any(proxy.open_connections for proxy in nodes.proxies))
+
+
+@pytest.mark.virtual
+async def test_close_with_a_stopped_node_leaves_no_task(nodes: Nodes) -> None:
+    """It is waited for no longer than a request may take; nothing of ours runs afterwards."""
+    async with nodes.open(nodes=nodes.urls, request_timeout=0.5) as locks:
+        await warm(locks)
+        nodes.servers[4].pause()
+        for _ in range(5):
+            async with locks.lock("n").acquire(wait_timeout=5):
+                pass
+        started_at = time.monotonic()
+        await locks.aclose()
+        assert time.monotonic() - started_at == approx_s(0.5)
+        left = [task.get_name() for task in asyncio.all_tasks()]
+        assert [name for name in left if name.startswith("aiodlock")] == []
+
+
+@pytest.mark.virtual
+async def test_ballots_live_as_long_as_acquisitions(nodes: Nodes, locks: LockClient) -> None:
+    """Whatever became of the leases: released, lost, not got, thrown away."""
+    held = await locks.lock("n").acquire(wait_timeout=5)
+    assert await locks.lock("n").try_acquire() is None
+    with pytest.raises(LockTimeout):
+        await locks.lock("n").acquire(wait_timeout=0.1)
+    waiting = asyncio.create_task(locks.lock("n").acquire())
+    await asyncio.sleep(0.05)
+    waiting.cancel()
+    await asyncio.wait({waiting})
+    del waiting  # It keeps its CancelledError, which keeps all that was under way.
+    await until(lambda: ballots_of(locks) == 1)
+    await held.release()
+    lost = await locks.lock("n", ttl=0.1, auto_extend=False).acquire(wait_timeout=5)
+    assert await lost.wait_lost() is LostReason.EXPIRED
+    await lost.release()
+    del held, lost
+    await until(lambda: ballots_of(locks) == 0)
+
+
+@pytest.mark.virtual
+async def test_release_after_one_that_nobody_answered_is_no_loss(nodes: Nodes) -> None:
+    """The first one did it, as the second one finds out."""
+    async with nodes.open(request_timeout=0.3) as locks:
+        await warm(locks)
+        async with locks.lock("n").acquire(wait_timeout=5) as lease:
+            lost = [proxy.drop_replies(1, sha_of("release")) for proxy in nodes.proxies]
+            with pytest.raises(QuorumError):
+                await lease.release()
+            assert all(fault.hits for fault in lost)
+            for proxy in nodes.proxies:
+                proxy.heal(deliver=False)
+    await nodes.free()
+
+
+def test_client_that_was_closed_can_be_entered_again(servers: list[LockServer]) -> None:
+    """In the same loop and in another; and it says so where it was not."""
+    quorums.make_well(servers)
+    locks = LockClient.quorum([server.url for server in servers])
+
+    async def use() -> None:
+        for _ in range(2):
+            async with locks, locks.lock("n").acquire(wait_timeout=5) as lease:
+                assert lease.is_held
+            with pytest.raises(RuntimeError, match="closed"):
+                await locks.lock("n").acquire()
+
+    for _ in range(2):
+        asyncio.run(use())

@@ -1,0 +1,510 @@
+"""A quorum whose nodes fail: a minority costs nothing, a majority is told of in time."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Any, NamedTuple
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import (
+    LeaseLostError,
+    LockClient,
+    LostReason,
+    NotAllowedError,
+    QuorumError,
+    ServerUnreachable,
+)
+from aiodlock.testing import LockServer
+from tests.mutation.mutant import sha_of
+from tests.support.holders import holding
+from tests.support.internals import _GRACE_S
+from tests.support.polling import until
+from tests.support.proxy import ChaosProxy
+from tests.support.redis import traffic as wire
+from tests.support.servers import redis as topologies
+from tests.support.servers.quorum import KEY, Nodes, ballots_of, store_of, warm
+from tests.support.timing import approx_s
+from tests.support.virtual.redis import VirtualServer
+
+pytestmark = pytest.mark.deep
+
+TTL_S = 0.8
+"""Of a lease that is to be extended several times while a test looks on."""
+
+
+@pytest.fixture
+async def locks(nodes: Nodes) -> AsyncIterator[LockClient]:
+    async with nodes.open() as client:
+        await warm(client)
+        yield client
+
+
+# What can befall a node.
+
+
+class Fault(NamedTuple):
+    """How it begins and ends for a server, or the proxy before it, and what it does to a majority.
+
+    Attributes:
+        loses: Why a lease is lost then; None: it is not.
+        refuses: What who acquires is told; None: nothing.
+    """
+
+    begin: Callable[[Any], object]
+    end: Callable[[Any], object]
+    loses: LostReason | None = LostReason.UNREACHABLE
+    refuses: type[Exception] | None = QuorumError
+    is_on_the_way: bool = False
+
+    def urls(self, nodes: Nodes) -> list[str]:
+        return [proxy.url for proxy in nodes.proxies] if self.is_on_the_way else nodes.urls
+
+    @asynccontextmanager
+    async def on(self, nodes: Nodes, *which: int) -> AsyncIterator[None]:
+        """These have it, and have it no more at the end."""
+
+        async def each(do: Callable[[Any], object]) -> None:
+            for node in which:
+                done = do((nodes.proxies if self.is_on_the_way else nodes.servers)[node])
+                if inspect.isawaitable(done):
+                    await done
+
+        await each(self.begin)
+        try:
+            yield
+        finally:
+            await each(self.end)
+
+
+def told(*command: str | int) -> Callable[[LockServer], Awaitable[Any]]:
+    return lambda server: topologies.ask(server, *command)
+
+
+async def change_password(server: LockServer, *, old: str, new: str) -> None:
+    """Those who are connected have to log in again."""
+    async with Redis.from_url(server.url, password=old) as admin:
+        await admin.config_set("requirepass", new)
+        await admin.client_kill_filter(_type="normal", skipme=True)
+
+
+FAULTS = {
+    "stopped": Fault(LockServer.pause, LockServer.resume),
+    "killed": Fault(LockServer.kill, LockServer.restart),  # It comes back empty.
+    "slow": Fault(
+        *(lambda proxy: proxy.delay_requests(0.15, n=None), ChaosProxy.heal, None, None, True)
+    ),
+    "black hole": Fault(ChaosProxy.black_hole, ChaosProxy.heal, is_on_the_way=True),
+    "read-only": Fault(told("REPLICAOF", "127.0.0.1", 1), told("REPLICAOF", "NO", "ONE")),
+    # An extension needs no memory.
+    "full": Fault(
+        *(told("CONFIG", "SET", "maxmemory", 1), told("CONFIG", "SET", "maxmemory", 0), None)
+    ),
+    "new password": Fault(
+        functools.partial(change_password, old="", new="another"),
+        functools.partial(change_password, old="another", new=""),
+        refuses=NotAllowedError,
+    ),
+    "forbidden": Fault(
+        told("ACL", "SETUSER", "default", "-@scripting"),
+        told("ACL", "SETUSER", "default", "+@all"),
+        refuses=NotAllowedError,
+    ),
+}
+
+
+def script_error(message: str, refuses: type[Exception]) -> Fault:
+    """Return a fault that makes a virtual server reject every script with *message*."""
+    return Fault(
+        lambda server: setattr(server, "script_error", message),
+        lambda server: setattr(server, "script_error", None),
+        refuses=refuses,
+    )
+
+
+VIRTUAL_FAULTS = {
+    "stopped": Fault(VirtualServer.pause, VirtualServer.resume),
+    "killed": Fault(VirtualServer.kill, VirtualServer.restart),
+    "slow": FAULTS["slow"],
+    "black hole": FAULTS["black hole"],
+    "read-only": script_error("READONLY replica", QuorumError),
+    "new password": script_error("NOAUTH Authentication required.", QuorumError),
+    "forbidden": script_error("NOPERM no permissions", NotAllowedError),
+}
+
+
+# A minority.
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+async def test_locking_continues_when_two_real_nodes_fail(nodes: Nodes, fault: str) -> None:
+    struck = FAULTS[fault]
+    urls = struck.urls(nodes)
+    async with nodes.open(nodes=urls) as connected, nodes.open(nodes=urls) as new:
+        await warm(connected)
+        before = await connected.lock("n").acquire()
+        async with struck.on(nodes, 0, 3):
+            await before.extend()
+            assert await before.release() is True
+            for name, locks in (("connected", connected), ("new", new)):
+                async with locks.lock(name) as lease:
+                    await lease.extend()
+
+
+@pytest.mark.parametrize("which", [(4,), (0, 3)], ids=["one of five", "two of five"])
+@pytest.mark.parametrize("fault", VIRTUAL_FAULTS)
+@pytest.mark.virtual
+async def test_minority_that_fails_is_not_noticed_by_who_acquires_holds_or_releases(
+    nodes: Nodes, fault: str, which: tuple[int, ...]
+) -> None:
+    """One lease outlasts its ttl twice; others come and go; what was held before is released."""
+    struck = VIRTUAL_FAULTS[fault]
+    async with nodes.open(nodes=struck.urls(nodes), ttl=TTL_S) as locks:
+        await warm(locks)
+        before = await locks.lock("before").acquire(wait_timeout=5)
+        async with locks.lock("n").acquire(wait_timeout=5) as lease:
+            async with struck.on(nodes, *which):
+                for _ in range(8):
+                    with wire.Watch() as watch:
+                        async with locks.lock("m").acquire(wait_timeout=5) as other:
+                            await other.extend()
+                    assert watch.s == approx_s(0)
+                    await asyncio.sleep(TTL_S / 4)
+                assert lease.state == "held"
+                assert 0 < lease.remaining <= TTL_S
+                released_at = time.monotonic()
+                assert await before.release() is True
+                assert time.monotonic() - released_at == approx_s(0)
+            assert lease.is_held
+    await nodes.free()
+
+
+@pytest.mark.parametrize("fault", VIRTUAL_FAULTS)
+@pytest.mark.virtual
+async def test_minority_that_had_failed_before_is_not_noticed(nodes: Nodes, fault: str) -> None:
+    """Cold connections: the first acquire takes a moment, no time-out."""
+    struck = VIRTUAL_FAULTS[fault]
+    async with (
+        struck.on(nodes, 1, 2),
+        nodes.open(nodes=struck.urls(nodes), ttl=10, request_timeout=4) as locks,
+    ):
+        started_at = time.monotonic()
+        async with locks.lock("n").acquire(wait_timeout=8) as lease:
+            assert await lease.extend() > 9
+        assert time.monotonic() - started_at < _GRACE_S + 0.01  # Includes the handshakes.
+        for server in nodes.servers:
+            server.resume()
+        for proxy in nodes.proxies:
+            proxy.heal()
+
+
+# A majority.
+
+
+@pytest.mark.parametrize("fault", ["killed", "read-only", "new password", "forbidden"])
+async def test_acquire_fails_when_three_real_nodes_fail(nodes: Nodes, fault: str) -> None:
+    struck = FAULTS[fault]
+    assert struck.refuses is not None
+    async with nodes.open(nodes=nodes.urls) as locks:
+        await warm(locks)
+        async with struck.on(nodes, 0, 2, 4):
+            # A refusal ends even a long wait. Other faults last until the timeout.
+            wait_timeout = 30 if struck.refuses is NotAllowedError else 0.1
+            with pytest.raises(struck.refuses):
+                await locks.lock("m").acquire(wait_timeout=wait_timeout)
+        async with locks.lock("n"):
+            pass
+
+
+@pytest.mark.virtual
+async def test_watchdog_keeps_short_lease_on_slow_majority(nodes: Nodes, locks: LockClient) -> None:
+    async with locks.lock("n", ttl=1.5) as lease, FAULTS["slow"].on(nodes, 0, 2, 4):
+        await asyncio.sleep(2.0)
+        assert lease.is_held
+
+
+@pytest.mark.parametrize("fault", [name for name in FAULTS if FAULTS[name].loses])
+@pytest.mark.virtual
+async def test_majority_that_fails_loses_the_lease_by_its_deadline(
+    nodes: Nodes, fault: str
+) -> None:
+    """UNREACHABLE; at risk before; whoever acquires is told what keeps him from it."""
+    struck = VIRTUAL_FAULTS[fault]
+    async with nodes.open(nodes=struck.urls(nodes), ttl=TTL_S, request_timeout=0.5) as locks:
+        await warm(locks)
+        async with holding(locks.lock("n")) as holder:
+            lease = await holder.entered()
+            async with struck.on(nodes, 0, 2, 4):
+                await until(lambda: lease.state in ("at_risk", "lost"))
+                lost = await holder.lost()
+                assert holder.late_s == approx_s(0)
+                assert lost.reason is struck.loses
+                assert struck.refuses is not None
+                with pytest.raises(struck.refuses):
+                    await locks.lock("m").acquire(wait_timeout=0.3)
+        async with locks.lock("n").acquire(wait_timeout=10):
+            pass
+    await nodes.free()
+
+
+@pytest.mark.parametrize("fault", [name for name in FAULTS if not FAULTS[name].loses])
+async def test_majority_that_is_slow_or_full_keeps_the_lease(nodes: Nodes, fault: str) -> None:
+    """Slow nodes do all of it; full ones extend and release, and grant nothing new."""
+    struck = FAULTS[fault]
+    async with nodes.open(nodes=struck.urls(nodes)) as locks:
+        await warm(locks)
+        lease = await locks.lock("n").acquire(wait_timeout=5)
+        async with struck.on(nodes, 0, 2, 4):
+            assert await lease.extend(60) > 30
+            if struck.refuses:
+                with pytest.raises(struck.refuses):
+                    await locks.lock("m").acquire(wait_timeout=0.3)
+            else:
+                async with locks.lock("m").acquire(wait_timeout=5) as other:
+                    assert other.is_held
+            assert await lease.release() is True
+
+
+@pytest.mark.parametrize(
+    ("stands", "reason"), [(None, LostReason.DELETED), ("x", LostReason.STOLEN)]
+)
+async def test_majority_that_says_not_yours_loses_the_lease_at_once(
+    nodes: Nodes, locks: LockClient, stands: str | None, reason: LostReason
+) -> None:
+    """By its next extension, long before its deadline; nothing is created, what is left removed."""
+    lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
+    await nodes.come_to_have(lease)
+    await nodes.delete(KEY, 0, 1, 2)
+    if stands is not None:
+        await nodes.put(KEY, stands, 0, 1, 2)
+    with pytest.raises(LeaseLostError) as lost:
+        await lease.extend()
+    assert lost.value.reason is reason
+    assert lease.state == "lost"
+    await lease.release()
+    await nodes.come_to(stands, stands, stands, None, None)
+    await asyncio.sleep(0.1)  # A heal would be on its way.
+    assert await nodes.values() == [stands] * 3 + [None] * 2
+
+
+# Healing.
+
+
+async def delete(nodes: Nodes, node: int) -> None:
+    """As an operator would, or an eviction."""
+    await nodes.delete(KEY, node)
+
+
+async def flush(nodes: Nodes, node: int) -> None:
+    """With its counter."""
+    await nodes.admins[node].flushall()
+
+
+async def restart(nodes: Nodes, node: int) -> None:
+    """Without what was on no disk."""
+    nodes.servers[node].restart()
+
+
+@pytest.mark.parametrize("loss", [delete, flush, restart], ids=lambda loss: loss.__name__)
+async def test_minority_that_lost_its_keys_is_given_them_again_and_counts_from_then_on(
+    nodes: Nodes, loss: Callable[[Nodes, int], Awaitable[None]]
+) -> None:
+    """With the lease's value; then two others may be lost, with which the healed ones are three."""
+    async with nodes.open(nodes=nodes.urls) as locks:
+        lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
+        await nodes.come_to_have(lease)
+        for node in (0, 1):
+            await loss(nodes, node)
+
+        async def is_healed() -> bool:
+            await lease.extend()
+            return None not in await nodes.values()
+
+        await until(is_healed)
+        await nodes.come_to_have(lease)
+        await nodes.delete(KEY, 2, 3)
+        assert await lease.extend() > 20
+        assert await lease.release() is True
+        await nodes.free()
+
+
+@pytest.mark.virtual
+async def test_round_without_a_majority_heals_nothing(nodes: Nodes, locks: LockClient) -> None:
+    """Two lost it and one is silent: no majority extended, so that another may hold it by now."""
+    lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
+    value = await nodes.come_to_have(lease)
+    await nodes.delete(KEY, 0, 1)
+    nodes.proxies[2].black_hole()
+    with pytest.raises(ServerUnreachable):
+        await lease.extend()
+    for _ in range(2):
+        assert await nodes.values() == [None, None, value, value, value]
+        await asyncio.sleep(0.1)
+    assert lease.is_held
+    nodes.proxies[2].heal()
+
+    async def is_healed() -> bool:
+        try:
+            await lease.extend()
+        except ServerUnreachable:
+            return False
+        return None not in await nodes.values()
+
+    await until(is_healed, 5.0)
+    assert await lease.release() is True
+    await nodes.free()
+
+
+@pytest.mark.virtual
+async def test_lease_released_meanwhile_is_healed_nowhere(nodes: Nodes, locks: LockClient) -> None:
+    """The release overtook the reply of an extension, and one node had lost the key."""
+    lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
+    await nodes.come_to_have(lease)
+    await nodes.delete(KEY, 0)
+    delays = [proxy.delay_replies(0.15, sha_of("confirm"), 1) for proxy in nodes.proxies]
+    extending = asyncio.create_task(lease.extend())
+    await until(lambda: all(delay.hits for delay in delays))
+    await lease.release()
+    await asyncio.wait({extending})
+    assert isinstance(extending.exception(), RuntimeError | None)
+    await asyncio.sleep(0.1)  # A heal would be on its way.
+    assert await nodes.values() == [None] * 5
+
+
+# Late copies, and lost replies.
+
+
+@pytest.mark.parametrize("is_cut", [False, True], ids=["one connection", "cut in between"])
+@pytest.mark.virtual
+async def test_acquire_that_arrives_after_its_release_leaves_no_ghost(
+    nodes: Nodes, locks: LockClient, *, is_cut: bool
+) -> None:
+    """On one connection it is before the release; on two, the tombstone refuses it."""
+    delay = nodes.proxies[4].delay_requests(0.5, sha_of("acquire"))
+    lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
+    await until(lambda: delay.hits == 1)
+    if is_cut:
+        assert nodes.proxies[4].kill_connections() > 0
+    assert await lease.release() is True
+    await asyncio.sleep(0.6)  # The late copy and the release have both arrived.
+    assert await nodes.left() == {}
+    async with locks.lock("n").acquire(wait_timeout=5):
+        pass
+    await nodes.free()
+
+
+@pytest.mark.parametrize("count", [2, 3, 5])
+@pytest.mark.virtual
+async def test_release_unanswered_is_no_loss(nodes: Nodes, locks: LockClient, count: int) -> None:
+    """It is sent again; that the second copy finds nothing does not mean that it was not ours."""
+    async with locks.lock("n").acquire(wait_timeout=5) as lease:
+        await nodes.come_to_have(lease)
+        lost = [wire.lose(proxy, "release") for proxy in nodes.proxies[:count]]
+    assert lease.state == "released"
+    await until(lambda: [fault.hits for fault in lost] == [1] * count)
+    await nodes.free()
+
+
+@pytest.mark.parametrize("count", [2, 5])
+@pytest.mark.virtual
+async def test_extension_unheard_is_no_vote(nodes: Nodes, locks: LockClient, count: int) -> None:
+    """Of a minority it is not noticed; of all it is asked for again."""
+    async with locks.lock("n", ttl=30).acquire(wait_timeout=5) as lease:
+        await nodes.come_to_have(lease)
+        lost = [wire.lose(proxy, "confirm") for proxy in nodes.proxies[:count]]
+        assert await lease.extend() > 25
+        assert lease.state == "held"
+        await until(lambda: [fault.hits for fault in lost] == [1] * count)
+    await nodes.free()
+
+
+@pytest.mark.virtual
+async def test_acquire_unheard_is_given_back_everywhere(nodes: Nodes, locks: LockClient) -> None:
+    """On three of five: there was no majority, and the keys are gone before the next try."""
+    lost = [wire.lose(proxy, "acquire") for proxy in nodes.proxies[:3]]
+    async with locks.lock("n").acquire(wait_timeout=10) as lease:
+        assert [fault.hits for fault in lost] == [1] * 3
+
+        async def has_majority() -> bool:
+            values = [value or "" for value in await nodes.values()]
+            return sum(value.startswith(f"{lease.owner_token}/") for value in values) >= 3
+
+        await until(has_majority)
+    await nodes.free()
+
+
+@pytest.mark.virtual
+async def test_acquire_given_up_before_it_is_connected_is_never_sent(nodes: Nodes) -> None:
+    """Not even a counter is on that node, which every grant leaves."""
+    nodes.proxies[4].black_hole()
+    async with nodes.open() as locks:
+        async with locks.lock("n", ttl=30).acquire(wait_timeout=5):
+            pass
+        nodes.proxies[4].heal()
+        await until(lambda: store_of(locks)._nodes[4]._router.link(KEY) is not None)
+        await asyncio.sleep(0.1)
+        assert await nodes.admins[4].keys() == []
+
+
+# A node that says nothing for long.
+
+
+@pytest.mark.virtual
+async def test_node_that_is_dead_collects_no_requests(nodes: Nodes) -> None:
+    """Case 087: of 200 cycles, it is asked by those of the first tenth of a second."""
+    most_asked = most_tasks = 0
+    async with nodes.open(request_timeout=20) as locks:
+        await warm(locks)
+        node = store_of(locks)._nodes[4]
+
+        async def took_s(cycles: int) -> float:
+            nonlocal most_asked, most_tasks
+            started_at = time.monotonic()
+            for _ in range(cycles):
+                async with locks.lock("n").acquire(wait_timeout=5):
+                    pass
+                await asyncio.sleep(0.01)
+                most_asked = max(most_asked, len(node._asked))
+                most_tasks = max(most_tasks, len(asyncio.all_tasks()))
+            return (time.monotonic() - started_at) / cycles
+
+        well_s = await took_s(10)
+        log = nodes.proxies[4].delay_replies(60, sha_of("acquire"), None)
+        nodes.proxies[4].black_hole()
+        dead_s = await took_s(200)
+        # Only a request without a reply keeps one, and the last lease.
+        assert ballots_of(locks) <= len(node._asked) + 1
+        nodes.proxies[4].heal(deliver=False)
+    assert log.hits <= 11
+    assert most_asked <= 3 * 11  # Acquire, confirm and release.
+    assert most_tasks < 60
+    assert dead_s == approx_s(well_s)
+
+
+@pytest.mark.virtual
+async def test_node_that_comes_back_is_asked_again(nodes: Nodes) -> None:
+    """Soon: within the longest pause, and by one request."""
+    async with nodes.open(nodes=nodes.urls) as locks:
+        await warm(locks)
+        nodes.servers[4].kill()
+        node = store_of(locks)._nodes[4]
+
+        async def cycle() -> bool:
+            async with locks.lock("n").acquire(wait_timeout=5):
+                return node.is_spared
+
+        await until(cycle)
+        nodes.servers[4].restart()
+
+        async def is_back() -> bool:
+            await cycle()
+            return await nodes.admins[4].exists(f"{KEY}:fence") == 1
+
+        await until(is_back, 1.0)
+        assert not node._failures

@@ -1,0 +1,306 @@
+"""Waiters are woken: whoever frees the lock, and whatever of the news is lost on its way."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import LeaseLostError
+from aiodlock.testing import LockServer
+from tests.conftest import MakeClient
+from tests.mutation.mutant import sha_of
+from tests.support.holders import hears
+from tests.support.internals import _keys
+from tests.support.polling import until
+from tests.support.proxy import ChaosProxy
+from tests.support.redis import traffic as wire
+from tests.support.redis.script_driver import A, ByHand, D, World, client_id
+from tests.support.virtual.loop import VirtualLoop
+from tests.support.virtual.redis import VirtualServer
+
+
+@asynccontextmanager
+async def woken(within_s: float = 0.01) -> AsyncIterator[None]:
+    """What happens inside is no timer's doing: with ttl 30 a poll comes every 1.8 to 2 s."""
+    started = time.monotonic()
+    yield
+    assert time.monotonic() - started < within_s, "nobody was woken"
+
+
+async def is_subscribed(redis: Redis) -> bool:
+    channels = await redis.pubsub_channels()  # fakeredis also lists those without a subscriber.
+    return any(subscribers for _, subscribers in await redis.pubsub_numsub(*channels))
+
+
+async def test_waiter_whose_message_overtakes_the_reply_polls_again(world: World) -> None:
+    """A wake-up that arrives during a poll is not lost when that poll is refused."""
+    await world.name.granted(A)
+    before = world.proxy.requests["EVALSHA"]
+    late = world.proxy.delay_replies(0.3, sha_of("acquire"), n=1)
+    waiting = await world.waiter()
+    assert late.hits == 1
+    await world.name.release(A)
+    async with woken(0.31):
+        lease = await waiting
+    assert world.proxy.requests["EVALSHA"] - before == 2
+    await lease.release()
+
+
+async def test_waiter_whose_lock_is_freed_before_it_subscribed_is_woken_by_that(
+    redis: Redis, proxy: ChaosProxy, make_client: MakeClient
+) -> None:
+    """Case 045: the release falls between the failed poll and the subscription."""
+    locks = make_client(proxy.url)
+    names = [ByHand(redis, f"name {n}") for n in range(10)]
+    for name in names:
+        await name.granted(A)
+    held_back = proxy.delay_requests(1.0, b"SUBSCRIBE")
+    waiting = [asyncio.create_task(locks.lock(f"name {n}", ttl=30.0).acquire()) for n in range(10)]
+    await until(lambda: held_back.hits)
+    assert not await is_subscribed(redis)
+    # Each polls by itself with growing pauses meanwhile; nobody is told of these releases.
+    await asyncio.sleep(0.9)
+    for name in names:
+        await name.release(A)
+    await until(lambda: is_subscribed(redis))
+    async with asyncio.timeout(0.01):
+        leases = await asyncio.gather(*waiting)
+    for lease in leases:
+        await lease.release()
+
+
+async def test_waiter_is_woken_where_its_address_leads_to_another_server(
+    world: World, virtual_loop: VirtualLoop
+) -> None:
+    """The old one is still there, and would keep the inbox: messages come from the new one only."""
+    new = VirtualServer(virtual_loop)
+    async with Redis.from_url(new.url, decode_responses=True) as redis:
+        world.proxy.server_port = new.port
+        world.proxy.kill_connections("commands")
+        moved = world._replace(name=ByHand(redis))
+        await moved.name.granted(A)
+        waiting = await moved.waiter()
+        await until(lambda: is_subscribed(redis), limit_s=0.06)
+        async with woken():
+            await moved.name.release(A)
+            await (await waiting).release()
+
+
+@pytest.mark.parametrize("step", [b"HELLO", b"SUBSCRIBE"])
+async def test_inbox_that_connects_while_its_address_is_moved_follows(
+    redis: Redis,
+    proxy: ChaosProxy,
+    make_client: MakeClient,
+    caplog: pytest.LogCaptureFixture,
+    virtual_loop: VirtualLoop,
+    step: bytes,
+) -> None:
+    """At the old server it would hear nothing but what others publish there."""
+    locks = make_client(f"{proxy.url}?protocol=3")
+    await ByHand(redis).granted(A)
+    assert await locks.lock("name").try_acquire() is None
+    (link,) = proxy._open()
+    connecting = proxy.delay_requests(0.3, step)
+    new = VirtualServer(virtual_loop)
+    async with Redis.from_url(new.url, decode_responses=True) as moved:
+        await ByHand(moved).granted(A)
+        waiting = asyncio.create_task(locks.lock("name").acquire())
+        await until(lambda: connecting.hits)
+        proxy.server_port = new.port
+        link.reset()
+        await until(lambda: is_subscribed(moved), limit_s=1)
+        assert not await is_subscribed(redis)
+        await ByHand(moved).release(A)
+        await (await waiting).release()
+    assert wire.warnings_of(caplog) == []
+
+
+async def test_inbox_does_not_stay_where_requests_no_longer_go(
+    virtual_loop: VirtualLoop, redis: Redis, proxy: ChaosProxy, make_client: MakeClient
+) -> None:
+    """It could connect to the old server; requests hung, and went to the new one a second later."""
+    locks = make_client(f"{proxy.url}?protocol=3", request_timeout=4)
+    await ByHand(redis).granted(A)
+    waiting = asyncio.create_task(locks.lock("name").acquire())
+    await until(lambda: is_subscribed(redis))
+    hanging = proxy.delay_requests(3, b"HELLO")
+    proxy.kill_connections()
+    await until(lambda: hanging.hits)
+    new = VirtualServer(virtual_loop)
+    async with Redis.from_url(new.url, decode_responses=True) as moved:
+        await ByHand(moved).granted(A)
+        await asyncio.sleep(0.5)  # An inbox would subscribe now.
+        proxy.server_port = new.port
+        await until(lambda: is_subscribed(moved), limit_s=1)
+        assert not await is_subscribed(redis)
+        await ByHand(moved).release(A)
+        await (await waiting).release()
+
+
+@pytest.mark.parametrize("how", ["reset", "silent"])
+async def test_waiter_of_the_client_whose_release_is_not_answered_is_woken(
+    world: World, how: str
+) -> None:
+    """No message is sent to it, for the reply names it; and the reply is lost."""
+    lease = await world.locks.lock("name").acquire()
+    waiting = await world.waiter()
+    messages = world.proxy.drop_messages()
+    if how == "reset":
+        lost = world.proxy.drop_replies(1, sha_of("release"), close=True)
+    else:
+        lost = world.proxy.delay_replies(0.5, sha_of("release"), n=1)
+        releasing = asyncio.create_task(lease.release())
+        await until(lambda: lost.hits)
+        releasing.cancel()  # nobody waits for the reply
+    async with woken(0.06 if how == "reset" else 0.51):
+        if how == "reset":
+            assert await lease.release() is False  # the second copy, which found it gone
+        await (await waiting).release()
+    assert (lost.hits, messages.hits) == (1, 0)
+
+
+async def test_waiter_of_the_releasing_client_is_woken_by_the_reply(world: World) -> None:
+    """No message is sent: the only requests are the release and the confirmation."""
+    lease = await world.locks.lock("name").acquire()
+    waiting = await world.waiter()
+    messages = world.proxy.drop_messages()
+    before = world.proxy.requests["EVALSHA"]
+    async with woken():
+        await lease.release()
+        lease = await waiting
+    assert world.proxy.requests["EVALSHA"] - before == 2
+    assert messages.hits == 0
+    await lease.release()
+
+
+@pytest.mark.parametrize("alive_ms", [0, 6_000])
+async def test_head_of_a_lock_freed_by_nobody_is_woken_by_any_poll(
+    world: World, alive_ms: int
+) -> None:
+    """The lock expired, or a foreign client deleted it; another's poll hands it to the head."""
+    await world.name.granted(A)
+    waiting = await world.waiter()
+    await world.name.let_expire()
+    async with woken():
+        await world.name.refused(D, alive_ms=alive_ms)
+        await (await waiting).release()
+
+
+async def test_head_handed_the_lock_by_a_poll_of_its_own_client_is_woken(world: World) -> None:
+    """By the reply to that poll, though the message is lost."""
+    world.proxy.drop_messages()
+    await world.name.granted(A)
+    waiting = await world.waiter()
+    await world.name.let_expire()
+    async with woken():
+        assert await world.locks.lock("name").try_acquire() is None
+        await (await waiting).release()
+
+
+@pytest.mark.parametrize("call", ["acquire", "extend", "release"])
+async def test_waiter_that_holds_and_was_not_told_is_woken_by_a_reply_to_another(
+    world: World, call: str
+) -> None:
+    """A "not mine" reply names the holder: it is a waiter of ours, so it polls."""
+    world.proxy.drop_messages()
+    lease = await world.locks.lock("name", ttl=30.0).acquire()
+    waiting = await world.waiter()
+    (token,) = (await world.name.state()).queue
+    await world.name.hand_over(lease.owner_token, token)  # an operator breaks the lock
+    async with woken():
+        if call == "acquire":
+            assert await world.locks.lock("name").try_acquire() is None
+        elif call == "extend":
+            with pytest.raises(LeaseLostError):
+                await lease.extend()
+        else:
+            assert await lease.release() is False
+        await (await waiting).release()
+    await lease.release()
+
+
+GARBAGE = {
+    "nothing": "",
+    "an unknown token": D,
+    "5000 digits": "9" * 5000,
+    "no UTF-8": b"\xff\xfe",
+}
+
+
+@pytest.mark.parametrize("garbage", GARBAGE.values(), ids=GARBAGE)
+async def test_waiter_hears_the_next_message_after_one_that_is_garbage(
+    world: World, garbage: str | bytes
+) -> None:
+    """Anybody may publish on an inbox: what is no hand-off changes nothing."""
+    await world.name.granted(A)
+    waiting = await world.waiter()
+    (token,) = (await world.name.state()).queue
+    channel = _keys.inbox_of("aiodlock:", client_id(token))
+    assert await world.name.redis.publish(channel, garbage) == 1
+    before = world.proxy.requests["EVALSHA"]
+    async with woken():
+        await world.name.release(A)
+        lease = await waiting
+    assert world.proxy.requests["EVALSHA"] == before + 1
+    await lease.release()
+
+
+async def test_messages_with_guessed_tokens_cause_no_requests(world: World) -> None:
+    """Logs show the holder and its channel, but not the random part of an owner token."""
+    await world.name.granted(A)
+    waiting = await world.waiter()
+    (token,) = (await world.name.state()).queue
+    world.proxy.requests.clear()
+    inbox = _keys.inbox_of("aiodlock:", client_id(token))
+    for number in range(20):
+        assert await world.name.redis.publish(inbox, f"{token.rpartition(':')[0]}:{number}") == 1
+    await asyncio.sleep(1)
+    assert not world.proxy.requests
+    await world.name.release(A)
+    await (await waiting).release()
+
+
+@pytest.mark.realtime
+async def test_what_others_have_pushed_is_no_subscription(
+    server: LockServer, redis: Redis, make_client: MakeClient, proxy: ChaosProxy
+) -> None:
+    """An invalidation, sent there by CLIENT TRACKING while SUBSCRIBE is on its way."""
+    locks = make_client(f"{proxy.url}?protocol=3", request_timeout=60)
+    late = proxy.delay_requests(wire.FOR_EVER_S, b"SUBSCRIBE")
+    async with (
+        Redis.from_url(server.url, single_connection_client=True) as other,
+        locks.lock("name"),
+    ):
+        waiting = asyncio.create_task(locks.lock("name").acquire())
+        await until(lambda: late.hits)
+        (inbox,) = (client for client in await redis.client_list() if client["cmd"] == "hello")
+        await wire.command(other, "CLIENT", "TRACKING", "ON", "REDIRECT", inbox["id"], "BCAST")
+        await other.set("cache", 1)
+        for _ in range(3):  # A push would arrive before these round trips end.
+            await locks.lock("name").inspect()
+        assert not hears(locks)
+    await (await waiting).release()
+
+
+async def test_waiter_on_a_foreign_lock_without_a_ttl_gets_it_when_it_goes(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Case 059: Its release wakes nobody; it is warned of, once."""
+    await world.name.redis.set(world.name.keys.lock, "another library's")
+    before = world.proxy.requests["EVALSHA"]
+    waiting = await world.waiter(ttl=0.5)
+    await until(lambda: world.proxy.requests["EVALSHA"] - before >= 4)
+    assert not waiting.done()
+    await world.name.let_expire()
+    started = time.monotonic()
+    lease = await waiting
+    assert time.monotonic() - started < 1 / 3 + 0.001
+    (warning,) = wire.warnings_of(caplog)
+    assert "without a TTL" in warning
+    assert "another library's" in warning
+    await lease.release()

@@ -1,0 +1,61 @@
+"""What is refused before any ZooKeeper is asked."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import pytest
+
+from aiodlock import Lease, LockClient, ServerUnreachable
+from tests.support.virtual.loop import VirtualLoop
+
+URL = "zookeeper://me:secret@127.0.0.1"
+
+
+async def work(lease: Lease) -> None:
+    pytest.fail("it ran")
+
+
+@pytest.mark.parametrize("path", ["//a", "/a/../b", "/.", "/a%00", "/🔒"])
+def test_path_that_zookeeper_would_refuse_is_refused_at_once(path: str) -> None:
+    with pytest.raises(ValueError, match="must look like /apps/locks"):
+        LockClient.from_url(URL + path)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda locks: locks.reader("a"),
+        lambda locks: locks.writer("a"),
+        lambda locks: locks.semaphore("a", permits=2),
+        lambda locks: locks.share("a"),
+        lambda locks: locks.once("a", keep=1),
+        lambda locks: locks.adopt("a"),
+        lambda locks: locks.lock("a", hold_at_least=1),
+        lambda locks: locks.run("a", work, every=1),
+    ],
+)
+def test_what_it_lacks_is_refused_with_a_sentence(make: Callable[[LockClient], object]) -> None:
+    with pytest.raises(ValueError, match=r"ZooKeeper.*Redis"):
+        make(LockClient.from_url(URL))
+
+
+@pytest.mark.parametrize("words", [b"HTTP/1.1 400 Bad Request\r\n", b"\0\0\0\2ab"])
+async def test_server_of_another_protocol_is_named_without_the_password(
+    virtual_loop: VirtualLoop, words: bytes
+) -> None:
+    class Stranger(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            assert isinstance(transport, asyncio.Transport)
+            self.transport = transport
+
+        def data_received(self, data: bytes) -> None:
+            self.transport.write(words)
+            self.transport.close()
+
+    port = virtual_loop.listen(Stranger)
+    async with LockClient.from_url(f"{URL}:{port}") as locks:
+        with pytest.raises(ServerUnreachable, match=f"{port}: .* does not speak") as error:
+            await locks.lock("a").acquire(wait_timeout=0.5)
+    assert "secret" not in str(error.value)

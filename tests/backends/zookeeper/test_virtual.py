@@ -1,0 +1,134 @@
+"""Failover and timing, on the virtual clock against a fake ensemble."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import struct
+import time
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import pytest
+
+from aiodlock import LockClient, NotAllowedError
+from tests.support.cli_runner import waiting
+from tests.support.dns import fake_dns, route_by_address
+from tests.support.internals import _zk_line
+from tests.support.internals import _zk_wire as wire
+
+A, B, DOWN = "10.0.0.1", "10.0.0.2", "10.0.0.3"
+SASL_REQUIRED = -124
+
+
+@dataclass
+class FakeEnsemble:
+    """The znodes of one lock. Sessions never expire, and watches never fire."""
+
+    znodes: list[str] = field(default_factory=list)
+    frozen: set[str] = field(default_factory=set)
+    errors: dict[str, int] = field(default_factory=dict)
+    lock_requests: int = 0
+
+    def handle(self, request: wire.Reply) -> bytes:
+        operation = request.number()
+        if operation not in (wire._CREATE, wire._CHILDREN, wire._DELETE, wire._SET, wire._EXISTS):
+            return b""
+        self.lock_requests += 1
+        name, stat = request.text().rpartition("/")[2], struct.pack(">qqq", 1, 1, 0)
+        if operation == wire._CREATE:
+            self.znodes.append(f"{name}{self.lock_requests:010}")
+            return wire.pack(self.znodes[-1]) + stat
+        if operation == wire._DELETE and name in self.znodes:
+            self.znodes.remove(name)
+        return wire.pack(len(self.znodes), *self.znodes) if operation == wire._CHILDREN else stat
+
+
+class FakeConnection(asyncio.Protocol):
+    def __init__(self, ensemble: FakeEnsemble, ip: str) -> None:
+        self._ensemble, self._ip, self._has_session = ensemble, ip, False
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        while data and self._ip not in self._ensemble.frozen:
+            end = 4 + int.from_bytes(data[:4])
+            request, data = wire.Reply(data[4:end]), data[end:]
+            if self._has_session:
+                error = self._ensemble.errors.get(self._ip, 0)
+                response = wire.pack(request.number(), 0, 0, error) + self._ensemble.handle(request)
+            else:
+                request.take(12)  # The requested session timeout follows.
+                response, self._has_session = wire.pack(0, request.number(), 0, 1, bytes(16)), True
+            self._transport.write(wire.pack(response))
+
+
+@pytest.fixture
+async def fake(monkeypatch: pytest.MonkeyPatch) -> FakeEnsemble:
+    ensemble = FakeEnsemble()
+    monkeypatch.setattr(random, "sample", lambda servers, _: servers)  # Keep the URL's order.
+    fake_dns(monkeypatch, {"all": [A, DOWN, B]})
+    route_by_address(monkeypatch, {ip: partial(FakeConnection, ensemble, ip) for ip in (A, B)})
+    return ensemble
+
+
+def client(hosts: str = A) -> LockClient:
+    return LockClient.from_url(f"zookeeper://{hosts}")
+
+
+@pytest.mark.parametrize("hosts", ["all", "unknown,all", f"{A},{DOWN},{B}"])
+async def test_frozen_server_costs_half_a_request_timeout(fake: FakeEnsemble, hosts: str) -> None:
+    fake.frozen.add(A)
+    started = time.monotonic()
+    async with client(hosts) as locks, locks.lock("a", wait_timeout=0):
+        assert 1 < time.monotonic() - started < 1.003
+
+
+@pytest.mark.parametrize("addresses", [[B], [A, B]], ids=["replaced", "added"])
+async def test_host_name_is_resolved_again_on_reconnect(
+    fake: FakeEnsemble, monkeypatch: pytest.MonkeyPatch, addresses: list[str]
+) -> None:
+    hosts = fake_dns(monkeypatch, {"moving": [A]})
+    async with client("moving") as locks, locks.lock("a") as lease:
+        fake.frozen, hosts["moving"] = {A}, addresses
+        await asyncio.sleep(40)
+        assert lease.state == "held"
+
+
+@pytest.mark.parametrize("hosts", [f"{A},{B}", f"{B},{A}"])
+async def test_refusal_by_one_server_is_not_permanent(fake: FakeEnsemble, hosts: str) -> None:
+    fake.errors, fake.frozen = {A: SASL_REQUIRED}, {B}
+    asyncio.get_running_loop().call_later(5, fake.frozen.clear)
+    async with client(hosts) as locks, locks.lock("a", wait_timeout=10) as lease:
+        assert lease.is_held
+
+
+async def test_refusal_by_every_server_is_permanent(fake: FakeEnsemble) -> None:
+    fake.errors = dict.fromkeys((A, B), SASL_REQUIRED)
+    async with client(f"{A},{B}") as locks:
+        with pytest.raises(NotAllowedError, match="SASL"):
+            await locks.lock("a").acquire()
+
+
+async def test_lease_is_at_risk_before_it_is_lost(fake: FakeEnsemble) -> None:
+    async with client() as locks:
+        lease = await locks.lock("a", ttl=2).acquire()
+        fake.frozen.add(A)
+        states = []
+        for seconds in (1.97, 0.01):
+            await asyncio.sleep(seconds)
+            states.append(lease.state)
+        assert states == ["at_risk", "lost"]
+
+
+async def test_waiter_in_a_long_queue_keeps_its_position_without_requests(
+    fake: FakeEnsemble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_zk_line, "_FRESH_S", 10)  # As if thousands were waiting.
+    async with client() as locks, locks.lock("a"), waiting(locks.lock("a", ttl=1)):
+        await asyncio.sleep(0.01)
+        before = list(fake.znodes), fake.lock_requests
+        await asyncio.sleep(5)
+        assert (fake.znodes, fake.lock_requests) == before

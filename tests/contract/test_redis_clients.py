@@ -1,0 +1,453 @@
+"""Every kind of client that people have, under the rules in which the connection has a part."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    aclosing,
+    asynccontextmanager,
+)
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+import pytest
+import redis as redis_py
+from redis.asyncio import BlockingConnectionPool, ConnectionPool, Redis, RedisCluster
+from redis.auth.token import SimpleToken
+from redis.cluster import LoadBalancingStrategy
+from redis.credentials import StreamingCredentialProvider
+
+from aiodlock import LeaseLostError, LockClient, LostReason, NotAllowedError, ServerUnreachable
+from aiodlock.testing import LockServer, lock_server
+from tests.backends.redis.harness import (
+    RedisWorld,
+    Remap,
+    a_closed_client_leaves_the_users_own_alone,
+    admin_of,
+    key_of,
+    scripts_that_the_server_forgot_are_sent_again,
+    world_of,
+)
+from tests.contract.cases import CONNECTION_RULES, waiters
+from tests.support.compat import ON_CLUSTERS, REDIS_PY
+from tests.support.internals import hold_of
+from tests.support.polling import HANG_LIMIT_S, forever, until
+from tests.support.servers import redis as topologies
+from tests.support.servers.permissions import LEAST_PERMISSIONS
+from tests.support.servers.redis import module_fixture
+from tests.support.timing import frequent_renewals
+
+pytestmark = pytest.mark.deep
+
+RULES = {
+    rule.__name__: rule
+    for rule in [
+        *CONNECTION_RULES,
+        scripts_that_the_server_forgot_are_sent_again,
+        a_closed_client_leaves_the_users_own_alone,
+    ]
+}
+
+
+@dataclass
+class Standing:
+    """The servers that all kinds share."""
+
+    plain: LockServer
+    socket_server: LockServer
+    socket_url: str
+    cluster: topologies.Cluster
+
+
+Open: TypeAlias = Callable[[Standing], AbstractAsyncContextManager[RedisWorld]]
+
+
+def of_redis(**options: Any) -> Open:
+    """`Redis(host=..., port=..., **options)` of the user's."""
+
+    def open_it(standing: Standing) -> AbstractAsyncContextManager[RedisWorld]:
+        async def new(_: Remap | None) -> Redis:
+            return Redis(host=topologies.HOST, port=standing.plain.port, **options)
+
+        return world_of(new, admin_of(standing.plain, options.get("db", 0)), standing.plain)
+
+    return open_it
+
+
+def of_pool(pool_class: type[ConnectionPool], **options: Any) -> Open:
+    """A client on a pool that the user made."""
+
+    def open_it(standing: Standing) -> AbstractAsyncContextManager[RedisWorld]:
+        async def new(_: Remap | None) -> Redis:
+            return Redis.from_pool(pool_class.from_url(standing.plain.url, **options))
+
+        return world_of(new, admin_of(standing.plain), standing.plain)
+
+    return open_it
+
+
+class NewestFirst(ConnectionPool):
+    """A pool of the user's own making."""
+
+    def get_available_connection(self) -> Any:
+        """As the pool of redis-py, but it makes a new one rather than take the oldest."""
+        if not self._available_connections:
+            return super().get_available_connection()  # type: ignore[no-untyped-call]
+        connection = self._available_connections.pop()
+        self._in_use_connections.add(connection)
+        return connection
+
+
+@asynccontextmanager
+async def of_url(url: str, server: LockServer) -> AsyncIterator[RedisWorld]:
+    """`LockClient.from_url`."""
+    async with AsyncExitStack() as stack:
+        admin = await stack.enter_async_context(admin_of(server))
+
+        async def make(_: None, **options: Any) -> LockClient:
+            return await stack.enter_async_context(LockClient.from_url(url, **options))
+
+        world = RedisWorld(url, make, [admin], stack, [server])
+        await world.flush()
+        yield world
+
+
+@asynccontextmanager
+async def over_tls(standing: Standing) -> AsyncIterator[RedisWorld]:
+    """`rediss://` with certificates checked."""
+    async with (
+        topologies.tls(standing.plain.port) as tls,
+        of_url(tls.url(tls.ca_file), standing.plain) as made,
+    ):
+        yield made
+
+
+@asynccontextmanager
+async def with_least_permissions(standing: Standing) -> AsyncIterator[RedisWorld]:
+    """A user who may do what locks need, and nothing else."""
+    async with (
+        topologies.user(standing.plain, *LEAST_PERMISSIONS) as user,
+        of_url(user.url(standing.plain), standing.plain) as made,
+    ):
+        yield made
+
+
+def of_cluster(**options: Any) -> Open:
+    """`RedisCluster` of three nodes."""
+
+    def open_it(standing: Standing) -> AbstractAsyncContextManager[RedisWorld]:
+        async def new(_: Remap | None) -> RedisCluster:
+            return standing.cluster.client(**options)
+
+        admin = standing.cluster.client(decode_responses=True)
+        return world_of(new, admin, *standing.cluster.nodes)
+
+    return open_it
+
+
+class Rotating(StreamingCredentialProvider):
+    """Credentials that change under those who use them, as those of clouds do."""
+
+    def __init__(self, user: topologies.User) -> None:
+        self._user = user
+        self._callbacks: list[Callable[[Any], Awaitable[None]]] = []
+
+    def get_credentials(self) -> tuple[str, str]:
+        return self._user.name, self._user.password
+
+    async def get_credentials_async(self) -> tuple[str, str]:
+        return self.get_credentials()
+
+    def on_next(self, callback: Callable[[Any], Any]) -> None:
+        self._callbacks.append(callback)
+
+    def on_error(self, callback: Callable[[Exception], None]) -> None:
+        pass
+
+    def is_streaming(self) -> bool:
+        return True
+
+    async def rotate(self, server: LockServer) -> None:
+        """A new password, told to redis-py; with the old one nobody logs in any more."""
+        self._user = topologies.User(self._user.name, f"{self._user.password}+")
+        words = ("SETUSER", self._user.name, "resetpass", f">{self._user.password}")
+        await topologies.ask(server, "ACL", *words)
+        token = SimpleToken(self._user.password, -1, 0, {"oid": self._user.name})
+        for callback in self._callbacks:
+            await callback(token)
+
+
+@asynccontextmanager
+async def with_streamed_credentials(standing: Standing) -> AsyncIterator[RedisWorld]:
+    """A provider whose password changes between any two clients."""
+    server = standing.plain
+    async with topologies.user(server, "+@all", "~*", "&*") as user:
+        provider = Rotating(user)
+
+        async def new(_: Remap | None) -> Redis:
+            await provider.rotate(server)
+            return Redis(port=server.port, credential_provider=provider)
+
+        async with world_of(new, admin_of(server), server) as made:
+            yield made
+
+
+KINDS: dict[str, Open] = {
+    "Redis with a pool of its own": of_redis(),
+    "LockClient.from_url": lambda standing: of_url(standing.plain.url, standing.plain),
+    "a single connection client": of_redis(single_connection_client=True),
+    "two connections": of_redis(max_connections=2),
+    "three connections": of_redis(max_connections=3),
+    "a blocking pool": of_pool(BlockingConnectionPool, max_connections=3, timeout=1),
+    "a pool of the user's making": of_pool(NewestFirst),
+    # Every pair of values; redis-py's own choice, RESP3 UTF-8 as bytes, is the first kind.
+    "RESP2 latin-1 decoded": of_redis(protocol=2, encoding="latin-1", decode_responses=True),
+    "RESP2 utf-8 as bytes": of_redis(protocol=2),
+    "RESP3 latin-1 as bytes": of_redis(protocol=3, encoding="latin-1"),
+    "RESP3 utf-8 decoded": of_redis(protocol=3, decode_responses=True),
+    "a Unix socket": lambda standing: of_url(standing.socket_url, standing.socket_server),
+    "TLS": over_tls,
+    "database 7": of_redis(db=7),
+    "streaming credentials": with_streamed_credentials,
+    "least permissions": with_least_permissions,
+}
+if REDIS_PY >= 8:
+    KINDS["responses as RESP3 has them"] = of_redis(legacy_responses=False)
+    KINDS["RedisCluster that reads from replicas, RESP2, decoded"] = of_cluster(
+        load_balancing_strategy=LoadBalancingStrategy.ROUND_ROBIN, protocol=2, decode_responses=True
+    )
+
+
+@module_fixture
+async def standing(session_server: LockServer) -> AsyncIterator[Standing]:
+    """Every server, started at once."""
+    async with AsyncExitStack() as stack:
+        cluster, unix = await asyncio.gather(
+            stack.enter_async_context(topologies.cluster()),
+            stack.enter_async_context(topologies.unix_socket()),
+        )
+        yield Standing(session_server, *unix, cluster)
+
+
+@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize("kind", KINDS)
+async def test_client_of_every_kind_keeps_the_contract(
+    kind: str, rule: str, standing: Standing
+) -> None:
+    """Cases 083 and 110: whatever it connects to, and how."""
+    async with KINDS[kind](standing) as world:
+        await RULES[rule](world)
+
+
+# What only some kinds have.
+
+
+async def test_client_over_tls_with_a_wrong_ca_says_so_at_once(server: LockServer) -> None:
+    """The certificate is not signed by whom we trust: no lock, and the cause is told."""
+    async with (
+        topologies.tls(server.port) as tls,
+        LockClient.from_url(tls.url(tls.wrong_ca_file), request_timeout=3600) as locks,
+        asyncio.timeout(HANG_LIMIT_S),  # Fails if the client retries until `request_timeout`.
+    ):
+        with pytest.raises(ServerUnreachable, match="certificate verify failed") as error:
+            await locks.lock("a").try_acquire()
+        assert "certificate verify failed" in str(error.value.__cause__)
+
+
+async def test_lease_whose_password_changed_does_not_notice(server: LockServer) -> None:
+    """The password changes and the server drops the connections, three times; it is extended."""
+    with frequent_renewals():
+        async with topologies.user(server, "+@all", "~*", "&*") as user:
+            provider = Rotating(user)
+            redis = Redis(port=server.port, credential_provider=provider)
+            async with redis, LockClient(redis) as locks:
+                async with locks.lock("a").acquire(wait_timeout=5) as lease:
+                    validity = hold_of(lease).validity
+                    waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
+                    await until(lambda: waiters(locks, 1))
+                    for _ in range(3):
+                        await provider.rotate(server)
+                        await topologies.ask(server, "CLIENT", "KILL", "USER", user.name)
+                        before = validity.deadline
+                        await until(lambda: validity.deadline > before)  # noqa: B023
+                    assert lease.is_held
+                    assert await lease.extend() > 0
+                async with await waiting as next_lease:
+                    assert next_lease.fencing_token > lease.fencing_token
+
+
+@pytest.mark.parametrize("kind", ["Redis", "RedisCluster"])
+async def test_block_that_ends_while_no_token_can_be_had_raises_its_own_error_and_releases(
+    kind: str, standing: Standing
+) -> None:
+    """The cloud is away for a moment, just when every connection was lost."""
+    await standing.cluster.flush()
+    cloud = topologies.Cloud()
+    servers = [standing.plain] if kind == "Redis" else standing.cluster.nodes
+    redis: Any = (
+        Redis(port=standing.plain.port, credential_provider=cloud)
+        if kind == "Redis"
+        else standing.cluster.client(credential_provider=cloud)
+    )
+    async with redis, LockClient(redis) as locks:
+        with pytest.raises(KeyError, match="its own"):
+            async with locks.lock("a"):
+                cloud.is_away = True
+                for server in servers:
+                    await topologies.ask(server, "CLIENT", "KILL", "TYPE", "normal")
+                asyncio.get_running_loop().call_later(0.3, setattr, cloud, "is_away", False)
+                raise KeyError("its own")
+        assert not (await locks.lock("a").inspect()).held
+
+
+class Broken(ConnectionPool):
+    """A pool of the user's own making, with a fault in it."""
+
+    def get_available_connection(self) -> Any:
+        raise topologies.NoTokenError("no token")
+
+
+async def no_token(_: Any) -> None:
+    """What a user has done with each new connection."""
+    raise topologies.NoTokenError("no token")
+
+
+@pytest.mark.parametrize("culprit", ["credentials", "credentials of a cluster", "callback", "pool"])
+async def test_whatever_is_raised_while_connecting_is_no_answer(
+    culprit: str, standing: Standing
+) -> None:
+    """Of whatever class, and with it as the cause."""
+    cloud = topologies.Cloud()
+    cloud.is_away = True
+    port = standing.plain.port
+    redis: Any = {
+        "credentials": lambda: Redis(port=port, credential_provider=cloud),
+        "credentials of a cluster": lambda: standing.cluster.client(credential_provider=cloud),
+        "callback": lambda: Redis(port=port, redis_connect_func=no_token),
+        "pool": lambda: Redis.from_pool(Broken()),  # type: ignore[no-untyped-call]
+    }[culprit]()
+    async with aclosing(redis), LockClient(redis, request_timeout=1.5) as locks:
+        for asking in (locks.lock("a").try_acquire, locks.lock("a").inspect):
+            with pytest.raises(ServerUnreachable, match="no token") as told:
+                await asking()
+            assert isinstance(root_of(told.value), topologies.NoTokenError)
+
+
+async def test_who_has_no_time_for_another_try_hears_what_the_last_one_met(
+    server: LockServer,
+) -> None:
+    """In the words of whoever raised it: the pause before the next try is longer than a request."""
+    async with (
+        Redis(port=server.port, redis_connect_func=no_token) as redis,
+        LockClient(redis, request_timeout=0.03) as locks,
+        asyncio.timeout(30),
+    ):
+        told = ""
+        while "before that" not in told:
+            with pytest.raises(ServerUnreachable) as unreachable:
+                await locks.lock("a").inspect()
+            told = str(unreachable.value)
+    assert told.endswith("before that: NoTokenError: no token")
+
+
+async def test_who_has_no_time_for_another_map_hears_what_the_last_try_met(
+    standing: Standing,
+) -> None:
+    """On a cluster. The cloud refuses at first, and then says nothing."""
+    cloud = topologies.Cloud()
+    cloud.is_away = True
+    redis = standing.cluster.client(credential_provider=cloud)
+    async with aclosing(redis), LockClient(redis, request_timeout=30) as locks:
+        with pytest.raises(ServerUnreachable, match="no token"):
+            await locks.lock("a").try_acquire()
+        cloud.get_credentials_async = asyncio.Event().wait  # type: ignore[assignment]
+        with pytest.raises(ServerUnreachable, match=r"in time; before that: .*no token") as told:
+            await locks.lock("a").acquire(wait_timeout=0.05)
+    assert isinstance(root_of(told.value), topologies.NoTokenError)
+
+
+def root_of(error: BaseException) -> BaseException:
+    """The cause of its cause, to the first."""
+    return error if error.__cause__ is None else root_of(error.__cause__)
+
+
+async def test_client_with_a_wrong_password_is_not_allowed_at_once(server: LockServer) -> None:
+    """Nobody waits for a password to become right."""
+    async with topologies.user(server, "+@all", "~*", "&*") as user:
+        wrong = topologies.User(user.name, "wrong")
+        async with (
+            LockClient.from_url(wrong.url(server), request_timeout=3600) as locks,
+            asyncio.timeout(HANG_LIMIT_S),
+        ):
+            with pytest.raises(NotAllowedError, match=r"(?i)password"):
+                await locks.lock("a").acquire(wait_timeout=3600)
+
+
+def test_client_of_a_cluster_with_an_old_redis_py_is_told_which_it_needs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """All else works with it."""
+    monkeypatch.setattr(redis_py, "__version__", "7.4.1")
+    with pytest.raises(RuntimeError, match=r"need redis-py 8\.0 or newer.*this is 7\.4\.1"):
+        LockClient(RedisCluster(host="localhost", port=1))
+
+
+@pytest.mark.parametrize("client", [Redis, pytest.param(RedisCluster, marks=ON_CLUSTERS)])
+def test_client_with_one_connection_is_refused(client: Callable[..., Any]) -> None:
+    """One connection cannot carry both requests and messages: said when it is made."""
+    with pytest.raises(ValueError, match="max_connections"):
+        LockClient(client(host="localhost", port=1, max_connections=1))
+
+
+@pytest.mark.parametrize("policy", ["volatile-ttl", "allkeys-random"])
+async def test_case_081_holder_whose_key_was_evicted_is_told(policy: str) -> None:
+    """At its next extension; the next grant has a larger fencing token, counter or not.
+
+    (That the policy is unfit for locks is for the documentation to say: asking for it would take
+    rights that locks do not need.)
+    """
+    async with (
+        lock_server("--maxmemory", "4mb", "--maxmemory-policy", policy) as server,
+        admin_of(server) as admin,
+        LockClient.from_url(server.url) as locks,
+    ):
+        with frequent_renewals(), pytest.raises(LeaseLostError) as lost:
+            async with locks.lock("a").acquire(wait_timeout=5) as lease:
+                for n in range(2000):
+                    await admin.set(f"filler {n}", "x" * 20_000, ex=1000)
+                    if await admin.get(key_of("a")) is None:
+                        break
+                await forever()
+        assert lost.value.reason is LostReason.DELETED
+        async with locks.lock("a").acquire(wait_timeout=5) as next_lease:
+            assert next_lease.fencing_token > lease.fencing_token
+
+
+async def test_databases_of_one_server_do_not_share_locks(server: LockServer) -> None:
+    """The same name in two databases is two locks; a hand-off goes to its own database."""
+    async with (
+        LockClient.from_url(f"{server.url}/1") as one,
+        LockClient.from_url(f"{server.url}/2") as two,
+    ):
+        first = await one.lock("a").acquire(wait_timeout=5)
+        second = await two.lock("a").acquire(wait_timeout=5)
+        waiting = asyncio.create_task(one.lock("a").acquire(wait_timeout=20))
+        await until(lambda: waiters(one, 1))
+        await second.release()
+        assert await waiters(one, 1)
+        await first.release()
+        assert await (await waiting).release() is True
+
+
+async def test_url_with_options_of_redis_py_is_heeded(server: LockServer) -> None:
+    """`?client_name=...&protocol=2` in the URL is what the server sees."""
+    url = f"{server.url}/3?client_name=locker&protocol=2"
+    async with LockClient.from_url(url) as locks, locks.lock("a").acquire(wait_timeout=5):
+        clients = await topologies.ask(server, "CLIENT", "LIST")
+    ours = [line for line in clients.splitlines() if "name=locker" in line]
+    assert len(ours) == 1
+    assert " db=3 " in ours[0]
+    assert " resp=2 " in ours[0]

@@ -1,0 +1,97 @@
+"""Behavior that depends on the Python version or the operating system."""
+
+# `from __future__ import annotations` would turn the deferred annotations below into strings.
+
+import asyncio
+import sys
+from typing import TYPE_CHECKING, Annotated
+
+import pytest
+from fastapi import Depends, FastAPI
+from httpx2 import ASGITransport, AsyncClient
+
+from aiodlock import LockClient
+from aiodlock.fastapi import Locked
+from aiodlock.testing import LockServer
+from tests.support.processes.base import output_of
+
+if TYPE_CHECKING:
+    from decimal import Decimal
+
+    from aiodlock import Lease
+
+deferred_annotations = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")
+
+
+@deferred_annotations
+async def test_decorators_accept_unresolvable_annotations(locks: LockClient) -> None:
+    async def charge(order: int, amount: Decimal | None = None) -> int:
+        return order
+
+    assert await locks.locked("a:{order}")(charge)(1) == 1
+    assert await locks.once("b:{order}", keep=60)(charge)(2) == 2
+
+
+@deferred_annotations
+async def test_run_and_share_accept_unresolvable_annotations(locks: LockClient) -> None:
+    served = asyncio.Queue[str]()
+
+    async def work(lease: Lease) -> None:
+        served.put_nowait(lease.name)
+
+    async def serve(name: str, lease: Lease) -> None:
+        served.put_nowait(name)
+        await lease.wait_lost()
+
+    await locks.run("job", work)
+    assert await served.get() == "job"
+    async with locks.share("group", ["a"], serve):
+        assert await served.get() == "a"
+
+
+@deferred_annotations
+async def test_fastapi_route_accepts_unresolvable_annotations(locks: LockClient) -> None:
+    app = FastAPI()
+
+    async def get_price() -> None: ...
+
+    @app.get("/{order}")
+    async def route(
+        price: Annotated[Decimal, Depends(get_price)],
+        order: int,
+        lease: Annotated[Lease, Locked("order:{order}", locks=locks)],
+    ) -> str:
+        return lease.name
+
+    async with AsyncClient(transport=ASGITransport(app), base_url="http://test") as client:
+        assert (await client.get("/042")).json() == "order:42"
+
+
+WITHOUT_UNIX_NAMES = """
+import asyncio, os, signal, sys, time
+
+import redis.asyncio
+
+for name in dir(time):
+    if name.lower().startswith("clock_"):
+        delattr(time, name)
+del os.fork, os.register_at_fork, os.geteuid, os.killpg
+for name in ("SIGHUP", "SIGQUIT", "SIGKILL", "SIGSTOP", "SIGCONT", "SIGUSR1", "SIGPIPE"):
+    delattr(signal, name)
+sys.modules.update(dict.fromkeys(("fcntl", "pwd", "termios", "resource")))
+
+import aiodlock, aiodlock.fencing, aiodlock.redispy, aiodlock.testing
+from aiodlock.cli import main
+
+async def acquire():
+    async with aiodlock.LockClient.from_url(sys.argv[1]) as locks, locks.lock("n") as lease:
+        print(lease.state)
+
+asyncio.run(acquire())
+sys.exit(main(["ls", "--url", sys.argv[1]]))
+"""
+
+
+@pytest.mark.realtime
+async def test_locking_and_cli_work_without_names_that_windows_lacks(server: LockServer) -> None:
+    assert "held" in await output_of("-c", WITHOUT_UNIX_NAMES, server.url)

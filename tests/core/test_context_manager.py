@@ -1,0 +1,1058 @@
+"""The end of a body: what cancels it, which exception comes out, that its lease is given up."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import sys
+import threading
+import time
+from asyncio import tasks
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from typing import Any, TypeAlias
+
+import anyio
+import pytest
+from redis import Redis as BlockingRedis
+from redis.asyncio import Redis
+
+from aiodlock import Lease, LeaseLostError, Lock, LockClient, LostReason
+from aiodlock.testing import LockServer
+from tests.conftest import MakeClient
+from tests.support import leaks
+from tests.support.holders import drive_into_its_block
+from tests.support.polling import forever, until
+from tests.support.processes import base as programs
+from tests.support.proxy import ChaosProxy
+from tests.support.redis import traffic as wire
+from tests.support.redis.keys import is_clean
+
+TTL_S = 0.3
+# Of a lease that is to be lost: nothing but its first step must come before its end.
+SHORT_S = 0.15
+KEY = "aiodlock:{x}"
+FOREIGN = "somebody else"
+
+Cancel: TypeAlias = Callable[[], object]
+Block: TypeAlias = Callable[[Cancel], Coroutine[Any, Any, None]]
+Way: TypeAlias = Callable[[Block], Coroutine[Any, Any, None]]
+
+
+def me() -> asyncio.Task[Any]:
+    task = asyncio.current_task()
+    assert task is not None
+    return task
+
+
+async def assert_no_cancel_left() -> None:
+    """Nothing of a cancel is left in this task: neither its count, nor one still to come."""
+    assert me().cancelling() == 0
+    await asyncio.sleep(0)
+    await asyncio.sleep(0)
+    assert me().cancelling() == 0
+
+
+@contextlib.asynccontextmanager
+async def raises_loss() -> AsyncIterator[pytest.ExceptionInfo[LeaseLostError]]:
+    """LeaseLostError comes out, and no cancel is left."""
+    with pytest.raises(LeaseLostError) as lost:
+        yield lost
+    await assert_no_cancel_left()
+
+
+def stall_past_deadline(lease: Lease) -> None:
+    """The loop stands still until the lease's time is over, so that no timer can tell."""
+    while lease.remaining > 0:
+        time.sleep(lease.remaining)
+
+
+def lose(*leases: Lease) -> None:
+    """Lose them in this very tick: their time runs out, and check() finds it."""
+    for lease in leases:
+        stall_past_deadline(lease)
+        with pytest.raises(LeaseLostError):
+            lease.check()
+
+
+async def lose_soon(*leases: Lease) -> None:
+    asyncio.get_running_loop().call_soon(lose, *leases)
+    await forever()
+
+
+def notes(error: BaseException) -> list[str]:
+    """What we said on somebody else's exception."""
+    return [note for note in getattr(error, "__notes__", []) if note.startswith("aiodlock: ")]
+
+
+@contextlib.contextmanager
+def noted(seen: list[list[str]]) -> Iterator[None]:
+    """Write down what we said on the cancel that passes."""
+    try:
+        yield
+    except asyncio.CancelledError as error:
+        seen.append(notes(error))
+        raise
+
+
+def short(client: LockClient, name: str = "x") -> Lock:
+    """A lock whose lease runs out, so that `lose` can lose it."""
+    return client.lock(name, ttl=SHORT_S, auto_extend=False)
+
+
+# How somebody else cancels: each runs a block, hands it what cancels it, and knows the outcome.
+
+
+async def by_task(block: Block) -> None:
+    """`task.cancel()`; the cancel comes out, counted once."""
+
+    async def run() -> None:
+        try:
+            await block(me().cancel)
+        except asyncio.CancelledError:
+            assert me().cancelling() == 1
+            raise
+
+    task = asyncio.create_task(run())
+    await asyncio.wait([task])
+    assert task.cancelled(), f"it survived its cancel: {task.exception()!r}"
+
+
+async def by_timeout(block: Block) -> None:
+    """`asyncio.timeout`: TimeoutError."""
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(None) as bound:
+            await block(lambda: bound.reschedule(0))
+
+
+async def by_group(block: Block) -> None:
+    """`asyncio.TaskGroup`: the sibling's error alone."""
+    fail = asyncio.Event()
+
+    async def sibling() -> None:
+        await fail.wait()
+        raise KeyError("sibling")
+
+    with pytest.raises(ExceptionGroup) as failed:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(sibling())
+            await block(fail.set)
+    assert [repr(error) for error in failed.value.exceptions] == ["KeyError('sibling')"]
+
+
+async def by_scope(block: Block) -> None:
+    """`anyio.CancelScope`: it catches its cancel."""
+    with anyio.CancelScope() as scope:
+        await block(scope.cancel)
+    assert scope.cancelled_caught
+
+
+way_to_cancel = pytest.mark.parametrize(
+    "way", [by_task, by_timeout, by_group, by_scope], ids=lambda way: way.__name__
+)
+
+
+# The loss cancels the body.
+
+
+@pytest.mark.parametrize(("standing", "reason"), [(None, "DELETED"), (FOREIGN, "STOLEN")])
+async def test_body_whose_lease_is_lost_is_cancelled_once_and_can_clean_up(
+    locks: LockClient, redis: Redis, standing: str | None, reason: str
+) -> None:
+    """Its clean-up awaits for longer than the ttl; then LeaseLostError stands for the cancel."""
+    cancels = cleaned = 0
+    async with raises_loss() as lost, locks.lock("x", ttl=TTL_S) as lease:
+        await (redis.delete(KEY) if standing is None else redis.set(KEY, standing))
+        try:
+            await forever()
+        except asyncio.CancelledError:
+            cancels += 1
+            for _ in range(4):
+                await asyncio.sleep(TTL_S / 3)
+                cleaned += 1
+            raise
+    assert (cancels, cleaned) == (1, 4)
+    assert lost.value.reason is LostReason[reason]
+    assert (lost.value.name, lost.value.fencing_token) == ("x", lease.fencing_token)
+    assert isinstance(lost.value.__context__, asyncio.CancelledError)
+    assert await redis.get(KEY) == standing
+
+
+async def test_body_not_to_be_cancelled_runs_to_its_end(locks: LockClient, redis: Redis) -> None:
+    """`on_lost="raise"`: the loss is told at the exit only."""
+    # Case 033.
+    steps = 0
+    async with raises_loss() as lost, locks.lock("x", ttl=TTL_S, on_lost="raise") as lease:
+        await redis.set(KEY, FOREIGN)
+        assert await lease.wait_lost() is LostReason.STOLEN
+        await asyncio.sleep(0.05)
+        assert (lease.state, me().cancelling()) == ("lost", 0)
+        steps += 1
+    assert (steps, lost.value.reason) == (1, LostReason.STOLEN)
+
+
+async def by_check(lease: Lease, redis: Redis) -> None:
+    lose(lease)
+
+
+async def by_extend(lease: Lease, redis: Redis) -> None:
+    await redis.delete(KEY)
+    with pytest.raises(LeaseLostError) as found:
+        await lease.extend()
+    assert found.value.reason is LostReason.DELETED
+
+
+async def by_a_cancel_that_it_swallows(lease: Lease, redis: Redis) -> None:
+    with contextlib.suppress(asyncio.CancelledError):
+        await lose_soon(lease)
+
+
+@pytest.mark.parametrize(
+    ("find", "ttl"),
+    [(by_check, SHORT_S), (by_extend, 30), (by_a_cancel_that_it_swallows, SHORT_S)],
+    ids=["check", "extend", "cancel"],
+)
+async def test_body_that_knows_of_the_loss_may_go_on_and_is_told_again_at_the_exit(
+    locks: LockClient,
+    redis: Redis,
+    find: Callable[[Lease, Redis], Awaitable[None]],
+    ttl: float,
+) -> None:
+    steps = 0
+    async with raises_loss(), locks.lock("x", ttl=ttl, auto_extend=False) as lease:
+        await find(lease, redis)
+        for _ in range(3):
+            await asyncio.sleep(0.01)
+            steps += 1
+    assert steps == 3
+
+
+async def test_body_that_turns_the_cancel_into_its_own_error_keeps_it(locks: LockClient) -> None:
+    with pytest.raises(KeyError) as own:
+        async with short(locks).acquire() as lease:
+            try:
+                await lose_soon(lease)
+            except asyncio.CancelledError:
+                raise KeyError("mine") from None
+    assert len(notes(own.value)) == 1
+    await assert_no_cancel_left()
+
+
+@pytest.mark.parametrize("first", ["result", "loss"])
+async def test_body_that_ends_with_the_loss_leaks_no_cancel(locks: LockClient, first: str) -> None:
+    """What it waited for is there in the same tick."""
+    loop = asyncio.get_running_loop()
+    result = loop.create_future()
+
+    def tick(lease: Lease) -> None:
+        if first == "result":
+            result.set_result(None)
+        lose(lease)
+        if not result.done():
+            result.set_result(None)
+
+    async with raises_loss(), short(locks).acquire() as lease:
+        loop.call_soon(tick, lease)
+        await result
+
+
+def lose_in_an_eager_task(lease: Lease) -> None:
+    """Another task finds the loss while ours runs: its cancel cannot be delivered yet.
+
+    As a task of `asyncio.eager_task_factory` does; that came with Python 3.12, what it is made of
+    was there before.
+    """
+    loop, task = asyncio.get_running_loop(), me()
+    tasks._leave_task(loop, task)
+    lose(lease)
+    tasks._enter_task(loop, task)
+    assert task.cancelling() > 0
+
+
+@pytest.mark.parametrize("own", [None, KeyError("mine")], ids=["well", "with an error"])
+async def test_undelivered_cancel_is_taken_back(locks: LockClient, own: KeyError | None) -> None:
+    """On every Python: the next awaits work (3.11 and 3.12 keep a cancel that is taken back)."""
+    with pytest.raises((LeaseLostError, KeyError)) as out:
+        async with short(locks).acquire() as lease:
+            lose_in_an_eager_task(lease)
+            if own:
+                raise own
+    assert isinstance(out.value, LeaseLostError) if own is None else out.value is own
+    assert len(notes(out.value)) == (own is not None)
+    await assert_no_cancel_left()
+
+
+@pytest.mark.parametrize("first", ["ours", "other"])
+async def test_cancel_beside_ours_is_delivered(locks: LockClient, redis: Redis, first: str) -> None:
+    """Ours is taken back, the other's comes out."""
+
+    async def block(cancel: Cancel) -> None:
+        async with short(locks).acquire() as lease:
+            if first == "other":
+                cancel()
+            lose_in_an_eager_task(lease)
+            if first == "ours":
+                cancel()
+
+    await by_task(block)
+    assert await is_clean(redis)
+
+
+# Somebody else cancels too.
+
+
+@pytest.mark.parametrize("when", ["one callback", "same tick", "in the clean-up"])
+@pytest.mark.parametrize("first", ["ours", "other"])
+@way_to_cancel
+async def test_body_that_somebody_else_cancels_too_ends_with_their_cancel(
+    locks: LockClient, redis: Redis, way: Way, first: str, when: str
+) -> None:
+    """CancelledError with a note on the loss, whichever came first; who cancelled catches it."""
+    loop = asyncio.get_running_loop()
+    seen: list[list[str]] = []
+
+    async def block(cancel: Cancel) -> None:
+        with noted(seen):
+            async with short(locks).acquire() as lease:
+                strikes: list[Cancel] = [lambda: lose(lease), cancel]
+                if first == "other":
+                    strikes.reverse()
+                if when == "one callback":  # One CancelledError is delivered for two cancels.
+                    loop.call_soon(lambda: [strike() for strike in strikes])
+                    await forever()
+                loop.call_soon(strikes[0])
+                if when == "same tick":
+                    loop.call_soon(strikes[1])
+                try:
+                    await forever()
+                finally:
+                    if when == "in the clean-up":
+                        loop.call_soon(strikes[1])
+                        await forever()
+
+    await way(block)
+    ((note,),) = seen
+    assert "is lost" in note
+    assert await is_clean(redis)
+    await assert_no_cancel_left()
+
+
+async def test_body_with_a_timeout_that_expired_ends_with_their_cancel(locks: LockClient) -> None:
+    """A timeout inside takes its own cancel back; the one that counts came later."""
+
+    async def block(cancel: Cancel) -> None:
+        async with short(locks).acquire() as lease:
+            with contextlib.suppress(asyncio.CancelledError):
+                async with asyncio.timeout(0):
+                    try:
+                        await forever()
+                    finally:
+                        await lose_soon(lease)
+            asyncio.get_running_loop().call_soon(cancel)
+            await forever()
+
+    await by_task(block)
+
+
+@way_to_cancel
+async def test_body_of_two_leases_lost_together_that_somebody_cancels_ends_with_their_cancel(
+    locks: LockClient, redis: Redis, way: Way
+) -> None:
+    """The inner block must not hide the cancel from the outer one."""
+
+    async def block(cancel: Cancel) -> None:
+        def strike() -> None:
+            lose(outer, inner)
+            cancel()
+
+        async with short(locks, "x").acquire() as outer, short(locks, "y").acquire() as inner:
+            asyncio.get_running_loop().call_soon(strike)
+            await forever()
+
+    await way(block)
+    assert await is_clean(redis)
+    await assert_no_cancel_left()
+
+
+async def test_body_cancelled_before_it_entered_can_still_lose(locks: LockClient) -> None:
+    """A cancel that is being dealt with when the block is entered is no cancel of the block."""
+    seen: list[BaseException] = []
+
+    async def run() -> None:
+        try:
+            await forever()
+        except asyncio.CancelledError:
+            try:
+                async with short(locks).acquire() as lease:
+                    await lose_soon(lease)
+            except BaseException as error:
+                seen.append(error)
+                assert me().cancelling() == 1
+            raise
+
+    task = asyncio.create_task(run())
+    await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.wait([task])
+    assert [type(error) for error in seen] == [LeaseLostError]
+    assert task.cancelled()
+
+
+@way_to_cancel
+async def test_cancel_without_a_loss_has_no_note(locks: LockClient, redis: Redis, way: Way) -> None:
+    """Released, no note, and whoever cancelled catches it."""
+    seen: list[list[str]] = []
+
+    async def block(cancel: Cancel) -> None:
+        with noted(seen):
+            async with locks.lock("x"):
+                asyncio.get_running_loop().call_soon(cancel)
+                await forever()
+
+    await way(block)
+    assert seen == [[]]
+    assert await is_clean(redis)
+    await assert_no_cancel_left()
+
+
+async def test_body_within_a_bound_that_loses_raises_the_loss_through_it(locks: LockClient) -> None:
+    """Our cancel is not taken for theirs."""
+
+    async def body() -> None:
+        async with short(locks).acquire() as lease:
+            await lose_soon(lease)
+
+    async with raises_loss(), asyncio.timeout(60):
+        await body()
+    async with raises_loss():
+        await asyncio.wait_for(body(), 60)
+    async with raises_loss():
+        with anyio.fail_after(60):
+            await body()
+    with pytest.raises(ExceptionGroup) as errors:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(forever())
+            await body()
+    assert [type(error) for error in errors.value.exceptions] == [LeaseLostError]
+    await assert_no_cancel_left()
+
+
+# Loss that the body finds itself.
+
+
+async def test_loss_found_in_a_thread_cancels_nobody(locks: LockClient) -> None:
+    """Code beside the loop may ask; the answer is right, and no task is touched from outside."""
+    async with raises_loss(), short(locks).acquire() as lease:
+        thread = threading.Thread(target=lose, args=(lease,))
+        thread.start()
+        thread.join()
+        assert (lease.state, me().cancelling()) == ("lost", 0)
+
+
+async def test_body_that_raises_the_loss_it_found_raises_that_very_error(locks: LockClient) -> None:
+    """No second error, and no note on it that says the same."""
+    found: list[LeaseLostError] = []
+    async with raises_loss() as lost, short(locks).acquire() as lease:
+        stall_past_deadline(lease)
+        try:
+            lease.check()
+        except LeaseLostError as error:
+            found.append(error)
+            raise
+    assert found == [lost.value]
+    assert notes(lost.value) == []
+
+
+# Several leases of one task.
+
+
+async def test_leases_lost_together_cancel_their_task_once(locks: LockClient, redis: Redis) -> None:
+    """One cancel until the outermost has left; between the blocks the task can await."""
+    cancels = between = 0
+    async with raises_loss() as outermost, short(locks, "x").acquire() as outer:
+        with pytest.raises(LeaseLostError) as innermost:
+            async with (
+                short(locks, "y").acquire() as middle,
+                short(locks, "z").acquire() as inner,
+            ):
+                try:
+                    await lose_soon(outer, middle, inner)
+                except asyncio.CancelledError:
+                    cancels += 1
+                    await asyncio.sleep(0.01)
+                    raise
+        for _ in range(3):
+            await asyncio.sleep(0)
+            between += 1
+    assert (cancels, between) == (1, 3)
+    assert (innermost.value.name, outermost.value.name) == ("z", "x")
+    assert await is_clean(redis)
+
+
+async def test_lease_lost_in_the_clean_up_of_another_cancels_no_more(locks: LockClient) -> None:
+    """The task is told already; each block still raises its own loss."""
+    cancels = 0
+    async with (
+        raises_loss() as lost,
+        short(locks, "x").acquire() as outer,
+        short(locks, "y").acquire() as inner,
+    ):
+        try:
+            await lose_soon(inner)
+        except asyncio.CancelledError:
+            cancels += 1
+            asyncio.get_running_loop().call_soon(lose, outer)
+            for _ in range(5):
+                await asyncio.sleep(0)
+            raise
+    assert (cancels, lost.value.name) == (1, "y")
+
+
+async def test_outer_lease_lost_alone_ends_both_blocks(locks: LockClient, redis: Redis) -> None:
+    """The cancel passes through the inner block, which gives its lease up."""
+    async with (
+        raises_loss() as lost,
+        short(locks, "x").acquire() as outer,
+        locks.lock("y") as inner,
+    ):
+        await lose_soon(outer)
+    assert (lost.value.name, inner.state) == ("x", "released")
+    assert await is_clean(redis)
+
+
+async def test_outer_lease_lost_after_the_inner_was_left_cancels_again(locks: LockClient) -> None:
+    """They were not lost together: the second loss is news."""
+    async with raises_loss() as second, locks.lock("x", ttl=2 * TTL_S, auto_extend=False) as outer:
+        with pytest.raises(LeaseLostError) as first:
+            async with short(locks, "y").acquire() as inner:
+                await lose_soon(inner)
+        await lose_soon(outer)
+    assert (first.value.name, second.value.name) == ("y", "x")
+
+
+# Entered here, left there; one lock object, many entries.
+
+
+async def test_lock_left_in_another_task_is_released(locks: LockClient, redis: Redis) -> None:
+    """As fixtures do, whose set-up and end are two tasks; a loss is raised where it is left."""
+    lock = short(locks)
+    lease = await asyncio.create_task(lock.__aenter__())
+    assert lease.is_held
+    await asyncio.create_task(lock.__aexit__(None, None, None))
+    assert lease.state == "released"
+    assert await is_clean(redis)
+    lease = await asyncio.create_task(lock.__aenter__())
+    await lease.wait_lost()
+    async with raises_loss():
+        await asyncio.create_task(lock.__aexit__(None, None, None))
+
+
+async def test_task_that_entered_is_left_alone_by_who_leaves_too_late(locks: LockClient) -> None:
+    """The exit finds the loss and raises it; a cancel of the first task would serve nobody."""
+    lock = short(locks)
+    left = asyncio.Event()
+    leases: list[Lease] = []
+
+    async def enter() -> int:
+        leases.append(await lock.__aenter__())
+        await left.wait()
+        await asyncio.sleep(0)
+        return me().cancelling()
+
+    entering = asyncio.create_task(enter())
+    await until(lambda: leases)
+    stall_past_deadline(leases[0])
+    with pytest.raises(LeaseLostError):
+        await lock.__aexit__(None, None, None)
+    left.set()
+    assert await entering == 0
+
+
+async def test_task_that_waits_for_who_leaves_is_cancelled(locks: LockClient, redis: Redis) -> None:
+    """The loss cancels who entered, and through it who leaves; no cancel is left in either."""
+
+    async def work(stack: contextlib.AsyncExitStack, lease: Lease) -> None:
+        async with stack:
+            await lose_soon(lease)
+
+    stack = contextlib.AsyncExitStack()
+    lease = await stack.enter_async_context(short(locks))
+    async with raises_loss():
+        await asyncio.create_task(work(stack, lease))
+    assert await is_clean(redis)
+
+
+async def test_task_that_nests_other_names_leaves_each(locks: LockClient, redis: Redis) -> None:
+    """Three names, entered in one task, left in any order."""
+    first, second, third = (locks.lock(name) for name in "xyz")
+    one, two = await first.__aenter__(), await second.__aenter__()
+    async with third as three:
+        await first.__aexit__(None, None, None)
+        assert [lease.state for lease in (one, two, three)] == ["released", "held", "held"]
+    await second.__aexit__(None, None, None)
+    assert [lease.state for lease in (one, two, three)] == ["released"] * 3
+    assert await is_clean(redis)
+
+
+async def test_lock_whose_lease_expired_leaves_the_next(locks: LockClient, redis: Redis) -> None:
+    """Case 095: A expires, B acquires through the same object, A leaves: B keeps its lease.
+
+    A task that never entered cannot leave: which entry it means cannot be known.
+    """
+    lock = locks.lock("x", ttl=TTL_S, auto_extend=False, on_lost="raise")
+    entered, left = asyncio.Event(), asyncio.Event()
+
+    async def second() -> None:
+        async with lock as lease:
+            entered.set()
+            await left.wait()
+            assert str(await redis.get(KEY)) == f"{lease.owner_token}/{lease.fencing_token}"
+            lease.check()
+
+    async with raises_loss() as lost, lock as first:
+        await first.wait_lost()
+        after = asyncio.create_task(second())
+        await entered.wait()
+        with pytest.raises(RuntimeError, match="entered 2 times by other tasks"):
+            await asyncio.create_task(lock.__aexit__(None, None, None))
+    left.set()
+    await after
+    assert lost.value.fencing_token == first.fencing_token
+    assert await is_clean(redis)
+
+
+async def test_late_release_leaves_the_next_holder_alone(locks: LockClient, redis: Redis) -> None:
+    """Case 095 with leases: the late release removes nothing."""
+    first = await short(locks).acquire()
+    await first.wait_lost()
+    async with locks.lock("x") as second:
+        assert not await first.release()
+        assert str(await redis.get(KEY)).startswith(f"{second.owner_token}/")
+        with pytest.raises(LeaseLostError):
+            await first.extend()
+
+
+# Errors of the body.
+
+
+class Odd(BaseException):
+    pass
+
+
+ERRORS: list[BaseException] = [
+    ValueError("mine"),
+    ExceptionGroup("mine", [ValueError("one"), KeyError("two")]),
+    BaseExceptionGroup("mine", [Odd(), asyncio.CancelledError()]),
+    TimeoutError("mine"),
+    LeaseLostError(name="another", fencing_token=1, reason=LostReason.STOLEN),
+    asyncio.CancelledError("raised by hand"),
+    KeyboardInterrupt("mine"),
+    SystemExit(3),
+    StopAsyncIteration("mine"),
+    Odd("mine"),
+]
+
+
+@pytest.mark.parametrize("own", ERRORS, ids=lambda own: type(own).__name__)
+def test_very_error_of_a_body_comes_out(server: LockServer, own: BaseException) -> None:
+    """Case 093, in a loop of its own, since some of these end the loop."""
+
+    async def program() -> None:
+        async with LockClient.from_url(server.url) as locks, locks.lock("x"):
+            assert look.get(KEY) is not None
+            raise own
+
+    with BlockingRedis.from_url(server.url) as look:
+        with pytest.raises(type(own)) as out:
+            asyncio.run(program())
+        assert out.value is own
+        assert notes(own) == []
+        assert look.keys("aiodlock:*") == [f"{KEY}:fence".encode()]
+
+
+def test_body_interrupted_by_ctrl_c_is_released(server: LockServer) -> None:
+    """SIGINT cancels the main task; KeyboardInterrupt comes out of the program alone."""
+    script = f"""
+import asyncio, os, signal
+from aiodlock import LockClient
+async def main():
+    async with LockClient.from_url({server.url!r}) as locks, locks.lock("x"):
+        os.kill(os.getpid(), signal.SIGINT)
+        await asyncio.sleep(60)
+asyncio.run(main())
+"""
+    code, _, errors = programs.run(script)
+    assert code == -2, errors
+    assert errors.rstrip().endswith("KeyboardInterrupt")
+    assert "Exception ignored" not in errors
+    with BlockingRedis.from_url(server.url) as look:
+        assert look.keys("aiodlock:*") == [f"{KEY}:fence".encode()]
+
+
+async def test_loss_nobody_noticed_is_a_note_on_the_error(locks: LockClient, redis: Redis) -> None:
+    """Case 091: the body's error is not hidden, the loss not silent."""
+    own = ValueError("mine")
+    with pytest.raises(ValueError) as out:
+        async with locks.lock("x"):
+            await redis.delete(KEY)
+            raise own
+    assert out.value is own
+    (note,) = notes(own)
+    assert LostReason.DELETED.value in note
+
+
+async def test_release_that_fails_is_a_note_on_what_ended_the_body_else_a_warning(
+    make_client: MakeClient, server: LockServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Case 011: never in the place of an error or a cancel; and work that was done is no error."""
+    locks = make_client(request_timeout=0.3)
+    own = ValueError("mine")
+    with pytest.raises(ValueError) as out:
+        async with locks.lock("x"):
+            server.pause()
+            raise own
+    server.resume()
+    assert out.value is own
+    seen = [notes(own)]
+
+    async def block(cancel: Cancel) -> None:
+        with noted(seen):
+            async with locks.lock("y"):
+                server.pause()
+                asyncio.get_running_loop().call_soon(cancel)
+                await forever()
+
+    await by_task(block)
+    server.resume()
+    for name, (note,) in zip("xy", seen, strict=True):
+        assert f"the release of {name!r} failed" in note
+    assert wire.warnings_of(caplog) == []
+    async with locks.lock("z") as lease:
+        server.pause()
+    server.resume()
+    assert lease.state == "released"
+    (warning,) = wire.warnings_of(caplog)
+    assert "the release of 'z' failed" in warning
+
+
+@pytest.mark.parametrize("auto_extend", [True, False])
+async def test_body_that_blocked_the_loop_is_lost(locks: LockClient, auto_extend: bool) -> None:
+    """The clock decides, not the timer, which had no chance to run."""
+    async with raises_loss() as lost, locks.lock("x", ttl=TTL_S, auto_extend=auto_extend) as lease:
+        stall_past_deadline(lease)
+    assert lost.value.reason is (LostReason.LOOP_STALLED if auto_extend else LostReason.EXPIRED)
+
+
+@pytest.mark.parametrize(
+    ("change", "reason", "standing"),
+    [
+        ("redis.call('DEL', KEYS[1])", "DELETED", "none"),
+        ("redis.call('SET', KEYS[1], 'theirs')", "STOLEN", "string"),
+        ("redis.call('DEL', KEYS[1]) redis.call('RPUSH', KEYS[1], 'theirs')", "STOLEN", "list"),
+    ],
+    ids=["deleted", "stolen", "no string"],
+)
+@pytest.mark.realtime
+async def test_body_that_succeeded_after_a_loss_nobody_noticed_is_told_at_the_exit(
+    locks: LockClient, redis: Redis, change: str, reason: str, standing: str
+) -> None:
+    """The release finds nothing of ours, and leaves alone what stands there."""
+    with pytest.raises(LeaseLostError) as lost:
+        async with locks.lock("x"):
+            await wire.command(redis, "EVAL", change, "1", KEY)
+    assert lost.value.reason is LostReason[reason]
+    assert await redis.type(KEY) == standing
+
+
+# Cancelled while it releases.
+
+
+@contextlib.asynccontextmanager
+async def slow_release(lock: Lock, proxy: ChaosProxy, cancel: Cancel) -> AsyncIterator[None]:
+    """A body whose release takes a while, in which it is cancelled."""
+
+    async def cancel_it(lease: Lease) -> None:
+        await until(lambda: lease.state == "released")
+        cancel()
+
+    canceller: asyncio.Task[None] | None = None
+    try:
+        async with lock.acquire() as lease:
+            proxy.delay_replies(0.1, b"EVALSHA", n=1)
+            canceller = asyncio.create_task(cancel_it(lease))
+            yield
+    finally:
+        assert canceller is not None
+        assert canceller.done()
+
+
+@way_to_cancel
+async def test_body_cancelled_while_it_releases_is_released_and_cancelled(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis, way: Way
+) -> None:
+    """The release is finished before the cancel comes out."""
+    locks = make_client(proxy.url)
+    clean: list[bool] = []
+
+    async def block(cancel: Cancel) -> None:
+        try:
+            async with slow_release(locks.lock("x"), proxy, cancel):
+                pass
+        except asyncio.CancelledError:
+            with anyio.CancelScope(shield=True):
+                clean.append(await is_clean(redis))
+            raise
+
+    await way(block)
+    assert clean == [True]
+    await assert_no_cancel_left()
+
+
+@way_to_cancel
+async def test_body_with_its_own_error_cancelled_while_it_releases_raises_it_and_is_cancelled(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis, way: Way
+) -> None:
+    """Its own error comes out of the block with a note, and the cancel of the next await."""
+    locks = make_client(proxy.url)
+    own = ValueError("mine")
+    seen: list[Exception] = []
+
+    async def block(cancel: Cancel) -> None:
+        try:
+            async with slow_release(locks.lock("x"), proxy, cancel):
+                raise own
+        except ValueError as error:
+            seen.append(error)
+        await forever()
+
+    await way(block)
+    assert seen == [own]
+    (note,) = notes(own)
+    assert "cancelled while" in note
+    assert await is_clean(redis)
+    await assert_no_cancel_left()
+
+
+@pytest.mark.parametrize("bound", ["asyncio.timeout", "anyio scope"])
+async def test_error_of_a_body_that_leaves_a_bound_leaves_no_cancel_behind(
+    make_client: MakeClient, proxy: ChaosProxy, bound: str
+) -> None:
+    """The bound cancelled during the release, took its cancel back, and let the error pass."""
+    lock = make_client(proxy.url).lock("x")
+    with pytest.raises(ValueError):
+        if bound == "asyncio.timeout":
+            async with asyncio.timeout(None) as timeout:
+                async with slow_release(lock, proxy, lambda: timeout.reschedule(0)):
+                    raise ValueError("mine")
+        else:
+            with anyio.CancelScope() as scope:
+                async with slow_release(lock, proxy, scope.cancel):
+                    raise ValueError("mine")
+    await assert_no_cancel_left()
+
+
+# GeneratorExit.
+
+
+async def generator(lock: Lock) -> AsyncIterator[Lease]:
+    """Yields under the lock, without more ado."""
+    async with lock as lease:
+        yield lease
+
+
+users_own = contextlib.asynccontextmanager(generator)
+
+
+async def generator_around_another(lock: Lock) -> AsyncIterator[Lease]:
+    """The lock is in a context manager of the user's."""
+    async with users_own(lock) as lease:
+        yield lease
+
+
+@contextlib.contextmanager
+def nothing_ignored() -> Iterator[None]:
+    """No exception is ignored because it could not be raised anywhere."""
+    seen: list[str] = []
+    before = sys.unraisablehook
+    sys.unraisablehook = lambda args: seen.append(f"{args.object!r}: {args.exc_value!r}")
+    try:
+        yield
+    finally:
+        sys.unraisablehook = before
+    assert seen == []
+
+
+@pytest.mark.parametrize("in_another_task", [False, True])
+@pytest.mark.parametrize("kind", [generator, generator_around_another])
+async def test_generator_closed_under_the_lock_is_released(
+    make_client: MakeClient,
+    proxy: ChaosProxy,
+    redis: Redis,
+    kind: Callable[[Lock], Any],
+    in_another_task: bool,
+) -> None:
+    """`aclose()` raises GeneratorExit at its yield; the release is done when it returns."""
+    steps = kind(make_client(proxy.url).lock("x"))
+    lease = await anext(steps)
+    proxy.delay_requests(0.1, b"EVALSHA")
+    await (asyncio.create_task(steps.aclose()) if in_another_task else steps.aclose())
+    assert lease.state == "released"
+    assert await is_clean(redis)
+
+
+async def test_generator_abandoned_is_released_by_its_loop(locks: LockClient, redis: Redis) -> None:
+    """`break` out of `async for` leaves it to the loop, which closes it in a task of its own."""
+    with nothing_ignored():
+        async for lease in generator(locks.lock("x")):
+            assert lease.is_held
+            break
+        gc.collect()
+        await until(lambda: lease.state == "released", 0.01)
+    await until(lambda: is_clean(redis), 0.01)
+
+
+async def test_generator_closed_after_a_loss_leaks_no_cancel(locks: LockClient) -> None:
+    """GeneratorExit is the body's own error: it comes out, so that the close is none."""
+    steps: Any = generator(short(locks))
+    lease = await anext(steps)
+    with contextlib.suppress(asyncio.CancelledError):
+        await lose_soon(lease)
+    await steps.aclose()
+    await assert_no_cancel_left()
+
+
+@pytest.mark.parametrize("is_users_own", [False, True])
+async def test_coroutine_thrown_away_under_the_lock_is_released(
+    locks: LockClient, redis: Redis, is_users_own: bool
+) -> None:
+    """A task that nobody refers to is collected; what runs then may not await.
+
+    Where the lock is inside an async generator, that could await if it were closed itself.
+    """
+    entered: list[bool] = []
+
+    async def body() -> None:
+        async with users_own(locks.lock("x")) if is_users_own else locks.lock("x"):
+            entered.append(True)
+            await asyncio.get_running_loop().create_future()  # Nobody refers to it.
+
+    with leaks.loop_errors() as errors, nothing_ignored():
+        asyncio.create_task(body())  # noqa: RUF006 - that is the point
+        await until(lambda: entered)
+        gc.collect()
+        await asyncio.sleep(0)
+    assert errors == ["Task was destroyed but it is pending!: None"]
+    await until(lambda: is_clean(redis), 0.01)
+
+
+async def test_task_thrown_away_inside_a_lock_that_is_kept_leaves_the_others_inside(
+    locks: LockClient,
+) -> None:
+    """The collector runs in another task, which is inside as well."""
+    kept = locks.semaphore("x", permits=2)
+    entered: list[Lease] = []
+
+    async def body() -> None:
+        async with kept as lease:
+            entered.append(lease)
+            await asyncio.get_running_loop().create_future()  # Nobody refers to it.
+
+    async with kept as ours:
+        with leaks.loop_errors() as errors, nothing_ignored():
+            asyncio.create_task(body())  # noqa: RUF006 - that is the point
+            await until(lambda: entered)
+            gc.collect()
+            await until(lambda: entered[0].state == "released")
+        assert errors == ["Task was destroyed but it is pending!: None"]
+        assert ours.is_held
+
+
+async def test_coroutine_thrown_away_after_its_deadline_waits_for_the_loop(
+    locks: LockClient, redis: Redis
+) -> None:
+    """It may be collected in any thread, and while the watchdogs go through what is due."""
+    entered: list[bool] = []
+
+    async def body() -> None:
+        async with locks.lock("x", ttl=0.9):
+            entered.append(True)
+            await asyncio.get_running_loop().create_future()  # Nobody refers to it.
+
+    with leaks.loop_errors() as errors:
+        task = asyncio.create_task(body())
+        await until(lambda: entered)
+        time.sleep(1)  # noqa: ASYNC251 - nobody notices the deadline
+        assert locks._session is not None
+        watchdog = locks._session._watchdog
+        before = {step: set(due) for step, due in watchdog._scheduled.items()}
+        del task  # Not earlier, or an automatic collection could destroy it before the deadline.
+        gc.collect()
+        assert len(before) == 1
+        assert {step: set(due) for step, due in watchdog._scheduled.items()} == before
+        await until(lambda: not watchdog._scheduled)
+    assert errors == ["Task was destroyed but it is pending!: None"]
+    await until(lambda: is_clean(redis), 0.01)
+
+
+async def test_coroutine_closed_under_the_lock_is_released(locks: LockClient, redis: Redis) -> None:
+    """`close()` on a coroutine driven by hand: RuntimeError would say that it awaited."""
+
+    async def body() -> None:
+        async with locks.lock("x"):
+            await asyncio.sleep(0)
+
+    coro = body()
+    await asyncio.create_task(drive_into_its_block(coro, redis, KEY))
+    coro.close()
+    await until(lambda: is_clean(redis), 0.01)
+
+
+def test_coroutine_destroyed_with_its_loop_ignores_no_exception(server: LockServer) -> None:
+    """The program ends with bodies suspended: nothing can be sent, nothing is said of it.
+
+    A task is destroyed before the end, also one whose lock is kept; a generator just ends.
+    """
+    script = f"""
+import asyncio, gc
+from aiodlock import LockClient
+locks = LockClient.from_url({server.url!r}, ttl=60)
+lock = locks.lock("x")
+entered = 0
+async def body(entering):
+    global entered
+    try:
+        async with entering:
+            entered += 1
+            await asyncio.sleep(60)
+    except BaseException as error:
+        print(type(error).__name__, getattr(error, "__notes__", None))
+        raise
+async def generator():
+    global entered
+    async with locks.lock("y").acquire():
+        entered += 1
+        yield
+async def main():
+    global held, suspended
+    held = [asyncio.create_task(body(locks.lock("z").acquire())), asyncio.create_task(body(lock))]
+    suspended = generator()
+    await anext(suspended)
+    while entered < 3:
+        await asyncio.sleep(0.001)
+loop = asyncio.new_event_loop()
+loop.run_until_complete(main())
+loop.close()
+del held, suspended
+gc.collect()
+print("end")
+"""
+    code, said, errors = programs.run(script)
+    assert code == 0, errors
+    assert [line.split()[0] for line in said.splitlines()] == ["GeneratorExit"] * 2 + ["end"]
+    assert "Exception ignored" not in errors, errors
+    assert "never awaited" not in errors
+    assert "Error" not in errors
+    with BlockingRedis.from_url(server.url) as look:
+        left = sorted(key for key in look.keys("aiodlock:*") if not key.endswith(b":fence"))
+        assert left == [b"aiodlock:{x}", b"aiodlock:{y}", b"aiodlock:{z}"]
+        assert all(look.pttl(key) > 0 for key in left)

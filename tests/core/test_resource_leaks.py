@@ -1,0 +1,297 @@
+"""Thousands of cycles of every kind leave nothing: no task, timer, connection, byte, word."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import socket
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import Backoff, LeaseLostError, LockClient, LockTimeout
+from aiodlock.testing import LockServer
+from tests.conftest import MakeClient
+from tests.support import balance
+from tests.support.balance import imbalance, noted_blocking
+from tests.support.holders import wait_for_renewal
+from tests.support.internals import _clock, _waiting
+from tests.support.polling import until
+from tests.support.processes.base import run_python
+
+pytestmark = pytest.mark.deep
+
+KEY = "aiodlock:{x}"
+AT_ONCE = 25
+"""How many wait together in cycles that are about waiting."""
+
+
+class Stage(NamedTuple):
+    """Two clients of one server, and a look at it from outside."""
+
+    ours: LockClient
+    others: LockClient
+    redis: Redis
+    server: LockServer
+
+    async def queued(self, count: int) -> None:
+        """Until so many wait."""
+
+        async def is_so() -> bool:
+            return int(await self.redis.zcard(f"{KEY}:queue")) == count
+
+        await until(is_so)
+
+
+@pytest.fixture(autouse=True)
+def no_tight_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Renew long leases every 0.2 s, and give the last try of a wait time for its reply."""
+    monkeypatch.setattr(_clock, "extension_delay", lambda *_: 0.2)
+    monkeypatch.setattr(_waiting, "LAST_TRY_S", 30)
+
+
+@pytest.fixture
+async def stage(make_client: MakeClient, redis: Redis, server: LockServer) -> AsyncIterator[Stage]:
+    async with make_client(request_timeout=30) as ours, make_client(request_timeout=30) as others:
+        yield Stage(ours, others, redis, server)
+
+
+async def cancelled(tasks: list[asyncio.Task[Any]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+
+
+# The cycles.
+
+
+async def acquired_and_released(stage: Stage) -> None:
+    async with stage.ours.lock("x"):
+        pass
+
+
+async def extended(stage: Stage) -> None:
+    lease = await stage.ours.lock("x").acquire()
+    await lease.extend()
+    await lease.release()
+
+
+async def extended_by_its_watchdog(stage: Stage) -> None:
+    """Many leases at the same time, each until its watchdog has extended it."""
+    locks = [stage.ours.lock(f"x{n}") for n in range(2 * AT_ONCE)]
+    leases = await asyncio.gather(*(lock.acquire() for lock in locks))
+    await wait_for_renewal(*leases)
+    for lease in leases:
+        await lease.release()
+
+
+async def refused_at_once(stage: Stage) -> None:
+    async with stage.others.lock("x"):
+        assert await stage.ours.lock("x").try_acquire() is None
+
+
+async def timed_out(stage: Stage) -> None:
+    async with stage.others.lock("x"):
+        waits = (stage.ours.lock("x").acquire(wait_timeout=0.02) for _ in range(AT_ONCE))
+        ends = await asyncio.gather(*waits, return_exceptions=True)
+        assert {type(end) for end in ends} == {LockTimeout}
+        await stage.queued(0)
+
+
+async def timed_out_while_polling(stage: Stage) -> None:
+    polling = Backoff(initial=0.01, maximum=0.01)
+    async with stage.others.lock("x"):
+        lock = stage.ours.lock("x", retry=polling)
+        ends = await asyncio.gather(*(lock.try_acquire(wait_timeout=0.02) for _ in range(AT_ONCE)))
+        assert set(ends) == {None}
+        await stage.queued(0)
+
+
+async def cancelled_in_the_queue(stage: Stage) -> None:
+    async with stage.others.lock("x"):
+        waiting = [asyncio.create_task(stage.ours.lock("x").acquire()) for _ in range(AT_ONCE)]
+        await stage.queued(AT_ONCE)
+        await cancelled(waiting)
+
+
+async def cancelled_with_the_request_on_its_way(stage: Stage) -> None:
+    """Free locks, and tasks that are cancelled before they hear."""
+    names = (f"x{n}" for n in range(AT_ONCE))
+    asking = [asyncio.create_task(stage.ours.lock(name).acquire()) for name in names]
+    await asyncio.sleep(0)
+    await cancelled(asking)
+
+
+async def lost(stage: Stage) -> None:
+    with suppress(LeaseLostError):
+        async with stage.ours.lock("x") as lease:
+            await stage.redis.delete(KEY)
+            await lease.extend()
+
+
+async def handed_over(stage: Stage) -> None:
+    """From one client to another, and back."""
+    first = await stage.ours.lock("x").acquire()
+    waiting = asyncio.create_task(stage.others.lock("x").acquire())
+    await stage.queued(1)
+    again = asyncio.create_task(stage.ours.lock("x").acquire())
+    await stage.queued(2)
+    await first.release()
+    await (await waiting).release()
+    await (await again).release()
+
+
+async def opened_and_closed(stage: Stage) -> None:
+    """A client with a life of its own: a lease, a waiter, a body that is told."""
+    async with LockClient.from_url(stage.server.url) as locks:
+        lease = await locks.lock("x").acquire()
+        waiting = asyncio.create_task(locks.lock("x").acquire())
+        await stage.queued(1)
+    assert lease.state == "released"
+    with suppress(RuntimeError):
+        await waiting
+
+
+async def looked_at_and_broken(stage: Stage) -> None:
+    lease = await stage.ours.lock("x").acquire()
+    assert (await stage.others.lock("x").inspect()).held
+    assert await stage.others.lock("x").break_lock()
+    assert not await lease.release()
+
+
+CYCLES: dict[Callable[[Stage], Awaitable[None]], int] = {
+    acquired_and_released: 1500,
+    extended: 600,
+    extended_by_its_watchdog: 6,
+    refused_at_once: 600,
+    timed_out: 25,
+    timed_out_while_polling: 25,
+    cancelled_in_the_queue: 60,
+    cancelled_with_the_request_on_its_way: 80,
+    lost: 700,
+    handed_over: 300,
+    opened_and_closed: 60,
+    looked_at_and_broken: 300,
+}
+
+
+@pytest.mark.parametrize("cycle", CYCLES, ids=lambda cycle: cycle.__name__)
+async def test_cycles_of_every_kind_leave_nothing(
+    stage: Stage, cycle: Callable[[Stage], Awaitable[None]]
+) -> None:
+    """Neither in the loop nor at the server nor in memory, and without a word."""
+    is_quiet = cycle is not lost  # Each lease that is lost is logged, as INFO.
+    times = CYCLES[cycle]
+    assert await imbalance(lambda: cycle(stage), stage.redis, times=times, quiet=is_quiet) == {}
+
+
+KEPT: dict[str, Callable[[Stage], Any]] = {
+    "tasks": lambda _: asyncio.create_task(asyncio.Event().wait()),
+    "timers": lambda _: asyncio.get_running_loop().call_later(3600, lambda: None),
+    "connections": lambda stage: asyncio.open_connection("127.0.0.1", stage.server.port),
+    "keys": lambda stage: stage.redis.set(f"aiodlock:{{{time.monotonic_ns()}}}", "x", ex=60),
+    "bytes": lambda _: [None] * 10,
+    "records": lambda _: logging.getLogger("some.library").info("here I am"),
+    "warnings": lambda _: bool(socket.socket()),  # It is collected unclosed.
+    "errors": lambda _: asyncio.get_running_loop().call_soon(lambda: 1 / 0),
+}
+
+
+@pytest.mark.parametrize("kind", KEPT)
+async def test_check_sees_what_is_kept(
+    stage: Stage, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The negative control: a cycle that leaves just that, and the finding that names it."""
+    monkeypatch.setattr(balance, "SETTLE_S", 0.1)
+    kept: list[Any] = []
+
+    async def keep() -> None:
+        one = KEPT[kind](stage)
+        kept.append(await one if inspect.iscoroutine(one) else one)
+        await asyncio.sleep(0)
+
+    left = await imbalance(keep, stage.redis, times=1000 if kind == "bytes" else 5)
+    for one in kept:
+        if kind == "connections":
+            one[1].close()
+            await one[1].wait_closed()
+        elif kind in ("tasks", "timers"):
+            one.cancel()
+    assert list(left) == [kind], left
+
+
+# The loop is never blocked.
+
+
+async def whole_use(locks: LockClient) -> None:
+    """First use, every call, a watchdog at work, a hand-off, the end of the client."""
+
+    async def is_waited_for() -> bool:
+        return (await locks.lock("x").inspect()).waiters > 0
+
+    async with locks:
+        async with locks.lock("x") as lease:
+            await lease.extend()
+            await wait_for_renewal(lease)
+            assert await locks.lock("x").try_acquire() is None
+            waiting = asyncio.create_task(locks.lock("x").acquire())
+            await until(is_waited_for)
+        second = await waiting
+        in_vain = asyncio.create_task(locks.lock("x").acquire())
+        await until(is_waited_for)
+        await cancelled([in_vain])
+        await second.release()
+        await locks.lock("x").break_lock()
+
+
+@pytest.mark.parametrize("where", ["server", "memory"])
+async def test_no_call_blocks_the_loop(server: LockServer, where: str) -> None:
+    """Case 057: From the first await of a client to its last.
+
+    Constructing one is outside: redis-py looks at files for it.
+    """
+    # Read once in a process: its scripts are files.
+    locks = LockClient.from_url(server.url if where == "server" else "memory://")
+    if where == "memory":
+        async with locks, locks.lock("warm"):  # fakeredis reads a file at its first command.
+            pass
+    with noted_blocking() as blocking:
+        await whole_use(locks)
+    assert blocking == []
+
+
+async def test_check_sees_a_call_that_blocks() -> None:
+    """Negative control: a sleep and a file, although somebody swallows their refusal."""
+    with noted_blocking() as blocking:
+        await asyncio.sleep(0)
+        with suppress(Exception):
+            time.sleep(0)  # noqa: ASYNC251 - it must be seen
+        with suppress(Exception):
+            Path(__file__).read_bytes()  # noqa: ASYNC240
+    functions = [seen.partition(" at ")[0] for seen in blocking]
+    assert functions == ["time.sleep", "io.BufferedReader.read"]
+    assert __file__ in blocking[0]
+
+
+def test_first_use_in_a_process_reads_no_file_in_the_loop(server: LockServer) -> None:
+    """The scripts are read when the client is made."""
+    program = (
+        "import asyncio, os, sys\n"
+        "from aiodlock import LockClient\n"
+        "from tests.support.balance import noted_blocking\n"
+        "locks = LockClient.from_url(sys.argv[1])\n"
+        "async def main():\n"
+        "    with noted_blocking() as blocking:\n"
+        "        async with locks, locks.lock('x'): pass\n"
+        "    assert blocking == [], blocking\n"
+        "asyncio.run(main())\n"
+        "os._exit(0)"  # What was patched to note it may crash an interpreter that ends.
+    )
+    code, _, stderr = run_python("-c", program, server.url)
+    assert code == 0, stderr

@@ -1,0 +1,344 @@
+"""Claims in Redis: on one server, on a cluster, in memory, with lost replies."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Any, TypeAlias
+
+import fakeredis
+import pytest
+from redis.asyncio import Redis, RedisCluster
+from redis.asyncio.retry import Retry
+from redis.backoff import NoBackoff
+from redis.exceptions import ConnectionError as RedisConnectionError
+from redis.exceptions import ResponseError
+
+from aiodlock import LeaseLostError, LockClient
+from aiodlock.fencing import Grant, RedisFence, StaleFenceError
+from aiodlock.testing import LockServer
+from tests.conftest import MakeClient
+from tests.support.holders import KINDS, lease_of
+from tests.support.proxy import ChaosProxy
+from tests.support.redis.keys import leftovers
+from tests.support.servers import redis as topologies
+from tests.support.servers.redis import Cluster
+
+pytestmark = pytest.mark.realtime
+
+Store: TypeAlias = Redis | RedisCluster
+NAME = "account:1"
+KEY = "aiodlock-fence:{account:1}"
+TOTAL = "{account:1}:total"
+FIRST, SECOND, THIRD = (Grant(NAME, token) for token in (101, 102, 103))
+STORES = ["server", "server-decoding", pytest.param("cluster", marks=pytest.mark.deep), "memory"]
+
+
+@pytest.fixture(params=STORES)
+async def store(
+    request: pytest.FixtureRequest, server: LockServer, a_cluster: Cluster | None
+) -> AsyncIterator[Store]:
+    """An empty server, seen by a client of each kind."""
+    if request.param == "cluster":
+        assert a_cluster is not None
+        await a_cluster.flush()
+        # Entered: lazily redis-py cannot connect when many ask at once.
+        async with a_cluster.client() as cluster:
+            yield cluster
+    elif request.param == "memory":
+        async with contextlib.aclosing(fakeredis.FakeAsyncRedis()) as memory:
+            yield memory
+    else:
+        decodes = request.param == "server-decoding"
+        async with Redis.from_url(server.url, decode_responses=decodes) as redis:
+            yield redis
+
+
+@pytest.fixture
+def fence(store: Store) -> RedisFence:
+    return RedisFence(store)
+
+
+async def stored(redis: Any, key: str) -> str | None:
+    value = await redis.get(key)
+    return value.decode() if isinstance(value, bytes) else value
+
+
+async def test_claim_with_a_larger_token_is_stored(store: Store, fence: RedisFence) -> None:
+    """The first of a name, too; a fence that expired would let latecomers in."""
+    await fence.claim(FIRST)
+    await fence.claim(THIRD)
+    text = await stored(store, KEY)
+    assert text is not None
+    assert text.startswith("103/")
+    assert await store.pttl(KEY) == -1
+
+
+@pytest.mark.parametrize("late", [FIRST, SECOND])
+async def test_claim_with_no_larger_token_is_refused(fence: RedisFence, late: Grant) -> None:
+    await fence.claim(SECOND)
+    with pytest.raises(StaleFenceError) as refused:
+        await fence.claim(late)
+    error = refused.value
+    assert (error.name, error.fencing_token, error.stored_token) == (NAME, late.fencing_token, 102)
+
+
+@pytest.mark.parametrize(
+    ("smaller", "larger"), [(9, 10), (2**53, 2**53 + 1), (2**63 - 2, 2**63 - 1)]
+)
+async def test_tokens_are_compared_exactly(fence: RedisFence, smaller: int, larger: int) -> None:
+    """Not as text, not as numbers of Lua."""
+    await fence.claim(Grant(NAME, smaller))
+    await fence.claim(Grant(NAME, larger))
+    with pytest.raises(StaleFenceError) as refused:
+        await fence.claim(Grant(NAME, smaller))
+    assert refused.value.stored_token == larger
+    with pytest.raises(StaleFenceError):
+        await fence.write(Grant(NAME, smaller))
+    assert await fence.write(Grant(NAME, larger)) == []
+
+
+async def test_write_returns_the_replies(store: Store, fence: RedisFence) -> None:
+    await fence.claim(FIRST)
+    replies = await fence.write(
+        FIRST,
+        ("SET", TOTAL, 7),
+        ["GET", b"{account:1}:nothing"],
+        ("INCRBY", TOTAL, "3"),
+        ("INCRBYFLOAT", "{account:1}:share", 0.5),
+    )
+    assert replies[1:3] == [None, 10]
+    assert await stored(store, TOTAL) == "10"
+    assert await stored(store, "{account:1}:share") == "0.5"
+
+
+@pytest.mark.parametrize(("grant", "token"), [(FIRST, 102), (THIRD, 102), (Grant("x", 7), None)])
+async def test_write_with_another_token_runs_nothing(
+    store: Store, fence: RedisFence, grant: Grant, token: int | None
+) -> None:
+    """An older one, one that has not claimed, and one of a name that nobody claimed."""
+    await fence.claim(SECOND)
+    with pytest.raises(StaleFenceError) as refused:
+        await fence.write(grant, ("SET", f"{{{grant.name}}}:total", 1))
+    assert refused.value.stored_token == token
+    assert await stored(store, f"{{{grant.name}}}:total") is None
+
+
+@pytest.mark.parametrize("transaction", [False, True])
+async def test_write_in_a_pipeline_guards_its_own_commands(redis: Redis, transaction: bool) -> None:
+    """The stale one's are not run; the rest of the pipeline is."""
+    fence = RedisFence(redis)
+    await fence.claim(SECOND)
+    key = f"{{{SECOND.name}}}:rows"
+    async with redis.pipeline(transaction=transaction) as pipeline:
+        pipeline.set("seen", "1")
+        fence.queue(pipeline, SECOND, ("RPUSH", key, "b"), ("LLEN", key))
+        fence.queue(pipeline, FIRST, ("RPUSH", key, "a"))
+        _, sound, stale = await pipeline.execute()
+    assert fence.replies(SECOND, sound) == [1, 1]
+    with pytest.raises(StaleFenceError) as caught:
+        fence.replies(FIRST, stale)
+    assert (caught.value.fencing_token, caught.value.stored_token) == (101, 102)
+    assert (await redis.lrange(key, 0, -1), await redis.get("seen")) == (["b"], "1")
+
+
+async def test_what_is_no_pipeline_is_refused(redis: Redis) -> None:
+    with pytest.raises(TypeError, match="pipeline must be one of"):
+        RedisFence(redis).queue(redis, FIRST, ("SET", "a", "b"))  # type: ignore[arg-type]
+
+
+async def test_command_that_fails_ends_the_write(store: Store, fence: RedisFence) -> None:
+    """Those before it stay done, those behind it are not."""
+    await fence.claim(FIRST)
+    with pytest.raises(ResponseError, match="WRONGTYPE"):
+        await fence.write(FIRST, ("SET", TOTAL, 1), ("HSET", TOTAL, "field", 1), ("SET", TOTAL, 2))
+    assert await stored(store, TOTAL) == "1"
+
+
+async def test_claim_once_is_won_by_one_of_many(store: Store, fence: RedisFence) -> None:
+    """All at once; its key lives for ever, unless it was given an end."""
+    won = await asyncio.gather(*(fence.claim_once("task:1") for _ in range(20)))
+    assert sorted(won) == [False] * 19 + [True]
+    assert await store.pttl("aiodlock-fence:once:{task:1}") == -1
+    assert await fence.claim_once("task:2", ttl=60) is True
+    assert await fence.claim_once("task:2", ttl=120) is False
+    assert 30_000 < await store.pttl("aiodlock-fence:once:{task:2}") <= 60_000
+
+
+async def test_holder_paused_past_its_ttl_is_refused_by_the_storage(
+    store: Store, fence: RedisFence, locks: LockClient
+) -> None:
+    """Real leases: the second holder has claimed before the first one goes on."""
+    lock = locks.lock(NAME, ttl=0.2, auto_extend=False, on_lost="raise")
+    with pytest.raises(StaleFenceError) as refused:
+        async with lock as paused:
+            await fence.claim(paused)
+            async with locks.lock(NAME).acquire(wait_timeout=30) as lease:
+                await fence.claim(lease)
+                await fence.write(lease, ("SET", TOTAL, "of the second"))
+            await fence.write(paused, ("SET", TOTAL, "of the first"))
+    assert refused.value.stored_token == lease.fencing_token
+    assert await stored(store, TOTAL) == "of the second"
+
+
+async def test_claim_sent_again_is_no_second_one(proxy: ChaosProxy, redis: Redis) -> None:
+    """Because the reply did not come: it is not refused because of itself."""
+    # redis-py 5 must be told what to retry on.
+    retries: Any = {"retry": Retry(NoBackoff(), 3), "retry_on_error": [RedisConnectionError]}
+    async with Redis.from_url(proxy.url, **retries) as lossy:
+        fence = RedisFence(lossy)
+        await lossy.ping()
+        proxy.drop_replies(1, close=True)
+        await fence.claim(FIRST)
+        proxy.drop_replies(1, close=True)
+        assert await fence.claim_once("task:1") is True  # Or nobody would do the task.
+        assert (await redis.info("commandstats"))["cmdstat_eval"]["calls"] >= 4
+        with pytest.raises(StaleFenceError):
+            await fence.claim(FIRST)
+        assert await fence.claim_once("task:1") is False
+
+
+async def test_key_that_holds_something_else_is_left_alone(redis: Redis) -> None:
+    """Text that is no fence, and no text at all."""
+    fence = RedisFence(redis)
+    await redis.set(KEY, "mine")
+    with pytest.raises(ResponseError, match="not a fence"):
+        await fence.claim(FIRST)
+    assert await redis.get(KEY) == "mine"
+    await redis.delete(KEY)
+    await redis.lpush(KEY, "mine")
+    for call in (fence.claim(FIRST), fence.write(FIRST, ("SET", TOTAL, 1))):
+        with pytest.raises(ResponseError, match="WRONGTYPE"):
+            await call
+    assert await redis.exists(TOTAL) == 0
+
+
+async def test_lost_reply_without_a_retry_is_said_by_redis_itself(proxy: ChaosProxy) -> None:
+    """Its errors come out as they are; the claim may stand or not, and no other can use it."""
+    async with Redis.from_url(proxy.url, retry=Retry(NoBackoff(), 0)) as redis:
+        await redis.ping()
+        proxy.drop_replies(1, close=True)
+        with pytest.raises(RedisConnectionError):
+            await RedisFence(redis).claim(FIRST)
+        with pytest.raises(StaleFenceError) as refused:
+            await RedisFence(redis).claim(FIRST)
+        assert refused.value.stored_token == FIRST.fencing_token
+
+
+async def test_key_of_a_name_keeps_one_hash_tag_and_may_be_another(redis: Redis) -> None:
+    """Where the data's hash tag is not the lock's name."""
+    assert RedisFence(redis, prefix="app:").key("a{b}%") == "app:{a%7Bb%7D%25}"
+
+    class ByUser(RedisFence):
+        def key(self, name: str) -> str:
+            return f"fence:{{{name.split(':')[1]}}}"
+
+    await ByUser(redis).claim(Grant("cart:7", 5))
+    assert await ByUser(redis).write(Grant("cart:7", 5), ("SET", "{7}:cart", 1)) != []
+    assert set(await redis.keys()) == {"fence:{7}", "{7}:cart"}
+
+
+@pytest.mark.parametrize(
+    ("error", "redis", "options"),
+    [
+        (TypeError, None, {}),
+        (TypeError, Redis(), {"prefix": b"a"}),
+        (ValueError, Redis(), {"prefix": "a{"}),
+        (ValueError, Redis(), {"prefix": "a" * 129}),
+    ],
+)
+def test_bad_option_is_refused(error: type[Exception], redis: Any, options: dict[str, Any]) -> None:
+    with pytest.raises(error, match="must be"):
+        RedisFence(redis, **options)
+
+
+@pytest.mark.parametrize(
+    ("error", "claim"),
+    [
+        *((ValueError, {"ttl": ttl}) for ttl in (0, -1, float("nan"), float("inf"))),
+        *((TypeError, {"ttl": ttl}) for ttl in (True, "60")),
+        *((ValueError, {"name": name}) for name in ("", "a" * 513)),
+        (TypeError, {"name": None}),
+    ],
+)
+async def test_bad_claim_fails(redis: Redis, error: type[Exception], claim: dict[str, Any]) -> None:
+    """The same names as a lock has; a claim without end is ttl=None, and the default."""
+    with pytest.raises(error, match=f"{next(iter(claim))} must be"):
+        await RedisFence(redis).claim_once(**{"name": "task:1", **claim})
+
+
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [("SET a 1", TypeError), (None, TypeError), ((), ValueError), (("DEL",) * 1001, ValueError)],
+)
+async def test_bad_command_is_refused_and_nothing_is_run(
+    redis: Redis, command: Any, error: type[Exception]
+) -> None:
+    """Also the good ones before it; the most words are as many as Lua can take."""
+    fence = RedisFence(redis)
+    await fence.claim(FIRST)
+    with pytest.raises(error, match="a command must"):
+        await fence.write(FIRST, ("SET", TOTAL, 1), command)
+    assert await redis.exists(TOTAL) == 0
+    assert await fence.write(FIRST, ("DEL", *map(str, range(999)))) == [0]
+
+
+async def test_error_in_a_pipelines_reply_is_raised_as_it_is(redis: Redis) -> None:
+    """A pipeline that was told not to raise leaves it there."""
+    fence = RedisFence(redis)
+    await fence.claim(SECOND)
+    async with redis.pipeline() as pipeline:
+        fence.queue(pipeline, SECOND, ("NO-SUCH-COMMAND",))
+        (reply,) = await pipeline.execute(raise_on_error=False)
+    with pytest.raises(ResponseError):
+        fence.replies(SECOND, reply)
+
+
+async def test_error_while_connecting_is_one_of_redis_pys(server: LockServer) -> None:
+    cloud = topologies.Cloud()
+    cloud.is_away = True
+    async with Redis(port=server.port, credential_provider=cloud) as redis:
+        with pytest.raises(RedisConnectionError, match="no token"):
+            await RedisFence(redis).claim(FIRST)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_case_114_late_holder_of_every_kind_is_refused_by_its_number(
+    make_client: MakeClient, redis: Redis, kind: str
+) -> None:
+    """It grows by each grant and by nothing else; past the end of the key, and of the counter."""
+    ours, others = make_client(), make_client()
+    fence = RedisFence(redis)
+    with pytest.raises(LeaseLostError):
+        async with KINDS[kind](ours) as entered:
+            late = lease_of(entered)
+            number = late.fencing_token
+            await late.extend(60)
+            if kind == "writer":
+                await late.downgrade()
+            if kind == "reentrant lock":
+                async with KINDS[kind](ours) as again:
+                    assert again.fencing_token == number
+            assert late.fencing_token == number
+            # As if the holder had slept past its ttl, and the others had not.
+            await redis.delete(*await leftovers(redis))
+            async with KINDS[kind](others) as next_one:
+                newer = lease_of(next_one).fencing_token
+                await fence.claim(lease_of(next_one))
+                with pytest.raises(StaleFenceError):
+                    await fence.claim(late)
+    assert late.state == "lost"
+    await redis.flushall()
+    async with KINDS[kind](ours) as entered:
+        assert number < newer < lease_of(entered).fencing_token
+
+
+def test_client_that_takes_pushes_for_replies_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Who may CLIENT TRACKING could have a task claimed twice, and a refused write look done."""
+    monkeypatch.setattr("redis.__version__", "6.2.0")
+    RedisFence(Redis(protocol=3))
+    monkeypatch.setattr("redis.__version__", "6.1.0")
+    RedisFence(Redis(protocol=2))
+    with pytest.raises(ValueError, match=r"needs redis-py 6\.2"):
+        RedisFence(Redis.from_url("redis://localhost?protocol=3"))

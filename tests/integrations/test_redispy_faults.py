@@ -1,0 +1,508 @@
+"""The drop-in for redis-py's lock under cancels, under lost replies, in crowds, beside the old."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import AsyncIterator
+from contextlib import nullcontext
+from functools import partial
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis
+from redis.asyncio.lock import Lock as RedisPyLock
+from redis.asyncio.retry import Retry
+from redis.backoff import NoBackoff
+from redis.exceptions import ConnectionError as RedisConnectionError
+from redis.exceptions import LockError, LockNotOwnedError
+from redis.exceptions import TimeoutError as RedisTimeoutError
+
+from aiodlock.redispy import Lock as OurLock
+from aiodlock.testing import LockServer
+from tests.core.test_processes import overlaps_of_the_living
+from tests.support.cancellation import cancel_at_every_step
+from tests.support.compat import SINCE_8
+from tests.support.internals import _acquisition, _lock
+from tests.support.polling import until
+from tests.support.processes.contenders import Crowd, Order
+from tests.support.proxy import ChaosProxy
+
+NAME = "reports"
+TTL_S = 60.0
+
+OURS: dict[str, Any] = {"lock_class": OurLock, "timeout": TTL_S}
+ACQUISITIONS: list[dict[str, Any]] = [{}, {"timeout": None}, {"token": "job"}]
+
+
+def options(more: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    of_lock = {**OURS, **more}
+    token = of_lock.pop("token", None)
+    return of_lock, {"token": token} if token else {}
+
+
+@pytest.fixture
+async def far(proxy: ChaosProxy) -> AsyncIterator[Redis]:
+    async with Redis.from_url(proxy.url) as client:
+        yield client
+
+
+def retrying_client(proxy: ChaosProxy) -> Redis:
+    """Return a client that resends a request after a reset, as `Redis()` does since version 6."""
+    return Redis(
+        port=proxy.port, retry=Retry(NoBackoff(), 3), retry_on_error=[RedisConnectionError]
+    )
+
+
+async def is_free(redis: Redis) -> bool:
+    return not await redis.exists(NAME)
+
+
+async def cancel(task: asyncio.Task[Any]) -> None:
+    task.cancel()
+    await asyncio.wait([task])
+    assert task.cancelled()
+
+
+async def warmed(lock: RedisPyLock) -> None:
+    """Connected, and the server knows the scripts: the next request is the one that counts."""
+    for token in (None, "warm"):
+        await lock.acquire(token=token)
+        await lock.release()
+
+
+async def nothing_runs_on() -> None:
+    """Once what goes on behind a call has ended."""
+
+    def of_ours() -> list[asyncio.Task[Any]]:
+        return [task for task in asyncio.all_tasks() if task.get_name().startswith("aiodlock")]
+
+    await until(lambda: not of_ours(), limit_s=1)
+
+
+# Cancels.
+
+
+@pytest.mark.parametrize("more", ACQUISITIONS, ids=str)
+async def test_acquire_cancelled_anywhere_leaves_no_key(redis: Redis, more: dict[str, Any]) -> None:
+    """Also where the server has done it, and its reply is on the way."""
+    of_lock, of_acquire = options(more)
+    got = False
+
+    async def acquire() -> None:
+        nonlocal got
+        got = await redis.lock(NAME, **of_lock).acquire(**of_acquire)
+
+    async def after() -> None:
+        nonlocal got
+        assert got or await is_free(redis), "a key is left"
+        got = False
+        await redis.delete(NAME)
+
+    await cancel_at_every_step(acquire, after, label=f"drop-in {more}")
+
+
+async def test_wait_cancelled_at_any_step_leaves_no_key_nor_place(redis: Redis) -> None:
+    """The holder releases while it waits."""
+
+    async def release_soon(lock: RedisPyLock) -> None:
+        await asyncio.sleep(0.03)  # Another has had the time to ask.
+        await lock.release()
+
+    async def wait() -> None:
+        holder, waiter = (redis.lock(NAME, sleep=0.02, **OURS) for _ in range(2))
+        await holder.acquire()
+        releasing = asyncio.create_task(release_soon(holder))
+        try:
+            async with waiter:
+                pass
+        finally:
+            await asyncio.wait([releasing])
+
+    async def after() -> None:
+        await until(lambda: is_free(redis))
+        async with redis.lock(NAME, blocking_timeout=0, **OURS):
+            pass
+
+    await cancel_at_every_step(wait, after, label="drop-in waits")
+
+
+async def test_release_cancelled_at_any_step_has_released(redis: Redis) -> None:
+    """And the object knows it: a second release says that there is nothing."""
+    lock = redis.lock(NAME, **OURS)
+
+    async def after() -> None:
+        assert await is_free(redis)
+        with pytest.raises(LockError, match="already unlocked"):
+            await lock.release()
+
+    async def before() -> None:
+        lock.local.token = b"mine"
+        await redis.set(NAME, "mine", px=60_000)
+
+    await cancel_at_every_step(lock.release, after, before=before, label="drop-in releases")
+
+
+async def test_block_cancelled_at_any_step_leaves_no_key(redis: Redis) -> None:
+    async def block() -> None:
+        async with redis.lock(NAME, **OURS):
+            await asyncio.sleep(0)
+
+    async def after() -> None:
+        assert await is_free(redis)
+
+    await cancel_at_every_step(block, after, label="drop-in block")
+
+
+async def test_cancel_with_a_server_that_does_not_answer_comes_out_within_a_second(
+    far: Redis, proxy: ChaosProxy, redis: Redis
+) -> None:
+    """The clean-up goes on behind it."""
+    await warmed(far.lock(NAME, **OURS))
+    proxy.delay_replies(1.5, b"EVALSHA", n=1)
+    acquiring = asyncio.create_task(far.lock(NAME, **OURS).acquire())
+    await until(lambda: redis.exists(NAME))
+    began = time.monotonic()
+    await cancel(acquiring)
+    assert time.monotonic() - began == pytest.approx(1, abs=0.001)
+    await until(lambda: is_free(redis), limit_s=1)
+    await nothing_runs_on()
+
+
+@pytest.mark.parametrize(
+    ("lock_class", "token", "leaves_it"),
+    [(RedisPyLock, None, True), (OurLock, None, False), (OurLock, "job", False)],
+)
+async def test_acquire_cancelled_while_its_reply_is_on_the_way_leaves_no_key(
+    far: Redis,
+    proxy: ChaosProxy,
+    redis: Redis,
+    lock_class: type[RedisPyLock],
+    token: str | None,
+    leaves_it: bool,
+) -> None:
+    """The server has done it, for a token of the user's by a second request, which settles it."""
+    lock = far.lock(NAME, TTL_S, lock_class=lock_class)
+    await warmed(lock)
+    proxy.delay_replies(0.2, (_acquisition._SETTLE.digest if token else NAME).encode())
+    acquiring = asyncio.create_task(lock.acquire(token=token))
+    await until(lambda: stands(redis, token))
+    await cancel(acquiring)
+    assert await is_free(redis) is not leaves_it
+
+
+async def stands(redis: Redis, value: str | None) -> bool:
+    """Whether that is in the key; None: anything."""
+    return await redis.get(NAME) == value if value else not await is_free(redis)
+
+
+@pytest.mark.parametrize("more", [*ACQUISITIONS, "release"], ids=str)
+async def test_call_cancelled_before_the_server_has_its_request_leaves_no_key(
+    far: Redis, proxy: ChaosProxy, redis: Redis, more: Any
+) -> None:
+    """It arrives all the same, an acquire with its release behind it, before the cancel is out."""
+    of_lock, of_acquire = options({} if more == "release" else more)
+    lock = far.lock(NAME, **of_lock)
+    await warmed(lock)
+    if more == "release":
+        await lock.acquire()
+    late = proxy.delay_requests(0.2, NAME.encode())
+    call = lock.release() if more == "release" else lock.acquire(**of_acquire)
+    calling = asyncio.create_task(call)
+    await late.used.wait()
+    await cancel(calling)
+    assert await is_free(redis)
+
+
+async def test_equal_token_is_left_alone(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
+    """What it undoes is its claim."""
+    await warmed(far.lock(NAME, **OURS))
+    await redis.set(NAME, "same")
+    proxy.drop_replies(2, b"EVAL", close=True)
+    with pytest.raises(RedisConnectionError):
+        await far.lock(NAME, **OURS).acquire(token="same")
+    await nothing_runs_on()
+    assert await redis.get(NAME) == "same"
+
+
+# Lost replies.
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("more", ACQUISITIONS, ids=str)
+async def test_acquire_whose_replies_are_lost_one_by_one_has_the_lock(
+    proxy: ChaosProxy, redis: Redis, more: dict[str, Any]
+) -> None:
+    """Asked again, it is recognised by its token; also where its settling is lost."""
+    of_lock, of_acquire = options(more)
+    for script in (_acquisition._CLAIM, _acquisition._SETTLE):
+        # One that tries again by itself, as `Redis()` does, and one not.
+        for far in (retrying_client(proxy), Redis.from_url(proxy.url)):
+            async with far:
+                lock = far.lock(NAME, **of_lock)
+                await warmed(lock)
+                lost = proxy.drop_replies(1, script.digest.encode(), close=True)
+                assert await lock.acquire(blocking=False, **of_acquire)
+                settles = of_lock["timeout"] is None or bool(of_acquire)
+                assert lost.hits == (script is _acquisition._CLAIM or settles)
+                proxy.heal()
+                assert await redis.get(NAME) == lock.local.token.decode()
+                assert await redis.pttl(NAME) == -1 if of_lock["timeout"] is None else True
+                await lock.release()
+                assert await is_free(redis)
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("lock_class", [RedisPyLock, OurLock])
+async def test_lost_replies(proxy: ChaosProxy, redis: Redis, lock_class: type[RedisPyLock]) -> None:
+    """redis-py's lock locks itself out, and calls a lock lost that it has released."""
+    is_ours = lock_class is OurLock
+    async with retrying_client(proxy) as far:
+        lock = far.lock(NAME, TTL_S, lock_class=lock_class)
+        await warmed(lock)
+        proxy.drop_replies(1, NAME.encode(), close=True)
+        assert await lock.acquire(blocking=False) is is_ours
+        assert await redis.getdel(NAME)
+        await lock.acquire()
+        proxy.drop_replies(1, b"EVALSHA", close=True)
+        with nullcontext() if is_ours else pytest.raises(LockNotOwnedError):
+            await lock.release()
+        assert await is_free(redis)
+
+
+async def test_acquire_without_answer_ends(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
+    """Both its copies were done by the server."""
+    lock = far.lock(NAME, **OURS)
+    await warmed(lock)
+    proxy.drop_replies(2, _acquisition._CLAIM.digest.encode(), close=True)
+    with pytest.raises(RedisConnectionError):
+        await lock.acquire()
+    await until(lambda: is_free(redis), limit_s=1)
+    assert lock.local.token is None
+
+
+async def test_wait_without_an_answer_ends(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
+    """False where another was seen to hold it, else an error; nothing stands there afterwards."""
+    lock = far.lock(NAME, blocking_timeout=0.3, sleep=0.05, **OURS)
+    await warmed(lock)
+    proxy.black_hole()
+    with pytest.raises(RedisTimeoutError, match="no answer"):
+        await lock.acquire()
+    proxy.heal()
+    await nothing_runs_on()
+    assert await is_free(redis)
+
+    await redis.set(NAME, "another")
+    waiting = asyncio.create_task(lock.acquire())
+    await asyncio.sleep(0.1)
+    proxy.black_hole()
+    assert await waiting is False
+    proxy.heal()
+    await redis.delete(NAME)
+    await nothing_runs_on()
+    assert await is_free(redis)
+
+
+@SINCE_8  # The pool of redis-py 5 opens one connection at a time.
+async def test_waiters_hear_of_a_failure_together(proxy: ChaosProxy, redis: Redis) -> None:
+    """Not one after the other."""
+    await redis.set(NAME, "another")
+    async with Redis.from_url(proxy.url, socket_timeout=0.5) as far:
+        locks = [far.lock(NAME, sleep=0.05, **OURS) for _ in range(20)]
+        waiting = [asyncio.create_task(lock.acquire()) for lock in locks]
+        await until(lambda: proxy.requests["EVALSHA"] > 2)
+        proxy.black_hole()
+        # One after the other it would be twice 0.5 s, and the same to undo it, for each.
+        done, _ = await asyncio.wait(waiting, timeout=4.1)
+        assert len(done) == 20
+        assert all(isinstance(task.exception(), RedisTimeoutError) for task in done)
+        proxy.heal()
+        await nothing_runs_on()
+
+
+# Crowds.
+
+
+@pytest.mark.parametrize(("lock_class", "pollers"), [(RedisPyLock, 20), (OurLock, 1)])
+async def test_waiting_tasks_ask_as_one(
+    far: Redis, proxy: ChaosProxy, redis: Redis, lock_class: type[RedisPyLock], pollers: int
+) -> None:
+    """One request for each `sleep`, whoever waits; of redis-py's lock each task has its own."""
+    await redis.set(NAME, "another")
+    locks = [far.lock(NAME, TTL_S, sleep=0.1, lock_class=lock_class) for _ in range(20)]
+    waiting = [asyncio.create_task(lock.acquire()) for lock in locks]
+    await asyncio.sleep(0.35)
+    assert proxy.requests["SET"] + proxy.requests["EVALSHA"] == 4 * pollers
+    await asyncio.gather(*map(cancel, waiting))
+
+
+async def test_hundred_tasks_take_turns_in_order(far: Redis, proxy: ChaosProxy) -> None:
+    turns, order = 2, []
+
+    async def take_turns(number: int) -> None:
+        lock = far.lock(NAME, **OURS)
+        for _ in range(turns):
+            async with lock:
+                order.append(number)
+
+    await asyncio.gather(*map(take_turns, range(100)))
+    assert order == [*range(100)] * turns
+    assert proxy.requests["EVALSHA"] == 2 * len(order)  # One to acquire, one to release.
+
+
+async def test_waiter_that_leaves_makes_room_for_the_next(redis: Redis) -> None:
+    """The first is cancelled, the second's time ends: the third has the lock."""
+    await redis.set(NAME, "another")
+    locks = [redis.lock(NAME, sleep=0.02, **OURS) for _ in range(3)]
+    first = asyncio.create_task(locks[0].acquire())
+    await asyncio.sleep(0)
+    second = asyncio.create_task(locks[1].acquire(blocking_timeout=0.05))
+    await asyncio.sleep(0)
+    third = asyncio.create_task(locks[2].acquire())
+    assert await second is False
+    await cancel(first)
+    await redis.delete(NAME)
+    async with asyncio.timeout(0.025):
+        assert await third
+    assert await redis.get(NAME) == locks[2].local.token.decode()
+
+
+async def test_impatient_waiter_behind_a_patient_one_sets_the_pace(redis: Redis) -> None:
+    """The first would look again in a minute."""
+    await redis.set(NAME, "another")
+    patient, impatient = redis.lock(NAME, sleep=60, **OURS), redis.lock(NAME, sleep=0.02, **OURS)
+    first = asyncio.create_task(patient.acquire())
+    await asyncio.sleep(0.1)
+    second = asyncio.create_task(impatient.acquire())
+    await asyncio.sleep(0.1)
+    await redis.delete(NAME)
+    async with asyncio.timeout(0.025):
+        assert await first
+        await asyncio.create_task(patient.release())
+        assert await second
+
+
+async def test_waiter_keeps_its_pace_however_many_come_behind_it(redis: Redis) -> None:
+    """Each of them asks for the pace anew."""
+    await redis.set(NAME, "another")
+    first = asyncio.create_task(redis.lock(NAME, sleep=0.2, **OURS).acquire())
+    await asyncio.sleep(0.05)
+    await redis.delete(NAME)
+    behind = []
+    async with asyncio.timeout(0.2):
+        while not first.done():
+            lock = redis.lock(NAME, sleep=0.2, **OURS)
+            behind.append(asyncio.create_task(lock.acquire()))
+            await asyncio.sleep(0.02)
+    assert await first
+    for task in behind:
+        task.cancel()
+    await asyncio.wait(behind)
+
+
+async def test_waiter_asks_when_the_time_of_the_one_before_it_is_over(redis: Redis) -> None:
+    """Who got the lock while this one waited, and never releases."""
+    holder = redis.lock(NAME, **OURS)
+    await holder.acquire()
+    before, behind = (redis.lock(NAME, sleep=60, lock_class=OurLock, timeout=0.3) for _ in range(2))
+    waiting = [asyncio.create_task(lock.acquire()) for lock in (before, behind)]
+    await asyncio.sleep(0.05)
+    await holder.release()
+    async with asyncio.timeout(0.305):
+        assert await asyncio.gather(*waiting) == [True, True]
+
+
+async def test_waiter_that_was_told_and_is_cancelled_tells_the_next(redis: Redis) -> None:
+    """Who would look by itself in a minute."""
+    holder, second, third = (redis.lock(NAME, sleep=60, **OURS) for _ in range(3))
+    await holder.acquire()
+    waiting = [asyncio.create_task(lock.acquire()) for lock in (second, third)]
+    await asyncio.sleep(0.1)
+    await holder.release()
+    waiting[0].cancel()
+    async with asyncio.timeout(0.005):
+        assert await waiting[1]
+    assert waiting[0].cancelled()
+
+
+async def test_tasks_that_hand_it_on_among_themselves_leave_gaps_for_others(redis: Redis) -> None:
+    """Longer than the `sleep` of those who poll for it in other processes, and again and again."""
+    sleep, freed_at = 0.1, 0.0
+    pauses: list[float] = []
+    loop = asyncio.get_running_loop()
+
+    async def take_turns() -> None:
+        nonlocal freed_at
+        lock = redis.lock(NAME, sleep=sleep, **OURS)
+        while sum(pause >= sleep for pause in pauses) < 5:
+            async with lock:
+                pauses.append(loop.time() - freed_at if freed_at else 0.0)
+                await asyncio.sleep(0.03)
+            freed_at = loop.time()
+
+    async with asyncio.timeout(6):  # Five runs of ten sleeps, each followed by a gap.
+        await asyncio.gather(*(take_turns() for _ in range(3)))
+
+
+async def test_old_instance_elsewhere_gets_its_turns(redis: Redis, server: LockServer) -> None:
+    """While tasks here would have the lock at any moment."""
+    stop = False
+
+    async def take_turns() -> None:
+        lock = redis.lock(NAME, sleep=0.05, **OURS)
+        while not stop:
+            async with lock:
+                await asyncio.sleep(0.01)
+
+    tasks = [asyncio.create_task(take_turns()) for _ in range(3)]
+    async with Redis.from_url(server.url) as elsewhere:
+        for _ in range(3):
+            await asyncio.sleep(0.1)  # The local tasks have taken the lock back.
+            async with elsewhere.lock(NAME, TTL_S, sleep=0.05, blocking_timeout=0.6):
+                pass
+    stop = True
+    await asyncio.gather(*tasks)
+
+
+async def test_line_is_gone_with_its_last_waiter(redis: Redis) -> None:
+    """Thousands of names leave nothing behind in the process."""
+    for number in range(50):
+        async with redis.lock(f"{NAME}:{number}", **OURS):
+            pass
+    assert not _lock._lines_of(asyncio.get_running_loop(), redis)
+
+
+@pytest.mark.deep
+async def test_old_and_new_instances_in_several_processes_never_overlap(
+    server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Two workers of each, killed now and then: as in a rollout."""
+    workers, tasks, kills = 4, 5, 4
+    # Neither lock has a client-side deadline, so they only exclude holders that do not stall
+    # for the whole TTL. The test waits that long after each kill of a holder.
+    order = Order(server.url, "redis-py, old and new", tasks=tasks, ttl=3)
+
+    def has_had_turns(parity: int) -> bool:
+        return sum(stay.worker // 1000 % 2 == parity for stay in crowd.history) >= 20
+
+    async with Crowd(order, workers=workers, redis=redis) as crowd:
+        for count in range(kills):
+            await asyncio.sleep(1.0)
+            if count % 2:
+                await crowd.kill(random.randrange(workers))
+            else:
+                await crowd.kill_a_holder()
+        for parity in (0, 1):  # Even workers use redis-py's lock, odd ones the drop-in.
+            await until(partial(has_had_turns, parity))
+        assert crowd.crashed == 0
+    history = crowd.history
+    of_old = sum(interval.worker // 1000 % 2 == 0 for interval in history)
+    hits = sum(kill.hit_holder for kill in crowd.kills)
+    with capsys.disabled():
+        print(
+            f"\n{workers} processes x {tasks} tasks: {of_old} grants of redis-py's lock, "
+            f"{len(history) - of_old} of the drop-in, {kills} kills, {hits} of a holder"
+        )
+    assert overlaps_of_the_living(history) == []
+    assert hits >= kills // 2

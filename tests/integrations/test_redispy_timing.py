@@ -1,0 +1,101 @@
+"""Waiting and timeouts of redis-py's lock and of the drop-in, on the virtual clock."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+import pytest
+from redis.asyncio import Redis
+from redis.asyncio.lock import Lock as RedisPyLock
+from redis.asyncio.retry import Retry
+from redis.backoff import ConstantBackoff
+from redis.exceptions import ConnectionError as RedisConnectionError
+from redis.exceptions import LockError, LockNotOwnedError
+
+from aiodlock.redispy import Lock as OurLock
+from aiodlock.testing import LockServer
+from tests.integrations.test_redispy import NAME, locks_with
+from tests.support.compat import GOES_ON_WITHOUT_A_LOGIN, SINCE_8
+from tests.support.polling import forever
+from tests.support.servers import redis as topologies
+
+
+@pytest.mark.parametrize("lock_class", [RedisPyLock, OurLock])
+async def test_waiter_gives_up_after_blocking_timeout(
+    redis: Redis, lock_class: type[RedisPyLock]
+) -> None:
+    make = partial(lock_class, redis, NAME)
+    loop = asyncio.get_running_loop()
+    holder = make()
+    await holder.acquire()
+    waiter = make(sleep=0.05, blocking_timeout=0.2)
+    began = loop.time()
+    assert await waiter.acquire() is False
+    assert 0.15 < loop.time() - began <= 0.2
+    with pytest.raises(LockError, match="Unable to acquire lock within the time specified"):
+        async with waiter:
+            raise AssertionError("entered without the lock")
+    assert await make(blocking=False).acquire() is False
+    await holder.release()
+
+
+@locks_with("acquire", "sleep")
+async def test_waiter_may_have_its_own_sleep(redis: Redis, lock_class: type[RedisPyLock]) -> None:
+    """In place of the lock's, which is much too long."""
+    await redis.set(NAME, "another")
+    lock = lock_class(redis, NAME, timeout=10, sleep=60)
+    waiting = asyncio.ensure_future(lock.acquire(sleep=0.02))
+    await asyncio.sleep(0.1)
+    await redis.delete(NAME)
+    async with asyncio.timeout(0.025):
+        assert await waiting
+
+
+@pytest.mark.parametrize(("lock_class", "gets_it"), [(RedisPyLock, False), (OurLock, True)])
+async def test_waiter_whose_sleep_is_longer_than_its_wait_still_gets_the_lock(
+    redis: Redis, lock_class: type[RedisPyLock], gets_it: bool
+) -> None:
+    """redis-py gives up at once; here no sleep passes the holder's expiry, nor the wait's end."""
+    await redis.set(NAME, "another", px=150)
+    lock = redis.lock(NAME, 10, sleep=60, blocking_timeout=50, lock_class=lock_class)
+    async with asyncio.timeout(0.155):
+        assert await lock.acquire() is gets_it
+    # One that is freed behind our back, by another process, since the last look.
+    await redis.set(NAME, "another")
+    waiting = asyncio.create_task(lock.acquire(blocking_timeout=0.5))
+    await asyncio.sleep(0.1)
+    await redis.delete(NAME)
+    assert await waiting is gets_it
+
+
+@pytest.mark.parametrize(
+    ("lock_class", "error"), [(RedisPyLock, LockNotOwnedError), (OurLock, TimeoutError)]
+)
+async def test_cancel_of_a_body_that_lost_the_lock_comes_out(
+    redis: Redis, lock_class: type[RedisPyLock], error: type[Exception]
+) -> None:
+    """redis-py raises LockNotOwnedError in its place, and no timeout of the caller's works."""
+    with pytest.raises(error):
+        async with asyncio.timeout(0.05), redis.lock(NAME, timeout=10, lock_class=lock_class):
+            await redis.delete(NAME)
+            await forever()
+
+
+@SINCE_8
+async def test_error_while_connecting_is_one_of_redis_pys(server: LockServer) -> None:
+    """So the release is repeated as often as after any other failure to connect."""
+    cloud, retry = topologies.Cloud(), Retry(ConstantBackoff(0.05), 10)
+    async with Redis(port=server.port, credential_provider=cloud, retry=retry) as redis:
+        lock = redis.lock("a", timeout=10, lock_class=OurLock)
+        assert await lock.acquire()
+        await redis.connection_pool.disconnect()
+        cloud.is_away = True
+        asyncio.get_running_loop().call_later(0.1, setattr, cloud, "is_away", False)
+        await lock.release()
+        assert not await lock.locked()
+        if not GOES_ON_WITHOUT_A_LOGIN:
+            cloud.is_away = True
+            await redis.connection_pool.disconnect()
+            with pytest.raises(RedisConnectionError, match="no token"):
+                await lock.acquire()

@@ -1,0 +1,144 @@
+"""The trouble that users make in their own tests: in memory, at once, with the default ttl."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachable
+from aiodlock.testing import lose_lease, memory_client, paused, server_away
+from tests.support.cancellation import cancel_at_every_step
+from tests.support.polling import forever, until
+
+
+@pytest.fixture
+async def locks() -> AsyncIterator[LockClient]:
+    async with memory_client() as client:
+        yield client
+
+
+async def section(lock: Any, body: Any = forever) -> LostReason | None:
+    """Why it was lost."""
+    try:
+        async with lock:
+            await body()
+    except LeaseLostError as error:
+        return error.reason
+    return None
+
+
+@pytest.mark.parametrize("kind", ["lock", "reader", "election", "all"])
+async def test_lost_lease_cancels_a_block_that_had_not_begun(locks: LockClient, kind: str) -> None:
+    working = asyncio.create_task(section(getattr(locks, kind)("n")))
+    await lose_lease(locks, "n")
+    assert not (await locks.lock("n").inspect()).held
+    assert await working is LostReason.DELETED
+
+
+@pytest.mark.parametrize(("on_lost", "expected"), [("cancel", []), ("raise", ["went on"])])
+async def test_lease_is_lost_from_inside(locks: LockClient, on_lost: Any, expected: Any) -> None:
+    log = []
+
+    async def body() -> None:
+        await lose_lease(locks, "n")
+        log.append("went on")
+
+    assert await section(locks.lock("n", on_lost=on_lost), body) is LostReason.DELETED
+    assert log == expected
+
+
+async def test_paused_holder_goes_on_behind_another_and_is_told_late(locks: LockClient) -> None:
+    lease, tokens = await locks.lock("n").acquire(), []
+
+    async def body() -> None:
+        async with paused(locks, told_after=0.02) as other, other.lock("n") as newer:
+            assert not lease.is_held
+            tokens.append(newer.fencing_token)
+        await asyncio.sleep(0)
+        tokens.append(lease.fencing_token)
+        await forever()
+
+    assert await section(lease, body) is LostReason.LOOP_STALLED
+    assert tokens[0] > tokens[1]
+
+
+async def test_block_that_is_being_left_gets_no_late_cancel(locks: LockClient) -> None:
+    async def body() -> None:
+        async with paused(locks, told_after=0):
+            pass
+
+    assert await asyncio.create_task(section(locks.lock("n"), body)) is LostReason.LOOP_STALLED
+
+
+async def test_paused_waiter_begins_only_after_the_pause(locks: LockClient) -> None:
+    lock = locks.lock("n")
+    first = await lock.acquire()
+    waiting = asyncio.create_task(lock.acquire())
+
+    async def is_queued() -> int:
+        return (await lock.inspect()).waiters
+
+    await until(is_queued)
+    async with paused(locks) as other, other.lock("n", wait_timeout=0):
+        assert (first.is_held, waiting.done()) == (False, False)
+    assert await (await waiting).release()
+
+
+async def test_outage_ends_short_leases_and_endangers_long_ones(locks: LockClient) -> None:
+    short = asyncio.create_task(section(await locks.lock("short", ttl=9).acquire()))
+    async with locks.lock("long") as long:
+        async with server_away(locks, 10):
+            assert await short is LostReason.UNREACHABLE
+            assert (long.state, long.remaining < 20) == ("at_risk", True)
+            with pytest.raises(ServerUnreachable, match="server_away"):
+                await locks.lock("new").try_acquire()
+        assert (long.state, long.remaining > 20) == ("held", True)
+    assert not (await locks.lock("short").inspect()).held
+
+
+async def test_outage_that_ends_with_an_error_is_over_too(locks: LockClient) -> None:
+    async with locks.lock("n", ttl=300) as lease:
+        await asyncio.sleep(0.01)  # Its watchdog goes to sleep.
+        with pytest.raises(ServerUnreachable):
+            async with server_away(locks, 200):
+                await locks.lock("new").try_acquire()
+        await until(lambda: lease.state == "held")
+
+
+async def test_outage_goes_on_in_real_time(locks: LockClient) -> None:
+    lease = await locks.lock("n").acquire()
+    async with server_away(locks, lease.remaining - 0.02), asyncio.timeout(5):
+        assert await lease.wait_lost() is not None
+
+
+@pytest.mark.parametrize("trouble", [paused, lambda locks: server_away(locks, 60)])
+async def test_trouble_cancelled_anywhere_leaves_a_client_that_works(
+    locks: LockClient, trouble: Any
+) -> None:
+    leases: list[Lease] = []
+
+    async def scenario() -> None:
+        leases.append(await locks.lock("n").acquire())
+        async with trouble(locks):
+            await asyncio.sleep(0)
+
+    async def after() -> None:
+        assert not (await locks.lock("n").inspect()).held
+
+    assert (await cancel_at_every_step(scenario, after)).steps >= 3
+
+
+async def test_wrong_use_is_told(locks: LockClient) -> None:
+    async with locks.lock("report") as lease:
+        with pytest.raises(TimeoutError, match=r"no lease of 'typo'; it holds \['report'\]"):
+            await lose_lease(locks, "typo", wait_timeout=0)
+        with pytest.raises(TypeError, match="must be a LockClient; got a Lease"):
+            await lose_lease(lease, "report")  # type: ignore[arg-type]
+    with pytest.raises(ValueError, match="at least 0"):
+        await server_away(locks, -1).__aenter__()
+    async with server_away(locks):
+        with pytest.raises(RuntimeError, match="already"):
+            await paused(locks).__aenter__()

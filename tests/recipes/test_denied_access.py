@@ -1,0 +1,126 @@
+"""Long-running work survives a login that is disabled for a moment, on real servers."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack
+from typing import NamedTuple
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import Lease, LockClient, NotAllowedError
+from aiodlock.testing import LockServer, postgres_server
+from tests.support.polling import until
+
+pytestmark = pytest.mark.realtime
+
+
+class Account(NamedTuple):
+    locks: LockClient
+    admin: LockClient
+    set_enabled: Callable[[bool], Awaitable[None]]
+
+
+@pytest.fixture(scope="module")
+def postgres_url() -> Iterator[str]:
+    with postgres_server() as server:
+        yield f"postgresql://postgres@127.0.0.1:{server.port}/postgres"
+
+
+@pytest.fixture(params=["redis", pytest.param("postgresql", marks=pytest.mark.deep)])
+async def account(
+    request: pytest.FixtureRequest, server: LockServer, redis: Redis
+) -> AsyncIterator[Account]:
+    async with AsyncExitStack() as stack:
+        if request.param == "redis":
+            admin_url, url = server.url, server.url.replace("//", "//app:pw@")
+            stack.push_async_callback(redis.acl_deluser, "app")
+
+            async def set_enabled(enabled: bool) -> None:
+                rules = "on" if enabled else "off", ">pw", "allkeys", "allchannels", "+@all"
+                await redis.execute_command("ACL", "SETUSER", "app", *rules)  # type: ignore[no-untyped-call]
+                await redis.client_kill_filter(user="app")
+        else:
+            import asyncpg
+
+            admin_url = request.getfixturevalue("postgres_url")
+            url = admin_url.replace("postgres@", "app@")
+            database = await asyncpg.connect(admin_url)
+            stack.push_async_callback(database.close)
+            await database.execute("DROP ROLE IF EXISTS app; CREATE ROLE app SUPERUSER")
+
+            async def set_enabled(enabled: bool) -> None:
+                await database.execute(f"ALTER ROLE app {'LOGIN' if enabled else 'NOLOGIN'}")
+                await database.execute(
+                    "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity"
+                    " WHERE usename = 'app'"
+                )
+
+        await set_enabled(True)
+        prefix = f"{uuid.uuid4()}:"
+        locks, admin = [
+            await stack.enter_async_context(LockClient.from_url(each, prefix=prefix))
+            for each in (url, admin_url)
+        ]
+        yield Account(locks, admin, set_enabled)
+
+
+async def serve(name: str, lease: Lease) -> None:
+    await asyncio.Event().wait()
+
+
+async def test_denial_at_startup_is_logged_and_raised(
+    account: Account, caplog: pytest.LogCaptureFixture
+) -> None:
+    await account.set_enabled(False)
+    with pytest.raises(NotAllowedError):
+        await account.locks.run("n", Lease.wait_lost, every=60)
+    with pytest.raises(NotAllowedError):
+        await account.locks.share("bots", ["a"], serve).__aenter__()
+    errors = [r.getMessage().partition(":")[0] for r in caplog.records if r.levelname == "ERROR"]
+    assert errors == ["Job 'n' stopped", "Share 'bots' stopped"]
+
+
+@pytest.mark.deep
+async def test_jobs_and_shares_continue_after_a_denial(
+    account: Account, caplog: pytest.LogCaptureFixture
+) -> None:
+    locks, runs, names = account.locks, list[str](), ["a"]
+
+    async def work(lease: Lease) -> None:
+        runs.append(lease.name)
+
+    async def is_standing_by() -> bool:
+        return (await locks.lock("standby").inspect()).waiters == 1
+
+    async with locks.share("bots", names, serve, refresh=0.1) as share, asyncio.TaskGroup() as jobs:
+        async with account.admin.lock("standby"):
+            periodic = jobs.create_task(locks.run("periodic", work, every=0.1))
+            jobs.create_task(locks.run("standby", work))
+            await until(is_standing_by)
+            await until(lambda: runs and share.owned)
+            await account.set_enabled(False)
+            names.append("b")
+            await until(lambda: caplog.text.count("was denied; retrying") == 3)
+            runs.clear()
+            await account.set_enabled(True)
+        await until(lambda: set(runs) == {"periodic", "standby"} and len(share.owned) == 2)
+        periodic.cancel()
+
+
+async def test_result_and_cooldown_are_stored_after_a_denial(account: Account) -> None:
+    async def work(result: str) -> str:
+        await account.set_enabled(False)
+        return result
+
+    async def has_cooldown() -> bool:
+        return ((await account.admin.lock("tick").inspect()).ttl_left or 0) > 60
+
+    async with account.locks.lock("tick", hold_at_least=3600):
+        assert await account.locks.once("n", keep=60)(work)("first") == "first"
+    await account.set_enabled(True)
+    assert await account.admin.once("n", keep=60)(work)("second") == "first"
+    await until(has_cooldown)

@@ -1,0 +1,202 @@
+"""One leader out of many candidates: in turn, told of its end, seen by others."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncGenerator
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import (
+    Leader,
+    LeaseLostError,
+    LockClient,
+    LockTimeout,
+    LostReason,
+    NameTakenError,
+    Term,
+)
+from tests.conftest import MakeClient
+from tests.support.holders import KEY, are_queued
+from tests.support.polling import forever, until
+from tests.support.proxy import ChaosProxy
+from tests.support.redis.keys import is_clean
+
+
+async def test_candidates_lead_in_order_of_coming(make_client: MakeClient, redis: Redis) -> None:
+    """Of several clients; each term has a larger number, and the next begins at once."""
+    terms: list[tuple[int, int]] = []
+    ends = [asyncio.Event() for _ in range(4)]
+
+    async def stand(candidate: int, locks: LockClient) -> None:
+        async with locks.election("n") as term:
+            assert term.is_leading
+            terms.append((candidate, term.number))
+            await ends[candidate].wait()
+
+    tasks = []
+    for candidate in range(4):
+        tasks.append(asyncio.create_task(stand(candidate, make_client())))
+        await until(lambda: terms)
+        await until(lambda waiting=candidate: are_queued(redis, waiting))  # type: ignore[misc]
+    for candidate in range(4):
+        await until(lambda so_many=candidate + 1: len(terms) == so_many, 0.003)  # type: ignore[misc]
+        ends[candidate].set()
+    await asyncio.gather(*tasks)
+    assert [candidate for candidate, _ in terms] == [0, 1, 2, 3]
+    numbers = [number for _, number in terms]
+    assert numbers == sorted(set(numbers))
+    assert await is_clean(redis)
+
+
+@pytest.mark.realtime
+async def test_observer_sees_who_leads(make_client: MakeClient, redis: Redis) -> None:
+    """From any client, by one call; nobody before and after the term."""
+    locks, others = make_client(label="web-1"), make_client()
+    election = others.election("n")
+    assert await election.leader() is None
+    async with locks.election("n") as term:
+        leader = await election.leader()
+        assert leader is not None
+        assert leader.holder.startswith("web-1:")
+        assert leader.number == term.number
+        assert await locks.election("n").leader() == leader
+    assert await election.leader() is None
+    await redis.set(KEY, "another's", px=60_000)
+    assert await election.leader() == Leader("another's", None)
+    assert election.name == "n"
+    await redis.delete(KEY)
+    await redis.rpush(KEY, "not a lock")
+    with pytest.raises(NameTakenError):
+        await election.leader()
+
+
+async def test_lock_and_election_of_one_name_exclude_each_other(
+    make_client: MakeClient,
+) -> None:
+    """It is the same key, of the same kind."""
+    locks, others = make_client(), make_client()
+    async with locks.election("n") as term:
+        assert await others.lock("n").try_acquire() is None
+        with pytest.raises(RuntimeError, match="holds the lock 'n' already"):
+            async with locks.election("n"):
+                pytest.fail("leads twice")
+        assert term.is_leading
+    async with others.lock("n") as lease:
+        assert await locks.election("n").leader() == Leader(lease.holder, lease.fencing_token)
+        with pytest.raises(LockTimeout):
+            async with locks.election("n", wait_timeout=0.05):
+                pytest.fail("elected")
+
+
+async def test_deposed_leader_is_told_once_and_why(make_client: MakeClient, redis: Redis) -> None:
+    """Its body is cancelled; the next candidate leads with a larger number."""
+    locks, cancels = make_client(ttl=0.3), 0
+    with pytest.raises(LeaseLostError) as lost:
+        async with locks.election("n") as term:
+            watching = asyncio.create_task(term.wait_ended())
+            await asyncio.sleep(0)
+            term.check()
+            with pytest.raises(LeaseLostError) as short:
+                term.check(min_left=60)
+            assert short.value.reason is LostReason.TOO_LITTLE_TIME
+            await make_client().lock("n").break_lock(fencing_token=term.number)
+            try:
+                await forever()
+            except asyncio.CancelledError:
+                cancels += 1
+                await asyncio.sleep(0.002)
+                raise
+    assert (lost.value.reason, lost.value.fencing_token) == (LostReason.DELETED, term.number)
+    assert await watching is LostReason.DELETED
+    assert (cancels, term.is_leading) == (1, False)
+    with pytest.raises(LeaseLostError):
+        term.check()
+    async with locks.election("n") as later:
+        assert later.number > term.number
+
+
+async def test_term_ends_with_its_block_or_when_it_lasts_too_long(make_client: MakeClient) -> None:
+    """To resign is no loss; `max_hold` is the length of a term; `on_lost` is that of a lock."""
+    locks = make_client(ttl=0.2)
+    async with locks.election("n") as term:
+        watching = asyncio.create_task(term.wait_ended())
+        await asyncio.sleep(0)
+    assert (await watching, term.is_leading) == (None, False)
+    with pytest.raises(RuntimeError, match="was released"):
+        term.check()
+    with pytest.raises(LeaseLostError) as lost:
+        async with locks.election("n", max_hold=0.3, on_lost="raise") as term:
+            elected_at = time.monotonic()
+            await term.wait_ended()
+            assert 0.295 <= time.monotonic() - elected_at <= 0.301
+            assert not term.is_leading
+            await asyncio.sleep(0.01)
+    assert lost.value.reason is LostReason.MAX_HOLD
+
+
+async def test_disconnected_leader_is_succeeded_after_ttl(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
+    with pytest.raises(LeaseLostError):
+        async with make_client(proxy.url).election("n", ttl=5, on_lost="raise") as first:
+            proxy.black_hole()
+            elected_at = time.monotonic()
+            async with make_client().election("n") as second:
+                assert time.monotonic() - elected_at == pytest.approx(5, abs=0.005)
+                assert second.number > first.number
+                assert not first.is_leading
+
+
+async def test_shared_election_knows_which_term_ends(locks: LockClient, redis: Redis) -> None:
+    election = locks.election("n")
+
+    async def fixture() -> AsyncGenerator[Term]:
+        async with election as term:
+            yield term
+
+    async def stand_once() -> int:
+        async with election as term:
+            return term.number
+
+    held = fixture()
+    term = await asyncio.create_task(held.__anext__())
+    waiting = asyncio.create_task(stand_once())
+    await until(lambda: are_queued(redis, 1))
+    with pytest.raises(StopAsyncIteration):
+        await asyncio.create_task(held.__anext__())
+    assert await waiting > term.number
+    assert await is_clean(redis)
+
+
+async def test_term_without_fencing_has_no_number() -> None:
+    urls = [f"memory://unfenced{n}" for n in range(3)]
+    async with LockClient.quorum(urls, fencing=False) as locks, locks.election("n") as term:
+        leader = await locks.election("n").leader()
+        assert leader is not None
+        assert leader.number is None
+        with pytest.raises(RuntimeError, match="no fencing token"):
+            _ = term.number
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "error"),
+    [
+        ("", {}, ValueError),
+        (b"n", {}, TypeError),
+        ("n", {"ttl": math.nan}, ValueError),
+        ("n", {"ttl": 5, "max_hold": 4}, ValueError),
+        ("n", {"retry": 0.1}, TypeError),
+        ("n", {"wait_timeout": -1}, ValueError),
+        ("n", {"on_lost": "shout"}, ValueError),
+    ],
+)
+def test_argument_that_is_not_allowed_is_refused_at_construction(
+    locks: LockClient, name: Any, options: Any, error: type[Exception]
+) -> None:
+    with pytest.raises(error):
+        locks.election(name, **options)

@@ -1,0 +1,640 @@
+"""A job: run by one instance at a time, on time, whatever its work, its lease or its server do."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import itertools
+import logging
+import math
+import signal
+import time
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import Backoff, Lease, LockClient, LockTimeout, LostReason, NameTakenError
+from aiodlock.testing import LockServer
+from tests.conftest import MakeClient
+from tests.support.cancellation import cancel_at_every_step
+from tests.support.holders import KEY, are_queued, begin_to_hear
+from tests.support.internals import _waiting
+from tests.support.polling import forever, until
+from tests.support.processes import job_service as instances
+from tests.support.proxy import ChaosProxy
+from tests.support.recorder import Recorder
+from tests.support.redis import traffic as wire
+from tests.support.redis.keys import is_clean
+
+SOON = Backoff(initial=0.05, factor=1, maximum=0.05, jitter=0)
+
+
+class Service:
+    """Instances that run one job; ``starts`` has when each run began, and where.
+
+    Attributes:
+        body: What the work does besides.
+    """
+
+    def __init__(self) -> None:
+        self.starts: list[tuple[float, int]] = []
+        self.inside = 0
+        self.tasks: list[asyncio.Task[None]] = []
+        self.body: Callable[[Lease], Any] | None = None
+
+    def begin(self, locks: LockClient, **options: Any) -> asyncio.Task[None]:
+        """One more instance."""
+        number = len(self.tasks)
+
+        async def work(lease: Lease) -> None:
+            self.starts.append((time.monotonic(), number))
+            assert self.inside == 0
+            self.inside += 1
+            try:
+                if self.body is not None:
+                    await self.body(lease)
+            finally:
+                self.inside -= 1
+
+        self.tasks.append(asyncio.create_task(locks.run("n", work, **options)))
+        return self.tasks[-1]
+
+    async def ran(self, times: int, limit_s: float = 10) -> None:
+        await until(lambda: len(self.starts) >= times, limit_s)
+
+    @property
+    def gaps(self) -> list[float]:
+        """Seconds from start to start."""
+        return [b - a for (a, _), (b, _) in itertools.pairwise(self.starts)]
+
+
+@pytest.fixture
+async def service() -> AsyncIterator[Service]:
+    made = Service()
+    yield made
+    for task in made.tasks:
+        task.cancel()
+    await asyncio.gather(*made.tasks, return_exceptions=True)
+
+
+# When it runs.
+
+
+async def test_each_run_begins_on_time_on_whichever_instance(
+    make_client: MakeClient, service: Service
+) -> None:
+    """Those who wait poll far more rarely than that."""
+    for _ in range(3):
+        service.begin(make_client(), every=0.15)
+    await service.ran(11)
+    assert 0.15 <= min(service.gaps) <= max(service.gaps) < 0.155
+    assert {number for _, number in service.starts} == {0, 1, 2}
+
+
+async def test_run_that_takes_longer_is_followed_at_once(
+    make_client: MakeClient, service: Service
+) -> None:
+    """It never overlaps itself, and what it missed is not made up for."""
+
+    async def slow(lease: Lease) -> None:
+        await asyncio.sleep(0.25 if len(service.starts) == 1 else 0)
+
+    service.body = slow
+    for _ in range(2):
+        service.begin(make_client(), every=0.1)
+    await service.ran(4)
+    assert service.gaps == pytest.approx([0.25, 0.1, 0.1], abs=0.005)
+
+
+async def test_instance_that_ends_after_its_run_makes_the_next_neither_early_nor_late(
+    make_client: MakeClient, service: Service, redis: Redis
+) -> None:
+    """The others asked last when another had it, and nobody tells them that it is free."""
+    second = make_client()
+    await begin_to_hear(second)
+    service.body = lambda _: until(lambda: are_queued(redis, 1))
+    first = service.begin(make_client(), every=1)
+    await service.ran(1)
+    service.begin(second, every=1)
+    await until(lambda: service.inside == 0)
+    service.body = None
+    first.cancel()
+    await service.ran(2)
+    assert 1 <= service.gaps[0] < 1.005
+
+
+async def test_rolling_restart_keeps_the_schedule(
+    make_client: MakeClient, service: Service
+) -> None:
+    for _ in range(3):
+        service.begin(make_client(), every=1)
+    for old in list(service.tasks):
+        await asyncio.sleep(0.7)
+        service.begin(make_client(), every=1)
+        old.cancel()
+    await service.ran(5)
+    assert 1 <= min(service.gaps) <= max(service.gaps) < 1.005
+
+
+async def test_standby_takes_over_from_a_disconnected_instance_after_ttl(
+    make_client: MakeClient, proxy: ChaosProxy, service: Service
+) -> None:
+    service.body = lambda _: forever()
+    service.begin(make_client(proxy.url), every=60, ttl=3)
+    await service.ran(1)
+    proxy.black_hole()
+    service.begin(make_client(), every=60, ttl=3)
+    await service.ran(2)
+    assert service.gaps[0] == pytest.approx(3, abs=0.005)
+
+
+async def test_work_that_goes_on_ends_the_job_where_it_returns(
+    make_client: MakeClient, service: Service, redis: Redis
+) -> None:
+    """And the next instance begins."""
+    ends = [asyncio.Event(), asyncio.Event()]
+    service.body = lambda _: ends[len(service.starts) - 1].wait()
+    first = service.begin(make_client())
+    await service.ran(1)
+    second = service.begin(make_client())
+    await until(lambda: are_queued(redis, 1))
+    ends[0].set()
+    await first
+    await service.ran(2, 0.003)
+    ends[1].set()
+    await second
+    assert await is_clean(redis)
+
+
+# What the work does.
+
+
+@pytest.mark.parametrize("error", [RuntimeError("its own"), asyncio.CancelledError("its own")])
+async def test_work_that_raises_is_told_of_and_tried_again(
+    make_client: MakeClient,
+    service: Service,
+    caplog: pytest.LogCaptureFixture,
+    error: BaseException,
+) -> None:
+    """After a pause, on whichever instance; a cancel that nobody asked for is no other error."""
+    recorder = Recorder()
+
+    async def fail(lease: Lease) -> None:
+        if len(service.starts) == 1:
+            raise error
+
+    service.body = fail
+    service.begin(make_client(observer=recorder), every=30, retry=SOON)
+    await service.ran(2)
+    assert 0.05 <= service.gaps[0] < 0.055
+    assert recorder.told[:4] == ["waiting", "acquired", "failed", "released"]
+    assert recorder.last("failed").error is error
+    assert recorder.last("failed").left > 0
+    (record,) = [record for record in caplog.records if record.levelno >= logging.ERROR]
+    assert record.getMessage() == f"the work of 'n' failed: {error}"
+    assert record.exc_info
+    assert record.exc_info[1] is error
+
+
+async def test_pauses_after_failures_grow_but_end_with_the_next_start(
+    make_client: MakeClient, service: Service
+) -> None:
+    """And begin anew after a run that was well, or went well for long."""
+
+    async def fail(lease: Lease) -> None:
+        if len(service.starts) == 4:
+            await asyncio.sleep(0.41)
+        if len(service.starts) != 6:
+            raise ValueError
+
+    service.body = fail
+    service.begin(
+        make_client(), every=0.3, retry=Backoff(initial=0.1, factor=2, maximum=0.4, jitter=0)
+    )
+    await service.ran(8, 20)
+    expected = [0.1, 0.2, 0.3, 0.41, 0.2, 0.3, 0.1]
+    assert service.gaps == pytest.approx(expected, abs=0.005)
+
+
+async def test_run_that_hangs_is_cancelled_and_has_failed(
+    make_client: MakeClient, service: Service, caplog: pytest.LogCaptureFixture
+) -> None:
+    """After `max_hold`, which may be shorter than *every*."""
+    recorder = Recorder()
+    service.body = lambda _: forever()
+    service.begin(make_client(observer=recorder), every=30, ttl=0.2, max_hold=0.2, retry=SOON)
+    await service.ran(2)
+    assert 0.25 <= service.gaps[0] < 0.255
+    assert str(recorder.last("failed").error) == "it took longer than max_hold, 0.2 s"
+    assert "await never" in caplog.text, "the traceback does not say where it hung"
+
+
+async def test_run_that_does_not_end_when_it_hangs_loses_its_lease(
+    make_client: MakeClient, service: Service
+) -> None:
+    """A ttl later: another instance does not wait for it any longer."""
+    recorder, ends_at = Recorder(), time.monotonic() + 1.5
+
+    async def stubborn(lease: Lease) -> None:
+        service.inside = 0
+        while time.monotonic() < ends_at:
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(0.01)
+
+    service.body = stubborn
+    service.begin(make_client(observer=recorder), ttl=0.3, max_hold=0.3)
+    await service.ran(1)
+    service.begin(make_client(), ttl=0.3)
+    await service.ran(2)
+    assert service.gaps[0] == pytest.approx(0.6, abs=0.005)
+    assert recorder.last("lost").reason is LostReason.MAX_HOLD
+
+
+# What becomes of its lease, and of the server.
+
+
+async def test_job_goes_on_after_a_lease_was_lost(
+    make_client: MakeClient, service: Service, redis: Redis, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The work is cancelled, or finds out by itself; one warning for each."""
+    ends: list[BaseException] = []
+
+    async def lose(lease: Lease) -> None:
+        if len(service.starts) == 3:
+            return
+        await redis.delete(KEY)
+        try:
+            if len(service.starts) == 1:
+                await forever()
+            await lease.extend()
+        except BaseException as error:
+            ends.append(error)
+            raise
+
+    service.body = lose
+    service.begin(make_client(), ttl=0.3)
+    await service.ran(3)
+    await service.tasks[0]
+    assert [type(end).__name__ for end in ends] == ["CancelledError", "LeaseLostError"]
+    told = [record for record in caplog.records if record.levelno >= logging.WARNING]
+    assert len(told) == 2
+    assert all(r.getMessage().startswith("the work of 'n' was cut off: ") for r in told)
+
+
+async def test_server_that_is_away_for_long_is_waited_for(
+    make_client: MakeClient, proxy: ChaosProxy, service: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Longer than an acquisition has patience."""
+    monkeypatch.setattr(_waiting, "PATIENCE_S", 0.3)
+    service.begin(make_client(proxy.url, request_timeout=0.2), every=0.1, ttl=0.5)
+    await service.ran(2)
+    proxy.black_hole()
+    await asyncio.sleep(1.5)
+    seen = len(service.starts)
+    proxy.heal(deliver=False)
+    await service.ran(seen + 2)
+
+
+async def test_standing_by_for_long_is_worth_no_warning(
+    make_client: MakeClient,
+    service: Service,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """It is what the others are for."""
+    monkeypatch.setattr(_waiting, "PATIENCE_S", 0.1)
+    async with make_client().lock("n"):
+        service.begin(make_client(ttl=1))
+        await asyncio.sleep(1)
+    await service.ran(1)
+    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+async def test_what_waiting_cannot_mend_comes_out(
+    make_client: MakeClient, service: Service, redis: Redis
+) -> None:
+    """A name that is no lock; a client that is closed, during a run and while another has it."""
+    await redis.rpush(KEY, "not a lock")
+    with pytest.raises(NameTakenError):
+        await service.begin(make_client())
+    await redis.delete(KEY)
+    service.body = lambda _: forever()
+    clients = make_client(), make_client()
+    for locks in clients:
+        task = service.begin(locks)
+        await until(lambda: service.starts)
+    await until(lambda: are_queued(redis, 1))
+    for task, locks in zip(service.tasks[:0:-1], clients[::-1], strict=True):
+        await locks.aclose()
+        with pytest.raises(RuntimeError, match="closed"):
+            await task
+    assert len(service.starts) == 1
+
+
+@pytest.mark.parametrize("every", [None, 10])
+async def test_run_that_finishes_after_its_lease_expired_is_not_repeated(
+    make_client: MakeClient, service: Service, every: float | None
+) -> None:
+    async def block(lease: Lease) -> None:
+        time.sleep(1.3)  # noqa: ASYNC251
+
+    service.body = block
+    job = service.begin(make_client(), every=every, ttl=1)
+    await asyncio.sleep(5)
+    assert (len(service.starts), job.done()) == (1, every is None)
+    if every is not None:
+        job.cancel()
+        service.begin(make_client(), every=every)
+        await service.ran(2)
+        assert service.gaps == pytest.approx([10], abs=0.005)
+
+
+@pytest.mark.parametrize("outage", [3, 12])  # Shorter and longer than the TTL.
+async def test_outage_at_the_end_of_a_run_does_not_repeat_it(
+    make_client: MakeClient, proxy: ChaosProxy, service: Service, outage: float
+) -> None:
+    async def disconnect(lease: Lease) -> None:
+        service.body = None
+        proxy.black_hole()
+
+    service.body = disconnect
+    service.begin(make_client(proxy.url), every=3600, ttl=6)
+    await asyncio.sleep(outage)
+    proxy.heal(deliver=False)
+    await asyncio.sleep(5)
+    assert len(service.starts) == 1
+    assert await make_client().lock("n").break_lock()
+    await service.ran(2, 1)
+
+
+async def test_work_that_releases_its_lease_keeps_the_schedule(
+    locks: LockClient, service: Service
+) -> None:
+    service.body = Lease.release
+    service.begin(locks, every=1)
+    await service.ran(2)
+    assert service.gaps == pytest.approx([1], abs=0.005)
+
+
+async def test_repeated_lease_losses_back_off(locks: LockClient, service: Service) -> None:
+    async def block(lease: Lease) -> None:
+        time.sleep(2)  # noqa: ASYNC251
+        await forever()
+
+    service.body = block
+    service.begin(locks, every=3600, ttl=1, retry=Backoff(initial=1, maximum=60, jitter=0))
+    await service.ran(3, 15)
+    assert service.gaps == pytest.approx([2 + 1, 2 + 2], abs=0.005)
+
+
+async def test_leader_that_returns_because_of_a_loss_runs_again(
+    locks: LockClient, service: Service, redis: Redis
+) -> None:
+    service.body = Lease.wait_lost
+    service.begin(locks, ttl=1, retry=SOON)
+    await service.ran(1)
+    await redis.delete(KEY)
+    await service.ran(2, 0.4)
+
+
+# A changed interval.
+
+
+@pytest.mark.parametrize("deployed_after", [2, 7])
+async def test_shorter_interval_counts_from_the_last_start(
+    make_client: MakeClient, service: Service, deployed_after: float
+) -> None:
+    old = service.begin(make_client(), every=86400)
+    await asyncio.sleep(deployed_after)
+    old.cancel()
+    for _ in range(3):
+        service.begin(make_client(), every=5)
+    await service.ran(3)
+    assert service.gaps == pytest.approx([max(5, deployed_after), 5], abs=0.01)
+
+
+async def test_rolling_deployment_uses_the_shorter_interval(
+    make_client: MakeClient, service: Service
+) -> None:
+    for every in (86400, 2, 86400, 2):
+        service.begin(make_client(), every=every)
+    await service.ran(9, 20)
+    assert service.gaps == pytest.approx([2] * 8, abs=0.01)
+    assert {number for _, number in service.starts} == {0, 1, 2, 3}
+
+
+async def test_delayed_request_does_not_end_the_next_cooldown(
+    make_client: MakeClient, proxy: ChaosProxy, service: Service
+) -> None:
+    service.begin(make_client(), every=86400)
+    await service.ran(1)
+    await asyncio.sleep(1)  # The old instance is now first in the queue, so it runs next too.
+    service.begin(make_client(), every=10)
+    service.begin(make_client(proxy.url), every=10)
+    await asyncio.sleep(1)
+    delayed = proxy.delay_requests(0.5, wire.sha("release"))
+    await asyncio.sleep(13)
+    assert delayed.hits == 1
+    assert service.gaps == pytest.approx([10], abs=0.01)
+
+
+async def test_shorter_interval_does_not_break_a_running_job(
+    make_client: MakeClient, service: Service
+) -> None:
+    service.body = lambda _: asyncio.sleep(5.5)
+    service.begin(make_client(), every=86400)
+    await service.ran(1)
+    service.begin(make_client(), every=1)
+    await service.ran(2)
+    assert 5.5 <= service.gaps[0] <= 6.5
+
+
+@pytest.mark.realtime  # On the virtual clock all nodes would generate the same fencing token.
+async def test_cooldown_is_broken_although_quorum_nodes_store_different_values() -> None:
+    async with LockClient.quorum([f"memory://break-{n}" for n in "abc"], fencing=False) as locks:
+        async with locks.lock("job", hold_at_least=3600):
+            pass
+        assert await locks.lock("job").break_lock()
+        assert not (await locks.lock("job").inspect()).held
+
+
+async def test_unchanged_interval_is_not_shortened_without_fencing(service: Service) -> None:
+    async with LockClient.quorum([f"memory://job-{n}" for n in "abc"], fencing=False) as locks:
+        service.begin(locks, every=40)
+        await asyncio.sleep(85)
+    assert len(service.gaps) == 2
+    assert min(service.gaps) >= 40
+
+
+async def test_unchanged_interval_is_not_shortened_after_a_late_grant(
+    make_client: MakeClient, proxy: ChaosProxy, service: Service
+) -> None:
+    locks = make_client(proxy.url, request_timeout=10)
+    async with locks.lock("warm up"):
+        pass
+    proxy.delay_replies(5, n=1)
+    service.begin(locks, every=10)
+    await asyncio.sleep(7)
+    service.begin(make_client(), every=10)
+    await asyncio.sleep(9)
+    assert service.gaps == pytest.approx([10], abs=0.005)
+
+
+async def test_cooldown_that_blocks_other_callers_is_reported(
+    locks: LockClient, service: Service, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with locks.lock("n", hold_at_least=86400):
+        pass
+    with pytest.raises(LockTimeout, match=r"cooldown for another 86400\.0 s; `aiodlock break`"):
+        await locks.lock("n").acquire(wait_timeout=0)
+    service.begin(locks)
+    await asyncio.sleep(3)
+    (message,) = caplog.messages
+    assert message.startswith("Job 'n' is delayed for 86400 s")
+
+
+# Its end.
+
+
+@pytest.mark.parametrize("obeys", [True, False])
+async def test_cancelled_job_ends_and_the_next_instance_goes_on_at_once(
+    make_client: MakeClient, service: Service, redis: Redis, *, obeys: bool
+) -> None:
+    """Once the work has ended, also where that takes a while, or swallows the cancel."""
+    cleaned: list[float] = []
+
+    async def work(lease: Lease) -> None:
+        try:
+            await forever()
+        except asyncio.CancelledError:
+            await asyncio.sleep(0.05)
+            lease.check()
+            cleaned.append(time.monotonic())
+            if obeys:
+                raise
+
+    service.body = work
+    first = service.begin(make_client(), every=30)
+    await service.ran(1)
+    service.begin(make_client(), every=30)
+    await until(lambda: are_queued(redis, 1))
+    first.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await first
+    await service.ran(2, 0.003)
+    assert service.starts[1][0] >= cleaned[0]
+
+
+async def test_job_cancelled_anywhere_leaves_nothing(locks: LockClient, redis: Redis) -> None:
+    """Not the work, and no name that is taken, unless a run was done or has failed."""
+    inside, ended = 0, False
+
+    async def work(lease: Lease) -> None:
+        nonlocal inside, ended
+        inside += 1
+        ended = False
+        try:
+            for _ in range(3):
+                await asyncio.sleep(0.001)
+            ended = True
+        finally:
+            inside -= 1
+
+    async def act() -> None:
+        await locks.run("n", work)
+
+    async def every() -> None:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.05):
+                await locks.run("n", work, every=20)
+        await asyncio.sleep(0)  # A scope that was cancelled while the time was over says so here.
+
+    async def after() -> None:
+        nonlocal ended
+        assert inside == 0
+        kept = str(await redis.get(KEY) or "")
+        assert (":0/" in kept) == (ended and scenario is every)
+        await redis.delete(KEY)
+        assert await is_clean(redis, ignoring_tombstones=True)
+        ended = False
+
+    for scenario in (act, every):
+        assert (await cancel_at_every_step(scenario, after)).steps >= 3
+
+
+# What is refused.
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error", "words"),
+    [
+        ({"every": 0.05}, ValueError, r"every .* at least 0.1"),
+        ({"every": "60"}, TypeError, r"every .* at least 0.1"),
+        ({"retry": None}, TypeError, "retry must be a Backoff"),
+        ({"ttl": 5, "max_hold": 4}, ValueError, r"max_hold .* at least 5"),
+        ({"name": ""}, ValueError, "non-empty"),
+        ({"work": time.sleep}, TypeError, r"aiodlock\.run_in_thread"),
+        ({"work": forever}, TypeError, "with the lease alone"),
+        ({"work": forever()}, TypeError, "async function"),
+    ],
+)
+def test_argument_that_is_not_allowed_is_refused_at_once(
+    arguments: dict[str, Any], error: type[Exception], words: str
+) -> None:
+    """Before anything is awaited."""
+
+    async def work(lease: Lease) -> None: ...
+
+    locks = LockClient.from_url("memory://")
+    with pytest.raises(error, match=words):
+        _ = locks.run(**{"name": "n", "work": work, **arguments})
+    if asyncio.iscoroutine(arguments.get("work")):
+        arguments["work"].close()
+
+
+async def test_work_may_be_any_async_callable(locks: LockClient) -> None:
+    """A function with more arguments, an object, a method."""
+    got: list[object] = []
+
+    class Work:
+        async def __call__(self, lease: Lease) -> None:
+            got.append(lease.name)
+
+    async def work(what: str, lease: Lease) -> None:
+        got.append(what)
+
+    for each in (Work(), Work().__call__, functools.partial(work, "more")):
+        await locks.run("n", each)
+    assert got == ["n", "n", "more"]
+
+
+# In processes.
+
+
+@pytest.mark.deep
+async def test_job_of_three_processes_outlives_kills_and_stops(server: LockServer) -> None:
+    """Freeze and kill the active instance, then restart all of them. Runs continue throughout."""
+    async with instances.service("-m", "tests.support.processes.job_service", server.url) as job:
+
+        def count(how: str) -> int:
+            return sum(run.how == how and run.ended_s < math.inf for run in job.runs)
+
+        for _ in range(3):
+            await job.start()
+        while count("killed") < 2:  # A signal only counts if it arrives during a run.
+            stopped = await job.worker()
+            standing = asyncio.create_task(stopped.stand_still(2 * instances.TTL_S))
+            await until(lambda: job.runs[-1] is not stopped.runs[-1])  # noqa: B023
+            await standing
+            await (await job.worker()).end(signal.SIGKILL)
+            await job.start()
+        for old in [one for one in job.started if one.process.returncode is None]:
+            await job.start()
+            assert await old.end(signal.SIGTERM) == 0
+        completed = count("done")
+        await until(lambda: count("done") >= completed + 2)
+    assert not any(instance.gave_up for instance in job.started)
+    assert [a for a, _ in job.overlaps if not a.stood_still] == []

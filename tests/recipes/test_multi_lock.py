@@ -1,0 +1,483 @@
+"""Several names at once: all or none, in one order, lost together, each released by itself."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncGenerator
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import (
+    AllLeases,
+    Backoff,
+    LeaseLostError,
+    LockClient,
+    LockTimeout,
+    LostReason,
+    NameTakenError,
+)
+from aiodlock.testing import LockServer
+from tests.conftest import MakeClient
+from tests.support.holders import are_queued, drive_into_its_block, watchdogs
+from tests.support.internals import out_of_order, overlaps
+from tests.support.polling import forever, until
+from tests.support.processes.contenders import Crowd, Order
+from tests.support.proxy import ChaosProxy
+from tests.support.redis import traffic as wire
+from tests.support.redis.keys import is_clean, leftovers
+from tests.support.timing import RESOLUTION_S, approx_s, assert_elapsed
+
+
+def key(name: str) -> str:
+    """The key of a name that needs no escapes."""
+    return f"aiodlock:{{{name}}}"
+
+
+async def only_are_held(redis: Redis, *names: str) -> bool:
+    """Whether these alone are held, and nobody waits for any."""
+    return await leftovers(redis, ignoring_tombstones=True) == [key(name) for name in names]
+
+
+def assert_not_cancelled() -> None:
+    task = asyncio.current_task()
+    assert task is not None
+    assert task.cancelling() == 0
+
+
+async def enter(locks: LockClient, **options: Any) -> list[float]:
+    async with locks.all("a", "b", **options) as leases:
+        return [lease.ttl for lease in leases.values()]
+
+
+async def assert_refused(locks: LockClient, *names: str, wait_timeout: float) -> LockTimeout:
+    with pytest.raises(LockTimeout) as timeout:
+        async with locks.all(*names, wait_timeout=wait_timeout):
+            pytest.fail("entered")
+    return timeout.value
+
+
+# Acquiring.
+
+
+async def test_names_are_acquired_in_the_order_of_bytes(locks: LockClient, redis: Redis) -> None:
+    """However they were given; the order is one that any program can follow."""
+    names = ["b", "a", "ä", "Z", "a", "\U0001f512", "\uffff", "{x}"]
+    all_locks = locks.all(*names)
+    assert all_locks.names == ("Z", "a", "b", "{x}", "ä", "\uffff", "\U0001f512")
+    async with all_locks as leases:
+        assert tuple(leases) == all_locks.names
+        tokens = list(leases.fencing_tokens.values())
+        assert tokens == sorted(tokens)
+        assert leases["a"].fencing_token == leases.fencing_tokens["a"]
+        assert leases.is_held
+        leases.check(min_left=1)
+        assert await redis.exists(key("a"), key("b"), key("Z"), key("ä")) == 4
+    assert not leases.is_held
+    assert await is_clean(redis)
+
+
+async def test_orders_of_names_make_no_deadlock(make_client: MakeClient, redis: Redis) -> None:
+    """Of one client and of another, round after round."""
+    # Case 101.
+    clients, inside, done = [make_client(), make_client()], 0, 0
+
+    async def work(locks: LockClient, *names: str) -> None:
+        nonlocal inside, done
+        for _ in range(20):
+            async with locks.all(*names):
+                inside += 1
+                assert inside == 1
+                await asyncio.sleep(0)
+                inside -= 1
+                done += 1
+
+    async with asyncio.timeout(30), asyncio.TaskGroup() as group:
+        for locks in clients:
+            group.create_task(work(locks, "x", "y", "z"))
+            group.create_task(work(locks, "z", "y", "x"))
+    assert done == 80
+    assert await is_clean(redis)
+
+
+async def test_one_that_is_not_got_in_time_leaves_none(locks: LockClient, redis: Redis) -> None:
+    """The error names it; the budget is one for all of them; one request each, if it is 0."""
+    async with locks.lock("b"), locks.lock("d"):
+        for wait_timeout in (0.3, 0):
+            with wire.Watch() as took:
+                timeout = await assert_refused(locks, *"dcba", wait_timeout=wait_timeout)
+            assert timeout.name == "b"
+            assert took.s == approx_s(wait_timeout)
+            await until(lambda: only_are_held(redis, "b", "d"), RESOLUTION_S)
+    async with locks.all("a", "b", "c", wait_timeout=0) as leases:
+        assert len(leases) == 3
+
+
+async def test_budget_that_one_name_used_up_is_not_given_to_the_next(
+    make_client: MakeClient, locks: LockClient, redis: Redis
+) -> None:
+    """The wait for the first is paid for by the second; it is asked once more, at the end."""
+    first = await make_client().lock("a").acquire()
+
+    async def release_later() -> bool:
+        await asyncio.sleep(1)
+        return await first.release()
+
+    async with make_client().lock("b"):
+        releasing = asyncio.create_task(release_later())
+        with wire.Watch() as took:
+            assert (await assert_refused(locks, "a", "b", wait_timeout=1.2)).name == "b"
+        assert took.s == approx_s(1.2)
+        assert await releasing is True
+    await until(lambda: is_clean(redis, ignoring_tombstones=True), RESOLUTION_S)
+
+
+async def test_many_names_do_not_outlast_the_budget(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis
+) -> None:
+    """All are free, but far away: what is left when the time is over has a tenth of a second."""
+    locks = make_client(proxy.url)
+    async with locks.lock("warm"):
+        proxy.delay_replies(0.04, wire.sha("acquire"))
+    before = proxy.requests["EVALSHA"]
+    started = time.monotonic()
+    timeout = await assert_refused(locks, *(f"{n:03}" for n in range(100)), wait_timeout=0.1)
+    assert_elapsed(started, 0.1, up_to=0.1 + 0.1 + 0.04)  # The last reply is delayed too.
+    assert proxy.requests["EVALSHA"] - before < 100
+    assert (timeout.holder, timeout.name > "000") == (None, True)
+    await until(lambda: is_clean(redis, ignoring_tombstones=True), RESOLUTION_S)
+
+
+async def test_name_that_cannot_be_acquired_leaves_none(locks: LockClient, redis: Redis) -> None:
+    """A key that is no lock; one that the task holds already, and would wait for for ever."""
+    await redis.rpush(key("b"), "not a lock")
+    with pytest.raises(NameTakenError) as taken:
+        await enter(locks)
+    assert taken.value.name == "b"
+    await until(lambda: only_are_held(redis, "b"), RESOLUTION_S)
+    await redis.delete(key("b"))
+    async with locks.lock("b"):
+        with pytest.raises(RuntimeError, match="holds the lock 'b' already"):
+            await enter(locks)
+        await until(lambda: only_are_held(redis, "b"), RESOLUTION_S)
+    async with locks.all("a", "b"):
+        with pytest.raises(RuntimeError, match="holds the lock 'a' already"):
+            await locks.lock("a").acquire()
+
+
+async def test_locks_shared_by_tasks_are_entered_in_turn(locks: LockClient, redis: Redis) -> None:
+    """As a lock is: each entry is its own; and a fixture may end in another task."""
+    pair = locks.all("a", "b")
+
+    async def work() -> dict[str, int]:
+        async with pair as leases:
+            await asyncio.sleep(0)
+            return leases.fencing_tokens
+
+    tokens = await asyncio.gather(*(work() for _ in range(4)))
+    assert len({token["a"] for token in tokens}) == 4
+
+    async def fixture() -> AsyncGenerator[AllLeases]:
+        async with pair as leases:
+            yield leases
+
+    held = fixture()
+    leases = await asyncio.create_task(held.__anext__())
+    assert leases.is_held
+    with pytest.raises(StopAsyncIteration):
+        await asyncio.create_task(held.__anext__())
+    assert await is_clean(redis)
+
+
+@pytest.mark.parametrize(
+    ("names", "options", "error", "said"),
+    [
+        ([], {}, ValueError, "at least one name"),
+        ([["a", "b"]], {}, TypeError, "non-empty str"),
+        (["a", 1], {}, TypeError, "non-empty str"),
+        (["a", ""], {}, ValueError, "non-empty str"),
+        (["a", "b" * 513], {}, ValueError, "512"),
+        (["a"], {"wait_timeout": -1}, ValueError, "wait_timeout"),
+        (["a"], {"ttl": 0}, ValueError, "ttl"),
+        (["a"], {"on_lost": "shout"}, ValueError, "on_lost"),
+        (["a"], {"retry": 1}, TypeError, "retry"),
+        (["a"], {"ttl": 2, "max_hold": 1}, ValueError, "max_hold"),
+    ],
+)
+def test_argument_that_is_not_allowed_is_refused_at_construction(
+    locks: LockClient, names: Any, options: Any, error: type[Exception], said: str
+) -> None:
+    with pytest.raises(error, match=said):
+        locks.all(*names, **options)
+
+
+async def test_names_that_are_polled_for_are_got(make_client: MakeClient, redis: Redis) -> None:
+    """The other options are those of each lock."""
+    other = await make_client().lock("b").acquire()
+    retry = Backoff(initial=0.01, maximum=0.02)
+    waiting = asyncio.create_task(enter(make_client(), retry=retry, ttl=7, max_hold=9))
+    await until(lambda: are_queued(redis, 1, key("b")))
+    await other.release()
+    assert await waiting == [7.0, 7.0]
+
+
+# Losing one.
+
+
+async def test_lost_lease_ends_the_body_and_frees_others(locks: LockClient, redis: Redis) -> None:
+    cancels, started = 0, time.monotonic()
+    with pytest.raises(LeaseLostError) as lost:
+        async with locks.all("a", "b", "c", ttl=0.3) as leases:
+            watching = asyncio.create_task(leases.wait_lost())
+            await redis.delete(key("b"))
+            try:
+                await forever()
+            except asyncio.CancelledError:
+                cancels += 1
+                assert_elapsed(started, up_to=0.3 / 3)
+                await asyncio.sleep(0.002)
+                assert not leases.is_held
+                with pytest.raises(LeaseLostError, match="'b'"):
+                    leases.check()
+                assert leases["a"].is_held
+                raise
+    assert (lost.value.name, lost.value.reason) == ("b", LostReason.DELETED)
+    assert cancels == 1
+    assert await watching is LostReason.DELETED
+    assert_not_cancelled()
+    assert await is_clean(redis)
+    assert watchdogs() == []
+
+
+async def test_loss_that_extending_all_finds_is_raised_there_and_cancels_nothing(
+    locks: LockClient, redis: Redis
+) -> None:
+    with pytest.raises(LeaseLostError):
+        async with locks.all("a", "b") as leases:
+            await redis.delete(key("a"))
+            with pytest.raises(LeaseLostError, match="'a'"):
+                await leases.extend()
+            await asyncio.sleep(0)  # A cancel would come out here.
+            assert_not_cancelled()
+
+
+async def test_all_lost_at_once_cancel_once(make_client: MakeClient, proxy: ChaosProxy) -> None:
+    """A silent server: the first in order is named, the others stand in its notes."""
+    locks = make_client(proxy.url, request_timeout=0.2)
+    cancels = 0
+    with pytest.raises(LeaseLostError) as lost:
+        async with locks.all("a", "b", "c", ttl=0.3):
+            proxy.black_hole()
+            try:
+                await forever()
+            except asyncio.CancelledError:
+                cancels += 1
+                await asyncio.sleep(0.1)
+                raise
+    assert (lost.value.name, lost.value.reason) == ("a", LostReason.UNREACHABLE)
+    notes = lost.value.__notes__
+    assert ["'b'" in note or "'c'" in note for note in notes] == [True, True], notes
+    assert cancels == 1
+    assert_not_cancelled()
+
+
+@pytest.mark.parametrize("on_lost", ["cancel", "raise"])
+async def test_lease_lost_while_the_next_is_waited_for_ends_the_wait(
+    make_client: MakeClient, redis: Redis, on_lost: str
+) -> None:
+    """Whatever `on_lost` is: there is no body yet that could go on without it."""
+    async with make_client().lock("b"):
+        waiting = asyncio.create_task(enter(make_client(), ttl=0.3, on_lost=on_lost))
+        await until(lambda: are_queued(redis, 1, key("b")))
+        await redis.delete(key("a"))
+        with pytest.raises(LeaseLostError) as lost:
+            await asyncio.wait_for(waiting, 0.3 / 3 + RESOLUTION_S)
+        assert (lost.value.name, lost.value.reason) == ("a", LostReason.DELETED)
+        assert waiting.cancelling() == 0
+        await until(lambda: only_are_held(redis, "b"), RESOLUTION_S)
+
+
+async def test_body_not_to_be_cancelled_runs_to_its_end(locks: LockClient, redis: Redis) -> None:
+    """`on_lost="raise"`: it may ask; the error comes at the end."""
+    with pytest.raises(LeaseLostError) as lost:
+        async with locks.all("a", "b", ttl=0.3, on_lost="raise") as leases:
+            await redis.delete(key("a"))
+            await until(lambda: leases["a"].state == "lost", 0.3 / 3 + RESOLUTION_S)
+            await asyncio.sleep(0.01)
+            assert leases["b"].is_held
+    assert lost.value.name == "a"
+    assert await is_clean(redis)
+
+
+async def test_loss_found_by_a_call_is_raised_there(locks: LockClient, redis: Redis) -> None:
+    """`extend` of all; the body is not cancelled as well; its own error gets a note."""
+    with pytest.raises(LeaseLostError) as at_the_end:
+        async with locks.all("a", "b") as leases:
+            assert 39 < await leases.extend(40) <= 40
+            assert await redis.pttl(key("a")) > 39_000 < await redis.pttl(key("b"))
+            await redis.delete(key("b"))
+            with pytest.raises(LeaseLostError) as at_the_call:
+                await leases.extend()
+            await asyncio.sleep(0.01)
+    assert at_the_call.value.name == at_the_end.value.name == "b"
+    with pytest.raises(ValueError, match="own") as raised:
+        async with locks.all("a", "b") as leases:
+            await redis.delete(key("b"))
+            with pytest.raises(LeaseLostError):
+                await leases.extend()
+            raise ValueError("the body's own")
+    assert any("'b'" in note for note in raised.value.__notes__)
+    assert await is_clean(redis)
+
+
+async def test_too_little_time_names_the_lease_that_has_it(locks: LockClient) -> None:
+    """And none is lost by that."""
+    async with locks.all("a", "b", ttl=5) as leases:
+        await leases["a"].extend(60)
+        with pytest.raises(LeaseLostError) as short:
+            leases.check(min_left=10)
+        assert (short.value.name, short.value.reason) == ("b", LostReason.TOO_LITTLE_TIME)
+        assert leases.is_held
+
+
+async def test_one_released_by_hand_is_not_lost(locks: LockClient, redis: Redis) -> None:
+    """Each is released by itself: earlier than the block, too."""
+    async with locks.all("a", "b") as leases:
+        watching = asyncio.create_task(leases.wait_lost())
+        await asyncio.sleep(0)
+        assert await leases["a"].release() is True
+        assert await watching is None
+        assert not leases.is_held
+        assert leases["b"].is_held
+        with pytest.raises(RuntimeError, match="'a' was released"):
+            leases.check()
+    assert await is_clean(redis)
+
+
+# Ends of other kinds.
+
+
+async def test_release_whose_reply_is_lost_is_repeated(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis
+) -> None:
+    """The others do not wait for it, and nothing is taken for a loss."""
+    async with make_client(proxy.url).all("a", "b", "c"):
+        fault = wire.lose(proxy)
+    assert fault.hits == 1
+    assert await is_clean(redis, ignoring_tombstones=True)
+
+
+async def test_release_without_an_answer_is_a_warning_of_each(
+    make_client: MakeClient, proxy: ChaosProxy, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The work was done under the locks; all are sent at once, so it takes one request's time."""
+    locks = make_client(proxy.url, request_timeout=0.3)
+    with caplog.at_level(logging.WARNING, "aiodlock"):
+        async with locks.all("a", "b", "c", "d"):
+            proxy.black_hole()
+            started = time.monotonic()
+    assert_elapsed(started, 0.3)
+    said = [text for text in caplog.messages if "its ttl will free it" in text]
+    assert [name for name in "abcd" if any(f"{name!r}" in text for text in said)] == list("abcd")
+    proxy.heal()
+
+
+async def test_close_tells_the_body_and_releases_all(make_client: MakeClient, redis: Redis) -> None:
+    """Once, by CLOSED; the keys are gone when it is closed."""
+    locks = make_client()
+    inside, cancels = asyncio.Event(), list[str]()
+
+    async def work() -> None:
+        async with locks.all("a", "b"):
+            inside.set()
+            try:
+                await forever()
+            except asyncio.CancelledError:
+                cancels.append("told")
+                raise
+
+    task = asyncio.create_task(work())
+    await inside.wait()
+    await locks.aclose()
+    assert await is_clean(redis)
+    with pytest.raises(LeaseLostError) as lost:
+        await task
+    assert (lost.value.name, lost.value.reason, cancels) == ("a", LostReason.CLOSED, ["told"])
+
+
+async def test_block_that_is_thrown_away_is_released(locks: LockClient, redis: Redis) -> None:
+    """A generator's end can still await; a coroutine's cannot, in the block or while it waits."""
+
+    async def numbers() -> AsyncGenerator[int]:
+        async with locks.all("a", "b"):
+            yield 1
+
+    generator = numbers()
+    assert await anext(generator) == 1
+    await generator.aclose()
+    assert await is_clean(redis)
+
+    async def work() -> None:
+        async with locks.all("a", "b"):
+            await asyncio.sleep(0)
+
+    coroutine = work()
+    await drive_into_its_block(coroutine, redis, key("a"))
+    coroutine.close()
+    await until(lambda: is_clean(redis), RESOLUTION_S)
+
+    async with locks.lock("b"):
+        coroutine = work()
+        driving = asyncio.create_task(drive_into_its_block(coroutine, redis, key("a")))
+        await until(lambda: are_queued(redis, 1, key("b")))
+        driving.cancel()
+        await asyncio.wait([driving])
+        coroutine.close()
+        await until(lambda: only_are_held(redis, "b"), RESOLUTION_S)
+
+
+# Elsewhere.
+
+
+@pytest.mark.deep
+async def test_processes_that_name_the_same_in_any_order_never_overlap_while_they_are_killed(
+    server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Three processes of four tasks, each second a kill of a holder: one inside, none stuck."""
+    order = Order(server.url, "several names", tasks=4, ttl=0.5)
+    async with Crowd(order, workers=3, redis=redis) as crowd:
+        for _ in range(4):
+            await asyncio.sleep(1)
+            await crowd.kill_a_holder()
+        kills, grants = len(crowd.kills), len(crowd.history)
+        await until(lambda: len(crowd.history) > grants + 50, 20)
+        assert crowd.crashed == 0
+    history = crowd.history
+    with capsys.disabled():
+        print(f"\nseveral names, 3 processes: {len(history)} grants, {kills} kills of a holder")
+    assert all(any(stay.was_killed for stay in both) for both in overlaps(history))
+    assert out_of_order(history) == []
+
+
+async def test_case_101_two_who_wait_for_each_other_end_in_the_time_of_one(
+    make_client: MakeClient,
+) -> None:
+    """One by one, in different orders, no library can sort them: `wait_timeout` ends it."""
+    both_hold = asyncio.Barrier(2)
+
+    async def work(who: str, first: str, second: str, wait_timeout: float) -> str:
+        locks = make_client(label=who)
+        async with locks.lock(first):
+            await both_hold.wait()
+            try:
+                async with locks.lock(second).acquire(wait_timeout=wait_timeout):
+                    return "both"
+            except LockTimeout as error:
+                return f"held by {(error.holder or '').partition(':')[0]}"
+
+    async with asyncio.timeout(60):
+        ended = await asyncio.gather(work("A", "x", "y", 0.3), work("B", "y", "x", 30))
+    assert list(ended) == ["held by B", "both"]

@@ -1,0 +1,421 @@
+"""A task that enters its own lock again: the same lease; or it is told what is wrong."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import Backoff, Lease, LeaseLostError, Lock, LockClient, LockTimeout, LostReason
+from tests.conftest import MakeClient
+from tests.support.holders import KEY, KINDS, are_queued, drive_into_its_block, lease_of, watchdogs
+from tests.support.polling import forever, until
+from tests.support.proxy import ChaosProxy
+from tests.support.redis import traffic as wire
+from tests.support.redis.keys import is_clean
+from tests.support.timing import RESOLUTION_S
+
+HELD_TWICE = "this task holds the lock 'n' already and would wait for itself for ever"
+
+
+@pytest.fixture
+def again(locks: LockClient) -> Lock:
+    return locks.lock("n", reentrant=True)
+
+
+@pytest.fixture
+def short(locks: LockClient) -> Lock:
+    """The same, whose watchdog soon sees that it is lost."""
+    return locks.lock("n", ttl=0.3, reentrant=True)
+
+
+# Entering again.
+
+
+@pytest.mark.realtime
+async def test_task_that_enters_again_gets_the_same_lease_without_a_call(
+    locks: LockClient, again: Lock, redis: Redis
+) -> None:
+    """By every way in, from any lock of that name; not one script call is made."""
+    async with again as lease:
+        calls = await wire.calls(redis, "evalsha")
+        entered: list[Lease | None] = []
+        async with again as inner:
+            entered.append(inner)
+        other = locks.lock("n", ttl=5, wait_timeout=0, reentrant=True)
+        async with other.acquire() as inner:
+            entered.append(inner)
+        entered += [await other.acquire(), await other.try_acquire()]
+        assert await lease.release() is False
+        assert await lease.release() is False
+        assert all(inner is lease for inner in entered)
+        assert await wire.calls(redis, "evalsha") == calls
+        assert lease.ttl == 30, "the options of the first stay"
+        assert await redis.get(KEY) == f"{lease.owner_token}/{lease.fencing_token}"
+    assert lease.state == "released"
+    assert await is_clean(redis)
+
+
+async def test_last_release_of_as_many_as_acquired_frees(again: Lock, redis: Redis) -> None:
+    """Each release undoes one acquisition; one more is a release of what is released."""
+    lease = await again.acquire()
+    assert await again.acquire() is lease
+    assert await lease.release() is False
+    assert lease.is_held
+    assert await redis.exists(KEY)
+    assert await lease.release() is True
+    assert await lease.release() is False
+    assert await is_clean(redis)
+    async with again as later:
+        assert later is not lease
+        assert later.fencing_token > lease.fencing_token
+
+
+async def test_release_within_a_block_is_not_undone_again(again: Lock, redis: Redis) -> None:
+    """A release undoes the innermost block's own entry, as it does with a plain lease."""
+    async with again as lease:
+        async with again:
+            await lease.release()
+            assert lease.is_held
+        assert lease.is_held
+        kept = await again.acquire()
+        async with again:
+            pass
+        assert lease.is_held
+        assert await kept.release() is False
+    assert await is_clean(redis)
+
+
+async def test_block_whose_inner_acquisition_is_kept_stays(again: Lock, redis: Redis) -> None:
+    """What counts is how many entries are left, not which."""
+    async with again:
+        kept = await again.acquire()
+    assert kept.is_held
+    assert await redis.exists(KEY)
+    async with kept:
+        with pytest.raises(RuntimeError, match="entered already"):
+            async with kept:
+                pytest.fail("entered without an acquisition")
+    assert kept.state == "released"
+
+
+async def test_release_for_good_ends_nested_blocks_quietly(again: Lock, redis: Redis) -> None:
+    """As often as it was acquired: the blocks have nothing left to undo."""
+    async with again as lease, again:
+        assert await lease.release() is False
+        assert await lease.release() is True
+        assert await is_clean(redis)
+        with pytest.raises(RuntimeError, match="was released"):
+            lease.check()
+
+
+async def test_other_task_and_child_task_wait_their_turn(again: Lock, redis: Redis) -> None:
+    """The right is the task's: not its children's, which are handed the lock in their turn."""
+    order: list[str] = []
+
+    async def child() -> None:
+        async with again:
+            order.append("child")
+            async with again:
+                order.append("child again")
+
+    async with again, again:
+        children = [asyncio.create_task(child()) for _ in range(2)]
+        await until(lambda: are_queued(redis, 2))
+        order.append("parent")
+    await asyncio.gather(*children)
+    assert order == ["parent", *["child", "child again"] * 2]
+    assert await is_clean(redis)
+
+
+async def test_decorated_function_that_calls_itself_runs(locks: LockClient, redis: Redis) -> None:
+    """`locked` takes the option as it takes all of a lock's."""
+
+    @locks.locked("n", reentrant=True)
+    async def countdown(n: int) -> int:
+        return 0 if n == 0 else 1 + await countdown(n - 1)
+
+    assert await countdown(20) == 20
+    assert await is_clean(redis)
+
+
+# Loss, errors and cancels.
+
+
+async def test_lost_lease_cancels_once_and_ends_every_block(short: Lock, redis: Redis) -> None:
+    """The inner block raises; where that is caught, the outer one does, at its end."""
+    cancels = 0
+    told: list[LostReason] = []
+    with pytest.raises(LeaseLostError) as outer:
+        async with short.acquire():
+            async with short:
+                pass  # Its end gives nothing back.
+            try:
+                async with short:
+                    await redis.delete(KEY)
+                    try:
+                        await forever()
+                    except asyncio.CancelledError:
+                        cancels += 1
+                        await asyncio.sleep(0.002)  # it may clean up
+                        raise
+            except LeaseLostError as error:
+                told.append(error.reason)
+            await asyncio.sleep(0.002)
+    task = asyncio.current_task()
+    assert task is not None
+    assert (cancels, told, task.cancelling()) == (1, [LostReason.DELETED], 0)
+    assert outer.value.reason is LostReason.DELETED
+
+
+async def test_lost_lease_without_a_block_is_in_nobodys_way(short: Lock, redis: Redis) -> None:
+    """A loop that acquires again after a loss gets a new lease."""
+    first = await short.acquire()
+    await redis.delete(KEY)
+    assert await first.wait_lost() is LostReason.DELETED
+    second = await short.acquire(wait_timeout=5)
+    assert second.fencing_token > first.fencing_token
+    await second.release()
+    await first.release()
+
+
+async def test_lost_lease_entered_again_raises_rather_than_waits(again: Lock, redis: Redis) -> None:
+    """A new lease would hide the loss from the block around; a new task gets a new one."""
+
+    async def enter() -> None:
+        async with again.acquire(wait_timeout=5):
+            pass
+
+    with pytest.raises(LeaseLostError):
+        async with again as lease:
+            await redis.delete(KEY)
+            with pytest.raises(LeaseLostError):
+                await lease.extend()
+            for way in (again.acquire, again.try_acquire, again.__aenter__):
+                with pytest.raises(LeaseLostError) as lost:
+                    await way()
+                assert lost.value.fencing_token == lease.fencing_token
+            await asyncio.create_task(enter())
+    async with again as next_lease:
+        assert next_lease.fencing_token > lease.fencing_token
+
+
+async def test_error_in_the_inner_block_keeps_the_lock(again: Lock, redis: Redis) -> None:
+    """Its own error comes out of both, untouched."""
+    error = ValueError("the body's own")
+    with pytest.raises(ValueError, match="own") as raised:
+        async with again:
+            try:
+                async with again:
+                    raise error
+            finally:
+                assert await redis.exists(KEY)
+    assert raised.value is error
+    assert await is_clean(redis)
+
+
+# Ends of other kinds.
+
+
+async def test_close_waits_for_the_outermost_block(make_client: MakeClient, redis: Redis) -> None:
+    """The inner block's end releases nothing; the outer one's does, and the key is gone then."""
+    locks = make_client()
+    again = locks.lock("n", reentrant=True)
+    inside, clean = asyncio.Event(), list[bool]()
+
+    async def work() -> None:
+        try:
+            async with again:
+                try:
+                    async with again:
+                        inside.set()
+                        await forever()
+                finally:
+                    clean.append(await is_clean(redis))
+        finally:
+            clean.append(await is_clean(redis))
+
+    task = asyncio.create_task(work())
+    await inside.wait()
+    await locks.aclose()
+    with pytest.raises(LeaseLostError) as lost:
+        await task
+    assert lost.value.reason is LostReason.CLOSED
+    assert clean == [False, True]
+
+
+async def test_close_releases_what_is_acquired_twice(make_client: MakeClient, redis: Redis) -> None:
+    """Also where blocks were left, but an acquisition was kept."""
+    locks = make_client()
+    again = locks.lock("n", reentrant=True)
+    lease = await again.acquire()
+    async with again:
+        pass
+    await again.acquire()
+    await locks.aclose()
+    assert lease.state == "released"
+    assert await is_clean(redis)
+
+
+async def test_lease_thrown_away_may_be_acquired_anew(again: Lock, redis: Redis) -> None:
+    """The list of reentrant leases keeps none alive."""
+    held = {await again.acquire(), await again.acquire()}
+    assert len(held) == 1
+    with pytest.warns(ResourceWarning, match="thrown away"):
+        held.clear()
+    await until(lambda: not watchdogs(), RESOLUTION_S)
+    assert await again.try_acquire() is None  # it stands until its ttl is over
+    await redis.delete(KEY)
+    async with again as anew:
+        assert anew.is_held
+
+
+async def test_nested_blocks_of_a_generator_release_at_its_end(again: Lock, redis: Redis) -> None:
+    """It runs out in another task, as fixtures do; or is closed."""
+
+    async def generator() -> AsyncGenerator[Lease]:
+        async with again as lease, again:
+            yield lease
+
+    fixture = generator()
+    lease = await asyncio.create_task(fixture.__anext__())
+    assert lease.is_held
+    with pytest.raises(StopAsyncIteration):
+        await asyncio.create_task(fixture.__anext__())
+    assert lease.state == "released"
+    assert await is_clean(redis)
+    closed = generator()
+    assert (await anext(closed)).is_held
+    await closed.aclose()
+    assert await is_clean(redis)
+
+
+async def test_coroutine_destroyed_in_nested_blocks_is_released(again: Lock, redis: Redis) -> None:
+    """It cannot await; the lock is given back in the background."""
+
+    async def work() -> None:
+        async with again, again:
+            await asyncio.sleep(0)
+
+    coroutine = work()
+    await drive_into_its_block(coroutine, redis)
+    coroutine.close()
+    await until(lambda: is_clean(redis), RESOLUTION_S)
+
+
+# Without the option.
+
+
+@pytest.mark.parametrize("is_same", [True, False], ids=["same object", "second object"])
+@pytest.mark.parametrize("retry", [None, Backoff()], ids=["hand-off", "polling"])
+async def test_plain_lock_entered_again_without_an_end_is_refused_at_once(
+    locks: LockClient, redis: Redis, retry: Backoff | None, *, is_same: bool
+) -> None:
+    """Told what to do instead; the lease goes on, and nobody stands in the queue."""
+    lock = locks.lock("n", retry=retry)
+    inner = lock if is_same else locks.lock("n", retry=retry)
+
+    async def try_for_ever() -> object:
+        return await inner.try_acquire(wait_timeout=None)
+
+    async with lock as lease:
+        for way in (inner.__aenter__, inner.acquire, try_for_ever):
+            with pytest.raises(RuntimeError, match=f"{HELD_TWICE}.*reentrant=True"):
+                await way()
+        await until(lambda: are_queued(redis, 0), RESOLUTION_S)
+        lease.check()
+    await until(lambda: is_clean(redis), RESOLUTION_S)
+
+
+async def test_reentrant_and_plain_locks_exclude_each_other(locks: LockClient, again: Lock) -> None:
+    """Entering a lease again takes that option at both places, and says so."""
+    plain = locks.lock("n")
+    for first, second in ((again, plain), (plain, again)):
+        async with first:
+            with pytest.raises(RuntimeError, match=HELD_TWICE):
+                await second.acquire()
+
+
+@pytest.mark.parametrize(
+    ("outer", "wait_timeout"),
+    [({}, 0.05), ({}, 0), ({"auto_extend": False}, 0.05), ({"max_hold": 60}, 0.05)],
+    ids=["finite", "one request", "it ends by itself", "it ends by max_hold"],
+)
+async def test_wait_for_oneself_that_has_an_end_is_an_ordinary_timeout(
+    locks: LockClient, outer: dict[str, Any], wait_timeout: float
+) -> None:
+    """It does not hang, so nothing is wrong with it."""
+    async with locks.lock("n", **outer):
+        with pytest.raises(LockTimeout):
+            await locks.lock("n").acquire(wait_timeout=wait_timeout)
+
+
+@pytest.mark.parametrize("outer", [{"auto_extend": False, "ttl": 0.2}, {"max_hold": 0.3}])
+async def test_wait_for_oneself_that_ends_with_the_lease_is_granted(
+    make_client: MakeClient, outer: dict[str, Any]
+) -> None:
+    """For ever, but what it waits for is not."""
+    locks = make_client(ttl=0.2)
+    with pytest.raises(LeaseLostError):
+        async with locks.lock("n", on_lost="raise", **outer), asyncio.timeout(5):
+            await (await locks.lock("n", ttl=0.2).acquire(wait_timeout=None)).release()
+
+
+async def test_task_that_waits_for_another_is_not_refused(locks: LockClient, redis: Redis) -> None:
+    """Nor one whose own lease was never entered, for another task may release that."""
+    lease = await locks.lock("n").acquire()
+    waiting = asyncio.create_task(locks.lock("n").acquire())
+    await until(lambda: are_queued(redis, 1))
+    await lease.release()
+    async with await waiting as second:
+        third = asyncio.create_task(locks.lock("n").acquire())
+        await asyncio.sleep(0)
+        # Asked behind the third's request, and answered behind it.
+        assert (await locks.lock("n").inspect()).waiters == 1
+        assert second.is_held
+    await (await third).release()
+
+
+async def test_plain_lock_entered_again_on_a_quorum_is_refused() -> None:
+    """At its first answer, with nothing left."""
+    locks = LockClient.quorum([f"memory://again{n}" for n in range(3)])
+    async with locks:
+        async with locks.lock("n"):
+            with pytest.raises(RuntimeError, match=HELD_TWICE):
+                await locks.lock("n").acquire()
+        async with locks.lock("n").acquire(wait_timeout=0):
+            pass
+
+
+@pytest.mark.parametrize("value", [1, None, "yes"])
+def test_reentrant_that_is_no_bool_is_refused(locks: LockClient, value: Any) -> None:
+    with pytest.raises(TypeError, match="reentrant must be True or False"):
+        locks.lock("n", reentrant=value)
+
+
+@pytest.mark.parametrize("is_same", [True, False], ids=["same object", "second object"])
+@pytest.mark.parametrize(
+    ("kind", "told"),
+    [
+        *((kind, "holds the lock '[mn]' already") for kind in list(KINDS)[:5] if kind[0] != "r"),
+        ("writer", "enter once"),
+        ("permit of one", "it has every permit"),
+    ],
+)
+async def test_case_099_task_that_would_wait_for_itself_is_told_so_by_every_kind(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis, kind: str, told: str, *, is_same: bool
+) -> None:
+    """Not a hang; it has left the queue by then, and what it has it keeps."""
+    locks = make_client(proxy.url)
+    first = KINDS[kind](locks)
+    async with first as entered:
+        for script in ("release", "shared_release"):
+            proxy.delay_requests(0.1, wire.sha(script))
+        with pytest.raises(RuntimeError, match=told):
+            async with asyncio.timeout(10), first if is_same else KINDS[kind](locks):
+                pytest.fail("entered")
+        assert await redis.keys("*:queue") == []
+        lease_of(entered).check()

@@ -1,0 +1,257 @@
+"""Permits: how many may hold a name at once."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import LeaseLostError, LockClient, LostReason
+from tests.conftest import MakeClient
+from tests.support.holders import hears
+from tests.support.polling import until
+from tests.support.redis import traffic as wire
+from tests.support.redis.keys import leftovers
+from tests.support.redis.script_driver import ONE, OTHER, THIRD
+from tests.support.redis.shared_by_hand import SharedByHand, queue_is
+from tests.support.timing import RESOLUTION_S, assert_elapsed
+
+KEY = "aiodlock:{x}"
+PERMITS = 10
+TASKS = 1000
+
+
+@pytest.mark.deep
+async def test_thousand_tasks_with_ten_permits_are_never_more_than_ten_inside(
+    redis: Redis, make_client: MakeClient, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Each has its turns, and a cycle costs about three calls: queue, confirm and release."""
+    clients = [make_client(), make_client()]
+    inside, most = 0, 0
+    turns = [0] * TASKS
+    is_over = asyncio.Event()
+    all_wait = asyncio.Event()
+
+    async def work(number: int) -> None:
+        nonlocal inside, most
+        lock = clients[number % 2].semaphore("x", permits=PERMITS)
+        while not is_over.is_set():
+            async with lock.acquire(wait_timeout=60):
+                inside += 1
+                most = max(most, inside)
+                await all_wait.wait()
+                turns[number] += 1
+                await asyncio.sleep(0)
+                inside -= 1
+
+    async with asyncio.TaskGroup() as group:
+        for number in range(TASKS):
+            group.create_task(work(number))
+        await until(queue_is(redis, TASKS - PERMITS), 30)
+        calls, began_at = await wire.calls(redis, "evalsha"), time.monotonic()
+        all_wait.set()
+        await until(lambda: sum(turns) >= 5 * TASKS, 60)
+        cycles, seconds = sum(turns), time.monotonic() - began_at
+        calls = await wire.calls(redis, "evalsha") - calls
+        counted = list(turns)
+        is_over.set()
+    jain = sum(counted) ** 2 / (len(counted) * sum(turn * turn for turn in counted))
+    with capsys.disabled():
+        print(
+            f"\n{PERMITS} permits, {TASKS} tasks, {cycles} cycles in {seconds:.1f} s: "
+            f"at most {most} inside, Jain {jain:.4f}, {calls / cycles:.2f} EVALSHA per cycle"
+        )
+    assert most == PERMITS
+    assert jain >= 0.99
+    # A waiter polls each 2 s beside that, while its wait is longer.
+    assert calls / cycles <= 3.3 + seconds / 1.8 * TASKS / cycles
+    assert await leftovers(redis) == []
+
+
+@pytest.mark.deep
+async def test_cycle_of_short_waits_costs_little_more_than_three_calls(
+    redis: Redis, make_client: MakeClient
+) -> None:
+    """Forty tasks in two clients: nobody waits as long as a poll."""
+    clients = [make_client(), make_client()]
+    cycles = 0
+    calls = await wire.calls(redis, "evalsha")
+
+    async def work(locks: LockClient) -> None:
+        nonlocal cycles
+        for _ in range(50):
+            async with locks.semaphore("x", permits=4).acquire(wait_timeout=30):
+                await asyncio.sleep(0)
+                cycles += 1
+
+    await asyncio.gather(*(work(clients[number % 2]) for number in range(40)))
+    assert cycles == 2000
+    assert (await wire.calls(redis, "evalsha") - calls) / cycles <= 3.3
+
+
+async def test_permits_are_given_by_arrival_and_as_many_as_there_is_room_for(
+    redis: Redis, make_client: MakeClient
+) -> None:
+    """Three inside, four wait: two releases let the first two in, by message."""
+    ours, others = make_client(), make_client()
+    leases = [await ours.semaphore("x", permits=3).acquire() for _ in range(3)]
+    assert await others.semaphore("x", permits=3).try_acquire() is None
+    tasks = []
+    for number in range(4):
+        locks = (ours, others)[number % 2]
+        tasks.append(asyncio.create_task(locks.semaphore("x", permits=3).acquire()))
+        await until(queue_is(redis, number + 1))
+    await until(lambda: hears(ours) and hears(others))
+    released_at = time.monotonic()
+    await leases[0].release()
+    await leases[1].release()
+    first = await asyncio.gather(*tasks[:2])
+    assert_elapsed(released_at)
+    await asyncio.sleep(0.05)
+    assert not any(task.done() for task in tasks[2:])
+    told = await ours.semaphore("x", permits=3).inspect()
+    assert [holder.access for holder in told.holders] == ["permit"] * 3
+    assert told.waiters == 2
+    for lease in (leases[2], *first):
+        await lease.release()
+    for task in tasks[2:]:
+        await (await task).release()
+    assert await leftovers(redis) == []
+
+
+async def test_permit_of_a_crashed_holder_comes_back_by_its_ttl(
+    hand: SharedByHand, locks: LockClient
+) -> None:
+    """The others keep theirs."""
+    lock = locks.semaphore("x", permits=2)
+    async with lock as lease:
+        await hand.enter(f"{OTHER}:1s2", ttl_ms=200)
+        began_at = time.monotonic()
+        waiter = asyncio.create_task(lock.acquire(wait_timeout=10))
+        async with await waiter:
+            assert_elapsed(began_at, 0.2)
+            assert lease.is_held
+    assert await leftovers(hand.redis) == []
+
+
+async def test_two_deployments_with_different_permits_let_in_the_smaller_number(
+    redis: Redis, make_client: MakeClient
+) -> None:
+    """Whoever bears two is never inside with more than one other; without it there is room."""
+    old, new = make_client(), make_client()
+    few, many = old.semaphore("x", permits=2), new.semaphore("x", permits=3)
+    first, second = await few.acquire(), await many.acquire()
+    assert await many.try_acquire() is None
+    assert await few.try_acquire() is None
+    entering = [asyncio.create_task(many.acquire(wait_timeout=20)) for _ in range(2)]
+    await until(queue_is(redis, 2))
+    await first.release()  # Now nobody inside bears less than three.
+    leases = await asyncio.gather(*entering)
+    assert await few.try_acquire() is None
+    waiter = asyncio.create_task(few.acquire(wait_timeout=20))
+    await until(queue_is(redis, 1))
+    await second.release()
+    await asyncio.sleep(0.05)
+    assert not waiter.done()
+    await leases[0].release()
+    await (await waiter).release()
+    await leases[1].release()
+    assert await leftovers(redis) == []
+
+
+async def test_task_with_every_permit_that_asks_for_one_more_is_refused(
+    locks: LockClient,
+) -> None:
+    """It would wait for itself; with permits in other hands it waits for those."""
+    lock = locks.semaphore("x", permits=2)
+    async with lock, lock:
+        with pytest.raises(RuntimeError, match="it has every permit"):
+            await lock.acquire()
+    async with lock:
+        other = await asyncio.create_task(lock.acquire())
+        waiter = lock.acquire(wait_timeout=10)
+        asyncio.get_running_loop().call_later(0.1, asyncio.ensure_future, other.release())
+        async with waiter:
+            pass
+
+
+async def test_permit_is_extended_and_lost_by_itself(redis: Redis, locks: LockClient) -> None:
+    """Each lease has a watchdog of its own."""
+    lock = locks.semaphore("x", permits=2, ttl=0.4)
+    async with lock as kept:
+        with pytest.raises(LeaseLostError) as error:
+            async with lock.acquire() as lost:
+                await redis.zrem(KEY, lost.owner_token)
+                await asyncio.sleep(0.4 / 3 + RESOLUTION_S)
+        assert error.value.reason is LostReason.DELETED
+        await asyncio.sleep(0.6)
+        assert kept.is_held
+    assert await leftovers(redis) == []
+
+
+async def test_permits_that_are_no_number_of_permits_are_refused(locks: LockClient) -> None:
+    allowed = "permits must be an int from 1 to 1000000000"
+    for permits in (0, -1, 10**9 + 1):
+        with pytest.raises(ValueError, match=allowed):
+            locks.semaphore("x", permits=permits)
+    not_ints: list[Any] = [True, 2.0, "2", None]
+    for permits in not_ints:
+        with pytest.raises(TypeError, match=allowed):
+            locks.semaphore("x", permits=permits)
+    async with (lock := locks.semaphore("x", permits=10**9)):
+        assert lock.permits == 10**9
+
+
+async def test_semaphore_over_a_quorum_is_refused_with_the_reason() -> None:
+    """It would let in more than its permits."""
+    async with LockClient.quorum([f"memory://node{n}" for n in range(3)]) as locks:
+        with pytest.raises(ValueError, match="unsound over a quorum"):
+            locks.semaphore("x", permits=2)
+
+
+# The scripts by hand, each rule with the line without which it fails.
+
+
+def permit(client: str, number: int, permits: int) -> str:
+    """An owner token."""
+    return f"{client}:{number}s{permits}"
+
+
+@pytest.mark.realtime
+async def test_no_more_than_permits(hand: SharedByHand) -> None:
+    """By entering at once, and by being let in."""
+    await hand.enter(permit(ONE, 1, 2), permit(OTHER, 1, 2))
+    await hand.queue(permit(ONE, 2, 2), permit(THIRD, 1, 2), permit(THIRD, 2, 2))
+    await hand.release(permit(ONE, 1, 2))
+    assert len(await hand.holders()) == 2
+    await hand.queue(permit(THIRD, 3, 2), permit(THIRD, 4, 2))
+    await hand.let_end(*await hand.holders())
+    await hand.acquire(permit(THIRD, 2, 2))
+    assert len(await hand.holders()) == 2
+
+
+@pytest.mark.realtime
+async def test_smallest_number_counts(hand: SharedByHand) -> None:
+    """Of all inside, not only of the one that ends first; and of who enters."""
+    await hand.enter(permit(ONE, 1, 3), ttl_ms=30_000)
+    await hand.enter(permit(OTHER, 1, 2), ttl_ms=60_000)
+    await hand.queue(permit(ONE, 2, 3))
+    await hand.release(permit(THIRD, 9, 3))
+    assert len(await hand.holders()) == 2
+    await hand.release(permit(OTHER, 1, 2))
+    assert len(await hand.holders()) == 2
+    await hand.queue(permit(OTHER, 2, 2))
+
+
+@pytest.mark.realtime
+async def test_room_is_filled(hand: SharedByHand) -> None:
+    """Two end, three wait: the next release of anybody lets two in."""
+    await hand.enter(*(permit(ONE, number, 3) for number in (1, 2, 3)))
+    await hand.queue(*(permit(OTHER, number, 3) for number in (1, 2, 3)))
+    await hand.let_end(permit(ONE, 1, 3), permit(ONE, 2, 3))
+    await hand.release(permit(THIRD, 1, 3))
+    assert len(await hand.holders()) == 3
+    assert (await hand.state()).queue == [permit(OTHER, 3, 3)]

@@ -1,0 +1,259 @@
+"""What names that several may hold must bear: other kinds, strangers' keys, full servers."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import AsyncIterator, Callable
+from typing import cast
+
+import pytest
+from redis.asyncio import Redis
+
+from aiodlock import Lease, LeaseLostError, Lock, LockClient, NameTakenError
+from aiodlock.testing import LockServer, lock_server
+from tests.conftest import MakeClient
+from tests.support.internals import Acquisition
+from tests.support.polling import until
+from tests.support.proxy import ChaosProxy
+from tests.support.redis import traffic as wire
+from tests.support.redis.keys import leftovers, ttls
+from tests.support.redis.script_driver import OTHER, THIRD
+from tests.support.redis.shared_by_hand import SharedByHand, queue_is
+from tests.support.servers import quorum as quorums
+from tests.support.servers.quorum import Nodes
+from tests.support.timing import RESOLUTION_S
+from tests.support.virtual.loop import VirtualLoop
+from tests.support.virtual.redis import VirtualServer
+
+KEY = "aiodlock:{x}"
+
+
+# Other kinds.
+
+
+@pytest.mark.parametrize("tail", ["r", "w", "s2"])
+@pytest.mark.realtime
+async def test_lock_that_is_refused_hands_a_free_name_to_nobody_who_would_share_it(
+    hand: SharedByHand, locks: LockClient, tail: str
+) -> None:
+    """Neither its poll nor its clean-up; and the waiter enters when it polls."""
+    waiter = f"{OTHER}:1{tail}"
+    await hand.enter(f"{THIRD}:1w" if tail != "s2" else f"{THIRD}:1s1")
+    await hand.queue(waiter)
+    await hand.redis.delete(hand.keys.lock, hand.keys.grants)
+    for wait_timeout in (0, 5):
+        with pytest.raises(NameTakenError):
+            await locks.lock("x").acquire(wait_timeout=wait_timeout)
+        await asyncio.sleep(0)
+        await locks._session.background.drain()  # type: ignore[union-attr]
+        assert await hand.redis.exists(hand.keys.lock) == 0
+    assert all(ttl_ms > 0 for ttl_ms in (await ttls(hand.redis, "")).values())
+    await hand.enter(waiter)
+
+
+@pytest.mark.realtime
+async def test_dead_waiter_of_another_kind_keeps_nobody_out(
+    hand: SharedByHand, locks: LockClient
+) -> None:
+    """Whoever is dead stands for no kind."""
+    await hand.redis.zadd(hand.keys.queue, {f"{OTHER}:7": 5})
+    await hand.redis.zadd(hand.keys.alive, {f"{OTHER}:7": 5})
+    for key in (hand.keys.queue, hand.keys.alive):
+        await hand.redis.pexpire(key, 30_000)
+    async with locks.reader("x").acquire(wait_timeout=0):
+        pass
+
+
+@pytest.mark.parametrize(
+    "make",
+    [LockClient.reader, LockClient.writer, functools.partial(LockClient.semaphore, permits=2)],
+)
+@pytest.mark.realtime
+async def test_sorted_set_of_a_stranger_is_refused_and_left_as_it_is(
+    redis: Redis, locks: LockClient, make: Callable[..., Lock]
+) -> None:
+    """Its scores may look like instants long ago."""
+    scores = {f"player {n}": n for n in range(1_500)}
+    await redis.zadd(KEY, scores)
+    lock = make(locks, "x")
+    for call in (lock.try_acquire(), lock.acquire(wait_timeout=5), lock.inspect()):
+        with pytest.raises(NameTakenError):
+            await call
+    await locks._session.background.drain()  # type: ignore[union-attr]
+    assert await redis.zcard(KEY) == len(scores)
+    assert await leftovers(redis) == [KEY]
+
+
+# Waiting for oneself.
+
+
+async def test_reader_whose_lease_is_lost_may_wait_for_the_writer(
+    redis: Redis, make_client: MakeClient
+) -> None:
+    """It holds nothing any more: it waits for the others."""
+    ours, others = make_client(), make_client()
+    with pytest.raises(LeaseLostError):
+        async with ours.reader("x", on_lost="raise") as lease:
+            other = await others.reader("x").acquire()
+            await redis.zrem(KEY, lease.owner_token)
+            with pytest.raises(LeaseLostError):
+                await lease.extend()
+            releasing = asyncio.create_task(_release_when_one_waits(redis, other))
+            await (await ours.writer("x").acquire(wait_timeout=20)).release()
+            await releasing
+    assert await leftovers(redis) == []
+
+
+async def _release_when_one_waits(redis: Redis, lease: Lease) -> None:
+    await until(queue_is(redis, 1))
+    await lease.release()
+
+
+@pytest.mark.parametrize("options", [{"auto_extend": False}, {"max_hold": 0.4}])
+async def test_wait_for_an_own_share_that_ends_by_itself_is_granted(
+    locks: LockClient, options: dict[str, float]
+) -> None:
+    """Its ttl, or its limit, is over sooner than for ever."""
+    reader = locks.reader("x", ttl=0.3, on_lost="raise", **options)  # type: ignore[arg-type]
+    with pytest.raises(LeaseLostError):
+        async with reader, locks.writer("x", ttl=0.3).acquire(wait_timeout=20) as lease:
+            lease.check()
+
+
+@pytest.mark.parametrize(
+    ("held", "asked", "is_refused"),
+    [([1], 2, True), ([3, 3, 5], 5, True), ([3], 5, False), ([2, 2], 5, True)],
+)
+async def test_task_whose_own_permits_leave_no_room_is_told(
+    make_client: MakeClient, held: list[int], asked: int, is_refused: bool
+) -> None:
+    """By the smallest number that anyone inside, or it, bears; with room it just enters."""
+    locks = make_client()
+    leases = [await locks.semaphore("x", permits=permits).acquire() for permits in held]
+    entered = [await lease.__aenter__() for lease in leases]
+    acquiring = locks.semaphore("x", permits=asked).acquire()
+    if is_refused:
+        with pytest.raises(RuntimeError, match="it has every permit"):
+            await acquiring
+    else:
+        await (await acquiring).release()
+    for lease in reversed(entered):
+        await lease.__aexit__(None, None, None)
+
+
+async def test_downgraded_writer_that_reads_again_behind_a_writer_is_told_as_a_reader(
+    redis: Redis, locks: LockClient, make_client: MakeClient
+) -> None:
+    """It is no writer any more, so that to downgrade is no advice."""
+    async with locks.writer("x") as lease:
+        await lease.downgrade()
+        writing = asyncio.create_task(make_client().writer("x").acquire(wait_timeout=20))
+        await until(queue_is(redis, 1))
+        with pytest.raises(RuntimeError, match="a writer waits between the two"):
+            await locks.reader("x").acquire()
+    await (await writing).release()
+
+
+# Servers that refuse, and what lies between.
+
+
+@pytest.mark.realtime
+async def test_server_without_memory_for_more_extends_what_several_hold() -> None:
+    """As it does a lock: nothing is added."""
+    async with (
+        lock_server() as server,
+        Redis.from_url(server.url) as admin,
+        LockClient.from_url(server.url) as locks,
+    ):
+        kinds = (locks.reader("r"), locks.semaphore("s", permits=2), locks.writer("w"))
+        leases = [await lock.acquire() for lock in kinds]
+        for lease in leases:
+            await lease.extend()  # The script is known now; to load one takes memory, too.
+        await admin.config_set("maxmemory", 1)
+        for lease in leases:
+            assert await lease.extend(60) > 50
+            assert await lease.release()
+        await admin.config_set("maxmemory", 0)
+
+
+@pytest.mark.parametrize("kind", ["lock", "reader"])
+async def test_release_that_gets_the_reply_of_an_acquire_ends_in_time(
+    make_client: MakeClient, proxy: ChaosProxy, kind: str
+) -> None:
+    """Something between lost a reply, and all that follow are one behind."""
+    locks = make_client(proxy.url, request_timeout=0.5)
+    make = locks.lock if kind == "lock" else locks.reader
+    lease = await make("x").acquire()
+    proxy.drop_replies(1, wire.sha("release" if kind == "lock" else "shared_release"))
+    async with asyncio.timeout(0.5 + RESOLUTION_S):
+        releasing = asyncio.create_task(lease.release())
+        await asyncio.sleep(0)
+        other = await make("y").acquire()
+        await releasing
+        await other.release()
+
+
+# Over a quorum.
+
+
+@pytest.fixture
+async def three(virtual_loop: VirtualLoop) -> AsyncIterator[Nodes]:
+    """A quorum of three, with a proxy before each."""
+    servers = [cast(LockServer, VirtualServer(virtual_loop)) for _ in range(3)]
+    async with quorums.nodes_of(servers) as nodes:
+        yield nodes
+
+
+async def test_downgraded_writer_is_healed_beside_a_reader(three: Nodes) -> None:
+    """It asks only to read, and so outlives the next node that fails."""
+    async with (
+        three.open(ttl=1.0, request_timeout=0.6) as ours,
+        three.open(ttl=1.0, request_timeout=0.6) as others,
+    ):
+        await quorums.warm(ours)
+        await quorums.warm(others, "warm 2")
+        three.proxies[0].black_hole()
+        async with ours.writer("x") as lease:
+            await lease.downgrade()
+            async with others.reader("x").acquire(wait_timeout=5):
+                three.proxies[0].heal()
+                await until(functools.partial(_stand, three, 0, 2), 20)
+                assert await others.writer("x").try_acquire() is None
+                three.proxies[1].black_hole()
+                await asyncio.sleep(1.5)
+                lease.check()
+                three.proxies[1].heal()
+
+
+async def _stand(nodes: Nodes, index: int, count: int) -> bool:
+    return int(await nodes.admins[index].zcard(KEY)) == count
+
+
+async def test_downgrade_over_a_quorum_is_asked_for_again(three: Nodes) -> None:
+    """One node is silent, and the reply of another is lost with its connection."""
+    async with three.open(ttl=5) as locks:
+        await quorums.warm(locks)
+        async with locks.writer("x") as lease:
+            await lease.extend()
+            three.proxies[2].black_hole()
+            lost = wire.lose(three.proxies[0], "shared_confirm")
+            await lease.downgrade()
+            assert lost.hits == 1
+            three.proxies[2].heal()
+
+
+@pytest.mark.realtime
+async def test_acquire_sent_after_a_downgrade_asks_for_read_access(
+    hand: SharedByHand, make_client: MakeClient
+) -> None:
+    """A quorum grants the lock, and the writer downgrades, while one node is still connecting."""
+    store = make_client()._bound().store
+    writer = Acquisition("x", f"{THIRD}:1w", is_shared=True)
+    acquiring = asyncio.ensure_future(store.acquire(writer, ttl_ms=60_000, alive_ms=0, within=30))
+    await asyncio.sleep(0)
+    assert not writer.was_sent
+    writer.reads_only = True
+    await acquiring
+    await hand.enter(f"{OTHER}:1r")
+    assert await hand.holders() == sorted([writer.token, f"{OTHER}:1r"])

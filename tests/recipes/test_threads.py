@@ -1,0 +1,149 @@
+"""run_in_thread() keeps the caller inside its lock until the thread returns."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import anyio
+import pytest
+
+from aiodlock import Lease, LeaseLostError, LockClient, run_in_thread
+from aiodlock.testing import LockServer, lose_lease
+from tests.support.polling import HANG_LIMIT_S, forever, until
+
+pytestmark = pytest.mark.realtime
+
+
+class BlockingWork:
+    def __init__(self) -> None:
+        self.started = threading.Event()
+        self.finish = threading.Event()
+
+    def block(self) -> None:
+        self.started.set()
+        assert self.finish.wait(HANG_LIMIT_S)
+
+    async def run(self, *_: object) -> None:
+        await run_in_thread(self.block)
+
+
+@pytest.fixture
+def work() -> Iterator[BlockingWork]:
+    blocking = BlockingWork()
+    yield blocking
+    blocking.finish.set()
+
+
+async def test_arguments_context_and_exceptions_are_passed_through() -> None:
+    variable = contextvars.ContextVar[int]("variable")
+    variable.set(7)
+    assert await run_in_thread(variable.get) == 7
+    assert await run_in_thread(int, "ff", base=16) == 255
+    with pytest.raises(ValueError, match="invalid literal"):
+        await run_in_thread(int, "ff")
+    with pytest.raises(RuntimeError, match="StopIteration"):
+        await run_in_thread(iter(()).__next__)
+    with pytest.raises(TypeError, match="takes a blocking function"):
+        _ = await run_in_thread(forever)
+
+
+@pytest.mark.parametrize("api", ["run", "share", "election", "locked", "once"])
+async def test_repeated_cancellation_keeps_the_lock_until_the_thread_returns(
+    locks: LockClient, work: BlockingWork, api: str
+) -> None:
+    async def share() -> None:
+        async with locks.share("a", ["b"], work.run):
+            await forever()
+
+    async def election() -> None:
+        async with locks.election("a:b"):
+            await work.run()
+
+    async def run() -> None:
+        await locks.run("a:b", work.run, every=60)
+
+    locked, once = locks.locked("a:b")(work.run), locks.once("a:b", keep=60)(work.run)
+    calls = {"run": run, "share": share, "election": election, "locked": locked, "once": once}
+    task = asyncio.create_task(calls[api]())
+    await until(work.started.is_set)
+    for _ in range(10):
+        assert task.cancel()
+        assert (await locks.lock("a:b").inspect()).held
+    work.finish.set()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    async with locks.lock("a:b"):
+        pass
+
+
+async def test_anyio_cancellation_waits_for_the_thread(work: BlockingWork) -> None:
+    async with anyio.create_task_group() as group:
+        group.start_soon(work.run)
+        await until(work.started.is_set)
+        group.cancel_scope.cancel()
+        asyncio.get_running_loop().call_later(0.02, work.finish.set)
+    assert work.finish.is_set()
+
+
+async def test_lease_loss_is_raised_after_the_thread_returns(
+    locks: LockClient, work: BlockingWork
+) -> None:
+    task = asyncio.create_task(locks.locked("n")(work.run)())
+    await until(work.started.is_set)
+    await lose_lease(locks, "n")
+    asyncio.get_running_loop().call_later(0.02, work.finish.set)
+    with pytest.raises(LeaseLostError):
+        await task
+    assert work.finish.is_set()
+
+
+async def test_cancellation_skips_a_queued_function_and_logs_a_failure(
+    work: BlockingWork, caplog: pytest.LogCaptureFixture
+) -> None:
+    def fail() -> None:
+        work.block()
+        raise OSError("disk full")
+
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+    skipped = threading.Event()
+    running, queued = (asyncio.create_task(run_in_thread(f)) for f in (fail, skipped.set))
+    await until(work.started.is_set)
+    running.cancel()
+    queued.cancel()
+    await until(queued.cancelled)
+    work.finish.set()
+    await until(running.cancelled)
+    assert not await run_in_thread(skipped.is_set)
+    assert caplog.messages == ["A thread failed after its caller was cancelled: disk full"]
+
+
+async def test_lease_can_be_extended_while_asyncio_run_shuts_down(
+    server: LockServer, work: BlockingWork
+) -> None:
+    leases: list[tuple[Lease, asyncio.AbstractEventLoop]] = []
+    tasks: list[asyncio.Task[None]] = []
+
+    async def export(lease: Lease) -> None:
+        leases.append((lease, asyncio.get_running_loop()))
+        await work.run()
+
+    async def serve() -> None:
+        async with LockClient.from_url(server.url) as locks:
+            await locks.run("n", export, every=60)
+
+    async def main() -> None:
+        tasks.append(asyncio.create_task(serve()))
+        await until(work.started.is_set)
+
+    program = asyncio.create_task(asyncio.to_thread(asyncio.run, main()))
+    await until(lambda: tasks and tasks[0].cancelling())
+    ((lease, loop),) = leases
+    for _ in range(3):
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(lease.extend(), loop))
+    work.finish.set()
+    await program
+    assert lease.state == "released"

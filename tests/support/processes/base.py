@@ -1,0 +1,181 @@
+"""Run Python subprocesses, read their output, and kill them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from asyncio.subprocess import DEVNULL, PIPE, STDOUT
+from collections.abc import AsyncIterator, Mapping
+from pathlib import Path
+from typing import Self
+
+from tests.support.internals import _death_pact
+from tests.support.polling import until
+
+ROOT = Path(__file__).parents[3]
+LIMIT_S = 60.0
+"""Far more than a program should take: a bound on hanging, not a measurement."""
+
+
+class Program:
+    """``async with Program("-m", "json.tool") as program``; what is left of it is killed.
+
+    It leads a session without a terminal, so that its children end with it.
+    """
+
+    def __init__(
+        self,
+        *arguments: str,
+        cwd: Path = ROOT,
+        env: Mapping[str, str] | None = None,
+        stderr: int = STDOUT,
+    ) -> None:
+        self._arguments = arguments
+        self._stderr = stderr
+        self._cwd = cwd
+        self._env = {**os.environ, "PYTHONUNBUFFERED": "1", **(env or {})}
+        self.lines: list[str] = []
+        """What it has written so far, errors too."""
+
+    async def __aenter__(self) -> Self:
+        self.process = await asyncio.create_subprocess_exec(
+            sys.executable,
+            *self._arguments,
+            cwd=self._cwd,
+            env=self._env,
+            stdin=DEVNULL,
+            stdout=PIPE,
+            stderr=self._stderr,
+            start_new_session=True,
+        )
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        self.kill()
+        await self.process.communicate()
+
+    def kill(self) -> None:
+        """SIGKILL, to its children too: nothing is released, nothing closed but by the kernel."""
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+
+    async def says(self, text: str) -> str:
+        """The next line with *text* in it; fails if there is none in time."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LIMIT_S):
+                async for line in self._rest():
+                    if text in line:
+                        return line
+        raise AssertionError(f"it did not say {text!r}:\n{self.text}")
+
+    async def ends(self) -> int:
+        async with asyncio.timeout(LIMIT_S):
+            async for _ in self._rest():
+                pass
+            return await self.process.wait()
+
+    async def _rest(self) -> AsyncIterator[str]:
+        """Its lines from here on, each kept."""
+        assert self.process.stdout is not None
+        while line := (await self.process.stdout.readline()).decode():
+            self.lines.append(line.rstrip("\n"))
+            yield self.lines[-1]
+
+    @property
+    def text(self) -> str:
+        return "\n".join(self.lines)
+
+
+class WorkerProcess:
+    """A long-running process that prints "ready" and then one line per event.
+
+    Subclasses parse the events in `on_line`. On Linux, the process dies with its parent.
+    """
+
+    async def spawn(self, *arguments: str) -> Self:
+        """Start Python with *arguments*. The caller must call `stop` later."""
+        self.process = await asyncio.create_subprocess_exec(
+            sys.executable, *arguments, cwd=ROOT, stdout=PIPE, preexec_fn=_death_pact()
+        )
+        self._is_ready = False
+        self._reader = asyncio.create_task(self._read())
+        return self
+
+    def on_line(self, line: str) -> None:
+        raise NotImplementedError
+
+    @property
+    def is_running(self) -> bool:
+        return self.process.returncode is None
+
+    async def ready(self) -> None:
+        await until(lambda: self._is_ready or self._reader.done(), LIMIT_S)
+        assert self._is_ready, "the worker exited during startup"
+
+    async def stop(self, signum: int = signal.SIGKILL) -> int:
+        """Send a signal, read the remaining output, and return the exit code."""
+        if self.is_running:
+            self.process.send_signal(signum)
+        await self._reader
+        return await self.process.wait()
+
+    async def _read(self) -> None:
+        assert self.process.stdout is not None
+        async for line in self.process.stdout:
+            if line == b"ready\n":
+                self._is_ready = True
+            elif line.endswith(b"\n"):  # SIGKILL may cut off the last line.
+                self.on_line(line.decode())
+
+
+async def output_of(
+    *arguments: str, cwd: Path = ROOT, env: Mapping[str, str] | None = None
+) -> list[str]:
+    """The lines of a program that runs to its end in good order."""
+    async with Program(*arguments, cwd=cwd, env=env) as program:
+        assert await program.ends() == 0, program.text
+        return program.lines
+
+
+def run(script: str, *options: str, **env: str) -> tuple[int, str, str]:
+    """Run Python source code. Return the exit code, stdout and stderr."""
+    return run_python(*options, "-c", script, **env)
+
+
+def run_python(*arguments: str, **env: str) -> tuple[int, str, str]:
+    """Run Python with *arguments*. Return the exit code, stdout and stderr."""
+    done = subprocess.run(
+        [sys.executable, *arguments],
+        cwd=ROOT,
+        check=False,
+        capture_output=True,
+        text=True,
+        timeout=LIMIT_S,
+        env={**os.environ, **env},
+    )
+    return done.returncode, done.stdout, done.stderr
+
+
+def blocks_of(page: str, heading: str) -> list[str]:
+    """The Python blocks of *page* (below docs/) under one heading."""
+    # Imported here because worker processes load this module and must not load pytest.
+    from sybil import Document
+    from sybil.parsers.markdown import CodeBlockParser
+
+    import conftest
+
+    path = ROOT / "docs" / page
+    document = Document.parse(str(path), CodeBlockParser("python", conftest.run_block))
+    begin = document.text.index(f"\n{heading}\n")
+    level = heading.partition(" ")[0]
+    end = document.text.find(f"\n{level} ", begin + 1)
+    return [
+        str(example.parsed)
+        for example in document.examples()
+        if begin < example.start and (end < 0 or example.start < end)
+        if document.text.startswith("```", example.start)  # not the invisible ones
+    ]

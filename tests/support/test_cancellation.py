@@ -1,0 +1,32 @@
+"""Negative controls: the cancellation and leak checks fail on code that is known to be wrong."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from tests.support import leaks
+from tests.support.cancellation import Mode, cancel_at_every_step
+
+
+@pytest.mark.parametrize("mode", Mode)
+async def test_swallowed_cancellation_is_detected(mode: Mode) -> None:
+    async def swallow_cancellation() -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(0)
+
+    with pytest.raises(AssertionError, match="did not come out"):
+        await cancel_at_every_step(swallow_cancellation, lambda: asyncio.sleep(0), modes=(mode,))
+
+
+async def test_orphan_task_and_unhandled_error_are_detected() -> None:
+    before = leaks.tasks()
+    orphan = asyncio.create_task(asyncio.sleep(3600))
+    with leaks.loop_errors() as errors:
+        asyncio.get_running_loop().call_soon(lambda: 1 / 0)
+        assert await leaks.settled(before) == {"sleep": 1}
+    orphan.cancel()
+    (error,) = errors
+    assert "ZeroDivisionError" in error

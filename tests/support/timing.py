@@ -1,0 +1,74 @@
+"""Time bounds for tests that run on the virtual clock, or on both clocks."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+from unittest import mock
+
+import pytest
+
+from tests.support.internals import _clock, _waiting
+from tests.support.virtual.loop import VirtualLoop
+
+RESOLUTION_S: Final = 0.005
+"""Covers Redis rounding to milliseconds, plus a few round trips on the virtual network."""
+
+
+def is_virtual() -> bool:
+    """Return whether the test runs on the virtual clock."""
+    return isinstance(asyncio.get_running_loop(), VirtualLoop)
+
+
+def approx_s(seconds: float) -> object:
+    """Match *seconds* to within 3 ms, which covers a few virtual round trips and TTL rounding."""
+    return pytest.approx(seconds, abs=0.003)
+
+
+def assert_elapsed(since: float, seconds: float = 0.0, *, up_to: float | None = None) -> None:
+    """Assert that `seconds` (or from `seconds` to `up_to`) have passed on `time.monotonic`.
+
+    The real clock checks only the lower bound, because the machine can pause at any time.
+    """
+    elapsed = time.monotonic() - since
+    assert elapsed >= seconds - RESOLUTION_S, f"took {elapsed:.4f} s, expected {seconds} s"
+    if is_virtual():
+        limit = seconds if up_to is None else up_to
+        assert elapsed <= limit + RESOLUTION_S, f"took {elapsed:.4f} s, expected {limit} s at most"
+
+
+@contextmanager
+def poll_interval(seconds: float) -> Iterator[None]:
+    """Set how often subscribed waiters poll. Retries after errors keep their normal pace."""
+    original = _waiting.QueuedWait._pause
+
+    def pause(wait: Any) -> float:
+        return seconds if wait._store.hears and not wait._failures else original(wait)
+
+    with mock.patch.object(_waiting.QueuedWait, "_pause", pause):
+        yield
+
+
+@contextmanager
+def frequent_renewals() -> Iterator[None]:
+    """On the real clock, run the watchdog every 0.2 s, so that tests need no short TTL."""
+    if is_virtual():
+        yield
+        return
+    with mock.patch.object(_clock, "extension_delay", return_value=0.2):
+        yield
+
+
+class Countdown:
+    """Checks a real server's TTLs against the time that has actually passed since creation."""
+
+    def __init__(self) -> None:
+        self._started_at = time.monotonic()
+
+    def matches(self, left_ms: float, ttl_ms: float) -> bool:
+        """Return whether a TTL that was set to `ttl_ms` since then can have `left_ms` left."""
+        elapsed_ms = (time.monotonic() - self._started_at + RESOLUTION_S) * 1000
+        return ttl_ms - elapsed_ms <= left_ms <= ttl_ms

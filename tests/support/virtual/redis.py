@@ -1,0 +1,122 @@
+"""fakeredis behind RESP on the virtual network: redis-py, hiredis and our Lua run unchanged.
+
+This file has every private name of fakeredis that the tests use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Any
+
+from fakeredis import FakeServer
+from fakeredis._clients._tcp_server import encode_reply
+from fakeredis._helpers import SimpleString
+from fakeredis._socket import FakeSocket
+from redis import Redis
+
+from tests.support.virtual.loop import VirtualLoop
+
+PUSHES = (b"message", b"smessage", b"pmessage")
+
+
+class VirtualServer:
+    """Stands in for `LockServer`."""
+
+    def __init__(self, loop: VirtualLoop) -> None:
+        self._loop = loop
+        self.data = FakeServer()
+        self.connections: list[_Connection] = []
+        self.is_paused = False
+        self.denied_commands: set[bytes] = set()  # The ACLs of fakeredis cannot deny SUBSCRIBE.
+        self.script_error: str | None = None  # The reply to every script, such as "OOM ...".
+        self.port = loop.listen(lambda: _Connection(self))
+        self.url = f"redis://127.0.0.1:{self.port}"
+
+    def pause(self) -> None:
+        self.is_paused = True
+
+    def resume(self) -> None:
+        self.is_paused = False
+        for connection in list(self.connections):
+            connection.data_received(b"")
+
+    def kill(self) -> None:
+        self._loop.listeners.pop(self.port, None)
+        while self.connections:
+            self.connections.pop().transport.abort()
+
+    def restart(self) -> None:
+        self.kill()
+        self.data, self.is_paused = FakeServer(), False
+        self._loop.listen(lambda: _Connection(self), self.port)
+
+
+class _Connection(FakeSocket, asyncio.Protocol):
+    def __init__(self, host: VirtualServer) -> None:
+        super().__init__(host.data, 0, client_class=Redis, client_info={"user": "default"})
+        self._host = host
+        self._unread = b""
+        self._is_monitor = self._is_gone = False
+
+    def connection_made(self, transport: Any) -> None:
+        self.transport = transport
+        self._host.connections.append(self)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._is_gone = True
+        self.data_received(b"")
+
+    def data_received(self, data: bytes) -> None:
+        """A paused server still runs, later, what a client sent before it hung up."""
+        self._unread += data
+        if self._host.is_paused or self not in self._host.connections:
+            return
+        data, self._unread = self._unread, b""
+        if data and not self._killed:
+            self.sendall(data)
+        if self._is_gone:
+            self._host.connections.remove(self)
+            self.close()
+
+    def kill(self) -> None:
+        super().kill()
+        self.transport.close()
+
+    def _process_command(self, fields: list[bytes]) -> None:
+        """Adds MONITOR, which fakeredis lacks; it shows a command's first two words."""
+        if fields[0].upper() == b"MONITOR":
+            self._is_monitor = True
+            self.transport.write(b"+OK\r\n")
+            return
+        if fields[0].upper() in self._host.denied_commands:
+            self.transport.write(b"-NOPERM no permissions to run the '%s' command\r\n" % fields[0])
+            return
+        if self._host.script_error and fields[0].upper().startswith(b"EVAL"):
+            self.transport.write(f"-{self._host.script_error}\r\n".encode())
+            return
+        for other in self._host.connections:
+            if other._is_monitor:
+                words = b" ".join(b'"%s"' % word for word in fields[:2] if word.isalnum())
+                other.transport.write(b"+%.6f [0 127.0.0.1:1] %s\r\n" % (time.time(), words))
+        super()._process_command(fields)
+
+    def _decode_error(self, error: Any) -> Any:
+        return error  # Keeps its prefix, such as NOSCRIPT or WRONGTYPE.
+
+    def _decode_result(self, result: Any) -> Any:
+        return result if isinstance(result, SimpleString) else super()._decode_result(result)
+
+    def put_response(self, msg: Any) -> None:
+        if isinstance(msg, SimpleString):
+            self.transport.write(b"+%s\r\n" % msg.value)
+            return
+        protocol = self._client_info.protocol_version
+        frame = encode_reply(msg, protocol, nested=True)
+        if protocol == 3 and isinstance(msg, list) and msg and _is_push(msg[0]):
+            frame = b">" + frame[1:]
+        self.transport.write(frame)
+
+
+def _is_push(kind: object) -> bool:
+    return isinstance(kind, bytes) and (kind in PUSHES or kind.endswith(b"subscribe"))

@@ -1,0 +1,67 @@
+"""A Sentinel on the virtual network, whose view of the primary is set by the test."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import hiredis
+
+from tests.support.internals import pack
+from tests.support.servers.redis import HOST, SERVICE
+from tests.support.virtual.loop import VirtualLoop
+
+
+class VirtualSentinel:
+    """Responds in RESP2 to `SENTINEL MASTERS` and `SENTINEL GET-MASTER-ADDR-BY-NAME`."""
+
+    def __init__(self, loop: VirtualLoop, primary_port: int) -> None:
+        self.primary_port = primary_port
+        self.promoted_port: int | None = None  # Set while this Sentinel leads a failover.
+        self.epoch = 0
+        self.flags = "master"
+        self.delay_s = 0.001  # Slower than the data servers, so that their replies arrive first.
+        self.queries = 0
+        self.transports: list[asyncio.Transport] = []
+        self._loop = loop
+        self.port = loop.listen(lambda: _SentinelConnection(self))
+
+    def freeze(self) -> None:
+        self.delay_s = 3600
+
+    def kill(self) -> None:
+        del self._loop.listeners[self.port]
+        for transport in self.transports:
+            transport.abort()
+
+    def respond(self, request: list[bytes]) -> bytes:
+        if request[0] != b"SENTINEL":
+            return b"+OK\r\n"
+        self.queries += 1
+        if request[1] != b"MASTERS":
+            return b"*2\r\n" + pack(HOST, str(self.promoted_port or self.primary_port))
+        state = {
+            "name": SERVICE,
+            "ip": HOST,
+            "port": str(self.primary_port),
+            "flags": self.flags + (",failover_in_progress" if self.promoted_port else ""),
+            "config-epoch": str(self.epoch),
+            "num-other-sentinels": "2",
+        }
+        return b"*1\r\n*%d\r\n" % (2 * len(state)) + b"".join(pack(*item) for item in state.items())
+
+
+class _SentinelConnection(asyncio.Protocol):
+    def __init__(self, sentinel: VirtualSentinel) -> None:
+        self._sentinel = sentinel
+        self._requests = hiredis.Reader()
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+        self._sentinel.transports.append(transport)
+
+    def data_received(self, data: bytes) -> None:
+        self._requests.feed(data)
+        replies = b"".join(map(self._sentinel.respond, iter(self._requests.gets, False)))
+        loop = asyncio.get_running_loop()
+        loop.call_later(self._sentinel.delay_s, self._transport.write, replies)

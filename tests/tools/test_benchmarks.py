@@ -1,0 +1,66 @@
+"""A smoke run of the benchmarks, and their check for overlapping holders."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from pathlib import Path
+
+import pytest
+
+from benchmarks import _stays
+from benchmarks._measure import measure
+from benchmarks._stays import Stay
+from benchmarks.harness.results import Results
+from benchmarks.harness.runner import Plan, run
+from benchmarks.report.markdown import markdown
+from benchmarks.scenarios import Row
+
+pytestmark = pytest.mark.deep
+
+
+def stay(who: str, entered: int, left: int, asked: int = 0) -> Stay:
+    return Stay(who, asked * 1_000_000, entered * 1_000_000, left * 1_000_000)
+
+
+@pytest.mark.parametrize(
+    ("stays", "overlaps"),
+    [
+        ([stay("b", 10, 20), stay("a", 0, 10), stay("c", 21, 22)], 0),
+        ([stay("a", 0, 10), stay("b", 9, 12)], 1),
+        ([stay("a", 0, 100), stay("b", 1, 2), stay("c", 50, 51)], 2),
+    ],
+)
+def test_overlaps_are_those_of_two_inside(stays: list[Stay], overlaps: int) -> None:
+    """Not where one enters as another leaves; also a short stay inside a long one."""
+    assert _stays.overlaps(stays) == overlaps
+
+
+SHORT = Row("handoff-2", "", "compete", 2, ("aiodlock", "redis-py"), window_s=0.3)
+
+
+async def test_short_run_yields_a_file_of_results_of_the_right_shape(tmp_path: Path) -> None:
+    said: list[str] = []
+    file = tmp_path / "results.json"
+    await run(Plan(rows=[SHORT], rounds=1), said.append, lambda results: results.save(file))
+    loaded = Results.load(file)
+    assert sorted(one.client for one in loaded.runs) == ["aiodlock", "redis-py"]
+    for one in loaded.runs:
+        figures = one.figures
+        assert (one.failed, figures["errors"], figures["overlaps"]) == ("", 0, 0)
+        assert figures["client_cpu_us"] > 0 <= figures["server_cpu_us"]
+        assert 0 < figures["jain"] <= 1
+        assert 1 <= figures["evalsha"] <= figures["sent"] <= figures["calls"]
+    head = json.loads(file.read_text())
+    known = {"date", "commit", "machine", "python", "packages", "absent", "server", "gc"}
+    assert known <= set(head["about"])
+    assert head["parameters"]["rows"]["handoff-2"]["window_s"] == 0.3
+    assert len(said) == 2
+    assert "aiodlock, acquire and release" in markdown(loaded)
+
+
+async def test_run_without_a_lock_shows_overlaps() -> None:
+    """The control: a checker that finds none here would find none anywhere."""
+    row = dataclasses.replace(SHORT, clients=("none",))
+    measured = await measure(row, "none", window_s=0.1, warm_up_s=0.0)
+    assert measured.figures["overlaps"] > 10
