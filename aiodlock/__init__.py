@@ -3,7 +3,7 @@
 To read the code, follow a name down: `_client` makes a lock (`_core/lock`), whose acquisition
 (`_core/session`) waits (`_core/waiting`) until the store (`_backends/redis/store`) grants it: by a
 call (`calls`) that is sent (`connection/caller`, `link`) to a script (`lua/acquire.lua`). Then
-back up: a `Hold` stands behind the lease (`_core/hold`, `lease`), which the watchdog (`watchdog`)
+back up: a `LeaseController` stands behind the lease (`_core/hold`, `lease`), which the watchdog (`watchdog`)
 extends until its block ends (`block`).
 """
 

@@ -14,43 +14,54 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Self, TypeVar, Unpack
 
 from . import _backends
-from ._core import clock
-from ._core import tokens as names
-from ._core.backend import Opener
-from ._core.events import LockKind, Observer, checked_observer
+from ._core import clock, tokens
+from ._core.backend import BackendFactory
+from ._core.events import LockKind, Observer, validate_observer
 from ._core.lease import Lease
-from ._core.lock import Acquiring, Lock
-from ._core.observed import Audience
+from ._core.lock import AcquireContextManager, Lock
+from ._core.observed import EventDispatcher
 from ._core.options import (
     UNSET,
     Backoff,
     LockOptions,
-    Options,
-    SharedOptions,
+    ResolvedOptions,
+    SharedLockOptions,
     Unset,
-    checked_hold,
-    checked_on_lost,
-    checked_reentrant,
-    checked_wait,
-    wait_of,
+    resolve_wait_timeout,
+    validate_hold_at_least,
+    validate_on_lost,
+    validate_reentrant,
+    validate_wait_timeout,
 )
-from ._core.policy import EXCLUSIVE
-from ._core.runtime import BLOCKS_S, Session
-from ._core.tasks import may_await, outlast, running_loop, running_task
+from ._core.policy import EXCLUSIVE_POLICY
+from ._core.runtime import SCOPE_EXIT_TIMEOUT_S, ClientRuntime
+from ._core.tasks import (
+    can_await,
+    get_current_task_or_none,
+    get_running_loop_or_none,
+    wait_shielded,
+)
 from ._core.ticket import Ticket
-from ._core.tokens import checked_name
-from ._recipes.adoption import Adopted
-from ._recipes.decorators import ResultTemplate, decorator
+from ._core.tokens import validate_name
+from ._recipes.adoption import AdoptionPolicy
+from ._recipes.decorators import ResultNameTemplate, make_decorator
 from ._recipes.election import Election
-from ._recipes.job import Job, check_async, checked_retry
-from ._recipes.json_types import check_return_type
+from ._recipes.job import JobRunner, validate_async_function, validate_retry
+from ._recipes.json_types import validate_return_type
 from ._recipes.multi_lock import AllLocks
-from ._recipes.once import ONCE, Once
-from ._recipes.partition.group import Group
-from ._recipes.partition.member import Member
+from ._recipes.once import ONCE_POLICY, OnceRunner
+from ._recipes.partition.group import PartitionGroup
+from ._recipes.partition.member import PartitionMember
 from ._recipes.partition.partitioner import Share
-from ._recipes.reentrant import REENTRANT
-from ._recipes.shared_lock import READER, WRITER, Reader, Semaphore, Writer, checked_permits
+from ._recipes.reentrant import REENTRANT_POLICY
+from ._recipes.shared_lock import (
+    READ_POLICY,
+    WRITE_POLICY,
+    Reader,
+    Semaphore,
+    Writer,
+    validate_permits,
+)
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis, RedisCluster
@@ -61,7 +72,7 @@ _T = TypeVar("_T")
 _log = logging.getLogger("aiodlock")
 
 # What closing may take beside its requests: bodies that are told to leave.
-_CLOSE_S: Final = BLOCKS_S + 1.0
+_CLOSE_TIMEOUT_S: Final = SCOPE_EXIT_TIMEOUT_S + 1.0
 
 
 class LockClient:
@@ -99,17 +110,17 @@ class LockClient:
         label: str | None = None,
         observer: Observer | None = None,
     ) -> None:
-        self._opener = _opener_of(redis)
-        self._prefix = names.checked_prefix(prefix)
-        self._ttl = clock.ttl_seconds("ttl", ttl)
-        self._wait_timeout = checked_wait(wait_timeout)
-        self._request_timeout = clock.seconds(
-            "request_timeout", request_timeout, minimum=0.001, maximum=clock.TTL_MAX_S
+        self._factory = _make_backend_factory(redis)
+        self._prefix = tokens.validate_prefix(prefix)
+        self._ttl = clock.validate_ttl("ttl", ttl)
+        self._wait_timeout = validate_wait_timeout(wait_timeout)
+        self._request_timeout = clock.validate_seconds(
+            "request_timeout", request_timeout, minimum=0.001, maximum=clock.MAX_TTL_S
         )
-        self._label = None if label is None else names.checked_label(label)
-        self._audience = Audience(checked_observer(observer))
-        self._session: Session | None = None
-        self._closing: asyncio.Task[None] | None = None
+        self._label = None if label is None else tokens.validate_label(label)
+        self._dispatcher = EventDispatcher(validate_observer(observer))
+        self._runtime: ClientRuntime | None = None
+        self._close_task: asyncio.Task[None] | None = None
         self._is_closed = False
         _clients.add(self)
 
@@ -150,7 +161,7 @@ class LockClient:
                 is not supported. The message says what to install.
         """
         return cls(
-            _backends.opener_of(url),  # type: ignore[arg-type]
+            _backends.create_factory(url),  # type: ignore[arg-type]
             prefix=prefix,
             ttl=ttl,
             wait_timeout=wait_timeout,
@@ -194,13 +205,13 @@ class LockClient:
 
         Source: "Distributed Locks with Redis" (Redis documentation), the Redlock algorithm.
         """
-        from ._backends.redis.factory import Quorum, checked_nodes
+        from ._backends.redis.factory import QuorumFactory, validate_quorum_nodes
 
-        servers = checked_nodes(nodes)
+        servers = validate_quorum_nodes(nodes)
         if not isinstance(fencing, bool):
             raise TypeError(f"fencing must be True or False; got {fencing!r}")
         return cls(
-            Quorum(servers, fencing=fencing),  # type: ignore[arg-type]
+            QuorumFactory(servers, fencing=fencing),  # type: ignore[arg-type]
             prefix=prefix,
             ttl=ttl,
             wait_timeout=wait_timeout,
@@ -245,7 +256,7 @@ class LockClient:
         Raises:
             TypeError, ValueError: An argument is not what is allowed.
         """
-        options = self._options(
+        options = self._resolve_options(
             ttl=ttl,
             wait_timeout=wait_timeout,
             auto_extend=auto_extend,
@@ -254,8 +265,8 @@ class LockClient:
             max_hold=max_hold,
             hold_at_least=hold_at_least,
         )
-        kind = REENTRANT if checked_reentrant(reentrant) else EXCLUSIVE
-        return Lock(self._bound, names.shared_name(name), options, kind)
+        policy = REENTRANT_POLICY if validate_reentrant(reentrant) else EXCLUSIVE_POLICY
+        return Lock(self._get_runtime, tokens.validate_stable_name(name), options, policy)
 
     def all(
         self,
@@ -283,17 +294,17 @@ class LockClient:
         """
         if not names:
             raise ValueError("all() takes at least one name; got none")
-        tells_body = checked_on_lost(on_lost) == "cancel"
+        cancel_on_loss = validate_on_lost(on_lost) == "cancel"
         locks = {
-            checked_name(name): self.lock(
+            validate_name(name): self.lock(
                 name, ttl=ttl, auto_extend=auto_extend, retry=retry, max_hold=max_hold
             )
             for name in names
         }
         return AllLocks(
             list(locks.values()),
-            wait_timeout=wait_of(wait_timeout, self._wait_timeout),
-            tells_body=tells_body,
+            wait_timeout=resolve_wait_timeout(wait_timeout, self._wait_timeout),
+            cancel_on_loss=cancel_on_loss,
         )
 
     def election(
@@ -338,8 +349,8 @@ class LockClient:
         on_lost: Literal["cancel", "raise"] = "cancel",
         max_hold: float | None = None,
         hold_at_least: float | None = None,
-    ) -> Acquiring:
-        """Go on with a lease: `await locks.adopt(ticket)`, or `async with locks.adopt(ticket)`.
+    ) -> AcquireContextManager:
+        """Go on with a lease: `await make_item_locks.adopt(ticket)`, or `async with make_item_locks.adopt(ticket)`.
 
         The lease is a new one, with a larger fencing token. One script call; repeated, within
         `request_timeout`, while there is no answer. Nobody waits: of all who have the ticket, the
@@ -361,16 +372,18 @@ class LockClient:
 
         Cancellation: the ticket stays good, or the name is free.
         """
-        self._need("ticket")
-        found = Ticket.read(ticket)
-        options = self._options(
+        self._require_feature("ticket")
+        parsed_ticket = Ticket.parse(ticket)
+        options = self._resolve_options(
             ttl=ttl,
             auto_extend=auto_extend,
             on_lost=on_lost,
             max_hold=max_hold,
             hold_at_least=hold_at_least,
         )
-        return Lock(self._bound, found.name, options, Adopted(found)).acquire(wait_timeout=0)
+        return Lock(
+            self._get_runtime, parsed_ticket.name, options, AdoptionPolicy(parsed_ticket)
+        ).acquire(wait_timeout=0)
 
     def run(
         self,
@@ -415,14 +428,16 @@ class LockClient:
         that was cut off is not done.
         """
         if every is not None:
-            self._need("every")
-        options = self._options(ttl=ttl, wait_timeout=None, max_hold=max_hold)
+            self._require_feature("every")
+        options = self._resolve_options(ttl=ttl, wait_timeout=None, max_hold=max_hold)
         if max_hold is not None:
             options = options._replace(max_hold=max_hold + options.ttl)
-        options = options._replace(stands_by=True)
-        make_lock = functools.partial(Lock, self._bound, names.shared_name(name), options)
-        check_async(work, "run()", "the lease alone", 1)
-        return Job(make_lock, work, every=every, retry=retry, max_hold=max_hold).run()
+        options = options._replace(is_standby=True)
+        make_lock = functools.partial(
+            Lock, self._get_runtime, tokens.validate_stable_name(name), options
+        )
+        validate_async_function(work, "run()", "the lease alone", 1)
+        return JobRunner(make_lock, work, every=every, retry=retry, max_hold=max_hold).run()
 
     def share(
         self,
@@ -464,22 +479,29 @@ class LockClient:
 
         Cancellation: as at any end of the block, each *serve* is cancelled and waited for.
         """
-        if lack := self._opener.lacks.get("reader"):
-            raise ValueError(f"share() needs a store with readers, to count its members: {lack}")
-        group = Group(self._bound, name, self._options(ttl=ttl, wait_timeout=wait_timeout))
-        refresh, retry = clock.ttl_seconds("refresh", refresh), checked_retry(retry)
+        if reason := self._factory.unsupported.get("reader"):
+            raise ValueError(f"share() needs a store with readers, to count its members: {reason}")
+        group = PartitionGroup(
+            self._get_runtime, name, self._resolve_options(ttl=ttl, wait_timeout=wait_timeout)
+        )
+        refresh, retry = clock.validate_ttl("refresh", refresh), validate_retry(retry)
         if names is None and serve is None:
             return Share(group, None)
         if names is None or serve is None:
             raise TypeError("share() takes both names and serve; or neither, to ask for an owner")
         if isinstance(names, Collection):
-            group.locks(names)
+            group.make_item_locks(names)
         else:
-            check_async(names, "share(), unless names is a collection,", "no arguments", 0)
-        check_async(serve, "share()", "a name and its lease", 2)
-        return Share(group, lambda: Member(group, names, serve, refresh=refresh, retry=retry))
+            validate_async_function(
+                names, "share(), unless names is a collection,", "no arguments", 0
+            )
+        validate_async_function(serve, "share()", "a name and its lease", 2)
+        return Share(
+            group,
+            lambda: PartitionMember(group, names, serve, refresh_interval=refresh, retry=retry),
+        )
 
-    def reader(self, name: str, **options: Unpack[SharedOptions]) -> Reader:
+    def reader(self, name: str, **options: Unpack[SharedLockOptions]) -> Reader:
         """A lock on *name* that readers share, and that keeps writers out. No server calls.
 
         Args:
@@ -489,9 +511,11 @@ class LockClient:
         Raises:
             TypeError, ValueError: An argument is not what is allowed.
         """
-        return Reader(self._bound, *self._shared("reader", name, options), READER)
+        return Reader(
+            self._get_runtime, *self._resolve_shared_arguments("reader", name, options), READ_POLICY
+        )
 
-    def writer(self, name: str, **options: Unpack[SharedOptions]) -> Writer:
+    def writer(self, name: str, **options: Unpack[SharedLockOptions]) -> Writer:
         """A lock on *name* that keeps readers and other writers out. No server calls.
 
         Args:
@@ -501,9 +525,15 @@ class LockClient:
         Raises:
             TypeError, ValueError: An argument is not what is allowed.
         """
-        return Writer(self._bound, *self._shared("writer", name, options), WRITER)
+        return Writer(
+            self._get_runtime,
+            *self._resolve_shared_arguments("writer", name, options),
+            WRITE_POLICY,
+        )
 
-    def semaphore(self, name: str, *, permits: int, **options: Unpack[SharedOptions]) -> Semaphore:
+    def semaphore(
+        self, name: str, *, permits: int, **options: Unpack[SharedLockOptions]
+    ) -> Semaphore:
         """A lock on *name* that at most *permits* hold at once. No server calls.
 
         Args:
@@ -514,8 +544,10 @@ class LockClient:
         Raises:
             TypeError, ValueError: An argument is not what is allowed; or the client is a quorum.
         """
-        permits = checked_permits(permits)
-        return Semaphore(self._bound, *self._shared("semaphore", name, options), permits)
+        permits = validate_permits(permits)
+        return Semaphore(
+            self._get_runtime, *self._resolve_shared_arguments("semaphore", name, options), permits
+        )
 
     def locked(
         self, template: str, **options: Unpack[LockOptions]
@@ -538,11 +570,11 @@ class LockClient:
         """
         self.lock("options are checked here", **options)
 
-        async def call(name: str, function: Callable[[], Awaitable[Any]]) -> Any:
+        async def run_call(name: str, function: Callable[[], Awaitable[Any]]) -> Any:
             async with self.lock(name, **options):
                 return await function()
 
-        return decorator("locked", template, call)
+        return make_decorator("locked", template, run_call)
 
     def once(
         self,
@@ -551,7 +583,7 @@ class LockClient:
         keep: float,
         dumps: Callable[[Any], str | bytes] = json.dumps,
         loads: Callable[[Any], Any] = json.loads,
-        **options: Unpack[SharedOptions],
+        **options: Unpack[SharedLockOptions],
     ) -> Callable[[Callable[_P, Awaitable[_T]]], Callable[_P, Coroutine[Any, Any, _T]]]:
         """A decorator: of all calls with one name, in all processes, one runs, for all of them.
 
@@ -580,18 +612,28 @@ class LockClient:
         kept then. If the server is unavailable when the function returns, the caller gets the
         result, and storing it is retried until the lease expires or the client is closed.
         """
-        self._need("once")
-        keep = clock.seconds("keep", keep, minimum=0.1, maximum=clock.TTL_MAX_S)
-        _, checked = self._shared("lock", "options are checked here", options)
+        self._require_feature("once")
+        keep = clock.validate_seconds("keep", keep, minimum=0.1, maximum=clock.MAX_TTL_S)
+        _, resolved_options = self._resolve_shared_arguments(
+            "lock", "options are checked here", options
+        )
 
-        def lock(name: str) -> Lock:
-            return Lock(self._bound, names.shared_name(name), checked, ONCE)
+        def make_lock(name: str) -> Lock:
+            return Lock(
+                self._get_runtime, tokens.validate_stable_name(name), resolved_options, ONCE_POLICY
+            )
 
-        def check(function: Callable[..., Any]) -> None:
+        def validate(function: Callable[..., Any]) -> None:
             if dumps is json.dumps and loads is json.loads:
-                check_return_type(function)
+                validate_return_type(function)
 
-        return decorator("once", template, Once(lock, keep, dumps, loads), ResultTemplate, check)
+        return make_decorator(
+            "once",
+            template,
+            OnceRunner(make_lock, keep, dumps, loads),
+            ResultNameTemplate,
+            validate,
+        )
 
     async def aclose(self) -> None:
         """Leave the queues, then release the leases, then end every task and connection.
@@ -606,19 +648,21 @@ class LockClient:
 
         Cancellation: it is finished all the same, and waited for.
         """
-        closing = self._begin_closing()
-        cancelled = await outlast(closing, within=_CLOSE_S + 3 * self._request_timeout)
+        close_task = self._start_closing()
+        cancelled = await wait_shielded(
+            close_task, timeout=_CLOSE_TIMEOUT_S + 3 * self._request_timeout
+        )
         if cancelled is not None:
             raise cancelled
-        if closing.done() and not closing.cancelled():
-            closing.result()  # Its own errors, a user's pool's for example, are the caller's.
+        if close_task.done() and not close_task.cancelled():
+            close_task.result()  # Its own errors, a user's pool's for example, are the caller's.
 
     async def __aenter__(self) -> Self:
-        self._forget_closed_loop()
-        if self._closing is not None:
+        self._clear_stale_close_task()
+        if self._close_task is not None:
             raise RuntimeError("this LockClient is being closed")
         self._is_closed = False
-        self._bound()
+        self._get_runtime()
         return self
 
     async def __aexit__(
@@ -627,35 +671,37 @@ class LockClient:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        if may_await(error):
+        if can_await(error):
             await self.aclose()
-        elif self._session is not None and running_loop() is self._session.loop:
-            self._begin_closing()
-        elif self._session is not None:
-            self._session.disown()
+        elif self._runtime is not None and get_running_loop_or_none() is self._runtime.loop:
+            self._start_closing()
+        elif self._runtime is not None:
+            self._runtime.detach()
 
     def __repr__(self) -> str:
-        state = "closed" if self._is_closed else "new" if self._session is None else "open"
+        state = "closed" if self._is_closed else "new" if self._runtime is None else "open"
         return f"<LockClient {state} prefix={self._prefix!r}>"
 
-    def _need(self, ability: str) -> None:
-        """Go on only if the store has *ability*."""
-        if ability in self._opener.lacks:
-            raise ValueError(self._opener.lacks[ability])
+    def _require_feature(self, feature: str) -> None:
+        """Go on only if the store has *feature*."""
+        if feature in self._factory.unsupported:
+            raise ValueError(self._factory.unsupported[feature])
 
-    def _shared(self, kind: LockKind, name: str, options: SharedOptions) -> tuple[str, Options]:
+    def _resolve_shared_arguments(
+        self, kind: LockKind, name: str, options: SharedLockOptions
+    ) -> tuple[str, ResolvedOptions]:
         """Validate and return the name and options of a read-write lock or semaphore."""
-        self._need(kind)
-        unknown = options.keys() - SharedOptions.__annotations__.keys()
+        self._require_feature(kind)
+        unknown = options.keys() - SharedLockOptions.__annotations__.keys()
         if unknown:
             raise TypeError(f"got an unexpected keyword argument {min(unknown)!r}")
-        return names.shared_name(name), self._options(**options)
+        return tokens.validate_stable_name(name), self._resolve_options(**options)
 
     @property
     def _loop(self) -> asyncio.AbstractEventLoop | None:
-        return None if self._session is None else self._session.loop
+        return None if self._runtime is None else self._runtime.loop
 
-    def _options(
+    def _resolve_options(
         self,
         *,
         ttl: float | None = None,
@@ -665,115 +711,115 @@ class LockClient:
         on_lost: Literal["cancel", "raise"] = "cancel",
         max_hold: float | None = None,
         hold_at_least: float | None = None,
-    ) -> Options:
+    ) -> ResolvedOptions:
         """The options of a lock, checked; those of the client where none are given."""
-        ttl = self._ttl if ttl is None else clock.ttl_seconds("ttl", ttl)
+        ttl = self._ttl if ttl is None else clock.validate_ttl("ttl", ttl)
         if not isinstance(auto_extend, bool):
             raise TypeError(f"auto_extend must be True or False; got {auto_extend!r}")
         if max_hold is not None:
-            max_hold = clock.seconds("max_hold (at least ttl)", max_hold, minimum=ttl)
+            max_hold = clock.validate_seconds("max_hold (at least ttl)", max_hold, minimum=ttl)
         if retry is not None and not isinstance(retry, Backoff):
             raise TypeError(f"retry must be a Backoff or None; got {retry!r}")
         if hold_at_least is not None:
-            self._need("hold_at_least")
-        return Options(
+            self._require_feature("hold_at_least")
+        return ResolvedOptions(
             ttl=ttl,
-            wait_timeout=wait_of(wait_timeout, self._wait_timeout),
+            wait_timeout=resolve_wait_timeout(wait_timeout, self._wait_timeout),
             auto_extend=auto_extend,
             retry=retry,
-            on_lost=checked_on_lost(on_lost),
+            on_lost=validate_on_lost(on_lost),
             max_hold=max_hold,
             request_timeout=self._request_timeout,
-            hold_at_least=checked_hold(hold_at_least, max_hold),
+            hold_at_least=validate_hold_at_least(hold_at_least, max_hold),
         )
 
-    def _bound(self) -> Session:
+    def _get_runtime(self) -> ClientRuntime:
         """The session of the running loop; begun by the first await.
 
         Raises:
             RuntimeError: Closed, or bound to another loop.
         """
         loop = asyncio.get_running_loop()
-        session = self._session
-        if session is not None and session.loop is loop:
-            return session
+        runtime = self._runtime
+        if runtime is not None and runtime.loop is loop:
+            return runtime
         if self._is_closed:
             raise RuntimeError("this LockClient is closed; `async with client` opens it again")
-        if session is not None:
-            self._leave_closed_loop(session)
-        self._session = session = self._new_session()
-        return session
+        if runtime is not None:
+            self._detach_from_closed_loop(runtime)
+        self._runtime = runtime = self._create_runtime()
+        return runtime
 
-    def _leave_closed_loop(self, session: Session) -> None:
+    def _detach_from_closed_loop(self, runtime: ClientRuntime) -> None:
         """A loop that was closed under us counts as left; any other is still in use."""
-        if not session.loop.is_closed():
+        if not runtime.loop.is_closed():
             raise RuntimeError(
                 "this LockClient is bound to another event loop, that of its first await; "
                 "close it there, or use one client for each loop"
             )
         _log.warning("an event loop was closed before its LockClient: await aclose() first")
-        session.disown()
-        self._session = None
-        self._opener.renew()
+        runtime.detach()
+        self._runtime = None
+        self._factory.reset()
 
-    def _begin_closing(self) -> asyncio.Task[None]:
-        self._forget_closed_loop()
+    def _start_closing(self) -> asyncio.Task[None]:
+        self._clear_stale_close_task()
         loop = asyncio.get_running_loop()
-        if self._closing is None:
-            if self._session is not None and self._session.loop is not loop:
-                self._leave_closed_loop(self._session)
-            session, self._session, self._is_closed = self._session, None, True
-            self._closing = loop.create_task(
-                self._close(session, running_task()), name="aiodlock closing"
+        if self._close_task is None:
+            if self._runtime is not None and self._runtime.loop is not loop:
+                self._detach_from_closed_loop(self._runtime)
+            runtime, self._runtime, self._is_closed = self._runtime, None, True
+            self._close_task = loop.create_task(
+                self._close(runtime, get_current_task_or_none()), name="aiodlock closing"
             )
-        return self._closing
+        return self._close_task
 
-    def _forget_closed_loop(self) -> None:
+    def _clear_stale_close_task(self) -> None:
         """A close that its loop did not live to see is over, as is one that has ended."""
-        closing = self._closing
-        if closing is not None and (closing.done() or closing.get_loop().is_closed()):
-            self._closing = None
-            if not closing.done():
-                self._opener.renew()
+        close_task = self._close_task
+        if close_task is not None and (close_task.done() or close_task.get_loop().is_closed()):
+            self._close_task = None
+            if not close_task.done():
+                self._factory.reset()
 
-    def _new_session(self) -> Session:
-        client_id = names.new_client_id()
-        label = self._label or names.label_of_host(socket.gethostname(), os.getpid())
-        store = self._opener.open(
+    def _create_runtime(self) -> ClientRuntime:
+        client_id = tokens.generate_client_id()
+        label = self._label or tokens.make_default_label(socket.gethostname(), os.getpid())
+        backend = self._factory.create_backend(
             prefix=self._prefix, client_id=client_id, request_timeout=self._request_timeout
         )
-        holder = names.holder_of(label, client_id)
-        return Session(store, holder, self._audience, self._opener)
+        holder = tokens.format_holder(label, client_id)
+        return ClientRuntime(backend, holder, self._dispatcher, self._factory)
 
-    async def _close(self, session: Session | None, caller: asyncio.Task[Any] | None) -> None:
+    async def _close(self, runtime: ClientRuntime | None, caller: asyncio.Task[Any] | None) -> None:
         try:
-            if session is not None:
-                await session.close(caller)
+            if runtime is not None:
+                await runtime.close(caller)
         finally:
-            await self._opener.aclose()
+            await self._factory.aclose()
 
-    def _forget_parent(self) -> None:
+    def _reset_after_fork(self) -> None:
         """In a forked child: nothing inherited is closed or written, for the parent uses it."""
-        if self._session is not None:
-            self._session.disown()
-        _inherited.append((self._session, self._opener.inherit()))
-        self._session = self._closing = None
+        if self._runtime is not None:
+            self._runtime.detach()
+        _inherited_resources.append((self._runtime, self._factory.after_fork()))
+        self._runtime = self._close_task = None
 
 
-def _opener_of(redis: object) -> Opener:
+def _make_backend_factory(redis: object) -> BackendFactory:
     """What opens the store on *redis*; our other constructors bring their own."""
-    if isinstance(redis, Opener):
+    if isinstance(redis, BackendFactory):
         return redis
     # Imported only now: redis-py takes half a second, and no event loop is to wait for the scripts.
-    from ._backends.redis.factory import Server
+    from ._backends.redis.factory import RedisFactory
 
-    return Server(redis)
+    return RedisFactory(redis)
 
 
-def _forget_parents() -> None:
+def _reset_clients_after_fork() -> None:
     for client in tuple(_clients):
         try:
-            client._forget_parent()  # noqa: SLF001 - a part of the class
+            client._reset_after_fork()  # noqa: SLF001 - a part of the class
         except Exception:  # One that fails must not keep the others from it.
             _log.exception("a LockClient could not be taken over by a forked child")
 
@@ -781,7 +827,7 @@ def _forget_parents() -> None:
 _clients: weakref.WeakSet[LockClient] = weakref.WeakSet()
 # What a forked child inherited stays alive: its destruction would close the parent's sockets.
 # Bound: one for each client and fork.
-_inherited: list[object] = []
+_inherited_resources: list[object] = []
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_parents)
+    os.register_at_fork(after_in_child=_reset_clients_after_fork)

@@ -17,19 +17,19 @@ from ._core.events import FailedEvent, LockEvent, LostEvent, NotAcquiredEvent, O
 
 __all__ = ["OtelObserver"]
 
-_SCOPE: Final = "aiodlock"
+_INSTRUMENTATION_SCOPE: Final = "aiodlock"
 
 # Seconds: from a round trip in the same rack to a job of an hour. (An SDK's own are milliseconds.)
-_BOUNDARIES_S: Final = (
+_BUCKET_BOUNDARIES_S: Final = (
     *(0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5),
     *(1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0),
 )
 
-_NAME: Final = "aiodlock.lock.name"
-_KIND: Final = "aiodlock.lock.kind"
-_OUTCOME: Final = "aiodlock.lock.outcome"
-_ERROR: Final = "error.type"
-_REASON: Final = "aiodlock.lock.lost_reason"
+_NAME_ATTRIBUTE: Final = "aiodlock.lock.name"
+_KIND_ATTRIBUTE: Final = "aiodlock.lock.kind"
+_OUTCOME_ATTRIBUTE: Final = "aiodlock.lock.outcome"
+_ERROR_ATTRIBUTE: Final = "error.type"
+_REASON_ATTRIBUTE: Final = "aiodlock.lock.lost_reason"
 
 
 class OtelObserver(Observer):
@@ -62,17 +62,17 @@ class OtelObserver(Observer):
             )
         self._name_attribute = name_attribute
         version = importlib.metadata.version("aiodlock")
-        self._tracer = trace.get_tracer(_SCOPE, version, tracer_provider)
-        self._make_instruments(metrics.get_meter(_SCOPE, version, meter_provider))
+        self._tracer = trace.get_tracer(_INSTRUMENTATION_SCOPE, version, tracer_provider)
+        self._create_instruments(metrics.get_meter(_INSTRUMENTATION_SCOPE, version, meter_provider))
         # By acquisition. Bound: those that wait or hold, and those whose loop was never closed.
-        self._waits: dict[int, Span] = {}
-        self._holds: dict[int, Span] = {}
+        self._wait_spans: dict[int, Span] = {}
+        self._hold_spans: dict[int, Span] = {}
 
-    def _make_instruments(self, meter: Meter) -> None:
-        self._wait = _seconds(
+    def _create_instruments(self, meter: Meter) -> None:
+        self._wait_duration = _create_duration_histogram(
             meter, "aiodlock.lock.wait.duration", "How long acquiring took, by its outcome."
         )
-        self._hold = _seconds(
+        self._hold_duration = _create_duration_histogram(
             meter, "aiodlock.lock.hold.duration", "How long a lease lasted, by its end."
         )
         self._acquisitions = meter.create_counter(
@@ -93,92 +93,96 @@ class OtelObserver(Observer):
     # Spans first, in each: what a user's name_attribute raises must leave none of them open.
 
     def waiting(self, event: LockEvent) -> None:
-        self._waits[event.acquisition] = self._tracer.start_span(
-            "aiodlock.lock.wait", attributes=_described(event)
+        self._wait_spans[event.acquisition] = self._tracer.start_span(
+            "aiodlock.lock.wait", attributes=_build_span_attributes(event)
         )
 
     def acquired(self, event: LockEvent) -> None:
-        wait = self._waits.pop(event.acquisition, None)
-        self._holds[event.acquisition] = self._tracer.start_span(
+        wait_span = self._wait_spans.pop(event.acquisition, None)
+        self._hold_spans[event.acquisition] = self._tracer.start_span(
             "aiodlock.lock.hold",
-            attributes=_described(event),
-            links=[] if wait is None else [trace.Link(wait.get_span_context())],
+            attributes=_build_span_attributes(event),
+            links=[] if wait_span is None else [trace.Link(wait_span.get_span_context())],
         )
-        _end(wait, "acquired")
-        self._count_wait(event, "acquired")
+        _end_span(wait_span, "acquired")
+        self._record_wait(event, "acquired")
 
     def not_acquired(self, event: NotAcquiredEvent) -> None:
-        wait = self._waits.pop(event.acquisition, None)
+        wait_span = self._wait_spans.pop(event.acquisition, None)
         # That another has the lock is no error of this span: the caller may have expected it.
-        if wait is not None and event.outcome in ("unreachable", "error"):
-            wait.set_attribute(_ERROR, type(event.error).__qualname__)
-            wait.set_status(StatusCode.ERROR, str(event.error))
-        _end(wait, event.outcome)
-        self._count_wait(event, event.outcome)
+        if wait_span is not None and event.outcome in ("unreachable", "error"):
+            wait_span.set_attribute(_ERROR_ATTRIBUTE, type(event.error).__qualname__)
+            wait_span.set_status(StatusCode.ERROR, str(event.error))
+        _end_span(wait_span, event.outcome)
+        self._record_wait(event, event.outcome)
 
     def extended(self, event: LockEvent) -> None:
-        self._extensions.add(1, self._labels(event, _OUTCOME, "extended"))
+        self._extensions.add(1, self._metric_attributes(event, _OUTCOME_ATTRIBUTE, "extended"))
 
     def at_risk(self, event: LockEvent) -> None:
-        hold = self._holds.get(event.acquisition)
-        if hold is not None:
-            hold.add_event("at risk", {"aiodlock.lock.left": event.left})
-        self._extensions.add(1, self._labels(event, _OUTCOME, "at_risk"))
+        hold_span = self._hold_spans.get(event.acquisition)
+        if hold_span is not None:
+            hold_span.add_event("at risk", {"aiodlock.lock.left": event.left})
+        self._extensions.add(1, self._metric_attributes(event, _OUTCOME_ATTRIBUTE, "at_risk"))
 
     def failed(self, event: FailedEvent) -> None:
         error_type = type(event.error).__qualname__
-        hold = self._holds.get(event.acquisition)
-        if hold is not None:
-            hold.record_exception(event.error)
-            hold.set_attribute(_ERROR, error_type)
-            hold.set_status(StatusCode.ERROR, str(event.error))
-        self._failures.add(1, self._labels(event, _ERROR, error_type))
+        hold_span = self._hold_spans.get(event.acquisition)
+        if hold_span is not None:
+            hold_span.record_exception(event.error)
+            hold_span.set_attribute(_ERROR_ATTRIBUTE, error_type)
+            hold_span.set_status(StatusCode.ERROR, str(event.error))
+        self._failures.add(1, self._metric_attributes(event, _ERROR_ATTRIBUTE, error_type))
 
     def lost(self, event: LostEvent) -> None:
         reason = event.reason.name.lower()
-        hold = self._holds.pop(event.acquisition, None)
-        if hold is not None:
-            hold.set_attribute(_REASON, reason)
-            hold.set_status(StatusCode.ERROR, f"lost: {event.reason.value}")
-        _end(hold, "lost")
-        self._hold.record(event.held, self._labels(event, _OUTCOME, "lost"))
-        self._losses.add(1, self._labels(event, _REASON, reason))
+        hold_span = self._hold_spans.pop(event.acquisition, None)
+        if hold_span is not None:
+            hold_span.set_attribute(_REASON_ATTRIBUTE, reason)
+            hold_span.set_status(StatusCode.ERROR, f"lost: {event.reason.value}")
+        _end_span(hold_span, "lost")
+        self._hold_duration.record(
+            event.held, self._metric_attributes(event, _OUTCOME_ATTRIBUTE, "lost")
+        )
+        self._losses.add(1, self._metric_attributes(event, _REASON_ATTRIBUTE, reason))
 
     def released(self, event: LockEvent) -> None:
-        _end(self._holds.pop(event.acquisition, None), "released")
-        self._hold.record(event.held, self._labels(event, _OUTCOME, "released"))
+        _end_span(self._hold_spans.pop(event.acquisition, None), "released")
+        self._hold_duration.record(
+            event.held, self._metric_attributes(event, _OUTCOME_ATTRIBUTE, "released")
+        )
 
-    def _count_wait(self, event: LockEvent, outcome: str) -> None:
-        labels = self._labels(event, _OUTCOME, outcome)
-        self._wait.record(event.waited, labels)
-        self._acquisitions.add(1, labels)
+    def _record_wait(self, event: LockEvent, outcome: str) -> None:
+        attributes = self._metric_attributes(event, _OUTCOME_ATTRIBUTE, outcome)
+        self._wait_duration.record(event.waited, attributes)
+        self._acquisitions.add(1, attributes)
 
-    def _labels(self, event: LockEvent, what: str, value: str) -> dict[str, str]:
+    def _metric_attributes(self, event: LockEvent, key: str, value: str) -> dict[str, str]:
         """What a metric carries: few values, whatever is locked."""
-        labels: dict[str, str] = {_KIND: event.kind, what: value}
+        attributes: dict[str, str] = {_KIND_ATTRIBUTE: event.kind, key: value}
         if self._name_attribute is not None:
-            labels[_NAME] = self._name_attribute(event.name)
-        return labels
+            attributes[_NAME_ATTRIBUTE] = self._name_attribute(event.name)
+        return attributes
 
 
-def _seconds(meter: Meter, name: str, description: str) -> Histogram:
+def _create_duration_histogram(meter: Meter, name: str, description: str) -> Histogram:
     return meter.create_histogram(
-        name, "s", description, explicit_bucket_boundaries_advisory=_BOUNDARIES_S
+        name, "s", description, explicit_bucket_boundaries_advisory=_BUCKET_BOUNDARIES_S
     )
 
 
-def _end(span: Span | None, outcome: str) -> None:
+def _end_span(span: Span | None, outcome: str) -> None:
     if span is not None:
-        span.set_attribute(_OUTCOME, outcome)
+        span.set_attribute(_OUTCOME_ATTRIBUTE, outcome)
         span.end()
 
 
-def _described(event: LockEvent) -> dict[str, Any]:
-    described: dict[str, Any] = {
-        _NAME: event.name,
-        _KIND: event.kind,
+def _build_span_attributes(event: LockEvent) -> dict[str, Any]:
+    attributes: dict[str, Any] = {
+        _NAME_ATTRIBUTE: event.name,
+        _KIND_ATTRIBUTE: event.kind,
         "aiodlock.lock.holder": event.holder,
     }
     if event.fencing_token is not None:
-        described["aiodlock.lock.fencing_token"] = event.fencing_token
-    return described
+        attributes["aiodlock.lock.fencing_token"] = event.fencing_token
+    return attributes

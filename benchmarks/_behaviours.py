@@ -11,12 +11,12 @@ from typing import Any, Final
 from redis.asyncio import Redis
 
 from aiodlock.testing import LockServer, lock_server
-from tests.support.polling import until
+from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 
-from ._orders import Order
+from ._orders import WorkerConfig
 from .adapters import CLIENTS
-from .adapters.base import Client, Pair
+from .adapters.base import LockAdapter, LockHandle
 
 ASYNC_CLIENTS: Final = (
     *("aiodlock", "redis-py", "fifo", "pottery", "coredis", "redis-lock-py"),
@@ -24,170 +24,174 @@ ASYNC_CLIENTS: Final = (
 )
 """Those whose calls are awaited; what blocks cannot be cancelled."""
 TTL_S: Final = 20.0
-LIMIT_S: Final = 8.0
+CALL_TIMEOUT_S: Final = 8.0
 """For a call that may hang; well below the ttl, so that nothing came by expiry."""
 SETTLE_S: Final = 1.0
 """Time for clean-up in the background, before a key counts as left."""
-TURNS: Final = 40
+MAX_CANCEL_STEPS: Final = 40
 """At so many turns of the loop a release is cancelled; more than a release takes."""
 ROUNDS: Final = 3
 WAITERS: Final = 5
-APART_S: Final = 0.05
+ARRIVAL_INTERVAL_S: Final = 0.05
 SHORT_TTL_S: Final = 2.0
-GOT: Final = "got"
-NOT_GOT: Final = "`False`"
-ANSWERED: Final = (GOT, NOT_GOT)
+ACQUIRED: Final = "got"
+NOT_ACQUIRED: Final = "`False`"
+RETURNED_NORMALLY: Final = (ACQUIRED, NOT_ACQUIRED)
 
 
 @dataclass
-class Bench:
+class TrialContext:
     """One client behind a proxy, with a look at its server past the proxy."""
 
-    client: Client
+    adapter: LockAdapter
     proxy: ChaosProxy
     redis: Redis
-    numbers: itertools.count[int] = field(default_factory=itertools.count)
+    name_counter: itertools.count[int] = field(default_factory=itertools.count)
 
-    async def fresh(self, ttl_s: float = TTL_S) -> tuple[str, Pair]:
+    async def create_fresh_lock(self, ttl_s: float = TTL_S) -> tuple[str, LockHandle]:
         """A name that nobody had, on a connection that is there and knows the scripts."""
         for _ in range(2):
-            pair = self.client.pair(f"trial-{next(self.numbers)}", ttl_s)
-            await pair.release(await pair.acquire())
-        name = f"trial-{next(self.numbers)}-x"
-        return name, self.client.pair(name, ttl_s)
+            handle = self.adapter.create_handle(f"trial-{next(self.name_counter)}", ttl_s)
+            await handle.release(await handle.acquire())
+        name = f"trial-{next(self.name_counter)}-x"
+        return name, self.adapter.create_handle(name, ttl_s)
 
-    async def is_taken(self, name: str) -> bool:
-        return bool(await self.redis.exists(self.client.key(name)))
+    async def key_exists(self, name: str) -> bool:
+        return bool(await self.redis.exists(self.adapter.key_for(name)))
 
-    async def end_of(self, name: str) -> str:
+    async def describe_final_state(self, name: str) -> str:
         """What became of the key, a moment later."""
         await asyncio.sleep(SETTLE_S)
-        return "left until its ttl" if await self.is_taken(name) else "free"
+        return "left until its ttl" if await self.key_exists(name) else "free"
 
 
-async def cancelled_release(bench: Bench) -> str:
+async def try_cancelled_release(context: TrialContext) -> str:
     """A release is cancelled at one turn of the loop after the other."""
     names = []
-    for turn in range(1, TURNS + 1):  # At 0 it would not even begin.
-        name, pair = await bench.fresh()
+    for steps in range(1, MAX_CANCEL_STEPS + 1):  # At 0 it would not even begin.
+        name, handle = await context.create_fresh_lock()
         names.append(name)
-        releasing = asyncio.ensure_future(pair.release(await pair.acquire()))
-        for _ in range(turn):
+        release_task = asyncio.ensure_future(handle.release(await handle.acquire()))
+        for _ in range(steps):
             await asyncio.sleep(0)
-        releasing.cancel()
-        await asyncio.wait([releasing])
+        release_task.cancel()
+        await asyncio.wait([release_task])
     await asyncio.sleep(SETTLE_S)
-    left = [name for name in names if await bench.is_taken(name)]
-    return "at some of them left until its ttl" if left else "free, each time"
+    leaked = [name for name in names if await context.key_exists(name)]
+    return "at some of them left until its ttl" if leaked else "free, each time"
 
 
-async def cancelled_acquire(bench: Bench) -> str:
+async def try_cancelled_acquire(context: TrialContext) -> str:
     """An acquisition is cancelled when the server has granted, and the reply is on its way."""
-    name, pair = await bench.fresh()
-    bench.proxy.delay_replies(SETTLE_S, name.encode())
-    acquiring = asyncio.ensure_future(pair.acquire())
-    await until(lambda: bench.is_taken(name), LIMIT_S)
-    acquiring.cancel()
-    await asyncio.wait([acquiring])
-    bench.proxy.heal()
+    name, handle = await context.create_fresh_lock()
+    context.proxy.delay_replies(SETTLE_S, name.encode())
+    acquire_task = asyncio.ensure_future(handle.acquire())
+    await wait_until(lambda: context.key_exists(name), CALL_TIMEOUT_S)
+    acquire_task.cancel()
+    await asyncio.wait([acquire_task])
+    context.proxy.heal()
     await asyncio.sleep(SETTLE_S)
-    return await bench.end_of(name)
+    return await context.describe_final_state(name)
 
 
-async def lost_reply_to_acquire(bench: Bench) -> str:
+async def try_lost_acquire_reply(context: TrialContext) -> str:
     """The server grants; its reply is lost, and with it the connection."""
-    name, pair = await bench.fresh()
-    bench.proxy.drop_replies(1, name.encode(), close=True)
-    said, held = await _said(pair.acquire())
-    if said == GOT:
-        await pair.release(held)
-        return said
-    return f"{said}; {await bench.end_of(name)}"
+    name, handle = await context.create_fresh_lock()
+    context.proxy.drop_replies(1, name.encode(), close=True)
+    outcome, lease = await _capture_outcome(handle.acquire())
+    if outcome == ACQUIRED:
+        await handle.release(lease)
+        return outcome
+    return f"{outcome}; {await context.describe_final_state(name)}"
 
 
-async def lost_reply_to_release(bench: Bench) -> str:
+async def try_lost_release_reply(context: TrialContext) -> str:
     """The server releases; its reply is lost, and with it the connection."""
-    name, pair = await bench.fresh()
-    held = await pair.acquire()
-    bench.proxy.drop_replies(1, name.encode(), close=True)
-    said, _ = await _said(pair.release(held))
-    return f"{'no error' if said in ANSWERED else said}; {await bench.end_of(name)}"
+    name, handle = await context.create_fresh_lock()
+    lease = await handle.acquire()
+    context.proxy.drop_replies(1, name.encode(), close=True)
+    outcome, _ = await _capture_outcome(handle.release(lease))
+    return f"{'no error' if outcome in RETURNED_NORMALLY else outcome}; {await context.describe_final_state(name)}"
 
 
-async def order_of_waiters(bench: Bench) -> str:
+async def try_waiter_order(context: TrialContext) -> str:
     """Five tasks come one after the other; the lock is released, and each releases at once."""
     in_order = 0
     for _ in range(ROUNDS):
-        name, first = await bench.fresh()
-        came: list[int] = []
-        held = await first.acquire()
-        waiting = []
+        name, first = await context.create_fresh_lock()
+        acquire_order: list[int] = []
+        lease = await first.acquire()
+        waiters = []
         for number in range(WAITERS):
-            waiting.append(asyncio.create_task(_wait_turn(bench, name, number, came)))
-            await asyncio.sleep(APART_S)
-        await first.release(held)
-        await asyncio.wait_for(asyncio.gather(*waiting), LIMIT_S)
-        in_order += came == sorted(came)
+            waiters.append(
+                asyncio.create_task(_acquire_and_record(context, name, number, acquire_order))
+            )
+            await asyncio.sleep(ARRIVAL_INTERVAL_S)
+        await first.release(lease)
+        await asyncio.wait_for(asyncio.gather(*waiters), CALL_TIMEOUT_S)
+        in_order += acquire_order == sorted(acquire_order)
     return "in order of arrival" if in_order == ROUNDS else "in any order"
 
 
-async def long_work(bench: Bench) -> str:
+async def try_long_hold(context: TrialContext) -> str:
     """The work takes three times the ttl, with the options that the benchmarks use."""
-    name, pair = await bench.fresh(SHORT_TTL_S)
-    held = await pair.acquire()
+    name, handle = await context.create_fresh_lock(SHORT_TTL_S)
+    lease = await handle.acquire()
     await asyncio.sleep(3 * SHORT_TTL_S)
-    is_kept = await bench.is_taken(name)
-    await _said(pair.release(held))
-    return "extended" if is_kept else "over after the ttl"
+    is_extended = await context.key_exists(name)
+    await _capture_outcome(handle.release(lease))
+    return "extended" if is_extended else "over after the ttl"
 
 
-TRIALS: Final[dict[str, Callable[[Bench], Awaitable[str]]]] = {
-    "release cancelled, at each of its steps": cancelled_release,
-    "acquire cancelled when already granted": cancelled_acquire,
-    "reply to acquire lost": lost_reply_to_acquire,
-    "reply to release lost": lost_reply_to_release,
-    "five waiters": order_of_waiters,
-    "work of three ttls": long_work,
+TRIALS: Final[dict[str, Callable[[TrialContext], Awaitable[str]]]] = {
+    "release cancelled, at each of its steps": try_cancelled_release,
+    "acquire cancelled when already granted": try_cancelled_acquire,
+    "reply to acquire lost": try_lost_acquire_reply,
+    "reply to release lost": try_lost_release_reply,
+    "five waiters": try_waiter_order,
+    "work of three ttls": try_long_hold,
 }
 """By the words for it in the table."""
 
 
-async def _wait_turn(bench: Bench, name: str, number: int, came: list[int]) -> None:
-    pair = bench.client.pair(name, TTL_S)
-    held = await pair.acquire()
-    came.append(number)
-    await pair.release(held)
+async def _acquire_and_record(
+    context: TrialContext, name: str, number: int, acquire_order: list[int]
+) -> None:
+    handle = context.adapter.create_handle(name, TTL_S)
+    lease = await handle.acquire()
+    acquire_order.append(number)
+    await handle.release(lease)
 
 
-async def _said(call: Awaitable[Any]) -> tuple[str, Any]:
+async def _capture_outcome(call: Awaitable[Any]) -> tuple[str, Any]:
     """How a call ended, in a word; what it returned."""
     try:
-        answer = await asyncio.wait_for(call, LIMIT_S)
+        result = await asyncio.wait_for(call, CALL_TIMEOUT_S)
     except TimeoutError:
-        return f"nothing for {LIMIT_S:.0f} s", None
+        return f"nothing for {CALL_TIMEOUT_S:.0f} s", None
     except Exception as error:
         return f"`{type(error).__name__}`", None
-    return (NOT_GOT if answer is False else GOT), answer
+    return (NOT_ACQUIRED if result is False else ACQUIRED), result
 
 
-async def tried(client: str, server: LockServer) -> dict[str, str]:
+async def run_trials(client: str, server: LockServer) -> dict[str, str]:
     """What one client did in each trial."""
     outcomes = {}
     async with Redis.from_url(server.url) as redis:
         for title, trial in TRIALS.items():
             await redis.flushall()
             async with ChaosProxy(server.port) as proxy:
-                made = CLIENTS[client].make()
-                await made.open(Order(client, "cycles", (proxy.port,), WAITERS + 1, 0, 0))
+                adapter = CLIENTS[client].create_adapter()
+                await adapter.open(WorkerConfig(client, "cycles", (proxy.port,), WAITERS + 1, 0, 0))
                 try:
-                    outcomes[title] = await trial(Bench(made, proxy, redis))
+                    outcomes[title] = await trial(TrialContext(adapter, proxy, redis))
                 finally:
                     proxy.heal()
-                    await made.aclose()
+                    await adapter.aclose()
     return outcomes
 
 
-def try_one(client: str) -> dict[str, str]:
+def run_trials_on_new_server(client: str) -> dict[str, str]:
     """The same, with a server of its own."""
     with lock_server() as server:
-        return asyncio.run(tried(client, server))
+        return asyncio.run(run_trials(client, server))

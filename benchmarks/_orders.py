@@ -6,23 +6,23 @@ import json
 from dataclasses import asdict, dataclass
 from typing import Final, Self
 
-NAME: Final = "bench"
+LOCK_NAME: Final = "bench"
 """The one name that all compete for, where they do."""
 
 
 @dataclass(frozen=True)
-class Order:
+class WorkerConfig:
     """What one worker process is told to do.
 
     Attributes:
-        work: One of `work.WORKS`.
+        workload: One of `workload.WORKLOADS`.
         ports: Of the server; of every node, where it is a cluster or a quorum.
         tasks: How many tasks, waiters or leases.
         worker: Which of the workers of this measurement it is.
     """
 
     client: str
-    work: str
+    workload: str
     ports: tuple[int, ...]
     tasks: int
     window_s: float
@@ -42,7 +42,7 @@ class Order:
     def url(self) -> str:
         return self.urls[0]
 
-    def as_json(self) -> str:
+    def to_json(self) -> str:
         return json.dumps(asdict(self))
 
     @classmethod

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from ._tables import number, table
+from ._tables import format_number, format_table
 from .adapters import CLIENTS
-from .harness.results import Results, Summary
+from .harness.results import BenchmarkResults, MetricSummary
 
-FIGURES: Final = (
+OVERVIEW_COLUMNS: Final = (
     ("cycle-1", "client_cpu_us", "your CPU for one lock and release, µs"),
     ("cycle-1", "server_cpu_us", "the server's CPU for it, µs"),
     ("cycle-100", "cycles_per_s", "locks/s, 100 tasks, 100 names"),
@@ -23,37 +23,50 @@ LIBRARIES: Final = (
     *("aiodlock", "redis-py", "fifo", "python-redis-lock", "pottery", "coredis"),
     *("redis-lock-py", "node-redlock"),
 )
-LARGER: Final = {"redis-py": "redis-py-pool"}
+LARGE_POOL_VARIANTS: Final = {"redis-py": "redis-py-pool"}
 """Who stands in where the default connection pool is too small for the row."""
 
 
-def overview(results: Results) -> str:
+def render_overview(results: BenchmarkResults) -> str:
     """The medians."""
-    head = ("", *(heading for _, _, heading in FIGURES))
-    return table(head, _lines(results))
+    header = ("", *(heading for _, _, heading in OVERVIEW_COLUMNS))
+    return format_table(header, _format_overview_rows(results))
 
 
-def libraries(results: Results) -> list[str]:
+def get_measured_libraries(results: BenchmarkResults) -> list[str]:
     """Those that have any figure here."""
     return [
         client
         for client in LIBRARIES
-        if any(cell(results, row, client, figure) for row, figure, _ in FIGURES)
+        if any(
+            get_summary(results, scenario, client, metric)
+            for scenario, metric, _ in OVERVIEW_COLUMNS
+        )
     ]
 
 
-def cell(results: Results, row: str, client: str, figure: str) -> Summary | None:
+def get_summary(
+    results: BenchmarkResults, scenario: str, client: str, metric: str
+) -> MetricSummary | None:
     """What was measured of *client*, or of the same with a larger pool."""
-    larger = LARGER.get(client, client)
-    return results.summary(row, client, figure) or results.summary(row, larger, figure)
+    variant = LARGE_POOL_VARIANTS.get(client, client)
+    return results.summarize(scenario, client, metric) or results.summarize(
+        scenario, variant, metric
+    )
 
 
-def label(client: str) -> str:
+def get_library_label(client: str) -> str:
     """The library, without the manner in which the benchmarks use it."""
     return CLIENTS[client].label.partition(",")[0]
 
 
-def _lines(results: Results) -> Iterator[Sequence[str]]:
-    for client in libraries(results):
-        found = (cell(results, row, client, figure) for row, figure, _ in FIGURES)
-        yield (label(client), *(number(each.median) if each else "" for each in found))
+def _format_overview_rows(results: BenchmarkResults) -> Iterator[Sequence[str]]:
+    for client in get_measured_libraries(results):
+        summaries = (
+            get_summary(results, scenario, client, metric)
+            for scenario, metric, _ in OVERVIEW_COLUMNS
+        )
+        yield (
+            get_library_label(client),
+            *(format_number(summary.median) if summary else "" for summary in summaries),
+        )

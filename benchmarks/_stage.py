@@ -13,23 +13,23 @@ DONE: Final = "done"
 END: Final = "end"
 
 
-class Stage:
+class ParentChannel:
     """Says a word, hears a word; the loop goes on meanwhile."""
 
-    async def ready(self) -> None:
+    async def signal_ready(self) -> None:
         """All is prepared and warm; returns when the time that counts begins."""
         await self._exchange(READY, GO)
 
-    async def done(self) -> None:
+    async def signal_done(self) -> None:
         """The time that counts is over; returns when the other side has looked at the server."""
         await self._exchange(DONE, END)
 
-    def report(self, result: dict[str, Any]) -> None:
+    def send_result(self, result: dict[str, Any]) -> None:
         """The last word."""
         print(json.dumps(result), flush=True)  # noqa: T201 - this is what stdout is for
 
-    async def _exchange(self, said: str, awaited: str) -> None:
-        print(said, flush=True)  # noqa: T201
-        heard = await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
-        if heard.strip() != awaited:
-            raise SystemExit(f"said {said!r}, heard {heard!r} instead of {awaited!r}")
+    async def _exchange(self, message: str, expected: str) -> None:
+        print(message, flush=True)  # noqa: T201
+        reply = await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
+        if reply.strip() != expected:
+            raise SystemExit(f"said {message!r}, heard {reply!r} instead of {expected!r}")

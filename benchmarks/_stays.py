@@ -7,56 +7,60 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from aiodlock.cli.demo import scenario as story
+from aiodlock.cli.demo import scenario
 
 
-class Stay(NamedTuple):
+class HoldInterval(NamedTuple):
     """One task's time inside the section, in ns of the monotonic clock.
 
-    `entered_ns` is read after acquiring returned, `left_ns` before releasing was called.
+    `acquired_ns` is read after acquiring returned, `released_ns` before releasing was called.
     """
 
-    who: str
-    asked_ns: int
-    entered_ns: int
-    left_ns: int
+    task_id: str
+    requested_ns: int
+    acquired_ns: int
+    released_ns: int
 
 
-def overlaps(stays: Iterable[Stay]) -> int:
+def count_overlaps(intervals: Iterable[HoldInterval]) -> int:
     """How many began while another one was inside: 0, if the lock is one."""
-    intervals = (story.Interval(0, stay.entered_ns, stay.left_ns) for stay in stays)
-    return len(story.overlaps(intervals))
+    converted = (
+        scenario.Interval(0, interval.acquired_ns, interval.released_ns) for interval in intervals
+    )
+    return len(scenario.find_overlaps(converted))
 
 
-def handoffs_ms(stays: Iterable[Stay]) -> list[float]:
+def compute_handoff_times_ms(intervals: Iterable[HoldInterval]) -> list[float]:
     """From just before each release to the next one's being inside, where that is another task."""
-    ordered = sorted(stays, key=lambda stay: stay.entered_ns)
+    ordered = sorted(intervals, key=lambda interval: interval.acquired_ns)
     return [
-        (later.entered_ns - earlier.left_ns) / 1e6
+        (later.acquired_ns - earlier.released_ns) / 1e6
         for earlier, later in pairwise(ordered)
-        if later.who != earlier.who
+        if later.task_id != earlier.task_id
     ]
 
 
-def longest_wait_ms(stays: Iterable[Stay], unserved_ms: Iterable[float]) -> float:
+def compute_longest_wait_ms(
+    intervals: Iterable[HoldInterval], unserved_ms: Iterable[float]
+) -> float:
     """The longest time from asking to being inside, or to giving up."""
-    waits = [(stay.entered_ns - stay.asked_ns) / 1e6 for stay in stays]
+    waits = [(interval.acquired_ns - interval.requested_ns) / 1e6 for interval in intervals]
     return max([*waits, *unserved_ms], default=0.0)
 
 
-def counts(stays: Iterable[Stay], everyone: Iterable[str]) -> list[int]:
+def count_acquisitions(intervals: Iterable[HoldInterval], task_ids: Iterable[str]) -> list[int]:
     """How often each was inside, those included who never were."""
-    entered = Counter(stay.who for stay in stays)
-    return [entered[who] for who in everyone]
+    acquisitions = Counter(interval.task_id for interval in intervals)
+    return [acquisitions[task_id] for task_id in task_ids]
 
 
-def jain(shares: Sequence[float]) -> float:
+def compute_jain_index(shares: Sequence[float]) -> float:
     """Jain's index of fairness: 1 if all got the same, 1/n if one got everything."""
     squares = sum(share * share for share in shares)
     return sum(shares) ** 2 / (len(shares) * squares) if squares else 0.0
 
 
-def percentile(values: Sequence[float], percent: float) -> float:
+def compute_percentile(values: Sequence[float], percent: float) -> float:
     """The smallest value that *percent* of them do not exceed; nan of nothing."""
     if not values:
         return float("nan")

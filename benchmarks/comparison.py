@@ -14,72 +14,80 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from ._behaviours import ASYNC_CLIENTS, TRIALS, try_one
-from ._measure import server_version
-from ._overview import label
-from ._tables import table
+from ._behaviours import ASYNC_CLIENTS, TRIALS, run_trials_on_new_server
+from ._measure import get_server_version
+from ._overview import get_library_label
+from ._tables import format_table
 from .adapters import CLIENTS
-from .harness import environment as _machine
+from .harness import environment
 
-DOCS: Final = Path(__file__).parents[1] / "docs"
-PAGE: Final = DOCS / "explanation" / "comparison.md"
-BEHAVIOURS: Final = DOCS / "benchmarks" / "behaviours.json"
-BEGIN: Final = "<!-- behaviours: python -m benchmarks.comparison page -->"
-END: Final = "<!-- end of behaviours -->"
-LIMIT_S: Final = 300.0
+DOCS_DIR: Final = Path(__file__).parents[1] / "docs"
+PAGE_PATH: Final = DOCS_DIR / "explanation" / "comparison.md"
+RESULTS_PATH: Final = DOCS_DIR / "benchmarks" / "behaviours.json"
+BEGIN_MARKER: Final = "<!-- behaviours: python -m benchmarks.comparison page -->"
+END_MARKER: Final = "<!-- end of behaviours -->"
+SUBPROCESS_TIMEOUT_S: Final = 300.0
 
 
-def main(arguments: list[str]) -> None:
+def main(argv: list[str]) -> None:
     """Do what the command line says."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.comparison", description=__doc__)
     parser.add_argument("command", choices=("try", "one", "page"))
     parser.add_argument("client", nargs="?")
-    options = parser.parse_args(arguments)
+    options = parser.parse_args(argv)
     if options.command == "one":
-        json.dump(try_one(options.client), sys.stdout)
+        json.dump(run_trials_on_new_server(options.client), sys.stdout)
     elif options.command == "try":
-        BEHAVIOURS.write_text(json.dumps(_try_all(), indent=1) + "\n")
+        RESULTS_PATH.write_text(json.dumps(_run_all_trials(), indent=1) + "\n")
     else:
-        PAGE.write_text(filled(PAGE.read_text()))
+        PAGE_PATH.write_text(render_page(PAGE_PATH.read_text()))
 
 
-def filled(page: str) -> str:
+def render_page(page: str) -> str:
     """*page* with its table as the file says."""
-    before, begin, rest = page.partition(BEGIN)
-    _, end, after = rest.partition(END)
-    made = behaviours(json.loads(BEHAVIOURS.read_text()))
-    return f"{before}{begin}\n\n{made}\n\n{end}{after}"
+    before, begin, rest = page.partition(BEGIN_MARKER)
+    _, end, after = rest.partition(END_MARKER)
+    rendered = render_table(json.loads(RESULTS_PATH.read_text()))
+    return f"{before}{begin}\n\n{rendered}\n\n{end}{after}"
 
 
-def behaviours(told: Mapping[str, Any]) -> str:
+def render_table(results: Mapping[str, Any]) -> str:
     """One line for each lock."""
-    about = told["about"]
+    environment_info = results["about"]
     rows = (
-        (f"{label(client)} {_version(client, about)}", *(outcomes[title] for title in TRIALS))
-        for client, outcomes in told["outcomes"].items()
+        (
+            f"{get_library_label(client)} {_get_client_version(client, environment_info)}",
+            *(outcomes[title] for title in TRIALS),
+        )
+        for client, outcomes in results["outcomes"].items()
     )
-    made = f"Tried on {about['date'][:10]}, {about['python']}, {about['server']}."
-    return f"{table(('', *TRIALS), rows)}\n\n{made}"
+    caption = f"Tried on {environment_info['date'][:10]}, {environment_info['python']}, {environment_info['server']}."
+    return f"{format_table(('', *TRIALS), rows)}\n\n{caption}"
 
 
-def _version(client: str, about: Mapping[str, Any]) -> str:
-    needs = CLIENTS[client].needs
-    distribution = "redis" if client == "redis-py" else needs[0] if needs else client
-    return str(about["packages"][distribution])
+def _get_client_version(client: str, environment_info: Mapping[str, Any]) -> str:
+    requirement = CLIENTS[client].requirement
+    distribution = "redis" if client == "redis-py" else requirement[0] if requirement else client
+    return str(environment_info["packages"][distribution])
 
 
-def _try_all() -> dict[str, Any]:
+def _run_all_trials() -> dict[str, Any]:
     """Each in a process of its own; fails if one is not installed."""
     outcomes = {}
     for client in ASYNC_CLIENTS:
-        if absence := CLIENTS[client].absence():
-            raise SystemExit(f"{client}: {absence}")
+        if reason := CLIENTS[client].get_skip_reason():
+            raise SystemExit(f"{client}: {reason}")
         command = [sys.executable, "-W", "ignore", "-m", "benchmarks.comparison", "one", client]
-        done = subprocess.run(command, stdout=subprocess.PIPE, timeout=LIMIT_S, check=True)
-        outcomes[client] = json.loads(done.stdout)
-    about = {**_machine.about(), "server": asyncio.run(server_version())}
-    wanted = ("date", "python", "packages", "server")
-    return {"about": {key: about[key] for key in wanted}, "outcomes": outcomes}
+        process = subprocess.run(
+            command, stdout=subprocess.PIPE, timeout=SUBPROCESS_TIMEOUT_S, check=True
+        )
+        outcomes[client] = json.loads(process.stdout)
+    environment_info = {
+        **environment.describe_environment(),
+        "server": asyncio.run(get_server_version()),
+    }
+    keys = ("date", "python", "packages", "server")
+    return {"about": {key: environment_info[key] for key in keys}, "outcomes": outcomes}
 
 
 if __name__ == "__main__":

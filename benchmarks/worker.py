@@ -14,44 +14,44 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from . import adapters as clients
-from ._orders import Order
-from ._stage import Stage
-from .workloads import WORKS
+from . import adapters
+from ._orders import WorkerConfig
+from ._stage import ParentChannel
+from .workloads import WORKLOADS
 
-CLOSE_WITHIN_S = 3.0
+CLOSE_TIMEOUT_S = 3.0
 
 
-async def serve(order: Order) -> None:
+async def run_workload(config: WorkerConfig) -> None:
     """Do as told."""
-    stage = Stage()
-    client = clients.CLIENTS[order.client].make()
-    await client.open(order)
+    channel = ParentChannel()
+    adapter = adapters.CLIENTS[config.client].create_adapter()
+    await adapter.open(config)
     gc.collect()
-    result = await WORKS[order.work](client, order, stage)
-    stage.report(result)
+    result = await WORKLOADS[config.workload](adapter, config, channel)
+    channel.send_result(result)
     try:
-        async with asyncio.timeout(CLOSE_WITHIN_S):
-            await client.aclose()
+        async with asyncio.timeout(CLOSE_TIMEOUT_S):
+            await adapter.aclose()
     except Exception as error:  # The result stands; how a peer closes is not measured.
         print(f"closing: {error!r}", file=sys.stderr)  # noqa: T201
 
 
-def raise_limit_of_files() -> None:
+def raise_open_file_limit() -> None:
     """A connection for each task, where a peer wants that."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
-def main(text: str) -> None:
-    """Do as told in *text*; the process ends here."""
-    order = Order.from_json(text)
-    raise_limit_of_files()
-    factory: Callable[[], Any] | None = None
-    if clients.CLIENTS[order.client].uvloop:
-        factory = importlib.import_module("uvloop").new_event_loop
-    with asyncio.Runner(loop_factory=factory) as runner:
-        runner.run(serve(order))
+def main(config_json: str) -> None:
+    """Do as told in *config_json*; the process ends here."""
+    config = WorkerConfig.from_json(config_json)
+    raise_open_file_limit()
+    loop_factory: Callable[[], Any] | None = None
+    if adapters.CLIENTS[config.client].uvloop:
+        loop_factory = importlib.import_module("uvloop").new_event_loop
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        runner.run(run_workload(config))
         sys.stdout.flush()
         os._exit(0)  # At once: threads of a peer may wait for ever.
 

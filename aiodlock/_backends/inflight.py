@@ -14,14 +14,14 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from .._core import clock
-from .._core.backend import NoAnswer
+from .._core.backend import TransientError
 
 _T = TypeVar("_T")
 
-_AGAIN_S: Final = 0.05
+_RETRY_DELAY_S: Final = 0.05
 
 
-class Requests:
+class InflightRequests:
     """The requests that are under way. Bound: each ends after *request_timeout* seconds."""
 
     def __init__(self, request_timeout: float) -> None:
@@ -29,25 +29,25 @@ class Requests:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def start(self, request: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
-        """Run *request* in a task; only its time limit cancels it, which raises `NoAnswer`."""
+        """Run *request* in a task; only its time limit cancels it, which raises `TransientError`."""
 
-        async def in_time() -> _T:
+        async def run_with_timeout() -> _T:
             try:
                 async with asyncio.timeout(self._request_timeout):
                     return await request
             except TimeoutError:
-                raise _too_late(self._request_timeout) from None
+                raise _make_timeout_error(self._request_timeout) from None
 
-        def end(task: asyncio.Task[_T]) -> None:
+        def on_done(task: asyncio.Task[_T]) -> None:
             self._tasks.discard(task)
             if task.cancelled():
                 request.close()  # It may not have begun.
             else:
                 task.exception()  # Its caller may have left.
 
-        task = asyncio.create_task(in_time(), name="aiodlock request")
+        task = asyncio.create_task(run_with_timeout(), name="aiodlock request")
         self._tasks.add(task)
-        task.add_done_callback(end)
+        task.add_done_callback(on_done)
         return task
 
     async def drain(self) -> None:
@@ -56,25 +56,25 @@ class Requests:
             await asyncio.wait(tuple(self._tasks))
 
 
-async def answer(request: asyncio.Future[_T], within: float) -> _T:
-    """What *request* comes to *within* so many seconds, else `NoAnswer`; it goes on then."""
-    await asyncio.wait((request,), timeout=max(within, 0))
+async def wait_for_reply(request: asyncio.Future[_T], timeout: float) -> _T:
+    """What *request* comes to *timeout* so many seconds, else `TransientError`; it goes on then."""
+    await asyncio.wait((request,), timeout=max(timeout, 0))
     if not request.done() or request.cancelled():
-        raise _too_late(within)
+        raise _make_timeout_error(timeout)
     return request.result()
 
 
-async def insist(ask: Callable[[float], Awaitable[_T]], within: float) -> _T:
-    """Call *ask*, with the seconds that are left, until it raises no `NoAnswer` or time is up."""
-    end = clock.now() + within
+async def retry_request(request: Callable[[float], Awaitable[_T]], timeout: float) -> _T:
+    """Call *request*, with the seconds that are left, until it raises no `TransientError` or time is up."""
+    deadline = clock.now() + timeout
     while True:
         try:
-            return await ask(end - clock.now())
-        except NoAnswer:
-            if clock.now() + _AGAIN_S >= end:
+            return await request(deadline - clock.now())
+        except TransientError:
+            if clock.now() + _RETRY_DELAY_S >= deadline:
                 raise
-        await asyncio.sleep(_AGAIN_S)
+        await asyncio.sleep(_RETRY_DELAY_S)
 
 
-def _too_late(seconds: float) -> NoAnswer:
-    return NoAnswer(f"no answer within {max(seconds, 0):.2g} s")
+def _make_timeout_error(seconds: float) -> TransientError:
+    return TransientError(f"no answer within {max(seconds, 0):.2g} s")

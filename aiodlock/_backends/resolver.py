@@ -15,13 +15,13 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple, TypeVar
 
-from .._core.backend import NoAnswer
+from .._core.backend import TransientError
 from .urls import Endpoint
 
 _T = TypeVar("_T")
 
 
-class Address(NamedTuple):
+class ServerAddress(NamedTuple):
     """One address of a URL's endpoint. Connect to `ip`, but verify TLS against `endpoint.host`."""
 
     endpoint: Endpoint
@@ -33,7 +33,7 @@ class Address(NamedTuple):
         return f"{self.endpoint}{suffix}"
 
 
-async def resolve(endpoint: Endpoint) -> list[Address]:
+async def resolve_endpoint(endpoint: Endpoint) -> list[ServerAddress]:
     """Return the endpoint's addresses, in the resolver's order. The caller limits the time.
 
     Raises:
@@ -41,14 +41,14 @@ async def resolve(endpoint: Endpoint) -> list[Address]:
     """
     with contextlib.suppress(ValueError):
         ipaddress.ip_address(endpoint.host)
-        return [Address(endpoint, endpoint.host)]
+        return [ServerAddress(endpoint, endpoint.host)]
     records = await asyncio.get_running_loop().getaddrinfo(*endpoint, type=socket.SOCK_STREAM)
     if not records:
         raise OSError("the host name has no addresses")
     # Numeric formatting does no I/O, and keeps the scope of a link-local IPv6 address.
     flags = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
     ips = dict.fromkeys(socket.getnameinfo(record[4], flags)[0] for record in records)
-    return [Address(endpoint, ip) for ip in ips]
+    return [ServerAddress(endpoint, ip) for ip in ips]
 
 
 class AddressRotation:
@@ -59,22 +59,22 @@ class AddressRotation:
     """
 
     def __init__(self, endpoints: Iterable[Endpoint]) -> None:
-        self._addresses = deque(map(Address, dict.fromkeys(endpoints)))
+        self._addresses = deque(map(ServerAddress, dict.fromkeys(endpoints)))
 
     def __len__(self) -> int:
         return len(self._addresses)
 
     @property
-    def current(self) -> Address:
+    def current(self) -> ServerAddress:
         """The address in use, or the next one to try."""
         return self._addresses[0]
 
-    def skip(self, address: Address) -> None:
+    def skip(self, address: ServerAddress) -> None:
         """Move on from a failed address, unless another caller already has."""
         if address == self.current:
             self._addresses.rotate(-1)
 
-    async def refresh(self) -> Address:
+    async def refresh(self) -> ServerAddress:
         """Resolve the current host name again, and return the address to connect to.
 
         Addresses that still exist keep their order, so a failed one stays at the back.
@@ -83,49 +83,51 @@ class AddressRotation:
             OSError: The host name could not be resolved.
         """
         endpoint = self.current.endpoint
-        found = await resolve(endpoint)
+        resolved = await resolve_endpoint(endpoint)
         addresses = list(self._addresses)
         index = [address.endpoint for address in addresses].index(endpoint) + 1
-        addresses[index:index] = [address for address in found if address not in addresses]
-        self._addresses = deque(a for a in addresses if a.endpoint != endpoint or a in found)
-        return next(address for address in self._addresses if address in found)
+        addresses[index:index] = [address for address in resolved if address not in addresses]
+        self._addresses = deque(a for a in addresses if a.endpoint != endpoint or a in resolved)
+        return next(address for address in self._addresses if address in resolved)
 
 
 class FixedAddress(AddressRotation):
     """A single resolved address, for talking to one particular server."""
 
-    def __init__(self, address: Address) -> None:
+    def __init__(self, address: ServerAddress) -> None:
         self._addresses = deque([address])
 
-    async def refresh(self) -> Address:
+    async def refresh(self) -> ServerAddress:
         return self.current
 
 
 async def probe_servers(
-    endpoints: Iterable[Endpoint], probe: Callable[[Address], Awaitable[_T]], within: float
-) -> list[_T | NoAnswer]:
-    """Call *probe* concurrently for every server, and return each result or `NoAnswer`.
+    endpoints: Iterable[Endpoint], probe: Callable[[ServerAddress], Awaitable[_T]], timeout: float
+) -> list[_T | TransientError]:
+    """Call *probe* concurrently for every server, and return each result or `TransientError`.
 
     A name such as `localhost` lists the same server under IPv4 and IPv6, so only the family with
-    more responding servers is reported. *within* limits each lookup, in seconds.
+    more responding servers is reported. *timeout* limits each lookup, in seconds.
     """
 
     async def probe_endpoint(endpoint: Endpoint) -> list[_T | BaseException]:
         try:
-            async with asyncio.timeout(within):
-                addresses = await resolve(endpoint)
+            async with asyncio.timeout(timeout):
+                addresses = await resolve_endpoint(endpoint)
         except OSError as error:
-            return [NoAnswer(f"{endpoint}: {str(error) or 'name resolution timed out'}")]
+            return [TransientError(f"{endpoint}: {str(error) or 'name resolution timed out'}")]
         results = await asyncio.gather(*map(probe, addresses), return_exceptions=True)
         families: dict[bool, list[_T | BaseException]] = {}
         for address, result in zip(addresses, results, strict=True):
             families.setdefault(":" in address.ip, []).append(result)
-        return max(families.values(), key=lambda f: sum(not isinstance(r, NoAnswer) for r in f))
+        return max(
+            families.values(), key=lambda f: sum(not isinstance(r, TransientError) for r in f)
+        )
 
-    outcomes: list[_T | NoAnswer] = []
+    outcomes: list[_T | TransientError] = []
     for results in await asyncio.gather(*map(probe_endpoint, dict.fromkeys(endpoints))):
         for result in results:
-            if isinstance(result, BaseException) and not isinstance(result, NoAnswer):
+            if isinstance(result, BaseException) and not isinstance(result, TransientError):
                 raise result
             outcomes.append(result)
     return outcomes

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
-_URL: Final = re.compile(r"(\w+)://(?:([^/?#]*)@)?([^/?#@]+)(/[^?#@]*)?(?:\?([^#@]*))?")
-_ENDPOINT: Final = re.compile(
+_URL_PATTERN: Final = re.compile(r"(\w+)://(?:([^/?#]*)@)?([^/?#@]+)(/[^?#@]*)?(?:\?([^#@]*))?")
+_ENDPOINT_PATTERN: Final = re.compile(
     r"(?:\[([0-9A-Fa-f:.]+)\]|((?:[\w-]{1,63}\.)*[\w-]{1,63}\.?))(?::([0-9]{1,5}))?", re.ASCII
 )
-_PORT_MAX: Final = 65535
+_MAX_PORT: Final = 65535
 
 
 class Endpoint(NamedTuple):
@@ -29,7 +29,7 @@ class Endpoint(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Url:
+class ParsedUrl:
     """Its parts, unescaped; "" where it has none. `path` does not end with a slash."""
 
     scheme: str
@@ -45,39 +45,47 @@ class Url:
         return f"{self.scheme}://{','.join(map(str, self.endpoints))}{self.path}"
 
 
-def read_url(url: str, *, port: int, example: str, options: Collection[str] = ()) -> Url:
+def parse_url(
+    url: str, *, default_port: int, example: str, allowed_options: Collection[str] = ()
+) -> ParsedUrl:
     """The parts of *url*.
 
     Args:
         url: What the user gave.
-        port: That of a host which names none.
+        default_port: That of a host which names none.
         example: A good URL, for errors.
-        options: The names that may stand behind the `?`.
+        allowed_options: The names that may stand behind the `?`.
 
     Raises:
         TypeError, ValueError: It is no such URL.
     """
     if not isinstance(url, str):
         raise TypeError(f"url must be a str such as {example}; got a {type(url).__name__}")
-    allowed = (
-        f"url must look like {example}, with ports from 1 to {_PORT_MAX}; in user and password "
+    usage = (
+        f"url must look like {example}, with ports from 1 to {_MAX_PORT}; in user and password "
         "write special characters percent-encoded (%2F for /)"
     )
-    if not (parts := _URL.fullmatch(url)):
-        raise ValueError(allowed)
-    scheme, login, hosts, path, query = parts.groups("")
+    if not (parts := _URL_PATTERN.fullmatch(url)):
+        raise ValueError(usage)
+    scheme, userinfo, hosts, path, query = parts.groups("")
     endpoints = []
     for host in hosts.split(","):
-        found = _ENDPOINT.fullmatch(host)
-        if not found or not 0 < int(found[3] or port) <= _PORT_MAX:
-            raise ValueError(allowed)
-        endpoints.append(Endpoint(found[1] or found[2], int(found[3] or port)))
-    user, _, password = map(unquote, login.partition(":"))
+        endpoint_match = _ENDPOINT_PATTERN.fullmatch(host)
+        if not endpoint_match or not 0 < int(endpoint_match[3] or default_port) <= _MAX_PORT:
+            raise ValueError(usage)
+        endpoints.append(
+            Endpoint(endpoint_match[1] or endpoint_match[2], int(endpoint_match[3] or default_port))
+        )
+    user, _, password = map(unquote, userinfo.partition(":"))
     if password and not user:
-        raise ValueError(f"a password needs a user: {allowed}")
+        raise ValueError(f"a password needs a user: {usage}")
     pairs = (pair.partition("=") for pair in query.split("&") if pair)
-    given = {name: unquote(value) for name, _, value in pairs}
-    if not all(name in options and value for name, value in given.items()):
-        known = ", ".join(f"{name}=..." for name in options) or "none"
-        raise ValueError(f"url has an option that is unknown or empty; {scheme}:// takes {known}")
-    return Url(scheme, tuple(endpoints), unquote(path).rstrip("/"), user, password, given)
+    parsed_options = {name: unquote(value) for name, _, value in pairs}
+    if not all(name in allowed_options and value for name, value in parsed_options.items()):
+        supported = ", ".join(f"{name}=..." for name in allowed_options) or "none"
+        raise ValueError(
+            f"url has an option that is unknown or empty; {scheme}:// takes {supported}"
+        )
+    return ParsedUrl(
+        scheme, tuple(endpoints), unquote(path).rstrip("/"), user, password, parsed_options
+    )

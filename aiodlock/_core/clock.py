@@ -9,21 +9,21 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-TTL_MIN_S: Final = 0.01
+MIN_TTL_S: Final = 0.01
 # 1e15 ms stays exact in a double (Lua) after the server has added its own clock.
-TTL_MAX_S: Final = 1e12
-ALIVE_MIN_S: Final = 1.0
-ALIVE_MAX_S: Final = 6.0
+MAX_TTL_S: Final = 1e12
+MIN_WAITER_TTL_S: Final = 1.0
+MAX_WAITER_TTL_S: Final = 6.0
 
-_DRIFT_SHARE: Final = 0.01
-_DRIFT_S: Final = 0.002
+_DRIFT_FACTOR: Final = 0.01
+_DRIFT_MARGIN_S: Final = 0.002
 
 # Pauses end in steps, so that many share one timer and one call. Long ones end in every fourth,
 # or in fewer: no pause has more than 2000 ends.
-STEP_S: Final = 0.005
-_LONG_S: Final = 0.2
-_STEPS_OF_LONG: Final = 4
-_ENDS_MAX: Final = 2000
+TIMER_STEP_S: Final = 0.005
+_LONG_DELAY_S: Final = 0.2
+_LONG_DELAY_STEP_MULTIPLE: Final = 4
+_MAX_STEPS_PER_DELAY: Final = 2000
 
 
 def _select_clock() -> Callable[[], float]:
@@ -41,7 +41,7 @@ def _select_clock() -> Callable[[], float]:
 now: Final = _select_clock()
 
 
-def deadline(sent_at: float, ttl_ms: int) -> float:
+def compute_deadline(sent_at: float, ttl_ms: int) -> float:
     """Until when we may believe in a lease for which *ttl_ms* were asked at *sent_at*, and given.
 
     The server may say that more is left: its clock was set back. When that is set right, it
@@ -50,88 +50,92 @@ def deadline(sent_at: float, ttl_ms: int) -> float:
     The drift taken off covers clocks that run at different rates, and Redis' millisecond grain.
     """
     ttl_s = ttl_ms / 1000
-    return sent_at + ttl_s - ttl_s * _DRIFT_SHARE - _DRIFT_S
+    return sent_at + ttl_s - ttl_s * _DRIFT_FACTOR - _DRIFT_MARGIN_S
 
 
-def ttl_ms(ttl_s: float) -> int:
+def to_milliseconds(ttl_s: float) -> int:
     """Whole milliseconds, rounded up: a ttl must never become 0, which deletes the key."""
     return math.ceil(ttl_s * 1000)
 
 
-def alive(ttl_s: float) -> float:
+def compute_waiter_ttl(ttl_s: float) -> float:
     """How long a waiter counts as alive after a poll, in seconds."""
-    return min(ALIVE_MAX_S, max(ttl_s, ALIVE_MIN_S))
+    return min(MAX_WAITER_TTL_S, max(ttl_s, MIN_WAITER_TTL_S))
 
 
-class Lives(NamedTuple):
+class LockTimings(NamedTuple):
     """How long a lease lasts, and a waiter for one."""
 
     ttl_ms: int
-    alive_s: float
-    alive_ms: int
+    waiter_ttl_s: float
+    waiter_ttl_ms: int
 
 
 # Kept: a process has few ttls.
 @functools.lru_cache(maxsize=64)
-def lives(ttl_s: float) -> Lives:
+def get_timings(ttl_s: float) -> LockTimings:
     """Those of a lock with this ttl."""
-    alive_s = alive(ttl_s)
-    return Lives(ttl_ms(ttl_s), alive_s, ttl_ms(alive_s))
+    waiter_ttl_s = compute_waiter_ttl(ttl_s)
+    return LockTimings(to_milliseconds(ttl_s), waiter_ttl_s, to_milliseconds(waiter_ttl_s))
 
 
-def poll_interval(alive_s: float) -> float:
+def compute_poll_interval(waiter_ttl_s: float) -> float:
     """The longest pause between two polls of a waiter, in seconds."""
-    return alive_s / 3
+    return waiter_ttl_s / 3
 
 
-def extension_delay(valid_s: float, random: float) -> float:
-    """Seconds until a lease that is valid for *valid_s* is to be extended.
+def compute_extension_delay(remaining_s: float, random_value: float) -> float:
+    """Seconds until a lease that is valid for *remaining_s* is to be extended.
 
     A third of it, at most.
     """
-    return jittered(valid_s / 3, random)
+    return apply_jitter(remaining_s / 3, random_value)
 
 
-def jittered(pause_s: float, random: float) -> float:
-    """Up to 10 % shorter, so that many do not move in step; *random* in [0, 1)."""
-    return pause_s * (1 - 0.1 * random)
+def apply_jitter(delay_s: float, random_value: float) -> float:
+    """Up to 10 % shorter, so that many do not move in step; *random_value* in [0, 1)."""
+    return delay_s * (1 - 0.1 * random_value)
 
 
-def step_at_end(now_s: float, pause_s: float) -> int:
+def compute_due_step(now_s: float, delay_s: float) -> int:
     """In which step a pause ends that begins now: at its end, or a moment before.
 
     What falls due together is done by one call; but many in one step make the loop stand still.
     """
-    step = int((now_s + pause_s) / STEP_S)
-    if pause_s <= _LONG_S:
+    step = int((now_s + delay_s) / TIMER_STEP_S)
+    if delay_s <= _LONG_DELAY_S:
         return step
-    return step - step % max(_STEPS_OF_LONG, int(pause_s / STEP_S) // _ENDS_MAX)
+    return step - step % max(
+        _LONG_DELAY_STEP_MULTIPLE, int(delay_s / TIMER_STEP_S) // _MAX_STEPS_PER_DELAY
+    )
 
 
-def growing(failures: int, *, first_s: float, most_s: float) -> float:
-    """Seconds before the try after *failures* (1 or more) in a row: doubling from *first_s*."""
-    return min(most_s, first_s * 2.0 ** min(failures - 1, 30))
+def compute_backoff(failures: int, *, initial_s: float, max_s: float) -> float:
+    """Seconds before the try after *failures* (1 or more) in a row: doubling from *initial_s*."""
+    return min(max_s, initial_s * 2.0 ** min(failures - 1, 30))
 
 
-def seconds(what: str, value: object, *, minimum: float, maximum: float = math.inf) -> float:
+def validate_seconds(
+    parameter: str, value: object, *, minimum: float, maximum: float = math.inf
+) -> float:
     """*value* as a float if it is a real number within the bounds.
 
     Raises:
         TypeError: Not a real number (None, bool, str, Decimal and timedelta are not).
         ValueError: NaN, or out of bounds.
     """
-    allowed = f"a real number of seconds, at least {minimum:g}"
+    requirement = f"a real number of seconds, at least {minimum:g}"
     if maximum != math.inf:
-        allowed += f" and at most {maximum:g}"
+        requirement += f" and at most {maximum:g}"
     if isinstance(value, bool) or not isinstance(value, numbers.Real):
-        raise TypeError(f"{what} must be {allowed}; got {value!r}")
-    number = as_float(value)
+        raise TypeError(f"{parameter} must be {requirement}; got {value!r}")
+    number = to_float(value)
     if not minimum <= number <= maximum:
-        raise ValueError(f"{what} must be {allowed}; got {value!r}")
+        raise ValueError(f"{parameter} must be {requirement}; got {value!r}")
     return number
 
 
-def as_float(value: numbers.Real) -> float:
+def to_float(value: numbers.Real) -> float:
     """*value*, NaN where no float can hold it."""
     try:
         return float(value)
@@ -139,6 +143,6 @@ def as_float(value: numbers.Real) -> float:
         return math.nan
 
 
-def ttl_seconds(what: str, value: object) -> float:
+def validate_ttl(parameter: str, value: object) -> float:
     """*value* if it is a ttl that a server can keep."""
-    return seconds(what, value, minimum=TTL_MIN_S, maximum=TTL_MAX_S)
+    return validate_seconds(parameter, value, minimum=MIN_TTL_S, maximum=MAX_TTL_S)

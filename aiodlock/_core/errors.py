@@ -30,11 +30,13 @@ class LockError(Exception):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Process pools pickle errors; what is not pickled breaks the pool."""
-        return (_rebuilt, (type(self), self.args, self.__dict__))
+        return (_unpickle_error, (type(self), self.args, self.__dict__))
 
 
-def _rebuilt(kind: type[LockError], args: tuple[Any, ...], attributes: dict[str, Any]) -> LockError:
-    error = kind.__new__(kind, *args)
+def _unpickle_error(
+    error_class: type[LockError], args: tuple[Any, ...], attributes: dict[str, Any]
+) -> LockError:
+    error = error_class.__new__(error_class, *args)
     error.args = args
     error.__dict__.update(attributes)
     return error
@@ -96,7 +98,7 @@ class NameTakenError(LockError):
     """The lock's key holds something that is not a lock."""
 
 
-class ResultKept(Exception):
+class CachedResultFound(Exception):
     """Told to observers where `once` found a result, so that nobody had to get the lock."""
 
     def __init__(self, text: str) -> None:
@@ -112,7 +114,7 @@ class LeaseLostError(LockError):
 
     def __init__(self, *, name: str, fencing_token: int | None, reason: LostReason) -> None:
         state = "" if reason is LostReason.TOO_LITTLE_TIME else "lost: "
-        which = "" if fencing_token is None else f" (fencing token {fencing_token})"
-        super().__init__(f"the lease of {name!r}{which} is {state}{reason.value}", name=name)
+        token_text = "" if fencing_token is None else f" (fencing token {fencing_token})"
+        super().__init__(f"the lease of {name!r}{token_text} is {state}{reason.value}", name=name)
         self.fencing_token = fencing_token
         self.reason = reason

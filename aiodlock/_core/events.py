@@ -115,17 +115,17 @@ class Observer:
         """Its holder gave it up; `event.held` is until then, not until the server's answer."""
 
 
-METHODS: Final = tuple(name for name in vars(Observer) if not name.startswith("_"))
+OBSERVER_METHODS: Final = tuple(name for name in vars(Observer) if not name.startswith("_"))
 """What an observer can be told, by the names of its methods."""
 
 
-def checked_observer(observer: object) -> Observer | None:
+def validate_observer(observer: object) -> Observer | None:
     """*observer* if it can be told."""
     if observer is None:
         return None
     if not isinstance(observer, Observer):
         raise TypeError(f"observer must be an aiodlock.Observer or None; got {observer!r}")
-    for method in METHODS:
+    for method in OBSERVER_METHODS:
         if inspect.iscoroutinefunction(getattr(observer, method)):
             raise TypeError(
                 f"observer must have plain methods, for nobody awaits them; {method}() is async"

@@ -8,48 +8,47 @@ import warnings
 from collections.abc import Callable
 from typing import Self
 
-from . import clock
-from . import tokens as names
-from .backend import HandOver
-from .controller import Hold
+from . import clock, tokens
+from .backend import HandOverRequest
+from .controller import LeaseController
 from .errors import LockError, LostReason
-from .scope import Block
-from .state import State
+from .scope import LeaseScope
+from .state import LeaseState
 from .ticket import Ticket
 
 
 class Lease:
     """The right that one holder has, from one acquisition. Made by a `Lock`.
 
-    `async with lease` releases it at the end of the block.
+    `async with lease_ref` releases it at the end of the block.
     """
 
-    _block: Block | None = None
+    _scope: LeaseScope | None = None
 
-    def __init__(self, hold: Hold) -> None:
-        self._hold = hold
+    def __init__(self, controller: LeaseController) -> None:
+        self._controller = controller
 
     # What a holder asks without I/O.
 
     @property
     def name(self) -> str:
         """What is locked."""
-        return self._hold.name
+        return self._controller.name
 
     @property
     def ttl(self) -> float:
         """Seconds that each extension gives the lease again."""
-        return self._hold.options.ttl
+        return self._controller.options.ttl
 
     @property
     def holder(self) -> str:
         """Who holds, as it is shown to people: this client, `<label>:<client id>`."""
-        return names.holder_in(self.owner_token)
+        return tokens.parse_holder(self.owner_token)
 
     @property
     def owner_token(self) -> str:
         """Proves ownership to Redis; unique to this acquisition."""
-        return self._hold.token
+        return self._controller.token
 
     @property
     def fencing_token(self) -> int:
@@ -58,27 +57,35 @@ class Lease:
         Raises:
             RuntimeError: The client is a quorum without fencing.
         """
-        if self._hold.fencing_token is None:
+        if self._controller.fencing_token is None:
             raise RuntimeError(
                 "this lease has no fencing token: its LockClient.quorum() has fencing=False"
             )
-        return self._hold.fencing_token
+        return self._controller.fencing_token
 
     @property
-    def state(self) -> State:
+    def state(self) -> LeaseState:
         """`held`, `at_risk` (an extension failed), `lost` or `released`; by the clock, no I/O."""
-        validity = self._hold.validity
-        return "lost" if validity.is_open and validity.left <= 0 else validity.state
+        state_machine = self._controller.state_machine
+        return (
+            "lost"
+            if state_machine.is_active and state_machine.remaining <= 0
+            else state_machine.state
+        )
 
     @property
     def remaining(self) -> float:
         """Seconds to the deadline, a little less than the server has; 0 when it is over."""
-        return max(0.0, self._hold.validity.left) if self._hold.validity.is_open else 0.0
+        return (
+            max(0.0, self._controller.state_machine.remaining)
+            if self._controller.state_machine.is_active
+            else 0.0
+        )
 
     @property
     def is_held(self) -> bool:
         """Whether it may still be believed in, by the clock; no I/O."""
-        return self._hold.is_held
+        return self._controller.is_held
 
     def check(self, min_left: float = 0.0) -> None:
         """Return if it is held for *min_left* seconds more.
@@ -94,7 +101,7 @@ class Lease:
             RuntimeError: It was released.
             TypeError, ValueError: min_left is not what is allowed.
         """
-        self._hold.check(clock.seconds("min_left", min_left, minimum=0))
+        self._controller.check(clock.validate_seconds("min_left", min_left, minimum=0))
 
     # What talks to the server.
 
@@ -122,7 +129,9 @@ class Lease:
 
         Source: "Distributed Locks with Redis" (Redis documentation), on extending.
         """
-        return await self._hold.extend(self.ttl if ttl is None else clock.ttl_seconds("ttl", ttl))
+        return await self._controller.extend(
+            self.ttl if ttl is None else clock.validate_ttl("ttl", ttl)
+        )
 
     async def downgrade(self) -> None:
         """Go on as a reader: those who wait next, and only read, enter at once.
@@ -138,7 +147,7 @@ class Lease:
 
         Cancellation: it reads or writes, so only read.
         """
-        await self._hold.downgrade()
+        await self._controller.downgrade()
 
     async def guard(self, connection: object) -> None:
         """Let nobody take this lease's place until the transaction of *connection* has ended.
@@ -161,7 +170,7 @@ class Lease:
 
         Cancellation: as of any statement of the connection; roll back.
         """
-        await self._hold.guard(connection)
+        await self._controller.guard(connection)
 
     async def release(self) -> bool:
         """Give the lease up: to the first waiter, or to nobody.
@@ -186,7 +195,7 @@ class Lease:
 
         Source: "Distributed Locks with Redis" (Redis documentation), on releasing.
         """
-        return await self._hold.release()
+        return await self._controller.release()
 
     async def hand_over(self, *, within: float) -> str:
         """Let another process go on with it: pass the ticket on, and `LockClient.adopt` it there.
@@ -213,20 +222,22 @@ class Lease:
 
         Cancellation: nobody has the ticket, so the lease is released.
         """
-        hold, within = self._hold, clock.ttl_seconds("within", within)
-        if hold.access is not None or hold.lease is not None:
+        controller, within = self._controller, clock.validate_ttl("within", within)
+        if controller.access is not None or controller.lease_ref is not None:
             raise RuntimeError(
-                f"only the lease of a plain lock can be handed over; {hold.name!r} is reentrant, "
+                f"only the lease of a plain lock can be handed over; {controller.name!r} is reentrant, "
                 "or several may hold it"
             )
-        hold.check_loop()
-        hold.check()
-        ticket = Ticket.of(hold.name, self.holder, self.fencing_token)
+        controller.check_loop()
+        controller.check()
+        ticket = Ticket.create(controller.name, self.holder, self.fencing_token)
         try:
-            await hold.end(HandOver(ticket.value, clock.ttl_ms(within)))
+            await controller.end_lease(HandOverRequest(ticket.value, clock.to_milliseconds(within)))
         except (LockError, asyncio.CancelledError):
             # Nobody has the ticket, so nothing is to wait for it.
-            cancelled = await hold.background.finish(hold.let_go(), "releasing", hold.name)
+            cancelled = await controller.background.run_shielded(
+                controller.release_on_exit(), "releasing", controller.name
+            )
             if cancelled is not None:
                 raise cancelled from None
             raise
@@ -237,12 +248,12 @@ class Lease:
 
         No server calls. Cancellation: changes nothing.
         """
-        return await self._hold.wait_lost()
+        return await self._controller.wait_lost()
 
     async def __aenter__(self) -> Self:
-        block = Block()
-        self._hold.enter(block)
-        self._block = block
+        scope = LeaseScope()
+        self._controller.enter_scope(scope)
+        self._scope = scope
         return self
 
     async def __aexit__(
@@ -251,23 +262,23 @@ class Lease:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        block, self._block = self._block, None
-        assert block is not None
-        await block.leave([self._hold], error)
+        scope, self._scope = self._scope, None
+        assert scope is not None
+        await scope.exit([self._controller], error)
 
     def __repr__(self) -> str:
-        token = self._hold.fencing_token
+        token = self._controller.fencing_token
         fencing = "" if token is None else f" fencing_token={token}"
         return f"<Lease {self.name!r} {self.state}{fencing} {self.remaining:.1f} s left>"
 
     def __del__(self, _warn: Callable[..., None] = warnings.warn) -> None:
-        hold = self._hold
-        if hold.is_gone:
+        controller = self._controller
+        if controller.is_finished:
             return
-        hold.throw_away()
+        controller.on_garbage_collected()
         # An `async with` block is thrown away together with its lease, and releases it: which of
         # the two the garbage collector ends first differs between versions of Python.
-        if hold.is_held and not hold.blocks:
+        if controller.is_held and not controller.scopes:
             _warn(
                 f"a lease of {self.name!r} was thrown away while held; it stands until its ttl "
                 "is over. Release it, or use `async with`.",
@@ -277,6 +288,6 @@ class Lease:
             )
 
 
-def hold_of(lease: Lease) -> Hold:
+def get_controller(lease: Lease) -> LeaseController:
     """What stands behind *lease*: for what is built on leases, not for users."""
-    return lease._hold  # noqa: SLF001 - the one door
+    return lease._controller  # noqa: SLF001 - the one door

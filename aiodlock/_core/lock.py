@@ -7,14 +7,14 @@ import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import Any, NamedTuple, TypeVar
 
-from . import tokens as names
-from .backend import NOT_A_LOCK, Acquisition, NoAnswer, Standing, taken
+from . import tokens
+from .backend import NOT_A_LOCK, Acquisition, LockSnapshot, TransientError, make_wrong_type_error
 from .errors import LockTimeout
-from .lease import Lease, hold_of
-from .options import UNSET, Options, Unset, check_fencing_token, wait_of
-from .policy import EXCLUSIVE, Kind
-from .runtime import Session
-from .tasks import may_await, running_task
+from .lease import Lease, get_controller
+from .options import UNSET, ResolvedOptions, Unset, resolve_wait_timeout, validate_fencing_token
+from .policy import EXCLUSIVE_POLICY, LockPolicy
+from .runtime import ClientRuntime
+from .tasks import can_await, get_current_task_or_none
 
 _T = TypeVar("_T")
 
@@ -28,7 +28,7 @@ class Vote(NamedTuple):
     error: str | None
 
 
-class _Info(NamedTuple):
+class _LockInfoFields(NamedTuple):
     held: bool
     holder: str | None
     ttl_left: float | None
@@ -36,7 +36,7 @@ class _Info(NamedTuple):
     waiters: int
 
 
-class LockInfo(_Info):
+class LockInfo(_LockInfoFields):
     """What stood under a name when the server was asked.
 
     `holder` is `<label>:<client id>`, or the text in the key where another library wrote it;
@@ -54,7 +54,7 @@ class LockInfo(_Info):
         return super().__repr__() + votes
 
 
-_Described = TypeVar("_Described", bound=LockInfo)
+_InfoT = TypeVar("_InfoT", bound=LockInfo)
 
 
 class Lock:
@@ -64,13 +64,19 @@ class Lock:
     """
 
     def __init__(
-        self, session: Callable[[], Session], name: str, options: Options, kind: Kind = EXCLUSIVE
+        self,
+        get_runtime: Callable[[], ClientRuntime],
+        name: str,
+        options: ResolvedOptions,
+        policy: LockPolicy = EXCLUSIVE_POLICY,
     ) -> None:
-        self._session = session
+        self._get_runtime = get_runtime
         self._name = name
         self._options = options
-        self._kind = kind
-        self._entries: list[Lease] = []  # Entered by `async with` on the lock, the newest last.
+        self._policy = policy
+        self._entered_leases: list[
+            Lease
+        ] = []  # Entered by `async with` on the lock, the newest last.
 
     @property
     def name(self) -> str:
@@ -82,7 +88,7 @@ class Lock:
         """Seconds that a lease lasts unless it is extended."""
         return self._options.ttl
 
-    def acquire(self, *, wait_timeout: float | Unset | None = UNSET) -> Acquiring:
+    def acquire(self, *, wait_timeout: float | Unset | None = UNSET) -> AcquireContextManager:
         """Wait for the lease: `await lock.acquire()`, or `async with lock.acquire() as lease`.
 
         One script call where the lock is free (a client's first asks each primary what it may do:
@@ -102,7 +108,9 @@ class Lock:
 
         Cancellation: what may be on the server is released, and waited for, 1 s at most.
         """
-        return Acquiring(self._wait(wait_of(wait_timeout, self._options.wait_timeout)))
+        return AcquireContextManager(
+            self._acquire_deferred(resolve_wait_timeout(wait_timeout, self._options.wait_timeout))
+        )
 
     async def try_acquire(self, *, wait_timeout: float | Unset | None = 0.0) -> Lease | None:
         """Acquire the lock and return its lease, or return None if the wait times out.
@@ -118,7 +126,9 @@ class Lock:
             ServerUnreachable, NotAllowedError, NameTakenError, RuntimeError: See `acquire`.
         """
         try:
-            return await self._acquire(wait_of(wait_timeout, self._options.wait_timeout))
+            return await self._acquire(
+                resolve_wait_timeout(wait_timeout, self._options.wait_timeout)
+            )
         except LockTimeout:
             return None
 
@@ -133,8 +143,8 @@ class Lock:
 
         Cancellation: changes nothing.
         """
-        standing = await self._inspect()
-        return described(LockInfo, standing)
+        snapshot = await self._inspect()
+        return make_lock_info(LockInfo, snapshot)
 
     async def break_lock(self, *, fencing_token: int | None = None) -> bool:
         """Take the lock from its holder, for the next waiter: for operators.
@@ -156,18 +166,18 @@ class Lock:
 
         Cancellation: it may be broken or not.
         """
-        check_fencing_token(fencing_token)
-        standing = await self._inspect()
+        validate_fencing_token(fencing_token)
+        snapshot = await self._inspect()
         broken = [
-            await self._break(holding.value)
-            for holding in standing.holders
-            if fencing_token in (None, holding.fencing_token)
+            await self._break_lease(record.value)
+            for record in snapshot.holders
+            if fencing_token in (None, record.fencing_token)
         ]
         return any(broken)
 
     async def __aenter__(self) -> Lease:
         lease = await (await self._acquire(self._options.wait_timeout)).__aenter__()
-        self._entries.append(lease)
+        self._entered_leases.append(lease)
         return lease
 
     async def __aexit__(
@@ -176,55 +186,61 @@ class Lock:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        lease = newest_entry(self._entries, lambda lease: hold_of(lease).task, error, self._name)
+        lease = pop_task_entry(
+            self._entered_leases, lambda lease: get_controller(lease).task, error, self._name
+        )
         await lease.__aexit__(exc_type, error, traceback)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._name!r} ttl={self.ttl:g}>"
 
     def _acquire(self, wait_timeout: float | None) -> Coroutine[Any, Any, Lease]:
-        return self._session().acquire(self._name, self._kind, self._options, wait_timeout)
+        return self._get_runtime().acquire(self._name, self._policy, self._options, wait_timeout)
 
-    async def _wait(self, wait_timeout: float | None) -> Lease:
+    async def _acquire_deferred(self, wait_timeout: float | None) -> Lease:
         return await self._acquire(wait_timeout)  # Not before it is awaited, in its loop.
 
-    async def _break(self, standing: str) -> bool:
-        value = names.read_value(standing)
+    async def _break_lease(self, current_value: str) -> bool:
+        parsed = tokens.parse_value(current_value)
         # All cooldowns of a client have the same owner token. Match the whole value, so that a late
         # request cannot end the next one.
-        token = value.owner_token if value and not names.is_cooldown(standing) else standing
-        grant = Acquisition(self._name, token, is_shared=self._kind.is_shared)
-        store = self._session().store
-        within = self._options.request_timeout
-        released = await self._answered(store.release(grant, within=within))
+        token = (
+            parsed.owner_token
+            if parsed and not tokens.is_cooldown(current_value)
+            else current_value
+        )
+        acquisition = Acquisition(self._name, token, is_shared=self._policy.is_shared)
+        backend = self._get_runtime().backend
+        timeout = self._options.request_timeout
+        released = await self._translate_errors(backend.release(acquisition, timeout=timeout))
         # It stood a moment ago, and an earlier copy of this release was not answered.
-        return released.removed or released.repeated
+        return released.removed or released.was_retried
 
-    async def _inspect(self) -> Standing:
-        return await self._answered(self._standing())
+    async def _inspect(self) -> LockSnapshot:
+        return await self._translate_errors(self._fetch_snapshot())
 
-    async def _standing(self) -> Standing:
-        is_shared = self._kind.is_shared
-        within = self._options.request_timeout
-        standing = await self._session().store.inspect(self._name, within=within)
-        if standing.not_a_lock or any(
-            (holding.access is not None) != is_shared for holding in standing.holders
+    async def _fetch_snapshot(self) -> LockSnapshot:
+        is_shared = self._policy.is_shared
+        timeout = self._options.request_timeout
+        snapshot = await self._get_runtime().backend.inspect(self._name, timeout=timeout)
+        if snapshot.foreign_type or any(
+            (record.access is not None) != is_shared for record in snapshot.holders
         ):
-            raise taken(self._name)
-        if standing.undecided and not is_shared:
-            raise standing.undecided
-        return standing
+            raise make_wrong_type_error(self._name)
+        if snapshot.undecided and not is_shared:
+            raise snapshot.undecided
+        return snapshot
 
-    async def _answered(self, call: Awaitable[_T]) -> _T:
+    async def _translate_errors(self, call: Awaitable[_T]) -> _T:
         try:
             return await call
-        except NoAnswer as error:
-            raise error.unreachable(
+        except TransientError as error:
+            raise error.to_public_error(
                 f"no usable answer about the lock {self._name!r}", name=self._name
-            ) from error.origin
+            ) from error.original_error
 
 
-class Acquiring(Coroutine[Any, Any, Lease]):
+class AcquireContextManager(Coroutine[Any, Any, Lease]):
     """A pending acquisition. Either await it or enter it with `async with`, but only once."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Lease]) -> None:
@@ -257,47 +273,47 @@ class Acquiring(Coroutine[Any, Any, Lease]):
         await self._lease.__aexit__(exc_type, error, traceback)
 
 
-def newest_entry(
+def pop_task_entry(
     entries: list[_T],
-    task_of: Callable[[_T], asyncio.Task[object] | None],
+    get_task: Callable[[_T], asyncio.Task[object] | None],
     error: BaseException | None,
-    what: object,
+    lock_name: object,
 ) -> _T:
     """Pop the entry that this task made last, whose block ends with *error*.
 
     pytest may end a fixture in another task: that works while only one is open. The entries are
-    of *what*.
+    of *lock_name*.
     """
     if len(entries) == 1:
         return entries.pop()
     # A task that was thrown away is None by now, whichever one was interrupted for it.
-    task = running_task() if may_await(error) else None
+    task = get_current_task_or_none() if can_await(error) else None
     for index in range(len(entries) - 1, -1, -1):
-        if task_of(entries[index]) is task:
+        if get_task(entries[index]) is task:
             return entries.pop(index)
     if all(entry is entries[0] for entry in entries):
         return entries.pop()
     raise RuntimeError(
-        f"the lock {what!r} was entered {len(entries)} times by other tasks: which one to leave is "
+        f"the lock {lock_name!r} was entered {len(entries)} times by other tasks: which one to leave is "
         "unclear; use `async with lock.acquire()`, or a lock of its own for each task"
     )
 
 
-def described(new: type[_Described], standing: Standing) -> _Described:
+def make_lock_info(info_class: type[_InfoT], snapshot: LockSnapshot) -> _InfoT:
     """What the store found, for people."""
-    holder, ttl_left, fencing_token = _first(standing)
-    info = new(bool(standing.holders), holder, ttl_left, fencing_token, standing.waiters)
+    holder, ttl_left, fencing_token = _describe_first_holder(snapshot)
+    info = info_class(bool(snapshot.holders), holder, ttl_left, fencing_token, snapshot.waiters)
     info.votes = tuple(
         Vote(node, None, None, str(vote))
         if isinstance(vote, Exception)
-        else Vote(node, *_first(vote)[:2], None)
-        for node, vote in standing.votes.items()
+        else Vote(node, *_describe_first_holder(vote)[:2], None)
+        for node, vote in snapshot.votes.items()
     )
     return info
 
 
-def _first(standing: Standing) -> tuple[str | None, float | None, int | None]:
+def _describe_first_holder(snapshot: LockSnapshot) -> tuple[str | None, float | None, int | None]:
     """Who holds, for how long, by which fencing token."""
-    for first in standing.holders:
-        return names.holder(first.value), first.ttl_left, first.fencing_token
-    return NOT_A_LOCK if standing.not_a_lock else None, None, None
+    for record in snapshot.holders:
+        return tokens.describe_holder(record.value), record.ttl_left, record.fencing_token
+    return NOT_A_LOCK if snapshot.foreign_type else None, None, None

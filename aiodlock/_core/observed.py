@@ -8,153 +8,160 @@ import logging
 import sys
 from typing import Final
 
-from . import clock
-from . import tokens as names
-from .errors import LockTimeout, LostReason, ResultKept, ServerUnreachable
+from . import clock, tokens
+from .errors import CachedResultFound, LockTimeout, LostReason, ServerUnreachable
 from .events import FailedEvent, LockEvent, LockKind, LostEvent, NotAcquiredEvent, Observer, Outcome
-from .tasks import running_loop
+from .tasks import get_running_loop_or_none
 from .tokens import Access
 
 _log = logging.getLogger("aiodlock")
 
-_KINDS: Final[dict[Access | None, LockKind]] = {
+_LOCK_KIND_BY_ACCESS: Final[dict[Access | None, LockKind]] = {
     None: "lock",
     "reading": "reader",
     "writing": "writer",
     "permit": "semaphore",
 }
 
-_numbers: Final = itertools.count(1)
+_acquisition_ids: Final = itertools.count(1)
 
 
-class Audience:
+class EventDispatcher:
     """Who is told about the locks of one client: its observer, and the log at DEBUG."""
 
     def __init__(self, observer: Observer | None) -> None:
         self._observer = observer
-        self._failed: set[str] = set()  # Methods; bound: as many as an observer has.
+        self._failed_methods: set[str] = set()  # Methods; bound: as many as an observer has.
 
-    def begin(self, name: str, tail: str, holder: str) -> Observed | None:
+    def start_tracking(
+        self, name: str, token_suffix: str, holder: str
+    ) -> AcquisitionTracker | None:
         """An acquisition, told to whoever listens; None where nobody does: no event is made.
 
         Args:
             name: What is locked.
-            tail: Of its owner tokens, which says of what kind the lock is.
+            token_suffix: Of its owner tokens, which says of what kind the lock is.
             holder: Who acquires.
         """
         if self._observer is None and not _log.isEnabledFor(logging.DEBUG):
             return None
-        return Observed(self, name, _KINDS[names.access_of(tail)], holder)
+        return AcquisitionTracker(
+            self, name, _LOCK_KIND_BY_ACCESS[tokens.parse_access(token_suffix)], holder
+        )
 
-    def tell(self, what: str, event: LockEvent) -> None:
+    def emit(self, method: str, event: LockEvent) -> None:
         """Whatever an observer makes of it, its lock goes on."""
-        if what != "lost" and _log.isEnabledFor(logging.DEBUG):  # A loss has a record already.
-            _log.debug("%s: %r", what.replace("_", " "), event.name, extra=_fields(event))
+        if method != "lost" and _log.isEnabledFor(logging.DEBUG):  # A loss has a record already.
+            _log.debug(
+                "%s: %r", method.replace("_", " "), event.name, extra=_build_log_fields(event)
+            )
         if self._observer is None:
             return
         try:
-            getattr(self._observer, what)(event)
+            getattr(self._observer, method)(event)
         except (Exception, asyncio.CancelledError):
-            if what not in self._failed:
-                self._failed.add(what)
+            if method not in self._failed_methods:
+                self._failed_methods.add(method)
                 _log.exception(
                     "the observer's %s() failed, which changes nothing for the lock %r; "
                     "said once for each method and client",
-                    what,
+                    method,
                     event.name,
-                    extra=_fields(event),
+                    extra=_build_log_fields(event),
                 )
 
 
-class Observed:
+class AcquisitionTracker:
     """Tells of one acquisition: its beginning, its end, and what happens in between."""
 
-    def __init__(self, audience: Audience, name: str, kind: LockKind, holder: str) -> None:
-        self._audience = audience
+    def __init__(self, dispatcher: EventDispatcher, name: str, kind: LockKind, holder: str) -> None:
+        self._dispatcher = dispatcher
         self._loop = asyncio.get_running_loop()
         self._name = name
         self._kind = kind
         self._holder = holder
-        self._number = next(_numbers)
+        self._acquisition_id = next(_acquisition_ids)
         self._fencing_token: int | None = None
-        self._began_at = clock.now()
+        self._started_at = clock.now()
         self._acquired_at: float | None = None
-        self._retired_at: float | None = None
-        self._is_over = False
-        audience.tell("waiting", LockEvent(*self._now()))
+        self._released_at: float | None = None
+        self._is_finished = False
+        dispatcher.emit("waiting", LockEvent(*self._build_event_args()))
 
-    def acquired(self, fencing_token: int | None, left: float) -> None:
+    def on_acquired(self, fencing_token: int | None, remaining: float) -> None:
         self._fencing_token = fencing_token
         self._acquired_at = clock.now()
-        self._audience.tell("acquired", LockEvent(*self._now(left)))
+        self._dispatcher.emit("acquired", LockEvent(*self._build_event_args(remaining)))
 
-    def not_acquired(self, error: BaseException, *, is_closing: bool) -> None:
-        outcome = _outcome_of(error, is_closing=is_closing)
-        self._end("not_acquired", NotAcquiredEvent(*self._now(), outcome, error))
+    def on_not_acquired(self, error: BaseException, *, is_closing: bool) -> None:
+        outcome = _classify_outcome(error, is_closing=is_closing)
+        self._emit_final(
+            "not_acquired", NotAcquiredEvent(*self._build_event_args(), outcome, error)
+        )
 
-    def extended(self, left: float) -> None:
-        self._audience.tell("extended", LockEvent(*self._now(left)))
+    def on_extended(self, remaining: float) -> None:
+        self._dispatcher.emit("extended", LockEvent(*self._build_event_args(remaining)))
 
-    def at_risk(self, left: float) -> None:
-        self._audience.tell("at_risk", LockEvent(*self._now(left)))
+    def on_at_risk(self, remaining: float) -> None:
+        self._dispatcher.emit("at_risk", LockEvent(*self._build_event_args(remaining)))
 
-    def failed(self, error: BaseException, left: float) -> None:
-        self._audience.tell("failed", FailedEvent(*self._now(left), error))
+    def on_job_failed(self, error: BaseException, remaining: float) -> None:
+        self._dispatcher.emit("failed", FailedEvent(*self._build_event_args(remaining), error))
 
-    def lost(self, reason: LostReason) -> None:
-        self._end("lost", LostEvent(*self._now(), reason))
+    def on_lost(self, reason: LostReason) -> None:
+        self._emit_final("lost", LostEvent(*self._build_event_args(), reason))
 
-    def retired(self) -> None:
+    def on_release_started(self) -> None:
         """It is held no more, and will be told when the server has answered."""
-        self._retired_at = clock.now()
+        self._released_at = clock.now()
 
-    def released(self) -> None:
-        self._end("released", LockEvent(*self._now()))
+    def on_released(self) -> None:
+        self._emit_final("released", LockEvent(*self._build_event_args()))
 
-    def _now(
-        self, left: float = 0.0
+    def _build_event_args(
+        self, remaining: float = 0.0
     ) -> tuple[int, str, LockKind, str, int | None, float, float, float]:
         """What every event has."""
-        now = self._retired_at or clock.now()
+        now = self._released_at or clock.now()
         acquired_at = self._acquired_at
         return (
-            self._number,
+            self._acquisition_id,
             self._name,
             self._kind,
             self._holder,
             self._fencing_token,
-            (now if acquired_at is None else acquired_at) - self._began_at,
+            (now if acquired_at is None else acquired_at) - self._started_at,
             0.0 if acquired_at is None else now - acquired_at,
-            left,
+            remaining,
         )
 
-    def _end(self, what: str, event: LockEvent) -> None:
+    def _emit_final(self, method: str, event: LockEvent) -> None:
         """Once; never outside of the loop: in a forked child, or when the loop has ended."""
-        if self._is_over:
+        if self._is_finished:
             return
-        self._is_over = True
-        if running_loop() is not self._loop:
+        self._is_finished = True
+        if get_running_loop_or_none() is not self._loop:
             return
         if isinstance(sys.exception(), GeneratorExit):
             # The garbage collector may have interrupted anything: the observer, with its own locks.
-            self._loop.call_soon(self._audience.tell, what, event)
+            self._loop.call_soon(self._dispatcher.emit, method, event)
         else:
-            self._audience.tell(what, event)
+            self._dispatcher.emit(method, event)
 
 
-def _outcome_of(error: BaseException, *, is_closing: bool) -> Outcome:
+def _classify_outcome(error: BaseException, *, is_closing: bool) -> Outcome:
     if isinstance(error, LockTimeout):
         return "timeout"
     if isinstance(error, ServerUnreachable):
         return "unreachable"
     if isinstance(error, asyncio.CancelledError | GeneratorExit):
         return "cancelled"
-    if isinstance(error, ResultKept):
+    if isinstance(error, CachedResultFound):
         return "kept"
     return "closed" if is_closing else "error"
 
 
-def _fields(event: LockEvent) -> dict[str, object]:
+def _build_log_fields(event: LockEvent) -> dict[str, object]:
     """What a record carries; named so that it meets no attribute that others give to records."""
     return {
         "lock_name": event.name,

@@ -49,7 +49,7 @@ class Backoff:
             value = getattr(self, field)
             if isinstance(value, bool) or not isinstance(value, numbers.Real):
                 raise TypeError(f"Backoff's {field} must be a real number; got {value!r}")
-            if not math.isfinite(clock.as_float(value)):
+            if not math.isfinite(clock.to_float(value)):
                 raise ValueError(f"Backoff's {field} must be finite; got {value!r}")
         if not self.initial > 0:
             raise ValueError(f"Backoff's initial must be more than 0 seconds; got {self.initial!r}")
@@ -63,16 +63,16 @@ class Backoff:
     def pause(self, k: int, chance: float) -> float:
         """Seconds of pause *k*; *chance* is a random number in [0, 1)."""
         try:
-            longest = min(self.maximum, self.initial * self.factor**k)
+            max_delay = min(self.maximum, self.initial * self.factor**k)
         except OverflowError:
-            longest = self.maximum
-        return longest * (1 - self.jitter * chance)
+            max_delay = self.maximum
+        return max_delay * (1 - self.jitter * chance)
 
 
 DEFAULT_BACKOFF: Final = Backoff()
 
 
-class SharedOptions(TypedDict, total=False):
+class SharedLockOptions(TypedDict, total=False):
     """The options of `LockClient.reader`, `writer` and `semaphore`."""
 
     ttl: float | None
@@ -83,14 +83,14 @@ class SharedOptions(TypedDict, total=False):
     max_hold: float | None
 
 
-class LockOptions(SharedOptions, total=False):
+class LockOptions(SharedLockOptions, total=False):
     """The options of `LockClient.lock`."""
 
     reentrant: bool
     hold_at_least: float | None
 
 
-class Options(NamedTuple):
+class ResolvedOptions(NamedTuple):
     """The options of a lock, checked."""
 
     ttl: float
@@ -101,22 +101,22 @@ class Options(NamedTuple):
     max_hold: float | None
     request_timeout: float
     hold_at_least: float | None = None
-    stands_by: bool = False  # To wait is what it is for: however long, whatever the server does.
+    is_standby: bool = False  # To wait is what it is for: however long, whatever the server does.
 
 
-def checked_wait(wait_timeout: object) -> float | None:
+def validate_wait_timeout(wait_timeout: object) -> float | None:
     """*wait_timeout* if it is one: seconds, at least 0, or None for ever."""
     if wait_timeout is None:
         return None
-    return clock.seconds("wait_timeout (None: for ever)", wait_timeout, minimum=0)
+    return clock.validate_seconds("wait_timeout (None: for ever)", wait_timeout, minimum=0)
 
 
-def wait_of(wait_timeout: float | Unset | None, default: float | None) -> float | None:
+def resolve_wait_timeout(wait_timeout: float | Unset | None, default: float | None) -> float | None:
     """*wait_timeout* if it is one, *default* where none was given."""
-    return default if wait_timeout is UNSET else checked_wait(wait_timeout)
+    return default if wait_timeout is UNSET else validate_wait_timeout(wait_timeout)
 
 
-def checked_on_lost(on_lost: object) -> Literal["cancel", "raise"]:
+def validate_on_lost(on_lost: object) -> Literal["cancel", "raise"]:
     """*on_lost* if it is one of the two."""
     if on_lost == "cancel":
         return "cancel"
@@ -125,23 +125,23 @@ def checked_on_lost(on_lost: object) -> Literal["cancel", "raise"]:
     raise ValueError(f'on_lost must be "cancel" or "raise"; got {on_lost!r}')
 
 
-def checked_reentrant(reentrant: object) -> bool:
+def validate_reentrant(reentrant: object) -> bool:
     """*reentrant* if it is one of the two."""
     if not isinstance(reentrant, bool):
         raise TypeError(f"reentrant must be True or False; got {reentrant!r}")
     return reentrant
 
 
-def checked_hold(hold_at_least: object, max_hold: float | None) -> float | None:
+def validate_hold_at_least(hold_at_least: object, max_hold: float | None) -> float | None:
     """*hold_at_least* if a lease of at most *max_hold* can keep it."""
     if hold_at_least is None:
         return None
-    most = clock.TTL_MAX_S if max_hold is None else max_hold
-    what = "hold_at_least" if max_hold is None else "hold_at_least (at most max_hold)"
-    return clock.seconds(what, hold_at_least, minimum=0.001, maximum=most)
+    maximum = clock.MAX_TTL_S if max_hold is None else max_hold
+    parameter = "hold_at_least" if max_hold is None else "hold_at_least (at most max_hold)"
+    return clock.validate_seconds(parameter, hold_at_least, minimum=0.001, maximum=maximum)
 
 
-def check_fencing_token(fencing_token: object) -> None:
+def validate_fencing_token(fencing_token: object) -> None:
     """Return if it is one, or None."""
     if fencing_token is not None and type(fencing_token) is not int:
         raise TypeError(f"fencing_token must be an int or None; got {fencing_token!r}")

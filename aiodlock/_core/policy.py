@@ -2,7 +2,7 @@
 
 A kind that only the client knows, like a reentrant lock, is a class like this one, and a method or
 an option of `LockClient`. One that the server must know, like a semaphore, has a tail for its
-owner tokens besides: `names.py` reads it, the scripts do, and observers and the command line have
+owner tokens besides: `tokens.py` reads it, the scripts do, and observers and the command line have
 a word for it.
 """
 
@@ -11,61 +11,69 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from . import tokens as names
+from . import tokens
 from .backend import Acquisition, Refused
-from .controller import Hold
+from .controller import LeaseController
 from .lease import Lease
-from .tasks import running_task
+from .tasks import get_current_task_or_none
 
 
-class Kind:
+class LockPolicy:
     """One holder, whose task would wait for itself: what others change is here."""
 
-    tail = ""
+    token_suffix = ""
     """What its owner tokens end with, and so ask for, where several may hold."""
 
     @property
     def is_shared(self) -> bool:
         """Whether several may hold the name."""
-        return self.tail != ""
+        return self.token_suffix != ""
 
-    def acquisition(self, name: str, holder: str, number: int) -> Acquisition:
+    def create_acquisition(self, name: str, holder: str, number: int) -> Acquisition:
         """A new one of *holder*; *number* makes its owner token unique."""
-        token = names.owner_token(holder, number) + self.tail
-        return Acquisition(name, token, self.tail != "")
+        token = tokens.format_owner_token(holder, number) + self.token_suffix
+        return Acquisition(name, token, self.token_suffix != "")
 
-    def lease(self, hold: Hold) -> Lease:
+    def create_lease(self, controller: LeaseController) -> Lease:
         """What the user gets."""
-        return Lease(hold)
+        return Lease(controller)
 
-    def enter_again(self, own: Sequence[Hold]) -> Lease | None:
+    def reenter(self, controllers: Sequence[LeaseController]) -> Lease | None:
         """The current task's lease, in place of a new one.
 
         Args:
-            own: What this client holds of the name.
+            controllers: What this client holds of the name.
         """
         return None
 
     def on_refused(self, refused: Refused) -> None:
         """Handle an attempt that found the lock unavailable."""
 
-    def check_wait(
-        self, acquisition: Acquisition, standing: str, own: Sequence[Hold], *, is_endless: bool
+    def check_self_deadlock(
+        self,
+        acquisition: Acquisition,
+        current_value: str,
+        controllers: Sequence[LeaseController],
+        *,
+        waits_indefinitely: bool,
     ) -> None:
         """Return unless the current task, which was refused, would wait for itself for ever.
 
         Args:
             acquisition: What was refused.
-            standing: What stands in the key.
-            own: What this client holds of the name.
-            is_endless: Whether the wait has no end of its own.
+            current_value: What stands in the key.
+            controllers: What this client holds of the name.
+            waits_indefinitely: Whether the wait has no end of its own.
 
         Raises:
             RuntimeError: It would.
         """
-        for hold in own:
-            is_behind_itself = hold.task is running_task() and standing.startswith(f"{hold.token}/")
-            if is_behind_itself and is_endless and hold.is_endless:
+        for controller in controllers:
+            is_held_by_current_task = (
+                controller.task is get_current_task_or_none()
+                and current_value.startswith(f"{controller.token}/")
+            )
+            if is_held_by_current_task and waits_indefinitely and controller.is_held_indefinitely:
                 raise RuntimeError(
                     f"this task holds the lock {acquisition.name!r} already and would wait for "
                     "itself for ever; a lock with reentrant=True may be entered again by its "
@@ -73,4 +81,4 @@ class Kind:
                 )
 
 
-EXCLUSIVE: Final = Kind()
+EXCLUSIVE_POLICY: Final = LockPolicy()

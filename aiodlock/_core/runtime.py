@@ -6,123 +6,140 @@ import asyncio
 import logging
 from typing import Final
 
-from . import tokens as names
-from .acquire import QueuedWait, RetryingWait, Silence, Waiting, closed_error
-from .backend import Acquisition, NoAnswer, Opener, Store
-from .controller import Hold, go_on_releasing
+from . import tokens
+from .acquire import (
+    AcquireLoop,
+    OutageLogger,
+    QueuedAcquireLoop,
+    RetryAcquireLoop,
+    make_closed_error,
+)
+from .backend import Acquisition, Backend, BackendFactory, TransientError
+from .controller import LeaseController, retry_release_in_background
 from .errors import LostReason
 from .lease import Lease
-from .observed import Audience
-from .options import Options
-from .policy import Kind
-from .tasks import Background, running_loop
+from .observed import EventDispatcher
+from .options import ResolvedOptions
+from .policy import LockPolicy
+from .tasks import BackgroundTasks, get_running_loop_or_none
 from .watchdog import Watchdog
 
 _log = logging.getLogger("aiodlock")
 
 # How long a closing client waits for the blocks that hold its leases.
-BLOCKS_S: Final = 5.0
+SCOPE_EXIT_TIMEOUT_S: Final = 5.0
 
 
-class Session:
+class ClientRuntime:
     """The store of one loop, who waits on it, and who holds."""
 
-    def __init__(self, store: Store, holder: str, audience: Audience, opener: Opener) -> None:
-        self.store = store
-        self.lacks = opener.lacks
+    def __init__(
+        self, backend: Backend, holder: str, dispatcher: EventDispatcher, factory: BackendFactory
+    ) -> None:
+        self.backend = backend
+        self.unsupported = factory.unsupported
         self.loop = asyncio.get_running_loop()
         self.is_closing = False
-        self.background = Background()
-        self._watchdog = Watchdog(store)
+        self.background = BackgroundTasks()
+        self._watchdog = Watchdog(backend)
         self._holder = holder
-        self._audience = audience
-        self.silence = Silence(opener.address)
-        self._waiting = QueuedWait if store.has_queue else RetryingWait
-        self._secret_numbers = names.secret_numbers()
+        self._dispatcher = dispatcher
+        self.outage_logger = OutageLogger(factory.address)
+        self._acquire_loop_class = QueuedAcquireLoop if backend.has_queue else RetryAcquireLoop
+        self._secret_numbers = tokens.generate_secret_numbers()
         # By name. Bound: those of which the server may still have something.
-        self._holds: dict[str, tuple[Hold, ...]] = {}
-        self._waits: set[Waiting] = set()  # Bound: as many as tasks that acquire.
-        self._no_waits: asyncio.Event | None = None
+        self._controllers: dict[str, tuple[LeaseController, ...]] = {}
+        self._acquire_loops: set[AcquireLoop] = set()  # Bound: as many as tasks that acquire.
+        self._acquire_loops_done: asyncio.Event | None = None
 
     async def acquire(
-        self, name: str, kind: Kind, options: Options, wait_timeout: float | None
+        self, name: str, policy: LockPolicy, options: ResolvedOptions, wait_timeout: float | None
     ) -> Lease:
         """A new acquisition, from its first poll to its lease; nothing is left where it fails.
 
         Or another entry of a reentrant lease that the current task has.
         """
-        own = self._holds.get(name)
-        if own and (again := kind.enter_again(own)) is not None:
-            return again
-        wait = self._waiting(self, name, kind, options, wait_timeout)
-        observed = self._audience.begin(name, kind.tail, self._holder)
-        self._waits.add(wait)
+        controllers = self._controllers.get(name)
+        if controllers and (reentered := policy.reenter(controllers)) is not None:
+            return reentered
+        acquire_loop = self._acquire_loop_class(self, name, policy, options, wait_timeout)
+        tracker = self._dispatcher.start_tracking(name, policy.token_suffix, self._holder)
+        self._acquire_loops.add(acquire_loop)
         try:
-            granted = await wait.run()
+            granted = await acquire_loop.run()
             if self.is_closing:
-                raise closed_error(name)
-            self.store.delist(wait.acquisition.token)
-            hold = Hold(self, wait.acquisition, options, granted, observed)
-            if wait.has_waited:
-                hold.has_waited = True
-            self._holds[name] = (*self._holds.get(name, ()), hold)
-            self._watchdog.watch(hold)
-            return kind.lease(hold)
+                raise make_closed_error(name)
+            self.backend.remove_waiter(acquire_loop.acquisition.token)
+            controller = LeaseController(self, acquire_loop.acquisition, options, granted, tracker)
+            if acquire_loop.has_waited:
+                controller.has_waited = True
+            self._controllers[name] = (*self._controllers.get(name, ()), controller)
+            self._watchdog.watch(controller)
+            return policy.create_lease(controller)
         except BaseException as error:
-            if observed is not None:
-                observed.not_acquired(error, is_closing=self.is_closing)
-            await self._failed(wait, options, error)
+            if tracker is not None:
+                tracker.on_not_acquired(error, is_closing=self.is_closing)
+            await self._clean_up_failed_acquire(acquire_loop, options, error)
             raise
         finally:
-            self._waits.discard(wait)
-            if self._no_waits is not None and not self._waits:
-                self._no_waits.set()
+            self._acquire_loops.discard(acquire_loop)
+            if self._acquire_loops_done is not None and not self._acquire_loops:
+                self._acquire_loops_done.set()
 
-    def new_acquisition(self, name: str, kind: Kind) -> Acquisition:
+    def create_acquisition(self, name: str, policy: LockPolicy) -> Acquisition:
         """One with an owner token of its own."""
-        return kind.acquisition(name, self._holder, next(self._secret_numbers))
+        return policy.create_acquisition(name, self._holder, next(self._secret_numbers))
 
-    def check_wait(self, wait: Waiting, standing: str) -> None:
-        """Return unless *wait*, which was refused, would wait for its own task for ever."""
-        if own := self._holds.get(wait.acquisition.name):
-            wait.kind.check_wait(wait.acquisition, standing, own, is_endless=wait.is_endless)
+    def check_self_deadlock(self, acquire_loop: AcquireLoop, current_value: str) -> None:
+        """Return unless *acquire_loop*, which was refused, would wait for its own task for ever."""
+        if controllers := self._controllers.get(acquire_loop.acquisition.name):
+            acquire_loop.policy.check_self_deadlock(
+                acquire_loop.acquisition,
+                current_value,
+                controllers,
+                waits_indefinitely=acquire_loop.waits_indefinitely,
+            )
 
-    async def _failed(self, wait: Waiting, options: Options, error: BaseException) -> None:
+    async def _clean_up_failed_acquire(
+        self, acquire_loop: AcquireLoop, options: ResolvedOptions, error: BaseException
+    ) -> None:
         """Release what may stand: in the background, or waited for by a cancelled caller.
 
         On RuntimeError (a deadlock with itself) the caller waits too: else the task's old place in
         the queue blocks its next try. While the client closes, `close` waits for all of it.
         """
-        acquisition = wait.acquisition
-        if not acquisition.may_stand or running_loop() is not self.loop:
-            self.store.delist(acquisition.token)
+        acquisition = acquire_loop.acquisition
+        if not acquisition.needs_release or get_running_loop_or_none() is not self.loop:
+            self.backend.remove_waiter(acquisition.token)
             return
-        work, what = self._give_up(acquisition, options), "giving up"
+        cleanup, action = self._abort_acquisition(acquisition, options), "giving up"
         is_deadlock = isinstance(error, RuntimeError) and not self.is_closing
         if not is_deadlock and not isinstance(error, asyncio.CancelledError):
-            self.background.start(work, what, acquisition.name)
+            self.background.start(cleanup, action, acquisition.name)
             return
-        cancelled = await self.background.finish(work, what, acquisition.name)
+        cancelled = await self.background.run_shielded(cleanup, action, acquisition.name)
         if cancelled is not None and isinstance(error, RuntimeError):
             raise cancelled
 
-    async def _give_up(self, acquisition: Acquisition, options: Options) -> None:
-        self.store.delist(acquisition.token)  # A hand-off on its way is no stray.
+    async def _abort_acquisition(self, acquisition: Acquisition, options: ResolvedOptions) -> None:
+        self.backend.remove_waiter(acquisition.token)  # A hand-off on its way is no stray.
         try:
-            await self.store.release(acquisition, within=options.request_timeout)
-        except NoAnswer:
-            go_on_releasing(self, acquisition, options)
+            await self.backend.release(acquisition, timeout=options.request_timeout)
+        except TransientError:
+            retry_release_in_background(self, acquisition, options)
             raise
 
-    def stop(self, hold: Hold) -> asyncio.Task[None] | None:
+    def stop_extending(self, controller: LeaseController) -> asyncio.Task[None] | None:
         """Stop extending a lease. Return the watchdog task if this cancelled it."""
-        return self._watchdog.stop(hold)
+        return self._watchdog.stop(controller)
 
-    def forget(self, hold: Hold) -> None:
+    def unregister(self, controller: LeaseController) -> None:
         """Nothing of it is left that we could remove."""
-        own = self._holds.pop(hold.name, ())
-        if own != (hold,) and (others := tuple(other for other in own if other is not hold)):
-            self._holds[hold.name] = others
+        controllers = self._controllers.pop(controller.name, ())
+        if controllers != (controller,) and (
+            others := tuple(other for other in controllers if other is not controller)
+        ):
+            self._controllers[controller.name] = others
 
     async def close(self, caller: asyncio.Task[object] | None) -> None:
         """Waiters leave, then leases, then the store.
@@ -131,49 +148,57 @@ class Session:
         for each step, and 5 s for blocks.
         """
         self.is_closing = True
-        await self._end_waits()
-        holds = self._all_holds()
-        entered = [hold for hold in holds if hold.blocks and hold.task is not caller]
-        for hold in holds:
-            if hold.blocks:
-                hold.lose(LostReason.CLOSED, tell_blocks=hold.task is not caller)
+        await self._close_acquire_loops()
+        controllers = self._list_controllers()
+        entered = [
+            controller
+            for controller in controllers
+            if controller.scopes and controller.task is not caller
+        ]
+        for controller in controllers:
+            if controller.scopes:
+                controller.mark_lost(LostReason.CLOSED, cancel_scopes=controller.task is not caller)
             else:
-                hold.retire()  # Now: nobody is to enter it until the task begins.
-                self.background.start(hold.release(), "releasing", hold.name)
-        await self._end_blocks(entered)
+                controller.mark_released()  # Now: nobody is to enter it until the task begins.
+                self.background.start(controller.release(), "releasing", controller.name)
+        await self._wait_for_scopes(entered)
         await self.background.drain()
-        for hold in holds:
-            if hold.is_gone:
+        for controller in controllers:
+            if controller.is_finished:
                 continue
-            if hold.blocks:  # Of the others it was said that releasing failed.
+            if controller.scopes:  # Of the others it was said that releasing failed.
                 _log.warning(
                     "the client was closed; the lease of %r stands until its ttl is over",
-                    hold.name,
-                    extra=hold.log_fields,
+                    controller.name,
+                    extra=controller.log_fields,
                 )
-            hold.abandon()
+            controller.abandon()
         await self._watchdog.aclose()
-        await self.store.aclose()
+        await self.backend.aclose()
 
-    async def _end_waits(self) -> None:
-        for wait in self._waits:
-            wait.close()
-        if self._waits:
-            self._no_waits = asyncio.Event()
-            await self._no_waits.wait()
-        await self.background.settle()
+    async def _close_acquire_loops(self) -> None:
+        for acquire_loop in self._acquire_loops:
+            acquire_loop.close()
+        if self._acquire_loops:
+            self._acquire_loops_done = asyncio.Event()
+            await self._acquire_loops_done.wait()
+        await self.background.wait_for_short_tasks()
 
-    async def _end_blocks(self, holds: list[Hold]) -> None:
-        if holds:
-            left = [asyncio.ensure_future(hold.wait_left()) for hold in holds]
-            _, late = await asyncio.wait(left, timeout=BLOCKS_S)
-            for waiting in late:
-                waiting.cancel()
+    async def _wait_for_scopes(self, controllers: list[LeaseController]) -> None:
+        if controllers:
+            exit_tasks = [
+                asyncio.ensure_future(controller.wait_scopes_exited()) for controller in controllers
+            ]
+            _, pending = await asyncio.wait(exit_tasks, timeout=SCOPE_EXIT_TIMEOUT_S)
+            for task in pending:
+                task.cancel()
 
-    def disown(self) -> None:
+    def detach(self) -> None:
         """In a forked child, or after its loop: everything here is another's, or gone."""
-        for hold in self._all_holds():
-            hold.disown()
+        for controller in self._list_controllers():
+            controller.detach()
 
-    def _all_holds(self) -> list[Hold]:
-        return [hold for own in self._holds.values() for hold in own]
+    def _list_controllers(self) -> list[LeaseController]:
+        return [
+            controller for controllers in self._controllers.values() for controller in controllers
+        ]

@@ -23,38 +23,40 @@ from typing import TYPE_CHECKING
 
 import anyio
 
-from .tasks import may_await, running_task
+from .tasks import can_await, get_current_task_or_none
 
 if TYPE_CHECKING:
-    from .controller import Hold
+    from .controller import LeaseController
 
 _log = logging.getLogger("aiodlock")
 
 
-class _Cancel:
+class _SharedCancellation:
     """One cancel of one task, for all of its leases that are lost at the same time."""
 
     def __init__(self) -> None:
-        self.sharers = 0
+        self.scope_count = 0
 
 
-_cancels: weakref.WeakKeyDictionary[asyncio.Task[object], _Cancel] = weakref.WeakKeyDictionary()
+_cancellations: weakref.WeakKeyDictionary[asyncio.Task[object], _SharedCancellation] = (
+    weakref.WeakKeyDictionary()
+)
 
 
-class Block:
+class LeaseScope:
     """A block that a task entered, from there to its end."""
 
-    _shared: _Cancel | None = None
+    _cancellation: _SharedCancellation | None = None
 
     def __init__(self) -> None:
         task = asyncio.current_task()
         assert task is not None
         # The reference is weak so that a long-lived lock does not keep an abandoned task alive.
-        # `newest_entry` needs it to be cleared before the garbage collector closes the task's
+        # `pop_task_entry` needs it to be cleared before the garbage collector closes the task's
         # coroutine. Since Python 3.15 that is only true of references that have a callback.
         self._task = weakref.ref(task, lambda _: None)
         # As asyncio.timeout does: a cancel that somebody asked for later is not ours.
-        self._cancels_before = task.cancelling() - (task in _cancels)
+        self._initial_cancel_count = task.cancelling() - (task in _cancellations)
 
     @property
     def task(self) -> asyncio.Task[object] | None:
@@ -64,79 +66,92 @@ class Block:
     def cancel(self) -> None:
         """Cancel the task, once for all of its leases; not one that found out, or has ended."""
         task = self.task
-        if self._shared is not None or task is None or task.done() or running_task() is task:
+        if (
+            self._cancellation is not None
+            or task is None
+            or task.done()
+            or get_current_task_or_none() is task
+        ):
             return
-        shared = _cancels.get(task)
-        if shared is None:
+        cancellation = _cancellations.get(task)
+        if cancellation is None:
             if not task.cancel():
                 return
-            shared = _cancels[task] = _Cancel()
-        shared.sharers += 1
-        self._shared = shared
+            cancellation = _cancellations[task] = _SharedCancellation()
+        cancellation.scope_count += 1
+        self._cancellation = cancellation
 
-    async def leave(
-        self, holds: Sequence[Hold], error: BaseException | None, *, is_last: bool = True
+    async def exit(
+        self,
+        controllers: Sequence[LeaseController],
+        error: BaseException | None,
+        *,
+        is_outermost: bool = True,
     ) -> None:
-        """End with *error*: release the *holds*, and raise what is to come out in its place.
+        """End with *error*: release the *controllers*, and raise what is to come out in its place.
 
         Args:
-            holds: What the block is over.
+            controllers: What the block is over.
             error: What the body ended with.
-            is_last: Whether they are released: no outer block of the task is over the same.
+            is_outermost: Whether they are released: no outer block of the task is over the same.
         """
-        if not may_await(error):
-            for hold in holds:
-                hold.leave()
-                if is_last:
-                    hold.let_go_without_awaiting()
+        if not can_await(error):
+            for controller in controllers:
+                controller.exit_scope()
+                if is_outermost:
+                    controller.schedule_release()
             return
-        for hold in holds:
-            hold.notice_deadline(tell_blocks=False)
-        is_our_cancel = False
-        failures: list[Exception | None] = [None] * len(holds)
+        for controller in controllers:
+            controller.expire_if_overdue(cancel_scopes=False)
+        is_loss_cancellation = False
+        failures: list[Exception | None] = [None] * len(controllers)
         try:
-            is_our_cancel = self._shared is not None and await self.take_back(error)
-            if is_last:
-                failures = [await holds[0].let_go()] if len(holds) == 1 else await _let_go(holds)
+            is_loss_cancellation = self._cancellation is not None and await self.uncancel(error)
+            if is_outermost:
+                failures = (
+                    [await controllers[0].release_on_exit()]
+                    if len(controllers) == 1
+                    else await _release_all(controllers)
+                )
         except asyncio.CancelledError as cancelled:
-            if error is None or is_our_cancel or isinstance(error, asyncio.CancelledError):
-                for hold in holds:
-                    hold.note_loss(cancelled)
+            if error is None or is_loss_cancellation or isinstance(error, asyncio.CancelledError):
+                for controller in controllers:
+                    controller.add_loss_note(cancelled)
                 raise
-            self.cancel_again(cancelled)
-            names = ", ".join(repr(hold.name) for hold in holds)
-            error.add_note(f"aiodlock: cancelled while the lease of {names} was released")
+            self.redeliver_cancel(cancelled)
+            lock_names = ", ".join(repr(controller.name) for controller in controllers)
+            error.add_note(f"aiodlock: cancelled while the lease of {lock_names} was released")
         finally:
-            for hold in holds:
-                hold.leave()
-        _conclude(None if is_our_cancel else error, holds, failures)
+            for controller in controllers:
+                controller.exit_scope()
+        _report_failures(None if is_loss_cancellation else error, controllers, failures)
 
-    async def take_back(self, error: BaseException | None) -> bool:
+    async def uncancel(self, error: BaseException | None) -> bool:
         """Take our cancel back, if no outer block of the task shares it.
 
         Returns:
             Whether *error* is our cancel and nothing but that.
         """
-        shared, self._shared = self._shared, None
+        cancellation, self._cancellation = self._cancellation, None
         task = self.task
-        if shared is None or task is None:
+        if cancellation is None or task is None:
             return False
-        is_cancel = isinstance(error, asyncio.CancelledError)
-        shared.sharers -= 1
-        if shared.sharers:
-            return is_cancel and not self._others(task.cancelling() - 1)
-        del _cancels[task]
-        others = self._others(task.uncancel())
-        if not is_cancel and task is running_task():
+        is_cancelled_error = isinstance(error, asyncio.CancelledError)
+        cancellation.scope_count -= 1
+        if cancellation.scope_count:
+            return is_cancelled_error and not self._is_cancelled_externally(task.cancelling() - 1)
+        del _cancellations[task]
+        cancelled_externally = self._is_cancelled_externally(task.uncancel())
+        if not is_cancelled_error and task is get_current_task_or_none():
             # 3.11 and 3.12 keep a cancel that was not delivered, although it is taken back.
             try:
                 await asyncio.sleep(0)
             except asyncio.CancelledError as cancelled:
-                if self._others(task.cancelling()):
-                    self.cancel_again(cancelled)
-        return is_cancel and not others
+                if self._is_cancelled_externally(task.cancelling()):
+                    self.redeliver_cancel(cancelled)
+        return is_cancelled_error and not cancelled_externally
 
-    def cancel_again(self, cancelled: asyncio.CancelledError) -> None:
+    def redeliver_cancel(self, cancelled: asyncio.CancelledError) -> None:
         """Give *cancelled*, which must make room for the body's own error, to the next await.
 
         An anyio scope cancels again by itself. The count of cancels stays as it is. In the next
@@ -148,53 +163,62 @@ class Block:
             return
         count = task.cancelling()
 
-        def again() -> None:
+        def redeliver() -> None:
             if not task.done() and task.cancelling() >= count:
                 task.cancel(*cancelled.args)
                 task.uncancel()
 
-        task.get_loop().call_soon(again)
+        task.get_loop().call_soon(redeliver)
 
-    def _others(self, cancels: int) -> bool:
-        return cancels > self._cancels_before
+    def _is_cancelled_externally(self, cancel_count: int) -> bool:
+        return cancel_count > self._initial_cancel_count
 
 
-def begin_releases(holds: Sequence[Hold]) -> list[asyncio.Task[Exception | None]]:
+def start_releases(controllers: Sequence[LeaseController]) -> list[asyncio.Task[Exception | None]]:
     """Each in a task of its own, which goes on if the caller is cancelled."""
-    for hold in holds:
-        hold.retire()  # Now: nobody is to believe in it until its task begins.
-    return [hold.background.start(hold.let_go(), "releasing", hold.name) for hold in holds]
+    for controller in controllers:
+        controller.mark_released()  # Now: nobody is to believe in it until its task begins.
+    return [
+        controller.background.start(controller.release_on_exit(), "releasing", controller.name)
+        for controller in controllers
+    ]
 
 
-async def _let_go(holds: Sequence[Hold]) -> list[Exception | None]:
+async def _release_all(controllers: Sequence[LeaseController]) -> list[Exception | None]:
     """Release them at once; why each could not be released, if it could not."""
-    releases = begin_releases(holds)
+    releases = start_releases(controllers)
     try:
         await asyncio.wait(releases)
     except asyncio.CancelledError:
-        await holds[0].background.finish(asyncio.wait(releases), "releasing")
+        await controllers[0].background.run_shielded(asyncio.wait(releases), "releasing")
         raise
     return [release.result() for release in releases]
 
 
-def _conclude(
-    error: BaseException | None, holds: Sequence[Hold], failures: Sequence[Exception | None]
+def _report_failures(
+    error: BaseException | None,
+    controllers: Sequence[LeaseController],
+    failures: Sequence[Exception | None],
 ) -> None:
     """Note on the body's own *error*, or raise, what became of the leases."""
-    for hold, failure in zip(holds, failures, strict=True):
+    for controller, failure in zip(controllers, failures, strict=True):
         if error is not None:
-            hold.note_loss(error)
+            controller.add_loss_note(error)
             if failure is not None:
-                error.add_note(f"aiodlock: the release of {hold.name!r} failed: {failure}")
+                error.add_note(f"aiodlock: the release of {controller.name!r} failed: {failure}")
         elif failure is not None:
             _log.warning(
                 "the release of %r failed, its ttl will free it at the latest: %s",
-                hold.name,
+                controller.name,
                 failure,
-                extra=hold.log_fields,
+                extra=controller.log_fields,
             )
-    lost = [hold.lost_error() for hold in holds if hold.validity.reason is not None]
-    if error is None and lost:
-        for other in lost[1:]:
-            lost[0].add_note(f"aiodlock: {other}")
-        raise lost[0]
+    lost_errors = [
+        controller.make_lost_error()
+        for controller in controllers
+        if controller.state_machine.reason is not None
+    ]
+    if error is None and lost_errors:
+        for other in lost_errors[1:]:
+            lost_errors[0].add_note(f"aiodlock: {other}")
+        raise lost_errors[0]

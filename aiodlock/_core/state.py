@@ -7,114 +7,114 @@ from typing import Final, Literal, NamedTuple
 
 from . import clock
 from .errors import LostReason
-from .observed import Observed
+from .observed import AcquisitionTracker
 
 # A deadline that is noticed later than this was noticed late because the loop stood still.
-_STALL_S: Final = 0.1
+_STALL_THRESHOLD_S: Final = 0.1
 
-State = Literal["held", "at_risk", "lost", "released"]
+LeaseState = Literal["held", "at_risk", "lost", "released"]
 
 
-class Asked(NamedTuple):
+class ExtendRequest(NamedTuple):
     """What an extension asks for; *is_last*: max_hold allows no longer one."""
 
     ttl_ms: int
     is_last: bool
 
 
-class Validity:
+class LeaseStateMachine:
     """All changes of a lease's state, and why they happen."""
 
-    observed: Observed | None = None
+    tracker: AcquisitionTracker | None = None
     """Told of them, where somebody listens; of a release when it is answered."""
-    state: State = "held"
+    state: LeaseState = "held"
     reason: LostReason | None = None
-    is_open = True
+    is_active = True
     """Whether it was neither lost nor released, as far as anybody noticed."""
     is_final = False  # No extension is to follow: max_hold, or it is not ours.
-    _is_asking = False  # An extension went out, and none was answered since.
+    _extension_pending = False  # An extension went out, and none was answered since.
 
     def __init__(self, deadline: float, auto_extend: bool, max_hold: float | None) -> None:
-        self._ends_at = math.inf if max_hold is None else clock.now() + max_hold
-        self._answered = deadline
-        self.deadline = deadline if max_hold is None else min(deadline, self._ends_at)
+        self._max_hold_deadline = math.inf if max_hold is None else clock.now() + max_hold
+        self._confirmed_deadline = deadline
+        self.deadline = deadline if max_hold is None else min(deadline, self._max_hold_deadline)
         """Instant on our clock until which the lease may be believed in."""
         self._auto_extend = auto_extend
 
     @property
-    def left(self) -> float:
+    def remaining(self) -> float:
         """Seconds to the deadline; negative after it."""
         return self.deadline - clock.now()
 
-    def ask(self, ttl: float) -> Asked:
+    def begin_extension(self, ttl: float) -> ExtendRequest:
         """Begin an extension, cut so that the key ends at grant + max_hold."""
-        self._is_asking = True
-        most = self._ends_at - clock.now()
-        if ttl <= most:
-            return Asked(clock.ttl_ms(ttl), is_last=False)
-        return Asked(max(1, math.floor(most * 1000)), is_last=True)
+        self._extension_pending = True
+        max_ttl = self._max_hold_deadline - clock.now()
+        if ttl <= max_ttl:
+            return ExtendRequest(clock.to_milliseconds(ttl), is_last=False)
+        return ExtendRequest(max(1, math.floor(max_ttl * 1000)), is_last=True)
 
-    def prolong(self, deadline: float, *, is_last: bool) -> None:
+    def complete_extension(self, deadline: float, *, is_last: bool) -> None:
         """An extension was answered; a deadline never moves back."""
-        self._is_asking = False
+        self._extension_pending = False
         self.is_final = self.is_final or is_last
-        self._answered = max(self._answered, deadline)
-        self.deadline = min(self._answered, self._ends_at)
+        self._confirmed_deadline = max(self._confirmed_deadline, deadline)
+        self.deadline = min(self._confirmed_deadline, self._max_hold_deadline)
         if self.state == "at_risk":
             self.state = "held"
-        if self.observed is not None and self.is_open:
-            self.observed.extended(self.left)
+        if self.tracker is not None and self.is_active:
+            self.tracker.on_extended(self.remaining)
 
-    def endanger(self) -> None:
+    def mark_at_risk(self) -> None:
         """An extension failed, or was not answered."""
         if self.state == "held":
             self.state = "at_risk"
-            if self.observed is not None:
-                self.observed.at_risk(self.left)
+            if self.tracker is not None:
+                self.tracker.on_at_risk(self.remaining)
 
-    def lose(self, reason: LostReason) -> bool:
+    def mark_lost(self, reason: LostReason) -> bool:
         """Whether that is news."""
-        if not self.is_open:
+        if not self.is_active:
             return False
-        self.state, self.reason, self.is_open = "lost", reason, False
-        if self.observed is not None:
-            self.observed.lost(reason)
+        self.state, self.reason, self.is_active = "lost", reason, False
+        if self.tracker is not None:
+            self.tracker.on_lost(reason)
         return True
 
-    def release(self) -> bool:
+    def mark_released(self) -> bool:
         """Whether that is news."""
-        if not self.is_open:
+        if not self.is_active:
             return False
-        self.state, self.is_open = "released", False
-        if self.observed is not None:
-            self.observed.retired()
+        self.state, self.is_active = "released", False
+        if self.tracker is not None:
+            self.tracker.on_release_started()
         return True
 
-    def find_gone(self, standing: str | None) -> None:
-        """The release found *standing* in the key: it was lost before, unnoticed.
+    def on_release_rejected(self, current_value: str | None) -> None:
+        """The release found *current_value* in the key: it was lost before, unnoticed.
 
         After the deadline that proves nothing, for the key may have run out since the body ended.
         """
-        if self.state == "released" and self.left > 0:
-            self.state, self.reason = "lost", self.reason_for(standing)
+        if self.state == "released" and self.remaining > 0:
+            self.state, self.reason = "lost", self.classify_loss(current_value)
 
-    def find_taken(self, standing: str | None) -> LostReason:
-        """An extension found *standing* in the key: none is to follow."""
+    def on_extend_rejected(self, current_value: str | None) -> LostReason:
+        """An extension found *current_value* in the key: none is to follow."""
         self.is_final = True
-        return self.reason_for(standing)
+        return self.classify_loss(current_value)
 
-    def reason_for(self, standing: str | None) -> LostReason:
-        """Why *standing* (None: nothing) is in the key, in place of our value."""
-        if standing is not None:
+    def classify_loss(self, current_value: str | None) -> LostReason:
+        """Why *current_value* (None: nothing) is in the key, in place of our value."""
+        if current_value is not None:
             return LostReason.STOLEN
-        return LostReason.DELETED if self.left > 0 else LostReason.EXPIRED
+        return LostReason.DELETED if self.remaining > 0 else LostReason.EXPIRED
 
-    def reason_at_deadline(self) -> LostReason:
+    def classify_expiry(self) -> LostReason:
         """Why the deadline is over, by what was under way then."""
-        if self.is_final or self._ends_at <= self._answered:
+        if self.is_final or self._max_hold_deadline <= self._confirmed_deadline:
             return LostReason.MAX_HOLD
-        if not self._auto_extend and not self._is_asking:
+        if not self._auto_extend and not self._extension_pending:
             return LostReason.EXPIRED
-        if self._is_asking and -self.left <= _STALL_S:
+        if self._extension_pending and -self.remaining <= _STALL_THRESHOLD_S:
             return LostReason.UNREACHABLE
         return LostReason.LOOP_STALLED

@@ -16,21 +16,21 @@ _T = TypeVar("_T")
 _log = logging.getLogger("aiodlock")
 
 # How long a cancelled caller waits for its own clean-up.
-_CANCELLED_S: Final = 1.0
+_CLEANUP_TIMEOUT_S: Final = 1.0
 # In a long outage each acquisition in vain leaves something to be released.
-_PATIENT_MAX: Final = 1000
+_MAX_LONG_RUNNING_TASKS: Final = 1000
 
 
-class Background:
+class BackgroundTasks:
     """Tasks that go on after their callers have left, until `drain`.
 
     Bound: one for each acquisition that is given up and each request that is late, each at most
-    one request's time; and what `go_on` has.
+    one request's time; and what `start_long_running` has.
     """
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._patient: set[asyncio.Task[Any]] = set()  # Those of `go_on`.
+        self._long_running: set[asyncio.Task[Any]] = set()  # Those of `start_long_running`.
         self._draining = asyncio.Event()
 
     @property
@@ -39,45 +39,48 @@ class Background:
         return self._draining.is_set()
 
     def start(
-        self, work: Coroutine[Any, Any, _T], what: str, name: str | None = None
+        self, coroutine: Coroutine[Any, Any, _T], action: str, name: str | None = None
     ) -> asyncio.Task[_T | None]:
-        """Run *work* in a task of its own; a failure is logged, for nobody waits for it."""
+        """Run *coroutine* in a task of its own; a failure is logged, for nobody waits for it."""
         task = asyncio.get_running_loop().create_task(
-            _logged(work, what, name), name=f"aiodlock {_about(what, name)}"
+            _run_and_log_errors(coroutine, action, name),
+            name=f"aiodlock {_describe_action(action, name)}",
         )
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         # One that is cancelled before its first step would leave it unawaited.
-        task.add_done_callback(lambda _: work.close())
+        task.add_done_callback(lambda _: coroutine.close())
         return task
 
-    def go_on(self, work: Coroutine[Any, Any, object], what: str, name: str) -> None:
+    def start_long_running(
+        self, coroutine: Coroutine[Any, Any, object], action: str, name: str
+    ) -> None:
         """As `start`, for work that may take long: it looks at `is_draining` between its tries.
 
-        Bound: `_PATIENT_MAX` at once; beyond that the work is not done.
+        Bound: `_MAX_LONG_RUNNING_TASKS` at once; beyond that the work is not done.
         """
-        if self.is_draining or len(self._patient) >= _PATIENT_MAX:
-            work.close()
+        if self.is_draining or len(self._long_running) >= _MAX_LONG_RUNNING_TASKS:
+            coroutine.close()
             return
-        task = self.start(work, what, name)
-        self._patient.add(task)
-        task.add_done_callback(self._patient.discard)
+        task = self.start(coroutine, action, name)
+        self._long_running.add(task)
+        task.add_done_callback(self._long_running.discard)
 
-    async def finish(
-        self, work: Coroutine[Any, Any, object], what: str, name: str | None = None
+    async def run_shielded(
+        self, coroutine: Coroutine[Any, Any, object], action: str, name: str | None = None
     ) -> asyncio.CancelledError | None:
-        """Start *work*, then `outlast` it, for 1 s at most."""
-        return await outlast(self.start(work, what, name), within=_CANCELLED_S)
+        """Start *coroutine*, then `wait_shielded` it, for 1 s at most."""
+        return await wait_shielded(self.start(coroutine, action, name), timeout=_CLEANUP_TIMEOUT_S)
 
-    async def pause(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         """For what goes on, between two tries; `drain` ends it."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._draining.wait()
 
-    async def settle(self) -> None:
+    async def wait_for_short_tasks(self) -> None:
         """Wait until every task has ended, but for what goes on."""
-        while tasks := self._tasks - self._patient:
+        while tasks := self._tasks - self._long_running:
             await asyncio.wait(tasks)
 
     async def drain(self) -> None:
@@ -87,8 +90,10 @@ class Background:
             await asyncio.wait(tuple(self._tasks))
 
 
-async def outlast(task: asyncio.Future[Any], *, within: float) -> asyncio.CancelledError | None:
-    """Wait at most *within* seconds for *task*, however often the caller is cancelled.
+async def wait_shielded(
+    task: asyncio.Future[Any], *, timeout: float
+) -> asyncio.CancelledError | None:
+    """Wait at most *timeout* seconds for *task*, however often the caller is cancelled.
 
     The anyio shield keeps a cancelled scope from cancelling at every await; native cancels get
     through it, so they are remembered.
@@ -97,36 +102,40 @@ async def outlast(task: asyncio.Future[Any], *, within: float) -> asyncio.Cancel
         The last cancel that arrived meanwhile, for the caller to raise.
     """
     loop = asyncio.get_running_loop()
-    end = loop.time() + within
+    deadline = loop.time() + timeout
     cancelled = None
     with anyio.CancelScope(shield=True):
-        while not task.done() and (left := end - loop.time()) > 0:
+        while not task.done() and (remaining := deadline - loop.time()) > 0:
             try:
-                await asyncio.wait((task,), timeout=left)
+                await asyncio.wait((task,), timeout=remaining)
             except asyncio.CancelledError as error:
                 cancelled = error
     return cancelled
 
 
-async def _logged(work: Coroutine[Any, Any, _T], what: str, name: str | None) -> _T | None:
+async def _run_and_log_errors(
+    coroutine: Coroutine[Any, Any, _T], action: str, name: str | None
+) -> _T | None:
     try:
-        return await work
+        return await coroutine
     except Exception as error:
-        _log.warning("%s failed: %s", _about(what, name), error, extra={"lock_name": name})
+        _log.warning(
+            "%s failed: %s", _describe_action(action, name), error, extra={"lock_name": name}
+        )
         return None
 
 
-def _about(what: str, name: str | None) -> str:
-    return what if name is None else f"{what} {name!r}"
+def _describe_action(action: str, name: str | None) -> str:
+    return action if name is None else f"{action} {name!r}"
 
 
-async def stop(*tasks: asyncio.Task[Any] | None) -> None:
+async def cancel_and_wait(*tasks: asyncio.Task[Any] | None) -> None:
     """Cancel those of *tasks* that there are, and wait for their end."""
     if running := [task for task in tasks if task is not None and task.cancel()]:
         await asyncio.wait(running)
 
 
-def may_await(error: BaseException | None) -> bool:
+def can_await(error: BaseException | None) -> bool:
     """Whether a block that ends with *error* can still await.
 
     A coroutine that is destroyed cannot; an async generator that is closed, in a loop, can. Where
@@ -137,12 +146,12 @@ def may_await(error: BaseException | None) -> bool:
     thrown_at = error.__traceback__
     while thrown_at is not None and thrown_at.tb_next is not None:
         thrown_at = thrown_at.tb_next
-    if thrown_at is None or running_loop() is None:
+    if thrown_at is None or get_running_loop_or_none() is None:
         return False
     return bool(thrown_at.tb_frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR)
 
 
-def running_loop() -> asyncio.AbstractEventLoop | None:
+def get_running_loop_or_none() -> asyncio.AbstractEventLoop | None:
     """The loop that runs in this thread; without it, nothing can be awaited here."""
     try:
         return asyncio.get_running_loop()
@@ -150,6 +159,6 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
-def running_task() -> asyncio.Task[object] | None:
+def get_current_task_or_none() -> asyncio.Task[object] | None:
     """The current task, if there is one."""
-    return asyncio.current_task() if running_loop() is not None else None
+    return asyncio.current_task() if get_running_loop_or_none() is not None else None

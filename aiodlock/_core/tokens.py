@@ -9,25 +9,25 @@ import struct
 from collections.abc import Iterator
 from typing import Final, Literal, NamedTuple
 
-_NAME_BYTES_MAX: Final = 512
-_PREFIX_BYTES_MAX: Final = 128
+_MAX_NAME_BYTES: Final = 512
+_MAX_PREFIX_BYTES: Final = 128
 # Of a value that another library wrote, so many characters are shown.
-_FOREIGN_MAX: Final = 128
-_LABEL: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
-_VALUE: Final = re.compile(
+_MAX_FOREIGN_VALUE_CHARS: Final = 128
+_LABEL_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
+_VALUE_PATTERN: Final = re.compile(
     r"([A-Za-z0-9._-]{1,64}:[0-9a-f]{32}):([0-9]{1,20}(?:[rw]|s[0-9]{1,10})?)/([0-9]{1,20})"
 )
 
 Access = Literal["reading", "writing", "permit"]
-_ACCESS: Final[dict[str, Access]] = {"r": "reading", "w": "writing", "s": "permit"}
+_ACCESS_BY_SUFFIX: Final[dict[str, Access]] = {"r": "reading", "w": "writing", "s": "permit"}
 
 
-def new_client_id() -> str:
+def generate_client_id() -> str:
     """128 random bits in hexadecimal."""
     return secrets.token_hex(16)
 
 
-def secret_numbers() -> Iterator[int]:
+def generate_secret_numbers() -> Iterator[int]:
     """64 random bits each, never 0: what makes an owner token a secret.
 
     Drawn by the hundred, for the system call costs more than they do.
@@ -36,7 +36,7 @@ def secret_numbers() -> Iterator[int]:
         yield from filter(None, struct.unpack("100Q", secrets.token_bytes(800)))
 
 
-class Value(NamedTuple):
+class LockValue(NamedTuple):
     """What a lock's key holds, read: `<owner token>/<fencing token>`."""
 
     owner_token: str
@@ -48,90 +48,94 @@ class Value(NamedTuple):
         return self.holder.partition(":")[2]
 
 
-def read_value(text: str) -> Value | None:
+def parse_value(text: str) -> LockValue | None:
     """The parts of a value of ours; None for one that another library wrote."""
-    match = _VALUE.fullmatch(text)
+    match = _VALUE_PATTERN.fullmatch(text)
     if match is None:
         return None
     holder, number, fencing_token = match.groups()
-    return Value(f"{holder}:{number}", int(fencing_token), holder)
+    return LockValue(f"{holder}:{number}", int(fencing_token), holder)
 
 
-def holder_of(label: str, client_id: str) -> str:
+def format_holder(label: str, client_id: str) -> str:
     """Who holds, as shown to people."""
     return f"{label}:{client_id}"
 
 
-def owner_token(holder: str, number: int) -> str:
-    """Unique to one acquisition of *holder*, who draws *number* from `secret_numbers`."""
+def format_owner_token(holder: str, number: int) -> str:
+    """Unique to one acquisition of *holder*, who draws *number* from `generate_secret_numbers`."""
     return f"{holder}:{number}"
 
 
-def holder_in(owner_token: str) -> str:
+def parse_holder(owner_token: str) -> str:
     """Who holds, as shown to people."""
     return owner_token.rpartition(":")[0]
 
 
-def retired(owner_token: str) -> str:
+def make_cooldown_token(owner_token: str) -> str:
     """What stands in its place where its lease is given up, but its name stays taken.
 
     Nobody's: no request of that acquisition, however late, finds its token there.
     """
-    return f"{holder_in(owner_token)}:0"
+    return f"{parse_holder(owner_token)}:0"
 
 
 def is_cooldown(text: str) -> bool:
     """Return whether a stored value marks a released lock that cannot be acquired yet."""
-    value = read_value(text)
-    return value is not None and value.owner_token == retired(value.owner_token)
+    value = parse_value(text)
+    return value is not None and value.owner_token == make_cooldown_token(value.owner_token)
 
 
-def access_of(owner_token: str) -> Access | None:
+def parse_access(owner_token: str) -> Access | None:
     """What it asks for, where several may hold: its tail says so. None: a plain lock."""
     for letter in owner_token.rpartition(":")[2].strip("0123456789"):
-        return _ACCESS.get(letter)
+        return _ACCESS_BY_SUFFIX.get(letter)
     return None
 
 
-def limit_of(owner_token: str) -> float:
+def parse_limit(owner_token: str) -> float:
     """How many holders it bears, itself included; readers: of themselves one, beside a writer."""
     permits = owner_token.rpartition("s")[2]
-    return int(permits) if access_of(owner_token) == "permit" else 1
+    return int(permits) if parse_access(owner_token) == "permit" else 1
 
 
-def value_of(owner_token: str, fencing_token: int) -> str:
-    """What a lock's key holds; `read_value` reads it."""
+def format_value(owner_token: str, fencing_token: int) -> str:
+    """What a lock's key holds; `parse_value` reads it."""
     return f"{owner_token}/{fencing_token}"
 
 
-def holder(text: str) -> str:
+def describe_holder(text: str) -> str:
     """Who holds, as shown to people; never a whole owner token of ours.
 
     What another wrote is cut, and what would make a new line in a log, or move a terminal's
     cursor, is escaped.
     """
-    value = read_value(text)
+    value = parse_value(text)
     if value is not None:
         return value.holder
-    shown = text[:_FOREIGN_MAX].encode(errors="surrogateescape").decode(errors="backslashreplace")
-    shown = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in shown)
-    return f"{shown}..." if len(text) > _FOREIGN_MAX else shown
+    escaped = (
+        text[:_MAX_FOREIGN_VALUE_CHARS]
+        .encode(errors="surrogateescape")
+        .decode(errors="backslashreplace")
+    )
+    escaped = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in escaped)
+    return f"{escaped}..." if len(text) > _MAX_FOREIGN_VALUE_CHARS else escaped
 
 
-def checked_name(name: object) -> str:
+def validate_name(name: object) -> str:
     """*name* if it may be locked."""
-    allowed = f"a lock's name must be a non-empty str of at most {_NAME_BYTES_MAX} UTF-8 bytes"
+    requirement = f"a lock's name must be a non-empty str of at most {_MAX_NAME_BYTES} UTF-8 bytes"
     if not isinstance(name, str):
-        raise TypeError(f"{allowed}; got {name!r}")
-    if not 0 < _utf8_length(name, allowed) <= _NAME_BYTES_MAX:
-        raise ValueError(f"{allowed}; got {name[:40]!r} with {len(name.encode())} bytes")
+        raise TypeError(f"{requirement}; got {name!r}")
+    if not 0 < _count_utf8_bytes(name, requirement) <= _MAX_NAME_BYTES:
+        raise ValueError(f"{requirement}; got {name[:40]!r} with {len(name.encode())} bytes")
     return name
 
 
-def shared_name(name: object) -> str:
+def validate_stable_name(name: object) -> str:
     """*name* if it may be locked, and can be the same in every process."""
-    name = checked_name(name)
-    if has_address(name):
+    name = validate_name(name)
+    if has_memory_address(name):
         raise ValueError(
             "a lock's name must be the same in every process, but this one shows an object by its "
             f"place in memory: {name[:80]!r}; name what identifies the object, such as its id"
@@ -139,40 +143,42 @@ def shared_name(name: object) -> str:
     return name
 
 
-def has_address(text: str) -> bool:
+def has_memory_address(text: str) -> bool:
     """Whether it has an object in it that shows itself as `<Order object at 0x7f...>`."""
     return " at 0x" in text and "<" in text.partition(" at 0x")[0]
 
 
-def checked_prefix(prefix: object) -> str:
+def validate_prefix(prefix: object) -> str:
     """*prefix* if keys may begin with it."""
-    allowed = f"prefix must be a str of at most {_PREFIX_BYTES_MAX} UTF-8 bytes without {{ and }}"
+    requirement = (
+        f"prefix must be a str of at most {_MAX_PREFIX_BYTES} UTF-8 bytes without {{ and }}"
+    )
     if not isinstance(prefix, str):
-        raise TypeError(f"{allowed}; got {prefix!r}")
-    if "{" in prefix or "}" in prefix or _utf8_length(prefix, allowed) > _PREFIX_BYTES_MAX:
-        raise ValueError(f"{allowed}; got {prefix[:40]!r}")
+        raise TypeError(f"{requirement}; got {prefix!r}")
+    if "{" in prefix or "}" in prefix or _count_utf8_bytes(prefix, requirement) > _MAX_PREFIX_BYTES:
+        raise ValueError(f"{requirement}; got {prefix[:40]!r}")
     return prefix
 
 
-def checked_label(label: object) -> str:
+def validate_label(label: object) -> str:
     """*label* if holders may be shown by it."""
-    allowed = "label must be a str of 1 to 64 characters out of A-Z, a-z, 0-9, '.', '_' and '-'"
+    requirement = "label must be a str of 1 to 64 characters out of A-Z, a-z, 0-9, '.', '_' and '-'"
     if not isinstance(label, str):
-        raise TypeError(f"{allowed}; got {label!r}")
-    if not _LABEL.fullmatch(label):
-        raise ValueError(f"{allowed}; got {label[:80]!r}")
+        raise TypeError(f"{requirement}; got {label!r}")
+    if not _LABEL_PATTERN.fullmatch(label):
+        raise ValueError(f"{requirement}; got {label[:80]!r}")
     return label
 
 
-def label_of_host(hostname: str, pid: int) -> str:
+def make_default_label(hostname: str, pid: int) -> str:
     """A label for clients that were given none: where to look for the holder."""
-    letters = string.ascii_letters + string.digits + "._-"
-    host = "".join(c if c in letters else "-" for c in hostname)[:48]
+    allowed_chars = string.ascii_letters + string.digits + "._-"
+    host = "".join(c if c in allowed_chars else "-" for c in hostname)[:48]
     return f"{host or 'host'}-{pid}"
 
 
-def _utf8_length(text: str, allowed: str) -> int:
+def _count_utf8_bytes(text: str, requirement: str) -> int:
     try:
         return len(text.encode())
     except UnicodeEncodeError:
-        raise ValueError(f"{allowed}; got {text[:40]!r}, which UTF-8 cannot hold") from None
+        raise ValueError(f"{requirement}; got {text[:40]!r}, which UTF-8 cannot hold") from None

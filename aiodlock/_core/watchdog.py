@@ -18,18 +18,18 @@ from contextvars import Context
 from typing import Any, Final
 
 from . import clock
-from .backend import NoAnswer, Store
-from .controller import Hold
+from .backend import Backend, TransientError
+from .controller import LeaseController
 from .errors import LockError
-from .state import Asked
-from .tasks import stop
+from .state import ExtendRequest
+from .tasks import cancel_and_wait
 
 _RETRY_FIRST_S: Final = 0.02
 _RETRY_MAX_S: Final = 1.0
 # Most leases are released within this time, which saves the cost of scheduling them.
 _SCHEDULING_DELAY_S: Final = 0.1
 
-_Batch = dict[Hold, Asked]
+_Batch = dict[LeaseController, ExtendRequest]
 
 
 class Watchdog:
@@ -42,14 +42,16 @@ class Watchdog:
     alive the context variables of the caller that happened to start them.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Backend) -> None:
         self._store = store
         self._loop = asyncio.get_running_loop()
-        self._unscheduled: dict[Hold, None] = {}  # An ordered set.
-        self._scheduled: dict[int, dict[Hold, None]] = {}  # By the time step when they are due.
-        self._in_flight: set[Hold] = set()
-        self._failures: dict[Hold, int] = {}  # Consecutive failed extensions.
-        self._deadline_timers: dict[Hold, asyncio.TimerHandle] = {}
+        self._unscheduled: dict[LeaseController, None] = {}  # An ordered set.
+        self._scheduled: dict[
+            int, dict[LeaseController, None]
+        ] = {}  # By the time step when they are due.
+        self._in_flight: set[LeaseController] = set()
+        self._failures: dict[LeaseController, int] = {}  # Consecutive failed extensions.
+        self._deadline_timers: dict[LeaseController, asyncio.TimerHandle] = {}
         self._scheduling_timer: asyncio.TimerHandle | None = None
         self._wakeup_timer: asyncio.TimerHandle | None = None
         self._wakeup_step = math.inf
@@ -57,12 +59,12 @@ class Watchdog:
         self._task: asyncio.Task[None] | None = None
         self._all_tasks: set[asyncio.Task[None]] = set()
 
-    def watch(self, hold: Hold) -> None:
+    def watch(self, hold: LeaseController) -> None:
         """Schedule the next extension of a lease or, if there is none, watch its deadline."""
-        if not (hold.options.auto_extend and hold.wants_extension()):
+        if not (hold.options.auto_extend and hold.needs_extension()):
             self._watch_deadline(hold)
             self._cancel_if_idle()
-        elif hold.validity.left > 10 * _SCHEDULING_DELAY_S:
+        elif hold.state_machine.remaining > 10 * _SCHEDULING_DELAY_S:
             self._unscheduled[hold] = None
             if self._scheduling_timer is None:
                 self._scheduling_timer = self._loop.call_later(
@@ -71,7 +73,7 @@ class Watchdog:
         else:
             self._schedule_extension(hold)
 
-    def stop(self, hold: Hold) -> asyncio.Task[None] | None:
+    def stop(self, hold: LeaseController) -> asyncio.Task[None] | None:
         """Stop watching a lease. If it was the last one, cancel the task and return it."""
         self._unscheduled.pop(hold, None)
         if hold.due_step is not None:
@@ -86,7 +88,7 @@ class Watchdog:
         for timer in (self._scheduling_timer, self._wakeup_timer):
             if timer is not None:
                 timer.cancel()
-        await stop(*self._all_tasks)
+        await cancel_and_wait(*self._all_tasks)
 
     # The task
 
@@ -99,7 +101,7 @@ class Watchdog:
                 children = {child for child in children if not child.done()}
                 children.update(map(self._start_batch, self._take_due_batches()))
         except asyncio.CancelledError:
-            await stop(*children)
+            await cancel_and_wait(*children)
             raise
 
     async def _sleep_until_due(self) -> None:
@@ -113,19 +115,19 @@ class Watchdog:
         latest: dict[tuple[int, int], _Batch] = {}
         for hold in self._check_due_leases():
             self._unschedule(hold)
-            if not hold.wants_extension():
+            if not hold.needs_extension():
                 self.watch(hold)
                 continue
             self._in_flight.add(hold)
-            request = hold.validity.ask(hold.options.ttl)
+            request = hold.state_machine.begin_extension(hold.options.ttl)
             if hold in self._failures:
                 # Retry it alone, in case it is the reason why its batch failed.
                 batches.append({hold: request})
                 continue
             # The most urgent lease sets the timeout of a batch, so only group leases whose
             # remaining times are within a factor of two.
-            key = request.ttl_ms, math.frexp(hold.validity.left)[1]
-            if key not in latest or len(latest[key]) >= self._store.extends_together:
+            key = request.ttl_ms, math.frexp(hold.state_machine.remaining)[1]
+            if key not in latest or len(latest[key]) >= self._store.max_extend_batch:
                 latest[key] = {}
                 batches.append(latest[key])
             latest[key][hold] = request
@@ -146,15 +148,15 @@ class Watchdog:
         """Extend a batch with one request, and remove each lease from it once it is handled."""
         holds = list(batch)
         # Wait for only half of the remaining time, to leave room for a retry.
-        timeout = min(hold.validity.left for hold in holds) / 2
-        replies = await self._store.extend(holds, ttl_ms=batch[holds[0]].ttl_ms, within=timeout)
+        timeout = min(hold.state_machine.remaining for hold in holds) / 2
+        replies = await self._store.extend(holds, ttl_ms=batch[holds[0]].ttl_ms, timeout=timeout)
         for hold, reply in zip(holds, replies, strict=True):
-            if not isinstance(reply, LockError | NoAnswer):
-                hold.hear(reply, batch[hold])
+            if not isinstance(reply, LockError | TransientError):
+                hold.apply_extension(reply, batch[hold])
                 self._clear_failures(hold)
             del batch[hold]
             self._in_flight.discard(hold)
-            if isinstance(reply, LockError | NoAnswer) and hold.wants_extension():
+            if isinstance(reply, LockError | TransientError) and hold.needs_extension():
                 self._schedule_retry(hold)
             else:
                 self.watch(hold)
@@ -169,7 +171,7 @@ class Watchdog:
                 self._wakeup_timer.cancel()
             self._wakeup_step = earliest
             self._wakeup_timer = self._loop.call_at(
-                earliest * clock.STEP_S, self._wake, context=Context()
+                earliest * clock.TIMER_STEP_S, self._wake, context=Context()
             )
 
     def _wake(self) -> None:
@@ -214,26 +216,30 @@ class Watchdog:
         for hold in pending:
             self._schedule_extension(hold, age=_SCHEDULING_DELAY_S)
 
-    def _schedule_extension(self, hold: Hold, age: float = 0.0) -> None:
+    def _schedule_extension(self, hold: LeaseController, age: float = 0.0) -> None:
         """Schedule a lease for a third of the time that it had left `age` seconds ago."""
-        delay = clock.extension_delay(hold.validity.left + age, random.random()) - age
-        self._schedule(hold, clock.step_at_end(self._loop.time(), delay))
+        delay = (
+            clock.compute_extension_delay(hold.state_machine.remaining + age, random.random()) - age
+        )
+        self._schedule(hold, clock.compute_due_step(self._loop.time(), delay))
 
-    def _schedule_retry(self, hold: Hold) -> None:
+    def _schedule_retry(self, hold: LeaseController) -> None:
         """Back off exponentially, but leave time for more attempts before the deadline."""
         failures = self._failures[hold] = self._failures.get(hold, 0) + 1
-        backoff = clock.growing(failures, first_s=_RETRY_FIRST_S, most_s=_RETRY_MAX_S)
-        step = clock.step_at_end(self._loop.time(), min(backoff, hold.validity.left / 4))
+        backoff = clock.compute_backoff(failures, initial_s=_RETRY_FIRST_S, max_s=_RETRY_MAX_S)
+        step = clock.compute_due_step(
+            self._loop.time(), min(backoff, hold.state_machine.remaining / 4)
+        )
         self._schedule(hold, max(step, self._current_step() + 1))
         self._watch_deadline(hold)
-        hold.validity.endanger()
+        hold.state_machine.mark_at_risk()
 
-    def _schedule(self, hold: Hold, step: int) -> None:
+    def _schedule(self, hold: LeaseController, step: int) -> None:
         hold.due_step = step
         self._scheduled.setdefault(step, {})[hold] = None
         self._set_wakeup_timer(step)
 
-    def _unschedule(self, hold: Hold) -> None:
+    def _unschedule(self, hold: LeaseController) -> None:
         step, hold.due_step = hold.due_step, None
         if step is not None:
             del self._scheduled[step][hold]
@@ -241,11 +247,11 @@ class Watchdog:
                 del self._scheduled[step]
 
     def _current_step(self) -> int:
-        return round(self._loop.time() / clock.STEP_S)  # A timer may fire slightly early.
+        return round(self._loop.time() / clock.TIMER_STEP_S)  # A timer may fire slightly early.
 
     # Deadlines
 
-    def _check_due_leases(self) -> list[Hold]:
+    def _check_due_leases(self) -> list[LeaseController]:
         """Report the due leases that have expired, and return the others."""
         now = self._current_step()
         steps = sorted(step for step in self._scheduled if step <= now)
@@ -253,24 +259,24 @@ class Watchdog:
         due = [hold for step in steps for hold in self._scheduled[step]]
         for hold in due:
             try:
-                hold.notice_deadline()
+                hold.expire_if_overdue()
             except Exception as error:  # One failure must not affect the other leases.
                 message = f"failed to report the loss of lease {hold.name!r}"
                 self._loop.call_exception_handler({"message": message, "exception": error})
         return [hold for hold in due if hold.due_step is not None]
 
-    def _watch_deadline(self, hold: Hold) -> None:
+    def _watch_deadline(self, hold: LeaseController) -> None:
         """Report the lease as lost at its deadline, which may move in the meantime."""
         self._cancel_deadline_timer(hold)
-        if hold.notice_deadline():
+        if hold.expire_if_overdue():
             self._deadline_timers[hold] = self._loop.call_later(
-                hold.validity.left, self._watch_deadline, hold, context=Context()
+                hold.state_machine.remaining, self._watch_deadline, hold, context=Context()
             )
 
-    def _cancel_deadline_timer(self, hold: Hold) -> None:
+    def _cancel_deadline_timer(self, hold: LeaseController) -> None:
         if (timer := self._deadline_timers.pop(hold, None)) is not None:
             timer.cancel()
 
-    def _clear_failures(self, hold: Hold) -> None:
+    def _clear_failures(self, hold: LeaseController) -> None:
         self._failures.pop(hold, None)
         self._cancel_deadline_timer(hold)

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from .._core.backend import Acquisition, Adoption
-from .._core.policy import Kind
+from .._core.backend import Acquisition, TicketAcquisition
+from .._core.policy import LockPolicy
 from .._core.ticket import Ticket
 
 
-class Adopted(Kind):
+class AdoptionPolicy(LockPolicy):
     """One holder, who has the ticket."""
 
     def __init__(self, ticket: Ticket) -> None:
         self._ticket = ticket
 
-    def acquisition(self, name: str, holder: str, number: int) -> Acquisition:
-        return Adoption(name, self._ticket.adopter(holder, number), self._ticket)
+    def create_acquisition(self, name: str, holder: str, number: int) -> Acquisition:
+        return TicketAcquisition(
+            name, self._ticket.make_adopter_token(holder, number), self._ticket
+        )

@@ -11,15 +11,15 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 
-from .._core import tokens as names
+from .._core import tokens
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
-Call: TypeAlias = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
+CallRunner: TypeAlias = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
 """Makes one call of a function, given the name for it."""
 
-_FIELD: Final = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
+_FIELD_PATTERN: Final = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
 
 
 def get_signature(function: Callable[..., Any]) -> inspect.Signature:
@@ -35,11 +35,11 @@ def get_signature(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function)
 
 
-_MASK: Final = "*" * 10  # The text of every pydantic secret.
+_SECRET_MASK: Final = "*" * 10  # The text of every pydantic secret.
 _FORMATTER: Final = string.Formatter()
 
 
-class Template:
+class NameTemplate:
     """`"customer:{customer.id}"`, checked against the parameters of one function.
 
     Raises:
@@ -50,11 +50,11 @@ class Template:
     def __init__(self, text: str, function: Callable[..., Any]) -> None:
         self._text = text
         self._signature = get_signature(function)
-        if not self._has_fields(text):
-            names.checked_name(text.format())
+        if not self._validate_fields(text):
+            tokens.validate_name(text.format())
         self._parts = list(_FORMATTER.parse(text))
 
-    def name(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    def render(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         """The name for one call.
 
         Raises:
@@ -70,15 +70,15 @@ class Template:
                 converted = _FORMATTER.convert_field(value, conversion)
                 text = format(converted, (spec or "").format_map(bound.arguments))
                 name += self._render_field(index, value, text)
-        if names.has_address(name) or "{" in name:  # as a set shows itself
-            self._refuse_object(name, bound.arguments)
+        if tokens.has_memory_address(name) or "{" in name:  # as a set shows itself
+            self._reject_unstable_fields(name, bound.arguments)
         return name
 
     def _render_field(self, index: int, value: object, text: str) -> str:
         """Return the formatted `text` of a field as it appears in the name."""
         return text
 
-    def _refuse_object(self, name: str, arguments: Mapping[str, Any]) -> None:
+    def _reject_unstable_fields(self, name: str, arguments: Mapping[str, Any]) -> None:
         """Say which field it is; a str that only looks so is left to the lock."""
         formatter = string.Formatter()
         for _, field, _, _ in formatter.parse(self._text):
@@ -88,14 +88,14 @@ class Template:
                     f"template {self._text!r}: {{{field}}} is a set, which has another order in "
                     "each process, so that each would lock another name; give a sorted list"
                 )
-            if not isinstance(value, str) and names.has_address(f"{value} {value!r}"):
+            if not isinstance(value, str) and tokens.has_memory_address(f"{value} {value!r}"):
                 raise TypeError(
                     f"template {self._text!r}: {{{field}}} shows an object by its place in memory, "
                     f"so that each process would lock another name, here {name[:80]!r}; "
                     f"did you mean {{{field}.id}}?"
                 )
 
-    def _has_fields(self, text: str) -> bool:
+    def _validate_fields(self, text: str) -> bool:
         """Check the fields of *text*, those inside format specs too: are there any?"""
         try:
             parts = list(string.Formatter().parse(text))
@@ -104,24 +104,24 @@ class Template:
                 f'template {self._text!r} must be a format string like "order:{{order_id}}" '
                 f"({{{{ and }}}} stand for braces): {error}"
             ) from None
-        found = False
+        has_fields = False
         for _, field, spec, _ in parts:
             if field is not None:
-                found = True
-                self._check(field)
-                self._has_fields(spec or "")
-        return found
+                has_fields = True
+                self._validate_field(field)
+                self._validate_fields(spec or "")
+        return has_fields
 
-    def _check(self, field: str) -> None:
+    def _validate_field(self, field: str) -> None:
         parameters = self._signature.parameters
-        if not _FIELD.fullmatch(field) or field.partition(".")[0] not in parameters:
+        if not _FIELD_PATTERN.fullmatch(field) or field.partition(".")[0] not in parameters:
             raise ValueError(
                 f"template {self._text!r}: {{{field}}} is no parameter of the function; its "
                 f"fields must be its parameters ({', '.join(parameters)}), dotted or not"
             )
 
 
-class ResultTemplate(Template):
+class ResultNameTemplate(NameTemplate):
     """A stricter template for `once`, where a name collision returns another call's result."""
 
     def __init__(self, text: str, function: Callable[..., Any]) -> None:
@@ -140,7 +140,7 @@ class ResultTemplate(Template):
                 f"template {self._text!r}: {{{field}}} is None, so unrelated calls would share one "
                 f"result; pass a value, or write {{{field}!r}} if that is intended"
             )
-        if not isinstance(value, str) and _MASK in text:
+        if not isinstance(value, str) and _SECRET_MASK in text:
             raise TypeError(
                 f"template {self._text!r}: {{{field}}} contains a masked secret, so unrelated "
                 "calls would share one result; pass an ID or a hash instead"
@@ -157,16 +157,16 @@ class ResultTemplate(Template):
         return text
 
 
-def decorator(
-    method: str,
+def make_decorator(
+    method_name: str,
     template: object,
-    call: Call,
-    template_type: type[Template] = Template,
-    check: Callable[[Callable[..., Any]], None] = lambda _: None,
+    run_call: CallRunner,
+    template_class: type[NameTemplate] = NameTemplate,
+    validate: Callable[[Callable[..., Any]], None] = lambda _: None,
 ) -> Callable[[Callable[_P, Awaitable[_T]]], Callable[_P, Coroutine[Any, Any, _T]]]:
-    """What `LockClient`'s *method* returns: each call of the function is made by *call*.
+    """What `LockClient`'s *method_name* returns: each call of the function is made by *run_call*.
 
-    *check* validates the function when it is decorated, and again at the first call, when forward
+    *validate* validates the function when it is decorated, and again at the first call, when forward
     references in its annotations can be resolved.
 
     Raises:
@@ -174,24 +174,24 @@ def decorator(
     """
     if not isinstance(template, str):
         raise TypeError(
-            f'{method}() takes a template, as in @locks.{method}("customer:{{customer_id}}"); '
+            f'{method_name}() takes a template, as in @locks.{method_name}("customer:{{customer_id}}"); '
             f"got {template!r}"
         )
 
     def decorate(function: Callable[_P, Awaitable[_T]]) -> Callable[_P, Coroutine[Any, Any, _T]]:
         if not inspect.iscoroutinefunction(function):
-            raise TypeError(f"{method}() takes async functions; got {function!r}")
-        names = template_type(template, function)
-        check(function)
-        check_first_call = functools.cache(lambda: check(function))
+            raise TypeError(f"{method_name}() takes async functions; got {function!r}")
+        name_template = template_class(template, function)
+        validate(function)
+        validate_once = functools.cache(lambda: validate(function))
 
         @functools.wraps(function)
-        async def called(*args: _P.args, **kwargs: _P.kwargs) -> _T:
-            check_first_call()
-            one_call = functools.partial(function, *args, **kwargs)
-            result: _T = await call(names.name(args, kwargs), one_call)
+        async def wrapper(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+            validate_once()
+            bound_call = functools.partial(function, *args, **kwargs)
+            result: _T = await run_call(name_template.render(args, kwargs), bound_call)
             return result
 
-        return called
+        return wrapper
 
     return decorate

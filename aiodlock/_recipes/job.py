@@ -5,7 +5,7 @@ until it is due or a failed one may be tried again, is the name itself: its rele
 for so long, by nobody. So no instance has to live until then, or to know of the others.
 
 The work has a task of its own. So what it raises is the work's, also where that is a cancel; and a
-cancel that reaches `Job.run` is its caller's, or says that the lease is lost.
+cancel that reaches `JobRunner.run` is its caller's, or says that the lease is lost.
 """
 
 from __future__ import annotations
@@ -19,27 +19,26 @@ import random
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeAlias
 
-from .._core import clock
-from .._core import tokens as names
+from .._core import clock, tokens
 from .._core.backend import Refused
-from .._core.controller import Hold
+from .._core.controller import LeaseController
 from .._core.errors import LeaseLostError, LostReason, NotAllowedError
-from .._core.lease import Lease, hold_of
+from .._core.lease import Lease, get_controller
 from .._core.lock import Lock
 from .._core.options import Backoff
-from .._core.policy import Kind
-from .._core.tasks import outlast
+from .._core.policy import LockPolicy
+from .._core.tasks import wait_shielded
 from .decorators import get_signature
-from .standby import COOLDOWN_TOLERANCE_S, AccessBackoff, CooldownLimiter, StandbyKind
+from .standby import COOLDOWN_TOLERANCE_S, AccessBackoff, CooldownLimiter, StandbyPolicy
 
 _log = logging.getLogger("aiodlock")
 
-_ROUNDING_S: Final = 0.01  # Servers report the remaining TTL in whole milliseconds.
+_TTL_ROUNDING_S: Final = 0.01  # Servers report the remaining TTL in whole milliseconds.
 
-Work: TypeAlias = Callable[[Lease], Coroutine[Any, Any, object]]
+JobFunction: TypeAlias = Callable[[Lease], Coroutine[Any, Any, object]]
 
 
-class Job:
+class JobRunner:
     """What `LockClient.run` runs, on this instance.
 
     Args:
@@ -52,23 +51,25 @@ class Job:
 
     def __init__(
         self,
-        make_lock: Callable[[Kind], Lock],
-        work: Work,
+        make_lock: Callable[[LockPolicy], Lock],
+        work: JobFunction,
         *,
         every: float | None,
         retry: Backoff,
         max_hold: float | None,
     ) -> None:
-        self._lock = make_lock(StandbyKind(self._on_refused))
+        self._lock = make_lock(StandbyPolicy(self._on_refused))
         self._work = work
         if every is not None:
-            allowed = "every (None: the work goes on until it returns)"
-            every = clock.seconds(allowed, every, minimum=0.1, maximum=clock.TTL_MAX_S)
+            parameter = "every (None: the work goes on until it returns)"
+            every = clock.validate_seconds(parameter, every, minimum=0.1, maximum=clock.MAX_TTL_S)
         self._every = every
-        self._retry = checked_retry(retry)
+        self._retry = validate_retry(retry)
         self._max_hold = max_hold
-        self._failures = 0  # In a row, here: each instance counts its own.
-        self._pending_cooldown = -math.inf  # The end of a cooldown that the server may not have.
+        self._consecutive_failures = 0  # In a row, here: each instance counts its own.
+        self._pending_cooldown_until = (
+            -math.inf
+        )  # The end of a cooldown that the server may not have.
         self._has_connected = self._has_warned = False
         self._has_succeeded = False  # Whether the work completed in the current turn.
 
@@ -80,9 +81,9 @@ class Job:
             async with self._limit_cooldowns():
                 while self._every is not None or not self._has_succeeded:
                     try:
-                        await self._take_turn()
-                    except LeaseLostError as lost:
-                        self._log_loss(lost)
+                        await self._acquire_and_run()
+                    except LeaseLostError as lost_error:
+                        self._log_loss(lost_error)
                     except NotAllowedError as error:
                         if not self._has_connected:
                             raise
@@ -95,34 +96,40 @@ class Job:
     def _limit_cooldowns(self) -> contextlib.AbstractAsyncContextManager[None]:
         if self._every is None:
             return contextlib.nullcontext()
-        return CooldownLimiter(self._lock, self._every).running()
+        return CooldownLimiter(self._lock, self._every).run_in_background()
 
-    async def _take_turn(self) -> None:
+    async def _acquire_and_run(self) -> None:
         """Acquire the lock, then run the work or store the cooldown of the previous run."""
         self._has_succeeded = False
         async with self._lock as lease:
-            self._has_connected, hold = True, hold_of(lease)
-            if clock.now() < self._pending_cooldown:
-                hold.keep(self._pending_cooldown)
+            self._has_connected, controller = True, get_controller(lease)
+            if clock.now() < self._pending_cooldown_until:
+                controller.set_cooldown(self._pending_cooldown_until)
             else:
                 await self._run_once(lease)
             was_released_by_work = lease.state == "released"
-        if hold.is_release_confirmed and not was_released_by_work:
-            self._pending_cooldown = -math.inf  # From now on, break_lock() starts the next run.
+        if controller.is_release_confirmed and not was_released_by_work:
+            self._pending_cooldown_until = (
+                -math.inf
+            )  # From now on, break_lock() starts the next run.
 
-    def _log_loss(self, lost: LeaseLostError) -> None:
+    def _log_loss(self, lost_error: LeaseLostError) -> None:
         if self._has_succeeded:
-            fields = {"lock_name": lost.name, "lock_reason": lost.reason.name}
-            _log.warning("Job %r finished without its lease: %s", lost.name, lost, extra=fields)
+            fields = {"lock_name": lost_error.name, "lock_reason": lost_error.reason.name}
+            _log.warning(
+                "Job %r finished without its lease: %s", lost_error.name, lost_error, extra=fields
+            )
         else:
-            tell_cut_off(lost)
+            log_job_interrupted(lost_error)
 
     def _on_refused(self, refused: Refused) -> None:
         self._has_connected = True
-        if refused.ttl_left is None or not names.is_cooldown(refused.value):
+        if refused.ttl_left is None or not tokens.is_cooldown(refused.value):
             return
-        if clock.now() + refused.ttl_left + _ROUNDING_S >= self._pending_cooldown:
-            self._pending_cooldown = -math.inf  # A retried release or another instance stored it.
+        if clock.now() + refused.ttl_left + _TTL_ROUNDING_S >= self._pending_cooldown_until:
+            self._pending_cooldown_until = (
+                -math.inf
+            )  # A retried release or another instance stored it.
         is_too_long = refused.ttl_left > self._retry.maximum + COOLDOWN_TOLERANCE_S
         if self._every is None and is_too_long and not self._has_warned:
             self._has_warned = True
@@ -136,7 +143,7 @@ class Job:
 
     async def _call_work(self, lease: Lease) -> None:
         await self._work(lease)
-        if self._every is None and hold_of(lease).validity.reason is not None:
+        if self._every is None and get_controller(lease).state_machine.reason is not None:
             lease.check()  # A leader that returns because its lease was lost has not finished.
 
     async def _run_once(self, lease: Lease) -> None:
@@ -145,89 +152,101 @@ class Job:
         Cancelled before that, it is not done, and its name is free at once.
         """
         started_at, cancelled = clock.now(), None
-        working = asyncio.create_task(self._call_work(lease), name=f"aiodlock job {lease.name!r}")
+        work_task = asyncio.create_task(self._call_work(lease), name=f"aiodlock job {lease.name!r}")
         try:
-            await asyncio.wait((working,), timeout=self._max_hold)
-        except asyncio.CancelledError as cancel:
-            cancelled = cancel
-        is_late = cancelled is None and not working.done()
-        if was_cut := working.cancel():
-            cancelled = await self._wait_for_end(working) or cancelled
-        error = _error_of(working)
-        if is_late:
-            late = TimeoutError(f"it took longer than max_hold, {self._max_hold:g} s")
-            late.__cause__, error = error, late
-        hold = hold_of(lease)
-        is_cut_off = was_cut and cancelled is not None
-        if isinstance(error, LeaseLostError) and not hold.validity.is_open:
-            is_cut_off = True  # It found the loss by itself.
-        elif error is not None and not (is_cut_off and isinstance(error, asyncio.CancelledError)):
-            _tell(hold, error)
-        if not is_cut_off:
-            self._keep_name(hold, started_at, has_failed=error is not None)
+            await asyncio.wait((work_task,), timeout=self._max_hold)
+        except asyncio.CancelledError as cancel_error:
+            cancelled = cancel_error
+        has_timed_out = cancelled is None and not work_task.done()
+        if was_cancelled := work_task.cancel():
+            cancelled = await self._wait_for_cancelled_work(work_task) or cancelled
+        error = _get_task_error(work_task)
+        if has_timed_out:
+            timeout_error = TimeoutError(f"it took longer than max_hold, {self._max_hold:g} s")
+            timeout_error.__cause__, error = error, timeout_error
+        controller = get_controller(lease)
+        is_interrupted = was_cancelled and cancelled is not None
+        if isinstance(error, LeaseLostError) and not controller.state_machine.is_active:
+            is_interrupted = True  # It found the loss by itself.
+        elif error is not None and not (
+            is_interrupted and isinstance(error, asyncio.CancelledError)
+        ):
+            _report_failure(controller, error)
+        if not is_interrupted:
+            self._schedule_next_run(controller, started_at, has_failed=error is not None)
             self._has_succeeded = error is None
-        elif hold.validity.reason not in (None, LostReason.CLOSED):
+        elif controller.state_machine.reason not in (None, LostReason.CLOSED):
             # Back off, in case the work itself causes the loss by blocking the event loop.
-            self._keep_name(hold, started_at, has_failed=True)
+            self._schedule_next_run(controller, started_at, has_failed=True)
         if cancelled is not None:
             raise cancelled
 
-    def _keep_name(self, hold: Hold, started_at: float, *, has_failed: bool) -> None:
+    def _schedule_next_run(
+        self, controller: LeaseController, started_at: float, *, has_failed: bool
+    ) -> None:
         """Until the next run is due; or may try again, where this one failed."""
         now = clock.now()
-        next_at = math.inf if self._every is None else started_at + self._every
+        next_run_at = math.inf if self._every is None else started_at + self._every
         if not has_failed or now - started_at > self._retry.maximum:
-            self._failures = 0
+            self._consecutive_failures = 0
         if has_failed:
-            next_at = min(next_at, now + self._retry.pause(self._failures, random.random()))
-            self._failures += 1
-        if next_at < math.inf:
-            self._hold_back(hold, next_at)
+            next_run_at = min(
+                next_run_at, now + self._retry.pause(self._consecutive_failures, random.random())
+            )
+            self._consecutive_failures += 1
+        if next_run_at < math.inf:
+            self._delay_next_run(controller, next_run_at)
 
-    def _hold_back(self, hold: Hold, next_at: float) -> None:
+    def _delay_next_run(self, controller: LeaseController, next_run_at: float) -> None:
         """Let no run begin before that instant."""
-        hold.keep(next_at)
-        self._pending_cooldown = next_at
+        controller.set_cooldown(next_run_at)
+        self._pending_cooldown_until = next_run_at
 
-    async def _wait_for_end(self, working: asyncio.Task[object]) -> asyncio.CancelledError | None:
+    async def _wait_for_cancelled_work(
+        self, work_task: asyncio.Task[object]
+    ) -> asyncio.CancelledError | None:
         """Of work that was cancelled, however long it takes; the cancel that came meanwhile."""
-        return await outlast(working, within=math.inf)
+        return await wait_shielded(work_task, timeout=math.inf)
 
 
-def tell_cut_off(lost: LeaseLostError) -> None:
+def log_job_interrupted(lost_error: LeaseLostError) -> None:
     """That the work ended with its lease."""
-    fields = {"lock_name": lost.name, "lock_reason": lost.reason.name}
-    _log.warning("the work of %r was cut off: %s", lost.name, lost, extra=fields)
+    fields = {"lock_name": lost_error.name, "lock_reason": lost_error.reason.name}
+    _log.warning("the work of %r was cut off: %s", lost_error.name, lost_error, extra=fields)
 
 
-def _tell(hold: Hold, error: BaseException) -> None:
-    fields, validity = hold.log_fields, hold.validity
-    _log.error("the work of %r failed: %s", hold.name, error, exc_info=error, extra=fields)
-    if validity.is_open and validity.observed is not None:
-        validity.observed.failed(error, validity.left)
+def _report_failure(controller: LeaseController, error: BaseException) -> None:
+    fields, state_machine = controller.log_fields, controller.state_machine
+    _log.error("the work of %r failed: %s", controller.name, error, exc_info=error, extra=fields)
+    if state_machine.is_active and state_machine.tracker is not None:
+        state_machine.tracker.on_job_failed(error, state_machine.remaining)
 
 
-def _error_of(ended: asyncio.Task[object]) -> BaseException | None:
+def _get_task_error(task: asyncio.Task[object]) -> BaseException | None:
     try:
-        return ended.exception()
+        return task.exception()
     except asyncio.CancelledError as error:
         return error
 
 
-def check_async(function: Any, taker: str, gets: str, count: int) -> None:
-    """Return if *function* is async, and takes *count* arguments; the rest is for the error."""
+def validate_async_function(
+    function: Any, caller_name: str, arguments_description: str, argument_count: int
+) -> None:
+    """Return if *function* is async, and takes *argument_count* arguments; the rest is for the error."""
     if not any(map(inspect.iscoroutinefunction, (function, type(function).__call__))):
         raise TypeError(
-            f"{taker} takes an async function, which gets {gets}; from there, call one that blocks "
+            f"{caller_name} takes an async function, which gets {arguments_description}; from there, call one that blocks "
             f"by `await aiodlock.run_in_thread(...)`; got {function!r}"
         )
     try:
-        get_signature(function).bind(*[None] * count)
+        get_signature(function).bind(*[None] * argument_count)
     except TypeError as error:
-        raise TypeError(f"{taker} calls {function!r} with {gets}: {error}") from None
+        raise TypeError(
+            f"{caller_name} calls {function!r} with {arguments_description}: {error}"
+        ) from None
 
 
-def checked_retry(retry: object) -> Backoff:
+def validate_retry(retry: object) -> Backoff:
     """*retry* if it can give the pauses after failures."""
     if not isinstance(retry, Backoff):
         raise TypeError(f"retry must be a Backoff; got {retry!r}")

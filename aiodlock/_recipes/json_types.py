@@ -14,7 +14,7 @@ from .decorators import get_signature
 _JSON_TYPES: Final = (str, int, float, bool, types.NoneType, list, dict)
 
 
-def check_return_type(function: Callable[..., Any]) -> None:
+def validate_return_type(function: Callable[..., Any]) -> None:
     """Raise TypeError if JSON cannot restore the return type. Accept what cannot be resolved."""
     original = inspect.unwrap(function)
     namespace = dict(getattr(original, "__globals__", {}))
@@ -30,27 +30,27 @@ def check_return_type(function: Callable[..., Any]) -> None:
 
 
 def _find_unsupported(
-    hint: Any, restored: tuple[type, ...], namespace: dict[str, Any], seen: list[object]
+    hint: Any, supported: tuple[type, ...], namespace: dict[str, Any], seen: list[object]
 ) -> Iterator[str]:
-    """Yield the classes in `hint` that none of the `restored` types satisfies."""
-    if hint is Any or hint is inspect.Signature.empty or (hint, restored) in seen:
+    """Yield the classes in `hint` that none of the `supported` types satisfies."""
+    if hint is Any or hint is inspect.Signature.empty or (hint, supported) in seen:
         return
-    seen.append((hint, restored))  # Types can be recursive.
+    seen.append((hint, supported))  # Types can be recursive.
     origin = get_origin(hint) or hint
     # Evaluating an annotation can raise anything, and so can issubclass() with a protocol.
     with contextlib.suppress(Exception):
-        if (parts := _expand(hint, namespace)) is None:
+        if (parts := _expand_hint(hint, namespace)) is None:
             parts = list(get_args(hint))
-            if not any(issubclass(each, origin) for each in restored):
+            if not any(issubclass(supported_type, origin) for supported_type in supported):
                 yield origin.__name__
             elif parts and issubclass(origin, Mapping):
                 for key in _find_unsupported(parts.pop(0), (str,), namespace, seen):
                     yield f"{key} keys"
         for part in parts:
-            yield from _find_unsupported(part, restored, namespace, seen)
+            yield from _find_unsupported(part, supported, namespace, seen)
 
 
-def _expand(hint: Any, namespace: dict[str, Any]) -> list[Any] | None:
+def _expand_hint(hint: Any, namespace: dict[str, Any]) -> list[Any] | None:
     """Return the types that a typing construct refers to, or None for an ordinary class."""
     origin, parts = get_origin(hint) or hint, list(get_args(hint))
     if isinstance(hint, str | ForwardRef):

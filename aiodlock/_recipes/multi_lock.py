@@ -8,17 +8,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from .._core import clock
-from .._core.acquire import LAST_TRY_S
-from .._core.controller import Hold
+from .._core.acquire import LAST_ATTEMPT_TIMEOUT_S
+from .._core.controller import LeaseController
 from .._core.errors import LockTimeout, LostReason
-from .._core.lease import Lease, hold_of
-from .._core.lock import Lock, newest_entry
-from .._core.scope import Block, begin_releases
-from .._core.tasks import may_await
+from .._core.lease import Lease, get_controller
+from .._core.lock import Lock, pop_task_entry
+from .._core.scope import LeaseScope, start_releases
+from .._core.tasks import can_await
 
 # Where others have used the time up, the next ones are still asked, once each, as a wait ends with
-# a try: for `LAST_TRY_S` in all.
-_ONE_TRY_S: Final = 0.001
+# a try: for `LAST_ATTEMPT_TIMEOUT_S` in all.
+_MIN_WAIT_TIMEOUT_S: Final = 0.001
 
 
 class AllLocks:
@@ -40,12 +40,12 @@ class AllLocks:
     """
 
     def __init__(
-        self, locks: Sequence[Lock], *, wait_timeout: float | None, tells_body: bool
+        self, locks: Sequence[Lock], *, wait_timeout: float | None, cancel_on_loss: bool
     ) -> None:
         self._locks = sorted(locks, key=lambda lock: lock.name.encode())
         self._wait_timeout = wait_timeout
-        self._tells_body = tells_body
-        self._entries: list[tuple[Block, AllLeases]] = []  # The newest last.
+        self._cancel_on_loss = cancel_on_loss
+        self._entries: list[tuple[LeaseScope, AllLeases]] = []  # The newest last.
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -53,30 +53,30 @@ class AllLocks:
         return tuple(lock.name for lock in self._locks)
 
     async def __aenter__(self) -> AllLeases:
-        block = Block()
+        scope = LeaseScope()
         leases: dict[str, Lease] = {}
         wait_timeout = self._wait_timeout
-        ends_at = None if not wait_timeout else clock.now() + wait_timeout
+        deadline = None if not wait_timeout else clock.now() + wait_timeout
         try:
             for lock in self._locks:
-                if ends_at is not None:
-                    left = ends_at - clock.now()
-                    if left < -LAST_TRY_S:
-                        raise _not_asked(lock.name, len(leases), len(self._locks))
-                    wait_timeout = max(_ONE_TRY_S, left)
+                if deadline is not None:
+                    remaining = deadline - clock.now()
+                    if remaining < -LAST_ATTEMPT_TIMEOUT_S:
+                        raise _make_skipped_timeout_error(lock.name, len(leases), len(self._locks))
+                    wait_timeout = max(_MIN_WAIT_TIMEOUT_S, remaining)
                 lease = await lock.acquire(wait_timeout=wait_timeout)
                 leases[lock.name] = lease
-                hold_of(lease).enter(block)
-            got = AllLeases(leases)
-            await _refresh_after_waiting(list(leases.values()))
-            got.check()
+                get_controller(lease).enter_scope(scope)
+            multi_lease = AllLeases(leases)
+            await _extend_after_waiting(list(leases.values()))
+            multi_lease.check()
         except BaseException as error:
-            await _give_back(block, [hold_of(lease) for lease in leases.values()], error)
+            await _roll_back(scope, [get_controller(lease) for lease in leases.values()], error)
             raise
         for lease in leases.values():  # Until now a loss had to end the wait for the next name.
-            hold_of(lease).cancels_blocks = self._tells_body
-        self._entries.append((block, got))
-        return got
+            get_controller(lease).cancel_on_loss = self._cancel_on_loss
+        self._entries.append((scope, multi_lease))
+        return multi_lease
 
     async def __aexit__(
         self,
@@ -84,8 +84,10 @@ class AllLocks:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        block, leases = newest_entry(self._entries, lambda entry: entry[0].task, error, self.names)
-        await block.leave([hold_of(lease) for lease in leases.values()], error)
+        scope, leases = pop_task_entry(
+            self._entries, lambda entry: entry[0].task, error, self.names
+        )
+        await scope.exit([get_controller(lease) for lease in leases.values()], error)
 
     def __repr__(self) -> str:
         return f"<AllLocks {', '.join(map(repr, self.names))}>"
@@ -152,10 +154,10 @@ class AllLeases(Mapping[str, Lease]):
 
         Cancellation: as for a lease.
         """
-        started = clock.now()
+        started_at = clock.now()
         for lease in self._leases.values():  # By the body's own task: it finds a loss itself, then.
             await lease.extend(ttl)
-        return min(hold_of(lease).deadline for lease in self._leases.values()) - started
+        return min(get_controller(lease).deadline for lease in self._leases.values()) - started_at
 
     async def guard(self, connection: object) -> None:
         """Let nobody get any of the names until the transaction of *connection* has ended.
@@ -179,48 +181,54 @@ class AllLeases(Mapping[str, Lease]):
 
         No server calls. Cancellation: changes nothing.
         """
-        waits = [asyncio.ensure_future(lease.wait_lost()) for lease in self._leases.values()]
+        tasks = [asyncio.ensure_future(lease.wait_lost()) for lease in self._leases.values()]
         try:
-            done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-            return next((reason for wait in done if (reason := wait.result())), None)
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            return next((reason for task in done if (reason := task.result())), None)
         finally:
-            for wait in waits:
-                wait.cancel()
+            for task in tasks:
+                task.cancel()
 
     def __repr__(self) -> str:
         return f"<AllLeases {list(self._leases.values())!r}>"
 
 
-async def _refresh_after_waiting(leases: Sequence[Lease]) -> None:
+async def _extend_after_waiting(leases: Sequence[Lease]) -> None:
     """Restore the full TTL of each lease that aged during the wait for a later one."""
-    waited = (index for index, lease in enumerate(leases) if hold_of(lease).has_waited)
-    for lease in leases[: max(waited, default=0)]:
+    waited_indexes = (
+        index for index, lease in enumerate(leases) if get_controller(lease).has_waited
+    )
+    for lease in leases[: max(waited_indexes, default=0)]:
         await lease.extend()
 
 
-async def _give_back(block: Block, holds: list[Hold], error: BaseException) -> None:
+async def _roll_back(
+    scope: LeaseScope, controllers: list[LeaseController], error: BaseException
+) -> None:
     """Not all were got: release the others as a single lock does that was not got."""
-    if not may_await(error):
-        for hold in holds:
-            hold.leave()
-            hold.let_go_without_awaiting()
+    if not can_await(error):
+        for controller in controllers:
+            controller.exit_scope()
+            controller.schedule_release()
         return
-    is_our_cancel = await block.take_back(error)
-    for hold in holds:
-        hold.leave()
-    releases = begin_releases([hold for hold in holds if not hold.is_gone])
-    if releases and isinstance(error, asyncio.CancelledError) and not is_our_cancel:
-        await holds[0].background.finish(asyncio.wait(releases), "releasing")
-    for hold in holds:
-        if is_our_cancel and hold.validity.reason is not None:
-            raise hold.lost_error()
-        hold.note_loss(error)
+    is_loss_cancellation = await scope.uncancel(error)
+    for controller in controllers:
+        controller.exit_scope()
+    releases = start_releases(
+        [controller for controller in controllers if not controller.is_finished]
+    )
+    if releases and isinstance(error, asyncio.CancelledError) and not is_loss_cancellation:
+        await controllers[0].background.run_shielded(asyncio.wait(releases), "releasing")
+    for controller in controllers:
+        if is_loss_cancellation and controller.state_machine.reason is not None:
+            raise controller.make_lost_error()
+        controller.add_loss_note(error)
 
 
-def _not_asked(name: str, got: int, names: int) -> LockTimeout:
+def _make_skipped_timeout_error(name: str, acquired_count: int, total_count: int) -> LockTimeout:
     """What the caller gets whose time was over before *name* had its turn."""
     return LockTimeout(
-        f"the lock {name!r} was not asked for in time: {got} of {names} names took all of it",
+        f"the lock {name!r} was not asked for in time: {acquired_count} of {total_count} names took all of it",
         name=name,
         holder=None,
         ttl_left=None,

@@ -6,30 +6,29 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from .._core import clock
-from .._core import tokens as names
-from .._core.backend import Acquisition, Result, Run
-from .._core.errors import NotAllowedError, ResultKept, ServerUnreachable
-from .._core.lease import hold_of
+from .._core import clock, tokens
+from .._core.backend import Acquisition, OnceAcquisition, OnceResult
+from .._core.errors import CachedResultFound, NotAllowedError, ServerUnreachable
+from .._core.lease import get_controller
 from .._core.lock import Lock
-from .._core.policy import Kind
+from .._core.policy import LockPolicy
 
 _log = logging.getLogger("aiodlock")
 
-_RESULT_BYTES_MAX: Final = 1_000_000
+_MAX_RESULT_BYTES: Final = 1_000_000
 
 
-class _Once(Kind):
+class _OncePolicy(LockPolicy):
     """One holder, and none where a result is kept."""
 
-    def acquisition(self, name: str, holder: str, number: int) -> Acquisition:
-        return Run(name, names.owner_token(holder, number))
+    def create_acquisition(self, name: str, holder: str, number: int) -> Acquisition:
+        return OnceAcquisition(name, tokens.format_owner_token(holder, number))
 
 
-ONCE: Final = _Once()
+ONCE_POLICY: Final = _OncePolicy()
 
 
-class Once:
+class OnceRunner:
     """Makes the calls of one function.
 
     What is kept is `<fencing token of the run><s or b> <what dumps made>`: *loads* gets str or
@@ -38,24 +37,24 @@ class Once:
 
     def __init__(
         self,
-        lock: Callable[[str], Lock],
-        keep: float,
+        make_lock: Callable[[str], Lock],
+        result_ttl: float,
         dumps: Callable[[Any], str | bytes],
         loads: Callable[[Any], Any],
     ) -> None:
-        self._lock = lock
-        self._keep_ms = clock.ttl_ms(keep)
+        self._make_lock = make_lock
+        self._result_ttl_ms = clock.to_milliseconds(result_ttl)
         self._dumps = dumps
         self._loads = loads
 
     async def __call__(self, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
         """The kept result for *name*, or that of *function*, which is kept then."""
         try:
-            async with self._lock(name) as lease:
-                kept, result = self._serialize(name, lease.fencing_token, await function())
+            async with self._make_lock(name) as lease:
+                stored, result = self._serialize(name, lease.fencing_token, await function())
                 lease.check()
                 try:
-                    await hold_of(lease).end(Result(kept, self._keep_ms))
+                    await get_controller(lease).end_lease(OnceResult(stored, self._result_ttl_ms))
                 except (ServerUnreachable, NotAllowedError) as error:
                     _log.warning(
                         "Could not store the result of %r; retrying until its lease expires: %s",
@@ -64,10 +63,10 @@ class Once:
                         extra={"lock_name": name},
                     )
                 return result
-        except ResultKept as found:
-            kept = found.text
+        except CachedResultFound as cached:
+            stored = cached.text
         try:
-            return self._unpacked(kept)
+            return self._decode(stored)
         except Exception as error:
             error.add_note(
                 f"aiodlock: loads could not read the stored result of {name!r}. If an earlier "
@@ -78,28 +77,28 @@ class Once:
     def _serialize(self, name: str, fencing_token: int, value: object) -> tuple[str, Any]:
         """Return the text to store, and the result that callers will read from it."""
         try:
-            kept = f"{fencing_token}{self._packed(value)}"
-            result = self._unpacked(kept)  # What cannot be read is not kept.
+            stored = f"{fencing_token}{self._encode(value)}"
+            result = self._decode(stored)  # What cannot be read is not kept.
         except Exception as error:
             raise (TypeError if isinstance(error, TypeError) else ValueError)(
                 f"The function for {name!r} has run, but once() cannot store its result, so the "
                 f"next call will run it again. Check the dumps and loads arguments: {error}"
             ) from error
-        return kept, result
+        return stored, result
 
-    def _packed(self, result: object) -> str:
+    def _encode(self, result: object) -> str:
         """*result* as text that comes back as the same bytes."""
         dumped = self._dumps(result)
         if not isinstance(dumped, str | bytes):
             raise TypeError(f"dumps must return str or bytes; got a {type(dumped).__qualname__}")
-        packed, sort = (dumped.encode(), "s") if isinstance(dumped, str) else (dumped, "b")
-        if len(packed) > _RESULT_BYTES_MAX:
+        payload, type_tag = (dumped.encode(), "s") if isinstance(dumped, str) else (dumped, "b")
+        if len(payload) > _MAX_RESULT_BYTES:
             raise ValueError(
-                f"a result that is kept may have {_RESULT_BYTES_MAX} bytes; got {len(packed)}"
+                f"a result that is kept may have {_MAX_RESULT_BYTES} bytes; got {len(payload)}"
             )
-        return f"{sort} {packed.decode(errors='surrogateescape')}"
+        return f"{type_tag} {payload.decode(errors='surrogateescape')}"
 
-    def _unpacked(self, kept: str) -> Any:
-        head, _, packed = kept.partition(" ")
-        dumped = packed.encode(errors="surrogateescape")
-        return self._loads(dumped.decode() if head.endswith("s") else dumped)
+    def _decode(self, stored: str) -> Any:
+        header, _, payload = stored.partition(" ")
+        dumped = payload.encode(errors="surrogateescape")
+        return self._loads(dumped.decode() if header.endswith("s") else dumped)

@@ -8,11 +8,11 @@ import weakref
 from collections.abc import Sequence
 from typing import Final, Self
 
-from .._core.controller import Hold
+from .._core.controller import LeaseController
 from .._core.lease import Lease
-from .._core.policy import Kind
-from .._core.scope import Block
-from .._core.tasks import running_task
+from .._core.policy import LockPolicy
+from .._core.scope import LeaseScope
+from .._core.tasks import get_current_task_or_none
 
 
 class ReentrantLease(Lease):
@@ -22,21 +22,21 @@ class ReentrantLease(Lease):
     unless a release within the block did so.
     """
 
-    def __init__(self, hold: Hold) -> None:
-        super().__init__(hold)
-        self._entries: list[Block | None] = [None]  # Not undone, the newest last.
-        self._blocks: list[Block] = []  # Not left, the innermost last.
+    def __init__(self, controller: LeaseController) -> None:
+        super().__init__(controller)
+        self._entries: list[LeaseScope | None] = [None]  # Not undone, the newest last.
+        self._scopes: list[LeaseScope] = []  # Not left, the innermost last.
         # Both weakly: what is thrown away must end, whoever may still come for it.
         self._task = weakref.ref(asyncio.current_task() or self)
-        hold.lease = weakref.ref(self)
+        controller.lease_ref = weakref.ref(self)
 
     @property
-    def is_entered(self) -> bool:
+    def can_reenter(self) -> bool:
         """Whether an acquisition of this task is one more entry; a lost one hides it from none."""
-        is_ours = self._task() is running_task()
-        return is_ours and bool(self._entries) and (bool(self._blocks) or self.is_held)
+        is_owner_task = self._task() is get_current_task_or_none()
+        return is_owner_task and bool(self._entries) and (bool(self._scopes) or self.is_held)
 
-    def enter_again(self) -> None:
+    def reenter(self) -> None:
         """One more acquisition.
 
         Raises:
@@ -46,20 +46,20 @@ class ReentrantLease(Lease):
         self._entries.append(None)
 
     async def release(self) -> bool:
-        if not self._hold.is_gone:
-            self._hold.check_loop()
-        if len(self._entries) > 1 and self._hold.validity.state != "released":
+        if not self._controller.is_finished:
+            self._controller.check_loop()
+        if len(self._entries) > 1 and self._controller.state_machine.state != "released":
             self._entries.pop()
             return False
         self._entries.clear()
         return await super().release()
 
     async def __aenter__(self) -> Self:
-        block = Block()
-        self._hold.enter(block, again=None in self._entries)
-        newest = len(self._entries) - 1 - self._entries[::-1].index(None)
-        self._entries[newest] = block
-        self._blocks.append(block)
+        scope = LeaseScope()
+        self._controller.enter_scope(scope, reentrant=None in self._entries)
+        index = len(self._entries) - 1 - self._entries[::-1].index(None)
+        self._entries[index] = scope
+        self._scopes.append(scope)
         return self
 
     async def __aexit__(
@@ -68,39 +68,39 @@ class ReentrantLease(Lease):
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        block = self._blocks[-1]
-        self._hold.notice_deadline(tell_blocks=False)
-        is_last = self._undo_entry(block) or self._hold.is_gone
-        if is_last:
+        scope = self._scopes[-1]
+        self._controller.expire_if_overdue(cancel_scopes=False)
+        is_outermost = self._remove_entry(scope) or self._controller.is_finished
+        if is_outermost:
             self._entries.clear()
         try:
-            await block.leave([self._hold], error, is_last=is_last)
+            await scope.exit([self._controller], error, is_outermost=is_outermost)
         finally:
-            self._blocks.pop()
+            self._scopes.pop()
 
-    def _undo_entry(self, block: Block) -> bool:
+    def _remove_entry(self, scope: LeaseScope) -> bool:
         """That of a block which is left, unless it is undone: is it held for nothing more?"""
-        if block in self._entries:
-            self._entries.remove(block)
-        if self._hold.validity.is_open:
+        if scope in self._entries:
+            self._entries.remove(scope)
+        if self._controller.state_machine.is_active:
             return not self._entries
         # Nobody enters a lost one; but a closing client extends it until every block is left.
-        return len(self._blocks) == 1
+        return len(self._scopes) == 1
 
 
-class _Reentrant(Kind):
+class _ReentrantPolicy(LockPolicy):
     """One holder, whose task gets its lease again, in place of waiting for itself."""
 
-    def lease(self, hold: Hold) -> Lease:
-        return ReentrantLease(hold)
+    def create_lease(self, controller: LeaseController) -> Lease:
+        return ReentrantLease(controller)
 
-    def enter_again(self, own: Sequence[Hold]) -> Lease | None:
-        for hold in own:
-            lease = None if hold.lease is None else hold.lease()
-            if isinstance(lease, ReentrantLease) and lease.is_entered:
-                lease.enter_again()
+    def reenter(self, controllers: Sequence[LeaseController]) -> Lease | None:
+        for controller in controllers:
+            lease = None if controller.lease_ref is None else controller.lease_ref()
+            if isinstance(lease, ReentrantLease) and lease.can_reenter:
+                lease.reenter()
                 return lease
         return None
 
 
-REENTRANT: Final = _Reentrant()
+REENTRANT_POLICY: Final = _ReentrantPolicy()

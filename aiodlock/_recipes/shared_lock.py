@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from .._core import tokens as names
+from .._core import tokens
 from .._core.backend import Acquisition
-from .._core.controller import Hold
-from .._core.lock import Lock, LockInfo, described
-from .._core.options import Options
-from .._core.policy import Kind
-from .._core.runtime import Session
-from .._core.tasks import running_task
+from .._core.controller import LeaseController
+from .._core.lock import Lock, LockInfo, make_lock_info
+from .._core.options import ResolvedOptions
+from .._core.policy import LockPolicy
+from .._core.runtime import ClientRuntime
+from .._core.tasks import get_current_task_or_none
 from .._core.tokens import Access
 
-_PERMITS_MAX: Final = 1_000_000_000
+_MAX_PERMITS: Final = 1_000_000_000
 
 
 class Holder(NamedTuple):
@@ -45,7 +45,7 @@ class SharedInfo(LockInfo):
 
 
 # How a task is told that it would wait for itself: what it holds, what it asks for.
-_ADVICE: Final[dict[tuple[Access | None, Access | None], str]] = {
+_SELF_DEADLOCK_HINTS: Final[dict[tuple[Access | None, Access | None], str]] = {
     ("reading", "writing"): (
         "a reader cannot become the writer, for two who tried would wait for each other; "
         "release the reader's lease first, or begin as the writer and downgrade()"
@@ -57,33 +57,44 @@ _ADVICE: Final[dict[tuple[Access | None, Access | None], str]] = {
 }
 
 
-class SharedKind(Kind):
+class SharedLockPolicy(LockPolicy):
     """Several holders, as the tail of their owner tokens says."""
 
-    def __init__(self, tail: str) -> None:
-        self.tail = tail
+    def __init__(self, token_suffix: str) -> None:
+        self.token_suffix = token_suffix
 
-    def check_wait(
-        self, acquisition: Acquisition, standing: str, own: Sequence[Hold], *, is_endless: bool
+    def check_self_deadlock(
+        self,
+        acquisition: Acquisition,
+        current_value: str,
+        controllers: Sequence[LeaseController],
+        *,
+        waits_indefinitely: bool,
     ) -> None:
-        task = running_task()
-        own = [hold for hold in own if hold.task is task is not None and hold.is_endless]
-        tokens = [acquisition.token, *(hold.token for hold in own)]
-        if not own or len(own) < min(map(names.limit_of, tokens)):
+        task = get_current_task_or_none()
+        controllers = [
+            controller
+            for controller in controllers
+            if controller.task is task is not None and controller.is_held_indefinitely
+        ]
+        owner_tokens = [acquisition.token, *(controller.token for controller in controllers)]
+        if not controllers or len(controllers) < min(map(tokens.parse_limit, owner_tokens)):
             return
-        access = own[0].access
-        advice = _ADVICE.get((access, names.access_of(acquisition.token)), "enter once")
+        access = controllers[0].access
+        hint = _SELF_DEADLOCK_HINTS.get(
+            (access, tokens.parse_access(acquisition.token)), "enter once"
+        )
         raise RuntimeError(
             f"this task holds {acquisition.name!r} already ({access}), so that it would wait for "
-            f"itself: {advice}"
+            f"itself: {hint}"
         )
 
 
-READER: Final = SharedKind("r")
-WRITER: Final = SharedKind("w")
+READ_POLICY: Final = SharedLockPolicy("r")
+WRITE_POLICY: Final = SharedLockPolicy("w")
 
 
-class Shared(Lock):
+class SharedLock(Lock):
     """A lock that several may hold."""
 
     async def inspect(self) -> SharedInfo:
@@ -100,21 +111,21 @@ class Shared(Lock):
 
         Cancellation: changes nothing.
         """
-        standing = await self._inspect()
-        info = described(SharedInfo, standing)
+        snapshot = await self._inspect()
+        info = make_lock_info(SharedInfo, snapshot)
         info.holders = tuple(
             Holder(
-                names.holder(holding.value),
-                holding.ttl_left or 0.0,  # Each has an end.
-                holding.fencing_token,
-                holding.access,
+                tokens.describe_holder(record.value),
+                record.ttl_left or 0.0,  # Each has an end.
+                record.fencing_token,
+                record.access,
             )
-            for holding in standing.holders
+            for record in snapshot.holders
         )
         return info
 
 
-class Reader(Shared):
+class Reader(SharedLock):
     """Shares a name with other readers, never with a writer. Made by `LockClient.reader`.
 
     Readers and writers stand in one queue, so that neither keeps the other out for ever: who asks
@@ -122,14 +133,14 @@ class Reader(Shared):
     """
 
 
-class Writer(Shared):
+class Writer(SharedLock):
     """Has a name alone, among readers and writers. Made by `LockClient.writer`.
 
     `await lease.downgrade()` makes a reader of it. It is used as `Lock` is.
     """
 
 
-class Semaphore(Shared):
+class Semaphore(SharedLock):
     """At most *permits* hold the name at once. Made by `LockClient.semaphore`.
 
     Each lease is one permit, with its own ttl: a crashed holder's comes back when that is over. Who
@@ -139,9 +150,13 @@ class Semaphore(Shared):
     """
 
     def __init__(
-        self, session: Callable[[], Session], name: str, options: Options, permits: int
+        self,
+        get_runtime: Callable[[], ClientRuntime],
+        name: str,
+        options: ResolvedOptions,
+        permits: int,
     ) -> None:
-        super().__init__(session, name, options, SharedKind(f"s{permits}"))
+        super().__init__(get_runtime, name, options, SharedLockPolicy(f"s{permits}"))
         self._permits = permits
 
     @property
@@ -150,11 +165,11 @@ class Semaphore(Shared):
         return self._permits
 
 
-def checked_permits(permits: object) -> int:
+def validate_permits(permits: object) -> int:
     """*permits* if there may be so many."""
-    allowed = f"permits must be an int from 1 to {_PERMITS_MAX}"
+    requirement = f"permits must be an int from 1 to {_MAX_PERMITS}"
     if not isinstance(permits, int) or isinstance(permits, bool):
-        raise TypeError(f"{allowed}; got {permits!r}")
-    if not 1 <= permits <= _PERMITS_MAX:
-        raise ValueError(f"{allowed}; got {permits!r}")
+        raise TypeError(f"{requirement}; got {permits!r}")
+    if not 1 <= permits <= _MAX_PERMITS:
+        raise ValueError(f"{requirement}; got {permits!r}")
     return int(permits)

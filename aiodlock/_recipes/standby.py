@@ -10,26 +10,25 @@ import random
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
-from .._core import clock
-from .._core import tokens as names
+from .._core import clock, tokens
 from .._core.backend import Refused
 from .._core.errors import LockError, NotAllowedError
 from .._core.lock import Lock
 from .._core.options import Backoff
-from .._core.policy import Kind
-from .._core.tasks import may_await, outlast
+from .._core.policy import LockPolicy
+from .._core.tasks import can_await, wait_shielded
 
 _log = logging.getLogger("aiodlock")
 
 # A correct cooldown can appear this much too long, because of latency and etcd's whole seconds.
 COOLDOWN_TOLERANCE_S: Final = 3.0
-_CHECK_MIN_S: Final = 1.0
-_CHECK_MAX_S: Final = 30.0
+_MIN_CHECK_INTERVAL_S: Final = 1.0
+_MAX_CHECK_INTERVAL_S: Final = 30.0
 _DENIED_BACKOFF: Final = Backoff(initial=0.5, maximum=5)
 _DENIED_LOG_INTERVAL_S: Final = 60.0
 
 
-class StandbyKind(Kind):
+class StandbyPolicy(LockPolicy):
     """An exclusive lock that reports each refused attempt to a callback."""
 
     def __init__(self, callback: Callable[[Refused], None]) -> None:
@@ -67,57 +66,61 @@ class CooldownLimiter:
     def __init__(self, lock: Lock, every: float) -> None:
         self._lock = lock
         self._every = every
-        self._cooldown: str | None = None
+        self._cooldown_value: str | None = None
         self._due_at = math.inf
 
     @contextlib.asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
+    async def run_in_background(self) -> AsyncIterator[None]:
         """Check in a background task until the block ends."""
         task = asyncio.create_task(self._run(), name=f"aiodlock cooldown {self._lock.name!r}")
-        can_await = True
+        is_await_allowed = True
         try:
             yield
         except BaseException as error:
-            can_await = may_await(error)
+            is_await_allowed = can_await(error)
             raise
         finally:
-            if can_await and task.cancel() and (cancelled := await outlast(task, within=math.inf)):
+            if (
+                is_await_allowed
+                and task.cancel()
+                and (cancelled := await wait_shielded(task, timeout=math.inf))
+            ):
                 raise cancelled
 
     async def _run(self) -> None:
-        interval = min(max(self._every, _CHECK_MIN_S), _CHECK_MAX_S)
+        interval = min(max(self._every, _MIN_CHECK_INTERVAL_S), _MAX_CHECK_INTERVAL_S)
         # The job meets the same errors, and reports them. RuntimeError means a closed client.
         with contextlib.suppress(RuntimeError):
             while True:
                 delay = interval
                 with contextlib.suppress(LockError):
-                    delay = min(interval, await self._check())
+                    delay = min(interval, await self._end_overdue_cooldown())
                 await asyncio.sleep(delay)
 
-    async def _check(self) -> float:
+    async def _end_overdue_cooldown(self) -> float:
         """End an overdue cooldown. Return the seconds until one is due, or infinity."""
         snapshot = await self._lock._inspect()  # noqa: SLF001 - inspect() hides the stored value
         holder, now = next(iter(snapshot.holders), None), clock.now()
-        if holder is None or not names.is_cooldown(holder.value):
-            self._cooldown = None
+        if holder is None or not tokens.is_cooldown(holder.value):
+            self._cooldown_value = None
             return math.inf
         ttl_left = holder.ttl_left or 0.0
-        if holder.value != self._cooldown:
+        if holder.value != self._cooldown_value:
             # If the start of the run is uncertain, count from now, which is never too early. etcd
             # does not record it, the clocks of a quorum may differ, and after a lost reply a run
             # can start up to a TTL after its grant.
             age = holder.held_for or 0.0
             if snapshot.votes or age + ttl_left <= self._every + self._lock.ttl:
                 age = 0.0
-            self._cooldown, self._due_at = holder.value, now - age + self._every
+            self._cooldown_value, self._due_at = holder.value, now - age + self._every
         due_in = max(0.0, self._due_at - now)
         if ttl_left <= due_in + COOLDOWN_TOLERANCE_S:
             return math.inf
         if due_in > 0:
             return due_in
-        self._cooldown = None
+        self._cooldown_value = None
         # No lease has the owner token of a cooldown, so this cannot break a running job.
-        if await self._lock._break(holder.value):  # noqa: SLF001
+        if await self._lock._break_lease(holder.value):  # noqa: SLF001
             _log.warning(
                 "Job %r is due with every=%g; ended an earlier cooldown that had %.0f s left",
                 self._lock.name,

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import ParamSpec, TypeVar
 
 from .._core.errors import LeaseLostError
-from .._core.tasks import outlast
+from .._core.tasks import wait_shielded
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -48,10 +48,10 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
     if inspect.iscoroutinefunction(function):
         raise TypeError(f"run_in_thread() takes a blocking function; await {function!r} directly")
     # Taken by the thread when it starts or by a cancellation, whichever comes first.
-    claim = threading.Lock()
+    start_guard = threading.Lock()
 
     def call() -> _T:
-        if not claim.acquire(blocking=False):
+        if not start_guard.acquire(blocking=False):
             raise asyncio.CancelledError
         try:
             return function(*args, **kwargs)
@@ -63,10 +63,10 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
     try:
         await asyncio.wait((future,))
     except asyncio.CancelledError:
-        if claim.acquire(blocking=False):
+        if start_guard.acquire(blocking=False):
             future.cancel()
             raise
-        await outlast(future, within=math.inf)
+        await wait_shielded(future, timeout=math.inf)
         if (error := future.exception()) is not None and not isinstance(error, LeaseLostError):
             _log.error("A thread failed after its caller was cancelled: %s", error, exc_info=error)
         raise

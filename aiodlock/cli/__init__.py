@@ -1,6 +1,6 @@
 """The command `aiodlock`: one subcommand per file of this room.
 
-A subcommand is a module with `add_to(subparsers)`, which sets `run` to a function from the
+A subcommand is a module with `add_parser(subparsers)`, which sets `run` to a function from the
 parsed arguments to an exit code. To add one, write the module and put it into `_COMMANDS`.
 """
 
@@ -16,42 +16,42 @@ from typing import NoReturn, cast
 from aiodlock.cli import completion, demo, postgres, run
 from aiodlock.cli.admin import break_, ls, show, wait
 from aiodlock.cli.doctor import command as doctor
-from aiodlock.cli.options import ExitCode, Failure
+from aiodlock.cli.options import CommandError, ExitCode
 
 __all__ = ["main"]
 
 _COMMANDS = (run, ls, show, wait, break_, doctor, postgres, demo, completion)
-_INTERRUPTED = 130  # what a shell reports for a program that Ctrl-C ended
-_READER_GONE = 141  # the same for SIGPIPE
+_EXIT_INTERRUPTED = 130  # what a shell reports for a program that Ctrl-C ended
+_EXIT_BROKEN_PIPE = 141  # the same for SIGPIPE
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the subcommand that *argv* names; its exit code."""
     _open_missing_streams()
-    args, unknown = _parser().parse_known_args(argv)
+    args, unknown = _build_parser().parse_known_args(argv)
     if unknown:  # Said by the command's own parser, with its usage.
         args.parser.error(f"unrecognized arguments: {' '.join(unknown)}")
     try:
-        code = cast(int, args.run(args))
+        exit_code = cast(int, args.run(args))
         sys.stdout.flush()  # Here, so that what it raises is told below.
-        return code
-    except Failure as failure:
-        print(f"aiodlock: {failure}", file=sys.stderr)
-        return failure.exit_code
+        return exit_code
+    except CommandError as command_error:
+        print(f"aiodlock: {command_error}", file=sys.stderr)
+        return command_error.exit_code
     except KeyboardInterrupt:
         print("\naiodlock: interrupted", file=sys.stderr)
-        return _INTERRUPTED
+        return _EXIT_INTERRUPTED
     except BrokenPipeError:
-        _drop_stdout()
-        return _READER_GONE
+        _discard_stdout()
+        return _EXIT_BROKEN_PIPE
     except OSError as error:  # No file can be opened, no process started; the disk is full.
         print(f"aiodlock: {error}", file=sys.stderr)
         with contextlib.suppress(OSError):
-            _drop_stdout()
-        return ExitCode.MACHINE
+            _discard_stdout()
+        return ExitCode.OS_ERROR
 
 
-class _Parser(argparse.ArgumentParser):
+class _ArgumentParser(argparse.ArgumentParser):
     """Exits as the other commands do that run a command: 2 is one that theirs may end with."""
 
     def error(self, message: str) -> NoReturn:
@@ -59,22 +59,22 @@ class _Parser(argparse.ArgumentParser):
         self.exit(ExitCode.USAGE, f"{self.prog}: {message}\n")
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = _Parser(
+def _build_parser() -> argparse.ArgumentParser:
+    parser = _ArgumentParser(
         prog="aiodlock",
         description="Distributed locks on Redis, Valkey, PostgreSQL, etcd and ZooKeeper.",
     )
-    parser.add_argument("--version", action="version", version=_version())
+    parser.add_argument("--version", action="version", version=_get_version())
     parser.set_defaults(root_parser=parser)
     subparsers = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     for command in _COMMANDS:
-        command.add_to(subparsers)
-    for each in subparsers.choices.values():
-        each.set_defaults(parser=each)
+        command.add_parser(subparsers)
+    for subparser in subparsers.choices.values():
+        subparser.set_defaults(parser=subparser)
     return parser
 
 
-def _version() -> str:
+def _get_version() -> str:
     try:
         return f"aiodlock {version('aiodlock')}"
     except PackageNotFoundError:
@@ -88,6 +88,6 @@ def _open_missing_streams() -> None:
             setattr(sys, name, Path(os.devnull).open(mode))  # noqa: SIM115 - until the end
 
 
-def _drop_stdout() -> None:
+def _discard_stdout() -> None:
     # Python flushes stdout once more at exit; that would print a second BrokenPipeError.
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

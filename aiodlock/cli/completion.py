@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 
-def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add the `completion` command."""
     parser = subparsers.add_parser(
         "completion",

@@ -1,6 +1,6 @@
 """What every command that talks to servers shares: which they are, what it says, how it ends.
 
-A command's `run` may raise `Failure`, and any `LockError` by way of `failure_of`; `main` prints
+A command's `run` may raise `CommandError`, and any `LockError` by way of `to_command_error`; `main` prints
 the one as a line on stderr, with its exit code.
 """
 
@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final, cast
 from urllib.parse import urlsplit
 
 from aiodlock import LockClient, NameTakenError, NotAllowedError, QuorumError, ServerUnreachable
-from aiodlock._backends import is_redis, opener_of
-from aiodlock._core.backend import TellingStore
+from aiodlock._backends import create_factory, is_redis_url
+from aiodlock._core.backend import SupportsDiagnostics
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("aiodlock.cli")
 
-_VARIABLE: Final = "AIODLOCK_URL"
-HOLDERS: Final = "AIODLOCK_HOLDERS"
+_URL_ENV_VAR: Final = "AIODLOCK_URL"
+HOLDERS_ENV_VAR: Final = "AIODLOCK_HOLDERS"
 """Says who holds for every `aiodlock run` around this command, with a space between."""
 # A comma within a URL is none between two of them.
-_BETWEEN_URLS: Final = re.compile(r"[\s,]+(?=[\w+]+://)|\s+")
+_URL_SEPARATOR: Final = re.compile(r"[\s,]+(?=[\w+]+://)|\s+")
 
 
 class ExitCode(enum.IntEnum):
@@ -39,8 +39,8 @@ class ExitCode(enum.IntEnum):
 
     USAGE = 64
     UNREACHABLE = 69
-    FAULT = 70
-    MACHINE = 71
+    SOFTWARE = 70
+    OS_ERROR = 71
     LOST = 74
     CONFLICT = 75
     NOT_ALLOWED = 77
@@ -48,7 +48,7 @@ class ExitCode(enum.IntEnum):
     NOT_FOUND = 127
 
 
-class Failure(Exception):
+class CommandError(Exception):
     """The command cannot go on: what to say, without a password, and how to exit."""
 
     def __init__(self, message: str, exit_code: int) -> None:
@@ -75,14 +75,14 @@ def add_connection_options(parser: argparse.ArgumentParser) -> None:
         metavar="TEXT",
         help="what every key begins with. Default: %(default)s",
     )
-    loudness = group.add_mutually_exclusive_group()
-    loudness.add_argument("-q", "--quiet", action="store_true", help="say nothing but errors")
-    loudness.add_argument(
+    verbosity = group.add_mutually_exclusive_group()
+    verbosity.add_argument("-q", "--quiet", action="store_true", help="say nothing but errors")
+    verbosity.add_argument(
         "-v", "--verbose", action="store_true", help="say what is done, too; all of it on stderr"
     )
 
 
-def seconds(text: str) -> float:
+def parse_seconds(text: str) -> float:
     """A number of seconds, at least 0."""
     value = float(text)
     if not 0 <= value <= 1e9:  # Refuses nan, too.
@@ -90,17 +90,17 @@ def seconds(text: str) -> float:
     return value
 
 
-class _Words(logging.Formatter):
+class _NoTracebackFormatter(logging.Formatter):
     """No tracebacks: what failed is not our code, but what people run or ask for."""
 
     def formatException(self, ei: object) -> str:  # noqa: N802 - its name in the library
         return ""
 
 
-def speak(args: argparse.Namespace) -> None:
+def configure_logging(args: argparse.Namespace) -> None:
     """Let warnings come out on stderr; with `-v` news too, with `-q` errors only."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(_Words("aiodlock: %(message)s"))
+    handler.setFormatter(_NoTracebackFormatter("aiodlock: %(message)s"))
     logger = logging.getLogger("aiodlock")
     logger.addHandler(handler)
     logger.setLevel(
@@ -108,42 +108,44 @@ def speak(args: argparse.Namespace) -> None:
     )
 
 
-def urls_of(args: argparse.Namespace, *, example: str = "redis://localhost:6379/0") -> list[str]:
+def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379/0") -> list[str]:
     """The servers that the options, or else the environment, name.
 
     Raises:
-        Failure: There is none, or one that is no URL of a server.
+        CommandError: There is none, or one that is no URL of a server.
     """
-    urls: list[str] = args.url or _split(os.environ.get(_VARIABLE, ""))
+    urls: list[str] = args.url or _split_urls(os.environ.get(_URL_ENV_VAR, ""))
     if not urls:
         # No default: on a machine that lost its variable a job would lock a server of its own.
-        raise Failure(
+        raise CommandError(
             f"which server? Give --url {example}, or set AIODLOCK_URL",
             ExitCode.USAGE,
         )
     for url in urls:
-        _check(url, "--url" if args.url else _VARIABLE)
-    if len(urls) > 1 and not all(map(is_redis, urls)):
-        raise Failure("several URLs are a quorum, which only Redis has: give one", ExitCode.USAGE)
+        _validate_url(url, "--url" if args.url else _URL_ENV_VAR)
+    if len(urls) > 1 and not all(map(is_redis_url, urls)):
+        raise CommandError(
+            "several URLs are a quorum, which only Redis has: give one", ExitCode.USAGE
+        )
     return urls
 
 
-def client_of(
+def build_client(
     args: argparse.Namespace, *, ttl: float = 30.0, wait_timeout: float | None = None
 ) -> LockClient:
     """A client on those servers: on one, or on a quorum of several.
 
     Raises:
-        Failure: The servers, or an option, are not what is allowed.
+        CommandError: The servers, or an option, are not what is allowed.
     """
-    urls = urls_of(args)
+    urls = get_urls(args)
     if len(urls) == 2:
-        raise Failure(
+        raise CommandError(
             "2 URLs: give that of one server, or those of 3 or more for a quorum; 2 would bear the"
             " loss of none",
             ExitCode.USAGE,
         )
-    with warnings.catch_warnings(record=True) as heard:
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         try:
             if len(urls) == 1:
@@ -155,70 +157,70 @@ def client_of(
                     urls, prefix=args.prefix, ttl=ttl, wait_timeout=wait_timeout
                 )
         except (TypeError, ValueError) as error:
-            raise Failure(str(error), ExitCode.USAGE) from None
-    for warning in heard:
+            raise CommandError(str(error), ExitCode.USAGE) from None
+    for warning in caught:
         log.warning("%s", warning.message)
     return client
 
 
-def telling(locks: LockClient) -> TellingStore:
+def get_backend(locks: LockClient) -> SupportsDiagnostics:
     """The store of *locks*, which is not Redis."""
-    return cast(TellingStore, locks._bound().store)  # noqa: SLF001
+    return cast(SupportsDiagnostics, locks._get_runtime().backend)  # noqa: SLF001
 
 
-def shown(url: str) -> str:
+def redact_url(url: str) -> str:
     """*url* for people: without user, password and options, whatever is wrong with it."""
     try:
-        if not is_redis(url):
-            return opener_of(url).address
+        if not is_redis_url(url):
+            return create_factory(url).address
         parts = urlsplit(url)
-        place = f":{parts.port}" if parts.port is not None else ""
+        port_suffix = f":{parts.port}" if parts.port is not None else ""
     except ValueError:  # Perhaps a password with a character that should have been escaped.
         return "an unreadable URL"
     path = parts.path.rpartition("@")[2]
     if parts.scheme == "unix":
         return f"unix://{path}"
     database = path if re.fullmatch(r"/\d+", path) else ""
-    return f"{parts.scheme}://{parts.hostname or 'localhost'}{place}{database}"
+    return f"{parts.scheme}://{parts.hostname or 'localhost'}{port_suffix}{database}"
 
 
-def check_not_around_us(name: str, holders: Iterable[str | None]) -> None:
+def check_not_nested(name: str, holders: Iterable[str | None]) -> None:
     """Go on only if none of *holders*, who hold *name*, is an `aiodlock run` around this command.
 
     Only the server knows them, for names are of one server and prefix.
 
     Raises:
-        Failure: One is.
+        CommandError: One is.
     """
-    if not set(os.environ.get(HOLDERS, "").split()).isdisjoint(holders):
-        raise Failure(
+    if not set(os.environ.get(HOLDERS_ENV_VAR, "").split()).isdisjoint(holders):
+        raise CommandError(
             f"this command runs under the lock {name!r} already, by an `aiodlock run` around it,"
             " and would wait for its own end: take it in one place only",
             ExitCode.USAGE,
         )
 
 
-def failure_of(error: LockError, urls: Sequence[str]) -> Failure:
+def to_command_error(error: LockError, urls: Sequence[str]) -> CommandError:
     """The end of a command that *error* came out of, other than what it waits or works for."""
     if isinstance(error, NameTakenError):
-        return Failure(f"{error}; `aiodlock show` says what it is", ExitCode.FAULT)
+        return CommandError(f"{error}; `aiodlock show` says what it is", ExitCode.SOFTWARE)
     # Over a quorum the words name the nodes.
-    place = "" if isinstance(error, QuorumError) else f"{', '.join(map(shown, urls))}: "
+    location = "" if isinstance(error, QuorumError) else f"{', '.join(map(redact_url, urls))}: "
     if isinstance(error, ServerUnreachable):
-        return Failure(f"{place}{error}; `aiodlock doctor` says more", ExitCode.UNREACHABLE)
+        return CommandError(f"{location}{error}; `aiodlock doctor` says more", ExitCode.UNREACHABLE)
     if isinstance(error, NotAllowedError):
-        return Failure(f"{place}{error}; `aiodlock doctor` says more", ExitCode.NOT_ALLOWED)
-    return Failure(str(error), ExitCode.FAULT)
+        return CommandError(f"{location}{error}; `aiodlock doctor` says more", ExitCode.NOT_ALLOWED)
+    return CommandError(str(error), ExitCode.SOFTWARE)
 
 
-def _split(text: str) -> list[str]:
-    return [url for url in _BETWEEN_URLS.split(text.strip(" \t\n,")) if url]
+def _split_urls(text: str) -> list[str]:
+    return [url for url in _URL_SEPARATOR.split(text.strip(" \t\n,")) if url]
 
 
-def _check(url: str, where: str) -> None:
+def _validate_url(url: str, source: str) -> None:
     from aiodlock._backends.redis import connect
 
     try:
-        (connect.of_server if is_redis(url) else opener_of)(url)
+        (connect.create_server_client if is_redis_url(url) else create_factory)(url)
     except (RuntimeError, ValueError) as error:
-        raise Failure(f"{where}: {error}", ExitCode.USAGE) from None
+        raise CommandError(f"{source}: {error}", ExitCode.USAGE) from None

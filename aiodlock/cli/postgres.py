@@ -8,15 +8,15 @@ import sys
 from typing import Final
 
 from aiodlock import NotAllowedError
-from aiodlock._backends.postgres import set_up_sql
-from aiodlock._core.backend import NoAnswer
+from aiodlock._backends.postgres import build_setup_sql
+from aiodlock._core.backend import TransientError
 from aiodlock.cli.help import HelpFormatter
-from aiodlock.cli.options import ExitCode, Failure, shown, urls_of
+from aiodlock.cli.options import CommandError, ExitCode, get_urls, redact_url
 
-_LIMIT_S: Final = 15.0
+_TIMEOUT_S: Final = 15.0
 
 
-def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add `postgres` to the command line."""
     parser = subparsers.add_parser(
         "postgres",
@@ -40,33 +40,35 @@ def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
 
 def _run(args: argparse.Namespace) -> int:
     if args.action == "sql":
-        print(set_up_sql())
+        print(build_setup_sql())
         return 0
-    url = urls_of(args, example="postgresql://user@host/database")[0]
+    url = get_urls(args, example="postgresql://user@host/database")[0]
     if not url.startswith("postgres"):
-        raise Failure("this command takes a URL that begins with postgresql://", ExitCode.USAGE)
-    execute(url, set_up_sql())
+        raise CommandError(
+            "this command takes a URL that begins with postgresql://", ExitCode.USAGE
+        )
+    execute_sql(url, build_setup_sql())
     if not args.quiet:
-        print(f"aiodlock: {shown(url)} is ready for locks", file=sys.stderr)
+        print(f"aiodlock: {redact_url(url)} is ready for locks", file=sys.stderr)
     return 0
 
 
-def execute(url: str, statements: str) -> str:
+def execute_sql(url: str, statements: str) -> str:
     """Run *statements* in the database at *url*; the server's version.
 
     Raises:
-        Failure: It does not answer, or refuses.
+        CommandError: It does not answer, or refuses.
     """
-    from aiodlock._backends.postgres.connection import Database
+    from aiodlock._backends.postgres.connection import PostgresDatabase
 
     async def run() -> str:
-        async with Database(url).visit(_LIMIT_S) as connection:
+        async with PostgresDatabase(url).open_connection(_TIMEOUT_S) as connection:
             await connection.execute(statements)
-            return str(connection.get_settings().server_version)
+            return str(connection.get_settings().get_server_version)
 
     try:
         return asyncio.run(run())
     except NotAllowedError as error:
-        raise Failure(f"{shown(url)}: {error}", ExitCode.NOT_ALLOWED) from None
-    except NoAnswer as error:
-        raise Failure(f"{shown(url)}: {error}", ExitCode.UNREACHABLE) from None
+        raise CommandError(f"{redact_url(url)}: {error}", ExitCode.NOT_ALLOWED) from None
+    except TransientError as error:
+        raise CommandError(f"{redact_url(url)}: {error}", ExitCode.UNREACHABLE) from None

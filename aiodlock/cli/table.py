@@ -12,7 +12,7 @@ _MIN_TRUNCATED_WIDTH: Final = 8
 _MAX_RICH_ROWS: Final = 200
 
 
-class Tone(StrEnum):
+class CellStyle(StrEnum):
     """Whether a cell is good or bad news. The value is a rich style."""
 
     PLAIN = ""
@@ -21,29 +21,29 @@ class Tone(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Cell:
-    """A table cell. Escape untrusted text with `harmless()`: rich keeps escape sequences."""
+class TableCell:
+    """A table cell. Escape untrusted text with `escape_control_chars()`: rich keeps escape sequences."""
 
     text: str
-    tone: Tone = Tone.PLAIN
+    style: CellStyle = CellStyle.PLAIN
 
 
-def table(
-    head: Sequence[str],
-    rows: Sequence[Sequence[Cell]],
+def format_table(
+    header: Sequence[str],
+    rows: Sequence[Sequence[TableCell]],
     *,
-    coloured: bool,
+    use_color: bool,
     columns: int | None = None,
-    may_cut: Collection[int] = (),
+    truncatable: Collection[int] = (),
 ) -> list[str]:
     """Return the lines of a table: the header, a rule and the rows. Integers are right-aligned.
 
     Args:
-        head: The column titles.
+        header: The column titles.
         rows: The cells of each row.
-        coloured: Whether to color the cells according to their tone.
+        use_color: Whether to color the cells according to their tone.
         columns: The width to fit the table into. By default, nothing is truncated.
-        may_cut: The indexes of the columns that may be truncated with an ellipsis. The other
+        truncatable: The indexes of the columns that may be truncated with an ellipsis. The other
             columns keep their width, even if the table is then wider than `columns`.
     """
     from rich.cells import cell_len
@@ -51,26 +51,26 @@ def table(
     from rich.table import Table
     from rich.text import Text
 
-    texts = [head, *([cell.text for cell in row] for row in rows)]
+    texts = [header, *([cell.text for cell in row] for row in rows)]
     widths = [max(map(cell_len, column)) for column in zip(*texts, strict=True)]
     rule = ["-" * width for width in widths]
-    if len(rows) > _MAX_RICH_ROWS and columns is None and not coloured:
-        return [_pad_row(line, widths) for line in (head, rule, *texts[1:])]
+    if len(rows) > _MAX_RICH_ROWS and columns is None and not use_color:
+        return [_pad_row(line, widths) for line in (header, rule, *texts[1:])]
 
-    def to_text(cell: Cell) -> Text:
+    def to_text(cell: TableCell) -> Text:
         # In a plain string, rich would interpret "[b]" as markup and ":lock:" as an emoji.
         justify: Final = "right" if cell.text.isdecimal() else "left"
-        return Text(cell.text, cell.tone, justify=justify, no_wrap=True)
+        return Text(cell.text, cell.style, justify=justify, no_wrap=True)
 
     grid = Table.grid(padding=(0, _GAP, 0, 0), collapse_padding=False)
     for index, width in enumerate(widths):
-        if index in may_cut:
+        if index in truncatable:
             grid.add_column(min_width=min(width, _MIN_TRUNCATED_WIDTH))
         else:
             grid.add_column(min_width=width, no_wrap=True)
     # Given less than the minimum, rich would hide some columns and truncate numbers.
     minimum = sum(column.min_width or 0 for column in grid.columns) + _GAP * (len(widths) - 1)
-    grid.add_row(*(to_text(Cell(title)) for title in head))
+    grid.add_row(*(to_text(TableCell(title)) for title in header))
     grid.add_row(*(Text(dashes, overflow="crop", no_wrap=True) for dashes in rule))
     for row in rows:
         grid.add_row(*map(to_text, row))
@@ -78,7 +78,7 @@ def table(
     Console(
         file=output,
         width=max(columns, minimum) if columns else sum(widths) + _GAP * len(widths),
-        color_system="standard" if coloured else None,
+        color_system="standard" if use_color else None,
         force_terminal=False,
         legacy_windows=False,
     ).print(grid, crop=False)
@@ -95,7 +95,7 @@ def _pad_row(texts: Sequence[str], widths: Sequence[int]) -> str:
     return (" " * _GAP).join(padded).rstrip()
 
 
-def can_colour(stream: TextIO) -> bool:
+def supports_color(stream: TextIO) -> bool:
     """Return whether to use color on `stream`, respecting `NO_COLOR` and `FORCE_COLOR`."""
     from rich.console import Console
 

@@ -20,11 +20,11 @@ from fastapi.responses import JSONResponse
 from fastapi.websockets import WebSocketState
 
 from .._client import LockClient
-from .._core import tokens as names
+from .._core import tokens
 from .._core.errors import LeaseLostError, LockError, LockTimeout, ServerUnreachable
 from .._core.lease import Lease
 from ..fencing import StaleFenceError
-from ._name_template import PathName, invalid
+from ._name_template import PathNameTemplate, make_validation_error
 
 __all__ = ["Locked", "install"]
 
@@ -68,16 +68,20 @@ def install(
     if app.middleware_stack is not None:
         raise RuntimeError("the app has started: call install(app, locks) where you make the app")
     app.state.aiodlock = locks
-    again = {"Retry-After": str(retry_after)}
-    for error, answer in {
-        LockTimeout: _Answer(timeout_status, "Another holds this lock; try again.", again),
-        ServerUnreachable: _Answer(503, "The lock server gave no answer; try again.", again),
-        LeaseLostError: _Answer(409, "The lock was lost while the work was under way."),
-        StaleFenceError: _Answer(409, "The lock was lost, and another has begun."),
-        LockError: _Answer(500, "The lock cannot be used; the log says why."),
+    retry_headers = {"Retry-After": str(retry_after)}
+    for error_class, handler in {
+        LockTimeout: _LockErrorHandler(
+            timeout_status, "Another holds this lock; try again.", retry_headers
+        ),
+        ServerUnreachable: _LockErrorHandler(
+            503, "The lock server gave no answer; try again.", retry_headers
+        ),
+        LeaseLostError: _LockErrorHandler(409, "The lock was lost while the work was under way."),
+        StaleFenceError: _LockErrorHandler(409, "The lock was lost, and another has begun."),
+        LockError: _LockErrorHandler(500, "The lock cannot be used; the log says why."),
     }.items():
-        if isinstance(app.exception_handlers.get(error, answer), _Answer):
-            app.add_exception_handler(error, cast(Any, answer))  # It serves both kinds.
+        if isinstance(app.exception_handlers.get(error_class, handler), _LockErrorHandler):
+            app.add_exception_handler(error_class, cast(Any, handler))  # It serves both kinds.
 
 
 def Locked(  # noqa: N802 - reads as FastAPI's own Depends does
@@ -124,11 +128,11 @@ def Locked(  # noqa: N802 - reads as FastAPI's own Depends does
     # Mistakes come out here, rather than in a request. This client is never connected; the real
     # one's ttl is not known yet, so max_hold is measured at the smallest.
     LockClient.from_url("redis://", ttl=0.01).lock("options are checked here", **options)
-    return Depends(_holding(name, locks, tuple(sorted(options.items()))), scope=scope)
+    return Depends(_make_lease_dependency(name, locks, tuple(sorted(options.items()))), scope=scope)
 
 
 @dataclass(frozen=True)
-class _Answer:
+class _LockErrorHandler:
     """An exception handler; says nothing of names or owner tokens, which are the log's."""
 
     status: int
@@ -145,47 +149,50 @@ class _Answer:
             error,
             extra={"lock_name": getattr(error, "name", None)},
         )
-        answer = JSONResponse({"detail": self.detail}, self.status, self.headers)
+        response = JSONResponse({"detail": self.detail}, self.status, self.headers)
         if not isinstance(connection, WebSocket):
-            return answer
-        state, can_deny = connection.application_state, connection.scope.get("extensions") or {}
-        if state is WebSocketState.CONNECTING and "websocket.http.response" in can_deny:
-            await connection.send_denial_response(answer)
+            return response
+        state, extensions = connection.application_state, connection.scope.get("extensions") or {}
+        if state is WebSocketState.CONNECTING and "websocket.http.response" in extensions:
+            await connection.send_denial_response(response)
         elif state in (WebSocketState.CONNECTING, WebSocketState.CONNECTED):
             await connection.close(1013 if self.headers else 1011, self.detail)
         return None
 
 
 @functools.lru_cache(maxsize=1024)
-def _holding(
+def _make_lease_dependency(
     name: str | Callable[..., Any], locks: LockClient | None, options: tuple[tuple[str, Any], ...]
 ) -> Callable[..., AsyncIterator[Lease]]:
     """The dependency; the same one for equal arguments, for FastAPI to share."""
-    name_of = PathName(name) if isinstance(name, str) else name
-    if not callable(name_of):
+    name_dependency = PathNameTemplate(name) if isinstance(name, str) else name
+    if not callable(name_dependency):
         raise TypeError(f"the name must be a template or a dependency; got {name!r}")
 
-    async def locked(
-        _connection: HTTPConnection, _name: Annotated[str, Depends(name_of)]
+    async def hold_lock(
+        _connection: HTTPConnection, _name: Annotated[str, Depends(name_dependency)]
     ) -> AsyncIterator[Lease]:
         client: LockClient | None = locks or getattr(_connection.app.state, "aiodlock", None)
         if client is None:
             raise RuntimeError("call aiodlock.fastapi.install(app, locks) for this app first")
         try:
-            names.shared_name(_name)
+            tokens.validate_stable_name(_name)
         except ValueError as error:
             problem = {"type": "value_error", "loc": ("lock",), "msg": str(error), "input": _name}
-            raise invalid(_connection, [problem]) from error
-        own = dict(options)
+            raise make_validation_error(_connection, [problem]) from error
+        lock_options = dict(options)
         if not _is_async(_connection.scope["endpoint"]):
             # A thread goes on when its request is cancelled, without the dependencies it uses.
-            own.setdefault("on_lost", "raise")
-        async with client.lock(_name, **own).acquire() as lease:
+            lock_options.setdefault("on_lost", "raise")
+        async with client.lock(_name, **lock_options).acquire() as lease:
             yield lease
 
-    return locked
+    return hold_lock
 
 
 def _is_async(function: Callable[..., Any]) -> bool:
-    called = (function, inspect.unwrap(function), getattr(function, "__call__", None))  # noqa: B004
-    return any(inspect.iscoroutinefunction(f) or inspect.isasyncgenfunction(f) for f in called)
+    candidates = (function, inspect.unwrap(function), getattr(function, "__call__", None))  # noqa: B004
+    return any(
+        inspect.iscoroutinefunction(candidate) or inspect.isasyncgenfunction(candidate)
+        for candidate in candidates
+    )

@@ -15,39 +15,43 @@ from fastapi.requests import HTTPConnection
 from pydantic import TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
 
-from .._core import tokens as names
-from .._recipes.decorators import Template, get_signature
+from .._core import tokens
+from .._recipes.decorators import NameTemplate, get_signature
 
 
-class PathName:
+class PathNameTemplate:
     """A dependency: the name that a template and the path parameters of a request make."""
 
     def __init__(self, text: str) -> None:
         fields = [name for _, name, _, _ in string.Formatter().parse(text) if name is not None]
-        self._text = names.checked_name(text)
+        self._text = tokens.validate_name(text)
         self._fields = sorted({name.partition(".")[0] for name in fields})
-        self._template = Template(text, _function_of(filter(str.isidentifier, self._fields)))
+        self._template = NameTemplate(
+            text, _make_stub_function(filter(str.isidentifier, self._fields))
+        )
 
     async def __call__(self, _connection: HTTPConnection) -> str:
         # Its underscore keeps the parameter from being taken for one of the path.
-        given = _connection.path_params
+        path_params = _connection.path_params
         for name in self._fields:
-            if name not in given:
+            if name not in path_params:
                 raise ValueError(
                     f"the lock's name {self._text!r} has the field {{{name}}}, but the path "
-                    f"parameters of this route are: {', '.join(given) or 'none'}"
+                    f"parameters of this route are: {', '.join(path_params) or 'none'}"
                 )
-        return self._template.name((), {name: _read(_connection, name) for name in self._fields})
+        return self._template.render(
+            (), {name: _parse_path_param(_connection, name) for name in self._fields}
+        )
 
 
-def invalid(connection: HTTPConnection, problems: list[Any]) -> Exception:
+def make_validation_error(connection: HTTPConnection, problems: list[Any]) -> Exception:
     """What FastAPI raises itself where a request is not what was declared: a 422."""
     if connection.scope["type"] == "websocket":
         return WebSocketRequestValidationError(problems)
     return RequestValidationError(problems)
 
 
-def _function_of(parameters: Iterable[str]) -> Callable[..., None]:
+def _make_stub_function(parameters: Iterable[str]) -> Callable[..., None]:
     """A function with these parameters, as a template wants to see one."""
 
     def function() -> None: ...
@@ -58,45 +62,53 @@ def _function_of(parameters: Iterable[str]) -> Callable[..., None]:
     return function
 
 
-def _read(connection: HTTPConnection, name: str) -> object:
+def _parse_path_param(connection: HTTPConnection, name: str) -> object:
     """A path parameter as the route reads it: 042 and 42, two texts, may be one number."""
     try:
-        reader = _reader(connection.scope["endpoint"], name)
-        return reader.validate_python(connection.path_params[name])
+        adapter = _get_type_adapter(connection.scope["endpoint"], name)
+        return adapter.validate_python(connection.path_params[name])
     except ValidationError as error:
         problems = [
             {**problem, "loc": ("path", name, *problem["loc"])}
             for problem in error.errors(include_url=False)
         ]
-        raise invalid(connection, problems) from error
+        raise make_validation_error(connection, problems) from error
 
 
 @functools.lru_cache(maxsize=1024)
-def _reader(endpoint: Callable[..., Any], name: str) -> TypeAdapter[Any]:
-    return TypeAdapter(next(_types(endpoint, name), Any))
+def _get_type_adapter(endpoint: Callable[..., Any], name: str) -> TypeAdapter[Any]:
+    return TypeAdapter(next(_find_param_types(endpoint, name), Any))
 
 
-def _types(function: Callable[..., Any], name: str) -> Iterator[Any]:
+def _find_param_types(function: Callable[..., Any], name: str) -> Iterator[Any]:
     """The types that *function*, then its dependencies, give to the path parameter *name*."""
     dependencies = []
     for parameter in get_signature(function).parameters.values():
-        hint = _evaluated(parameter.annotation, function)
-        base, *marks = get_args(hint) if get_origin(hint) is Annotated else (hint,)
-        infos = [mark for mark in (*marks, parameter.default) if isinstance(mark, FieldInfo)]
-        depends = [mark for mark in (*marks, parameter.default) if isinstance(mark, params.Depends)]
+        hint = _resolve_annotation(parameter.annotation, function)
+        base, *metadata = get_args(hint) if get_origin(hint) is Annotated else (hint,)
+        field_infos = [
+            annotation
+            for annotation in (*metadata, parameter.default)
+            if isinstance(annotation, FieldInfo)
+        ]
+        depends = [
+            annotation
+            for annotation in (*metadata, parameter.default)
+            if isinstance(annotation, params.Depends)
+        ]
         if depends:
             dependencies.append(depends[-1].dependency or base)
-        elif name == next((info.alias for info in infos if info.alias), parameter.name):
+        elif name == next((info.alias for info in field_infos if info.alias), parameter.name):
             yield functools.reduce(
-                lambda inner, mark: Annotated[inner, mark],
-                (mark for mark in marks if not isinstance(mark, FieldInfo)),
+                lambda inner, annotation: Annotated[inner, annotation],
+                (annotation for annotation in metadata if not isinstance(annotation, FieldInfo)),
                 Any if base is parameter.empty else base,
             )
     for dependency in dependencies:
-        yield from _types(dependency, name)
+        yield from _find_param_types(dependency, name)
 
 
-def _evaluated(hint: Any, function: Callable[..., Any]) -> Any:
+def _resolve_annotation(hint: Any, function: Callable[..., Any]) -> Any:
     """As FastAPI does it, which lets a name pass that is there for type checkers only."""
     if isinstance(hint, str):
         with contextlib.suppress(NameError):

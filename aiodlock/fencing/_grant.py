@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from aiodlock import LockError
-from aiodlock._core import tokens as names
+from aiodlock._core import tokens
 
-_NAME_BYTES_MAX: Final = 512
-_TOKEN_MAX: Final = 2**63 - 1  # what a BIGINT holds
+_MAX_NAME_BYTES: Final = 512
+_MAX_FENCING_TOKEN: Final = 2**63 - 1  # what a BIGINT holds
 
 
-class Fenced(Protocol):
+class SupportsFencing(Protocol):
     """A `Lease`, or a `Grant` that stands for one."""
 
     @property
@@ -38,8 +38,8 @@ class Grant:
     fencing_token: int
 
     def __post_init__(self) -> None:
-        checked_name(self.name)
-        _check_token(self.fencing_token)
+        validate_name(self.name)
+        _validate_fencing_token(self.fencing_token)
 
 
 class StaleFenceError(LockError):
@@ -51,13 +51,13 @@ class StaleFenceError(LockError):
     """
 
     def __init__(self, *, name: str, fencing_token: int, stored_token: int | None) -> None:
-        told = _told(name, fencing_token, stored_token)
-        super().__init__(told, name=name)
+        message = _format_stale_message(name, fencing_token, stored_token)
+        super().__init__(message, name=name)
         self.fencing_token = fencing_token
         self.stored_token = stored_token
 
 
-def grant_of(lease: Fenced) -> Grant:
+def to_grant(lease: SupportsFencing) -> Grant:
     """What storage needs of *lease*, validated."""
     try:
         return Grant(lease.name, lease.fencing_token)
@@ -65,24 +65,24 @@ def grant_of(lease: Fenced) -> Grant:
         raise TypeError(f"lease must be a Lease or a Grant; got {lease!r}") from None
 
 
-def checked_name(name: str, what: str = "name") -> str:
+def validate_name(name: str, parameter: str = "name") -> str:
     if not isinstance(name, str):
-        raise TypeError(f"{what} must be a str; got {name!r}")
-    if not 0 < len(name.encode("utf-8", "surrogatepass")) <= _NAME_BYTES_MAX:
-        raise ValueError(f"{what} must be 1 to {_NAME_BYTES_MAX} UTF-8 bytes; got {name!r}")
-    if names.has_address(name):
-        raise ValueError(f"{what} must be the same in every process; got {name[:80]!r}")
+        raise TypeError(f"{parameter} must be a str; got {name!r}")
+    if not 0 < len(name.encode("utf-8", "surrogatepass")) <= _MAX_NAME_BYTES:
+        raise ValueError(f"{parameter} must be 1 to {_MAX_NAME_BYTES} UTF-8 bytes; got {name!r}")
+    if tokens.has_memory_address(name):
+        raise ValueError(f"{parameter} must be the same in every process; got {name[:80]!r}")
     return name
 
 
-def _check_token(token: int) -> None:
+def _validate_fencing_token(token: int) -> None:
     if type(token) is not int:  # a bool is none
         raise TypeError(f"fencing_token must be an int; got {token!r}")
-    if not 1 <= token <= _TOKEN_MAX:
+    if not 1 <= token <= _MAX_FENCING_TOKEN:
         raise ValueError(f"fencing_token must be from 1 to 2**63 - 1; got {token!r}")
 
 
-def _told(name: str, token: int, stored: int | None) -> str:
+def _format_stale_message(name: str, token: int, stored: int | None) -> str:
     if stored is None:
         return f"{name!r} was never claimed here: claim with fencing token {token} first"
     if stored == token:

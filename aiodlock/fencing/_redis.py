@@ -10,18 +10,18 @@ from typing import Any, Final, cast
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.client import Pipeline
 
-from .._backends.redis.compat import check_replies
-from .._backends.redis.connection.protocol import in_words_of_redis_py
+from .._backends.redis.compat import check_resp3_support
+from .._backends.redis.connection.protocol import wrap_as_redis_error
 from .._backends.redis.connection.sentinel import execute_on_primary, uses_sentinel
-from ._grant import Fenced, Grant, StaleFenceError, checked_name, grant_of
+from ._grant import Grant, StaleFenceError, SupportsFencing, to_grant, validate_name
 
-_PREFIX_BYTES_MAX: Final = 128
-_TTL_S_MIN: Final = 0.01
-_TTL_S_MAX: Final = 1e12  # its ms stay exact with the server's clock added
-_WORDS_MAX: Final = 1000  # of one command; Lua's unpack ends at about 8000
+_MAX_PREFIX_BYTES: Final = 128
+_MIN_TTL_S: Final = 0.01
+_MAX_TTL_S: Final = 1e12  # its ms stay exact with the server's clock added
+_MAX_COMMAND_ARGS: Final = 1000  # of one command; Lua's unpack ends at about 8000
 _ESCAPES: Final = str.maketrans({"{": "%7B", "}": "%7D", "%": "%25"})
 
-Word = str | bytes | int | float
+CommandArg = str | bytes | int | float
 
 
 class RedisFence:
@@ -43,12 +43,12 @@ class RedisFence:
     def __init__(self, redis: Redis | RedisCluster, *, prefix: str = "aiodlock-fence:") -> None:
         if not isinstance(redis, Redis | RedisCluster):
             raise TypeError(f"redis must be a redis.asyncio.Redis or RedisCluster; got {redis!r}")
-        check_replies(redis)
+        check_resp3_support(redis)
         if not isinstance(prefix, str):
             raise TypeError(f"prefix must be a str; got {prefix!r}")
-        if len(prefix.encode()) > _PREFIX_BYTES_MAX or set("{}") & set(prefix):
+        if len(prefix.encode()) > _MAX_PREFIX_BYTES or set("{}") & set(prefix):
             raise ValueError(
-                f"prefix must be at most {_PREFIX_BYTES_MAX} UTF-8 bytes without {{ and }}; "
+                f"prefix must be at most {_MAX_PREFIX_BYTES} UTF-8 bytes without {{ and }}; "
                 f"got {prefix!r}"
             )
         self._redis = redis
@@ -62,7 +62,7 @@ class RedisFence:
         """
         return f"{self._prefix}{{{name.translate(_ESCAPES)}}}"
 
-    async def claim(self, lease: Fenced) -> None:
+    async def claim(self, lease: SupportsFencing) -> None:
         """Let this section in if nobody newer, or it itself, was: call it before the first read.
 
         One script call, which may be sent again after a lost reply. A section claims once: refused
@@ -81,12 +81,14 @@ class RedisFence:
         Source: Kleppmann, "How to do distributed locking" (2016), on fencing; the claim before the
             first read is this library's.
         """
-        grant = grant_of(lease)
-        stored = await self._call(_CLAIM, self.key(grant.name), grant.fencing_token, _new_id())
+        grant = to_grant(lease)
+        stored = await self._run_script(
+            _CLAIM_SCRIPT, self.key(grant.name), grant.fencing_token, _generate_request_id()
+        )
         if stored is not None:
-            raise _stale(grant, stored)
+            raise _make_stale_error(grant, stored)
 
-    async def write(self, lease: Fenced, *commands: Sequence[Word]) -> list[Any]:
+    async def write(self, lease: SupportsFencing, *commands: Sequence[CommandArg]) -> list[Any]:
         """Run *commands* in one step, if the token of this section still stands.
 
         One script call. A check apart from its writes would protect nothing, in a pipeline or MULTI
@@ -109,11 +111,15 @@ class RedisFence:
 
         Cancellation: the server may or may not have run them all.
         """
-        grant = grant_of(lease)
-        reply = await self._call(_WRITE, self.key(grant.name), *_guarded(grant, commands))
+        grant = to_grant(lease)
+        reply = await self._run_script(
+            _WRITE_SCRIPT, self.key(grant.name), *_build_write_args(grant, commands)
+        )
         return self.replies(lease, reply)
 
-    def queue(self, pipeline: Pipeline, lease: Fenced, *commands: Sequence[Word]) -> None:
+    def queue(
+        self, pipeline: Pipeline, lease: SupportsFencing, *commands: Sequence[CommandArg]
+    ) -> None:
         """Put a `write` into a pipeline of yours, as one of its commands.
 
         No server call. It guards the commands given here, and nothing else in the pipeline, which
@@ -131,11 +137,11 @@ class RedisFence:
         """
         if not isinstance(pipeline, Pipeline):
             raise TypeError(f"pipeline must be one of redis.asyncio.Redis; got {pipeline!r}")
-        grant = grant_of(lease)
-        words = cast(Any, _guarded(grant, commands))
-        pipeline.eval(_WRITE, 1, self.key(grant.name), *words)
+        grant = to_grant(lease)
+        arguments = cast(Any, _build_write_args(grant, commands))
+        pipeline.eval(_WRITE_SCRIPT, 1, self.key(grant.name), *arguments)
 
-    def replies(self, lease: Fenced, reply: list[Any] | Exception) -> list[Any]:
+    def replies(self, lease: SupportsFencing, reply: list[Any] | Exception) -> list[Any]:
         """What the commands of a `queue` returned, out of its *reply* in a pipeline's.
 
         Raises:
@@ -144,10 +150,10 @@ class RedisFence:
         """
         if isinstance(reply, Exception):
             raise reply
-        done, answer = reply
-        if not done:
-            raise _stale(grant_of(lease), answer)
-        return list(answer)
+        succeeded, payload = reply
+        if not succeeded:
+            raise _make_stale_error(to_grant(lease), payload)
+        return list(payload)
 
     async def claim_once(self, name: str, *, ttl: float | None = None) -> bool:
         """Whether this is the first claim of *name*: a task's id, to do the task at most once.
@@ -169,31 +175,33 @@ class RedisFence:
 
         Cancellation: the server may or may not have stored the claim.
         """
-        key = f"{self._prefix}once:{{{checked_name(name).translate(_ESCAPES)}}}"
-        return bool(await self._call(_ONCE, key, _new_id(), _ttl_ms(ttl)))
+        key = f"{self._prefix}once:{{{validate_name(name).translate(_ESCAPES)}}}"
+        return bool(
+            await self._run_script(_CLAIM_ONCE_SCRIPT, key, _generate_request_id(), _to_ttl_ms(ttl))
+        )
 
-    async def _call(self, script: str, key: str, *arguments: Word) -> Any:
+    async def _run_script(self, script: str, key: str, *arguments: CommandArg) -> Any:
         # By text: no NOSCRIPT to come back from, and the text is short.
-        with in_words_of_redis_py():
+        with wrap_as_redis_error():
             if uses_sentinel(self._redis):
                 return await execute_on_primary(self._redis, "EVAL", script, 1, key, *arguments)
             return await self._redis.eval(script, 1, key, *cast(Any, arguments))
 
 
-def _script(name: str) -> str:
+def _load_script(name: str) -> str:
     return resources.files(__package__).joinpath(f"lua/{name}.lua").read_text("utf-8")
 
 
-_CLAIM: Final = _script("claim")
-_WRITE: Final = _script("write")
-_ONCE: Final = _script("once")
+_CLAIM_SCRIPT: Final = _load_script("claim")
+_WRITE_SCRIPT: Final = _load_script("write")
+_CLAIM_ONCE_SCRIPT: Final = _load_script("once")
 
 
-def _new_id() -> str:
+def _generate_request_id() -> str:
     return secrets.token_hex(8)
 
 
-def _stale(grant: Grant, stored: str | bytes | None) -> StaleFenceError:
+def _make_stale_error(grant: Grant, stored: str | bytes | None) -> StaleFenceError:
     return StaleFenceError(
         name=grant.name,
         fencing_token=grant.fencing_token,
@@ -201,27 +209,29 @@ def _stale(grant: Grant, stored: str | bytes | None) -> StaleFenceError:
     )
 
 
-def _guarded(grant: Grant, commands: Sequence[Sequence[Word]]) -> list[Word]:
+def _build_write_args(grant: Grant, commands: Sequence[Sequence[CommandArg]]) -> list[CommandArg]:
     """The arguments of `write.lua`."""
-    words = (word for command in commands for word in (len(_checked(command)), *command))
-    return [grant.fencing_token, *words]
+    arguments = (
+        argument for command in commands for argument in (len(_validate_command(command)), *command)
+    )
+    return [grant.fencing_token, *arguments]
 
 
-def _checked(command: Sequence[Word]) -> Sequence[Word]:
+def _validate_command(command: Sequence[CommandArg]) -> Sequence[CommandArg]:
     if not isinstance(command, list | tuple):
         raise TypeError(f"a command must be a list or tuple of words; got {command!r}")
-    if not 0 < len(command) <= _WORDS_MAX:
-        raise ValueError(f"a command must have 1 to {_WORDS_MAX} words; got {len(command)}")
+    if not 0 < len(command) <= _MAX_COMMAND_ARGS:
+        raise ValueError(f"a command must have 1 to {_MAX_COMMAND_ARGS} words; got {len(command)}")
     return command
 
 
-def _ttl_ms(ttl: float | None) -> int:
+def _to_ttl_ms(ttl: float | None) -> int:
     if ttl is None:
         return 0
     if isinstance(ttl, bool) or not isinstance(ttl, int | float):
         raise TypeError(f"ttl must be a number of seconds, or None; got {ttl!r}")
-    if not _TTL_S_MIN <= ttl <= _TTL_S_MAX:
+    if not _MIN_TTL_S <= ttl <= _MAX_TTL_S:
         raise ValueError(
-            f"ttl must be at least {_TTL_S_MIN} and at most {_TTL_S_MAX:g} s; got {ttl!r}"
+            f"ttl must be at least {_MIN_TTL_S} and at most {_MAX_TTL_S:g} s; got {ttl!r}"
         )
     return round(ttl * 1000)

@@ -5,14 +5,16 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from aiodlock._backends.sql_adapters import Gate, Row, gate_of
+from aiodlock._backends.sql_adapters import Row, SqlAdapter, create_sql_adapter
 
-from ._grant import Fenced, Grant, StaleFenceError, checked_name, grant_of
+from ._grant import Grant, StaleFenceError, SupportsFencing, to_grant, validate_name
 
 # Room for "_once" within the 63 bytes of an identifier of PostgreSQL.
-_TABLE: Final = re.compile(r"(?:[A-Za-z_][A-Za-z0-9_]{0,62}\.)?[A-Za-z_][A-Za-z0-9_]{0,57}")
+_TABLE_NAME_PATTERN: Final = re.compile(
+    r"(?:[A-Za-z_][A-Za-z0-9_]{0,62}\.)?[A-Za-z_][A-Za-z0-9_]{0,57}"
+)
 
-_CREATE: Final = """\
+_CREATE_TABLES_SQL: Final = """\
 CREATE TABLE IF NOT EXISTS {fence} (
     name TEXT NOT NULL PRIMARY KEY,
     token BIGINT NOT NULL,
@@ -23,17 +25,19 @@ CREATE TABLE IF NOT EXISTS {once} (
     claimed_at TIMESTAMP WITH TIME ZONE NOT NULL DEFAULT CURRENT_TIMESTAMP
 );
 """
-_IS_VISIBLE: Final = "SELECT 1 WHERE to_regclass({0}) IS NOT NULL"
-_CLAIM: Final = (
+_TABLE_EXISTS_SQL: Final = "SELECT 1 WHERE to_regclass({0}) IS NOT NULL"
+_CLAIM_SQL: Final = (
     "INSERT INTO {fence} AS held (name, token) VALUES ({0}, {1}) ON CONFLICT (name) "
     "DO UPDATE SET token = excluded.token, claimed_at = CURRENT_TIMESTAMP "
     "WHERE held.token < excluded.token RETURNING token"
 )
 # An UPDATE although nothing changes: it locks the row, on SQLite the file, until the transaction
 # ends, so that no newer claim comes between this check and the commit.
-_CHECK: Final = "UPDATE {fence} SET token = token WHERE name = {0} AND token = {1} RETURNING token"
-_STORED: Final = "SELECT token FROM {fence} WHERE name = {0}"
-_CLAIM_ONCE: Final = (
+_CHECK_SQL: Final = (
+    "UPDATE {fence} SET token = token WHERE name = {0} AND token = {1} RETURNING token"
+)
+_SELECT_TOKEN_SQL: Final = "SELECT token FROM {fence} WHERE name = {0}"
+_CLAIM_ONCE_SQL: Final = (
     "INSERT INTO {once} (name) VALUES ({0}) ON CONFLICT (name) DO NOTHING RETURNING name"
 )
 
@@ -48,7 +52,7 @@ class SqlFence:
 
     Args:
         table: The table of claims, `schema.table` if you like: letters, digits and `_`, the table
-            at most 58 of them. `claim_once` has its own beside it, with `_once` behind the name.
+            at most 58 of them. `claim_once` has its own beside it, with `_run_once` behind the name.
             Include the schema unless all connections have the same `search_path`.
 
     Raises:
@@ -58,17 +62,20 @@ class SqlFence:
     def __init__(self, table: str = "aiodlock_fence") -> None:
         if not isinstance(table, str):
             raise TypeError(f"table must be a str; got {table!r}")
-        if not _TABLE.fullmatch(table):
+        if not _TABLE_NAME_PATTERN.fullmatch(table):
             raise ValueError(
                 "table must be an identifier of letters, digits and _, at most 58 of them, "
                 f"with or without a schema before it; got {table!r}"
             )
-        self._tables = {"fence": _quoted(table), "once": _quoted(f"{table}_once")}
+        self._tables = {
+            "fence": _quote_identifier(table),
+            "once": _quote_identifier(f"{table}_once"),
+        }
 
     @property
     def ddl(self) -> str:
         """Two statements that make the tables where they are missing, for your migrations."""
-        return _CREATE.format(**self._tables)
+        return _CREATE_TABLES_SQL.format(**self._tables)
 
     async def create_tables(self, connection: object) -> None:
         """Run `ddl`, in the transaction that is open, if one is.
@@ -82,17 +89,19 @@ class SqlFence:
 
         Cancellation: as of any statement of the connection.
         """
-        gate = await gate_of(connection)
+        adapter = await create_sql_adapter(connection)
         statements = filter(str.strip, self.ddl.split(";"))
         for table, statement in zip(self._tables.values(), statements, strict=True):
             # IF NOT EXISTS only checks the first schema of PostgreSQL's search path. A new table
             # there would hide the claims in a later schema.
-            is_postgres = "?" not in gate.placeholders
-            if is_postgres and await gate.fetch(_IS_VISIBLE.format(*gate.placeholders), (table,)):
+            is_postgres = "?" not in adapter.placeholders
+            if is_postgres and await adapter.fetch_one(
+                _TABLE_EXISTS_SQL.format(*adapter.placeholders), (table,)
+            ):
                 continue
-            await gate.fetch(statement, ())
+            await adapter.fetch_one(statement, ())
 
-    async def claim(self, connection: object, lease: Fenced) -> None:
+    async def claim(self, connection: object, lease: SupportsFencing) -> None:
         """Let this section in if nobody newer, or it itself, was: call it before the first read.
 
         One statement, two where it is refused. Waits for an open transaction that has claimed the
@@ -117,10 +126,10 @@ class SqlFence:
         Source: Kleppmann, "How to do distributed locking" (2016), on fencing; the claim before the
             first read is this library's.
         """
-        grant = grant_of(lease)
-        await self._demand(connection, _CLAIM, grant)
+        grant = to_grant(lease)
+        await self._execute_fenced(connection, _CLAIM_SQL, grant)
 
-    async def check(self, connection: object, lease: Fenced) -> None:
+    async def check(self, connection: object, lease: SupportsFencing) -> None:
         """Hold the claim of this section until the transaction ends, if its token still stands.
 
         One statement, two where it is refused. For each later transaction of a section, before
@@ -137,8 +146,8 @@ class SqlFence:
 
         Cancellation: as of any statement of the connection; roll back.
         """
-        grant = grant_of(lease)
-        await self._demand(connection, _CHECK, grant)
+        grant = to_grant(lease)
+        await self._execute_fenced(connection, _CHECK_SQL, grant)
 
     async def claim_once(self, connection: object, name: str) -> bool:
         """Whether this is the first claim of *name* ever: a task's id, to do the task once.
@@ -158,40 +167,42 @@ class SqlFence:
 
         Cancellation: as of any statement of the connection; roll back.
         """
-        gate = await self._gate(connection, checked_name(name))
-        return await self._run(gate, _CLAIM_ONCE, name) is not None
+        adapter = await self._get_adapter(connection, validate_name(name))
+        return await self._execute(adapter, _CLAIM_ONCE_SQL, name) is not None
 
-    async def _demand(self, connection: object, statement: str, grant: Grant) -> None:
-        gate = await self._gate(connection, grant.name)
-        if await self._run(gate, statement, grant.name, grant.fencing_token) is None:
-            stored = await self._run(gate, _STORED, grant.name)
+    async def _execute_fenced(self, connection: object, statement: str, grant: Grant) -> None:
+        adapter = await self._get_adapter(connection, grant.name)
+        if await self._execute(adapter, statement, grant.name, grant.fencing_token) is None:
+            stored = await self._execute(adapter, _SELECT_TOKEN_SQL, grant.name)
             raise StaleFenceError(
                 name=grant.name,
                 fencing_token=grant.fencing_token,
                 stored_token=None if stored is None else int(stored[0]),
             )
 
-    async def _gate(self, connection: object, name: str) -> Gate:
+    async def _get_adapter(self, connection: object, name: str) -> SqlAdapter:
         if "\0" in name:  # PostgreSQL's TEXT cannot hold it.
             raise ValueError(f"name must be without NUL in a SQL database; got {name!r}")
-        gate = await gate_of(connection)
-        if not gate.may_write():
-            raise RuntimeError(_NO_TRANSACTION)
-        return gate
+        adapter = await create_sql_adapter(connection)
+        if not adapter.is_transactional():
+            raise RuntimeError(_NO_TRANSACTION_MESSAGE)
+        return adapter
 
-    async def _run(self, gate: Gate, statement: str, *parameters: Any) -> Row:
-        row = await gate.fetch(statement.format(*gate.placeholders, **self._tables), parameters)
-        if not gate.in_transaction():
+    async def _execute(self, adapter: SqlAdapter, statement: str, *parameters: Any) -> Row:
+        row = await adapter.fetch_one(
+            statement.format(*adapter.placeholders, **self._tables), parameters
+        )
+        if not adapter.in_transaction():
             # A mode that could not be seen before; better said late than never.
-            raise RuntimeError(_NO_TRANSACTION)
+            raise RuntimeError(_NO_TRANSACTION_MESSAGE)
         return row
 
 
-_NO_TRANSACTION: Final = (
+_NO_TRANSACTION_MESSAGE: Final = (
     "no transaction is open on this connection, which commits each statement by itself: "
     "a fence protects only what is in the same transaction"
 )
 
 
-def _quoted(table: str) -> str:
+def _quote_identifier(table: str) -> str:
     return ".".join(f'"{part}"' for part in table.split("."))

@@ -14,27 +14,29 @@ from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.lock import Lock as RedisPyLock
 from redis.exceptions import LockError, LockNotOwnedError
 
-from .._backends.redis.compat import check_replies
+from .._backends.redis.compat import check_resp3_support
 from .._backends.redis.connection.sentinel import execute_on_primary, uses_sentinel
-from .._core.tasks import running_task
-from ._acquisition import Acquisition, named, released
-from ._scripts import Client, Script, ask
-from ._tokens import OneToken, Owner, TaskTokens
-from ._wait_queue import Line
+from .._core.tasks import get_current_task_or_none
+from ._acquisition import RedisPyAcquisition, decode_key, release_lock
+from ._scripts import LuaScript, RedisClient, run_script
+from ._tokens import OwnerTask, SharedToken, TaskLocalTokens
+from ._wait_queue import LocalWaitQueue
 
 _log = logging.getLogger("aiodlock")
 _redis_py_log = logging.getLogger(RedisPyLock.__module__)
 
-_EXTEND: Final = Script(RedisPyLock.LUA_EXTEND_SCRIPT)
-_REACQUIRE: Final = Script(RedisPyLock.LUA_REACQUIRE_SCRIPT)
+_EXTEND_SCRIPT: Final = LuaScript(RedisPyLock.LUA_EXTEND_SCRIPT)
+_REACQUIRE_SCRIPT: Final = LuaScript(RedisPyLock.LUA_REACQUIRE_SCRIPT)
 
-Lines = dict[str | bytes, Line]
+WaitQueues = dict[str | bytes, LocalWaitQueue]
 
 # By loop: a loop that was thrown away may have left waiters that nobody wakes.
-_lines: Final[
-    weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, weakref.WeakKeyDictionary[Client, Lines]]
+_wait_queues: Final[
+    weakref.WeakKeyDictionary[
+        asyncio.AbstractEventLoop, weakref.WeakKeyDictionary[RedisClient, WaitQueues]
+    ]
 ] = weakref.WeakKeyDictionary()
-_warned: Final[weakref.WeakSet[Client]] = weakref.WeakSet()
+_warned_clients: Final[weakref.WeakSet[RedisClient]] = weakref.WeakSet()
 
 
 class Lock(RedisPyLock):
@@ -60,7 +62,7 @@ class Lock(RedisPyLock):
         ValueError: It has `protocol=3`, and redis-py is older than 6.2.
     """
 
-    local: TaskTokens | OneToken
+    local: TaskLocalTokens | SharedToken
 
     def __init__(
         self,
@@ -78,7 +80,7 @@ class Lock(RedisPyLock):
                 "redis must be a redis.asyncio.Redis or RedisCluster; "
                 f"got a {type(redis).__module__}.{type(redis).__qualname__}"
             )
-        check_replies(redis)
+        check_resp3_support(redis)
         super().__init__(
             redis,
             name,
@@ -89,12 +91,12 @@ class Lock(RedisPyLock):
             thread_local=thread_local,
         )
         self.raise_on_release_error = raise_on_release_error  # redis-py 5 does not know it.
-        self.local = TaskTokens() if thread_local else OneToken()
+        self.local = TaskLocalTokens() if thread_local else SharedToken()
 
     async def __aenter__(self) -> Self:
         """Acquire, or raise redis-py's `LockError`."""
         if not await self.acquire():
-            raise self._error("Unable to acquire lock within the time specified")
+            raise self._make_error("Unable to acquire lock within the time specified")
         return self
 
     async def __aexit__(
@@ -145,8 +147,8 @@ class Lock(RedisPyLock):
         the background.
         Source: "Distributed Locks with Redis" (Redis documentation), on a single instance.
         """
-        # Here, not in the coroutine: `wait_for` may run that in a task of its own.
-        owner = running_task()
+        # Here, not in the coroutine: `run_with_wait_for` may run that in a task of its own.
+        owner = get_current_task_or_none()
         return self._acquire(owner, blocking, blocking_timeout, token, sleep)
 
     async def do_acquire(self, token: str | bytes) -> bool:
@@ -154,7 +156,7 @@ class Lock(RedisPyLock):
 
         Errors and cancellation as in `acquire`.
         """
-        return await self._acquisition(token).ask() is None
+        return await self._create_acquisition(token).attempt() is None
 
     def owned(self) -> Coroutine[Any, Any, bool]:
         """Whether the token of the calling task stands in the key; one `GET`.
@@ -162,7 +164,7 @@ class Lock(RedisPyLock):
         Raises:
             redis.RedisError, OSError: The server did not answer, or refused.
         """
-        return self._owned(self.local.token)
+        return self._is_owned(self.local.token)
 
     def release(self) -> Coroutine[Any, Any, None]:
         """Give up the lock of the calling task; one script call.
@@ -182,8 +184,8 @@ class Lock(RedisPyLock):
 
         Errors and cancellation as in `release`.
         """
-        if not await released(self.redis, self._key, expected_token):
-            raise self._lost("release")
+        if not await release_lock(self.redis, self._key, expected_token):
+            raise self._make_not_owned_error("release")
 
     def extend(
         self, additional_time: float, replace_ttl: bool = False
@@ -198,7 +200,7 @@ class Lock(RedisPyLock):
         Cancellation: the server may or may not have extended; after a lost reply it may have done
         so twice.
         """
-        return self._extend(self._held_token("extend"), additional_time, replace_ttl)
+        return self._extend(self._require_token("extend"), additional_time, replace_ttl)
 
     async def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
         """Extend without a look at what the calling task has; one script call.
@@ -214,7 +216,7 @@ class Lock(RedisPyLock):
 
         Cancellation: the server may or may not have done it.
         """
-        return self._reacquire(self._held_token("reacquire"))
+        return self._reacquire(self._require_token("reacquire"))
 
     async def do_reacquire(self) -> Literal[True]:
         """Reacquire without a look at what the calling task has; one script call.
@@ -225,114 +227,116 @@ class Lock(RedisPyLock):
 
     async def _acquire(
         self,
-        owner: Owner,
+        owner: OwnerTask,
         blocking: bool | None,
         blocking_timeout: float | None,
         token: str | bytes | None,
         sleep: float | None,
     ) -> bool:
-        self._warn_of_no_timeout()
-        acquisition = self._acquisition(token)
+        self._warn_if_no_timeout()
+        acquisition = self._create_acquisition(token)
         if self.blocking if blocking is None else blocking:
-            limit = self.blocking_timeout if blocking_timeout is None else blocking_timeout
-            got = await self._wait(
+            wait_timeout = self.blocking_timeout if blocking_timeout is None else blocking_timeout
+            acquired = await self._wait_in_queue(
                 acquisition,
                 self.sleep if sleep is None else sleep,
-                math.inf if limit is None else limit,
+                math.inf if wait_timeout is None else wait_timeout,
             )
         else:
-            got = await acquisition.ask() is None
-        if got:
-            self.local.grant(owner, acquisition.token)
+            acquired = await acquisition.attempt() is None
+        if acquired:
+            self.local.on_acquired(owner, acquisition.token)
         else:
-            self.local.refuse(owner)
-        return got
+            self.local.on_not_acquired(owner)
+        return acquired
 
-    async def _wait(self, acquisition: Acquisition, sleep: float, limit: float) -> bool:
+    async def _wait_in_queue(
+        self, acquisition: RedisPyAcquisition, sleep: float, wait_timeout: float
+    ) -> bool:
         loop = asyncio.get_running_loop()
-        lines = _lines_of(loop, self.redis)
-        line = lines.setdefault(self._key, Line())
+        queues = _get_wait_queues(loop, self.redis)
+        queue = queues.setdefault(self._key, LocalWaitQueue())
         try:
-            return await line.wait(acquisition, sleep, loop.time() + limit)
+            return await queue.wait(acquisition, sleep, loop.time() + wait_timeout)
         finally:
-            if line.is_empty and lines.get(self._key) is line:
-                del lines[self._key]
+            if queue.is_empty and queues.get(self._key) is queue:
+                del queues[self._key]
 
-    def _acquisition(self, token: str | bytes | None) -> Acquisition:
-        return Acquisition(
+    def _create_acquisition(self, token: str | bytes | None) -> RedisPyAcquisition:
+        return RedisPyAcquisition(
             self.redis,
             self._key,
-            token=None if token is None else self._bytes(token),
+            token=None if token is None else self._encode(token),
             timeout_ms=int(self.timeout * 1000) if self.timeout else None,
         )
 
-    async def _owned(self, token: bytes | None) -> bool:
+    async def _is_owned(self, token: bytes | None) -> bool:
         if uses_sentinel(self.redis):
             stored = await execute_on_primary(self.redis, "GET", self.name)
         else:
             stored = await self.redis.get(self.name)
-        return token is not None and stored is not None and self._bytes(stored) == token
+        return token is not None and stored is not None and self._encode(stored) == token
 
     async def _release(self, token: bytes | None) -> None:
         if token is None:
-            raise self._error("Cannot release a lock that's not owned or is already unlocked.")
+            raise self._make_error("Cannot release a lock that's not owned or is already unlocked.")
         try:
             await self.do_release(token)
         except (LockNotOwnedError, asyncio.CancelledError):
-            self._let_go(token)
+            self._on_released(token)
             raise
-        self._let_go(token)
+        self._on_released(token)
 
-    def _let_go(self, token: bytes) -> None:
-        self.local.forget(token)
-        line = _lines_of(asyncio.get_running_loop(), self.redis).get(self._key)
-        if line is not None:
-            line.freed()
+    def _on_released(self, token: bytes) -> None:
+        self.local.discard(token)
+        queue = _get_wait_queues(asyncio.get_running_loop(), self.redis).get(self._key)
+        if queue is not None:
+            queue.on_released()
 
     async def _extend(
         self, token: bytes | None, additional_time: float, replace_ttl: bool
     ) -> Literal[True]:
-        words = (token or b"", str(int(additional_time * 1000)), "1" if replace_ttl else "0")
-        if not (await ask(self.redis, _EXTEND, self._key, *words)).value:
-            raise self._lost("extend")
+        args = (token or b"", str(int(additional_time * 1000)), "1" if replace_ttl else "0")
+        if not (await run_script(self.redis, _EXTEND_SCRIPT, self._key, *args)).value:
+            raise self._make_not_owned_error("extend")
         return True
 
     async def _reacquire(self, token: bytes | None) -> Literal[True]:
-        words = (token or b"", str(int((self.timeout or 0) * 1000)))
-        if not (await ask(self.redis, _REACQUIRE, self._key, *words)).value:
-            raise self._lost("reacquire")
+        args = (token or b"", str(int((self.timeout or 0) * 1000)))
+        if not (await run_script(self.redis, _REACQUIRE_SCRIPT, self._key, *args)).value:
+            raise self._make_not_owned_error("reacquire")
         return True
 
-    def _held_token(self, what: str) -> bytes:
+    def _require_token(self, action: str) -> bytes:
         token = self.local.token
         if token is None:
-            raise self._error(f"Cannot {what} an unlocked lock")
+            raise self._make_error(f"Cannot {action} an unlocked lock")
         if self.timeout is None:
-            raise self._error(f"Cannot {what} a lock with no timeout")
+            raise self._make_error(f"Cannot {action} a lock with no timeout")
         return token
 
-    def _lost(self, what: str) -> LockError:
-        return self._error(f"Cannot {what} a lock that's no longer owned", LockNotOwnedError)
+    def _make_not_owned_error(self, action: str) -> LockError:
+        return self._make_error(f"Cannot {action} a lock that's no longer owned", LockNotOwnedError)
 
-    def _error(self, words: str, kind: type[LockError] = LockError) -> LockError:
-        return kind(words, lock_name=self.name)  # type: ignore[arg-type]
+    def _make_error(self, message: str, error_class: type[LockError] = LockError) -> LockError:
+        return error_class(message, lock_name=self.name)  # type: ignore[arg-type]
 
-    def _bytes(self, word: str | bytes | memoryview) -> bytes:
+    def _encode(self, value: str | bytes | memoryview) -> bytes:
         # The client of a cluster has one of its own.
         redis = self.redis
-        keeper = redis if isinstance(redis, RedisCluster) else redis.connection_pool
-        encoded = keeper.get_encoder().encode(word)
+        encoder_source = redis if isinstance(redis, RedisCluster) else redis.connection_pool
+        encoded = encoder_source.get_encoder().encode(value)
         return bytes(encoded)
 
     @property
     def _key(self) -> str | bytes:
         return bytes(self.name) if isinstance(self.name, memoryview) else self.name
 
-    def _warn_of_no_timeout(self) -> None:
-        if self.timeout or self.redis in _warned:
+    def _warn_if_no_timeout(self) -> None:
+        if self.timeout or self.redis in _warned_clients:
             return
-        _warned.add(self.redis)
-        name = named(self._key)
+        _warned_clients.add(self.redis)
+        name = decode_key(self._key)
         _log.warning(
             "the lock %r has no timeout: if its holder dies it stays locked for ever",
             name,
@@ -340,6 +344,6 @@ class Lock(RedisPyLock):
         )
 
 
-def _lines_of(loop: asyncio.AbstractEventLoop, client: Client) -> Lines:
-    clients = _lines.setdefault(loop, weakref.WeakKeyDictionary())
+def _get_wait_queues(loop: asyncio.AbstractEventLoop, client: RedisClient) -> WaitQueues:
+    clients = _wait_queues.setdefault(loop, weakref.WeakKeyDictionary())
     return clients.setdefault(client, {})

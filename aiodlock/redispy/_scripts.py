@@ -20,18 +20,24 @@ from redis.exceptions import (
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
-from .._backends.redis.connection.protocol import in_words_of_redis_py
+from .._backends.redis.connection.protocol import wrap_as_redis_error
 from .._backends.redis.connection.sentinel import borrow_primary_connection, uses_sentinel
 
-Client = Redis | RedisCluster
-Key = str | bytes
-Word = str | bytes
+RedisClient = Redis | RedisCluster
+RedisKey = str | bytes
+CommandArg = str | bytes
 
-UNANSWERED: Final = (RedisConnectionError, RedisTimeoutError, OSError)
-_ELSEWHERE: Final = (AskError, MovedError, ClusterDownError, TryAgainError, RedisClusterException)
+CONNECTION_ERRORS: Final = (RedisConnectionError, RedisTimeoutError, OSError)
+_CLUSTER_ROUTING_ERRORS: Final = (
+    AskError,
+    MovedError,
+    ClusterDownError,
+    TryAgainError,
+    RedisClusterException,
+)
 
 
-class Script:
+class LuaScript:
     """A Lua script, with the digest by which servers know it."""
 
     def __init__(self, text: str) -> None:
@@ -39,20 +45,22 @@ class Script:
         self.digest = hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest()
 
 
-def script(name: str) -> Script:
+def load_script(name: str) -> LuaScript:
     """The one in `lua/<name>.lua`."""
-    return Script(resources.files(__package__).joinpath(f"lua/{name}.lua").read_text("utf-8"))
+    return LuaScript(resources.files(__package__).joinpath(f"lua/{name}.lua").read_text("utf-8"))
 
 
-class Reply(NamedTuple):
+class ScriptReply(NamedTuple):
     """What a script returned, to this copy of the request or to one before it."""
 
     value: Any
-    is_of_a_copy: bool
+    was_retried: bool
     """Whether an earlier copy was not answered: it may have done what this one found done."""
 
 
-async def ask(client: Client, script: Script, key: Key, *arguments: Word) -> Reply:
+async def run_script(
+    client: RedisClient, script: LuaScript, key: RedisKey, *arguments: CommandArg
+) -> ScriptReply:
     """Call *script*, again after a lost reply: as often as *client* would, at least once more.
 
     redis-py's own retries send copies that nobody hears of. So each is sent from here, and who
@@ -61,80 +69,86 @@ async def ask(client: Client, script: Script, key: Key, *arguments: Word) -> Rep
     Raises:
         redis.RedisError, OSError: As redis-py's own commands do.
     """
-    copies = _Copies(client, script, key, arguments)
+    request = _ScriptRequest(client, script, key, arguments)
     retry = None if isinstance(client, RedisCluster) else client.get_retry()
     try:
-        value = await (retry or Retry(NoBackoff(), 0)).call_with_retry(copies.next, _ignore)
-    except UNANSWERED:
-        if copies.tries > 1:
+        value = await (retry or Retry(NoBackoff(), 0)).call_with_retry(
+            request.attempt, _ignore_error
+        )
+    except CONNECTION_ERRORS:
+        if request.attempt_count > 1:
             raise
-        value = await copies.next()
-    return Reply(value, copies.sent > 1)
+        value = await request.attempt()
+    return ScriptReply(value, request.send_count > 1)
 
 
-async def _ignore(_: Exception) -> None:
+async def _ignore_error(_: Exception) -> None:
     """redis-py disconnects what failed by itself."""
 
 
-class _Copies:
+class _ScriptRequest:
     """One request, each copy of it sent once and counted."""
 
     def __init__(
-        self, client: Client, script: Script, key: Key, arguments: tuple[Word, ...]
+        self,
+        client: RedisClient,
+        script: LuaScript,
+        key: RedisKey,
+        arguments: tuple[CommandArg, ...],
     ) -> None:
         self._client = client
         self._script = script
-        self._words = ("1", key, *arguments)
+        self._args = ("1", key, *arguments)
         self._key = key
-        self.tries = 0
-        self.sent = 0
+        self.attempt_count = 0
+        self.send_count = 0
 
-    async def next(self) -> Any:
-        self.tries += 1
-        with in_words_of_redis_py():
+    async def attempt(self) -> Any:
+        self.attempt_count += 1
+        with wrap_as_redis_error():
             try:
                 return await self._send("EVALSHA", self._script.digest)
             except NoScriptError:
-                self.sent -= 1  # It did nothing.
+                self.send_count -= 1  # It did nothing.
                 # By text, which needs no permission for SCRIPT LOAD.
                 return await self._send("EVAL", self._script.text)
 
-    async def _send(self, command: str, which: str) -> Any:
-        client, words = self._client, (command, which, *self._words)
+    async def _send(self, command: str, script_or_digest: str) -> Any:
+        client, args = self._client, (command, script_or_digest, *self._args)
         if isinstance(client, RedisCluster):
-            return await self._to_node(client, words)
+            return await self._send_to_cluster(client, args)
         if uses_sentinel(client):
             async with borrow_primary_connection(client) as connection:
-                return await self._exchange(client, connection, words)
+                return await self._send_on_connection(client, connection, args)
         if client.single_connection_client:
-            self.sent += 1
-            return await client.execute_command(*words)  # type: ignore[no-untyped-call]
-        return await self._over_pool(client, words)
+            self.send_count += 1
+            return await client.execute_command(*args)  # type: ignore[no-untyped-call]
+        return await self._send_via_pool(client, args)
 
-    async def _over_pool(self, client: Redis, words: tuple[Word, ...]) -> Any:
+    async def _send_via_pool(self, client: Redis, args: tuple[CommandArg, ...]) -> Any:
         pool = client.connection_pool
         connection = await pool.get_connection()  # type: ignore[no-untyped-call]
         try:
-            return await self._exchange(client, connection, words)
+            return await self._send_on_connection(client, connection, args)
         finally:
             await pool.release(connection)
 
-    async def _exchange(
-        self, client: Redis, connection: Connection, words: tuple[Word, ...]
+    async def _send_on_connection(
+        self, client: Redis, connection: Connection, args: tuple[CommandArg, ...]
     ) -> Any:
-        self.sent += 1
-        await connection.send_command(*words)
-        return await client.parse_response(connection, str(words[0]))
+        self.send_count += 1
+        await connection.send_command(*args)
+        return await client.parse_response(connection, str(args[0]))
 
-    async def _to_node(self, cluster: RedisCluster, words: tuple[Word, ...]) -> Any:
+    async def _send_to_cluster(self, cluster: RedisCluster, args: tuple[CommandArg, ...]) -> Any:
         await cluster.initialize()
-        self.sent += 1
+        self.send_count += 1
         # After a failure in redis-py's way, which draws the map of slots anew.
-        if self.tries == 1:
+        if self.attempt_count == 1:
             try:
                 node = cluster.get_node_from_key(self._key)  # type: ignore[arg-type]
                 assert node is not None
-                return await node.execute_command(*words)
-            except _ELSEWHERE:
+                return await node.execute_command(*args)
+            except _CLUSTER_ROUTING_ERRORS:
                 pass  # Nobody did anything yet.
-        return await cluster.execute_command(*words)
+        return await cluster.execute_command(*args)

@@ -7,12 +7,12 @@ import weakref
 from types import SimpleNamespace
 from typing import Any
 
-from .._core.tasks import running_task
+from .._core.tasks import get_current_task_or_none
 
-Owner = asyncio.Task[Any] | None
+OwnerTask = asyncio.Task[Any] | None
 
 
-class TaskTokens(SimpleNamespace):
+class TaskLocalTokens(SimpleNamespace):
     """What `lock.local` is: a token for each task.
 
     A task that never acquired through this object sees the newest token, as all do in redis-py:
@@ -20,56 +20,60 @@ class TaskTokens(SimpleNamespace):
     """
 
     def __init__(self) -> None:
-        self._of_task: weakref.WeakKeyDictionary[asyncio.Task[Any], bytes | None] = (
+        self._token_by_task: weakref.WeakKeyDictionary[asyncio.Task[Any], bytes | None] = (
             weakref.WeakKeyDictionary()
         )
-        self._newest: bytes | None = None
+        self._latest_token: bytes | None = None
 
     @property
     def token(self) -> bytes | None:
-        task = running_task()
-        return self._newest if task is None else self._of_task.get(task, self._newest)
+        task = get_current_task_or_none()
+        return (
+            self._latest_token
+            if task is None
+            else self._token_by_task.get(task, self._latest_token)
+        )
 
     @token.setter
     def token(self, token: bytes | None) -> None:
         """Code that carries a token from one process to another writes it here."""
         if token is not None:
-            self.grant(running_task(), token)
+            self.on_acquired(get_current_task_or_none(), token)
         elif (old := self.token) is not None:
-            self.forget(old)
+            self.discard(old)
 
-    def grant(self, owner: Owner, token: bytes) -> None:
+    def on_acquired(self, owner: OwnerTask, token: bytes) -> None:
         """*owner* has acquired with *token*."""
-        self._newest = token
+        self._latest_token = token
         if owner is not None:
-            self._of_task[owner] = token
+            self._token_by_task[owner] = token
 
-    def refuse(self, owner: Owner) -> None:
+    def on_not_acquired(self, owner: OwnerTask) -> None:
         """*owner* has not got it; from now on another's token is none of its business."""
         if owner is not None:
-            self._of_task.setdefault(owner, None)
+            self._token_by_task.setdefault(owner, None)
 
-    def forget(self, token: bytes) -> None:
+    def discard(self, token: bytes) -> None:
         """*token* holds nothing any more."""
-        for task, known in list(self._of_task.items()):
-            if known == token:
-                self._of_task[task] = None
-        if self._newest == token:
-            self._newest = None
+        for task, task_token in list(self._token_by_task.items()):
+            if task_token == token:
+                self._token_by_task[task] = None
+        if self._latest_token == token:
+            self._latest_token = None
 
 
-class OneToken(SimpleNamespace):
+class SharedToken(SimpleNamespace):
     """One token for all, as in redis-py: `thread_local=False` asks for it."""
 
     def __init__(self) -> None:
         self.token: bytes | None = None
 
-    def grant(self, owner: Owner, token: bytes) -> None:
+    def on_acquired(self, owner: OwnerTask, token: bytes) -> None:
         self.token = token
 
-    def refuse(self, owner: Owner) -> None:
+    def on_not_acquired(self, owner: OwnerTask) -> None:
         """Who has it has it."""
 
-    def forget(self, token: bytes) -> None:
+    def discard(self, token: bytes) -> None:
         if self.token == token:
             self.token = None

@@ -11,163 +11,178 @@ from typing import Final
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from .._core import clock
-from .._core.acquire import rest, rouse
-from ._acquisition import LAST_ANSWER_S, Acquisition
-from ._scripts import UNANSWERED
+from .._core.acquire import sleep, wake
+from ._acquisition import LAST_RESPONSE_TIMEOUT_S, RedisPyAcquisition
+from ._scripts import CONNECTION_ERRORS
 
 # The last try is made so long before the end, to be answered by then.
-_LAST_TRY_S: Final = 0.02
+_LAST_ATTEMPT_MARGIN_S: Final = 0.02
 # What the server counts as expired needs a moment more than the ms it told.
 _EXPIRY_SLACK_S: Final = 0.002
 # No timer runs longer: a bound, not a pace.
-_LONGEST_S: Final = 3600.0
-# Tasks of one process that hand the lock to each other for so many times `sleep` leave it free for
-# a little more than one `sleep`, in which whoever polls elsewhere gets it.
-_RUN_SLEEPS: Final = 10.0
-_GAP_SLEEPS: Final = 1.2
+_MAX_SLEEP_S: Final = 3600.0
+# Tasks of one process that hand the lock to each other for so many times `poll_interval` leave it free for
+# a little more than one `poll_interval`, in which whoever polls elsewhere gets it.
+_MAX_STREAK_INTERVALS: Final = 10.0
+_FAIRNESS_GAP_INTERVALS: Final = 1.2
 
 
-class Turn:
-    __slots__ = ("_wake", "_was_told", "asks", "sleep")
+class LocalWaiter:
+    __slots__ = ("_wakeup", "_was_woken", "poll_interval", "should_attempt")
 
-    def __init__(self, sleep: float, *, asks: bool) -> None:
-        self.sleep = sleep
-        self.asks = asks
-        self._was_told = False
-        self._wake: asyncio.Future[None] | None = None
+    def __init__(self, poll_interval: float, *, should_attempt: bool) -> None:
+        self.poll_interval = poll_interval
+        self.should_attempt = should_attempt
+        self._was_woken = False
+        self._wakeup: asyncio.Future[None] | None = None
 
-    def tell(self) -> None:
-        self._was_told = True
-        if self._wake is not None:
-            rouse(self._wake)
+    def wake(self) -> None:
+        self._was_woken = True
+        if self._wakeup is not None:
+            wake(self._wakeup)
 
-    async def rest(self, pause: float) -> bool:
-        """For *pause* seconds, or until told: was it told?"""
-        self._wake = asyncio.get_running_loop().create_future()
-        self._was_told = False
+    async def wait(self, delay: float) -> bool:
+        """For *delay* seconds, or until told: was it told?"""
+        self._wakeup = asyncio.get_running_loop().create_future()
+        self._was_woken = False
         try:
-            await rest(self._wake, pause)
+            await sleep(self._wakeup, delay)
         finally:
-            self._wake = None
-        return self._was_told
+            self._wakeup = None
+        return self._was_woken
 
 
-class Line:
+class LocalWaitQueue:
     """First come, first served, among the tasks that wait here.
 
     Bound: one turn for each waiting task.
     """
 
     def __init__(self) -> None:
-        self._turns: deque[Turn] = deque()
-        self._is_ours = False
-        self._run_since: float | None = None
+        self._waiters: deque[LocalWaiter] = deque()
+        self._is_held_locally = False
+        self._streak_started_at: float | None = None
         self._not_before = 0.0
-        self._answered_at = 0.0
+        self._last_response_at = 0.0
         self._expires_at = math.inf
 
     @property
     def is_empty(self) -> bool:
-        return not self._turns
+        return not self._waiters
 
-    async def wait(self, acquisition: Acquisition, sleep: float, end: float) -> bool:
-        """Whether it was got by *end*, an instant of the running loop.
+    async def wait(
+        self, acquisition: RedisPyAcquisition, poll_interval: float, deadline: float
+    ) -> bool:
+        """Whether it was got by *deadline*, an instant of the running loop.
 
         Raises:
             redis.RedisError, OSError: A request failed, or the last one was not answered.
         """
-        turn = Turn(sleep, asks=self.is_empty)
-        self._turns.append(turn)
+        waiter = LocalWaiter(poll_interval, should_attempt=self.is_empty)
+        self._waiters.append(waiter)
         # The line keeps the pace of its most impatient member.
-        self._turns[0].tell()
-        got = False
+        self._waiters[0].wake()
+        acquired = False
         try:
-            got = await self._stand(turn, acquisition, end)
+            acquired = await self._poll_until_acquired(waiter, acquisition, deadline)
         finally:
-            self._leave(turn, got=got)
-        return got
+            self._remove_waiter(waiter, acquired=acquired)
+        return acquired
 
-    def freed(self) -> None:
+    def on_released(self) -> None:
         """A task of this process has released it."""
-        self._is_ours = False
-        if not self._turns:
+        self._is_held_locally = False
+        if not self._waiters:
             return
-        head, now = self._turns[0], asyncio.get_running_loop().time()
-        if self._run_since is not None and now - self._run_since > _RUN_SLEEPS * self._pace():
-            self._run_since = None
-            self._not_before = now + _GAP_SLEEPS * self._pace()
+        head, now = self._waiters[0], asyncio.get_running_loop().time()
+        if (
+            self._streak_started_at is not None
+            and now - self._streak_started_at > _MAX_STREAK_INTERVALS * self._get_poll_interval()
+        ):
+            self._streak_started_at = None
+            self._not_before = now + _FAIRNESS_GAP_INTERVALS * self._get_poll_interval()
         else:
-            head.asks = True
+            head.should_attempt = True
         self._expires_at = math.inf
-        head.tell()
+        head.wake()
 
-    async def _stand(self, turn: Turn, acquisition: Acquisition, end: float) -> bool:
-        """Bounded by *end*: each round is a request, a sleep, or being told."""
+    async def _poll_until_acquired(
+        self, waiter: LocalWaiter, acquisition: RedisPyAcquisition, deadline: float
+    ) -> bool:
+        """Bounded by *deadline*: each round is a request, a sleep, or being told."""
         loop = asyncio.get_running_loop()
         was_refused = False
         while True:
-            is_last = loop.time() >= end - _LAST_TRY_S
-            if turn.asks or (is_last and turn is self._turns[0]):
-                turn.asks = False
+            is_last_attempt = loop.time() >= deadline - _LAST_ATTEMPT_MARGIN_S
+            if waiter.should_attempt or (is_last_attempt and waiter is self._waiters[0]):
+                waiter.should_attempt = False
                 try:
-                    if await self._ask(turn, acquisition, end):
+                    if await self._attempt(waiter, acquisition, deadline):
                         return True
                 except RedisTimeoutError:
                     # That another had it was an answer, too.
-                    if not was_refused or loop.time() < end - _LAST_TRY_S:
+                    if not was_refused or loop.time() < deadline - _LAST_ATTEMPT_MARGIN_S:
                         raise
                     return False
                 was_refused = True
-            if is_last:
+            if is_last_attempt:
                 return False
-            if not turn.asks:
-                turn.asks = await self._rest(turn, end - _LAST_TRY_S - loop.time())
+            if not waiter.should_attempt:
+                waiter.should_attempt = await self._wait_for_turn(
+                    waiter, deadline - _LAST_ATTEMPT_MARGIN_S - loop.time()
+                )
 
-    async def _ask(self, turn: Turn, acquisition: Acquisition, end: float) -> bool:
+    async def _attempt(
+        self, waiter: LocalWaiter, acquisition: RedisPyAcquisition, deadline: float
+    ) -> bool:
         # A request that is made late, or after an end in the past, has its time all the same.
-        answer_by = max(end, asyncio.get_running_loop().time()) + LAST_ANSWER_S
+        response_deadline = (
+            max(deadline, asyncio.get_running_loop().time()) + LAST_RESPONSE_TIMEOUT_S
+        )
         try:
-            left = await acquisition.ask(answer_by=answer_by)
-        except UNANSWERED:
+            remaining = await acquisition.attempt(response_deadline=response_deadline)
+        except CONNECTION_ERRORS:
             # What the first has learned the others find out at once, rather than one by one.
-            if turn is self._turns[0]:
-                for other in self._turns:
-                    other.asks = True
-                    other.tell()
+            if waiter is self._waiters[0]:
+                for other in self._waiters:
+                    other.should_attempt = True
+                    other.wake()
             raise
-        now = self._answered_at = asyncio.get_running_loop().time()
-        if left is None:
-            self._is_ours = True
-            self._run_since = self._run_since or now
-            self._expires_at = now + acquisition.lives
+        now = self._last_response_at = asyncio.get_running_loop().time()
+        if remaining is None:
+            self._is_held_locally = True
+            self._streak_started_at = self._streak_started_at or now
+            self._expires_at = now + acquisition.ttl
             return True
-        if not self._is_ours:
-            self._run_since = None
-        self._expires_at = now + left + _EXPIRY_SLACK_S
+        if not self._is_held_locally:
+            self._streak_started_at = None
+        self._expires_at = now + remaining + _EXPIRY_SLACK_S
         return False
 
-    async def _rest(self, turn: Turn, left: float) -> bool:
-        """Until a request is due, or *left* seconds: is it this turn's to make?"""
-        is_first = turn is self._turns[0]
-        pause = min(left, _LONGEST_S, self._pause() if is_first else math.inf)
-        was_told = pause > 0 and await turn.rest(pause)
-        return turn.asks or (is_first and not was_told)
+    async def _wait_for_turn(self, waiter: LocalWaiter, remaining: float) -> bool:
+        """Until a request is due, or *remaining* seconds: is it this turn's to make?"""
+        is_head = waiter is self._waiters[0]
+        delay = min(remaining, _MAX_SLEEP_S, self._compute_delay() if is_head else math.inf)
+        was_woken = delay > 0 and await waiter.wait(delay)
+        return waiter.should_attempt or (is_head and not was_woken)
 
-    def _pause(self) -> float:
+    def _compute_delay(self) -> float:
         now = asyncio.get_running_loop().time()
         if self._not_before > now:
             return self._not_before - now
         # From the last answer, not from now: those who come meanwhile must not put it off.
-        due = self._answered_at + clock.jittered(self._pace(), random.random())
+        due = self._last_response_at + clock.apply_jitter(
+            self._get_poll_interval(), random.random()
+        )
         return min(due, self._expires_at) - now
 
-    def _pace(self) -> float:
-        return min(turn.sleep for turn in self._turns)
+    def _get_poll_interval(self) -> float:
+        return min(waiter.poll_interval for waiter in self._waiters)
 
-    def _leave(self, turn: Turn, *, got: bool) -> None:
-        was_first = turn is self._turns[0]
-        self._turns.remove(turn)
-        if was_first and self._turns:
+    def _remove_waiter(self, waiter: LocalWaiter, *, acquired: bool) -> None:
+        was_head = waiter is self._waiters[0]
+        self._waiters.remove(waiter)
+        if was_head and self._waiters:
             # Who was cancelled may have been told to ask.
-            self._turns[0].asks = self._turns[0].asks or not got
-            self._turns[0].tell()
+            self._waiters[0].should_attempt = self._waiters[0].should_attempt or not acquired
+            self._waiters[0].wake()

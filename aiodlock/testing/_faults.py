@@ -16,15 +16,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from typing import Any, Final, NoReturn
 
 from aiodlock import LockClient, LostReason
-from aiodlock._core import clock
-from aiodlock._core import tokens as names
-from aiodlock._core.acquire import QueuedWait, Waiting
-from aiodlock._core.backend import Acquisition, NoAnswer, Opener, Store
-from aiodlock._core.controller import Hold
-from aiodlock._core.runtime import Session
-from aiodlock._core.tasks import outlast
+from aiodlock._core import clock, tokens
+from aiodlock._core.acquire import AcquireLoop, QueuedAcquireLoop
+from aiodlock._core.backend import Acquisition, Backend, BackendFactory, TransientError
+from aiodlock._core.controller import LeaseController
+from aiodlock._core.runtime import ClientRuntime
+from aiodlock._core.tasks import wait_shielded
 
-_POLL_S: Final = 0.002
+_POLL_INTERVAL_S: Final = 0.002
 
 
 async def lose_lease(locks: LockClient, name: str, *, wait_timeout: float = 2.0) -> None:
@@ -41,15 +40,19 @@ async def lose_lease(locks: LockClient, name: str, *, wait_timeout: float = 2.0)
         TimeoutError: The client had no such lease in that time.
         TypeError, ValueError: An argument is not what is allowed.
     """
-    session, name = _session_of(locks), names.checked_name(name)
-    ends_at = clock.now() + clock.seconds("wait_timeout", wait_timeout, minimum=0)
-    while not (holds := [hold for hold in _held(session) if hold.name == name]):
-        if clock.now() >= ends_at:
-            held = sorted(hold.name for hold in _held(session))
-            raise TimeoutError(f"this client has no lease of {name!r}; it holds {held[:10]}")
-        await asyncio.sleep(_POLL_S)
-    session.loop.call_soon(_cancel_blocks, holds)
-    await _take_away(holds, LostReason.DELETED, session.store.release)
+    runtime, name = _get_runtime(locks), tokens.validate_name(name)
+    deadline = clock.now() + clock.validate_seconds("wait_timeout", wait_timeout, minimum=0)
+    while not (
+        controllers := [
+            controller for controller in _list_held_controllers(runtime) if controller.name == name
+        ]
+    ):
+        if clock.now() >= deadline:
+            held_names = sorted(controller.name for controller in _list_held_controllers(runtime))
+            raise TimeoutError(f"this client has no lease of {name!r}; it holds {held_names[:10]}")
+        await asyncio.sleep(_POLL_INTERVAL_S)
+    runtime.loop.call_soon(_cancel_scopes, controllers)
+    await _revoke_leases(controllers, LostReason.DELETED, runtime.backend.release)
 
 
 @contextlib.asynccontextmanager
@@ -71,24 +74,26 @@ async def paused(locks: LockClient, *, told_after: float = 0.5) -> AsyncIterator
         RuntimeError: The client is paused already, or its server is away.
         TypeError, ValueError: An argument is not what is allowed.
     """
-    session = _session_of(locks)
-    told_after = clock.seconds("told_after", told_after, minimum=0)
-    holds, release = _held(session), session.store.release
-    other = LockClient(
-        _Borrowed(locks._opener),  # type: ignore[arg-type]
+    runtime = _get_runtime(locks)
+    told_after = clock.validate_seconds("told_after", told_after, minimum=0)
+    controllers, release = _list_held_controllers(runtime), runtime.backend.release
+    other_client = LockClient(
+        _BorrowedFactory(locks._factory),  # type: ignore[arg-type]
         prefix=locks._prefix,
         ttl=locks._ttl,
         wait_timeout=locks._wait_timeout,
         request_timeout=locks._request_timeout,
         label="other",
     )
-    with _cut_off(session, "this client is paused; use the one that paused() gives"):
+    with _simulate_outage(runtime, "this client is paused; use the one that paused() gives"):
         try:
-            await _take_away(holds, LostReason.LOOP_STALLED, release, session._waits)
-            async with other:
-                yield other
+            await _revoke_leases(
+                controllers, LostReason.LOOP_STALLED, release, runtime._acquire_loops
+            )
+            async with other_client:
+                yield other_client
         finally:
-            session.loop.call_later(told_after, _cancel_blocks, holds)
+            runtime.loop.call_later(told_after, _cancel_scopes, controllers)
 
 
 @contextlib.asynccontextmanager
@@ -106,120 +111,137 @@ async def server_away(locks: LockClient, seconds: float = 0.0) -> AsyncIterator[
         RuntimeError: The client is paused, or its server is away already.
         TypeError, ValueError: An argument is not what is allowed.
     """
-    session, seconds = _session_of(locks), clock.seconds("seconds", seconds, minimum=0)
-    holds, release = _held(session), session.store.release
-    with _cut_off(session, "the server is away, by server_away()"):
-        lost = [hold for hold in holds if hold.validity.left <= seconds]
-        for hold in holds:
-            hold.validity.deadline -= seconds
-            if hold.options.auto_extend:
-                hold.validity.ask(hold.options.ttl)
-                hold.validity.endanger()
+    runtime, seconds = _get_runtime(locks), clock.validate_seconds("seconds", seconds, minimum=0)
+    controllers, release = _list_held_controllers(runtime), runtime.backend.release
+    with _simulate_outage(runtime, "the server is away, by server_away()"):
+        lost = [
+            controller
+            for controller in controllers
+            if controller.state_machine.remaining <= seconds
+        ]
+        for controller in controllers:
+            controller.state_machine.deadline -= seconds
+            if controller.options.auto_extend:
+                controller.state_machine.begin_extension(controller.options.ttl)
+                controller.state_machine.mark_at_risk()
             # Its watchdog sleeps by the old deadline.
-            session.loop.call_later(max(0, hold.validity.left) + _POLL_S, hold.notice_deadline)
-        session.loop.call_soon(_cancel_blocks, lost)
+            runtime.loop.call_later(
+                max(0, controller.state_machine.remaining) + _POLL_INTERVAL_S,
+                controller.expire_if_overdue,
+            )
+        runtime.loop.call_soon(_cancel_scopes, lost)
         try:
-            await _take_away(lost, LostReason.UNREACHABLE, release, session._waits)
+            await _revoke_leases(lost, LostReason.UNREACHABLE, release, runtime._acquire_loops)
             yield
         except BaseException:
-            session.background.start(_extend(holds), "extending")
+            runtime.background.start(_extend_leases(controllers), "extending")
             raise
-    await _extend(holds)
+    await _extend_leases(controllers)
 
 
-async def _extend(holds: Sequence[Hold]) -> None:
-    for hold in holds:
-        if hold.options.auto_extend and hold.wants_extension():
-            await hold.extend_once(hold.options.ttl, within=hold.options.request_timeout)
+async def _extend_leases(controllers: Sequence[LeaseController]) -> None:
+    for controller in controllers:
+        if controller.options.auto_extend and controller.needs_extension():
+            await controller.extend_once(
+                controller.options.ttl, timeout=controller.options.request_timeout
+            )
 
 
-def _session_of(locks: object) -> Session:
+def _get_runtime(locks: object) -> ClientRuntime:
     if not isinstance(locks, LockClient):
         raise TypeError(f"locks must be a LockClient; got a {type(locks).__qualname__}")
-    return locks._bound()
+    return locks._get_runtime()
 
 
-def _held(session: Session) -> list[Hold]:
-    return [hold for hold in session._all_holds() if hold.is_held]
+def _list_held_controllers(runtime: ClientRuntime) -> list[LeaseController]:
+    return [controller for controller in runtime._list_controllers() if controller.is_held]
 
 
-async def _take_away(
-    holds: Sequence[Hold],
+async def _revoke_leases(
+    controllers: Sequence[LeaseController],
     reason: LostReason,
     release: Callable[..., Awaitable[object]],
-    waits: Iterable[Waiting] = (),
+    acquire_loops: Iterable[AcquireLoop] = (),
 ) -> None:
     """They are lost, and gone from the store; their blocks are not told.
 
-    Those of *waits* that stand behind them lose their place first, or they would get the name.
+    Those of *acquire_loops* that stand behind them lose their place first, or they would get the name.
     """
-    taken = {hold.name for hold in holds}
-    gone = [wait.acquisition for wait in waits if wait.acquisition.name in taken]
-    gone += [hold.acquisition for hold in holds]
+    lock_names = {controller.name for controller in controllers}
+    acquisitions = [
+        acquire_loop.acquisition
+        for acquire_loop in acquire_loops
+        if acquire_loop.acquisition.name in lock_names
+    ]
+    acquisitions += [controller.acquisition for controller in controllers]
 
-    async def free() -> None:
-        for each in gone:
-            copy = Acquisition(each.name, each.token, is_shared=each.is_shared)
-            await release(copy, within=holds[0].options.request_timeout)
+    async def release_all() -> None:
+        for acquisition in acquisitions:
+            copy = Acquisition(acquisition.name, acquisition.token, is_shared=acquisition.is_shared)
+            await release(copy, timeout=controllers[0].options.request_timeout)
 
-    for hold in holds:
-        hold.lose(reason, tell_blocks=False)
-        hold.validity.is_final = False  # From now on it says that the release has begun.
-    if holds:
-        freeing = holds[0].background.start(free(), "releasing")
+    for controller in controllers:
+        controller.mark_lost(reason, cancel_scopes=False)
+        controller.state_machine.is_final = False  # From now on it says that the release has begun.
+    if controllers:
+        release_task = controllers[0].background.start(release_all(), "releasing")
         # The caller may be in one of those blocks, and be cancelled. Bound: each request has one.
-        if cancelled := await outlast(freeing, within=math.inf):
+        if cancelled := await wait_shielded(release_task, timeout=math.inf):
             raise cancelled
 
 
-def _cancel_blocks(holds: Sequence[Hold]) -> None:
-    for hold in holds:
+def _cancel_scopes(controllers: Sequence[LeaseController]) -> None:
+    for controller in controllers:
         # A block that is being left could not take the cancel back.
-        if hold.cancels_blocks and not hold.validity.is_final:
-            for block in hold.blocks:
-                block.cancel()
+        if controller.cancel_on_loss and not controller.state_machine.is_final:
+            for scope in controller.scopes:
+                scope.cancel()
 
 
 @contextlib.contextmanager
-def _cut_off(session: Session, why: str) -> Iterator[None]:
+def _simulate_outage(runtime: ClientRuntime, message: str) -> Iterator[None]:
     """No request of the client is answered, and none of its waiters hears of a hand-off."""
 
     async def fail(*_: object, **__: object) -> NoReturn:
         await asyncio.sleep(0)
-        raise NoAnswer(why)
+        raise TransientError(message)
 
-    async def extend(leases: Sequence[object], **_: object) -> list[NoAnswer]:
-        return [NoAnswer(why) for _ in leases]
+    async def extend(leases: Sequence[object], **_: object) -> list[TransientError]:
+        return [TransientError(message) for _ in leases]
 
-    store = session.store
-    if "acquire" in vars(store):
+    backend = runtime.backend
+    if "acquire" in vars(backend):
         raise RuntimeError("this client is inside paused() or server_away() already")
-    waits = [wait for wait in session._waits if isinstance(wait, QueuedWait)]
-    with contextlib.ExitStack() as undo:
+    acquire_loops = [
+        acquire_loop
+        for acquire_loop in runtime._acquire_loops
+        if isinstance(acquire_loop, QueuedAcquireLoop)
+    ]
+    with contextlib.ExitStack() as stack:
 
-        def hide(owner: object, method: str, by: object) -> None:
-            setattr(owner, method, by)
-            undo.callback(delattr, owner, method)
+        def patch(owner: object, method: str, replacement: object) -> None:
+            setattr(owner, method, replacement)
+            stack.callback(delattr, owner, method)
 
-        hide(store, "extend", extend)
-        for method in ("acquire", "release", "inspect", "downgrade", "end"):
-            hide(store, method, fail)
-        for wait in waits:
-            undo.callback(wait.poke)
-            hide(wait, "poke", lambda: None)
+        patch(backend, "extend", extend)
+        for method in ("acquire", "release", "inspect", "downgrade", "end_lease"):
+            patch(backend, method, fail)
+        for acquire_loop in acquire_loops:
+            stack.callback(acquire_loop.wake)
+            patch(acquire_loop, "wake", lambda: None)
         yield
 
 
-class _Borrowed(Opener):
+class _BorrowedFactory(BackendFactory):
     """The store of another client, which stays that one's to close."""
 
-    def __init__(self, opener: Opener) -> None:
-        self._opener = opener
-        self.lacks = opener.lacks
+    def __init__(self, factory: BackendFactory) -> None:
+        self._factory = factory
+        self.unsupported = factory.unsupported
 
     @property
     def address(self) -> str:
-        return self._opener.address
+        return self._factory.address
 
-    def open(self, **options: Any) -> Store:
-        return self._opener.open(**options)
+    def create_backend(self, **options: Any) -> Backend:
+        return self._factory.create_backend(**options)

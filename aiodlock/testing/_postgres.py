@@ -12,9 +12,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from aiodlock._backends.postgres import set_up_sql
+from aiodlock._backends.postgres import build_setup_sql
 
-from ._redis import START_LIMIT_S, LockServer, find_installed_server
+from ._redis import START_TIMEOUT_S, LockServer, find_installed_server
 
 _SETTINGS = (
     *("listen_addresses=127.0.0.1", "unix_socket_directories=", "fsync=off"),
@@ -51,7 +51,7 @@ def postgres_server(*server_args: str) -> LockServer:
     return _PostgresServer(*server_args)
 
 
-def _find_programs() -> Path:
+def _find_bin_dir() -> Path:
     """Return the directory that contains `postgres` and `initdb`."""
     if sys.platform == "win32":
         raise RuntimeError("Starting a temporary PostgreSQL server requires Linux or macOS")
@@ -72,8 +72,8 @@ def _find_programs() -> Path:
 
 
 class _PostgresServer(LockServer):
-    _programs: Path
-    _data: Path
+    _bin_dir: Path
+    _data_dir: Path
     _is_paused = False
 
     @property
@@ -105,44 +105,44 @@ class _PostgresServer(LockServer):
         self.resume()
         self.process.wait()
 
-    def _signal_children(self, number: int) -> None:
+    def _signal_children(self, signal_number: int) -> None:
         """Each connection is a process, in a process group of its own."""
         psutil = importlib.import_module("psutil")
         if self.process.poll() is None:
             for child in psutil.Process(self.process.pid).children():
                 with contextlib.suppress(psutil.NoSuchProcess):
-                    child.send_signal(number)
+                    child.send_signal(signal_number)
 
-    def _command(self, working_dir: Path) -> list[str]:
-        self._data = working_dir / "data"
-        if not self._data.exists():
-            self._make_data()
+    def _build_command(self, working_dir: Path) -> list[str]:
+        self._data_dir = working_dir / "data"
+        if not self._data_dir.exists():
+            self._init_data_dir()
         settings = (f"--{setting}" for setting in _SETTINGS)
-        return [f"{self._programs}/postgres", f"-D{self._data}", f"-p{self.port}", *settings]
+        return [f"{self._bin_dir}/postgres", f"-D{self._data_dir}", f"-p{self.port}", *settings]
 
-    def _make_data(self) -> None:
+    def _init_data_dir(self) -> None:
         """Create the database cluster and the lock tables."""
-        self._programs = _find_programs()
+        self._bin_dir = _find_bin_dir()
         if os.geteuid() == 0:
             self._user = "nobody"
-            shutil.chown(self._data.parent, self._user)
+            shutil.chown(self._data_dir.parent, self._user)
         locale = ("--encoding=UTF8", "--no-locale")
-        self._run("initdb", "--username=postgres", "--auth=trust", "--no-sync", *locale)
+        self._run_program("initdb", "--username=postgres", "--auth=trust", "--no-sync", *locale)
         # In single-user mode an empty line ends the statement.
         options = ("--single", "-j", "-F", "--exit_on_error=on", "postgres")
-        self._run("postgres", *options, stdin=set_up_sql().replace("\n\n", "\n"))
+        self._run_program("postgres", *options, stdin=build_setup_sql().replace("\n\n", "\n"))
 
-    def _run(self, program: str, *options: str, stdin: str = "") -> None:
+    def _run_program(self, program: str, *options: str, stdin: str = "") -> None:
         try:
             subprocess.run(
-                [self._programs / program, *options],
+                [self._bin_dir / program, *options],
                 input=stdin,
-                env=os.environ | {"PGDATA": str(self._data)},
-                cwd=self._data.parent,
+                env=os.environ | {"PGDATA": str(self._data_dir)},
+                cwd=self._data_dir.parent,
                 user=self._user,
                 capture_output=True,
                 text=True,
-                timeout=START_LIMIT_S,
+                timeout=START_TIMEOUT_S,
                 check=True,
             )
         except subprocess.CalledProcessError as error:
@@ -156,7 +156,7 @@ class _PostgresServer(LockServer):
 
     def _is_ready(self) -> bool:
         try:
-            words = (self._data / "postmaster.pid").read_text().split()
+            fields = (self._data_dir / "postmaster.pid").read_text().split()
         except FileNotFoundError:
             return False
-        return words[:1] + words[-1:] == [str(self.process.pid), "ready"]
+        return fields[:1] + fields[-1:] == [str(self.process.pid), "ready"]

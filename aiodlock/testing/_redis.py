@@ -22,13 +22,15 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Self
 
-START_LIMIT_S = 60.0  # Only a server that hangs takes this long; one that exits is noticed at once.
-POLL_S = 0.003
-PROBE_LIMIT_S = 0.25
-PORT_TRIES = 10
+START_TIMEOUT_S = (
+    60.0  # Only a server that hangs takes this long; one that exits is noticed at once.
+)
+POLL_INTERVAL_S = 0.003
+PROBE_TIMEOUT_S = 0.25
+MAX_PORT_ATTEMPTS = 10
 # Below the ports that the kernel gives to outgoing connections: nothing takes the port of a server
 # that is down for a moment, not even a client of its own that tries to reach it.
-PORT_FIRST, PORT_COUNT = 20_000, 10_000
+FIRST_PORT, PORT_COUNT = 20_000, 10_000
 PR_SET_PDEATHSIG = 1
 
 
@@ -64,14 +66,14 @@ class LockServer:
 
     def __init__(self, *server_args: str) -> None:
         self._server_args = server_args
-        self._port: int | None = _asked_port(server_args)
+        self._port: int | None = _parse_port_argument(server_args)
         self._dir: Path | None = None
         self._process: subprocess.Popen[bytes] | None = None
-        self._starter_pid = 0
+        self._owner_pid = 0
 
     def __repr__(self) -> str:
-        where = "not started" if self._process is None else f"{self.url} pid={self._process.pid}"
-        return f"<LockServer {where}>"
+        status = "not started" if self._process is None else f"{self.url} pid={self._process.pid}"
+        return f"<LockServer {status}>"
 
     @property
     def process(self) -> subprocess.Popen[bytes]:
@@ -94,11 +96,11 @@ class LockServer:
 
     def __enter__(self) -> Self:
         try:
-            for port in _ports(self._server_args):
-                self._fork(port)
+            for port in _iter_candidate_ports(self._server_args):
+                self._spawn(port)
                 if self._wait_ready():
                     return self
-            raise RuntimeError(self._no_port())
+            raise RuntimeError(self._format_port_error())
         except BaseException:
             self._stop()
             raise
@@ -108,11 +110,11 @@ class LockServer:
 
     async def __aenter__(self) -> Self:
         try:
-            for port in _ports(self._server_args):
-                self._fork(port)  # in this thread, not in a worker that ends: see above
+            for port in _iter_candidate_ports(self._server_args):
+                self._spawn(port)  # in this thread, not in a worker that ends: see above
                 if await asyncio.to_thread(self._wait_ready):
                     return self
-            raise RuntimeError(self._no_port())
+            raise RuntimeError(self._format_port_error())
         except BaseException:
             self._stop()
             raise
@@ -141,48 +143,48 @@ class LockServer:
     def restart(self) -> None:
         """Kill it and start it empty on the same port; blocks for about 0.1 s."""
         self.kill()
-        self._fork(self.port)
+        self._spawn(self.port)
         if not self._wait_ready():
             raise RuntimeError(f"port {self.port} was taken while the server was down")
 
     # The server of another store is a subclass, with these two and `url` of its own.
 
-    def _command(self, working_dir: Path) -> list[str]:
+    def _build_command(self, working_dir: Path) -> list[str]:
         return [
-            *(_binary(), "--port", str(self.port), "--bind", "127.0.0.1"),
+            *(_find_server_executable(), "--port", str(self.port), "--bind", "127.0.0.1"),
             *("--save", "", "--appendonly", "no", "--dir", str(working_dir)),
         ]
 
     def _is_ready(self) -> bool:
-        return _answers(self.port, self.process.pid)
+        return _is_serving(self.port, self.process.pid)
 
-    def _fork(self, port: int) -> None:
+    def _spawn(self, port: int) -> None:
         if self._dir is None:
-            self._starter_pid = os.getpid()
+            self._owner_pid = os.getpid()
             self._dir = Path(tempfile.mkdtemp(prefix="aiodlock-"))
             atexit.register(self._stop)
         self._port = port
         with self._log_path.open("wb") as log:
             self._process = subprocess.Popen(
-                [*self._command(self._dir), *self._server_args],
+                [*self._build_command(self._dir), *self._server_args],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 user=self._user,
-                preexec_fn=_death_pact(),  # noqa: PLW1509 - it only makes one system call
+                preexec_fn=_make_parent_death_hook(),  # noqa: PLW1509 - it only makes one system call
             )
 
     def _wait_ready(self) -> bool:
         """Block until the server answers; False if somebody else took its port meanwhile."""
-        give_up_at = time.monotonic() + START_LIMIT_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         while not self._is_ready():
             if self.process.poll() is not None:
-                if "already in use" in self._log_tail():
+                if "already in use" in self._read_log_tail():
                     return False
-                raise RuntimeError(f"the server did not start:\n{self._log_tail()}")
-            if time.monotonic() > give_up_at:
-                raise RuntimeError(f"no answer after {START_LIMIT_S} s:\n{self._log_tail()}")
-            time.sleep(POLL_S)
+                raise RuntimeError(f"the server did not start:\n{self._read_log_tail()}")
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"no answer after {START_TIMEOUT_S} s:\n{self._read_log_tail()}")
+            time.sleep(POLL_INTERVAL_S)
         return True
 
     @property
@@ -190,18 +192,18 @@ class LockServer:
         assert self._dir is not None
         return self._dir / "server.log"
 
-    def _no_port(self) -> str:
-        if (port := _asked_port(self._server_args)) is not None:
+    def _format_port_error(self) -> str:
+        if (port := _parse_port_argument(self._server_args)) is not None:
             return f"port {port} is taken: something listens there already"
-        return f"every port tried was taken:\n{self._log_tail()}"
+        return f"every port tried was taken:\n{self._read_log_tail()}"
 
-    def _log_tail(self) -> str:
+    def _read_log_tail(self) -> str:
         return "\n".join(self._log_path.read_text(errors="replace").splitlines()[-15:])
 
     def _stop(self) -> None:
         atexit.unregister(self._stop)
         # A fork of the starter inherits this object; the server and its files are not the fork's.
-        if self._dir is None or os.getpid() != self._starter_pid:
+        if self._dir is None or os.getpid() != self._owner_pid:
             return
         if self._process is not None:
             self.kill()
@@ -209,33 +211,33 @@ class LockServer:
         self._dir = self._process = None
 
 
-def _ports(server_args: tuple[str, ...]) -> Iterator[int]:
+def _iter_candidate_ports(server_args: tuple[str, ...]) -> Iterator[int]:
     """The port that the arguments ask for, or some free ones to try in turn."""
-    asked = _asked_port(server_args)
-    if asked is not None:
-        yield asked
+    requested_port = _parse_port_argument(server_args)
+    if requested_port is not None:
+        yield requested_port
         return
-    for _ in range(PORT_TRIES):
-        yield _free_port()
+    for _ in range(MAX_PORT_ATTEMPTS):
+        yield _find_free_port()
 
 
-def _asked_port(server_args: tuple[str, ...]) -> int | None:
+def _parse_port_argument(server_args: tuple[str, ...]) -> int | None:
     if "--port" not in server_args:
         return None
     return int(server_args[server_args.index("--port") + 1])
 
 
-def _free_port() -> int:
+def _find_free_port() -> int:
     # Not the global generator: two test runs that seed it alike would fight for the same ports.
     rng = random.SystemRandom()
     for _ in range(PORT_COUNT):
-        port = PORT_FIRST + rng.randrange(PORT_COUNT)
+        port = FIRST_PORT + rng.randrange(PORT_COUNT)
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             with contextlib.suppress(OSError):
                 probe.bind(("127.0.0.1", port))
                 return port
-    raise RuntimeError(f"no free port from {PORT_FIRST} to {PORT_FIRST + PORT_COUNT - 1}")
+    raise RuntimeError(f"no free port from {FIRST_PORT} to {FIRST_PORT + PORT_COUNT - 1}")
 
 
 def find_installed_server(
@@ -264,7 +266,7 @@ def _read_version(executable: str) -> tuple[int, int]:
     """Return the major and minor version, or (0, 0) if the executable does not report one."""
     try:
         output = subprocess.check_output(
-            [executable, "--version"], stderr=subprocess.DEVNULL, timeout=START_LIMIT_S
+            [executable, "--version"], stderr=subprocess.DEVNULL, timeout=START_TIMEOUT_S
         )
     except (OSError, subprocess.SubprocessError):
         return 0, 0
@@ -272,7 +274,7 @@ def _read_version(executable: str) -> tuple[int, int]:
     return (int(match[1]), int(match[2])) if match else (0, 0)
 
 
-def _binary() -> str:
+def _find_server_executable() -> str:
     if path := find_installed_server("AIODLOCK_SERVER", ("valkey-server", "redis-server"), (6, 2)):
         return path
     try:
@@ -286,7 +288,7 @@ def _binary() -> str:
         ) from cause
 
 
-def _death_pact() -> Callable[[], None] | None:
+def _make_parent_death_hook() -> Callable[[], None] | None:
     """What the child runs before the server: ask the kernel to kill it when its parent dies."""
     if sys.platform != "linux":
         return None  # atexit has to do: it covers every end but SIGKILL
@@ -294,21 +296,21 @@ def _death_pact() -> Callable[[], None] | None:
     prctl = ctypes.CDLL(None).prctl
     parent_pid = os.getpid()
 
-    def tie() -> None:
+    def set_parent_death_signal() -> None:
         prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent_pid:  # it died before the pact was made
             os._exit(1)
 
-    return tie
+    return set_parent_death_signal
 
 
-def _answers(port: int, pid: int) -> bool:
+def _is_serving(port: int, pid: int) -> bool:
     """Whether the process *pid* serves *port*.
 
     More than a PING, because any server that won a race for the port would answer that.
     """
     try:
-        with socket.create_connection(("127.0.0.1", port), PROBE_LIMIT_S) as probe:
+        with socket.create_connection(("127.0.0.1", port), PROBE_TIMEOUT_S) as probe:
             probe.sendall(b"INFO server\r\n")
             reply = b""
             while chunk := probe.recv(4096):

@@ -112,12 +112,12 @@ class _VirtualClock:
 
     def wrap_thread_wait(self, wait: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
         async def wait_at_real_speed(*args: Any, **kwargs: Any) -> Any:
-            waiting = wait(*args, **kwargs)
-            self._thread_waits.add(waiting)
+            awaitable = wait(*args, **kwargs)
+            self._thread_waits.add(awaitable)
             try:
-                return await waiting
+                return await awaitable
             finally:
-                self._thread_waits.discard(waiting)
+                self._thread_waits.discard(awaitable)
 
         return wait_at_real_speed
 

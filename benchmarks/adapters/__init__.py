@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from .base import Client, Pair
+from .base import LockAdapter, LockHandle
 from .registry import CLIENTS as _CLIENTS
-from .registry import LEFT_OUT, Entry
+from .registry import EXCLUDED_PEERS, AdapterSpec
 
-CLIENTS: Final[dict[str, Entry]] = _CLIENTS
+CLIENTS: Final[dict[str, AdapterSpec]] = _CLIENTS
 
-__all__ = ["CLIENTS", "LEFT_OUT", "Client", "Entry", "Pair"]
+__all__ = ["CLIENTS", "EXCLUDED_PEERS", "AdapterSpec", "LockAdapter", "LockHandle"]

@@ -8,37 +8,37 @@ from redis.asyncio import RedisCluster
 from redis.asyncio.cluster import ClusterNode
 
 from aiodlock import Lease, LockClient
-from aiodlock._backends.redis.keys import keys_of
+from aiodlock._backends.redis.keys import build_keys
 
-from .._orders import Order
-from .base import Pair
+from .._orders import WorkerConfig
+from .base import LockHandle
 
 PREFIX = "aiodlock:"
 
 
-class ByHand:
+class AiodlockAdapter:
     """`lease = await lock.acquire()`, then `await lease.release()`."""
 
-    in_threads = False
+    is_blocking = False
 
-    async def open(self, order: Order) -> None:
+    async def open(self, config: WorkerConfig) -> None:
         self._cluster: RedisCluster | None = None
-        if len(order.ports) == 1:
-            self._locks = LockClient.from_url(order.url)
+        if len(config.ports) == 1:
+            self._locks = LockClient.from_url(config.url)
         else:
-            nodes = [ClusterNode("127.0.0.1", port) for port in order.ports]
+            nodes = [ClusterNode("127.0.0.1", port) for port in config.ports]
             self._cluster = RedisCluster(startup_nodes=nodes)
             self._locks = LockClient(self._cluster)
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         lock = self._locks.lock(name, ttl=ttl_s)
-        return Pair(lock.acquire, Lease.release)
+        return LockHandle(lock.acquire, Lease.release)
 
-    def key(self, name: str) -> str:
-        return keys_of(PREFIX, name).lock
+    def key_for(self, name: str) -> str:
+        return build_keys(PREFIX, name).lock
 
-    def is_held(self, held: Any) -> bool:
-        return bool(held.is_held)
+    def is_held(self, lease: Any) -> bool:
+        return bool(lease.is_held)
 
     async def aclose(self) -> None:
         await self._locks.aclose()
@@ -46,31 +46,31 @@ class ByHand:
             await self._cluster.aclose()
 
 
-class Quorum(ByHand):
+class QuorumAdapter(AiodlockAdapter):
     """The same over independent servers, of which a majority decides."""
 
     def __init__(self, *, fencing: bool) -> None:
         self._fencing = fencing
 
-    async def open(self, order: Order) -> None:
+    async def open(self, config: WorkerConfig) -> None:
         self._cluster = None
-        self._locks = LockClient.quorum(order.urls, fencing=self._fencing)
+        self._locks = LockClient.quorum(config.urls, fencing=self._fencing)
 
 
-class Shared(ByHand):
+class SharedLockAdapter(AiodlockAdapter):
     """A lock that several may hold: each task has its own name, or all have *name*."""
 
-    def __init__(self, kind: str, name: str | None = None, **options: int) -> None:
-        self._kind, self._name, self._options = kind, name, options
+    def __init__(self, lock_type: str, name: str | None = None, **options: int) -> None:
+        self._lock_type, self._name, self._options = lock_type, name, options
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
-        lock = getattr(self._locks, self._kind)(self._name or name, ttl=ttl_s, **self._options)
-        return Pair(lock.acquire, Lease.release)
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
+        lock = getattr(self._locks, self._lock_type)(self._name or name, ttl=ttl_s, **self._options)
+        return LockHandle(lock.acquire, Lease.release)
 
 
-class Block(ByHand):
+class ContextManagerAdapter(AiodlockAdapter):
     """`async with lock`."""
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         lock = self._locks.lock(name, ttl=ttl_s)
-        return Pair(lock.__aenter__, lambda _lease: lock.__aexit__(None, None, None))
+        return LockHandle(lock.__aenter__, lambda _lease: lock.__aexit__(None, None, None))

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from aioredlock import Aioredlock
 
-from .._orders import Order
-from .base import Lender, Pair
+from .._orders import WorkerConfig
+from .base import BaseAdapter, LockHandle
 
-TRIES = 1_000_000
+RETRY_COUNT = 1_000_000
 
 
-class AioRedlock(Lender):
+class AioredlockAdapter(BaseAdapter):
     """`await manager.lock(name, ttl)`: tries again every 0.1 to 0.3 s, here for ever."""
 
-    async def open(self, order: Order) -> None:
-        self._manager = Aioredlock(order.urls, retry_count=TRIES)
+    async def open(self, config: WorkerConfig) -> None:
+        self._manager = Aioredlock(config.urls, retry_count=RETRY_COUNT)
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
-        return Pair(lambda: self._manager.lock(name, ttl_s), self._manager.unlock)
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
+        return LockHandle(lambda: self._manager.lock(name, ttl_s), self._manager.unlock)
 
     async def aclose(self) -> None:
         await self._manager.destroy()

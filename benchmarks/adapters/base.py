@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, Protocol
 
-from .._orders import Order
+from .._orders import WorkerConfig
 
 
-class Pair(NamedTuple):
+class LockHandle(NamedTuple):
     """How one task takes one name, and gives it back: `await release(await acquire())`.
 
     The library's own methods, with nothing of ours around them where that can be had.
@@ -18,38 +18,38 @@ class Pair(NamedTuple):
     release: Callable[[Any], Awaitable[object]]
 
 
-class Client(Protocol):
+class LockAdapter(Protocol):
     """A library in use in one process.
 
     Attributes:
-        in_threads: Its calls block; what is awaited never suspends, so it is used in threads.
+        is_blocking: Its calls block; what is awaited never suspends, so it is used in threads.
     """
 
-    in_threads: bool
+    is_blocking: bool
 
-    async def open(self, order: Order) -> None:
+    async def open(self, config: WorkerConfig) -> None:
         """Be ready for so many tasks."""
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         """For one task: whoever has no use for a lock object of its own shares nothing."""
 
-    def key(self, name: str) -> str:
+    def key_for(self, name: str) -> str:
         """The key whose existence is the lock."""
 
-    def is_held(self, held: Any) -> bool:
+    def is_held(self, lease: Any) -> bool:
         """Whether the client believes in what acquiring returned."""
 
     async def aclose(self) -> None:
         """Leave."""
 
 
-class Lender:
+class BaseAdapter:
     """A client of what redis-py lends: the parts that are alike."""
 
-    in_threads = False
+    is_blocking = False
 
-    def key(self, name: str) -> str:
+    def key_for(self, name: str) -> str:
         return name
 
-    def is_held(self, held: Any) -> bool:
+    def is_held(self, lease: Any) -> bool:
         return True

@@ -12,38 +12,40 @@ from typing import Any, cast
 import hiredis
 from redis.asyncio import Connection
 
-from aiodlock._backends.redis.keys import inbox_of, inbox_prefix, keys_of
-from aiodlock._core.clock import alive, extension_delay
-from aiodlock._core.tokens import new_client_id, owner_token
+from aiodlock._backends.redis.keys import build_channel, build_channel_prefix, build_keys
+from aiodlock._core.clock import compute_extension_delay, compute_waiter_ttl
+from aiodlock._core.tokens import format_owner_token, generate_client_id
 
-from .._orders import Order
-from ._scripts import COMPARE_AND_DELETE, own, sha
+from .._orders import WorkerConfig
+from ._scripts import COMPARE_AND_DELETE, read_script, sha
 from .aiodlock import PREFIX
-from .base import Lender, Pair
+from .base import BaseAdapter, LockHandle
 
-OnReply = Callable[[Any], None]
+ReplyCallback = Callable[[Any], None]
 
 
-class Wire(asyncio.Protocol):
+class RawConnection(asyncio.Protocol):
     """One connection: what is asked in one turn of the loop goes out in one write.
 
     Args:
-        at_once: There is only one who asks: do not wait for the others' requests.
+        write_immediately: There is only one who asks: do not wait for the others' requests.
     """
 
-    def __init__(self, *, at_once: bool = False, on_push: OnReply | None = None) -> None:
-        self._at_once = at_once
+    def __init__(
+        self, *, write_immediately: bool = False, on_push: ReplyCallback | None = None
+    ) -> None:
+        self._write_immediately = write_immediately
         self._on_push = on_push
         self._reader = hiredis.Reader()
-        self._asked: deque[tuple[asyncio.Future[Any] | None, OnReply | None]] = deque()
+        self._pending: deque[tuple[asyncio.Future[Any] | None, ReplyCallback | None]] = deque()
         self._unsent: list[bytes] = []
         self._loop = asyncio.get_running_loop()
 
     @classmethod
-    async def connect(cls, port: int, **options: Any) -> Wire:
+    async def connect(cls, port: int, **options: Any) -> RawConnection:
         loop = asyncio.get_running_loop()
-        _, wire = await loop.create_connection(lambda: cls(**options), "127.0.0.1", port)
-        return wire
+        _, connection = await loop.create_connection(lambda: cls(**options), "127.0.0.1", port)
+        return connection
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # (uvloop's does not say that it is one.)
@@ -55,38 +57,38 @@ class Wire(asyncio.Protocol):
             if self._on_push is not None:
                 self._on_push(reply)
                 continue
-            answer, on_reply = self._asked.popleft()
+            future, on_reply = self._pending.popleft()
             if on_reply is not None:
                 on_reply(reply)
-            if answer is not None and not answer.done():
-                answer.set_result(reply)
+            if future is not None and not future.done():
+                future.set_result(reply)
 
-    def ask(self, request: bytes, on_reply: OnReply | None = None) -> asyncio.Future[Any]:
-        """*request*, packed; the reply."""
-        answer = self._loop.create_future()
-        self._asked.append((answer, on_reply))
-        self._send(request)
-        return answer
+    def request(self, command: bytes, on_reply: ReplyCallback | None = None) -> asyncio.Future[Any]:
+        """*command*, packed; the reply."""
+        future = self._loop.create_future()
+        self._pending.append((future, on_reply))
+        self._send(command)
+        return future
 
-    def tell(self, request: bytes, on_reply: OnReply) -> None:
+    def request_with_callback(self, command: bytes, on_reply: ReplyCallback) -> None:
         """The same for who wants no future of each connection."""
-        self._asked.append((None, on_reply))
-        self._send(request)
+        self._pending.append((None, on_reply))
+        self._send(command)
 
-    def _send(self, request: bytes) -> None:
-        if self._at_once:
-            self.transport.write(request)
+    def _send(self, command: bytes) -> None:
+        if self._write_immediately:
+            self.transport.write(command)
             return
         if not self._unsent:
             self._loop.call_soon(self._flush)
-        self._unsent.append(request)
+        self._unsent.append(command)
 
     def _flush(self) -> None:
         self.transport.write(b"".join(self._unsent))
         self._unsent.clear()
 
 
-class OverRedisPy:
+class RedisPyConnection:
     """The same for one who asks alone, over a connection of redis-py: its send, its read.
 
     It is the floor where aiodlock cannot take the transport over.
@@ -94,158 +96,175 @@ class OverRedisPy:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._asked: deque[tuple[asyncio.Future[Any] | None, OnReply | None]] = deque()
+        self._pending: deque[tuple[asyncio.Future[Any] | None, ReplyCallback | None]] = deque()
         self._loop = asyncio.get_running_loop()
-        self._reader = self._loop.create_task(self._read())
+        self._reader_task = self._loop.create_task(self._read_replies())
         self.transport = self
 
     @classmethod
-    async def connect(cls, port: int, **_options: Any) -> OverRedisPy:
+    async def connect(cls, port: int, **_options: Any) -> RedisPyConnection:
         connection = Connection(port=port, socket_timeout=None)
         await connection.connect()  # type: ignore[no-untyped-call]
         return cls(connection)
 
-    def ask(self, request: bytes, on_reply: OnReply | None = None) -> asyncio.Future[Any]:
-        answer = self._loop.create_future()
-        self._asked.append((answer, on_reply))
-        self._send(request)
-        return answer
+    def request(self, command: bytes, on_reply: ReplyCallback | None = None) -> asyncio.Future[Any]:
+        future = self._loop.create_future()
+        self._pending.append((future, on_reply))
+        self._send(command)
+        return future
 
-    def tell(self, request: bytes, on_reply: OnReply) -> None:
-        self._asked.append((None, on_reply))
-        self._send(request)
+    def request_with_callback(self, command: bytes, on_reply: ReplyCallback) -> None:
+        self._pending.append((None, on_reply))
+        self._send(command)
 
-    def _send(self, request: bytes) -> None:
-        sending = self._connection.send_packed_command((request,), check_health=False)
+    def _send(self, command: bytes) -> None:
+        sending = self._connection.send_packed_command((command,), check_health=False)
         with contextlib.suppress(StopIteration):  # One small request at a time never has to wait.
             sending.send(None)
 
     def close(self) -> None:
-        self._reader.cancel()
+        self._reader_task.cancel()
 
-    async def _read(self) -> None:
+    async def _read_replies(self) -> None:
         while True:
             reply = await self._connection.read_response(disable_decoding=True)
-            answer, on_reply = self._asked.popleft()
+            future, on_reply = self._pending.popleft()
             if on_reply is not None:
                 on_reply(reply)
-            if answer is not None:
-                answer.set_result(reply)
+            if future is not None:
+                future.set_result(reply)
 
 
-pack: Callable[[tuple[Any, ...]], bytes] = hiredis.pack_command
+pack_command: Callable[[tuple[Any, ...]], bytes] = hiredis.pack_command
 
 
-class Trivial(Lender):
+class MinimalBaseline(BaseAdapter):
     """SET NX PX, then a script that compares and deletes."""
 
-    async def open(self, order: Order) -> None:
-        self._wire = await Wire.connect(order.port, at_once=order.tasks == 1)
-        await self._wire.ask(pack(("SCRIPT", "LOAD", COMPARE_AND_DELETE)))
-        self._client_id = new_client_id()
+    async def open(self, config: WorkerConfig) -> None:
+        self._connection = await RawConnection.connect(
+            config.port, write_immediately=config.tasks == 1
+        )
+        await self._connection.request(pack_command(("SCRIPT", "LOAD", COMPARE_AND_DELETE)))
+        self._client_id = generate_client_id()
         self._count = 0
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
-        wire, digest, ttl = self._wire, sha(COMPARE_AND_DELETE), str(int(ttl_s * 1000))
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
+        connection, digest, ttl_ms = (
+            self._connection,
+            sha(COMPARE_AND_DELETE),
+            str(int(ttl_s * 1000)),
+        )
 
         async def acquire() -> str:
             self._count += 1
-            token = owner_token(self._client_id, self._count)
-            reply = await wire.ask(pack(("SET", name, token, "NX", "PX", ttl)))
+            token = format_owner_token(self._client_id, self._count)
+            reply = await connection.request(pack_command(("SET", name, token, "NX", "PX", ttl_ms)))
             if reply != b"OK":
                 raise RuntimeError(f"{name} is held: {reply!r}")
             return token
 
         async def release(token: str) -> None:
-            reply = await wire.ask(pack(("EVALSHA", digest, "1", name, token)))
+            reply = await connection.request(pack_command(("EVALSHA", digest, "1", name, token)))
             if reply != 1:
                 raise RuntimeError(f"{name} was lost: {reply!r}")
 
-        return Pair(acquire, release)
+        return LockHandle(acquire, release)
 
     async def aclose(self) -> None:
-        self._wire.transport.close()
+        self._connection.transport.close()
 
 
-class Own:
+class ScriptBaseline:
     """aiodlock's scripts with aiodlock's arguments, and as little else as works when nothing fails.
 
     A waiter sends no heartbeats, so no wait may last longer than a queue remembers it (6 s).
     """
 
-    in_threads = False
+    is_blocking = False
 
-    def __init__(self, wire: type[Wire | OverRedisPy] = Wire) -> None:
-        self._kind_of_wire = wire
+    def __init__(
+        self, connection_class: type[RawConnection | RedisPyConnection] = RawConnection
+    ) -> None:
+        self._connection_class = connection_class
 
-    async def open(self, order: Order) -> None:
+    async def open(self, config: WorkerConfig) -> None:
         self._loop = asyncio.get_running_loop()
-        self._holder = f"floor:{new_client_id()}"
+        self._holder = f"floor:{generate_client_id()}"
         self._client_id = self._holder.partition(":")[2]
         self._count = 0
-        self._waiting: dict[str, asyncio.Future[None]] = {}
-        self._early: set[str] = set()
+        self._waiters: dict[str, asyncio.Future[None]] = {}
+        self._early_handoffs: set[str] = set()
         self._lost: set[str] = set()
-        self._extends = order.work in ("hold", "traced")
+        self._auto_extend = config.workload in ("hold", "traced")
         self._tasks: set[asyncio.Task[None]] = set()
-        self._wire = await self._kind_of_wire.connect(order.port, at_once=order.tasks == 1)
-        self._inbox: Wire | None = None
+        self._connection = await self._connection_class.connect(
+            config.port, write_immediately=config.tasks == 1
+        )
+        self._subscriber: RawConnection | None = None
         for name in ("acquire", "release", "extend"):
-            await self._wire.ask(pack(("SCRIPT", "LOAD", own(name))))
-        self._acquire, self._release = sha(own("acquire")), sha(own("release"))
-        self._again = sha(own("extend"))
-        if order.work == "compete":
-            self._inbox = await Wire.connect(order.port, on_push=self._on_message)
-            channel = inbox_of(PREFIX, self._client_id)
-            self._inbox.transport.write(pack(("SUBSCRIBE", channel)))
+            await self._connection.request(pack_command(("SCRIPT", "LOAD", read_script(name))))
+        self._acquire_sha, self._release_sha = (
+            sha(read_script("acquire")),
+            sha(read_script("release")),
+        )
+        self._extend_sha = sha(read_script("extend"))
+        if config.workload == "compete":
+            self._subscriber = await RawConnection.connect(config.port, on_push=self._on_message)
+            channel = build_channel(PREFIX, self._client_id)
+            self._subscriber.transport.write(pack_command(("SUBSCRIBE", channel)))
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
-        wire, ttl, channels = self._wire, str(int(ttl_s * 1000)), inbox_prefix(PREFIX)
-        alive_ms = str(int(alive(ttl_s) * 1000))
-        places = keys_of(PREFIX, name)
-        acquire_head = ("EVALSHA", self._acquire, "4", *places)
-        release_head = ("EVALSHA", self._release, "4", *places)
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
+        connection, ttl_ms, channel_prefix = (
+            self._connection,
+            str(int(ttl_s * 1000)),
+            build_channel_prefix(PREFIX),
+        )
+        waiter_ttl_ms = str(int(compute_waiter_ttl(ttl_s) * 1000))
+        keys = build_keys(PREFIX, name)
+        acquire_head = ("EVALSHA", self._acquire_sha, "4", *keys)
+        release_head = ("EVALSHA", self._release_sha, "4", *keys)
 
         async def acquire() -> str:
             self._count += 1
-            token = owner_token(self._holder, self._count)
-            request = pack((*acquire_head, token, ttl, alive_ms, channels))
-            reply = await wire.ask(request)
+            token = format_owner_token(self._holder, self._count)
+            command = pack_command((*acquire_head, token, ttl_ms, waiter_ttl_ms, channel_prefix))
+            reply = await connection.request(command)
             if reply[0] != 1:
-                await self._turn_of(token)
-                await wire.ask(request)  # Confirms the hand-off and sets the full TTL.
-            elif self._extends:
+                await self._wait_for_handoff(token)
+                await connection.request(command)  # Confirms the hand-off and sets the full TTL.
+            elif self._auto_extend:
                 value = f"{token}/{reply[1]}"
-                self._keep(self._extend(places.lock, token, value, ttl, reply[2]))
+                self._start_extension(self._extend_loop(keys.lock, token, value, ttl_ms, reply[2]))
             return token
 
         async def release(token: str) -> None:
-            request = pack((*release_head, token, "0", channels, self._client_id))
-            reply = await wire.ask(request, self._on_released)
+            command = pack_command((*release_head, token, "0", channel_prefix, self._client_id))
+            reply = await connection.request(command, self._on_released)
             if reply[0] != 1:
                 raise RuntimeError(f"{name} was lost: {reply!r}")
 
-        return Pair(acquire, release)
+        return LockHandle(acquire, release)
 
-    def key(self, name: str) -> str:
-        return keys_of(PREFIX, name).lock
+    def key_for(self, name: str) -> str:
+        return build_keys(PREFIX, name).lock
 
-    def is_held(self, held: Any) -> bool:
-        return held not in self._lost
+    def is_held(self, lease: Any) -> bool:
+        return lease not in self._lost
 
     async def aclose(self) -> None:
         for task in self._tasks:
             task.cancel()
-        self._wire.transport.close()
-        if self._inbox is not None:
-            self._inbox.transport.close()
+        self._connection.transport.close()
+        if self._subscriber is not None:
+            self._subscriber.transport.close()
 
-    async def _turn_of(self, token: str) -> None:
-        if token in self._early:  # The news was read in one go with the refusal.
-            self._early.discard(token)
+    async def _wait_for_handoff(self, token: str) -> None:
+        if token in self._early_handoffs:  # The news was read in one go with the refusal.
+            self._early_handoffs.discard(token)
             return
-        turn = self._waiting[token] = self._loop.create_future()
-        await turn
+        handoff = self._waiters[token] = self._loop.create_future()
+        await handoff
 
     def _on_released(self, reply: Any) -> None:
         if reply[0] == 1 and reply[1]:
@@ -259,28 +278,30 @@ class Own:
         token = value.partition(b"/")[0].decode()
         if token.split(":")[1] != self._client_id:
             return
-        turn = self._waiting.pop(token, None)
-        if turn is None:
-            self._early.add(token)
-        elif not turn.done():
-            turn.set_result(None)
+        handoff = self._waiters.pop(token, None)
+        if handoff is None:
+            self._early_handoffs.add(token)
+        elif not handoff.done():
+            handoff.set_result(None)
 
-    def _keep(self, extension: Coroutine[Any, Any, None]) -> None:
+    def _start_extension(self, extension: Coroutine[Any, Any, None]) -> None:
         self._tasks.add(self._loop.create_task(extension))
 
-    async def _extend(self, key: str, token: str, value: str, ttl: str, left_ms: int) -> None:
-        request = pack(("EVALSHA", self._again, "1", key, ttl, value))
+    async def _extend_loop(
+        self, key: str, token: str, value: str, ttl_ms: str, remaining_ms: int
+    ) -> None:
+        command = pack_command(("EVALSHA", self._extend_sha, "1", key, ttl_ms, value))
         while True:
-            await asyncio.sleep(extension_delay(left_ms / 1000, random.random()))
-            reply = await self._wire.ask(request)
+            await asyncio.sleep(compute_extension_delay(remaining_ms / 1000, random.random()))
+            reply = await self._connection.request(command)
             if reply[0] != 1:
                 self._lost.add(token)
                 return
-            left_ms = reply[1]
+            remaining_ms = reply[1]
 
 
-class OwnOverRedisPy(Own):
+class RedisPyScriptBaseline(ScriptBaseline):
     """The same over a connection of redis-py."""
 
     def __init__(self) -> None:
-        super().__init__(OverRedisPy)
+        super().__init__(RedisPyConnection)

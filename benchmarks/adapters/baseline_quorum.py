@@ -6,133 +6,147 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from aiodlock._backends.redis.keys import inbox_prefix, keys_of
-from aiodlock._core.tokens import new_client_id, owner_token
+from aiodlock._backends.redis.keys import build_channel_prefix, build_keys
+from aiodlock._core.tokens import format_owner_token, generate_client_id
 
-from .._orders import Order
-from ._scripts import COMPARE_AND_DELETE, own, sha
+from .._orders import WorkerConfig
+from ._scripts import COMPARE_AND_DELETE, read_script, sha
 from .aiodlock import PREFIX
-from .base import Lender, Pair
-from .baseline import OverRedisPy, Wire, pack
+from .base import BaseAdapter, LockHandle
+from .baseline import RawConnection, RedisPyConnection, pack_command
 
-IsYes = Callable[[Any], bool]
+ReplyPredicate = Callable[[Any], bool]
 
 
-class Majority:
+class QuorumConnection:
     """So many connections, one to each server."""
 
-    def __init__(self, wires: Sequence[Wire | OverRedisPy], *, of_all: bool) -> None:
-        self._wires = wires
-        self._needed = len(wires) if of_all else len(wires) // 2 + 1
+    def __init__(
+        self, connections: Sequence[RawConnection | RedisPyConnection], *, wait_for_all: bool
+    ) -> None:
+        self._connections = connections
+        self._required = len(connections) if wait_for_all else len(connections) // 2 + 1
         self._loop = asyncio.get_running_loop()
 
-    def ask(self, request: bytes, is_yes: IsYes) -> asyncio.Future[bool]:
+    def request(self, command: bytes, is_success: ReplyPredicate) -> asyncio.Future[bool]:
         """Whether a majority says yes; who answers later, or never, is not waited for."""
-        answer: asyncio.Future[bool] = self._loop.create_future()
-        yes, no, needed = 0, 0, self._needed
+        future: asyncio.Future[bool] = self._loop.create_future()
+        accepted, rejected, required = 0, 0, self._required
 
-        def heard(reply: Any) -> None:
-            nonlocal yes, no
-            if is_yes(reply):
-                yes += 1
-                if yes == needed and not answer.done():
-                    answer.set_result(True)
+        def on_reply(reply: Any) -> None:
+            nonlocal accepted, rejected
+            if is_success(reply):
+                accepted += 1
+                if accepted == required and not future.done():
+                    future.set_result(True)
             else:
-                no += 1
-                if no == len(self._wires) - needed + 1 and not answer.done():
-                    answer.set_result(False)
+                rejected += 1
+                if rejected == len(self._connections) - required + 1 and not future.done():
+                    future.set_result(False)
 
-        for wire in self._wires:
-            wire.tell(request, heard)
-        return answer
+        for connection in self._connections:
+            connection.request_with_callback(command, on_reply)
+        return future
 
     def close(self) -> None:
-        for wire in self._wires:
-            wire.transport.close()
+        for connection in self._connections:
+            connection.transport.close()
 
 
-class Floor(Lender):
+class QuorumBaseline(BaseAdapter):
     """What both floors share: tokens, and what no majority is.
 
     Args:
-        of_all: Wait for every server: what the rows of trouble must find.
-        over_redis_py: Over its connections, for who asks alone.
+        wait_for_all: Wait for every server: what the rows of trouble must find.
+        use_redis_py: Over its connections, for who asks alone.
     """
 
-    def __init__(self, *, of_all: bool = False, over_redis_py: bool = False) -> None:
-        self._of_all = of_all
-        self._wire: type[Wire | OverRedisPy] = OverRedisPy if over_redis_py else Wire
+    def __init__(self, *, wait_for_all: bool = False, use_redis_py: bool = False) -> None:
+        self._wait_for_all = wait_for_all
+        self._connection_class: type[RawConnection | RedisPyConnection] = (
+            RedisPyConnection if use_redis_py else RawConnection
+        )
 
-    async def _open(self, order: Order, *scripts: str) -> None:
-        is_alone = order.tasks == 1
-        wires = [await self._wire.connect(port, at_once=is_alone) for port in order.ports]
-        for wire in wires:
+    async def _connect(self, config: WorkerConfig, *scripts: str) -> None:
+        is_single_task = config.tasks == 1
+        connections = [
+            await self._connection_class.connect(port, write_immediately=is_single_task)
+            for port in config.ports
+        ]
+        for connection in connections:
             for script in scripts:
-                await wire.ask(pack(("SCRIPT", "LOAD", script)))
-        self._majority = Majority(wires, of_all=self._of_all)
-        self._holder = f"floor:{new_client_id()}"
+                await connection.request(pack_command(("SCRIPT", "LOAD", script)))
+        self._quorum = QuorumConnection(connections, wait_for_all=self._wait_for_all)
+        self._holder = f"floor:{generate_client_id()}"
         self._count = 0
 
-    def _token(self) -> str:
+    def _next_token(self) -> str:
         self._count += 1
-        return owner_token(self._holder, self._count)
+        return format_owner_token(self._holder, self._count)
 
-    async def _ask(self, request: bytes, is_yes: IsYes) -> None:
-        if not await self._majority.ask(request, is_yes):
-            raise RuntimeError(f"a majority said no to {request!r}")
+    async def _require_majority(self, command: bytes, is_success: ReplyPredicate) -> None:
+        if not await self._quorum.request(command, is_success):
+            raise RuntimeError(f"a majority said no to {command!r}")
 
     async def aclose(self) -> None:
-        self._majority.close()
+        self._quorum.close()
 
 
-class TrivialQuorum(Floor):
+class MinimalQuorumBaseline(QuorumBaseline):
     """SET NX PX, then a script that compares and deletes."""
 
-    async def open(self, order: Order) -> None:
-        await self._open(order, COMPARE_AND_DELETE)
+    async def open(self, config: WorkerConfig) -> None:
+        await self._connect(config, COMPARE_AND_DELETE)
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
-        digest, ttl = sha(COMPARE_AND_DELETE), str(int(ttl_s * 1000))
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
+        digest, ttl_ms = sha(COMPARE_AND_DELETE), str(int(ttl_s * 1000))
 
         async def acquire() -> str:
-            token = self._token()
-            await self._ask(pack(("SET", name, token, "NX", "PX", ttl)), _is_ok)
+            token = self._next_token()
+            await self._require_majority(
+                pack_command(("SET", name, token, "NX", "PX", ttl_ms)), _is_ok
+            )
             return token
 
         async def release(token: str) -> None:
-            await self._ask(pack(("EVALSHA", digest, "1", name, token)), _is_one)
+            await self._require_majority(
+                pack_command(("EVALSHA", digest, "1", name, token)), _is_one
+            )
 
-        return Pair(acquire, release)
+        return LockHandle(acquire, release)
 
 
-class OwnQuorum(Floor):
+class ScriptQuorumBaseline(QuorumBaseline):
     """aiodlock's scripts with the arguments of one who does not queue, without a second round."""
 
-    async def open(self, order: Order) -> None:
-        acquire, release = own("acquire"), own("release")
-        await self._open(order, acquire, release)
-        self._acquire, self._release = sha(acquire), sha(release)
+    async def open(self, config: WorkerConfig) -> None:
+        acquire, release = read_script("acquire"), read_script("release")
+        await self._connect(config, acquire, release)
+        self._acquire_sha, self._release_sha = sha(acquire), sha(release)
         self._client_id = self._holder.partition(":")[2]
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
-        places = keys_of(PREFIX, name)
-        ttl, channels = str(int(ttl_s * 1000)), inbox_prefix(PREFIX)
-        acquire_head = ("EVALSHA", self._acquire, "4", *places)
-        release_head = ("EVALSHA", self._release, "4", *places)
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
+        keys = build_keys(PREFIX, name)
+        ttl_ms, channel_prefix = str(int(ttl_s * 1000)), build_channel_prefix(PREFIX)
+        acquire_head = ("EVALSHA", self._acquire_sha, "4", *keys)
+        release_head = ("EVALSHA", self._release_sha, "4", *keys)
 
         async def acquire() -> str:
-            token = self._token()
-            await self._ask(pack((*acquire_head, token, ttl, "0", channels)), _begins_with_one)
+            token = self._next_token()
+            await self._require_majority(
+                pack_command((*acquire_head, token, ttl_ms, "0", channel_prefix)),
+                _is_script_success,
+            )
             return token
 
         async def release(token: str) -> None:
-            request = pack((*release_head, token, "0", channels, self._client_id))
-            await self._ask(request, _begins_with_one)
+            command = pack_command((*release_head, token, "0", channel_prefix, self._client_id))
+            await self._require_majority(command, _is_script_success)
 
-        return Pair(acquire, release)
+        return LockHandle(acquire, release)
 
-    def key(self, name: str) -> str:
-        return keys_of(PREFIX, name).lock
+    def key_for(self, name: str) -> str:
+        return build_keys(PREFIX, name).lock
 
 
 def _is_ok(reply: Any) -> bool:
@@ -143,5 +157,5 @@ def _is_one(reply: Any) -> bool:
     return bool(reply == 1)
 
 
-def _begins_with_one(reply: Any) -> bool:
+def _is_script_success(reply: Any) -> bool:
     return bool(reply[0] == 1)

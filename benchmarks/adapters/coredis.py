@@ -5,22 +5,24 @@ from __future__ import annotations
 import coredis
 from coredis.patterns.lock import Lock
 
-from .._orders import Order
-from .base import Lender, Pair
+from .._orders import WorkerConfig
+from .base import BaseAdapter, LockHandle
 
-ROOM = 10
+SPARE_CONNECTIONS = 10
 
 
-class Core(Lender):
+class CoredisAdapter(BaseAdapter):
     """`Lock(client, name, timeout=ttl)`: tries again every 0.1 s."""
 
-    async def open(self, order: Order) -> None:
-        self._client = coredis.Redis("127.0.0.1", order.port, max_connections=order.tasks + ROOM)
+    async def open(self, config: WorkerConfig) -> None:
+        self._client = coredis.Redis(
+            "127.0.0.1", config.port, max_connections=config.tasks + SPARE_CONNECTIONS
+        )
         await self._client.__aenter__()
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         lock = Lock(self._client, name, timeout=ttl_s)
-        return Pair(lock.acquire, lambda _: lock.release())
+        return LockHandle(lock.acquire, lambda _: lock.release())
 
     async def aclose(self) -> None:
         await self._client.__aexit__(None, None, None)

@@ -11,23 +11,23 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-INSTALL_WITHIN_S = 120.0
+INSTALL_TIMEOUT_S = 120.0
 
 
 @dataclass(frozen=True)
-class Place:
+class IsolatedInstall:
     """A folder inside the environment, for one peer.
 
     Attributes:
         name: The distribution's, except for node.
-        proof: What is there once it is installed.
-        because: Why it is apart.
+        marker_file: What is there once it is installed.
+        reason: Why it is apart.
     """
 
     name: str
     requirements: tuple[str, ...]
-    proof: str
-    because: str
+    marker_file: str
+    reason: str
 
     @property
     def path(self) -> Path:
@@ -35,33 +35,33 @@ class Place:
 
     @property
     def is_node(self) -> bool:
-        return self.proof.endswith("package.json")
+        return self.marker_file.endswith("package.json")
 
-    def prepare(self) -> None:
-        """Install it, unless it is there; what went wrong stands in `absence`."""
-        if not self._is_there:
+    def ensure_installed(self) -> None:
+        """Install it, unless it is there; what went wrong stands in `get_skip_reason`."""
+        if not self._is_installed:
             self.path.mkdir(parents=True, exist_ok=True)
             self._failure_path.write_text(self._install())
 
-    def absence(self) -> str | None:
+    def get_skip_reason(self) -> str | None:
         """Why it is not there; None if it is."""
-        if self._is_there:
+        if self._is_installed:
             return None
         if self._failure_path.exists():
             return self._failure_path.read_text()
         return "was not installed"
 
-    def version(self) -> str | None:
-        if not self._is_there:
+    def get_version(self) -> str | None:
+        if not self._is_installed:
             return None
         if self.is_node:
-            return str(json.loads((self.path / self.proof).read_text())["version"])
-        found = importlib.metadata.distributions(path=[str(self.path)], name=self.name)
-        return next((one.version for one in found), None)
+            return str(json.loads((self.path / self.marker_file).read_text())["version"])
+        distributions = importlib.metadata.distributions(path=[str(self.path)], name=self.name)
+        return next((distribution.version for distribution in distributions), None)
 
     @property
-    def _is_there(self) -> bool:
-        return (self.path / self.proof).exists()
+    def _is_installed(self) -> bool:
+        return (self.path / self.marker_file).exists()
 
     @property
     def _failure_path(self) -> Path:
@@ -69,26 +69,26 @@ class Place:
 
     def _install(self) -> str:
         """Why it failed, in one line."""
-        command = self._node_command() if self.is_node else self._python_command()
+        command = self._build_npm_command() if self.is_node else self._build_pip_command()
         if command is None:
             return "node or npm is not on this machine"
         try:
-            done = subprocess.run(
-                command, capture_output=True, text=True, timeout=INSTALL_WITHIN_S, check=False
+            process = subprocess.run(
+                command, capture_output=True, text=True, timeout=INSTALL_TIMEOUT_S, check=False
             )
         except (OSError, subprocess.TimeoutExpired) as error:
             return repr(error)
-        lines = done.stderr.strip().splitlines() or [f"exit code {done.returncode}"]
-        return lines[-1] if done.returncode else ""
+        lines = process.stderr.strip().splitlines() or [f"exit code {process.returncode}"]
+        return lines[-1] if process.returncode else ""
 
-    def _node_command(self) -> list[str] | None:
+    def _build_npm_command(self) -> list[str] | None:
         npm = shutil.which("npm")
         if npm is None or shutil.which("node") is None:
             return None
         quiet = ("--no-audit", "--no-fund", "--no-save")
         return [npm, "install", *quiet, "--prefix", str(self.path), *self.requirements]
 
-    def _python_command(self) -> list[str]:
+    def _build_pip_command(self) -> list[str]:
         uv = shutil.which("uv")
         pip = [uv, "pip"] if uv else [sys.executable, "-m", "pip"]
         python = ["--python", sys.executable] if uv else []
@@ -97,25 +97,25 @@ class Place:
         return [*pip, "install", *python, *target, *self.requirements]
 
 
-REDIS_LOCK_PY: Final = Place(
+REDIS_LOCK_PY: Final = IsolatedInstall(
     "redis-lock-py",
     ("redis-lock-py>=1.3,<2",),
     "redis_lock/asyncio/__init__.py",
     "its module has the name of python-redis-lock's",
 )
-AIOREDLOCK: Final = Place(
+AIOREDLOCK: Final = IsolatedInstall(
     "aioredlock",
     ("aioredlock>=0.7.3,<0.8", "aioredis>=1.3.1,<2", "async-timeout>=4,<6", "attrs>=23"),
     "aioredlock/__init__.py",
     "it needs aioredis 1, of before redis-py had asyncio",
 )
-REDLOCK_NG: Final = Place(
+REDLOCK_NG: Final = IsolatedInstall(
     "redlock-ng",
     ("redlock-ng>=2.0.4,<3",),
     "redlock/client.py",
     "it asks for redis-py below 6, although it works with the version here",
 )
-REDLOCK: Final = Place(
+REDLOCK: Final = IsolatedInstall(
     "node", ("redlock@^4.2", "ioredis@^5"), "node_modules/redlock/package.json", "it is for node"
 )
-PLACES: Final = (REDIS_LOCK_PY, AIOREDLOCK, REDLOCK_NG, REDLOCK)
+ISOLATED_INSTALLS: Final = (REDIS_LOCK_PY, AIOREDLOCK, REDLOCK_NG, REDLOCK)

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from .._orders import Order
-from .base import Lender, Pair
+from .._orders import WorkerConfig
+from .base import BaseAdapter, LockHandle
 
 
-class Nothing(Lender):
+class NoLockAdapter(BaseAdapter):
     """Everybody is let in at once."""
 
-    async def open(self, order: Order) -> None:
+    async def open(self, config: WorkerConfig) -> None:
         pass
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
-        async def step(_: object = None) -> None:
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
+        async def noop(_: object = None) -> None:
             pass
 
-        return Pair(step, step)
+        return LockHandle(noop, noop)
 
     async def aclose(self) -> None:
         pass

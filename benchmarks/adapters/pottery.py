@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from pottery import AIORedlock
 
-from ._pooled import Pooled
-from .base import Pair
+from ._pooled import RedisPyAdapter
+from .base import LockHandle
 
 
-class Pottery(Pooled):
+class PotteryAdapter(RedisPyAdapter):
     """Tries again after up to 0.2 s."""
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
-        lock = AIORedlock(key=name, masters=set(self._servers), auto_release_time=ttl_s)
-        return Pair(lock.acquire, lambda _: lock.release())
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
+        lock = AIORedlock(key=name, masters=set(self._clients), auto_release_time=ttl_s)
+        return LockHandle(lock.acquire, lambda _: lock.release())
 
-    def key(self, name: str) -> str:
+    def key_for(self, name: str) -> str:
         return f"redlock:{name}"

@@ -5,29 +5,29 @@ from __future__ import annotations
 from redis import Redis
 from redis_lock import Lock
 
-from .._orders import Order
-from .base import Pair
+from .._orders import WorkerConfig
+from .base import LockHandle
 
-ROOM = 10
+SPARE_CONNECTIONS = 10
 
 
-class InThreads:
+class PythonRedisLockAdapter:
     """`Lock(redis, name, expire=ttl, auto_renewal=True)`, from as many threads as others tasks.
 
     Only where leases are to be held it extends them: a thread for each.
     """
 
-    in_threads = True
+    is_blocking = True
 
-    async def open(self, order: Order) -> None:
+    async def open(self, config: WorkerConfig) -> None:
         # It waits in a blocking pop for as long as a ttl, redis-py for a reply for 5 s by default.
         self._redis = Redis.from_url(
-            order.url, max_connections=order.tasks + ROOM, socket_timeout=None
+            config.url, max_connections=config.tasks + SPARE_CONNECTIONS, socket_timeout=None
         )
-        self._renews = order.work in ("hold", "traced")
+        self._auto_renewal = config.workload in ("hold", "traced")
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
-        lock = Lock(self._redis, name, expire=int(ttl_s), auto_renewal=self._renews)
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
+        lock = Lock(self._redis, name, expire=int(ttl_s), auto_renewal=self._auto_renewal)
 
         async def acquire() -> Lock:
             lock.acquire()
@@ -36,12 +36,12 @@ class InThreads:
         async def release(_: object) -> None:
             lock.release()
 
-        return Pair(acquire, release)
+        return LockHandle(acquire, release)
 
-    def key(self, name: str) -> str:
+    def key_for(self, name: str) -> str:
         return f"lock:{name}"
 
-    def is_held(self, held: object) -> bool:
+    def is_held(self, lease: object) -> bool:
         return True
 
     async def aclose(self) -> None:

@@ -6,21 +6,21 @@ from typing import Any
 
 from redis_fifo_lock import FifoLock
 
-from ._pooled import Pooled
-from .base import Pair
+from ._pooled import RedisPyAdapter
+from .base import LockHandle
 
 MAX_HOLD_MS = 3_600_000
 
 
-class Fifo(Pooled):
+class RedisFifoLockAdapter(RedisPyAdapter):
     """`lease = await lock.acquire()`, then `await lock.release(lease)`."""
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         lock = FifoLock(self._redis, name, lease_ms=int(ttl_s * 1000), max_hold_ms=MAX_HOLD_MS)
-        return Pair(lock.acquire, lock.release)
+        return LockHandle(lock.acquire, lock.release)
 
-    def key(self, name: str) -> str:
+    def key_for(self, name: str) -> str:
         return f"{{{name}}}:h"
 
-    def is_held(self, held: Any) -> bool:
-        return not held.lost.is_set()
+    def is_held(self, lease: Any) -> bool:
+        return not lease.lost.is_set()

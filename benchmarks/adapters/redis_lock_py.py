@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from redis_lock.asyncio import RedisLock
 
-from ._pooled import Pooled
-from .base import Pair
+from ._pooled import RedisPyAdapter
+from .base import LockHandle
 
 
-class PubSubLock(Pooled):
+class RedisLockPyAdapter(RedisPyAdapter):
     """`RedisLock(redis, name, expire_timeout=ttl)`; it waits for at most 60 s."""
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         lock = RedisLock(self._redis, name, expire_timeout=int(ttl_s))
 
         async def acquire() -> None:
             if not await lock.acquire():
                 raise TimeoutError
 
-        return Pair(acquire, lambda _: lock.release())
+        return LockHandle(acquire, lambda _: lock.release())

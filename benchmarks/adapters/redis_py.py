@@ -10,43 +10,43 @@ from redis.asyncio.cluster import ClusterNode
 
 from aiodlock.redispy import Lock as DropIn
 
-from .._orders import Order
-from ._pooled import Pooled
+from .._orders import WorkerConfig
+from ._pooled import RedisPyAdapter
 from ._scripts import COMPARE_AND_DELETE, sha
-from .base import Lender, Pair
+from .base import BaseAdapter, LockHandle
 
 
-class OwnLock(Lender):
+class RedisPyLockAdapter(BaseAdapter):
     """`Redis.lock(name, timeout=ttl)`: tries again every 0.1 s; or our drop-in for it."""
 
-    def __init__(self, *, drop_in: bool = False, **pool: Any) -> None:
+    def __init__(self, *, drop_in: bool = False, **pool_options: Any) -> None:
         self._lock_class = DropIn if drop_in else None
-        self._pool = pool
+        self._pool_options = pool_options
 
-    async def open(self, order: Order) -> None:
+    async def open(self, config: WorkerConfig) -> None:
         self._redis: Redis | RedisCluster
-        if len(order.ports) == 1:
-            self._redis = Redis.from_url(order.url, **self._pool)
+        if len(config.ports) == 1:
+            self._redis = Redis.from_url(config.url, **self._pool_options)
         else:
-            nodes = [ClusterNode("127.0.0.1", port) for port in order.ports]
+            nodes = [ClusterNode("127.0.0.1", port) for port in config.ports]
             self._redis = RedisCluster(startup_nodes=nodes)
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         lock = self._redis.lock(name, timeout=ttl_s, lock_class=self._lock_class)
-        return Pair(lock.acquire, lambda _: lock.release())
+        return LockHandle(lock.acquire, lambda _: lock.release())
 
     async def aclose(self) -> None:
         await self._redis.aclose()
 
 
-class Commands(Pooled):
+class RawCommandsAdapter(RedisPyAdapter):
     """SET NX PX, then a script that compares and deletes."""
 
-    async def open(self, order: Order) -> None:
-        await super().open(order)
+    async def open(self, config: WorkerConfig) -> None:
+        await super().open(config)
         await self._redis.script_load(COMPARE_AND_DELETE)
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         redis, digest, ttl_ms = self._redis, sha(COMPARE_AND_DELETE), int(ttl_s * 1000)
 
         async def acquire() -> str:
@@ -59,4 +59,4 @@ class Commands(Pooled):
             if not await redis.evalsha(digest, 1, name, token):
                 raise RuntimeError(f"{name} was lost")
 
-        return Pair(acquire, release)
+        return LockHandle(acquire, release)

@@ -183,6 +183,6 @@ async function wait() {
   return { seconds, cpu_s, overlaps: entered, errors };
 }
 
-const result = await { cycles, compete, wait, trouble }[order.work]();
+const result = await { cycles, compete, wait, trouble }[order.workload]();
 write(JSON.stringify(result));
 process.exit(0);

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from redlock import AsyncRedlock
 
-from .._orders import Order
-from .base import Lender, Pair
+from .._orders import WorkerConfig
+from .base import BaseAdapter, LockHandle
 
 
-class RedlockNg(Lender):
+class RedlockNgAdapter(BaseAdapter):
     """`await redlock.acquire(name, ttl)`: tries again every 0.1 to 0.3 s, here for ever."""
 
-    async def open(self, order: Order) -> None:
-        self._redlock = AsyncRedlock(order.urls)
+    async def open(self, config: WorkerConfig) -> None:
+        self._redlock = AsyncRedlock(config.urls)
 
-    def pair(self, name: str, ttl_s: float) -> Pair:
+    def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         ttl_ms = int(ttl_s * 1000)
         redlock = self._redlock
-        return Pair(lambda: redlock.acquire(name, ttl_ms, blocking=True), redlock.release)
+        return LockHandle(lambda: redlock.acquire(name, ttl_ms, blocking=True), redlock.release)
 
     async def aclose(self) -> None:
         for redis in self._redlock.client.instances:

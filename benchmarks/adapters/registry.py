@@ -10,208 +10,249 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, cast
 
-from ..harness.server_stats import Habits
-from . import isolated_install as _apart
-from .base import Client
+from ..harness.server_stats import CommandProfile
+from . import isolated_install
+from .base import LockAdapter
 
 
 @dataclass(frozen=True)
-class Entry:
+class AdapterSpec:
     """One library in one manner of use.
 
     Attributes:
-        module: Of this package, with the class `adapter`; or a program for `node`.
-        needs: The distribution to have installed, and the module to find; None: only our own.
-        apart: Where it is, if it cannot share the environment.
-        cannot: What it has no answer to, with the reason.
+        module: Of this package, with the class `class_name`; or a program for `node`.
+        requirement: The distribution to have installed, and the module to find; None: only our own.
+        isolation: Where it is, if it cannot share the environment.
+        unsupported: What it has no answer to, with the reason.
     """
 
     label: str
     module: str
-    adapter: str = ""
+    class_name: str = ""
     options: Mapping[str, Any] = field(default_factory=dict)
-    needs: tuple[str, str] | None = None
-    apart: _apart.Place | None = None
+    requirement: tuple[str, str] | None = None
+    isolation: isolated_install.IsolatedInstall | None = None
     uvloop: bool = False
-    cannot: Mapping[str, str] = field(default_factory=dict)
-    habits: Habits = field(default_factory=Habits)
+    unsupported: Mapping[str, str] = field(default_factory=dict)
+    profile: CommandProfile = field(default_factory=CommandProfile)
 
     @property
     def is_node(self) -> bool:
         return self.module.endswith(".mjs")
 
-    def make(self) -> Client:
+    def create_adapter(self) -> LockAdapter:
         """The adapter; only a worker process calls this."""
-        if self.apart is not None:
-            sys.path.insert(0, str(self.apart.path))
+        if self.isolation is not None:
+            sys.path.insert(0, str(self.isolation.path))
         module = importlib.import_module(f"{__package__}.{self.module}")
-        return cast(Client, getattr(module, self.adapter)(**self.options))
+        return cast(LockAdapter, getattr(module, self.class_name)(**self.options))
 
-    def absence(self) -> str | None:
+    def get_skip_reason(self) -> str | None:
         """Why it cannot be measured here; None if it can."""
-        if self.apart is not None:
-            return self.apart.absence()
-        for distribution, module in filter(None, (self.needs, UVLOOP if self.uvloop else None)):
+        if self.isolation is not None:
+            return self.isolation.get_skip_reason()
+        for distribution, module in filter(
+            None, (self.requirement, UVLOOP_REQUIREMENT if self.uvloop else None)
+        ):
             if importlib.util.find_spec(module) is None:
                 return f"{distribution} is not installed"
         return None
 
-    def version(self) -> str | None:
+    def get_version(self) -> str | None:
         """Of its distribution."""
-        if self.apart is not None:
-            return self.apart.version()
-        return importlib.metadata.version(self.needs[0]) if self.needs else None
+        if self.isolation is not None:
+            return self.isolation.get_version()
+        return importlib.metadata.version(self.requirement[0]) if self.requirement else None
 
 
-UVLOOP: Final = ("uvloop", "uvloop")
-NO_WATCHDOG: Final = "does not extend by itself"
-NO_QUEUE: Final = "nobody waits here: it is no lock"
-_NO_WATCHDOG: Final = {"hold": NO_WATCHDOG, "traced": NO_WATCHDOG}
-_NO_QUEUE: Final = {"compete": NO_QUEUE, "wait": NO_QUEUE, "queue": NO_QUEUE, **_NO_WATCHDOG}
-_SETS: Final = Habits(frozenset({"set"}))
-_POOL: Final = {"max_connections": 5000}
+UVLOOP_REQUIREMENT: Final = ("uvloop", "uvloop")
+NO_WATCHDOG_REASON: Final = "does not extend by itself"
+NO_QUEUE_REASON: Final = "nobody waits here: it is no lock"
+_NO_WATCHDOG: Final = {"hold": NO_WATCHDOG_REASON, "traced": NO_WATCHDOG_REASON}
+_NO_QUEUE: Final = {
+    "compete": NO_QUEUE_REASON,
+    "wait": NO_QUEUE_REASON,
+    "queue": NO_QUEUE_REASON,
+    **_NO_WATCHDOG,
+}
+_SET_PROFILE: Final = CommandProfile(frozenset({"set"}))
+_LARGE_POOL: Final = {"max_connections": 5000}
 
 
-def _on_uvloop(entry: Entry) -> Entry:
-    return replace(entry, label=f"{entry.label}, uvloop", uvloop=True)
+def _with_uvloop(spec: AdapterSpec) -> AdapterSpec:
+    return replace(spec, label=f"{spec.label}, uvloop", uvloop=True)
 
 
-_AIODLOCK: Final = Entry("aiodlock, acquire and release", "aiodlock", "ByHand")
-_REDIS_PY: Final = Entry("redis-py Lock", "redis_py", "OwnLock", cannot=_NO_WATCHDOG, habits=_SETS)
-_FLOOR: Final = Entry(
-    "floor, trivial scripts", "baseline", "Trivial", cannot=_NO_QUEUE, habits=_SETS
+_AIODLOCK: Final = AdapterSpec("aiodlock, acquire and release", "aiodlock", "AiodlockAdapter")
+_REDIS_PY: Final = AdapterSpec(
+    "redis-py Lock",
+    "redis_py",
+    "RedisPyLockAdapter",
+    unsupported=_NO_WATCHDOG,
+    profile=_SET_PROFILE,
 )
-_FLOOR_OWN: Final = Entry("floor, aiodlock's scripts", "baseline", "Own")
+_BASELINE: Final = AdapterSpec(
+    "floor, trivial scripts",
+    "baseline",
+    "MinimalBaseline",
+    unsupported=_NO_QUEUE,
+    profile=_SET_PROFILE,
+)
+_SCRIPT_BASELINE: Final = AdapterSpec("floor, aiodlock's scripts", "baseline", "ScriptBaseline")
 
-CLIENTS: Final[dict[str, Entry]] = {
+CLIENTS: Final[dict[str, AdapterSpec]] = {
     "aiodlock": _AIODLOCK,
-    "aiodlock-with": Entry("aiodlock, async with", "aiodlock", "Block"),
-    "aiodlock-uvloop": _on_uvloop(_AIODLOCK),
-    "reader": Entry("aiodlock, reader", "aiodlock", "Shared", {"kind": "reader"}),
-    "readers-together": Entry(
-        "aiodlock, readers of one name", "aiodlock", "Shared", {"kind": "reader", "name": "all"}
+    "aiodlock-with": AdapterSpec("aiodlock, async with", "aiodlock", "ContextManagerAdapter"),
+    "aiodlock-uvloop": _with_uvloop(_AIODLOCK),
+    "reader": AdapterSpec(
+        "aiodlock, reader", "aiodlock", "SharedLockAdapter", {"lock_type": "reader"}
     ),
-    "writer": Entry("aiodlock, writer", "aiodlock", "Shared", {"kind": "writer"}),
-    "semaphore": Entry(
-        "aiodlock, semaphore", "aiodlock", "Shared", {"kind": "semaphore", "permits": 5}
+    "readers-together": AdapterSpec(
+        "aiodlock, readers of one name",
+        "aiodlock",
+        "SharedLockAdapter",
+        {"lock_type": "reader", "name": "all"},
     ),
-    "quorum": Entry("aiodlock, quorum without fencing", "aiodlock", "Quorum", {"fencing": False}),
-    "quorum-fenced": Entry(
-        "aiodlock, quorum with fencing", "aiodlock", "Quorum", {"fencing": True}
+    "writer": AdapterSpec(
+        "aiodlock, writer", "aiodlock", "SharedLockAdapter", {"lock_type": "writer"}
+    ),
+    "semaphore": AdapterSpec(
+        "aiodlock, semaphore",
+        "aiodlock",
+        "SharedLockAdapter",
+        {"lock_type": "semaphore", "permits": 5},
+    ),
+    "quorum": AdapterSpec(
+        "aiodlock, quorum without fencing", "aiodlock", "QuorumAdapter", {"fencing": False}
+    ),
+    "quorum-fenced": AdapterSpec(
+        "aiodlock, quorum with fencing", "aiodlock", "QuorumAdapter", {"fencing": True}
     ),
     "redis-py": _REDIS_PY,
-    "redis-py-pool": replace(_REDIS_PY, label="redis-py Lock, larger pool", options=_POOL),
-    "redis-py-uvloop": _on_uvloop(_REDIS_PY),
-    "drop-in": Entry(
+    "redis-py-pool": replace(_REDIS_PY, label="redis-py Lock, larger pool", options=_LARGE_POOL),
+    "redis-py-uvloop": _with_uvloop(_REDIS_PY),
+    "drop-in": AdapterSpec(
         "aiodlock.redispy, for redis-py's Lock",
         "redis_py",
-        "OwnLock",
+        "RedisPyLockAdapter",
         {"drop_in": True},
-        cannot=_NO_WATCHDOG,
+        unsupported=_NO_WATCHDOG,
     ),
-    "raw": Entry(
-        "redis-py, two commands", "redis_py", "Commands", _POOL, cannot=_NO_QUEUE, habits=_SETS
+    "raw": AdapterSpec(
+        "redis-py, two commands",
+        "redis_py",
+        "RawCommandsAdapter",
+        _LARGE_POOL,
+        unsupported=_NO_QUEUE,
+        profile=_SET_PROFILE,
     ),
-    "fifo": Entry(
+    "fifo": AdapterSpec(
         "redis-fifo-lock, larger pool",
         "redis_fifo_lock",
-        "Fifo",
-        _POOL,
-        needs=("redis-fifo-lock", "redis_fifo_lock"),
+        "RedisFifoLockAdapter",
+        _LARGE_POOL,
+        requirement=("redis-fifo-lock", "redis_fifo_lock"),
     ),
-    "python-redis-lock": Entry(
+    "python-redis-lock": AdapterSpec(
         "python-redis-lock, in threads",
         "python_redis_lock",
-        "InThreads",
-        needs=("python-redis-lock", "redis_lock"),
-        habits=Habits(frozenset({"get", "set"}), repeats=frozenset({"get"})),
+        "PythonRedisLockAdapter",
+        requirement=("python-redis-lock", "redis_lock"),
+        profile=CommandProfile(frozenset({"get", "set"}), script_commands=frozenset({"get"})),
     ),
-    "pottery": Entry(
+    "pottery": AdapterSpec(
         "pottery AIORedlock, larger pool",
         "pottery",
-        "Pottery",
-        _POOL,
-        needs=("pottery", "pottery"),
-        cannot=_NO_WATCHDOG,
-        habits=_SETS,
+        "PotteryAdapter",
+        _LARGE_POOL,
+        requirement=("pottery", "pottery"),
+        unsupported=_NO_WATCHDOG,
+        profile=_SET_PROFILE,
     ),
-    "coredis": Entry(
+    "coredis": AdapterSpec(
         "coredis Lock",
         "coredis",
-        "Core",
-        needs=("coredis", "coredis"),
-        cannot=_NO_WATCHDOG,
-        habits=_SETS,
+        "CoredisAdapter",
+        requirement=("coredis", "coredis"),
+        unsupported=_NO_WATCHDOG,
+        profile=_SET_PROFILE,
     ),
-    "redis-lock-py": Entry(
+    "redis-lock-py": AdapterSpec(
         "redis-lock-py, larger pool",
         "redis_lock_py",
-        "PubSubLock",
-        _POOL,
-        apart=_apart.REDIS_LOCK_PY,
-        cannot=_NO_WATCHDOG,
-        habits=_SETS,
+        "RedisLockPyAdapter",
+        _LARGE_POOL,
+        isolation=isolated_install.REDIS_LOCK_PY,
+        unsupported=_NO_WATCHDOG,
+        profile=_SET_PROFILE,
     ),
-    "aioredlock": Entry(
-        "aioredlock", "aioredlock", "AioRedlock", apart=_apart.AIOREDLOCK, cannot=_NO_WATCHDOG
+    "aioredlock": AdapterSpec(
+        "aioredlock",
+        "aioredlock",
+        "AioredlockAdapter",
+        isolation=isolated_install.AIOREDLOCK,
+        unsupported=_NO_WATCHDOG,
     ),
-    "redlock-ng": Entry(
+    "redlock-ng": AdapterSpec(
         "redlock-ng AsyncRedlock",
         "redlock_ng",
-        "RedlockNg",
-        apart=_apart.REDLOCK_NG,
-        cannot=_NO_WATCHDOG,
-        habits=_SETS,
+        "RedlockNgAdapter",
+        isolation=isolated_install.REDLOCK_NG,
+        unsupported=_NO_WATCHDOG,
+        profile=_SET_PROFILE,
     ),
-    "node-redlock": Entry(
+    "node-redlock": AdapterSpec(
         "node redlock with ioredis",
         "redlock.mjs",
-        apart=_apart.REDLOCK,
-        cannot={
+        isolation=isolated_install.REDLOCK,
+        unsupported={
             **_NO_WATCHDOG,
             "names": "the worker for node has no such work",
             "queue": "the worker for node has no such work",
         },
     ),
-    "floor": _FLOOR,
-    "floor-uvloop": _on_uvloop(_FLOOR),
-    "floor-own": _FLOOR_OWN,
-    "floor-redis-py": Entry(
+    "floor": _BASELINE,
+    "floor-uvloop": _with_uvloop(_BASELINE),
+    "floor-own": _SCRIPT_BASELINE,
+    "floor-redis-py": AdapterSpec(
         "floor, aiodlock's scripts over redis-py's connection",
         "baseline",
-        "OwnOverRedisPy",
-        cannot=_NO_QUEUE,
+        "RedisPyScriptBaseline",
+        unsupported=_NO_QUEUE,
     ),
-    "floor-own-uvloop": _on_uvloop(_FLOOR_OWN),
-    "floor-quorum": Entry(
+    "floor-own-uvloop": _with_uvloop(_SCRIPT_BASELINE),
+    "floor-quorum": AdapterSpec(
         "floor of a quorum, trivial scripts",
         "baseline_quorum",
-        "TrivialQuorum",
-        cannot=_NO_QUEUE,
-        habits=_SETS,
+        "MinimalQuorumBaseline",
+        unsupported=_NO_QUEUE,
+        profile=_SET_PROFILE,
     ),
-    "floor-quorum-own": Entry(
-        "floor of a quorum, aiodlock's scripts", "baseline_quorum", "OwnQuorum", cannot=_NO_QUEUE
+    "floor-quorum-own": AdapterSpec(
+        "floor of a quorum, aiodlock's scripts",
+        "baseline_quorum",
+        "ScriptQuorumBaseline",
+        unsupported=_NO_QUEUE,
     ),
-    "floor-quorum-redis-py": Entry(
+    "floor-quorum-redis-py": AdapterSpec(
         "floor of a quorum, aiodlock's scripts over redis-py's connections",
         "baseline_quorum",
-        "OwnQuorum",
-        {"over_redis_py": True},
-        cannot=_NO_QUEUE,
+        "ScriptQuorumBaseline",
+        {"use_redis_py": True},
+        unsupported=_NO_QUEUE,
     ),
-    "floor-quorum-all": Entry(
+    "floor-quorum-all": AdapterSpec(
         "floor of a quorum, waiting for every server",
         "baseline_quorum",
-        "TrivialQuorum",
-        {"of_all": True},
-        cannot=_NO_QUEUE,
-        habits=_SETS,
+        "MinimalQuorumBaseline",
+        {"wait_for_all": True},
+        unsupported=_NO_QUEUE,
+        profile=_SET_PROFILE,
     ),
-    "none": Entry("no lock at all, which the checker must find", "no_lock", "Nothing"),
+    "none": AdapterSpec("no lock at all, which the checker must find", "no_lock", "NoLockAdapter"),
 }
 
-LEFT_OUT: Final = {
+EXCLUDED_PEERS: Final = {
     "aioredlock-py": "is for one server only, and its aioredis 2 cannot be imported on Python 3.11",
     "configurable-redlock": "is pottery's AIORedlock with other arguments",
     "pyredlock": "asks one server after the other, so it is slower than all that are measured",

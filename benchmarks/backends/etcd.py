@@ -10,27 +10,31 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 
-from aiodlock._backends.etcd.connection import Gateway
-from aiodlock._backends.etcd.keys import encoded
-from aiodlock._backends.urls import read_url
+from aiodlock._backends.etcd.connection import EtcdGateway
+from aiodlock._backends.etcd.keys import encode_base64
+from aiodlock._backends.urls import parse_url
 from tests.support.servers.etcd import EtcdServer
 
-from .compare import Locks, compare, ours
+from .compare import LockFactory, compare_clients, make_aiodlock_factory
 
 
 @asynccontextmanager
-async def lock_service(url: str) -> AsyncIterator[Locks]:
+async def connect_etcd_lock_service(url: str) -> AsyncIterator[LockFactory]:
     """Each waiter needs a lease and a connection of its own."""
-    etcd = Gateway(read_url(url, port=2379, example=url), None, request_timeout=60)
-    spare: list[str] = []
+    etcd = EtcdGateway(parse_url(url, default_port=2379, example=url), None, request_timeout=60)
+    idle_leases: list[str] = []
 
     @asynccontextmanager
     async def lock(name: str) -> AsyncIterator[None]:
-        lease = spare.pop() if spare else (await etcd.ask("lease/grant", {"TTL": 600}))["ID"]
-        got = await etcd.ask("lock/lock", {"name": encoded(name), "lease": lease})
+        lease = (
+            idle_leases.pop()
+            if idle_leases
+            else (await etcd.request("lease/grant", {"TTL": 600}))["ID"]
+        )
+        response = await etcd.request("lock/lock", {"name": encode_base64(name), "lease": lease})
         yield
-        await etcd.ask("lock/unlock", {"key": got["key"]})
-        spare.append(lease)
+        await etcd.request("lock/unlock", {"key": response["key"]})
+        idle_leases.append(lease)
 
     async with aclosing(etcd):
         yield lock
@@ -38,4 +42,9 @@ async def lock_service(url: str) -> AsyncIterator[Locks]:
 
 if __name__ == "__main__":
     with EtcdServer() as server:
-        compare({"aiodlock": ours(server.url), "etcd's own": partial(lock_service, server.url)})
+        compare_clients(
+            {
+                "aiodlock": make_aiodlock_factory(server.url),
+                "etcd's own": partial(connect_etcd_lock_service, server.url),
+            }
+        )

@@ -10,11 +10,11 @@ import asyncpg
 
 from aiodlock.testing import lock_server, postgres_server
 
-from .compare import Locks, compare, ours
+from .compare import LockFactory, compare_clients, make_aiodlock_factory
 
 
 @asynccontextmanager
-async def _advisory(url: str) -> AsyncIterator[Locks]:
+async def _connect_advisory_locks(url: str) -> AsyncIterator[LockFactory]:
     @asynccontextmanager
     async def lock(name: str) -> AsyncIterator[None]:
         async with pool.acquire() as connection:
@@ -28,10 +28,10 @@ async def _advisory(url: str) -> AsyncIterator[Locks]:
 
 if __name__ == "__main__":
     with postgres_server() as postgres, lock_server() as valkey:
-        compare(
+        compare_clients(
             {
-                "pg_advisory_lock": partial(_advisory, postgres.url),
-                "aiodlock on PostgreSQL": ours(postgres.url),
-                "aiodlock on Valkey": ours(valkey.url),
+                "pg_advisory_lock": partial(_connect_advisory_locks, postgres.url),
+                "aiodlock on PostgreSQL": make_aiodlock_factory(postgres.url),
+                "aiodlock on Valkey": make_aiodlock_factory(valkey.url),
             }
         )

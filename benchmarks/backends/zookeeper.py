@@ -9,36 +9,43 @@ from contextlib import asynccontextmanager
 
 from tests.support.servers.zookeeper import ZooKeeperServer
 
-from .compare import Locks, compare, ours
+from .compare import LockFactory, compare_clients, make_aiodlock_factory
 
 
 @asynccontextmanager
-async def kazoo(port: int) -> AsyncIterator[Locks]:
+async def connect_kazoo(port: int) -> AsyncIterator[LockFactory]:
     """As a program of asyncio has to use it: each waiter in a thread."""
     from kazoo.client import KazooClient
 
     client = KazooClient(f"127.0.0.1:{port}")
-    threads, loop = ThreadPoolExecutor(max_workers=10_000), asyncio.get_running_loop()
+    executor, loop = ThreadPoolExecutor(max_workers=10_000), asyncio.get_running_loop()
 
     @asynccontextmanager
     async def hold(name: str) -> AsyncIterator[None]:
         lock = client.Lock(f"/kazoo/{name}")
-        lock.assured_path = name in made  # As if it were used again, which saves a request.
-        await loop.run_in_executor(threads, lock.acquire)
-        made.add(name)
+        lock.assured_path = (
+            name in created_paths
+        )  # As if it were used again, which saves a request.
+        await loop.run_in_executor(executor, lock.acquire)
+        created_paths.add(name)
         yield
-        await loop.run_in_executor(threads, lock.release)
+        await loop.run_in_executor(executor, lock.release)
 
-    made: set[str] = set()
+    created_paths: set[str] = set()
     client.start()
     try:
         yield hold
     finally:
         client.stop()
         client.close()
-        threads.shutdown()
+        executor.shutdown()
 
 
 if __name__ == "__main__":
     with ZooKeeperServer() as server:
-        compare({"aiodlock": ours(server.url), "kazoo": lambda: kazoo(server.port)})
+        compare_clients(
+            {
+                "aiodlock": make_aiodlock_factory(server.url),
+                "kazoo": lambda: connect_kazoo(server.port),
+            }
+        )

@@ -11,11 +11,11 @@ from redis.asyncio import Redis
 
 from aiodlock.testing import LockServer
 
-SLOW_S: Final = 0.02
+SLOW_DELAY_S: Final = 0.02
 PASSWORD: Final = "nobody has been told"
 
 
-class Trouble:
+class ServerFault:
     """None at all; `async with trouble` is how long it lasts.
 
     Attributes:
@@ -27,122 +27,122 @@ class Trouble:
         self.port = server.port
 
     async def __aenter__(self) -> Self:
-        await self.begin()
+        await self.inject()
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        await self.end()
+        await self.recover()
 
-    async def begin(self) -> None:
+    async def inject(self) -> None:
         """It befalls the server."""
 
-    async def end(self) -> None:
+    async def recover(self) -> None:
         """It is over, unless the server is not needed any more."""
 
-    async def _tell(self, *command: str) -> None:
+    async def _execute(self, *command: str) -> None:
         async with Redis(port=self.server.port, driver_info=None) as redis:
             await redis.execute_command(*command)  # type: ignore[no-untyped-call]
 
 
-class Stopped(Trouble):
+class PausedFault(ServerFault):
     """It keeps its connections, and answers nobody."""
 
-    async def begin(self) -> None:
+    async def inject(self) -> None:
         self.server.pause()
 
-    async def end(self) -> None:
+    async def recover(self) -> None:
         self.server.resume()
 
 
-class Refusing(Trouble):
+class KilledFault(ServerFault):
     """It is gone, and so are its connections."""
 
-    async def begin(self) -> None:
+    async def inject(self) -> None:
         self.server.kill()
 
 
-class ReadOnly(Trouble):
+class ReadOnlyFault(ServerFault):
     """It is the replica of a server that is not there."""
 
-    async def begin(self) -> None:
-        await self._tell("REPLICAOF", "127.0.0.1", "1")
+    async def inject(self) -> None:
+        await self._execute("REPLICAOF", "127.0.0.1", "1")
 
 
-class Full(Trouble):
+class OutOfMemoryFault(ServerFault):
     """It has no room for another key."""
 
-    async def begin(self) -> None:
-        await self._tell("CONFIG", "SET", "maxmemory", "1")
+    async def inject(self) -> None:
+        await self._execute("CONFIG", "SET", "maxmemory", "1")
 
 
-class Password(Trouble):
+class AuthRequiredFault(ServerFault):
     """It wants a password that no client has."""
 
-    async def begin(self) -> None:
-        await self._tell("CONFIG", "SET", "requirepass", PASSWORD)
+    async def inject(self) -> None:
+        await self._execute("CONFIG", "SET", "requirepass", PASSWORD)
         # Who is connected stays welcome otherwise.
         async with Redis(port=self.server.port, password=PASSWORD, driver_info=None) as redis:
             await redis.execute_command("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")  # type: ignore[no-untyped-call]
 
 
-class Slow(Trouble):
+class LatencyFault(ServerFault):
     """Requests reach it late; on their way they do not wait for each other."""
 
     def __init__(self, server: LockServer) -> None:
         super().__init__(server)
         self.delay_s = 0.0
 
-    async def begin(self) -> None:
-        self.delay_s = SLOW_S
+    async def inject(self) -> None:
+        self.delay_s = SLOW_DELAY_S
 
-    async def listen(self) -> asyncio.Server:
+    async def start_proxy(self) -> asyncio.Server:
         """From now on clients come this way, late or not."""
         loop = asyncio.get_running_loop()
-        listening = await loop.create_server(lambda: _Way(self), "127.0.0.1", 0)
-        self.port = int(listening.sockets[0].getsockname()[1])
-        return listening
+        proxy_server = await loop.create_server(lambda: _RequestForwarder(self), "127.0.0.1", 0)
+        self.port = int(proxy_server.sockets[0].getsockname()[1])
+        return proxy_server
 
 
-class _Way(asyncio.Protocol):
+class _RequestForwarder(asyncio.Protocol):
     """One client's connection, and behind it one to the server."""
 
-    def __init__(self, trouble: Slow) -> None:
-        self._trouble = trouble
+    def __init__(self, fault: LatencyFault) -> None:
+        self._fault = fault
         self._loop = asyncio.get_running_loop()
-        self._early: list[bytes] = []
-        self._onward: asyncio.WriteTransport | None = None
+        self._buffered: list[bytes] = []
+        self._upstream: asyncio.WriteTransport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._client = cast(asyncio.WriteTransport, transport)
-        self._connecting = self._loop.create_task(self._connect())
+        self._connect_task = self._loop.create_task(self._connect())
 
     def data_received(self, data: bytes) -> None:
-        if self._trouble.delay_s:
-            self._loop.call_later(self._trouble.delay_s, self._send, data)
+        if self._fault.delay_s:
+            self._loop.call_later(self._fault.delay_s, self._send, data)
         else:
             self._send(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._connecting.cancel()
-        if self._onward is not None:
-            self._onward.close()
+        self._connect_task.cancel()
+        if self._upstream is not None:
+            self._upstream.close()
 
     def _send(self, data: bytes) -> None:
-        if self._onward is None:
-            self._early.append(data)
-        elif not self._onward.is_closing():
-            self._onward.write(data)
+        if self._upstream is None:
+            self._buffered.append(data)
+        elif not self._upstream.is_closing():
+            self._upstream.write(data)
 
     async def _connect(self) -> None:
-        port = self._trouble.server.port
-        onward, _ = await self._loop.create_connection(
-            lambda: _Back(self._client), "127.0.0.1", port
+        port = self._fault.server.port
+        upstream, _ = await self._loop.create_connection(
+            lambda: _ReplyForwarder(self._client), "127.0.0.1", port
         )
-        onward.write(b"".join(self._early))
-        self._onward = onward
+        upstream.write(b"".join(self._buffered))
+        self._upstream = upstream
 
 
-class _Back(asyncio.Protocol):
+class _ReplyForwarder(asyncio.Protocol):
     """What the server says, which is not delayed."""
 
     def __init__(self, client: asyncio.WriteTransport) -> None:
@@ -156,26 +156,26 @@ class _Back(asyncio.Protocol):
         self._client.close()
 
 
-TROUBLES: Final[dict[str, type[Trouble]]] = {
-    "": Trouble,
-    "stopped": Stopped,
-    "refusing": Refusing,
-    "read-only": ReadOnly,
-    "full": Full,
-    "password": Password,
-    "slow": Slow,
+FAULTS: Final[dict[str, type[ServerFault]]] = {
+    "": ServerFault,
+    "stopped": PausedFault,
+    "refusing": KilledFault,
+    "read-only": ReadOnlyFault,
+    "full": OutOfMemoryFault,
+    "password": AuthRequiredFault,
+    "slow": LatencyFault,
 }
 
 
 @asynccontextmanager
-async def befalling(server: LockServer, kind: str) -> AsyncIterator[Trouble]:
+async def prepare_fault(server: LockServer, name: str) -> AsyncIterator[ServerFault]:
     """A trouble that *server* may get into."""
-    trouble = TROUBLES[kind](server)
-    if not isinstance(trouble, Slow):
-        yield trouble
+    fault = FAULTS[name](server)
+    if not isinstance(fault, LatencyFault):
+        yield fault
         return
-    listening = await trouble.listen()
+    proxy_server = await fault.start_proxy()
     try:
-        yield trouble
+        yield fault
     finally:
-        listening.close()
+        proxy_server.close()

@@ -9,172 +9,184 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from .. import _stays
-from .._stays import Stay
-from ..scenarios import Row
-from . import server_stats as _server
-from .server_stats import Figures, Habits, Look
+from .._stays import HoldInterval
+from ..scenarios import Scenario
+from . import server_stats
+from .server_stats import CommandProfile, Metrics, ServerSnapshot
 
 
 @dataclass(frozen=True)
-class Raw:
+class RawMeasurement:
     """All that was heard of one run.
 
     Attributes:
-        looks: Of each server, how it was before and after.
-        midway: Connections in the middle of it, at the server that had most.
-        told: What each worker process reported.
+        snapshots: Of each server, how it was before and after.
+        midway_connections: Connections in the middle of it, at the server that had most.
+        reports: What each worker process reported.
     """
 
-    row: Row
-    habits: Habits
-    looks: Sequence[tuple[Look, Look]]
-    midway: int
-    told: Sequence[dict[str, Any]]
+    scenario: Scenario
+    profile: CommandProfile
+    snapshots: Sequence[tuple[ServerSnapshot, ServerSnapshot]]
+    midway_connections: int
+    reports: Sequence[dict[str, Any]]
 
     @property
-    def only(self) -> dict[str, Any]:
+    def single_report(self) -> dict[str, Any]:
         """What the only worker reported."""
-        (told,) = self.told
-        return told
+        (report,) = self.reports
+        return report
 
     @property
     def cpu_s(self) -> float:
         """Of all workers."""
-        return sum(float(told["cpu_s"]) for told in self.told)
+        return sum(float(report["cpu_s"]) for report in self.reports)
 
-    def per_cycle(self, cycles: int) -> Figures:
+    def compute_cycle_cost(self, cycles: int) -> Metrics:
         """What a cycle cost the server, or a quorum; in a cluster each node, the busiest first."""
-        if self.row.nodes == 1:
-            each = [_server.per_cycle(*pair, cycles, self.habits) for pair in self.looks]
-            return {what: sum(figures[what] for figures in each) for what in each[0]}
-        busiest_first = sorted(self.looks, key=lambda pair: pair[0].cpu_s - pair[1].cpu_s)
-        figures = {
-            f"node{place}_{what}": figure
-            for place, pair in enumerate(busiest_first)
-            for what, figure in _server.per_cycle(*pair, cycles, self.habits).items()
+        if self.scenario.cluster_nodes == 1:
+            per_server = [
+                server_stats.compute_server_cost_per_cycle(*pair, cycles, self.profile)
+                for pair in self.snapshots
+            ]
+            return {name: sum(metrics[name] for metrics in per_server) for name in per_server[0]}
+        busiest_first = sorted(self.snapshots, key=lambda pair: pair[0].cpu_s - pair[1].cpu_s)
+        metrics = {
+            f"node{index}_{name}": value
+            for index, pair in enumerate(busiest_first)
+            for name, value in server_stats.compute_server_cost_per_cycle(
+                *pair, cycles, self.profile
+            ).items()
         }
-        sent = sum(after.published - before.published for before, after in self.looks)
-        return {**figures, "published_to_nodes": sent / cycles if cycles else 0.0}
+        published = sum(after.published - before.published for before, after in self.snapshots)
+        return {**metrics, "published_to_nodes": published / cycles if cycles else 0.0}
 
-    def per_second(self) -> Figures:
+    def compute_cost_per_second(self) -> Metrics:
         """What a second cost both sides."""
-        seconds = self.only["seconds"]
-        asked = _server.per_second(*self.looks[0], seconds, self.row.tasks, self.habits)
-        return {"client_cpu_s_per_s": self.cpu_s / seconds, **asked}
+        seconds = self.single_report["seconds"]
+        server_metrics = server_stats.compute_server_cost_per_second(
+            *self.snapshots[0], seconds, self.scenario.tasks, self.profile
+        )
+        return {"client_cpu_s_per_s": self.cpu_s / seconds, **server_metrics}
 
-    def per_name(self) -> Figures:
+    def compute_memory_per_item(self) -> Metrics:
         """What one more takes of the server's memory."""
-        return _server.memory(*self.looks[0], self.row.tasks)
+        return server_stats.compute_server_memory(*self.snapshots[0], self.scenario.tasks)
 
 
 @dataclass(frozen=True)
-class Measured:
+class Measurement:
     """What a run gave: its figures, and how often each type of exception was seen."""
 
-    figures: Figures
+    metrics: Metrics
     errors: dict[str, int]
 
 
-def reduced(raw: Raw) -> Measured:
+def compute_metrics(raw: RawMeasurement) -> Measurement:
     """The figures of one run."""
     errors: Counter[str] = Counter()
-    for told in raw.told:
-        errors.update(told["errors"])
-    figures = REDUCTIONS[raw.row.work](raw)
-    figures |= _server.connections([look for pair in raw.looks for look in pair], raw.midway)
-    figures["errors"] = sum(errors.values())
+    for report in raw.reports:
+        errors.update(report["errors"])
+    metrics = METRIC_FUNCTIONS[raw.scenario.workload](raw)
+    metrics |= server_stats.compute_peak_connections(
+        [snapshot for pair in raw.snapshots for snapshot in pair], raw.midway_connections
+    )
+    metrics["errors"] = sum(errors.values())
     # Of no hand-off at all there is no median.
-    known = {name: figure for name, figure in figures.items() if not math.isnan(figure)}
-    return Measured(known, dict(errors))
+    valid = {name: value for name, value in metrics.items() if not math.isnan(value)}
+    return Measurement(valid, dict(errors))
 
 
-def of_cycles(raw: Raw) -> Figures:
-    cycles, cycles_per_s = raw.only["cycles"], raw.only["cycles_per_s"]
-    figures: Figures = {"cycles_per_s": cycles_per_s}
-    if raw.row.quorum and raw.row.tasks == 1:
-        figures["cycle_ms"] = _ratio(1000, cycles_per_s)
-    return {**figures, **_cost(raw, cycles)}
+def compute_uncontended_metrics(raw: RawMeasurement) -> Metrics:
+    cycles, cycles_per_s = raw.single_report["cycles"], raw.single_report["cycles_per_s"]
+    metrics: Metrics = {"cycles_per_s": cycles_per_s}
+    if raw.scenario.quorum_size and raw.scenario.tasks == 1:
+        metrics["cycle_ms"] = _divide(1000, cycles_per_s)
+    return {**metrics, **_compute_total_cycle_cost(raw, cycles)}
 
 
-def of_trouble(raw: Raw) -> Figures:
+def compute_node_failure_metrics(raw: RawMeasurement) -> Metrics:
     """Of one task; a cycle that never ended counts with its time, as the only one if it was."""
-    calm, troubled = raw.only["calm"], raw.only["troubled"]
-    figures = {
-        "calm_ms": calm["seconds"] * 1e3 / max(1, calm["cycles"]),
-        "cycle_ms": troubled["seconds"] * 1e3 / max(1, troubled["cycles"]),
-        "calm_cpu_us": _ratio(calm["cpu_s"] * 1e6, calm["cycles"]),
-        "client_cpu_us": _ratio(troubled["cpu_s"] * 1e6, troubled["cycles"]),
+    healthy, faulty = raw.single_report["calm"], raw.single_report["troubled"]
+    metrics = {
+        "calm_ms": healthy["seconds"] * 1e3 / max(1, healthy["cycles"]),
+        "cycle_ms": faulty["seconds"] * 1e3 / max(1, faulty["cycles"]),
+        "calm_cpu_us": _divide(healthy["cpu_s"] * 1e6, healthy["cycles"]),
+        "client_cpu_us": _divide(faulty["cpu_s"] * 1e6, faulty["cycles"]),
     }
     return {
-        **figures,
-        "cycle_ratio": _ratio(figures["cycle_ms"], figures["calm_ms"]),
-        "cpu_ratio": _ratio(figures["client_cpu_us"], figures["calm_cpu_us"]),
-        "longest_ms": troubled["longest_ms"],
+        **metrics,
+        "cycle_ratio": _divide(metrics["cycle_ms"], metrics["calm_ms"]),
+        "cpu_ratio": _divide(metrics["client_cpu_us"], metrics["calm_cpu_us"]),
+        "longest_ms": faulty["longest_ms"],
     }
 
 
-def of_contest(raw: Raw) -> Figures:
-    stays = [Stay(*stay) for told in raw.told for stay in told["stays"]]
-    everyone = [who for told in raw.told for who in told["everyone"]]
+def compute_contended_metrics(raw: RawMeasurement) -> Metrics:
+    intervals = [HoldInterval(*interval) for report in raw.reports for interval in report["stays"]]
+    task_ids = [task_id for report in raw.reports for task_id in report["everyone"]]
     # The workers' windows differ by some ms: what counts is when all were at it.
-    began_ns = max(told["began_ns"] for told in raw.told)
-    ended_ns = min(told["ended_ns"] for told in raw.told)
-    inside = [stay for stay in stays if began_ns <= stay.entered_ns < ended_ns]
-    handoffs_ms = _stays.handoffs_ms(inside)
-    unserved_ms = [wait_ms for told in raw.told for wait_ms in told["unserved_ms"]]
+    start_ns = max(report["began_ns"] for report in raw.reports)
+    ended_ns = min(report["ended_ns"] for report in raw.reports)
+    in_window = [interval for interval in intervals if start_ns <= interval.acquired_ns < ended_ns]
+    handoffs_ms = _stays.compute_handoff_times_ms(in_window)
+    unserved_ms = [wait_ms for report in raw.reports for wait_ms in report["unserved_ms"]]
     return {
-        "cycles_per_s": len(inside) / (ended_ns - began_ns) * 1e9,
+        "cycles_per_s": len(in_window) / (ended_ns - start_ns) * 1e9,
         "handoffs": len(handoffs_ms),
-        "handoff_median_ms": _stays.percentile(handoffs_ms, 50),
-        "handoff_p99_ms": _stays.percentile(handoffs_ms, 99),
-        "longest_wait_ms": _stays.longest_wait_ms(stays, unserved_ms),
+        "handoff_median_ms": _stays.compute_percentile(handoffs_ms, 50),
+        "handoff_p99_ms": _stays.compute_percentile(handoffs_ms, 99),
+        "longest_wait_ms": _stays.compute_longest_wait_ms(intervals, unserved_ms),
         "unserved": len(unserved_ms),
-        "jain": _stays.jain(_stays.counts(inside, everyone)),
-        "overlaps": _stays.overlaps(stays),
-        **_cost(raw, len(stays)),
+        "jain": _stays.compute_jain_index(_stays.count_acquisitions(in_window, task_ids)),
+        "overlaps": _stays.count_overlaps(intervals),
+        **_compute_total_cycle_cost(raw, len(intervals)),
     }
 
 
-def of_waiting(raw: Raw) -> Figures:
-    return {"overlaps": raw.only["overlaps"], **raw.per_second()}
+def compute_idle_waiter_metrics(raw: RawMeasurement) -> Metrics:
+    return {"overlaps": raw.single_report["overlaps"], **raw.compute_cost_per_second()}
 
 
-def of_holding(raw: Raw) -> Figures:
-    kept = ("lost", "lag_p99_ms", "lag_max_ms", "resident_kb")
-    return {**{figure: raw.only[figure] for figure in kept}, **raw.per_second()}
+def compute_held_lease_metrics(raw: RawMeasurement) -> Metrics:
+    names = ("lost", "lag_p99_ms", "lag_max_ms", "resident_kb")
+    return {
+        **{metric: raw.single_report[metric] for metric in names},
+        **raw.compute_cost_per_second(),
+    }
 
 
-def of_names(raw: Raw) -> Figures:
-    return {"lost": raw.only["lost"], **raw.per_name()}
+def compute_lock_memory_metrics(raw: RawMeasurement) -> Metrics:
+    return {"lost": raw.single_report["lost"], **raw.compute_memory_per_item()}
 
 
-def of_queue(raw: Raw) -> Figures:
-    return {"overlaps": raw.only["overlaps"], **raw.per_name()}
+def compute_queue_memory_metrics(raw: RawMeasurement) -> Metrics:
+    return {"overlaps": raw.single_report["overlaps"], **raw.compute_memory_per_item()}
 
 
-def of_tracing(raw: Raw) -> Figures:
-    return {"traced_kb": raw.only["traced_kb"], "lost": raw.only["lost"]}
+def compute_client_memory_metrics(raw: RawMeasurement) -> Metrics:
+    return {"traced_kb": raw.single_report["traced_kb"], "lost": raw.single_report["lost"]}
 
 
-def _ratio(above: float, below: float) -> float:
+def _divide(numerator: float, denominator: float) -> float:
     """Nan by nothing, which is left out."""
-    return above / below if below else math.nan
+    return numerator / denominator if denominator else math.nan
 
 
-def _cost(raw: Raw, cycles: int) -> Figures:
+def _compute_total_cycle_cost(raw: RawMeasurement, cycles: int) -> Metrics:
     """What a cycle cost both sides; every cycle counts, those after the window too."""
     if not cycles:
         return {}
-    return {"client_cpu_us": raw.cpu_s / cycles * 1e6, **raw.per_cycle(cycles)}
+    return {"client_cpu_us": raw.cpu_s / cycles * 1e6, **raw.compute_cycle_cost(cycles)}
 
 
-REDUCTIONS: Final[dict[str, Callable[[Raw], Figures]]] = {
-    "cycles": of_cycles,
-    "compete": of_contest,
-    "trouble": of_trouble,
-    "wait": of_waiting,
-    "hold": of_holding,
-    "names": of_names,
-    "queue": of_queue,
-    "traced": of_tracing,
+METRIC_FUNCTIONS: Final[dict[str, Callable[[RawMeasurement], Metrics]]] = {
+    "cycles": compute_uncontended_metrics,
+    "compete": compute_contended_metrics,
+    "trouble": compute_node_failure_metrics,
+    "wait": compute_idle_waiter_metrics,
+    "hold": compute_held_lease_metrics,
+    "names": compute_lock_memory_metrics,
+    "queue": compute_queue_memory_metrics,
+    "traced": compute_client_memory_metrics,
 }

@@ -9,11 +9,11 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-DIGITS = 4
+SIGNIFICANT_DIGITS = 4
 
 
 @dataclass(frozen=True)
-class Run:
+class RunResult:
     """One client in one row in one round.
 
     Attributes:
@@ -30,7 +30,7 @@ class Run:
     failed: str = ""
 
 
-class Summary(NamedTuple):
+class MetricSummary(NamedTuple):
     """Of the rounds: the median, the lowest, the highest."""
 
     median: float
@@ -38,7 +38,7 @@ class Summary(NamedTuple):
     high: float
 
     @classmethod
-    def of(cls, values: list[float]) -> Self | None:
+    def from_values(cls, values: list[float]) -> Self | None:
         """None of nothing."""
         if not values:
             return None
@@ -46,70 +46,78 @@ class Summary(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Results:
+class BenchmarkResults:
     """All runs of one measurement, and what is to be known about them."""
 
     about: dict[str, Any]
     parameters: dict[str, Any]
     absent: dict[str, dict[str, str]]
-    runs: list[Run]
+    runs: list[RunResult]
 
     @property
     def rounds(self) -> int:
         """How many were begun."""
         return max((run.round for run in self.runs), default=0)
 
-    def values(self, row: str, client: str, figure: str) -> dict[int, float]:
+    def get_values(self, scenario: str, client: str, metric: str) -> dict[int, float]:
         """By round."""
         return {
-            run.round: run.figures[figure]
+            run.round: run.figures[metric]
             for run in self.runs
-            if (run.row, run.client) == (row, client) and figure in run.figures
+            if (run.row, run.client) == (scenario, client) and metric in run.figures
         }
 
-    def summary(self, row: str, client: str, figure: str) -> Summary | None:
-        return Summary.of(list(self.values(row, client, figure).values()))
+    def summarize(self, scenario: str, client: str, metric: str) -> MetricSummary | None:
+        return MetricSummary.from_values(list(self.get_values(scenario, client, metric).values()))
 
-    def best(
-        self, row: str, clients: Iterable[str], figure: str, of: Callable[[list[float]], float]
+    def get_best_values(
+        self,
+        scenario: str,
+        clients: Iterable[str],
+        metric: str,
+        pick_best: Callable[[list[float]], float],
     ) -> dict[int, float]:
         """By round, the figure of that one of *clients* who was best in it."""
-        all_of_them: dict[int, list[float]] = {}
+        by_round: dict[int, list[float]] = {}
         for client in clients:
-            for turn, value in self.values(row, client, figure).items():
-                all_of_them.setdefault(turn, []).append(value)
-        return {turn: of(values) for turn, values in all_of_them.items()}
+            for round_number, value in self.get_values(scenario, client, metric).items():
+                by_round.setdefault(round_number, []).append(value)
+        return {round_number: pick_best(values) for round_number, values in by_round.items()}
 
-    def rows(self) -> Iterator[str]:
+    def iter_scenarios(self) -> Iterator[str]:
         """Those measured, in order."""
         yield from dict.fromkeys(run.row for run in self.runs)
 
     def save(self, path: Path) -> None:
         """As JSON, one run a line."""
-        head = {"about": self.about, "parameters": self.parameters, "absent": self.absent}
-        lines = ",\n".join(json.dumps(_rounded(run)) for run in self.runs)
-        text = json.dumps(head, indent=1)[:-2]
+        header = {"about": self.about, "parameters": self.parameters, "absent": self.absent}
+        lines = ",\n".join(json.dumps(_serialize_run(run)) for run in self.runs)
+        text = json.dumps(header, indent=1)[:-2]
         path.write_text(f'{text},\n "runs": [\n{lines}\n]}}\n')
 
     @classmethod
     def load(cls, path: Path) -> Self:
         fields = json.loads(path.read_text())
-        return cls(**{**fields, "runs": [Run(**run) for run in fields["runs"]]})
+        return cls(**{**fields, "runs": [RunResult(**run) for run in fields["runs"]]})
 
 
-def ratios(above: Mapping[int, float], below: Mapping[int, float]) -> list[float]:
+def compute_ratios(numerator: Mapping[int, float], denominator: Mapping[int, float]) -> list[float]:
     """Of one to another, by round; a round that one of the two has not is left out."""
-    both = sorted(above.keys() & below.keys())
-    return [above[turn] / below[turn] for turn in both if below[turn]]
+    common_rounds = sorted(numerator.keys() & denominator.keys())
+    return [
+        numerator[round_number] / denominator[round_number]
+        for round_number in common_rounds
+        if denominator[round_number]
+    ]
 
 
-def _rounded(run: Run) -> dict[str, Any]:
+def _serialize_run(run: RunResult) -> dict[str, Any]:
     """Digits that do not repeat anyway are not written down."""
-    figures = {name: _digits(value) for name, value in run.figures.items()}
-    return {**asdict(run), "figures": figures}
+    metrics = {name: _round_significant(value) for name, value in run.figures.items()}
+    return {**asdict(run), "figures": metrics}
 
 
-def _digits(value: float) -> float:
+def _round_significant(value: float) -> float:
     if value == int(value):
         return int(value)
-    return float(f"{value:.{DIGITS}g}")
+    return float(f"{value:.{SIGNIFICANT_DIGITS}g}")

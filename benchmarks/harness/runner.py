@@ -8,136 +8,153 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from .._measure import measure, server_version
-from ..adapters import CLIENTS
-from ..adapters import isolated_install as _apart
-from ..scenarios import QUICK_WARM_UP_S, WARM_UP_S, Row
-from . import environment as _machine
-from .results import Results, Run
-from .worker_process import Failed
+from .._measure import get_server_version, measure_scenario
+from ..adapters import CLIENTS, isolated_install
+from ..scenarios import QUICK_WARM_UP_S, WARM_UP_S, Scenario
+from . import environment
+from .results import BenchmarkResults, RunResult
+from .worker_process import WorkerError
 
-Progress = Callable[[str], None]
-Absences = dict[str, dict[str, str]]
-QUICK_WITHIN_S: Final = 165.0
+ProgressCallback = Callable[[str], None]
+SkipReasons = dict[str, dict[str, str]]
+QUICK_TIME_LIMIT_S: Final = 165.0
 """No step begins later: with one that hangs it still ends within four minutes."""
-TOO_LATE: Final = f"left out, since --quick begins nothing after {QUICK_WITHIN_S:g} s"
+TIME_LIMIT_MESSAGE: Final = f"left out, since --quick begins nothing after {QUICK_TIME_LIMIT_S:g} s"
 
 
 @dataclass(frozen=True)
-class Plan:
+class BenchmarkPlan:
     """What to measure, how often."""
 
-    rows: Sequence[Row]
+    scenarios: Sequence[Scenario]
     rounds: int
     is_quick: bool = False
-    only: frozenset[str] | None = None
+    client_filter: frozenset[str] | None = None
 
-    def clients(self, row: Row) -> tuple[str, ...]:
-        names = row.quick if self.is_quick else row.clients
-        return tuple(name for name in names if self.only is None or name in self.only)
+    def get_clients(self, scenario: Scenario) -> tuple[str, ...]:
+        names = scenario.quick_clients if self.is_quick else scenario.clients
+        return tuple(
+            name for name in names if self.client_filter is None or name in self.client_filter
+        )
 
-    def window_s(self, row: Row) -> float:
-        return row.quick_window_s if self.is_quick else row.window_s
+    def get_window_s(self, scenario: Scenario) -> float:
+        return scenario.quick_window_s if self.is_quick else scenario.window_s
 
     @property
     def warm_up_s(self) -> float:
         return QUICK_WARM_UP_S if self.is_quick else WARM_UP_S
 
-    def as_json(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """For the file of results."""
         return {
             "rounds": self.rounds,
             "quick": self.is_quick,
             "warm_up_s": self.warm_up_s,
             "rows": {
-                row.name: {
-                    "title": row.title,
-                    "tasks": row.tasks,
-                    "processes": row.processes,
-                    "quorum": row.quorum,
-                    "ttl_s": row.ttl_s,
-                    "window_s": self.window_s(row),
+                scenario.name: {
+                    "title": scenario.title,
+                    "tasks": scenario.tasks,
+                    "processes": scenario.processes,
+                    "quorum": scenario.quorum_size,
+                    "ttl_s": scenario.ttl_s,
+                    "window_s": self.get_window_s(scenario),
                 }
-                for row in self.rows
+                for scenario in self.scenarios
             },
         }
 
 
-def prepare(progress: Progress) -> None:
+def install_isolated_peers(progress: ProgressCallback) -> None:
     """Install what cannot live in the environment, where it is not there yet."""
-    for place in _apart.PLACES:
-        progress(f"looking for {place.name}")
-        place.prepare()
+    for install in isolated_install.ISOLATED_INSTALLS:
+        progress(f"looking for {install.name}")
+        install.ensure_installed()
 
 
-async def run(
-    plan: Plan, progress: Progress, keep: Callable[[Results], None] = lambda _: None
-) -> Results:
+async def run_benchmarks(
+    plan: BenchmarkPlan,
+    progress: ProgressCallback,
+    checkpoint: Callable[[BenchmarkResults], None] = lambda _: None,
+) -> BenchmarkResults:
     """Measure all; a client that fails is named in the results, and the others go on.
 
-    *keep* is given what there is after each round, for a long run may be broken off.
+    *checkpoint* is given what there is after each round, for a long run may be broken off.
     """
-    absent = absences(plan)
-    about = {**_machine.about(), "server": await server_version()}
-    results = Results(about, plan.as_json(), absent, [])
-    steps = list(steps_of(plan, absent))
-    began_s = time.monotonic()
-    for number, (turn, row, client) in enumerate(steps, 1):
-        seconds = time.monotonic() - began_s
-        if plan.is_quick and seconds > QUICK_WITHIN_S:
-            done = Run(row.name, client, turn, failed=TOO_LATE)
+    skipped = find_skip_reasons(plan)
+    environment_info = {**environment.describe_environment(), "server": await get_server_version()}
+    results = BenchmarkResults(environment_info, plan.to_dict(), skipped, [])
+    steps = list(iter_steps(plan, skipped))
+    start_s = time.monotonic()
+    for number, (round_number, scenario, client) in enumerate(steps, 1):
+        elapsed_s = time.monotonic() - start_s
+        if plan.is_quick and elapsed_s > QUICK_TIME_LIMIT_S:
+            result = RunResult(scenario.name, client, round_number, failed=TIME_LIMIT_MESSAGE)
         else:
-            done = await _one(plan, row, client, turn)
-        if turn > results.rounds > 0:
-            keep(results)
-        results.runs.append(done)
-        where = f"[{number}/{len(steps)} {seconds:.0f} s] round {turn}/{plan.rounds}"
-        progress(f"{where} {row.name} {client}: {told(done)}")
-    keep(results)
+            result = await _run_step(plan, scenario, client, round_number)
+        if round_number > results.rounds > 0:
+            checkpoint(results)
+        results.runs.append(result)
+        prefix = f"[{number}/{len(steps)} {elapsed_s:.0f} s] round {round_number}/{plan.rounds}"
+        progress(f"{prefix} {scenario.name} {client}: {format_progress(result)}")
+    checkpoint(results)
     return results
 
 
-def absences(plan: Plan) -> Absences:
+def find_skip_reasons(plan: BenchmarkPlan) -> SkipReasons:
     """By row and client, why it is not measured there."""
-    found: Absences = {}
-    for row in plan.rows:
-        for client in plan.clients(row):
-            entry = CLIENTS[client]
-            reason = entry.absence() or entry.cannot.get(row.work)
+    reasons: SkipReasons = {}
+    for scenario in plan.scenarios:
+        for client in plan.get_clients(scenario):
+            spec = CLIENTS[client]
+            reason = spec.get_skip_reason() or spec.unsupported.get(scenario.workload)
             if reason:
-                found.setdefault(row.name, {})[client] = reason
-    return found
+                reasons.setdefault(scenario.name, {})[client] = reason
+    return reasons
 
 
-def steps_of(plan: Plan, absent: Absences) -> Iterator[tuple[int, Row, str]]:
+def iter_steps(plan: BenchmarkPlan, skipped: SkipReasons) -> Iterator[tuple[int, Scenario, str]]:
     """Round, row, client, in the order of measuring; the orders can be had again."""
-    for turn in range(1, plan.rounds + 1):
-        for row in (row for row in plan.rows if turn <= row.most_rounds):
-            there = [name for name in plan.clients(row) if name not in absent.get(row.name, {})]
-            order = random.Random(f"{turn} {row.name}").sample(there, len(there))
-            yield from ((turn, row, name) for name in order)
+    for round_number in range(1, plan.rounds + 1):
+        for scenario in (
+            scenario for scenario in plan.scenarios if round_number <= scenario.max_rounds
+        ):
+            available = [
+                name
+                for name in plan.get_clients(scenario)
+                if name not in skipped.get(scenario.name, {})
+            ]
+            shuffled = random.Random(f"{round_number} {scenario.name}").sample(
+                available, len(available)
+            )
+            yield from ((round_number, scenario, name) for name in shuffled)
 
 
-async def _one(plan: Plan, row: Row, client: str, turn: int) -> Run:
+async def _run_step(
+    plan: BenchmarkPlan, scenario: Scenario, client: str, round_number: int
+) -> RunResult:
     try:
-        measured = await measure(row, client, window_s=plan.window_s(row), warm_up_s=plan.warm_up_s)
-    except Failed as failure:
-        return Run(row.name, client, turn, failed=str(failure))
+        measurement = await measure_scenario(
+            scenario, client, window_s=plan.get_window_s(scenario), warm_up_s=plan.warm_up_s
+        )
+    except WorkerError as failure:
+        return RunResult(scenario.name, client, round_number, failed=str(failure))
     except Exception as error:  # A server that breaks down under one must not end the others.
-        return Run(row.name, client, turn, failed=repr(error))
-    return Run(row.name, client, turn, measured.figures, measured.errors)
+        return RunResult(scenario.name, client, round_number, failed=repr(error))
+    return RunResult(scenario.name, client, round_number, measurement.metrics, measurement.errors)
 
 
-TOLD = (
+PROGRESS_METRICS = (
     *("handoff_median_ms", "cycles_per_s", "cycle_ms", "client_cpu_us", "client_cpu_s_per_s"),
     *("sent_per_s", "traced_kb", "server_bytes", "cycle_ratio", "longest_ms", "lost", "overlaps"),
 )
 
 
-def told(run: Run) -> str:
+def format_progress(run: RunResult) -> str:
     """One run in a few words."""
     if run.failed:
         return f"failed: {run.failed}"
-    figures = [f"{name} {run.figures[name]:.4g}" for name in TOLD if name in run.figures]
+    metrics = [
+        f"{name} {run.figures[name]:.4g}" for name in PROGRESS_METRICS if name in run.figures
+    ]
     errors = [f"{name} x{count}" for name, count in run.errors.items()]
-    return ", ".join(figures + errors)
+    return ", ".join(metrics + errors)

@@ -6,11 +6,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from .._overview import overview
-from .._tables import number, table
+from .._overview import render_overview
+from .._tables import format_number, format_table
 from ..adapters import CLIENTS
-from ..harness.results import Results, Summary
-from ..thresholds import GATES, Verdict, judged
+from ..harness.results import BenchmarkResults, MetricSummary
+from ..thresholds import THRESHOLDS, ThresholdResult, evaluate_thresholds
 
 COLUMNS: Final[dict[str, str]] = {
     "cycles_per_s": "cycles/s",
@@ -50,10 +50,10 @@ NODE_COLUMNS: Final = {
     "published": "PUBLISH",
     "net_out_bytes": "bytes out",
 }
-NODES: Final = 3
-BEGIN: Final = "<!-- report: python -m benchmarks page -->"
-END: Final = "<!-- end of report -->"
-WORDS: Final = {
+CLUSTER_NODES: Final = 3
+BEGIN_MARKER: Final = "<!-- report: python -m benchmarks page -->"
+END_MARKER: Final = "<!-- end of report -->"
+THRESHOLD_LABELS: Final = {
     **COLUMNS,
     "client_cpu_us": "client CPU per cycle",
     "cycle_ms": "time of a cycle",
@@ -63,170 +63,193 @@ WORDS: Final = {
 }
 
 
-def markdown(results: Results) -> str:
+def render_report(results: BenchmarkResults) -> str:
     """The whole report, with what we want of ourselves."""
-    parts = [_about(results), *gates(results)]
-    for row in results.rows():
-        parts += [f"### {_title(results, row)}", *_row(results, row)]
+    parts = [_render_environment(results), *render_thresholds(results)]
+    for scenario in results.iter_scenarios():
+        parts += [f"### {_format_title(results, scenario)}", *_render_scenario(results, scenario)]
     return "\n\n".join(parts)
 
 
-def for_visitors(results: Results) -> str:
+def render_docs_section(results: BenchmarkResults) -> str:
     """One table; everything else is folded."""
-    rows = (_folded(_title(results, row), _row(results, row)) for row in results.rows())
-    everything = _folded("Every figure, the machine and the versions", [_about(results), *rows])
-    return f"{overview(results)}\n\n{everything}"
+    sections = (
+        _render_details(_format_title(results, scenario), _render_scenario(results, scenario))
+        for scenario in results.iter_scenarios()
+    )
+    details = _render_details(
+        "Every figure, the machine and the versions", [_render_environment(results), *sections]
+    )
+    return f"{render_overview(results)}\n\n{details}"
 
 
-def _folded(title: str, parts: Iterable[str]) -> str:
-    inside = "\n\n".join(parts)
-    return f'<details markdown="1"><summary>{title}</summary>\n\n{inside}\n\n</details>'
+def _render_details(title: str, parts: Iterable[str]) -> str:
+    body = "\n\n".join(parts)
+    return f'<details markdown="1"><summary>{title}</summary>\n\n{body}\n\n</details>'
 
 
-def _title(results: Results, row: str) -> str:
-    return f"{row}: {results.parameters['rows'][row]['title']}"
+def _format_title(results: BenchmarkResults, scenario: str) -> str:
+    return f"{scenario}: {results.parameters['rows'][scenario]['title']}"
 
 
-def write_into(page: Path, results: Results) -> None:
+def update_page(page: Path, results: BenchmarkResults) -> None:
     """Put the report between the two marks of *page*, in place of what stands there."""
     text = page.read_text()
-    page.write_text(f"{before(text)}{BEGIN}\n\n{for_visitors(results)}\n\n{END}{after(text)}")
+    page.write_text(
+        f"{get_text_before_report(text)}{BEGIN_MARKER}\n\n{render_docs_section(results)}\n\n{END_MARKER}{get_text_after_report(text)}"
+    )
 
 
-def before(page: str) -> str:
+def get_text_before_report(page: str) -> str:
     """What stands in a page before its report."""
-    return page.partition(BEGIN)[0]
+    return page.partition(BEGIN_MARKER)[0]
 
 
-def after(page: str) -> str:
+def get_text_after_report(page: str) -> str:
     """What stands behind it."""
-    return page.partition(END)[2]
+    return page.partition(END_MARKER)[2]
 
 
-def _about(results: Results) -> str:
-    about, machine = results.about, results.about["machine"]
-    packages = ", ".join(f"{name} {version}" for name, version in about["packages"].items())
+def _render_environment(results: BenchmarkResults) -> str:
+    environment_info, machine = results.about, results.about["machine"]
+    packages = ", ".join(
+        f"{name} {version}" for name, version in environment_info["packages"].items()
+    )
     rounds = results.parameters["rounds"]
     return "\n".join(
         [
-            f"* {machine['cpu']}, {machine['cores']} cores, {machine['kernel']}; {about['python']}",
-            f"* {packages}" + (f", node {about['node']}" if about["node"] else ""),
-            f"* server: {about['server']}",
-            *_left_out(about.get("left_out", {})),
-            f"* {rounds} {'round' if rounds == 1 else 'rounds'}, {about['date']}",
-            f"* commit {about['commit']}",
+            f"* {machine['cpu']}, {machine['cores']} cores, {machine['kernel']}; {environment_info['python']}",
+            f"* {packages}"
+            + (f", node {environment_info['node']}" if environment_info["node"] else ""),
+            f"* server: {environment_info['server']}",
+            *_render_excluded_peers(environment_info.get("left_out", {})),
+            f"* {rounds} {'round' if rounds == 1 else 'rounds'}, {environment_info['date']}",
+            f"* commit {environment_info['commit']}",
         ]
     )
 
 
-def _left_out(reasons: Mapping[str, str]) -> Iterator[str]:
+def _render_excluded_peers(reasons: Mapping[str, str]) -> Iterator[str]:
     if reasons:
         yield "* tried, and left out: " + "; ".join(
             f"{name} {reason}" for name, reason in reasons.items()
         )
 
 
-def gates(results: Results) -> Iterator[str]:
+def render_thresholds(results: BenchmarkResults) -> Iterator[str]:
     """The table of gates and aims."""
-    verdicts = judged(results, GATES)
-    if verdicts:
+    evaluations = evaluate_thresholds(results, THRESHOLDS)
+    if evaluations:
         yield "### Gates"
-        head = ("row", "aiodlock's", "median", "spread", "gate", "", "aim", "")
-        yield table(head, (_gate_cells(verdict) for verdict in verdicts))
+        header = ("row", "aiodlock's", "median", "spread", "gate", "", "aim", "")
+        yield format_table(
+            header, (_format_threshold_cells(evaluation) for evaluation in evaluations)
+        )
 
 
-def _gate_cells(verdict: Verdict) -> Sequence[str]:
-    gate, summary = verdict.gate, verdict.summary
-    sign = "≥" if gate.at_least else "≤"
-    bounds = ["" if b is None else f"{sign} {number(b)}" for b in (gate.gate, gate.aim)]
-    subject = WORDS.get(gate.figure, gate.figure)
-    if gate.client != "aiodlock":
-        subject = f"{subject}, {CLIENTS[gate.client].label.removeprefix('aiodlock, ')}"
-    if gate.others:
-        place = f" in {gate.against_row}" if gate.against_row else ""
-        subject = f"{subject} / that of {_named(gate.others)}{place}"
-    median = number(summary.median) if summary else "-"
+def _format_threshold_cells(evaluation: ThresholdResult) -> Sequence[str]:
+    threshold, summary = evaluation.threshold, evaluation.summary
+    sign = "≥" if threshold.at_least else "≤"
+    bounds = [
+        "" if bound is None else f"{sign} {format_number(bound)}"
+        for bound in (threshold.limit, threshold.target)
+    ]
+    subject = THRESHOLD_LABELS.get(threshold.metric, threshold.metric)
+    if threshold.client != "aiodlock":
+        subject = f"{subject}, {CLIENTS[threshold.client].label.removeprefix('aiodlock, ')}"
+    if threshold.reference_clients:
+        suffix = f" in {threshold.reference_scenario}" if threshold.reference_scenario else ""
+        subject = f"{subject} / that of {_format_reference(threshold.reference_clients)}{suffix}"
+    median = format_number(summary.median) if summary else "-"
     return (
-        gate.row, subject, median, _spread(summary), bounds[0], verdict.gate_says,
-        bounds[1], verdict.aim_says,
+        threshold.scenario, subject, median, _format_range(summary), bounds[0], evaluation.limit_status,
+        bounds[1], evaluation.target_status,
     )  # fmt: skip
 
 
-def _named(clients: Sequence[str]) -> str:
+def _format_reference(clients: Sequence[str]) -> str:
     if len(clients) > 1:
         return f"the best of {', '.join(clients)}"
     return CLIENTS[clients[0]].label
 
 
-def _row(results: Results, row: str) -> Iterator[str]:
+def _render_scenario(results: BenchmarkResults, scenario: str) -> Iterator[str]:
     """One row: everybody's figures, and who has none."""
-    clients = list(dict.fromkeys(run.client for run in results.runs if run.row == row))
+    clients = list(dict.fromkeys(run.client for run in results.runs if run.row == scenario))
     clients.sort(key=list(CLIENTS).index)
-    measured = [client for client in clients if _figures(results, row, client)]
+    measured = [client for client in clients if _get_metric_names(results, scenario, client)]
     columns = [
-        figure
-        for figure in COLUMNS
-        if any(figure in _figures(results, row, client) for client in measured)
+        metric
+        for metric in COLUMNS
+        if any(metric in _get_metric_names(results, scenario, client) for client in measured)
     ]
     if measured:
-        head = ("", *(COLUMNS[column] for column in columns))
-        yield table(head, (_client_cells(results, row, one, columns) for one in measured))
-    yield from _of_nodes(results, row, measured)
-    notes = [*_failures(results, row), *_absent(results, row)]
+        header = ("", *(COLUMNS[column] for column in columns))
+        yield format_table(
+            header, (_format_client_cells(results, scenario, name, columns) for name in measured)
+        )
+    yield from _render_cluster_table(results, scenario, measured)
+    notes = [*_describe_failures(results, scenario), *_describe_skipped(results, scenario)]
     if notes:
         yield "\n".join(f"* {note}" for note in notes)
 
 
-def _figures(results: Results, row: str, client: str) -> set[str]:
-    runs = (run for run in results.runs if (run.row, run.client) == (row, client))
-    return {figure for run in runs for figure in run.figures}
+def _get_metric_names(results: BenchmarkResults, scenario: str, client: str) -> set[str]:
+    runs = (run for run in results.runs if (run.row, run.client) == (scenario, client))
+    return {metric for run in runs for metric in run.figures}
 
 
-def _client_cells(
-    results: Results, row: str, client: str, columns: Sequence[str]
+def _format_client_cells(
+    results: BenchmarkResults, scenario: str, client: str, columns: Sequence[str]
 ) -> Sequence[str]:  # fmt: skip
-    summaries = (results.summary(row, client, column) for column in columns)
-    return (CLIENTS[client].label, *map(_with_spread, summaries))
+    summaries = (results.summarize(scenario, client, column) for column in columns)
+    return (CLIENTS[client].label, *map(_format_median_and_range, summaries))
 
 
-def _of_nodes(results: Results, row: str, clients: Sequence[str]) -> Iterator[str]:
+def _render_cluster_table(
+    results: BenchmarkResults, scenario: str, clients: Sequence[str]
+) -> Iterator[str]:
     """What each node of a cluster did for one cycle."""
-    if any("node0_evalsha" in _figures(results, row, client) for client in clients):
-        head = ("each cycle", "node", *NODE_COLUMNS.values())
-        yield table(head, _node_cells(results, row, clients))
+    if any("node0_evalsha" in _get_metric_names(results, scenario, client) for client in clients):
+        header = ("each cycle", "node", *NODE_COLUMNS.values())
+        yield format_table(header, _format_node_cells(results, scenario, clients))
 
 
-def _node_cells(results: Results, row: str, clients: Sequence[str]) -> Iterator[Sequence[str]]:
+def _format_node_cells(
+    results: BenchmarkResults, scenario: str, clients: Sequence[str]
+) -> Iterator[Sequence[str]]:
     for client in clients:
-        for node in range(NODES):
-            names = [f"node{node}_{figure}" for figure in NODE_COLUMNS]
-            summaries = (results.summary(row, client, name) for name in names)
+        for node in range(CLUSTER_NODES):
+            names = [f"node{node}_{metric}" for metric in NODE_COLUMNS]
+            summaries = (results.summarize(scenario, client, name) for name in names)
             role = "the name's" if node == 0 else "another"
-            yield (CLIENTS[client].label, role, *map(_with_spread, summaries))
+            yield (CLIENTS[client].label, role, *map(_format_median_and_range, summaries))
 
 
-def _failures(results: Results, row: str) -> Iterator[str]:
+def _describe_failures(results: BenchmarkResults, scenario: str) -> Iterator[str]:
     """Runs without figures, and the kinds of errors in those with some."""
     for run in results.runs:
-        if run.row == row and run.failed:
+        if run.row == scenario and run.failed:
             yield f"{CLIENTS[run.client].label}, round {run.round}: {run.failed}"
-        if run.row == row and run.errors:
-            kinds = ", ".join(f"{count} x {kind}" for kind, count in run.errors.items())
-            yield f"{CLIENTS[run.client].label}, round {run.round}: {kinds}"
+        if run.row == scenario and run.errors:
+            errors = ", ".join(
+                f"{count} x {error_type}" for error_type, count in run.errors.items()
+            )
+            yield f"{CLIENTS[run.client].label}, round {run.round}: {errors}"
 
 
-def _absent(results: Results, row: str) -> Iterator[str]:
-    for client, reason in results.absent.get(row, {}).items():
+def _describe_skipped(results: BenchmarkResults, scenario: str) -> Iterator[str]:
+    for client, reason in results.absent.get(scenario, {}).items():
         yield f"{CLIENTS[client].label}: not measured, {reason}"
 
 
-def _with_spread(summary: Summary | None) -> str:
+def _format_median_and_range(summary: MetricSummary | None) -> str:
     if summary is None:
         return ""
     if summary.low == summary.high:
-        return number(summary.median)
-    return f"{number(summary.median)} ({_spread(summary)})"
+        return format_number(summary.median)
+    return f"{format_number(summary.median)} ({_format_range(summary)})"
 
 
-def _spread(summary: Summary | None) -> str:
-    return f"{number(summary.low)} to {number(summary.high)}" if summary else "-"
+def _format_range(summary: MetricSummary | None) -> str:
+    return f"{format_number(summary.low)} to {format_number(summary.high)}" if summary else "-"

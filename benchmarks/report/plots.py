@@ -6,14 +6,14 @@ from html import escape
 from pathlib import Path
 from typing import Final
 
-from .._overview import cell, label, libraries
-from ..harness.results import Results
+from .._overview import get_library_label, get_measured_libraries, get_summary
+from ..harness.results import BenchmarkResults
 
-FILE: Final = "longest-wait.svg"
-ROW: Final = "handoff-100"
-FIGURE: Final = "longest_wait_ms"
+FILE_NAME: Final = "longest-wait.svg"
+SCENARIO: Final = "handoff-100"
+METRIC: Final = "longest_wait_ms"
 TITLE: Final = "100 tasks want one lock: the longest wait"
-WIDTH, BARS_AT, LONGEST, STEP = 600, 184, 334, 36
+WIDTH, BAR_X, MAX_BAR_WIDTH, ROW_HEIGHT = 600, 184, 334, 36
 STYLE: Final = """
     svg { --paper: #ffffff; --text: #1f2430; --ours: #15803d; --others: #98a1b3; }
     @media (prefers-color-scheme: dark) {
@@ -27,42 +27,47 @@ STYLE: Final = """
 """  # noqa: E501
 
 
-def draw(results: Results, directory: Path) -> list[Path]:
+def write_plots(results: BenchmarkResults, directory: Path) -> list[Path]:
     """Write the drawing, if its row was measured; it loads and runs nothing."""
     waits = {}
-    for client in libraries(results):
-        summary = cell(results, ROW, client, FIGURE)
+    for client in get_measured_libraries(results):
+        summary = get_summary(results, SCENARIO, client, METRIC)
         if summary is not None:
             waits[client] = summary.median
     if not waits:
         return []
     directory.mkdir(parents=True, exist_ok=True)
-    path = directory / FILE
-    path.write_text(_svg(waits))
+    path = directory / FILE_NAME
+    path.write_text(_render_svg(waits))
     return [path]
 
 
-def _svg(waits: dict[str, float]) -> str:
-    height = 60 + STEP * len(waits)
-    said = ", ".join(f"{label(client)} {_time(wait)}" for client, wait in waits.items())
+def _render_svg(waits: dict[str, float]) -> str:
+    height = 60 + ROW_HEIGHT * len(waits)
+    description = ", ".join(
+        f"{get_library_label(client)} {_format_duration(wait)}" for client, wait in waits.items()
+    )
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" role="img">',
         f"  <title>{TITLE}</title>",
-        f"  <desc>{escape(said)}.</desc>",
+        f"  <desc>{escape(description)}.</desc>",
         f"  <style>{STYLE}  </style>",
         f'  <rect width="{WIDTH}" height="{height}" rx="10" style="fill: var(--paper)"/>',
         f'  <text class="head" x="24" y="34">{TITLE}</text>',
     ]
-    for number, (client, wait) in enumerate(sorted(waits.items(), key=lambda each: each[1])):
-        top, length = 52 + STEP * number, max(2, round(LONGEST * wait / max(waits.values())))
-        whose = "ours" if client == "aiodlock" else "others"
+    for index, (client, wait) in enumerate(sorted(waits.items(), key=lambda item: item[1])):
+        top, length = (
+            52 + ROW_HEIGHT * index,
+            max(2, round(MAX_BAR_WIDTH * wait / max(waits.values()))),
+        )
+        css_class = "ours" if client == "aiodlock" else "others"
         lines += [
-            f'  <text x="24" y="{top + 19}">{escape(label(client))}</text>',
-            f'  <rect class="{whose}" x="{BARS_AT}" y="{top}" width="{length}" height="26"/>',
-            f'  <text x="{BARS_AT + length + 8}" y="{top + 19}">{_time(wait)}</text>',
+            f'  <text x="24" y="{top + 19}">{escape(get_library_label(client))}</text>',
+            f'  <rect class="{css_class}" x="{BAR_X}" y="{top}" width="{length}" height="26"/>',
+            f'  <text x="{BAR_X + length + 8}" y="{top + 19}">{_format_duration(wait)}</text>',
         ]
     return "\n".join([*lines, "</svg>", ""])
 
 
-def _time(ms: float) -> str:
+def _format_duration(ms: float) -> str:
     return f"{ms / 1000:.1f} s" if ms >= 1000 else f"{ms / 1000:.2f} s"

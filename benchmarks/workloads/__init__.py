@@ -5,22 +5,24 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from .._orders import Order
-from .._stage import Stage
-from ..adapters import Client
-from .contended import compete
-from .held_leases import hold, names, traced
-from .idle_waiters import queue, wait
-from .node_failure import trouble
-from .uncontended import cycles
+from .._orders import WorkerConfig
+from .._stage import ParentChannel
+from ..adapters import LockAdapter
+from .contended import run_contended
+from .held_leases import run_client_memory, run_held_leases, run_lock_memory
+from .idle_waiters import run_idle_waiters, run_queue_memory
+from .node_failure import run_node_failure
+from .uncontended import run_uncontended
 
-WORKS: Final[dict[str, Callable[[Client, Order, Stage], Awaitable[dict[str, Any]]]]] = {
-    "cycles": cycles,
-    "compete": compete,
-    "trouble": trouble,
-    "wait": wait,
-    "queue": queue,
-    "hold": hold,
-    "names": names,
-    "traced": traced,
+WORKLOADS: Final[
+    dict[str, Callable[[LockAdapter, WorkerConfig, ParentChannel], Awaitable[dict[str, Any]]]]
+] = {
+    "cycles": run_uncontended,
+    "compete": run_contended,
+    "trouble": run_node_failure,
+    "wait": run_idle_waiters,
+    "queue": run_queue_memory,
+    "hold": run_held_leases,
+    "names": run_lock_memory,
+    "traced": run_client_memory,
 }

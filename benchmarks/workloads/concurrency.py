@@ -9,25 +9,25 @@ from collections import Counter
 from collections.abc import Coroutine, Sequence
 from typing import Any
 
-from ..adapters import Client
+from ..adapters import LockAdapter
 
-PAUSE_AFTER_ERROR_S = 0.001
+ERROR_DELAY_S = 0.001
 THREAD_STACK_BYTES = 256 * 1024
 
 
-class Crew:
+class TaskPool:
     """Runs bodies side by side, lets them step aside, counts their errors."""
 
-    def __init__(self, client: Client) -> None:
-        self._in_threads = client.in_threads
+    def __init__(self, adapter: LockAdapter) -> None:
+        self._use_threads = adapter.is_blocking
         self.errors: Counter[str] = Counter()
 
-    async def run(self, bodies: Sequence[Coroutine[Any, Any, None]], within: float) -> int:
-        """Run all; how many had to be left behind after *within* seconds."""
-        if self._in_threads:
-            return await self._run_threads(bodies, within)
-        tasks = [asyncio.create_task(body) for body in bodies]
-        _, pending = await asyncio.wait(tasks, timeout=within)
+    async def run(self, coroutines: Sequence[Coroutine[Any, Any, None]], timeout: float) -> int:
+        """Run all; how many had to be left behind after *timeout* seconds."""
+        if self._use_threads:
+            return await self._run_threads(coroutines, timeout)
+        tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+        _, pending = await asyncio.wait(tasks, timeout=timeout)
         for task in pending:
             task.cancel()
         if pending:
@@ -37,40 +37,45 @@ class Crew:
                 self.errors[type(error).__name__] += 1
         return len(pending)
 
-    async def _run_threads(self, bodies: Sequence[Coroutine[Any, Any, None]], within: float) -> int:
+    async def _run_threads(
+        self, coroutines: Sequence[Coroutine[Any, Any, None]], timeout: float
+    ) -> int:
         threading.stack_size(THREAD_STACK_BYTES)
-        threads = [threading.Thread(target=finish, args=(body,), daemon=True) for body in bodies]
+        threads = [
+            threading.Thread(target=run_synchronously, args=(coroutine,), daemon=True)
+            for coroutine in coroutines
+        ]
         for thread in threads:
             thread.start()
-        give_up_at = time.monotonic() + within
-        await asyncio.to_thread(_join, threads, give_up_at)
+        deadline = time.monotonic() + timeout
+        await asyncio.to_thread(_join_threads, threads, deadline)
         return sum(thread.is_alive() for thread in threads)
 
-    async def step_aside(self) -> None:
+    async def yield_control(self) -> None:
         """Let every other one run that can."""
-        if self._in_threads:
+        if self._use_threads:
             time.sleep(0)  # noqa: ASYNC251 - a body in a thread is no task
         else:
             await asyncio.sleep(0)
 
-    async def failed(self, error: Exception) -> None:
+    async def record_error(self, error: Exception) -> None:
         """Count it, and do not spin on it."""
         self.errors[type(error).__name__] += 1
-        if self._in_threads:
-            time.sleep(PAUSE_AFTER_ERROR_S)  # noqa: ASYNC251
+        if self._use_threads:
+            time.sleep(ERROR_DELAY_S)  # noqa: ASYNC251
         else:
-            await asyncio.sleep(PAUSE_AFTER_ERROR_S)
+            await asyncio.sleep(ERROR_DELAY_S)
 
 
-def _join(threads: Sequence[threading.Thread], give_up_at: float) -> None:
+def _join_threads(threads: Sequence[threading.Thread], deadline: float) -> None:
     for thread in threads:
-        thread.join(max(0.0, give_up_at - time.monotonic()))
+        thread.join(max(0.0, deadline - time.monotonic()))
 
 
-def finish(body: Coroutine[Any, Any, None]) -> None:
+def run_synchronously(coroutine: Coroutine[Any, Any, None]) -> None:
     """Run a body whose awaits all block instead: it ends in one step."""
     try:
-        body.send(None)
+        coroutine.send(None)
     except StopIteration:
         return
     raise RuntimeError("a client for threads has awaited something")

@@ -6,77 +6,83 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from .._orders import NAME, Order
-from .._stage import Stage
-from .._stays import Stay
-from ..adapters import Client, Pair
-from .concurrency import Crew
+from .._orders import LOCK_NAME, WorkerConfig
+from .._stage import ParentChannel
+from .._stays import HoldInterval
+from ..adapters import LockAdapter, LockHandle
+from .concurrency import TaskPool
 
-DRAIN_S = 5.0
+DRAIN_TIMEOUT_S = 5.0
 
 
-async def compete(client: Client, order: Order, stage: Stage) -> dict[str, Any]:
+async def run_contended(
+    adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
+) -> dict[str, Any]:
     """Everyone wants in again as soon as it is out; who was inside when is the result."""
     # Another name: who is left behind in the warm-up may hold it for the rest of its ttl.
-    await _Contest(client, _pairs(client, order, f"{NAME}-warm"), order, order.warm_up_s).run()
-    pairs = _pairs(client, order, NAME)
-    await stage.ready()
-    began_cpu_s = time.process_time()
-    contest = _Contest(client, pairs, order, order.window_s)
-    unserved_ms = await contest.run()
-    cpu_s = time.process_time() - began_cpu_s
-    await stage.done()
+    await _ContendedRun(
+        adapter, _create_handles(adapter, config, f"{LOCK_NAME}-warm"), config, config.warm_up_s
+    ).run()
+    handles = _create_handles(adapter, config, LOCK_NAME)
+    await channel.signal_ready()
+    start_cpu_s = time.process_time()
+    run = _ContendedRun(adapter, handles, config, config.window_s)
+    unserved_ms = await run.run()
+    cpu_s = time.process_time() - start_cpu_s
+    await channel.signal_done()
     return {
         "cpu_s": cpu_s,
-        "began_ns": contest.began_ns,
-        "ended_ns": contest.end_ns,
-        "everyone": [contest.who(place) for place in range(order.tasks)],
-        "stays": contest.stays,
+        "began_ns": run.start_ns,
+        "ended_ns": run.end_ns,
+        "everyone": [run.get_task_id(index) for index in range(config.tasks)],
+        "stays": run.intervals,
         "unserved_ms": unserved_ms,
-        "errors": dict(contest.crew.errors),
+        "errors": dict(run.pool.errors),
     }
 
 
-def _pairs(client: Client, order: Order, name: str) -> list[Pair]:
-    return [client.pair(name, order.ttl_s) for _ in range(order.tasks)]
+def _create_handles(adapter: LockAdapter, config: WorkerConfig, name: str) -> list[LockHandle]:
+    return [adapter.create_handle(name, config.ttl_s) for _ in range(config.tasks)]
 
 
 @dataclass
-class _Contest:
-    client: Client
-    pairs: list[Pair]
-    order: Order
+class _ContendedRun:
+    adapter: LockAdapter
+    handles: list[LockHandle]
+    config: WorkerConfig
     window_s: float
-    stays: list[Stay] = field(default_factory=list)
+    intervals: list[HoldInterval] = field(default_factory=list)
 
     async def run(self) -> list[float]:
         """Until all have left; for how long those had asked, in ms, who never got in."""
-        self.crew = Crew(self.client)
-        self.asked_ns: list[int | None] = [None] * len(self.pairs)
-        self.began_ns = time.monotonic_ns()
-        self.end_ns = self.began_ns + int(self.window_s * 1e9)
-        bodies = [self._repeat(place, pair) for place, pair in enumerate(self.pairs)]
-        await self.crew.run(bodies, self.window_s + DRAIN_S)
+        self.pool = TaskPool(self.adapter)
+        self.requested_ns: list[int | None] = [None] * len(self.handles)
+        self.start_ns = time.monotonic_ns()
+        self.end_ns = self.start_ns + int(self.window_s * 1e9)
+        coroutines = [self._run_task(index, handle) for index, handle in enumerate(self.handles)]
+        await self.pool.run(coroutines, self.window_s + DRAIN_TIMEOUT_S)
         now_ns = time.monotonic_ns()
-        return [(now_ns - asked) / 1e6 for asked in self.asked_ns if asked is not None]
+        return [
+            (now_ns - requested) / 1e6 for requested in self.requested_ns if requested is not None
+        ]
 
-    def who(self, place: int) -> str:
-        return f"{self.order.worker}.{place}"
+    def get_task_id(self, index: int) -> str:
+        return f"{self.config.worker}.{index}"
 
-    async def _repeat(self, place: int, pair: Pair) -> None:
-        acquire, release = pair
+    async def _run_task(self, index: int, handle: LockHandle) -> None:
+        acquire, release = handle
         now_ns = time.monotonic_ns
-        who = self.who(place)
-        while (asked_ns := now_ns()) < self.end_ns:
-            self.asked_ns[place] = asked_ns
+        task_id = self.get_task_id(index)
+        while (requested_ns := now_ns()) < self.end_ns:
+            self.requested_ns[index] = requested_ns
             try:
-                held = await acquire()
-                entered_ns = now_ns()
-                self.asked_ns[place] = None
+                lease = await acquire()
+                acquired_ns = now_ns()
+                self.requested_ns[index] = None
                 # Without this two holders in one process could never be seen side by side.
-                await self.crew.step_aside()
-                left_ns = now_ns()
-                self.stays.append(Stay(who, asked_ns, entered_ns, left_ns))
-                await release(held)
+                await self.pool.yield_control()
+                released_ns = now_ns()
+                self.intervals.append(HoldInterval(task_id, requested_ns, acquired_ns, released_ns))
+                await release(lease)
             except Exception as error:
-                await self.crew.failed(error)
+                await self.pool.record_error(error)

@@ -11,120 +11,131 @@ from typing import Any
 
 import redis
 
-from .._orders import Order
-from .._stage import Stage
-from .._stays import percentile
-from ..adapters import Client
+from .._orders import WorkerConfig
+from .._stage import ParentChannel
+from .._stays import compute_percentile
+from ..adapters import LockAdapter
 
-AT_ONCE = 100
+ACQUIRE_BATCH_SIZE = 100
 TICK_S = 0.005
 SETTLE_TTLS = 1.2
 """After so many ttls every lease has been extended, with whatever that needs."""
-BUFFERS_SHRINK_S = 3.0
+BUFFER_SHRINK_DELAY_S = 3.0
 """After so long a server has taken back the room of buffers that are not used."""
-ASKED_AT_ONCE = 1000
+EXISTS_BATCH_SIZE = 1000
 PAGE_KB = 4
 
 
-async def hold(client: Client, order: Order, stage: Stage) -> dict[str, Any]:
+async def run_held_leases(
+    adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
+) -> dict[str, Any]:
     """What holding costs: CPU, lateness of the loop, leases lost, memory."""
-    await _acquire(client, order, count=AT_ONCE, kind="warm")
-    before_kb = _resident_kb()
-    leases = await _acquire(client, order)
-    await stage.ready()
-    ticker = asyncio.create_task(_lateness_ms(order.window_s))
-    began_s, began_cpu_s = time.monotonic(), time.process_time()
-    await asyncio.sleep(order.window_s)
-    seconds, cpu_s = time.monotonic() - began_s, time.process_time() - began_cpu_s
-    late_ms = await ticker
-    resident_kb = _resident_kb() - before_kb
-    await stage.done()
+    await _acquire_many(adapter, config, count=ACQUIRE_BATCH_SIZE, prefix="warm")
+    before_kb = _get_resident_kb()
+    leases = await _acquire_many(adapter, config)
+    await channel.signal_ready()
+    ticker = asyncio.create_task(_measure_loop_lag_ms(config.window_s))
+    start_s, start_cpu_s = time.monotonic(), time.process_time()
+    await asyncio.sleep(config.window_s)
+    seconds, cpu_s = time.monotonic() - start_s, time.process_time() - start_cpu_s
+    lag_ms = await ticker
+    resident_kb = _get_resident_kb() - before_kb
+    await channel.signal_done()
     return {
         "seconds": seconds,
         "cpu_s": cpu_s,
-        "lost": await _lost(client, order, leases),
-        "lag_p99_ms": percentile(late_ms, 99),
-        "lag_max_ms": max(late_ms),
-        "resident_kb": resident_kb / order.tasks,
+        "lost": await _count_lost(adapter, config, leases),
+        "lag_p99_ms": compute_percentile(lag_ms, 99),
+        "lag_max_ms": max(lag_ms),
+        "resident_kb": resident_kb / config.tasks,
         "errors": {},
     }
 
 
-async def names(client: Client, order: Order, stage: Stage) -> dict[str, Any]:
+async def run_lock_memory(
+    adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
+) -> dict[str, Any]:
     """Few names are held, then many: for who compares the server's memory."""
-    await _acquire(client, order, count=AT_ONCE, kind="warm")
-    await asyncio.sleep(BUFFERS_SHRINK_S)
-    await stage.ready()
-    leases = await _acquire(client, order)
-    await asyncio.sleep(BUFFERS_SHRINK_S)
-    await stage.done()
-    return {"lost": await _lost(client, order, leases), "errors": {}}
+    await _acquire_many(adapter, config, count=ACQUIRE_BATCH_SIZE, prefix="warm")
+    await asyncio.sleep(BUFFER_SHRINK_DELAY_S)
+    await channel.signal_ready()
+    leases = await _acquire_many(adapter, config)
+    await asyncio.sleep(BUFFER_SHRINK_DELAY_S)
+    await channel.signal_done()
+    return {"lost": await _count_lost(adapter, config, leases), "errors": {}}
 
 
-async def traced(client: Client, order: Order, stage: Stage) -> dict[str, Any]:
+async def run_client_memory(
+    adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
+) -> dict[str, Any]:
     """What a lease weighs in the client, by the count of the allocator."""
-    await _acquire(client, order, count=AT_ONCE, kind="warm")
-    await stage.ready()
+    await _acquire_many(adapter, config, count=ACQUIRE_BATCH_SIZE, prefix="warm")
+    await channel.signal_ready()
     gc.collect()
     tracemalloc.start()
     before_bytes, _ = tracemalloc.get_traced_memory()
-    leases = await _acquire(client, order)
-    await asyncio.sleep(SETTLE_TTLS * order.ttl_s)
+    leases = await _acquire_many(adapter, config)
+    await asyncio.sleep(SETTLE_TTLS * config.ttl_s)
     gc.collect()
     after_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    await stage.done()
+    await channel.signal_done()
     return {
-        "traced_kb": (after_bytes - before_bytes) / order.tasks / 1024,
-        "lost": await _lost(client, order, leases),
+        "traced_kb": (after_bytes - before_bytes) / config.tasks / 1024,
+        "lost": await _count_lost(adapter, config, leases),
         "errors": {},
     }
 
 
-async def _acquire(
-    client: Client, order: Order, count: int | None = None, kind: str = "lease"
+async def _acquire_many(
+    adapter: LockAdapter, config: WorkerConfig, count: int | None = None, prefix: str = "lease"
 ) -> list[tuple[str, Any]]:
     """So many leases, each with its key; a hundred are asked for at a time."""
-    names = [f"{kind}-{number}" for number in range(count or order.tasks)]
+    names = [f"{prefix}-{number}" for number in range(count or config.tasks)]
     leases: list[tuple[str, Any]] = []
-    for first in range(0, len(names), AT_ONCE):
-        some = names[first : first + AT_ONCE]
+    for start in range(0, len(names), ACQUIRE_BATCH_SIZE):
+        batch = names[start : start + ACQUIRE_BATCH_SIZE]
         # In threads too: an await that blocks is an await.
-        held = await asyncio.gather(*(client.pair(name, order.ttl_s).acquire() for name in some))
-        leases += zip((client.key(name) for name in some), held, strict=True)
+        acquired = await asyncio.gather(
+            *(adapter.create_handle(name, config.ttl_s).acquire() for name in batch)
+        )
+        leases += zip((adapter.key_for(name) for name in batch), acquired, strict=True)
     return leases
 
 
-async def _lateness_ms(window_s: float) -> list[float]:
+async def _measure_loop_lag_ms(window_s: float) -> list[float]:
     """How late the loop wakes a task that wants to be woken every 5 ms."""
     loop = asyncio.get_running_loop()
-    end, late_ms = loop.time() + window_s, []
+    end, lag_ms = loop.time() + window_s, []
     while (now := loop.time()) < end:
         await asyncio.sleep(TICK_S)
-        late_ms.append((loop.time() - now - TICK_S) * 1e3)
-    return late_ms
+        lag_ms.append((loop.time() - now - TICK_S) * 1e3)
+    return lag_ms
 
 
-async def _lost(client: Client, order: Order, leases: list[tuple[str, Any]]) -> int:
+async def _count_lost(
+    adapter: LockAdapter, config: WorkerConfig, leases: list[tuple[str, Any]]
+) -> int:
     """Leases that the client gave up, or that the server has not."""
-    gone = await asyncio.to_thread(_gone, order.port, [key for key, _ in leases])
+    missing = await asyncio.to_thread(_check_keys_missing, config.port, [key for key, _ in leases])
     return sum(
-        is_gone or not client.is_held(held) for is_gone, (_, held) in zip(gone, leases, strict=True)
+        is_missing or not adapter.is_held(lease)
+        for is_missing, (_, lease) in zip(missing, leases, strict=True)
     )
 
 
-def _gone(port: int, keys: list[str]) -> list[bool]:
-    found: list[bool] = []
+def _check_keys_missing(port: int, keys: list[str]) -> list[bool]:
+    missing: list[bool] = []
     with redis.Redis(port=port, driver_info=None) as server:
-        for first in range(0, len(keys), ASKED_AT_ONCE):
+        for start in range(0, len(keys), EXISTS_BATCH_SIZE):
             pipeline = server.pipeline(transaction=False)
-            for key in keys[first : first + ASKED_AT_ONCE]:
+            for key in keys[start : start + EXISTS_BATCH_SIZE]:
                 pipeline.exists(key)
-            found += [not there for there in pipeline.execute()]
-    return found
+            missing += [not exists for exists in pipeline.execute()]
+    return missing
 
 
-def _resident_kb() -> float:
+def _get_resident_kb() -> float:
     gc.collect()
     pages = Path("/proc/self/statm").read_text().split()[1]
     return int(pages) * PAGE_KB

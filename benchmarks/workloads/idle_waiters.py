@@ -6,73 +6,77 @@ import asyncio
 import time
 from typing import Any
 
-from .._orders import NAME, Order
-from .._stage import Stage
-from ..adapters import Client, Pair
-from .concurrency import Crew
+from .._orders import LOCK_NAME, WorkerConfig
+from .._stage import ParentChannel
+from ..adapters import LockAdapter, LockHandle
+from .concurrency import TaskPool
 
 SETTLE_S = 1.0
 HOLDER_TTL_S = 60.0
 
 
-async def wait(client: Client, order: Order, stage: Stage) -> dict[str, Any]:
+async def run_idle_waiters(
+    adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
+) -> dict[str, Any]:
     """What waiting costs while nothing happens."""
-    waiters = await _Waiters.begin(client, order)
+    waiters = await _WaiterGroup.create(adapter, config)
     waiters.start()
     await asyncio.sleep(SETTLE_S)
-    await stage.ready()
-    began_s, began_cpu_s = time.monotonic(), time.process_time()
-    await asyncio.sleep(order.window_s)
-    seconds, cpu_s = time.monotonic() - began_s, time.process_time() - began_cpu_s
-    await stage.done()
+    await channel.signal_ready()
+    start_s, start_cpu_s = time.monotonic(), time.process_time()
+    await asyncio.sleep(config.window_s)
+    seconds, cpu_s = time.monotonic() - start_s, time.process_time() - start_cpu_s
+    await channel.signal_done()
     return {
         "seconds": seconds,
         "cpu_s": cpu_s,
-        "overlaps": waiters.entered,
-        "errors": dict(waiters.crew.errors),
+        "overlaps": waiters.acquired_count,
+        "errors": dict(waiters.pool.errors),
     }
 
 
-async def queue(client: Client, order: Order, stage: Stage) -> dict[str, Any]:
+async def run_queue_memory(
+    adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
+) -> dict[str, Any]:
     """Nobody waits, then all do: for who compares the server's memory."""
-    waiters = await _Waiters.begin(client, order)
-    await stage.ready()
+    waiters = await _WaiterGroup.create(adapter, config)
+    await channel.signal_ready()
     waiters.start()
     await asyncio.sleep(SETTLE_S)
-    await stage.done()
-    return {"overlaps": waiters.entered, "errors": dict(waiters.crew.errors)}
+    await channel.signal_done()
+    return {"overlaps": waiters.acquired_count, "errors": dict(waiters.pool.errors)}
 
 
-class _Waiters:
+class _WaiterGroup:
     """Those who wait; none of them should get in."""
 
-    def __init__(self, client: Client, order: Order) -> None:
-        self.crew = Crew(client)
-        self.entered = 0
-        pairs = [client.pair(NAME, order.ttl_s) for _ in range(order.tasks)]
-        self._bodies = [self._ask(pair) for pair in pairs]
+    def __init__(self, adapter: LockAdapter, config: WorkerConfig) -> None:
+        self.pool = TaskPool(adapter)
+        self.acquired_count = 0
+        handles = [adapter.create_handle(LOCK_NAME, config.ttl_s) for _ in range(config.tasks)]
+        self._coroutines = [self._wait_for_lock(handle) for handle in handles]
 
     @classmethod
-    async def begin(cls, client: Client, order: Order) -> _Waiters:
+    async def create(cls, adapter: LockAdapter, config: WorkerConfig) -> _WaiterGroup:
         """With one who holds for longer than anybody looks."""
-        holder = client.pair(NAME, HOLDER_TTL_S)
-        held = await holder.acquire()
-        waiters = cls(client, order)
-        waiters._held = held  # Some let go of what is forgotten.
+        holder = adapter.create_handle(LOCK_NAME, HOLDER_TTL_S)
+        lease = await holder.acquire()
+        waiters = cls(adapter, config)
+        waiters._holder_lease = lease  # Some let go of what is forgotten.
         return waiters
 
-    _held: object
+    _holder_lease: object
 
     def start(self) -> None:
-        self._running = asyncio.create_task(self._run())
+        self._task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
-        await self.crew.run(self._bodies, HOLDER_TTL_S)
+        await self.pool.run(self._coroutines, HOLDER_TTL_S)
 
-    async def _ask(self, pair: Pair) -> None:
+    async def _wait_for_lock(self, handle: LockHandle) -> None:
         try:
-            await pair.acquire()
+            await handle.acquire()
         except Exception as error:
-            await self.crew.failed(error)
+            await self.pool.record_error(error)
         else:
-            self.entered += 1
+            self.acquired_count += 1

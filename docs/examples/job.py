@@ -6,7 +6,7 @@ Run it:
     python job.py
 
 It starts a lock server (AIODLOCK_URL takes yours) with the instances A and B. It first ends A,
-as a deployment does it, by SIGTERM; then B. To run one instance alone: `python job.py C`.
+as a deployment does it, by SIGTERM; then B. To run one instance alone: `python job.py TOKEN_C`.
 """
 
 import asyncio

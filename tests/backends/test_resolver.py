@@ -7,15 +7,24 @@ from typing import Any
 import pytest
 
 from tests.support.dns import fake_dns
-from tests.support.internals import AddressRotation, Endpoint, NoAnswer, probe_servers, resolve
+from tests.support.internals import (
+    AddressRotation,
+    Endpoint,
+    TransientError,
+    probe_servers,
+    resolve_endpoint,
+)
 
 
 async def test_resolve_returns_each_address_once(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_dns(monkeypatch, {"db": ["::1", "10.0.0.1", "::1"]})
-    assert [str(a) for a in await resolve(Endpoint("db", 7))] == ["db:7 (::1)", "db:7 (10.0.0.1)"]
-    assert [str(a) for a in await resolve(Endpoint("::2", 7))] == ["[::2]:7"]
+    assert [str(a) for a in await resolve_endpoint(Endpoint("db", 7))] == [
+        "db:7 (::1)",
+        "db:7 (10.0.0.1)",
+    ]
+    assert [str(a) for a in await resolve_endpoint(Endpoint("::2", 7))] == ["[::2]:7"]
     with pytest.raises(OSError, match="not known"):
-        await resolve(Endpoint("other", 7))
+        await resolve_endpoint(Endpoint("other", 7))
 
 
 async def test_rotation_follows_dns_and_keeps_failed_addresses_last(
@@ -40,7 +49,7 @@ async def test_probe_reports_each_server_of_the_address_family_that_responds(
 ) -> None:
     async def probe(address: Any) -> str:
         if address.ip != "10.0.0.1":
-            raise NoAnswer(address.ip)
+            raise TransientError(address.ip)
         return "up"
 
     fake_dns(monkeypatch, {"db": ["::1", "10.0.0.1", "10.0.0.2"]})

@@ -6,13 +6,15 @@ import functools
 
 import pytest
 
-from tests.support.internals import read_url
+from tests.support.internals import parse_url
 
-read = functools.partial(read_url, port=7, example="s://a:7,b:7", options=["ca"])
+parse_test_url = functools.partial(
+    parse_url, default_port=7, example="s://a:7,b:7", allowed_options=["ca"]
+)
 
 
 def test_url_with_every_part_is_read_and_shown_without_its_secrets() -> None:
-    url = read("s://m%40e:se%2Fc:r@et@a.example:1,b,[::1]:3/x/y/?ca=/a%20b+c")
+    url = parse_test_url("s://m%40e:se%2Fc:r@et@a.example:1,b,[::1]:3/x/y/?ca=/a%20b+c")
     assert (url.user, url.password, url.options) == ("m@e", "se/c:r@et", {"ca": "/a b+c"})
     assert url.endpoints == (("a.example", 1), ("b", 7), ("::1", 3))
     assert url.address == "s://a.example:1,b:7,[::1]:3/x/y"
@@ -40,5 +42,5 @@ def test_url_with_every_part_is_read_and_shown_without_its_secrets() -> None:
 )
 def test_bad_url_is_refused_and_not_shown(rest: str) -> None:
     with pytest.raises(ValueError, match=r"must look like s://a:7,b:7|takes ca=") as error:
-        read(f"s://{rest}")
+        parse_test_url(f"s://{rest}")
     assert "secret" not in str(error.value)

@@ -11,11 +11,11 @@ import tempfile
 import traceback
 from pathlib import Path
 
-from tests.chaos.plans import PLANS, Plan
-from tests.chaos.report import text
+from tests.chaos.plans import PLANS, ChaosPlan
+from tests.chaos.report import format_report
 from tests.chaos.runner import run_plan
 
-LEAST_S = 3.0
+MIN_PLAN_DURATION_S = 3.0
 """What a plan gets, however little there is for all."""
 
 
@@ -24,31 +24,31 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=180.0, help="of faults, for all plans")
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument("--plan", nargs="+", choices=PLANS, default=list(PLANS), metavar="NAME")
-    chosen = parser.parse_args()
-    print(f"seed {chosen.seed}", flush=True)
-    seconds = max(LEAST_S, chosen.seconds / len(chosen.plan))
-    plans = [PLANS[name] for name in chosen.plan]
-    failed = sum(not passes(plan, chosen.seed, seconds) for plan in plans)
-    print(f"\n{len(plans) - failed} plans passed, {failed} failed (seed {chosen.seed})")
+    args = parser.parse_args()
+    print(f"seed {args.seed}", flush=True)
+    seconds = max(MIN_PLAN_DURATION_S, args.seconds / len(args.plan))
+    plans = [PLANS[name] for name in args.plan]
+    failed = sum(not run_and_report(plan, args.seed, seconds) for plan in plans)
+    print(f"\n{len(plans) - failed} plans passed, {failed} failed (seed {args.seed})")
     return failed
 
 
-def passes(plan: Plan, seed: int, seconds: float) -> bool:
+def run_and_report(plan: ChaosPlan, seed: int, seconds: float) -> bool:
     """Run it and print its report; the journals of a run that failed stay."""
     folder = Path(tempfile.mkdtemp(prefix=f"aiodlock-{plan.name}-"))
-    is_well = False
+    passed = False
     try:
-        outcome = asyncio.run(run_plan(plan, seed=seed, seconds=seconds, folder=folder))
-        print(text(outcome), flush=True)
-        is_well = not outcome.problems
+        result = asyncio.run(run_plan(plan, seed=seed, seconds=seconds, folder=folder))
+        print(format_report(result), flush=True)
+        passed = not result.problems
     except Exception:
         print(f"\n{plan.name}: WRONG:\n{traceback.format_exc()}", flush=True)
     finally:
-        if is_well:
+        if passed:
             shutil.rmtree(folder)
         else:
             print(f"  the journals are in {folder}", flush=True)
-    return is_well
+    return passed
 
 
 if __name__ == "__main__":

@@ -7,263 +7,282 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from tests.chaos.faults import Struck
-from tests.chaos.fenced_counter import State
-from tests.chaos.journal import NEVER_NS, Diary, Stay, Wait
-from tests.chaos.worker import SLOW_MAX_S, is_patient
+from tests.chaos.faults import InjectedFault
+from tests.chaos.fenced_counter import CounterState
+from tests.chaos.journal import NEVER_NS, HoldInterval, WaitInterval, WorkerLog
+from tests.chaos.worker import MAX_SLOW_SECTION_S, waits_indefinitely
 from tests.chaos.worker_pool import TTLS_S
 from tests.support.internals import NS_PER_S, _clock
 
-ALIVE_S = _clock.alive(max(TTLS_S))
+WAITER_TTL_S = _clock.compute_waiter_ttl(max(TTLS_S))
 # Invariant 7, without the round trip.
-WITHIN_S = max(*TTLS_S, ALIVE_S) + 2 * _clock.poll_interval(ALIVE_S)
+MAX_RECOVERY_S = max(*TTLS_S, WAITER_TTL_S) + 2 * _clock.compute_poll_interval(WAITER_TTL_S)
 SLACK_S = 1.5
 """What a busy machine may add to a bound, where nothing measures how busy it is."""
 CLOCK_SLACK_NS = NS_PER_S // 50
 """By how much the wall clock may be set right during a run."""
-TOLD_SLACK_S = 0.25
+NOTIFICATION_SLACK_S = 0.25
 """How late a body may be told, beside the time in which its loop did not run."""
 
 
 @dataclass
-class Run:
+class RunHistory:
     """What is known of a run when it is over.
 
     Attributes:
-        struck: Every fault, in order.
-        calm_ns: The instant after which nothing was injected.
+        injected: Every fault, in order.
+        faults_ended_ns: The instant after which nothing was injected.
         stuck: Workers that did not end when told to.
         leftovers: Keys that were still there.
-        wall_ns: How far the wall clock is ahead of the journals'.
+        wall_offset_ns: How far the wall clock is ahead of the journals'.
     """
 
-    struck: list[Struck]
-    diaries: list[Diary]
-    resource: State
-    began_ns: int
-    calm_ns: int
+    injected: list[InjectedFault]
+    logs: list[WorkerLog]
+    resource: CounterState
+    started_ns: int
+    faults_ended_ns: int
     settled_ns: int
     stuck: list[int] = field(default_factory=list)
     leftovers: list[str] = field(default_factory=list)
-    wall_ns: int = 0
+    wall_offset_ns: int = 0
 
     @property
-    def stays(self) -> list[Stay]:
-        stays = (stay for diary in self.diaries for stay in diary.stays)
-        return sorted(stays, key=lambda stay: stay.enter_ns)
+    def holds(self) -> list[HoldInterval]:
+        holds = (hold for log in self.logs for hold in log.holds)
+        return sorted(holds, key=lambda hold: hold.enter_ns)
 
     @property
-    def waits(self) -> list[Wait]:
-        return [wait for diary in self.diaries for wait in diary.waits]
+    def waits(self) -> list[WaitInterval]:
+        return [wait for log in self.logs for wait in log.waits]
 
 
 @dataclass
-class Verdict:
-    faults: list[str]
+class CheckResult:
+    violations: list[str]
     grants: int
     overlaps_allowed: int
     overlaps_forbidden: int
     longest_overlap_s: float
     longest_gap_s: float
     longest_wait_s: float
-    told_latest_s: float
-    told: Counter[str]
-    resource: State
+    max_notification_delay_s: float
+    outcomes: Counter[str]
+    resource: CounterState
 
 
-def judge(run: Run) -> Verdict:
-    stays = run.stays
-    pairs = list(overlapping(stays))
-    forbidden = [pair for pair in pairs if not is_excused(*pair, run)]
-    late = [(told_late_s(stay, run.diaries), stay) for stay in stays]
-    gaps = list(gaps_s(run))
-    return Verdict(
-        faults=[
-            *(f"two hold at once: {_both(run, *pair)}" for pair in forbidden),
+def check_history(history: RunHistory) -> CheckResult:
+    holds = history.holds
+    pairs = list(find_overlaps(holds))
+    forbidden = [pair for pair in pairs if not is_overlap_allowed(*pair, history)]
+    late = [(notification_delay_s(hold, history.logs), hold) for hold in holds]
+    gaps = list(find_idle_gaps(history))
+    return CheckResult(
+        violations=[
+            *(f"two hold at once: {_format_pair(history, *pair)}" for pair in forbidden),
             *(
-                f"told {seconds:.2f} s after its deadline: {_one(run, stay)}"
-                for seconds, stay in late
-                if seconds > TOLD_SLACK_S
+                f"told {seconds:.2f} s after its deadline: {_format_hold(history, hold)}"
+                for seconds, hold in late
+                if seconds > NOTIFICATION_SLACK_S
             ),
             *(
-                f"nobody got the lock for {seconds:.2f} s from {_at(run, since)}"
+                f"nobody got the lock for {seconds:.2f} s from {_format_time(history, since)}"
                 for since, seconds in gaps
-                if seconds > WITHIN_S + SLACK_S
+                if seconds > MAX_RECOVERY_S + SLACK_S
             ),
-            *troubles(run),
+            *find_violations(history),
         ],
-        grants=len(stays),
+        grants=len(holds),
         overlaps_allowed=len(pairs) - len(forbidden),
         overlaps_forbidden=len(forbidden),
-        longest_overlap_s=max((_common_s(*pair) for pair in pairs), default=0.0),
+        longest_overlap_s=max((_overlap_s(*pair) for pair in pairs), default=0.0),
         longest_gap_s=max((seconds for _, seconds in gaps), default=0.0),
-        longest_wait_s=max(waits_after_s(run).values(), default=0.0),
-        told_latest_s=max((seconds for seconds, _ in late), default=0.0),
-        told=sum((diary.told for diary in run.diaries), Counter()),
-        resource=run.resource,
+        longest_wait_s=max(measure_recovery_waits(history).values(), default=0.0),
+        max_notification_delay_s=max((seconds for seconds, _ in late), default=0.0),
+        outcomes=sum((log.outcomes for log in history.logs), Counter()),
+        resource=history.resource,
     )
 
 
-def troubles(run: Run) -> Iterator[str]:
+def find_violations(history: RunHistory) -> Iterator[str]:
     """All that each grant, each worker, the resource and the keys are to be at the end."""
-    for pair in backward(run.stays, run.struck):
-        yield f"a fencing token went back: {_both(run, *pair)}"
-    for stay in taken(run.stays, run.struck):
-        yield f"taken from its holder: {_one(run, stay)}"
-    for stay in run.stays:
-        if stay.why == "open":
-            yield f"never left: {_one(run, stay)}"
-    if not run.stays:
+    for pair in find_token_regressions(history.holds, history.injected):
+        yield f"a fencing token went back: {_format_pair(history, *pair)}"
+    for hold in find_revoked(history.holds, history.injected):
+        yield f"taken from its holder: {_format_hold(history, hold)}"
+    for hold in history.holds:
+        if hold.end_reason == "open":
+            yield f"never left: {_format_hold(history, hold)}"
+    if not history.holds:
         yield "nobody ever got the lock"
-    yield from starved(run)
-    for diary in run.diaries:
-        yield from (f"worker {diary.worker}: {error}" for error in diary.errors)
-    yield from (f"worker {number} did not end" for number in run.stuck)
-    yield from (f"left in Redis: {key}" for key in run.leftovers)
-    if run.resource.lost:
-        yield f"the resource lost {run.resource.lost} updates under claim-first"
+    yield from find_starved_tasks(history)
+    for log in history.logs:
+        yield from (f"worker {log.worker}: {error}" for error in log.errors)
+    yield from (f"worker {number} did not end" for number in history.stuck)
+    yield from (f"left in Redis: {key}" for key in history.leftovers)
+    if history.resource.lost_updates:
+        yield f"the resource lost {history.resource.lost_updates} updates under claim-first"
 
 
-def overlapping(stays: Iterable[Stay]) -> Iterator[tuple[Stay, Stay]]:
-    """Each two stays that have some time in common; *stays* by entry."""
-    inside: list[Stay] = []
-    for stay in stays:
-        inside = [earlier for earlier in inside if earlier.leave_ns > stay.enter_ns]
-        yield from ((earlier, stay) for earlier in inside)
-        inside.append(stay)
+def find_overlaps(holds: Iterable[HoldInterval]) -> Iterator[tuple[HoldInterval, HoldInterval]]:
+    """Each two stays that have some time in common; *holds* by entry."""
+    active: list[HoldInterval] = []
+    for hold in holds:
+        active = [earlier for earlier in active if earlier.leave_ns > hold.enter_ns]
+        yield from ((earlier, hold) for earlier in active)
+        active.append(hold)
 
 
-def granted_ns(stay: Stay, wall_ns: int) -> int:
+def estimate_grant_ns(hold: HoldInterval, wall_offset_ns: int) -> int:
     """When the server granted it: its fencing token is that instant by the wall clock, in us.
 
     It came to the holder later, so that the server may have forgotten it before it was entered.
     """
-    return min(stay.enter_ns, max(stay.asked_ns, _token(stay) * 1000 - wall_ns))
+    return min(hold.enter_ns, max(hold.requested_ns, _fencing_token(hold) * 1000 - wall_offset_ns))
 
 
-def forgot(struck: list[Struck], since_ns: int, until_ns: int) -> bool:
+def may_have_lost_data(injected: list[InjectedFault], since_ns: int, until_ns: int) -> bool:
     """Whether the server may have forgotten then who holds."""
     return any(
-        one.kind.may_overlap and one.end_ns >= since_ns and one.begin_ns <= until_ns
-        for one in struck
+        fault.fault_type.may_overlap and fault.end_ns >= since_ns and fault.begin_ns <= until_ns
+        for fault in injected
     )
 
 
-def is_excused(one: Stay, other: Stay, run: Run) -> bool:
+def is_overlap_allowed(first: HoldInterval, second: HoldInterval, history: RunHistory) -> bool:
     """Whether the server forgot the older grant after it was made, before the newer one."""
-    older, newer = sorted((one, other), key=_token)
-    since_ns = granted_ns(older, run.wall_ns) - CLOCK_SLACK_NS
-    until_ns = granted_ns(newer, run.wall_ns) + CLOCK_SLACK_NS
-    return forgot(run.struck, since_ns, until_ns)
+    older, newer = sorted((first, second), key=_fencing_token)
+    since_ns = estimate_grant_ns(older, history.wall_offset_ns) - CLOCK_SLACK_NS
+    until_ns = estimate_grant_ns(newer, history.wall_offset_ns) + CLOCK_SLACK_NS
+    return may_have_lost_data(history.injected, since_ns, until_ns)
 
 
-def backward(stays: Iterable[Stay], struck: list[Struck]) -> Iterator[tuple[Stay, Stay]]:
+def find_token_regressions(
+    holds: Iterable[HoldInterval], injected: list[InjectedFault]
+) -> Iterator[tuple[HoldInterval, HoldInterval]]:
     """Stays whose fencing token is not larger than that of one that entered before.
 
     All servers of a run share one clock, so a fence key that was lost is no excuse; a grant that
     was forgotten on its way to the holder, and overtaken by the next one, is.
     """
-    largest: Stay | None = None
-    for stay in stays:
+    largest: HoldInterval | None = None
+    for hold in holds:
         if (
             largest is not None
-            and _token(stay) <= _token(largest)
+            and _fencing_token(hold) <= _fencing_token(largest)
             and (
-                _token(stay) == _token(largest) or not forgot(struck, stay.asked_ns, stay.enter_ns)
+                _fencing_token(hold) == _fencing_token(largest)
+                or not may_have_lost_data(injected, hold.requested_ns, hold.enter_ns)
             )
         ):
-            yield largest, stay
-        if largest is None or _token(stay) > _token(largest):
-            largest = stay
+            yield largest, hold
+        if largest is None or _fencing_token(hold) > _fencing_token(largest):
+            largest = hold
 
 
-TAKEN = ("lost:STOLEN", "lost:DELETED")
+REVOKED_REASONS = ("lost:STOLEN", "lost:DELETED")
 
 
-def taken(stays: Iterable[Stay], struck: list[Struck]) -> Iterator[Stay]:
-    for stay in stays:
+def find_revoked(
+    holds: Iterable[HoldInterval], injected: list[InjectedFault]
+) -> Iterator[HoldInterval]:
+    for hold in holds:
         # The library says so at a release only while the deadline is not over.
-        was_taken_after = stay.why not in TAKEN and stay.exit_why in TAKEN
-        was_taken = stay.why in TAKEN and stay.told_ns < stay.deadline_ns
-        known_ns = stay.exit_ns if was_taken_after else stay.told_ns
-        if (was_taken or was_taken_after) and not forgot(struck, stay.asked_ns, known_ns):
-            yield stay
+        was_taken_after = (
+            hold.end_reason not in REVOKED_REASONS and hold.exit_reason in REVOKED_REASONS
+        )
+        was_taken = hold.end_reason in REVOKED_REASONS and hold.body_ended_ns < hold.deadline_ns
+        known_ns = hold.exit_ns if was_taken_after else hold.body_ended_ns
+        if (was_taken or was_taken_after) and not may_have_lost_data(
+            injected, hold.requested_ns, known_ns
+        ):
+            yield hold
 
 
-def told_late_s(stay: Stay, diaries: list[Diary]) -> float:
+def notification_delay_s(hold: HoldInterval, logs: list[WorkerLog]) -> float:
     """How long after its deadline a body was still at work, but for the time its loop stood."""
-    if stay.told_ns <= stay.deadline_ns or stay.why in ("killed", "open"):
+    if hold.body_ended_ns <= hold.deadline_ns or hold.end_reason in ("killed", "open"):
         return 0.0
-    lag_ns = diaries[stay.worker].lag_ns(stay.deadline_ns, stay.told_ns)
-    return max(0, stay.told_ns - stay.deadline_ns - lag_ns) / NS_PER_S
+    lag_ns = logs[hold.worker].lag_ns(hold.deadline_ns, hold.body_ended_ns)
+    return max(0, hold.body_ended_ns - hold.deadline_ns - lag_ns) / NS_PER_S
 
 
-def gaps_s(run: Run) -> Iterator[tuple[int, float]]:
+def find_idle_gaps(history: RunHistory) -> Iterator[tuple[int, float]]:
     """(since, seconds) of each time in which the lock was free, or a dead one's, while some wait.
 
     Counted from when the last fault in it was over: until then nobody may be able to get it.
     """
-    ends = sorted([run.began_ns, *(one.end_ns for one in run.struck)])
-    free_since = run.began_ns
-    for stay in [*run.stays, None]:
-        until_ns = run.settled_ns if stay is None else stay.enter_ns
+    ends = sorted([history.started_ns, *(fault.end_ns for fault in history.injected)])
+    free_since = history.started_ns
+    for hold in [*history.holds, None]:
+        until_ns = history.settled_ns if hold is None else hold.enter_ns
         since = max([free_since, *(end for end in ends if end < until_ns)])
-        if until_ns <= run.settled_ns and until_ns > since:
+        if until_ns <= history.settled_ns and until_ns > since:
             yield since, (until_ns - since) / NS_PER_S
-        if stay is not None:
-            free_since = max(free_since, min(stay.leave_ns, run.settled_ns))
+        if hold is not None:
+            free_since = max(free_since, min(hold.leave_ns, history.settled_ns))
 
 
-def waits_after_s(run: Run) -> dict[tuple[int, int], float]:
+def measure_recovery_waits(history: RunHistory) -> dict[tuple[int, int], float]:
     """How long, after the last fault, each patient task waited for its first grant then."""
     first: dict[tuple[int, int], float] = {}
-    for wait in sorted(run.waits, key=lambda wait: wait.to_ns):
-        who = (wait.worker, wait.task)
-        if is_patient(wait.task) and wait.was_granted and wait.to_ns > run.calm_ns:
-            first.setdefault(who, (wait.to_ns - max(run.calm_ns, wait.from_ns)) / NS_PER_S)
+    for wait in sorted(history.waits, key=lambda wait: wait.end_ns):
+        task_id = (wait.worker, wait.task)
+        if (
+            waits_indefinitely(wait.task)
+            and wait.was_granted
+            and wait.end_ns > history.faults_ended_ns
+        ):
+            first.setdefault(
+                task_id, (wait.end_ns - max(history.faults_ended_ns, wait.start_ns)) / NS_PER_S
+            )
     return first
 
 
-def starved(run: Run) -> Iterator[str]:
+def find_starved_tasks(history: RunHistory) -> Iterator[str]:
     """Patient tasks of the living that waited longer than all others' turns take."""
-    living = [diary.worker for diary in run.diaries if diary.is_closed]
-    bound_s = WITHIN_S + SLACK_S + len(run.diaries) * len(TTLS_S) * SLOW_MAX_S
-    waited = waits_after_s(run)
-    tasks = {wait.task for wait in run.waits if is_patient(wait.task)}
-    for who in itertools.product(living, tasks):
-        if who not in waited:
-            yield f"worker {who[0]}, task {who[1]} never got the lock after the last fault"
-        elif waited[who] > bound_s:
-            yield f"worker {who[0]}, task {who[1]} waited {waited[who]:.1f} s after the last fault"
+    live_workers = [log.worker for log in history.logs if log.is_closed]
+    bound_s = MAX_RECOVERY_S + SLACK_S + len(history.logs) * len(TTLS_S) * MAX_SLOW_SECTION_S
+    waited = measure_recovery_waits(history)
+    tasks = {wait.task for wait in history.waits if waits_indefinitely(wait.task)}
+    for task_id in itertools.product(live_workers, tasks):
+        if task_id not in waited:
+            yield f"worker {task_id[0]}, task {task_id[1]} never got the lock after the last fault"
+        elif waited[task_id] > bound_s:
+            yield f"worker {task_id[0]}, task {task_id[1]} waited {waited[task_id]:.1f} s after the last fault"
 
 
-def _token(stay: Stay) -> int:
-    assert stay.fencing_token is not None
-    return stay.fencing_token
+def _fencing_token(hold: HoldInterval) -> int:
+    assert hold.fencing_token is not None
+    return hold.fencing_token
 
 
-def _common_s(first: Stay, second: Stay) -> float:
+def _overlap_s(first: HoldInterval, second: HoldInterval) -> float:
     return (min(first.leave_ns, second.leave_ns) - second.enter_ns) / NS_PER_S
 
 
-def _both(run: Run, first: Stay, second: Stay) -> str:
-    near = [
-        f"{one.kind.name} {_at(run, one.begin_ns)} to {_at(run, one.end_ns)}"
-        for one in run.struck
-        if one.begin_ns < second.leave_ns and one.end_ns > first.enter_ns - NS_PER_S
+def _format_pair(history: RunHistory, first: HoldInterval, second: HoldInterval) -> str:
+    nearby_faults = [
+        f"{fault.fault_type.name} {_format_time(history, fault.begin_ns)} to {_format_time(history, fault.end_ns)}"
+        for fault in history.injected
+        if fault.begin_ns < second.leave_ns and fault.end_ns > first.enter_ns - NS_PER_S
     ]
-    return f"{_one(run, first)}; {_one(run, second)}; faults: {near}"
-
-
-def _one(run: Run, stay: Stay) -> str:
     return (
-        f"worker {stay.worker} task {stay.task} from {_at(run, stay.enter_ns)} "
-        f"to {_at(run, stay.leave_ns)} token {stay.fencing_token} ({stay.why}, "
-        f"granted {_at(run, granted_ns(stay, run.wall_ns))}, "
-        f"deadline {_at(run, stay.deadline_ns)}, told {_at(run, stay.told_ns)}, "
-        f"asked {_at(run, stay.asked_ns)})"
+        f"{_format_hold(history, first)}; {_format_hold(history, second)}; faults: {nearby_faults}"
     )
 
 
-def _at(run: Run, instant_ns: int) -> str:
-    return "never" if instant_ns == NEVER_NS else f"{(instant_ns - run.began_ns) / NS_PER_S:.4f}"
+def _format_hold(history: RunHistory, hold: HoldInterval) -> str:
+    return (
+        f"worker {hold.worker} task {hold.task} from {_format_time(history, hold.enter_ns)} "
+        f"to {_format_time(history, hold.leave_ns)} token {hold.fencing_token} ({hold.end_reason}, "
+        f"granted {_format_time(history, estimate_grant_ns(hold, history.wall_offset_ns))}, "
+        f"deadline {_format_time(history, hold.deadline_ns)}, told {_format_time(history, hold.body_ended_ns)}, "
+        f"asked {_format_time(history, hold.requested_ns)})"
+    )
+
+
+def _format_time(history: RunHistory, instant_ns: int) -> str:
+    return (
+        "never" if instant_ns == NEVER_NS else f"{(instant_ns - history.started_ns) / NS_PER_S:.4f}"
+    )

@@ -16,7 +16,7 @@ REQUEST_TIMEOUT_S = 0.6
 
 
 @dataclass(frozen=True)
-class Servers:
+class ServerAddresses:
     """Where the locks are: one of *urls*, *sentinels* and *cluster* says it.
 
     Attributes:
@@ -29,8 +29,8 @@ class Servers:
     sentinels: tuple[int, ...] = ()
     cluster: tuple[int, ...] = ()
 
-    async def clients(self, stack: AsyncExitStack, label: str) -> list[LockClient]:
-        made: list[LockClient] = []
+    async def open_clients(self, stack: AsyncExitStack, label: str) -> list[LockClient]:
+        clients: list[LockClient] = []
         for number in range(2):
             options: dict[str, Any] = {
                 "label": f"{label}.{number}",
@@ -39,26 +39,26 @@ class Servers:
             if self.urls:
                 client = LockClient.from_url(self.urls[number % len(self.urls)], **options)
             else:
-                client = LockClient(await self._redis(stack), **options)
-            made.append(await stack.enter_async_context(client))
-        return made
+                client = LockClient(await self._open_redis(stack), **options)
+            clients.append(await stack.enter_async_context(client))
+        return clients
 
-    async def _redis(self, stack: AsyncExitStack) -> Redis | RedisCluster:
+    async def _open_redis(self, stack: AsyncExitStack) -> Redis | RedisCluster:
         # Not for the others, who would start twice as slowly: these import pytest, and for TLS.
         from aiodlock.testing import lock_server
-        from tests.support.servers.redis import Cluster, Watched
+        from tests.support.servers.redis import LocalCluster, SentinelDeployment
 
         ports = self.sentinels or self.cluster
         servers = [lock_server("--port", str(port)) for port in ports]
         if self.sentinels:
-            return await stack.enter_async_context(Watched([], list(servers)).client())
-        redis = Cluster(list(servers), []).client()
+            return await stack.enter_async_context(SentinelDeployment([], list(servers)).client())
+        redis = LocalCluster(list(servers), []).client()
         stack.push_async_callback(redis.aclose)
         return redis
 
 
 @dataclass(frozen=True)
-class Order:
+class WorkerConfig:
     """What one worker process is to do.
 
     Attributes:
@@ -67,7 +67,7 @@ class Order:
         ttl: Seconds.
     """
 
-    servers: Servers
+    servers: ServerAddresses
     name: str
     folder: str
     number: int
@@ -82,4 +82,4 @@ class Order:
     def from_json(cls, text: str) -> Self:
         fields = json.loads(text)
         servers = {key: tuple(value) for key, value in fields.pop("servers").items()}
-        return cls(servers=Servers(**servers), **fields)
+        return cls(servers=ServerAddresses(**servers), **fields)

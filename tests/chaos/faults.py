@@ -10,36 +10,36 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from aiodlock.testing import LockServer
-from tests.chaos.journal import Stay, Wait, now_ns
+from tests.chaos.journal import HoldInterval, WaitInterval, now_ns
 from tests.chaos.worker import is_proxied
-from tests.chaos.worker_pool import TTLS_S, Crew, Worker
+from tests.chaos.worker_pool import TTLS_S, ChaosWorker, WorkerPool
 from tests.support.internals import NS_PER_S, _keys
-from tests.support.proxy import ChaosProxy, Fault
+from tests.support.proxy import ChaosProxy, FaultRule
 from tests.support.servers.redis import (
     HOST,
-    Cluster,
-    Watched,
-    ask,
-    info,
-    make_run,
-    slot_of,
-    strike,
-    well,
+    LocalCluster,
+    SentinelDeployment,
+    ensure_running,
+    execute_command,
+    get_info,
+    kill_or_pause,
+    lock_slot,
+    wait_until_healthy,
 )
 
-LONG_S = max(TTLS_S) * 1.2
-SHORT_S = 0.3
-PROXY_LIMIT_S = 1.0
-AIMED = 0.7
-SIGHT_NS = 2 * NS_PER_S
+LONG_FAULT_S = max(TTLS_S) * 1.2
+SHORT_FAULT_S = 0.3
+PROXY_FAULT_TIMEOUT_S = 1.0
+TARGET_HOLDER_PROBABILITY = 0.7
+FIND_HOLDER_TIMEOUT_NS = 2 * NS_PER_S
 # Longer than a hand-off plus a short body, so that faults aim at a holder in a slow body. The key
 # also names a waiter that has not confirmed its grant yet, and has no lease to lose.
-SIGHT_POLL_S = 0.12
-SIGHT_TRIES = 20
+FIND_HOLDER_POLL_S = 0.12
+FIND_HOLDER_ATTEMPTS = 20
 
 
 @dataclass(frozen=True)
-class Scope:
+class FaultScope:
     """Whom a fault concerns.
 
     Attributes:
@@ -47,42 +47,42 @@ class Scope:
         proxied: Those behind the proxy alone.
         missed: Nobody: it did not come to pass.
         since_ns: When it struck, if it took aim first.
-        held: Redis named it as the holder while it was stopped, perhaps before it knew.
+        was_holder: Redis named it as the holder while it was stopped, perhaps before it knew.
     """
 
     worker: int | None = None
     proxied: bool = False
     missed: bool = False
     since_ns: int = 0
-    held: bool = False
+    was_holder: bool = False
 
-    def has(self, one: Stay | Wait) -> bool:
-        if self.missed or (self.proxied and not is_proxied(one.task)):
+    def includes(self, interval: HoldInterval | WaitInterval) -> bool:
+        if self.missed or (self.proxied and not is_proxied(interval.task)):
             return False
-        return self.worker is None or self.worker == one.worker
+        return self.worker is None or self.worker == interval.worker
 
 
-ALL, PROXIED, NOBODY = Scope(), Scope(proxied=True), Scope(missed=True)
+ALL, PROXIED, NOBODY = FaultScope(), FaultScope(proxied=True), FaultScope(missed=True)
 
 
 @dataclass
-class Field:
+class ChaosEnvironment:
     """Where faults strike; a plan has some of it."""
 
     name: str
-    crew: Crew
-    chance: random.Random
+    pool: WorkerPool
+    rng: random.Random
     servers: list[LockServer]
     proxy: ChaosProxy | None = None
-    watched: Watched | None = None
-    cluster: Cluster | None = None
-    keys: _keys.Keys = field(init=False)
+    sentinel: SentinelDeployment | None = None
+    cluster: LocalCluster | None = None
+    keys: _keys.LockKeys = field(init=False)
 
     def __post_init__(self) -> None:
-        self.keys = _keys.keys_of("aiodlock:", self.name)
+        self.keys = _keys.build_keys("aiodlock:", self.name)
 
     @property
-    def way(self) -> ChaosProxy:
+    def active_proxy(self) -> ChaosProxy:
         """To the server, for every second client."""
         assert self.proxy is not None
         return self.proxy
@@ -92,246 +92,256 @@ class Field:
         [server] = self.servers
         return server
 
-    async def value(self) -> str:
-        return str(await ask(self.server, "GET", self.keys.lock) or "")
+    async def get_lock_value(self) -> str:
+        return str(await execute_command(self.server, "GET", self.keys.lock) or "")
 
-    def holder_in(self, value: str, *, proxied: bool = False) -> Worker | None:
+    def find_worker(self, value: str, *, proxied: bool = False) -> ChaosWorker | None:
         """The living worker whom *value* names; with *proxied*, by its second client only."""
         number, _, client = value.partition(":")[0].removeprefix("w").partition(".")
         if proxied and client != "1":
             return None
-        return next((w for w in self.crew.living if str(w.number) == number), None)
+        return next((w for w in self.pool.live_workers if str(w.number) == number), None)
 
-    async def holder(self) -> Worker | None:
-        return self.holder_in(await self.value())
+    async def get_holder(self) -> ChaosWorker | None:
+        return self.find_worker(await self.get_lock_value())
 
-    async def sighted(self, *, proxied: bool = False) -> Worker | None:
+    async def wait_for_stable_holder(self, *, proxied: bool = False) -> ChaosWorker | None:
         """A holder that has been one for a moment already, if one comes."""
-        give_up_ns, before = now_ns() + SIGHT_NS, ""
-        while now_ns() < give_up_ns:
-            value = await self.value()
-            worker = self.holder_in(value, proxied=proxied)
-            if worker is not None and value == before:
+        deadline_ns, previous = now_ns() + FIND_HOLDER_TIMEOUT_NS, ""
+        while now_ns() < deadline_ns:
+            value = await self.get_lock_value()
+            worker = self.find_worker(value, proxied=proxied)
+            if worker is not None and value == previous:
                 return worker
-            before = value
-            await asyncio.sleep(SIGHT_POLL_S)
+            previous = value
+            await asyncio.sleep(FIND_HOLDER_POLL_S)
         return None
 
-    async def stopped_victim(self) -> tuple[Worker, bool]:
+    async def pause_victim(self) -> tuple[ChaosWorker, bool]:
         """A holder's worker mostly, else any, stopped; whether it is the holder's."""
-        if self.chance.random() < AIMED:
-            for _ in range(SIGHT_TRIES):
-                if (worker := await self.sighted()) is None:
+        if self.rng.random() < TARGET_HOLDER_PROBABILITY:
+            for _ in range(FIND_HOLDER_ATTEMPTS):
+                if (worker := await self.wait_for_stable_holder()) is None:
                     break
                 worker.pause()
-                if await self.holder() is worker:
+                if await self.get_holder() is worker:
                     return worker, True
                 worker.resume()
-        worker = self.crew.any()
+        worker = self.pool.random_worker()
         worker.pause()
-        return worker, await self.holder() is worker
+        return worker, await self.get_holder() is worker
 
 
-Strike = Callable[[Field], Awaitable[Scope]]
+FaultInjector = Callable[[ChaosEnvironment], Awaitable[FaultScope]]
 
 
 @dataclass(frozen=True)
-class Kind:
+class FaultType:
     name: str
-    strike: Strike
+    inject: FaultInjector
     may_overlap: bool = False  # Whether docs/explanation/safety.md allows two valid leases.
     needs_holder: bool = True  # Else it proves something, too, if it struck a waiter.
     needs_loss: bool = False  # It proves something only if somebody lost what it held.
 
 
 @dataclass(frozen=True)
-class Struck:
+class InjectedFault:
     """A fault that was injected: from when to when."""
 
-    kind: Kind
+    fault_type: FaultType
     begin_ns: int
     end_ns: int
-    scope: Scope
+    scope: FaultScope
 
-    def hit(self, one: Stay | Wait) -> bool:
-        begin_ns, end_ns = span(one)
-        return self.scope.has(one) and begin_ns <= self.end_ns and end_ns >= self.begin_ns
-
-
-def span(one: Stay | Wait) -> tuple[int, int]:
-    return (one.enter_ns, one.leave_ns) if isinstance(one, Stay) else (one.from_ns, one.to_ns)
+    def affects(self, interval: HoldInterval | WaitInterval) -> bool:
+        begin_ns, end_ns = interval_bounds(interval)
+        return self.scope.includes(interval) and begin_ns <= self.end_ns and end_ns >= self.begin_ns
 
 
-async def inject(kind: Kind, field: Field) -> Struck:
+def interval_bounds(interval: HoldInterval | WaitInterval) -> tuple[int, int]:
+    return (
+        (interval.enter_ns, interval.leave_ns)
+        if isinstance(interval, HoldInterval)
+        else (interval.start_ns, interval.end_ns)
+    )
+
+
+async def inject_fault(fault_type: FaultType, env: ChaosEnvironment) -> InjectedFault:
     """Have it strike, once all workers are at it: one that starts is neither holder nor waiter."""
-    await field.crew.ready()
+    await env.pool.wait_ready()
     begin_ns = now_ns()
-    scope = await kind.strike(field)
-    return Struck(kind, max(begin_ns, scope.since_ns), now_ns(), scope)
+    scope = await fault_type.inject(env)
+    return InjectedFault(fault_type, max(begin_ns, scope.since_ns), now_ns(), scope)
 
 
 # Workers.
 
 
-async def kill_worker(field: Field) -> Scope:
-    worker, held = await field.stopped_victim()
+async def kill_worker(env: ChaosEnvironment) -> FaultScope:
+    worker, was_holder = await env.pause_victim()
     since_ns = now_ns()
     worker.kill()
-    field.crew.start()
-    return Scope(worker=worker.number, since_ns=since_ns, held=held)
+    env.pool.start_worker()
+    return FaultScope(worker=worker.number, since_ns=since_ns, was_holder=was_holder)
 
 
-async def pause_worker(most_s: float, field: Field) -> Scope:
-    worker, held = await field.stopped_victim()
+async def pause_worker(max_duration_s: float, env: ChaosEnvironment) -> FaultScope:
+    worker, was_holder = await env.pause_victim()
     since_ns = now_ns()
-    await asyncio.sleep(most_s * field.chance.uniform(0.8, 1.0))
+    await asyncio.sleep(max_duration_s * env.rng.uniform(0.8, 1.0))
     worker.resume()
-    return Scope(worker=worker.number, since_ns=since_ns, held=held)
+    return FaultScope(worker=worker.number, since_ns=since_ns, was_holder=was_holder)
 
 
 # The server.
 
 
-async def pause_server(most_s: float, field: Field) -> Scope:
-    await field.sighted()
+async def pause_server(max_duration_s: float, env: ChaosEnvironment) -> FaultScope:
+    await env.wait_for_stable_holder()
     since_ns = now_ns()
-    field.server.pause()
+    env.server.pause()
     try:
-        await asyncio.sleep(most_s * field.chance.uniform(0.8, 1.0))
+        await asyncio.sleep(max_duration_s * env.rng.uniform(0.8, 1.0))
     finally:
-        field.server.resume()
-    return Scope(since_ns=since_ns)
+        env.server.resume()
+    return FaultScope(since_ns=since_ns)
 
 
-async def restart_server(field: Field) -> Scope:
+async def restart_server(env: ChaosEnvironment) -> FaultScope:
     """SIGKILL, and a new one on the same port; with or without memory, as the plan has it."""
-    await field.sighted()
+    await env.wait_for_stable_holder()
     since_ns = now_ns()
-    field.server.kill()
-    await asyncio.sleep(field.chance.uniform(0, SHORT_S))
-    field.server.restart()
-    return Scope(since_ns=since_ns)
+    env.server.kill()
+    await asyncio.sleep(env.rng.uniform(0, SHORT_FAULT_S))
+    env.server.restart()
+    return FaultScope(since_ns=since_ns)
 
 
-async def flush_scripts(field: Field) -> Scope:
-    await ask(field.server, "SCRIPT", "FLUSH")
+async def flush_scripts(env: ChaosEnvironment) -> FaultScope:
+    await execute_command(env.server, "SCRIPT", "FLUSH")
     return ALL
 
 
-async def kill_connections(field: Field) -> Scope:
-    for kind in field.chance.choice([("NORMAL",), ("PUBSUB",), ("NORMAL", "PUBSUB")]):
-        await ask(field.server, "CLIENT", "KILL", "TYPE", kind)
+async def kill_connections(env: ChaosEnvironment) -> FaultScope:
+    for client_type in env.rng.choice([("NORMAL",), ("PUBSUB",), ("NORMAL", "PUBSUB")]):
+        await execute_command(env.server, "CLIENT", "KILL", "TYPE", client_type)
     return ALL
 
 
-async def flush_all(field: Field) -> Scope:
-    await ask(field.server, "FLUSHALL")
+async def flush_all(env: ChaosEnvironment) -> FaultScope:
+    await execute_command(env.server, "FLUSHALL")
     return ALL
 
 
-async def delete_keys(field: Field) -> Scope:
+async def delete_keys(env: ChaosEnvironment) -> FaultScope:
     """Some of the name's keys are gone, the lock's among them."""
-    others = [field.keys.fence, field.keys.queue, field.keys.alive]
-    side = field.chance.sample(others, field.chance.randrange(4))
-    return ALL if await ask(field.server, "DEL", field.keys.lock, *side) else NOBODY
+    others = [env.keys.fence, env.keys.queue, env.keys.alive]
+    side_keys = env.rng.sample(others, env.rng.randrange(4))
+    return ALL if await execute_command(env.server, "DEL", env.keys.lock, *side_keys) else NOBODY
 
 
-async def evict(field: Field) -> Scope:
+async def evict(env: ChaosEnvironment) -> FaultScope:
     """The server has no memory left, and throws out what was not used lately."""
 
-    async def evicted() -> int:
-        return int((await info(field.server, "stats"))["evicted_keys"])
+    async def count_evicted() -> int:
+        return int((await get_info(env.server, "stats"))["evicted_keys"])
 
-    before = await evicted()
-    await ask(field.server, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", 1)
+    before = await count_evicted()
+    await execute_command(
+        env.server, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", 1
+    )
     for _ in range(200):
-        if not await ask(field.server, "EXISTS", field.keys.lock):
+        if not await execute_command(env.server, "EXISTS", env.keys.lock):
             break
-    await ask(field.server, "CONFIG", "SET", "maxmemory", 0)
-    return ALL if await evicted() > before else NOBODY
+    await execute_command(env.server, "CONFIG", "SET", "maxmemory", 0)
+    return ALL if await count_evicted() > before else NOBODY
 
 
 # The way between, behind the proxy.
 
 
-async def reset_links(field: Field) -> Scope:
+async def reset_connections(env: ChaosEnvironment) -> FaultScope:
     """All, or those of one kind."""
-    kinds: list[Literal["commands", "inbox"] | None] = [None, "commands", "inbox"]
-    return PROXIED if field.way.kill_connections(field.chance.choice(kinds)) else NOBODY
+    connection_types: list[Literal["commands", "inbox"] | None] = [None, "commands", "inbox"]
+    return (
+        PROXIED if env.active_proxy.kill_connections(env.rng.choice(connection_types)) else NOBODY
+    )
 
 
-async def half_open_inboxes(field: Field) -> Scope:
-    return PROXIED if field.way.half_open_inboxes() else NOBODY
+async def half_open_subscribers(env: ChaosEnvironment) -> FaultScope:
+    return PROXIED if env.active_proxy.half_open_subscribers() else NOBODY
 
 
-async def black_hole(field: Field) -> Scope:
+async def black_hole(env: ChaosEnvironment) -> FaultScope:
     """Nothing gets through for longer than some ttls; then it is lost, or all comes at once."""
-    await field.sighted(proxied=True)
+    await env.wait_for_stable_holder(proxied=True)
     since_ns = now_ns()
-    field.way.black_hole()
+    env.active_proxy.black_hole()
     try:
-        await asyncio.sleep(LONG_S * field.chance.uniform(0.2, 1.0))
+        await asyncio.sleep(LONG_FAULT_S * env.rng.uniform(0.2, 1.0))
     finally:
-        field.way.heal(deliver=field.chance.random() < 0.5)
-    return Scope(proxied=True, since_ns=since_ns)
+        env.active_proxy.heal(deliver=env.rng.random() < 0.5)
+    return FaultScope(proxied=True, since_ns=since_ns)
 
 
-async def disturb(begin: Callable[[ChaosProxy, float], Fault], field: Field) -> Scope:
+async def inject_proxy_fault(
+    start_fault: Callable[[ChaosProxy, float], FaultRule], env: ChaosEnvironment
+) -> FaultScope:
     """Until it has struck as often as it is to, or for long enough.
 
-    *begin* is told by how much to delay: by up to longer than a request may take.
+    *start_fault* is told by how much to delay: by up to longer than a request may take.
     """
-    fault = begin(field.way, field.chance.uniform(0.1, 1.2))
+    fault = start_fault(env.active_proxy, env.rng.uniform(0.1, 1.2))
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(PROXY_LIMIT_S):
-            await fault.used.wait()
+        async with asyncio.timeout(PROXY_FAULT_TIMEOUT_S):
+            await fault.exhausted.wait()
     if fault.hits:
         await asyncio.sleep(fault.seconds)
-    field.way.heal()
+    env.active_proxy.heal()
     return PROXIED if fault.hits else NOBODY
 
 
 # A master with its replica.
 
 
-async def fail_over(field: Field) -> Scope:
+async def fail_over(env: ChaosEnvironment) -> FaultScope:
     """The Sentinels swap the two, both well."""
-    assert field.watched is not None
-    master = await field.watched.master()
-    await field.watched.fail_over()
-    await field.watched.moved_from(master)
-    await well(field.watched.trouble)
+    assert env.sentinel is not None
+    master = await env.sentinel.get_master()
+    await env.sentinel.fail_over()
+    await env.sentinel.wait_for_failover(master)
+    await wait_until_healthy(env.sentinel.find_problem)
     return ALL
 
 
-async def fail_over_without_copy(field: Field) -> Scope:
+async def fail_over_unreplicated(env: ChaosEnvironment) -> FaultScope:
     """The replica has heard nothing for a moment when the master dies or hangs."""
-    watched = field.watched
-    assert watched is not None
-    master, replica = await watched.master(), await watched.replica()
-    await ask(replica, "REPLICAOF", HOST, 1)
-    await asyncio.sleep(SHORT_S)
-    strike(master, field.chance.choice(["SIGSTOP", "SIGKILL"]))
-    await watched.moved_from(master)
-    make_run([master])
+    deployment = env.sentinel
+    assert deployment is not None
+    master, replica = await deployment.get_master(), await deployment.get_replica()
+    await execute_command(replica, "REPLICAOF", HOST, 1)
+    await asyncio.sleep(SHORT_FAULT_S)
+    kill_or_pause(master, env.rng.choice(["SIGSTOP", "SIGKILL"]))
+    await deployment.wait_for_failover(master)
+    ensure_running([master])
     # The Sentinels would do this too, after ten seconds.
-    await ask(master, "REPLICAOF", HOST, replica.port)
-    await well(watched.trouble)
+    await execute_command(master, "REPLICAOF", HOST, replica.port)
+    await wait_until_healthy(deployment.find_problem)
     return ALL
 
 
 # A cluster.
 
 
-async def move_slot(field: Field) -> Scope:
+async def move_slot(env: ChaosEnvironment) -> FaultScope:
     """The name's slot goes to another primary, in steps with work between them."""
-    assert field.cluster is not None
-    cluster, slot = field.cluster, slot_of(field.name)
-    source = await cluster.owner(slot)
-    target = field.chance.choice([node for node in cluster.nodes if node is not source])
+    assert env.cluster is not None
+    cluster, slot = env.cluster, lock_slot(env.name)
+    source = await cluster.get_primary(slot)
+    target = env.rng.choice([node for node in cluster.nodes if node is not source])
     await cluster.begin_move(slot, source, target)
-    await asyncio.sleep(field.chance.uniform(0, SHORT_S))
+    await asyncio.sleep(env.rng.uniform(0, SHORT_FAULT_S))
     await cluster.move_keys(slot, source, target)
-    await asyncio.sleep(field.chance.uniform(0, SHORT_S))
+    await asyncio.sleep(env.rng.uniform(0, SHORT_FAULT_S))
     await cluster.end_move(slot, source, target)
     return ALL

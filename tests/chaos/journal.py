@@ -21,179 +21,184 @@ def now_ns() -> int:
     return round(_clock.now() * NS_PER_S)
 
 
-def at_ns(instant: float) -> int:
+def to_ns(instant: float) -> int:
     return round(instant * NS_PER_S)
 
 
-class Pen:
+class JournalWriter:
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_APPEND | os.O_CREAT | os.O_WRONLY, 0o600)
 
-    def say(self, *words: object) -> None:
-        line = " ".join(map(str, words)).replace("\n", "; ")
+    def write(self, *fields: object) -> None:
+        line = " ".join(map(str, fields)).replace("\n", "; ")
         os.write(self._file, line.encode() + b"\n")
 
 
 @dataclass(frozen=True, slots=True)
-class Stay(Interval):
+class HoldInterval(Interval):
     """One stay inside the section; it ends at the holder's own deadline at the latest.
 
     Attributes:
-        asked_ns: When its acquisition began.
+        requested_ns: When its acquisition began.
         deadline_ns: The last deadline that its body saw.
-        told_ns: When its body was at an end, by itself or by what it was told.
-        why: `done`, `cancelled`, `lost:<reason>`; `killed` or `open` where it never left.
+        body_ended_ns: When its body was at an end, by itself or by what it was told.
+        end_reason: `done`, `cancelled`, `lost:<reason>`; `killed` or `open` where it never left.
         task: Which task of the worker.
-        exit_why: What came out of the block, if not nothing.
+        exit_reason: What came out of the block, if not nothing.
         exit_ns: When it did.
     """
 
-    asked_ns: int = 0
+    requested_ns: int = 0
     deadline_ns: int = NEVER_NS
-    told_ns: int = 0
-    why: str = "done"
+    body_ended_ns: int = 0
+    end_reason: str = "done"
     task: int = 0
-    exit_why: str = ""
+    exit_reason: str = ""
     exit_ns: int = 0
 
     @property
     def was_lost(self) -> bool:
         """Whether the holder was told so, but for a lease that nobody was to extend."""
-        told = {self.why, self.exit_why} - {"lost:EXPIRED"}
-        return any(why.startswith("lost:") for why in told)
+        reasons = {self.end_reason, self.exit_reason} - {"lost:EXPIRED"}
+        return any(reason.startswith("lost:") for reason in reasons)
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class WaitInterval:
     worker: int
     task: int
-    from_ns: int
-    to_ns: int
+    start_ns: int
+    end_ns: int
     was_granted: bool
 
 
 @dataclass
-class Diary:
+class WorkerLog:
     """All that one worker wrote.
 
     Attributes:
-        told: How often acquisitions and sections ended in which way.
+        outcomes: How often acquisitions and sections ended in which way.
         lags: When its loop did not run: (from, to).
         is_closed: Whether it ended as told to, with nothing left behind.
     """
 
     worker: int
-    stays: list[Stay] = field(default_factory=list)
-    waits: list[Wait] = field(default_factory=list)
+    holds: list[HoldInterval] = field(default_factory=list)
+    waits: list[WaitInterval] = field(default_factory=list)
     lags: list[tuple[int, int]] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
-    told: Counter[str] = field(default_factory=Counter)
+    outcomes: Counter[str] = field(default_factory=Counter)
     is_ready: bool = False
     is_closed: bool = False
 
-    def lag_ns(self, from_ns: int, to_ns: int) -> int:
+    def lag_ns(self, start_ns: int, end_ns: int) -> int:
         """How long, between two instants, its loop did not run."""
-        return sum(max(0, min(to, to_ns) - max(since, from_ns)) for since, to in self.lags)
+        return sum(
+            max(0, min(lag_end_ns, end_ns) - max(lag_start_ns, start_ns))
+            for lag_start_ns, lag_end_ns in self.lags
+        )
 
 
-def path_of(folder: Path, worker: int) -> Path:
+def journal_path(folder: Path, worker: int) -> Path:
     return folder / f"worker-{worker}"
 
 
-def read(path: Path, worker: int, *, killed_ns: int | None = None) -> Diary:
-    reader = _Reader(Diary(worker))
+def read_journal(path: Path, worker: int, *, killed_ns: int | None = None) -> WorkerLog:
+    parser = _JournalParser(WorkerLog(worker))
     if path.exists():
         *lines, _ = path.read_text().split("\n")  # The last one ends nothing, or is being written.
         for line in lines:
-            reader.take(line)
-    reader.end(killed_ns)
-    return reader.diary
+            parser.parse_line(line)
+    parser.finish(killed_ns)
+    return parser.log
 
 
-class _Reader:
+class _JournalParser:
     """Takes down lines; knows who waits or is inside at the moment."""
 
-    def __init__(self, diary: Diary) -> None:
-        self.diary = diary
-        self._asked: dict[int, int] = {}
-        self._inside: dict[int, tuple[int, int, int, int]] = {}  # asked, enter, token, deadline
+    def __init__(self, log: WorkerLog) -> None:
+        self.log = log
+        self._waiting: dict[int, int] = {}
+        self._holding: dict[int, tuple[int, int, int, int]] = {}  # asked, enter, token, deadline
 
-    def take(self, line: str) -> None:
+    def parse_line(self, line: str) -> None:
         """One line, of the section or of what is around it."""
-        if not self._take_step(line.split(" ")):
-            self._take_news(line.split(" "))
+        if not self._parse_lock_event(line.split(" ")):
+            self._parse_worker_event(line.split(" "))
 
-    def _take_step(self, words: list[str]) -> bool:
+    def _parse_lock_event(self, fields: list[str]) -> bool:
         """Whether it is one of an acquisition or of the section that follows."""
-        match words:
+        match fields:
             case ["want", task, instant]:
-                self._asked[int(task)] = int(instant)
+                self._waiting[int(task)] = int(instant)
             case ["enter", task, instant, token, deadline]:
-                asked_ns = self._wait_ends(int(task), int(instant), was_granted=True)
-                self._inside[int(task)] = asked_ns, int(instant), int(token), int(deadline)
+                requested_ns = self._end_wait(int(task), int(instant), was_granted=True)
+                self._holding[int(task)] = requested_ns, int(instant), int(token), int(deadline)
             case ["extended", task, deadline]:
-                asked_ns, enter_ns, token_seen, _ = self._inside[int(task)]
-                self._inside[int(task)] = asked_ns, enter_ns, token_seen, int(deadline)
-            case ["leave", task, instant, deadline, why]:
-                self._leave(int(task), int(instant), int(deadline), why)
-            case ["quit", task, instant, why]:
-                self._wait_ends(int(task), int(instant), was_granted=False)
-                self.diary.told[why] += 1
+                requested_ns, enter_ns, token_seen, _ = self._holding[int(task)]
+                self._holding[int(task)] = requested_ns, enter_ns, token_seen, int(deadline)
+            case ["leave", task, instant, deadline, reason]:
+                self._end_hold(int(task), int(instant), int(deadline), reason)
+            case ["quit", task, instant, reason]:
+                self._end_wait(int(task), int(instant), was_granted=False)
+                self.log.outcomes[reason] += 1
             case _:
                 return False
         return True
 
-    def _take_news(self, words: list[str]) -> None:
-        match words:
-            case ["exit", task, instant, why]:
-                self._exit(int(task), int(instant), why)
+    def _parse_worker_event(self, fields: list[str]) -> None:
+        match fields:
+            case ["exit", task, instant, reason]:
+                self._record_exit(int(task), int(instant), reason)
             case ["lag", since, to]:
-                self.diary.lags.append((int(since), int(to)))
-            case ["error", *said]:
-                self.diary.errors.append(" ".join(said))
+                self.log.lags.append((int(since), int(to)))
+            case ["error", *message]:
+                self.log.errors.append(" ".join(message))
             case ["ready"]:
-                self.diary.is_ready = True
+                self.log.is_ready = True
             case ["closed"]:
-                self.diary.is_closed = True
+                self.log.is_closed = True
             case _:
-                raise ValueError(f"not a line of a worker: {words}")
+                raise ValueError(f"not a line of a worker: {fields}")
 
-    def end(self, killed_ns: int | None) -> None:
+    def finish(self, killed_ns: int | None) -> None:
         """No more lines: whoever is inside or waits does so until the kill, or for ever."""
         end_ns = NEVER_NS if killed_ns is None else killed_ns
-        for task in tuple(self._inside):
-            deadline_ns = self._inside[task][3]
-            self._leave(task, end_ns, deadline_ns, "open" if killed_ns is None else "killed")
-        for task in tuple(self._asked):
-            self._wait_ends(task, end_ns, was_granted=False)
+        for task in tuple(self._holding):
+            deadline_ns = self._holding[task][3]
+            self._end_hold(task, end_ns, deadline_ns, "open" if killed_ns is None else "killed")
+        for task in tuple(self._waiting):
+            self._end_wait(task, end_ns, was_granted=False)
 
-    def _leave(self, task: int, told_ns: int, deadline_ns: int, why: str) -> None:
-        asked_ns, enter_ns, token, _ = self._inside.pop(task)
-        self.diary.told[why] += 1
-        self.diary.stays.append(
-            Stay(
-                worker=self.diary.worker,
+    def _end_hold(self, task: int, body_ended_ns: int, deadline_ns: int, reason: str) -> None:
+        requested_ns, enter_ns, token, _ = self._holding.pop(task)
+        self.log.outcomes[reason] += 1
+        self.log.holds.append(
+            HoldInterval(
+                worker=self.log.worker,
                 enter_ns=enter_ns,
-                leave_ns=max(enter_ns, min(told_ns, deadline_ns)),
+                leave_ns=max(enter_ns, min(body_ended_ns, deadline_ns)),
                 fencing_token=token,
-                was_killed=why == "killed",
-                asked_ns=asked_ns,
+                was_killed=reason == "killed",
+                requested_ns=requested_ns,
                 deadline_ns=deadline_ns,
-                told_ns=told_ns,
-                why=why,
+                body_ended_ns=body_ended_ns,
+                end_reason=reason,
                 task=task,
             )
         )
 
-    def _exit(self, task: int, exit_ns: int, why: str) -> None:
-        self.diary.told[f"exit:{why}"] += 1
-        stays = self.diary.stays
-        last = next(n for n in reversed(range(len(stays))) if stays[n].task == task)
-        stays[last] = dataclasses.replace(stays[last], exit_why=why, exit_ns=exit_ns)
+    def _record_exit(self, task: int, exit_ns: int, reason: str) -> None:
+        self.log.outcomes[f"exit:{reason}"] += 1
+        holds = self.log.holds
+        last = next(n for n in reversed(range(len(holds))) if holds[n].task == task)
+        holds[last] = dataclasses.replace(holds[last], exit_reason=reason, exit_ns=exit_ns)
 
-    def _wait_ends(self, task: int, instant_ns: int, *, was_granted: bool) -> int:
-        asked_ns = self._asked.pop(task)
-        self.diary.waits.append(
-            Wait(self.diary.worker, task, asked_ns, max(asked_ns, instant_ns), was_granted)
+    def _end_wait(self, task: int, instant_ns: int, *, was_granted: bool) -> int:
+        requested_ns = self._waiting.pop(task)
+        self.log.waits.append(
+            WaitInterval(
+                self.log.worker, task, requested_ns, max(requested_ns, instant_ns), was_granted
+            )
         )
-        return asked_ns
+        return requested_ns

@@ -14,188 +14,225 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from aiodlock.testing import lock_server
-from tests.chaos.checker import SLACK_S, WITHIN_S, Run, Verdict, judge
-from tests.chaos.config import Servers
-from tests.chaos.faults import Field, Kind, Struck, inject
-from tests.chaos.fenced_counter import Resource
-from tests.chaos.journal import Diary, now_ns
-from tests.chaos.plans import Plan
-from tests.chaos.worker import is_patient
-from tests.chaos.worker_pool import FINISH_LIMIT_S, READY_LIMIT_S, TASKS, Crew
+from tests.chaos.checker import MAX_RECOVERY_S, SLACK_S, CheckResult, RunHistory, check_history
+from tests.chaos.config import ServerAddresses
+from tests.chaos.faults import ChaosEnvironment, FaultType, InjectedFault, inject_fault
+from tests.chaos.fenced_counter import FencedCounter
+from tests.chaos.journal import WorkerLog, now_ns
+from tests.chaos.plans import ChaosPlan
+from tests.chaos.worker import waits_indefinitely
+from tests.chaos.worker_pool import FINISH_TIMEOUT_S, READY_TIMEOUT_S, TASKS_PER_WORKER, WorkerPool
 from tests.support.internals import NS_PER_S
-from tests.support.processes import contenders as crowd
+from tests.support.processes import contenders
 from tests.support.proxy import ChaosProxy
-from tests.support.redis.keys import leftovers, ttls
+from tests.support.redis.keys import get_ttls, leftover_keys
 from tests.support.servers import redis as topologies
 
 WORKERS = 3
-BETWEEN_S = (0.1, 0.5)
-SETTLE_LIMIT_S = 20.0
+FAULT_GAP_RANGE_S = (0.1, 0.5)
+SETTLE_TIMEOUT_S = 20.0
 # The queue's life; a tombstone's is 60 s, too long to wait for.
-LIFE_S = 12.0
-TOMBSTONE_S = 60.0
-FENCE_S = 86_400.0
-PROVE_LIMIT_S = 40.0
+QUEUE_TTL_S = 12.0
+TOMBSTONE_TTL_S = 60.0
+FENCE_TTL_S = 86_400.0
+MAX_OVERTIME_S = 40.0
 """For how long after its time a plan goes on that has not proved yet what it is to prove."""
 
 
 @dataclass(frozen=True)
-class Count:
-    kind: Kind
+class FaultStats:
+    fault_type: FaultType
     injected: int
     hit_holder: int
     hit_waiter: int
     losses: int
 
     @property
-    def is_proved(self) -> bool:
-        hits = self.hit_holder if self.kind.needs_holder else self.hit_holder + self.hit_waiter
-        return hits > 0 and (self.losses > 0 or not self.kind.needs_loss)
+    def is_exercised(self) -> bool:
+        hits = (
+            self.hit_holder if self.fault_type.needs_holder else self.hit_holder + self.hit_waiter
+        )
+        return hits > 0 and (self.losses > 0 or not self.fault_type.needs_loss)
 
 
 @dataclass(frozen=True)
-class Outcome:
-    plan: Plan
+class PlanResult:
+    plan: ChaosPlan
     seed: int
     seconds: float
-    counts: list[Count]
-    verdict: Verdict
+    fault_stats: list[FaultStats]
+    check: CheckResult
 
     @property
     def problems(self) -> list[str]:
         """What is wrong; a fault that struck nobody proves nothing."""
-        unproved = [count.kind.name for count in self.counts if not count.is_proved]
+        unexercised = [
+            stats.fault_type.name for stats in self.fault_stats if not stats.is_exercised
+        ]
         return [
-            *self.verdict.faults,
-            *(f"not proved: {name} hit nobody whom it was to hit" for name in unproved),
+            *self.check.violations,
+            *(f"not proved: {name} hit nobody whom it was to hit" for name in unexercised),
         ]
 
 
 async def run_plan(
-    plan: Plan,
+    plan: ChaosPlan,
     *,
     seed: int,
     seconds: float,
     folder: Path | None = None,
     until: Callable[[Path], bool] = lambda _: True,
-) -> Outcome:
+) -> PlanResult:
     """Run *plan* with faults for *seconds*, and longer where that has not proved all.
 
     It ends once each fault has struck somebody, and *until* has seen enough in the folder with the
     journals. They stay in *folder*, if there is one.
     """
-    limit_s = seconds + PROVE_LIMIT_S + READY_LIMIT_S + SETTLE_LIMIT_S + FINISH_LIMIT_S + 60
+    timeout_s = (
+        seconds + MAX_OVERTIME_S + READY_TIMEOUT_S + SETTLE_TIMEOUT_S + FINISH_TIMEOUT_S + 60
+    )
     with contextlib.ExitStack() as stack:
         if folder is None:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="aiodlock-")))
         folder.mkdir(parents=True, exist_ok=True)
-        make_crew = functools.partial(
-            Crew, name=crowd.NAME, seed=seed, workers=WORKERS, folder=folder
+        create_pool = functools.partial(
+            WorkerPool, name=contenders.NAME, seed=seed, workers=WORKERS, folder=folder
         )
-        async with asyncio.timeout(limit_s), _field(plan, seed, make_crew) as field:
-            began_ns = now_ns()
-            wall_ns = time.time_ns() - began_ns
-            struck = await _storm(plan, field, seconds, functools.partial(until, folder))
-            await field.crew.ready()
-            calm_ns = now_ns()
-            field.crew.tell("calm")
-            await _settle(field.crew, calm_ns)
+        async with asyncio.timeout(timeout_s), _start_environment(plan, seed, create_pool) as env:
+            started_ns = now_ns()
+            wall_offset_ns = time.time_ns() - started_ns
+            injected = await _inject_faults(plan, env, seconds, functools.partial(until, folder))
+            await env.pool.wait_ready()
+            faults_ended_ns = now_ns()
+            env.pool.broadcast("calm")
+            await _wait_for_recovery(env.pool, faults_ended_ns)
             settled_ns = now_ns()
-            stuck = await field.crew.finish()
-            left = await _leftovers(field)
-            diaries, resource = field.crew.diaries, Resource(folder / "resource").catch_up()
-    run = Run(struck, diaries, resource, began_ns, calm_ns, settled_ns, stuck, left, wall_ns)
-    counts = [_count(kind, diaries, struck) for kind in plan.kinds]
-    return Outcome(plan, seed, (now_ns() - began_ns) / NS_PER_S, counts, judge(run))
-
-
-async def _storm(
-    plan: Plan, field: Field, seconds: float, until: Callable[[], bool]
-) -> list[Struck]:
-    """Each kind in turn, in an order of chance; then those that have struck nobody yet."""
-    struck: list[Struck] = []
-    began = time.monotonic()
-    turn: list[Kind] = []
-    while (elapsed_s := time.monotonic() - began) < seconds + PROVE_LIMIT_S:
-        if elapsed_s >= seconds:
-            counts = [_count(kind, field.crew.diaries, struck) for kind in plan.kinds]
-            unproved = [count.kind for count in counts if not count.is_proved]
-            if not unproved and until():
-                break
-            turn = [kind for kind in turn if kind in unproved] or unproved
-        if not turn:
-            turn = field.chance.sample(plan.kinds, len(plan.kinds))
-        if turn:
-            struck.append(await inject(turn.pop(), field))
-        await asyncio.sleep(field.chance.uniform(*BETWEEN_S))
-    return struck
-
-
-def _count(kind: Kind, diaries: list[Diary], struck: list[Struck]) -> Count:
-    ours = [one for one in struck if one.kind is kind]
-    stays = [stay for diary in diaries for stay in diary.stays]
-    waits = [wait for diary in diaries for wait in diary.waits]
-    return Count(
-        kind,
-        injected=len(ours),
-        hit_holder=sum(one.scope.held or any(map(one.hit, stays)) for one in ours),
-        hit_waiter=sum(any(map(one.hit, waits)) for one in ours),
-        losses=sum(stay.was_lost and any(one.hit(stay) for one in ours) for stay in stays),
+            stuck = await env.pool.finish()
+            remaining_keys = await _find_leftover_keys(env)
+            logs, resource = env.pool.logs, FencedCounter(folder / "resource").catch_up()
+    run = RunHistory(
+        injected,
+        logs,
+        resource,
+        started_ns,
+        faults_ended_ns,
+        settled_ns,
+        stuck,
+        remaining_keys,
+        wall_offset_ns,
+    )
+    fault_stats = [
+        _compute_fault_stats(fault_type, logs, injected) for fault_type in plan.fault_types
+    ]
+    return PlanResult(
+        plan, seed, (now_ns() - started_ns) / NS_PER_S, fault_stats, check_history(run)
     )
 
 
-async def _settle(crew: Crew, calm_ns: int) -> None:
-    give_up_at = time.monotonic() + SETTLE_LIMIT_S
-    at_least_until = time.monotonic() + WITHIN_S / 4
-    while time.monotonic() < give_up_at:
+async def _inject_faults(
+    plan: ChaosPlan, env: ChaosEnvironment, seconds: float, until: Callable[[], bool]
+) -> list[InjectedFault]:
+    """Each kind in turn, in an order of chance; then those that have struck nobody yet."""
+    injected: list[InjectedFault] = []
+    started_at = time.monotonic()
+    pending: list[FaultType] = []
+    while (elapsed_s := time.monotonic() - started_at) < seconds + MAX_OVERTIME_S:
+        if elapsed_s >= seconds:
+            fault_stats = [
+                _compute_fault_stats(fault_type, env.pool.logs, injected)
+                for fault_type in plan.fault_types
+            ]
+            unexercised = [stats.fault_type for stats in fault_stats if not stats.is_exercised]
+            if not unexercised and until():
+                break
+            pending = [
+                fault_type for fault_type in pending if fault_type in unexercised
+            ] or unexercised
+        if not pending:
+            pending = env.rng.sample(plan.fault_types, len(plan.fault_types))
+        if pending:
+            injected.append(await inject_fault(pending.pop(), env))
+        await asyncio.sleep(env.rng.uniform(*FAULT_GAP_RANGE_S))
+    return injected
+
+
+def _compute_fault_stats(
+    fault_type: FaultType, logs: list[WorkerLog], injected: list[InjectedFault]
+) -> FaultStats:
+    matching = [fault for fault in injected if fault.fault_type is fault_type]
+    holds = [hold for log in logs for hold in log.holds]
+    waits = [wait for log in logs for wait in log.waits]
+    return FaultStats(
+        fault_type,
+        injected=len(matching),
+        hit_holder=sum(
+            fault.scope.was_holder or any(map(fault.affects, holds)) for fault in matching
+        ),
+        hit_waiter=sum(any(map(fault.affects, waits)) for fault in matching),
+        losses=sum(
+            hold.was_lost and any(fault.affects(hold) for fault in matching) for hold in holds
+        ),
+    )
+
+
+async def _wait_for_recovery(pool: WorkerPool, faults_ended_ns: int) -> None:
+    deadline = time.monotonic() + SETTLE_TIMEOUT_S
+    at_least_until = time.monotonic() + MAX_RECOVERY_S / 4
+    while time.monotonic() < deadline:
         served = {
-            (stay.worker, stay.task)
-            for diary in crew.diaries
-            for stay in diary.stays
-            if stay.enter_ns > calm_ns and is_patient(stay.task)
+            (hold.worker, hold.task)
+            for log in pool.logs
+            for hold in log.holds
+            if hold.enter_ns > faults_ended_ns and waits_indefinitely(hold.task)
         }
-        wanted = sum(is_patient(task) for task in range(TASKS)) * len(crew.living)
-        if len(served) >= wanted and time.monotonic() > at_least_until:
+        expected = sum(waits_indefinitely(task) for task in range(TASKS_PER_WORKER)) * len(
+            pool.live_workers
+        )
+        if len(served) >= expected and time.monotonic() > at_least_until:
             return
         await asyncio.sleep(0.1)
 
 
-async def _leftovers(field: Field) -> list[str]:
+async def _find_leftover_keys(env: ChaosEnvironment) -> list[str]:
     """What is still there when the last TTL is over, or will be for longer than it may."""
-    give_up_at = time.monotonic() + LIFE_S + SLACK_S
-    primaries = [await field.watched.master()] if field.watched is not None else field.servers
+    deadline = time.monotonic() + QUEUE_TTL_S + SLACK_S
+    primaries = [await env.sentinel.get_master()] if env.sentinel is not None else env.servers
     while True:
-        found: list[str] = []
+        keys: list[str] = []
         for server in primaries:
-            async with topologies.admin(server) as redis:
-                found += await leftovers(redis, ignoring_tombstones=True)
-                for key, ttl_ms in (await ttls(redis)).items():
-                    most_s = FENCE_S if key.endswith(":fence") else TOMBSTONE_S
-                    if not 0 < ttl_ms <= most_s * 1000 and ttl_ms != -2:
-                        found.append(f"{key} for {ttl_ms} ms")
-        if not found or time.monotonic() > give_up_at:
-            return found
+            async with topologies.admin_client(server) as redis:
+                keys += await leftover_keys(redis, ignore_tombstones=True)
+                for key, ttl_ms in (await get_ttls(redis)).items():
+                    max_ttl_s = FENCE_TTL_S if key.endswith(":fence") else TOMBSTONE_TTL_S
+                    if not 0 < ttl_ms <= max_ttl_s * 1000 and ttl_ms != -2:
+                        keys.append(f"{key} for {ttl_ms} ms")
+        if not keys or time.monotonic() > deadline:
+            return keys
         await asyncio.sleep(0.1)
 
 
 @asynccontextmanager
-async def _field(
-    plan: Plan, seed: int, make_crew: Callable[[Servers], Crew]
-) -> AsyncIterator[Field]:
+async def _start_environment(
+    plan: ChaosPlan, seed: int, create_pool: Callable[[ServerAddresses], WorkerPool]
+) -> AsyncIterator[ChaosEnvironment]:
     """The servers of a plan, and workers that are at it."""
     async with contextlib.AsyncExitStack() as stack:
-        proxy = watched = cluster = None
-        if plan.where == "server":
+        proxy = deployment = cluster = None
+        if plan.topology == "server":
             servers = [await stack.enter_async_context(lock_server(*plan.server_args))]
             proxy = await stack.enter_async_context(ChaosProxy(servers[0].port))
-            where = Servers(urls=(servers[0].url, proxy.url))
-        elif plan.where == "sentinel":
-            watched = await stack.enter_async_context(topologies.watched())
-            servers = watched.servers
-            where = Servers(sentinels=tuple(sentinel.port for sentinel in watched.sentinels))
+            addresses = ServerAddresses(urls=(servers[0].url, proxy.url))
+        elif plan.topology == "sentinel":
+            deployment = await stack.enter_async_context(topologies.start_sentinels())
+            servers = deployment.servers
+            addresses = ServerAddresses(
+                sentinels=tuple(sentinel.port for sentinel in deployment.sentinels)
+            )
         else:
-            cluster = await stack.enter_async_context(topologies.cluster())
+            cluster = await stack.enter_async_context(topologies.start_cluster())
             servers = cluster.nodes
-            where = Servers(cluster=tuple(node.port for node in cluster.nodes))
-        async with make_crew(where) as crew:
-            yield Field(crowd.NAME, crew, random.Random(seed), servers, proxy, watched, cluster)
+            addresses = ServerAddresses(cluster=tuple(node.port for node in cluster.nodes))
+        async with create_pool(addresses) as pool:
+            yield ChaosEnvironment(
+                contenders.NAME, pool, random.Random(seed), servers, proxy, deployment, cluster
+            )

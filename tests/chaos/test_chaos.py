@@ -13,24 +13,24 @@ from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient
 from tests.chaos import journal
-from tests.chaos.checker import Run, judge, overlapping
-from tests.chaos.faults import ALL, Kind, Scope, Struck
-from tests.chaos.fenced_counter import RefusedError, Resource, State
-from tests.chaos.journal import Diary, Stay, Wait
+from tests.chaos.checker import RunHistory, check_history, find_overlaps
+from tests.chaos.faults import ALL, FaultScope, FaultType, InjectedFault
+from tests.chaos.fenced_counter import CounterState, FencedCounter, StaleTokenError
+from tests.chaos.journal import HoldInterval, WaitInterval, WorkerLog
 from tests.chaos.plans import (
     FAILOVER,
     FLUSHALL,
     KILL,
-    MOVE,
+    MOVE_SLOT,
     PAUSE,
     PLANS,
     RESTART_EMPTY,
-    RESTART_KEPT,
+    RESTART_PERSISTENT,
     SERVER_PAUSE,
 )
-from tests.chaos.report import text
-from tests.chaos.runner import Count, Outcome, run_plan
-from tests.chaos.worker import is_patient
+from tests.chaos.report import format_report
+from tests.chaos.runner import FaultStats, PlanResult, run_plan
+from tests.chaos.worker import waits_indefinitely
 from tests.conftest import MakeClient
 from tests.support.internals import NS_PER_S
 
@@ -38,157 +38,197 @@ pytestmark = pytest.mark.deep
 
 SEED = 11
 # Seconds of faults; one that has hit nobody by then gets more.
-SHORT = {"kept": 4.0, "forget": 3.0, "failover": 1.0, "move": 2.0}
+SHORT_DURATIONS_S = {"kept": 4.0, "forget": 3.0, "failover": 1.0, "move": 2.0}
 # Half a minute on a busy machine; test_sentinel.py has one such failover.
-LONG_KINDS = {FAILOVER}
+SLOW_FAULTS = {FAILOVER}
 
 
 @pytest.fixture
-def tell(capsys: pytest.CaptureFixture[str]) -> Callable[[Outcome], None]:
+def tell(capsys: pytest.CaptureFixture[str]) -> Callable[[PlanResult], None]:
 
-    def told(outcome: Outcome) -> None:
+    def told(outcome: PlanResult) -> None:
         with capsys.disabled():
-            print(f"{text(outcome)}\n  seed {outcome.seed}")
+            print(f"{format_report(outcome)}\n  seed {outcome.seed}")
 
     return told
 
 
-@pytest.mark.parametrize("name", SHORT)
-async def test_workers_keep_what_is_promised(name: str, tell: Callable[[Outcome], None]) -> None:
+@pytest.mark.parametrize("name", SHORT_DURATIONS_S)
+async def test_workers_keep_what_is_promised(name: str, tell: Callable[[PlanResult], None]) -> None:
     """Each fault of the plan hits somebody, and nothing comes of it but what safety.md names.
 
     Where the server forgets who holds, two do at some time: the workers tell of it, and the checker
     sees it, which would call it wrong under any other fault.
     """
-    kinds = tuple(kind for kind in PLANS[name].kinds if kind not in LONG_KINDS)
-    plan = dataclasses.replace(PLANS[name], kinds=kinds)
+    kinds = tuple(kind for kind in PLANS[name].fault_types if kind not in SLOW_FAULTS)
+    plan = dataclasses.replace(PLANS[name], fault_types=kinds)
     until = has_overlap if name == "forget" else bool
-    outcome = await run_plan(plan, seed=SEED, seconds=SHORT[name], until=until)
+    outcome = await run_plan(plan, seed=SEED, seconds=SHORT_DURATIONS_S[name], until=until)
     tell(outcome)
     assert outcome.problems == []
-    assert name != "forget" or outcome.verdict.overlaps_allowed > 0
+    assert name != "forget" or outcome.check.overlaps_allowed > 0
 
 
 def has_overlap(folder: Path) -> bool:
     """Whether two who have left were inside at once."""
-    diaries = [journal.read(path, 0) for path in folder.glob("worker-*") if not path.suffix]
-    stays = (stay for diary in diaries for stay in diary.stays if stay.why != "open")
-    return any(overlapping(sorted(stays, key=lambda stay: stay.enter_ns)))
+    diaries = [journal.read_journal(path, 0) for path in folder.glob("worker-*") if not path.suffix]
+    stays = (stay for diary in diaries for stay in diary.holds if stay.end_reason != "open")
+    return any(find_overlaps(sorted(stays, key=lambda stay: stay.enter_ns)))
 
 
 # The checker, on histories made by hand.
 
 
-def a_stay(worker: int, enter: float, leave: float, token: int, **more: object) -> Stay:
+def make_interval(
+    worker: int, enter: float, leave: float, token: int, **more: object
+) -> HoldInterval:
     """One who asked half a second before it entered, and left of its own will."""
     enter_ns, leave_ns = round(enter * NS_PER_S), round(leave * NS_PER_S)
-    fields: dict[str, Any] = {"asked_ns": enter_ns - NS_PER_S // 2, "told_ns": leave_ns, **more}
-    return Stay(worker, enter_ns, leave_ns, token, **fields)
+    fields: dict[str, Any] = {
+        "requested_ns": enter_ns - NS_PER_S // 2,
+        "body_ended_ns": leave_ns,
+        **more,
+    }
+    return HoldInterval(worker, enter_ns, leave_ns, token, **fields)
 
 
-def a_fault(kind: Kind, begin: float, end: float, scope: Scope = ALL) -> Struck:
+def make_fault(kind: FaultType, begin: float, end: float, scope: FaultScope = ALL) -> InjectedFault:
     """One that struck from *begin* to *end*, in seconds."""
-    return Struck(kind, round(begin * NS_PER_S), round(end * NS_PER_S), scope)
+    return InjectedFault(kind, round(begin * NS_PER_S), round(end * NS_PER_S), scope)
 
 
-def a_run(*stays: Stay, struck: Sequence[Struck] = (), is_quiet: bool = False) -> Run:
+def make_run(
+    *stays: HoldInterval, struck: Sequence[InjectedFault] = (), is_quiet: bool = False
+) -> RunHistory:
     """A run of two workers, ten seconds long, whose only tasks are served to the end."""
     calm_ns, over_ns = 10 * NS_PER_S, 11 * NS_PER_S
-    diaries = [Diary(number, is_ready=True, is_closed=True) for number in range(2)]
+    diaries = [WorkerLog(number, is_ready=True, is_closed=True) for number in range(2)]
     for stay in stays:
-        diaries[stay.worker].stays.append(stay)
+        diaries[stay.worker].holds.append(stay)
     for diary in diaries:
-        diary.waits.append(Wait(diary.worker, 0, calm_ns, calm_ns + 1, was_granted=True))
+        diary.waits.append(WaitInterval(diary.worker, 0, calm_ns, calm_ns + 1, was_granted=True))
     if not is_quiet:  # The times in which nobody is inside are not what most tests are about.
-        diaries[0].stays += [
-            a_stay(0, second + 0.9, second + 0.95, 1_000_000 + second, task=2)
+        diaries[0].holds += [
+            make_interval(0, second + 0.9, second + 0.95, 1_000_000 + second, task=2)
             for second in range(11)
         ]
-    return Run([*struck], diaries, State(), 0, calm_ns, over_ns)
+    return RunHistory([*struck], diaries, CounterState(), 0, calm_ns, over_ns)
 
 
 # Tokens say in us when they were granted.
-PAIR = (a_stay(0, 0.2, 0.4, 200_000), a_stay(1, 0.3, 0.35, 300_000))
+OVERLAPPING_INTERVALS = (make_interval(0, 0.2, 0.4, 200_000), make_interval(1, 0.3, 0.35, 300_000))
 # The older was granted at 0.1 s, and was on its way to its holder for another 0.1 s.
-LATE = (a_stay(0, 0.2, 0.4, 100_000, asked_ns=0), a_stay(1, 0.3, 0.35, 260_000, asked_ns=0))
-STOLEN = [
-    a_stay(0, 0.2, 0.3, 1, **{where: "lost:STOLEN"}, exit_ns=round(0.3 * NS_PER_S))
-    for where in ("why", "exit_why")
+LATE_INTERVALS = (
+    make_interval(0, 0.2, 0.4, 100_000, requested_ns=0),
+    make_interval(1, 0.3, 0.35, 260_000, requested_ns=0),
+)
+STOLEN_INTERVALS = [
+    make_interval(0, 0.2, 0.3, 1, **{where: "lost:STOLEN"}, exit_ns=round(0.3 * NS_PER_S))
+    for where in ("why", "exit_reason")
 ]
-LOST = a_fault(FLUSHALL, 0.25, 0.26)
-HISTORIES: dict[str, tuple[Sequence[Stay], Sequence[Struck], str]] = {
-    "one after the other": ((a_stay(0, 0.2, 0.3, 1), a_stay(1, 0.3, 0.4, 2)), (), ""),
-    "overlap": (PAIR, (), "two hold at once"),
+DATA_LOSS_FAULT = make_fault(FLUSHALL, 0.25, 0.26)
+HISTORIES: dict[str, tuple[Sequence[HoldInterval], Sequence[InjectedFault], str]] = {
+    "one after the other": ((make_interval(0, 0.2, 0.3, 1), make_interval(1, 0.3, 0.4, 2)), (), ""),
+    "overlap": (OVERLAPPING_INTERVALS, (), "two hold at once"),
     # After these the server still knows who holds.
     **{
-        f"overlap, {kind.name}": (PAIR, [a_fault(kind, 0.25, 0.26)], "two hold at once")
-        for kind in (KILL, PAUSE, RESTART_KEPT, MOVE)
+        f"overlap, {kind.name}": (
+            OVERLAPPING_INTERVALS,
+            [make_fault(kind, 0.25, 0.26)],
+            "two hold at once",
+        )
+        for kind in (KILL, PAUSE, RESTART_PERSISTENT, MOVE_SLOT)
     },
-    "overlap over a loss of memory": (PAIR, [LOST], ""),
-    "overlap over an empty restart": (PAIR, [a_fault(RESTART_EMPTY, 0.25, 0.26)], ""),
-    "overlap after a loss": (PAIR, [a_fault(FLUSHALL, 0.05, 0.1)], "two hold at once"),
-    "overlap before a loss": (PAIR, [a_fault(FLUSHALL, 0.34, 0.36)], "two hold at once"),
-    "overlap, forgotten on its way": (LATE, [a_fault(FLUSHALL, 0.15, 0.15)], ""),
-    "overlap, not yet granted": (LATE, [a_fault(FLUSHALL, 0.05, 0.05)], "two hold at once"),
-    "overlap, both granted": (LATE, [a_fault(FLUSHALL, 0.29, 0.29)], "two hold at once"),
+    "overlap over a loss of memory": (OVERLAPPING_INTERVALS, [DATA_LOSS_FAULT], ""),
+    "overlap over an empty restart": (
+        OVERLAPPING_INTERVALS,
+        [make_fault(RESTART_EMPTY, 0.25, 0.26)],
+        "",
+    ),
+    "overlap after a loss": (
+        OVERLAPPING_INTERVALS,
+        [make_fault(FLUSHALL, 0.05, 0.1)],
+        "two hold at once",
+    ),
+    "overlap before a loss": (
+        OVERLAPPING_INTERVALS,
+        [make_fault(FLUSHALL, 0.34, 0.36)],
+        "two hold at once",
+    ),
+    "overlap, forgotten on its way": (LATE_INTERVALS, [make_fault(FLUSHALL, 0.15, 0.15)], ""),
+    "overlap, not yet granted": (
+        LATE_INTERVALS,
+        [make_fault(FLUSHALL, 0.05, 0.05)],
+        "two hold at once",
+    ),
+    "overlap, both granted": (
+        LATE_INTERVALS,
+        [make_fault(FLUSHALL, 0.29, 0.29)],
+        "two hold at once",
+    ),
     # Two came after the loss: that pair has no excuse.
     "overlap of three": (
-        (*PAIR, a_stay(1, 0.31, 0.33, 310_000)),
-        *([LOST], "two hold at once: worker 1 task 0 from 0.3000 to 0.3500 token 300000"),
+        (*OVERLAPPING_INTERVALS, make_interval(1, 0.31, 0.33, 310_000)),
+        *(
+            [DATA_LOSS_FAULT],
+            "two hold at once: worker 1 task 0 from 0.3000 to 0.3500 token 300000",
+        ),
     ),
     **{
         f"token {token} after 2": (
-            *((a_stay(0, 0.2, 0.3, 2), a_stay(1, 0.4, 0.5, token)), ()),
+            *((make_interval(0, 0.2, 0.3, 2), make_interval(1, 0.4, 0.5, token)), ()),
             "a fencing token went back",
         )
         for token in (1, 2)
     },
-    "told of a thief by an extension": (STOLEN[:1], (), "taken from its holder"),
-    "told of a thief at the release": (STOLEN[1:], (), "taken from its holder"),
-    "told of a thief, forgotten": (STOLEN[:1], [LOST], ""),
-    "told of a thief at the release, forgotten": (STOLEN[1:], [LOST], ""),
+    "told of a thief by an extension": (STOLEN_INTERVALS[:1], (), "taken from its holder"),
+    "told of a thief at the release": (STOLEN_INTERVALS[1:], (), "taken from its holder"),
+    "told of a thief, forgotten": (STOLEN_INTERVALS[:1], [DATA_LOSS_FAULT], ""),
+    "told of a thief at the release, forgotten": (STOLEN_INTERVALS[1:], [DATA_LOSS_FAULT], ""),
 }
 
 
 @pytest.mark.parametrize("history", HISTORIES)
 def test_checker_is_red_where_the_page_allows_nothing_and_only_there(history: str) -> None:
     stays, struck, expected = HISTORIES[history]
-    outcome = judge(a_run(*stays, struck=struck))
+    outcome = check_history(make_run(*stays, struck=struck))
     if expected:
-        [problem] = outcome.faults
+        [problem] = outcome.violations
         assert problem.startswith(expected)
     else:
-        assert outcome.faults == []
-        assert outcome.overlaps_allowed == len(list(overlapping(stays)))
+        assert outcome.violations == []
+        assert outcome.overlaps_allowed == len(list(find_overlaps(stays)))
 
 
 def test_body_that_is_told_late_is_red_unless_its_loop_stood_still() -> None:
-    late = a_stay(1, 0.2, 0.3, 1, deadline_ns=NS_PER_S * 3 // 10, told_ns=NS_PER_S * 13 // 10)
-    run = a_run(late)
-    [problem] = judge(run).faults
+    late = make_interval(
+        1, 0.2, 0.3, 1, deadline_ns=NS_PER_S * 3 // 10, body_ended_ns=NS_PER_S * 13 // 10
+    )
+    run = make_run(late)
+    [problem] = check_history(run).violations
     assert problem.startswith("told 1.00 s after its deadline")
-    run.diaries[1].lags.append((NS_PER_S // 4, NS_PER_S * 125 // 100))
-    assert judge(run).faults == []
+    run.logs[1].lags.append((NS_PER_S // 4, NS_PER_S * 125 // 100))
+    assert check_history(run).violations == []
 
 
 def test_time_without_a_holder_is_red_when_it_is_too_long() -> None:
     """With waiters, and no fault in it; one that ended later begins it anew."""
-    stays = a_stay(0, 0.2, 0.3, 1), a_stay(1, 5.0, 10.9, 2)
-    [problem] = judge(a_run(*stays, is_quiet=True)).faults
+    stays = make_interval(0, 0.2, 0.3, 1), make_interval(1, 5.0, 10.9, 2)
+    [problem] = check_history(make_run(*stays, is_quiet=True)).violations
     assert problem.startswith("nobody got the lock for 4.70 s")
-    struck = [a_fault(KILL, 2.0, 2.5)]
-    assert judge(a_run(*stays, struck=struck, is_quiet=True)).faults == []
+    struck = [make_fault(KILL, 2.0, 2.5)]
+    assert check_history(make_run(*stays, struck=struck, is_quiet=True)).violations == []
 
 
 def test_whatever_is_left_undone_is_red() -> None:
     """A patient task never served, a stay without an end, an error, a process, a key, an update."""
-    assert is_patient(0)
-    run = a_run(a_stay(0, 0.2, 0.3, 1, why="open"))
-    run.diaries[1].waits[:] = [Wait(1, 0, 0, 20 * NS_PER_S, was_granted=False)]
-    run.diaries[0].errors.append("an exception")
+    assert waits_indefinitely(0)
+    run = make_run(make_interval(0, 0.2, 0.3, 1, why="open"))
+    run.logs[1].waits[:] = [WaitInterval(1, 0, 0, 20 * NS_PER_S, was_granted=False)]
+    run.logs[0].errors.append("an exception")
     run.stuck, run.leftovers = [1], ["a key"]
     run.resource.commits += 1
-    first, *others = judge(run).faults
+    first, *others = check_history(run).violations
     assert first.startswith("never left: worker 0")
     assert others == [
         "worker 1, task 0 never got the lock after the last fault",
@@ -208,7 +248,7 @@ def test_fault_that_hit_nobody_whom_it_was_to_hit_proves_nothing(
 ) -> None:
     """A server that is away for longer than a ttl is to make a holder lose its lease."""
     assert SERVER_PAUSE.needs_loss
-    assert Count(SERVER_PAUSE, 1, hit_holder, hit_waiter, losses).is_proved is is_proved
+    assert FaultStats(SERVER_PAUSE, 1, hit_holder, hit_waiter, losses).is_exercised is is_proved
 
 
 # The journal and the resource.
@@ -218,7 +258,7 @@ async def test_write_only_check_loses_an_update_that_claim_first_keeps(
     make_client: MakeClient, redis: Redis, tmp_path: Path
 ) -> None:
     """The server forgets; both sections read before either writes, with tokens in order."""
-    resource = Resource(tmp_path / "resource")
+    resource = FencedCounter(tmp_path / "resource")
 
     async def read_in_section(locks: LockClient) -> tuple[Lease, int, int]:
         lease = await locks.lock("name").acquire()
@@ -231,8 +271,8 @@ async def test_write_only_check_loses_an_update_that_claim_first_keeps(
         new = await read_in_section(others)
         for lease, value, loose in (old, new):
             lease.check()  # Neither has been told that two hold.
-            with contextlib.suppress(RefusedError):
+            with contextlib.suppress(StaleTokenError):
                 resource.write(lease.fencing_token, value + 1, loose + 1)
-    assert (resource.state.loose_commits, resource.state.loosely_lost) == (2, 1)
-    assert (resource.state.commits, resource.state.lost) == (1, 0)
-    assert resource.state.verdicts["write refused"] == 1
+    assert (resource.state.loose_commits, resource.state.loose_lost_updates) == (2, 1)
+    assert (resource.state.commits, resource.state.lost_updates) == (1, 0)
+    assert resource.state.outcomes["write refused"] == 1

@@ -26,55 +26,55 @@ from aiodlock import (
     ServerUnreachable,
 )
 from tests.chaos import journal
-from tests.chaos.config import Order
-from tests.chaos.fenced_counter import RefusedError, Resource
-from tests.chaos.journal import Pen, at_ns, now_ns
+from tests.chaos.config import WorkerConfig
+from tests.chaos.fenced_counter import FencedCounter, StaleTokenError
+from tests.chaos.journal import JournalWriter, now_ns, to_ns
 from tests.support import leaks
-from tests.support.internals import _clock, hold_of
+from tests.support.internals import _clock, get_controller
 
 TICK_S = 0.005
 LAG_TICK_S = 0.01
-LAG_TOLD_S = 0.005
-PAUSE_MAX_S = 0.01
+LAG_THRESHOLD_S = 0.005
+MAX_IDLE_S = 0.01
 SLOW_EVERY = 20
 """One section in so many lasts some ttls: somebody is in one most of the time."""
-SLOW_MAX_S = 2.5
+MAX_SLOW_SECTION_S = 2.5
 
 
 @dataclass(frozen=True)
-class Style:
+class AcquireStyle:
     """How a task acquires, and what it does of what users are told to do.
 
     Attributes:
-        gives_up_s: It is cancelled after a random time up to this (`asyncio.timeout`).
+        cancel_after_s: It is cancelled after a random time up to this (`asyncio.timeout`).
         wait_timeout: Of each acquisition.
-        tries: By `try_acquire`.
-        checks: It calls `check()` before it writes.
+        uses_try_acquire: By `try_acquire`.
+        checks_lease: It calls `check()` before it writes.
     """
 
     options: dict[str, Any]
-    gives_up_s: float | None = None
+    cancel_after_s: float | None = None
     wait_timeout: float | None = None
-    tries: bool = False
-    checks: bool = True
+    uses_try_acquire: bool = False
+    checks_lease: bool = True
 
 
 POLLING = {"retry": Backoff(initial=0.01, maximum=0.3)}
 STYLES = [
-    Style({}),
-    Style({**POLLING}),
-    Style({"on_lost": "raise"}, checks=False),
-    Style({}, gives_up_s=0.5, checks=False),
-    Style({**POLLING, "on_lost": "raise"}, wait_timeout=2.0),
-    Style({}, wait_timeout=0.5, tries=True, checks=False),
-    Style({"auto_extend": False}),
-    Style({**POLLING}, gives_up_s=0.5),
+    AcquireStyle({}),
+    AcquireStyle({**POLLING}),
+    AcquireStyle({"on_lost": "raise"}, checks_lease=False),
+    AcquireStyle({}, cancel_after_s=0.5, checks_lease=False),
+    AcquireStyle({**POLLING, "on_lost": "raise"}, wait_timeout=2.0),
+    AcquireStyle({}, wait_timeout=0.5, uses_try_acquire=True, checks_lease=False),
+    AcquireStyle({"auto_extend": False}),
+    AcquireStyle({**POLLING}, cancel_after_s=0.5),
 ]
 
 
-def is_patient(task: int) -> bool:
+def waits_indefinitely(task: int) -> bool:
     style = STYLES[task % len(STYLES)]
-    return style.gives_up_s is None and style.wait_timeout is None
+    return style.cancel_after_s is None and style.wait_timeout is None
 
 
 def is_proxied(task: int) -> bool:
@@ -82,165 +82,182 @@ def is_proxied(task: int) -> bool:
     return task % 2 == 1
 
 
-class NotGotError(Exception):
+class NotAcquiredError(Exception):
     """`try_acquire` returned None."""
 
 
-EXPECTED = (LeaseLostError, LockTimeout, NotGotError, ServerUnreachable, TimeoutError, RefusedError)
+EXPECTED_ERRORS = (
+    LeaseLostError,
+    LockTimeout,
+    NotAcquiredError,
+    ServerUnreachable,
+    TimeoutError,
+    StaleTokenError,
+)
 
 
-def why_of(error: Exception) -> str:
+def classify_error(error: Exception) -> str:
     """*error* as one word."""
     if isinstance(error, LeaseLostError):
         return f"lost:{error.reason.name}"
     return type(error).__name__
 
 
-class Work:
+class ChaosWorkload:
     """What all tasks of this process share."""
 
-    def __init__(self, order: Order) -> None:
-        self.order = order
-        folder = Path(order.folder)
-        self.pen = Pen(journal.path_of(folder, order.number))
-        self.resource = Resource(folder / "resource")
-        self.is_calm = self.is_over = False
+    def __init__(self, config: WorkerConfig) -> None:
+        self.config = config
+        folder = Path(config.folder)
+        self.writer = JournalWriter(journal.journal_path(folder, config.number))
+        self.resource = FencedCounter(folder / "resource")
+        self.faults_ended = self.should_stop = False
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
-        loop.set_exception_handler(self._complain)
-        threading.Thread(target=self._obey, daemon=True).start()
+        loop.set_exception_handler(self._log_loop_error)
+        threading.Thread(target=self._read_commands, daemon=True).start()
         async with AsyncExitStack() as stack:
-            clients = await self.order.servers.clients(stack, f"w{self.order.number}")
-            lag = asyncio.create_task(self._watch_lag())
-            self.pen.say("ready")
+            clients = await self.config.servers.open_clients(stack, f"w{self.config.number}")
+            lag = asyncio.create_task(self._monitor_lag())
+            self.writer.write("ready")
             async with asyncio.TaskGroup() as group:
-                for task in range(self.order.tasks):
-                    group.create_task(self._compete(task, clients))
+                for task in range(self.config.tasks):
+                    group.create_task(self._contend(task, clients))
             lag.cancel()
             await asyncio.wait((lag,))
-        if left := await leaks.settled(Counter()):
-            self.pen.say("error", f"tasks left: {dict(left)}")
-        self.pen.say("closed")
+        if leaked := await leaks.find_leaked_tasks(Counter()):
+            self.writer.write("error", f"tasks left: {dict(leaked)}")
+        self.writer.write("closed")
 
-    async def _compete(self, task: int, clients: list[LockClient]) -> None:
+    async def _contend(self, task: int, clients: list[LockClient]) -> None:
         style = STYLES[task % len(STYLES)]
-        chance = random.Random(f"{self.order.seed} {self.order.number} {task}")
-        lock = clients[task % 2].lock(self.order.name, ttl=self.order.ttl, **style.options)
-        while not self.is_over:
-            await self._once(task, style, chance, lock)
-            await asyncio.sleep(chance.uniform(0, PAUSE_MAX_S))
+        rng = random.Random(f"{self.config.seed} {self.config.number} {task}")
+        lock = clients[task % 2].lock(self.config.name, ttl=self.config.ttl, **style.options)
+        while not self.should_stop:
+            await self._run_once(task, style, rng, lock)
+            await asyncio.sleep(rng.uniform(0, MAX_IDLE_S))
 
-    async def _once(self, task: int, style: Style, chance: random.Random, lock: Lock) -> None:
-        gives_up_s = style.gives_up_s and chance.uniform(0, style.gives_up_s)
-        visit = Visit(self, task, style, self._work_s(chance))
+    async def _run_once(
+        self, task: int, style: AcquireStyle, rng: random.Random, lock: Lock
+    ) -> None:
+        cancel_after_s = style.cancel_after_s and rng.uniform(0, style.cancel_after_s)
+        attempt = LockAttempt(self, task, style, self._choose_duration_s(rng))
         try:
-            async with asyncio.timeout(gives_up_s):
-                await visit.pay(lock)
+            async with asyncio.timeout(cancel_after_s):
+                await attempt.run(lock)
         except Exception as error:
-            visit.end(why_of(error))
-            if not isinstance(error, EXPECTED):
-                self.pen.say("error", f"task {task}: {error!r} {getattr(error, '__notes__', '')}")
+            attempt.record_failure(classify_error(error))
+            if not isinstance(error, EXPECTED_ERRORS):
+                self.writer.write(
+                    "error", f"task {task}: {error!r} {getattr(error, '__notes__', '')}"
+                )
 
-    async def _watch_lag(self) -> None:
+    async def _monitor_lag(self) -> None:
         """Note when the loop does not run: what it is told then comes late."""
         while True:
             due = _clock.now() + LAG_TICK_S
             await asyncio.sleep(LAG_TICK_S)
-            if (woke := _clock.now()) - due > LAG_TOLD_S:
-                self.pen.say("lag", at_ns(due), at_ns(woke))
+            if (woke := _clock.now()) - due > LAG_THRESHOLD_S:
+                self.writer.write("lag", to_ns(due), to_ns(woke))
 
-    def _work_s(self, chance: random.Random) -> float:
+    def _choose_duration_s(self, rng: random.Random) -> float:
         """How long a section is to last: mostly short, now and then some ttls."""
-        if self.is_calm or chance.randrange(SLOW_EVERY):
-            return chance.uniform(0, TICK_S)
-        return min(SLOW_MAX_S, self.order.ttl * chance.uniform(0.5, 4.0))
+        if self.faults_ended or rng.randrange(SLOW_EVERY):
+            return rng.uniform(0, TICK_S)
+        return min(MAX_SLOW_SECTION_S, self.config.ttl * rng.uniform(0.5, 4.0))
 
-    def _obey(self) -> None:
+    def _read_commands(self) -> None:
         """Do what the parent says; without a parent there is nothing to do."""
-        for order in sys.stdin:
-            self.is_calm = True
-            self.is_over = self.is_over or order == "finish\n"
+        for command in sys.stdin:
+            self.faults_ended = True
+            self.should_stop = self.should_stop or command == "finish\n"
         os._exit(0)
 
-    def _complain(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        self.pen.say("error", f"loop: {context.get('message')}: {context.get('exception')!r}")
+    def _log_loop_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        self.writer.write("error", f"loop: {context.get('message')}: {context.get('exception')!r}")
 
 
-class Visit:
+class LockAttempt:
     """One acquisition and the section that follows; says each step before or after it is made."""
 
-    def __init__(self, work: Work, task: int, style: Style, work_s: float) -> None:
-        self._pen = work.pen
-        self._resource = work.resource
+    def __init__(
+        self, workload: ChaosWorkload, task: int, style: AcquireStyle, work_s: float
+    ) -> None:
+        self._writer = workload.writer
+        self._resource = workload.resource
         self._task = task
         self._style = style
         self._work_s = work_s
         self._is_waiting = True
         self._deadline_ns = 0
 
-    async def pay(self, lock: Lock) -> None:
-        self._pen.say("want", self._task, now_ns())
-        got: Any
-        if not self._style.tries:
-            got = lock.acquire(wait_timeout=self._style.wait_timeout)
-        elif (got := await lock.try_acquire(wait_timeout=self._style.wait_timeout)) is None:
-            raise NotGotError
-        async with got as lease:
+    async def run(self, lock: Lock) -> None:
+        self._writer.write("want", self._task, now_ns())
+        context: Any
+        if not self._style.uses_try_acquire:
+            context = lock.acquire(wait_timeout=self._style.wait_timeout)
+        elif (context := await lock.try_acquire(wait_timeout=self._style.wait_timeout)) is None:
+            raise NotAcquiredError
+        async with context as lease:
             # Before the check: if it passes, the lease was held at this instant.
             enter_ns = now_ns()
             lease.check()
-            self._deadline_ns = deadline_ns(lease)
-            self._pen.say("enter", self._task, enter_ns, lease.fencing_token, self._deadline_ns)
+            self._deadline_ns = lease_deadline_ns(lease)
+            self._writer.write(
+                "enter", self._task, enter_ns, lease.fencing_token, self._deadline_ns
+            )
             self._is_waiting = False
-            why = "cancelled"
+            reason = "cancelled"
             try:
-                await self._use(lease)
-                why = "done"
+                await self._update_counter(lease)
+                reason = "done"
             except Exception as error:
-                why = why_of(error)
+                reason = classify_error(error)
                 raise
             finally:
-                told_ns = now_ns()
+                body_ended_ns = now_ns()
                 # The lease's own, for the last extension may have come since the last look.
-                self._pen.say("leave", self._task, told_ns, deadline_ns(lease), why)
+                self._writer.write(
+                    "leave", self._task, body_ended_ns, lease_deadline_ns(lease), reason
+                )
 
-    def end(self, why: str) -> None:
-        self._pen.say("quit" if self._is_waiting else "exit", self._task, now_ns(), why)
+    def record_failure(self, reason: str) -> None:
+        self._writer.write("quit" if self._is_waiting else "exit", self._task, now_ns(), reason)
 
-    async def _use(self, lease: Lease) -> None:
+    async def _update_counter(self, lease: Lease) -> None:
         """Read, work, write: an update that is lost if another did so meanwhile."""
         self._resource.claim(lease.fencing_token)
         value, loose_value = self._resource.read(lease.fencing_token)
         end = _clock.now() + self._work_s
-        while (left := end - _clock.now()) > 0:
-            await asyncio.sleep(min(TICK_S, left))
-            if (last_ns := deadline_ns(lease)) != self._deadline_ns:
+        while (remaining := end - _clock.now()) > 0:
+            await asyncio.sleep(min(TICK_S, remaining))
+            if (last_ns := lease_deadline_ns(lease)) != self._deadline_ns:
                 self._deadline_ns = last_ns
-                self._pen.say("extended", self._task, last_ns)
+                self._writer.write("extended", self._task, last_ns)
             if self._style.options.get("on_lost") == "raise":
                 lease.check()
-        if self._style.checks:
+        if self._style.checks_lease:
             lease.check()
         self._resource.write(lease.fencing_token, value + 1, loose_value + 1)
 
 
-def deadline_ns(lease: Lease) -> int:
-    return at_ns(hold_of(lease).deadline)
+def lease_deadline_ns(lease: Lease) -> int:
+    return to_ns(get_controller(lease).deadline)
 
 
 def main() -> None:
-    order = Order.from_json(sys.argv[1])
-    pen = Pen(journal.path_of(Path(order.folder), order.number))
+    config = WorkerConfig.from_json(sys.argv[1])
+    writer = JournalWriter(journal.journal_path(Path(config.folder), config.number))
 
-    def complain(told: Any) -> None:
-        pen.say("error", f"unraisable: {told.exc_value!r} in {told.object!r}")
+    def log_unraisable(unraisable: Any) -> None:
+        writer.write("error", f"unraisable: {unraisable.exc_value!r} in {unraisable.object!r}")
 
-    sys.unraisablehook = complain
+    sys.unraisablehook = log_unraisable
     try:
-        asyncio.run(Work(order).run())
+        asyncio.run(ChaosWorkload(config).run())
     except BaseException as error:
-        pen.say("error", f"process: {error!r}")
+        writer.write("error", f"process: {error!r}")
         raise
 
 

@@ -19,10 +19,18 @@ from redis.asyncio import Redis
 from aiodlock import LeaseLostError, LockClient
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.support.cli_runner import LIMIT_S, Operator, waiting
-from tests.support.internals import Holding, Look, Standing, _keys, glob_of, name_of, pause_s
-from tests.support.polling import until
-from tests.support.redis.script_driver import ONE, OTHER, A, B, ByHand
+from tests.support.cli_runner import COMMAND_TIMEOUT_S, CliRunner, queued_waiter
+from tests.support.internals import (
+    HolderRecord,
+    LockReport,
+    LockSnapshot,
+    _keys,
+    build_scan_pattern,
+    compute_poll_delay,
+    parse_lock_name,
+)
+from tests.support.polling import wait_until
+from tests.support.redis.script_driver import CLIENT_1, CLIENT_2, TOKEN_A, TOKEN_B, ScriptDriver
 from tests.support.servers import redis as topologies
 
 pytestmark = pytest.mark.realtime
@@ -34,22 +42,22 @@ OPERATOR_PERMISSIONS = (
 )
 """What `ls`, `show` and `wait` need."""
 
-OF_CONNECTIONS = {"hello", "client|setinfo", "client|maint_notifications", "cluster|slots"} | {
+CONNECTION_COMMANDS = {"hello", "client|setinfo", "client|maint_notifications", "cluster|slots"} | {
     *("client", "cluster", "config", "config|resetstat", "info")
 }
 """What redis-py sends on its own account, and this test; servers count it in different words."""
 
 
 @pytest.fixture
-async def queue(redis: Redis) -> ByHand:
+async def queue(redis: Redis) -> ScriptDriver:
     """One holds `name`, another waits for it; neither does anything by itself."""
-    world = ByHand(redis)
-    await world.granted(A)
-    await world.refused(B, alive_ms=60_000)
+    world = ScriptDriver(redis)
+    await world.expect_granted(TOKEN_A)
+    await world.expect_refused(TOKEN_B, waiter_ttl_ms=60_000)
     return world
 
 
-def names_of(listing: Any) -> list[str]:
+def get_lock_names(listing: Any) -> list[str]:
     return [each["name"] for each in listing["names"]]
 
 
@@ -57,39 +65,41 @@ def names_of(listing: Any) -> list[str]:
 
 
 async def test_ls_of_held_and_waited_for_names_tells_what_stands(
-    operator: Operator, locks: LockClient, make_client: MakeClient
+    cli: CliRunner, locks: LockClient, make_client: MakeClient
 ) -> None:
     """Holder, time, number, queue and longest wait, as the client itself sees them."""
     other = make_client(label="other")
-    async with locks.lock("a") as lease, locks.lock("b"), waiting(other.lock("a")):
+    async with locks.lock("a") as lease, locks.lock("b"), queued_waiter(other.lock("a")):
         info = await locks.lock("a").inspect()
-        (first, second) = (await operator("ls", "--json")).json["names"]
+        (first, second) = (await cli("ls", "--json")).json["names"]
     assert (first["name"], first["kind"], first["held"]) == ("a", "lock", True)
     assert (first["holder"], first["fencing_token"]) == (info.holder, lease.fencing_token)
     assert 0 < first["ttl_left"] <= 30.0
     assert (first["waiters"], second["name"], second["waiters"]) == (1, "b", 0)
-    assert 0 <= first["longest_wait"] < LIMIT_S
+    assert 0 <= first["longest_wait"] < COMMAND_TIMEOUT_S
     assert second["longest_wait"] is None
 
 
-async def test_ls_of_a_queue_without_holder_says_nobody(operator: Operator, queue: ByHand) -> None:
+async def test_ls_of_a_queue_without_holder_says_nobody(
+    cli: CliRunner, queue: ScriptDriver
+) -> None:
     """The queue is all that there is."""
-    await queue.let_expire()
-    (only,) = (await operator("ls", "--json")).json["names"]
+    await queue.expire_lock()
+    (only,) = (await cli("ls", "--json")).json["names"]
     assert (only["name"], only["held"], only["waiters"]) == ("name", False, 1)
-    told = await operator("ls")
+    told = await cli("ls")
     assert told.out.splitlines()[2].split()[:3] == ["name", "lock", "nobody"]
 
 
-async def test_ls_of_free_names_says_there_are_none(operator: Operator, locks: LockClient) -> None:
+async def test_ls_of_free_names_says_there_are_none(cli: CliRunner, locks: LockClient) -> None:
     """What remembers the last fencing token is no lock; nor is a key outside of the prefix."""
     async with locks.lock("a"):
         pass
-    told = await operator("ls")
+    told = await cli("ls")
     assert told.code == 0
     assert len(told.out.splitlines()) == 2
     assert "no name like * is held or waited for" in told.err
-    assert (await operator("ls", "-q")).err == ""
+    assert (await cli("ls", "-q")).err == ""
 
 
 @pytest.mark.parametrize(
@@ -106,16 +116,16 @@ async def test_ls_of_free_names_says_there_are_none(operator: Operator, locks: L
     ],
 )
 async def test_ls_with_a_pattern_lists_the_names_that_it_fits(
-    operator: Operator, make_client: MakeClient, pattern: str, found: list[str]
+    cli: CliRunner, make_client: MakeClient, pattern: str, found: list[str]
 ) -> None:
     """As a shell's, whatever signs stand in names and in the prefix."""
     locks = make_client(prefix="app[1]*:")
     async with locks.all("a[b]*", "a\\b", "job:1", "job:2", "{x}%"):
-        told = await operator("ls", pattern, "--json", "--prefix", "app[1]*:")
-    assert names_of(told.json) == found
+        told = await cli("ls", pattern, "--json", "--prefix", "app[1]*:")
+    assert get_lock_names(told.json) == found
 
 
-async def test_ls_of_foreign_keys_shows_what_they_are(operator: Operator, redis: Redis) -> None:
+async def test_ls_of_foreign_keys_shows_what_they_are(cli: CliRunner, redis: Redis) -> None:
     """Another library's lock, other types, bytes that are no text, keys of no name: no crash."""
     async with redis.lock("aiodlock:{old}", timeout=30):
         await redis.hset("aiodlock:{hash}", "field", "value")
@@ -125,8 +135,8 @@ async def test_ls_of_foreign_keys_shows_what_they_are(operator: Operator, redis:
         for key in (b"aiodlock:{\xff}", "aiodlock:{100%}", "aiodlock:{}", "aiodlock:plain"):
             await redis.set(key, "x")
         await redis.rpush("aiodlock:{list}:queue", "x")
-        told = await operator("ls", "--json")
-        text = await operator("ls")
+        told = await cli("ls", "--json")
+        text = await cli("ls")
     assert told.code == text.code == 0
     kinds = {each["name"]: (each["kind"], each["not_a_lock"]) for each in told.json["names"]}
     assert kinds == {
@@ -138,95 +148,95 @@ async def test_ls_of_foreign_keys_shows_what_they_are(operator: Operator, redis:
     }
 
 
-async def test_ls_keeps_control_characters_out(operator: Operator, locks: LockClient) -> None:
+async def test_ls_keeps_control_characters_out(cli: CliRunner, locks: LockClient) -> None:
     """A name may have an escape sequence, a line break, or turn the direction of writing."""
     names = ("\x1b[31mred", "two\nlines", "back\u202ewards", "日本", "\x9b0m")
     async with locks.all(*names):
-        told, found = await operator("ls"), await operator("ls", "--json")
+        told, found = await cli("ls"), await cli("ls", "--json")
     lines = told.out.splitlines()
     assert len(lines) == 2 + len(names)
     assert all(line.isprintable() for line in lines)
-    assert sorted(names_of(found.json)) == sorted(names)
+    assert sorted(get_lock_names(found.json)) == sorted(names)
     # Where the wide characters are, the column begins as many characters earlier.
     assert {line.index("lock") for line in lines[2:] if "日" not in line} == {
         next(line.index("lock") for line in lines if "日" in line) + 2
     }
 
 
-async def test_ls_prints_names_verbatim_to_a_pipe(operator: Operator, locks: LockClient) -> None:
+async def test_ls_prints_names_verbatim_to_a_pipe(cli: CliRunner, locks: LockClient) -> None:
     names = ["[/x]", "a[b]", "app:lock:42", "n" * 400]
     async with locks.all(*names):
-        result = await operator("ls")
+        result = await cli("ls")
     assert [line.split()[0] for line in result.out.splitlines()[2:]] == names
 
 
 async def test_ls_of_a_large_keyspace_asks_by_scan_and_changes_nothing(
-    operator: Operator, locks: LockClient, redis: Redis
+    cli: CliRunner, locks: LockClient, redis: Redis
 ) -> None:
     """One SCAN for each 1000 keys, never KEYS, and no command that writes."""
     await redis.eval("for n = 1, 100000 do redis.call('SET', 'other:' .. n, n) end", 0)
     async with locks.lock("a", auto_extend=False):
         await redis.config_resetstat()
-        told = await operator("ls", "--json")
+        told = await cli("ls", "--json")
         stats = await redis.info("commandstats")
-    assert names_of(told.json) == ["a"]
+    assert get_lock_names(told.json) == ["a"]
     # SCAN may look at somewhat fewer keys than it is asked to.
     assert 100 <= stats["cmdstat_scan"]["calls"] <= 150
     allowed = {rule[1:] for rule in OPERATOR_PERMISSIONS if rule[0] == "+"}
     used = {name.removeprefix("cmdstat_") for name in stats}
-    assert used - allowed <= OF_CONNECTIONS
+    assert used - allowed <= CONNECTION_COMMANDS
 
 
 async def test_ls_with_more_names_than_the_limit_says_that_there_are_more(
-    operator: Operator, locks: LockClient, redis: Redis
+    cli: CliRunner, locks: LockClient, redis: Redis
 ) -> None:
     """It does not list more than it may, nor ask about them, nor search on: one SCAN finds them."""
     async with locks.all(*(f"n{number}" for number in range(5))):
-        told = await operator("ls", "--limit", "3")
+        told = await cli("ls", "--limit", "3")
         assert len(told.out.splitlines()) == 2 + 3
         assert "more than 3 names" in told.err
-        assert (await operator("ls", "--limit", "3", "--json")).json["is_complete"] is False
-        assert (await operator("ls", "--limit", "5", "--json")).json["is_complete"] is True
+        assert (await cli("ls", "--limit", "3", "--json")).json["is_complete"] is False
+        assert (await cli("ls", "--limit", "5", "--json")).json["is_complete"] is True
     await redis.eval("for n = 1, 9999 do redis.call('SET', 'aiodlock:{' .. n .. '}', n) end", 0)
     await redis.config_resetstat()
-    assert len((await operator("ls", "--limit", "10", "--json")).json["names"]) == 10
+    assert len((await cli("ls", "--limit", "10", "--json")).json["names"]) == 10
     stats = await redis.info("commandstats")
     assert stats["cmdstat_scan"]["calls"] == 1
     assert stats["cmdstat_evalsha"]["calls"] == 10
 
 
 async def test_operator_with_few_permissions_looks_but_may_not_break(
-    operator: Operator, server: LockServer, locks: LockClient
+    cli: CliRunner, server: LockServer, locks: LockClient
 ) -> None:
     """Reading needs the reading commands, and SCAN for `ls` alone."""
     async with locks.lock("a") as lease:
-        async with topologies.user(server, *OPERATOR_PERMISSIONS) as user:
+        async with topologies.create_acl_user(server, *OPERATOR_PERMISSIONS) as user:
             at = ("--url", user.url(server))
-            assert names_of((await operator("ls", "--json", *at)).json) == ["a"]
-            assert (await operator("show", "a", *at)).code == 0
-            assert (await operator("wait", "a", "--wait", "0", *at)).code == 75
-            refused = await operator("break", "a", "--yes", *at)
+            assert get_lock_names((await cli("ls", "--json", *at)).json) == ["a"]
+            assert (await cli("show", "a", *at)).code == 0
+            assert (await cli("wait", "a", "--wait", "0", *at)).code == 75
+            refused = await cli("break", "a", "--yes", *at)
         assert refused.code == 77
         assert "forbids this user what is needed" in refused.err
         assert "`aiodlock doctor` says more" in refused.err
         without_scan = [rule for rule in OPERATOR_PERMISSIONS if rule != "+scan"]
-        async with topologies.user(server, *without_scan) as user:
+        async with topologies.create_acl_user(server, *without_scan) as user:
             at = ("--url", user.url(server))
-            codes = [(await operator("ls", *at)).code, (await operator("show", "a", *at)).code]
+            codes = [(await cli("ls", *at)).code, (await cli("show", "a", *at)).code]
             assert codes == [77, 0]
         assert lease.is_held
 
 
 @pytest.mark.parametrize("without", [rule for rule in OPERATOR_PERMISSIONS if rule[0] == "+"])
 async def test_operator_without_one_of_the_permissions_is_refused(
-    operator: Operator, server: LockServer, redis: Redis, queue: ByHand, without: str
+    cli: CliRunner, server: LockServer, redis: Redis, queue: ScriptDriver, without: str
 ) -> None:
     """None of them is named in vain."""
-    await redis.zadd("aiodlock:{several}", {f"{ONE}:1r": await queue.now_ms() + 30_000})
+    await redis.zadd("aiodlock:{several}", {f"{CLIENT_1}:1r": await queue.now_ms() + 30_000})
     await redis.script_flush()  # Else nobody needs EVAL.
     rules = [rule for rule in OPERATOR_PERMISSIONS if rule != without]
-    async with topologies.user(server, *rules) as user:
-        told = await operator("ls", "--url", user.url(server))
+    async with topologies.create_acl_user(server, *rules) as user:
+        told = await cli("ls", "--url", user.url(server))
     assert told.code == 77, told
 
 
@@ -234,16 +244,20 @@ async def test_operator_without_one_of_the_permissions_is_refused(
 
 
 async def test_show_of_a_held_name_tells_all_but_the_owner_token(
-    operator: Operator, locks: LockClient, make_client: MakeClient, redis: Redis
+    cli: CliRunner, locks: LockClient, make_client: MakeClient, redis: Redis
 ) -> None:
     """The holder, its number, each waiter in order; what proves ownership, nowhere."""
     one, other = make_client(label="one"), make_client(label="other")
-    async with locks.lock("a") as lease, waiting(one.lock("a")), waiting(other.lock("a")):
+    async with (
+        locks.lock("a") as lease,
+        queued_waiter(one.lock("a")),
+        queued_waiter(other.lock("a")),
+    ):
         tokens = [lease.owner_token, *await redis.zrange("aiodlock:{a}:queue", 0, -1)]
-        told, text = await operator("show", "a", "--json"), await operator("show", "a")
+        told, text = await cli("show", "a", "--json"), await cli("show", "a")
     found = told.json
     assert (found["key"], found["fencing_token"]) == ("aiodlock:{a}", lease.fencing_token)
-    assert 0 <= found["holders"][0]["held_for"] < LIMIT_S
+    assert 0 <= found["holders"][0]["held_for"] < COMMAND_TIMEOUT_S
     queue = found["queue"]
     assert [each["holder"].partition(":")[0] for each in queue] == ["one", "other"]
     assert queue[0]["waited"] >= queue[1]["waited"] >= 0
@@ -254,63 +268,63 @@ async def test_show_of_a_held_name_tells_all_but_the_owner_token(
     assert all(token.rpartition(":")[0] in text.out for token in tokens)
 
 
-async def test_show_of_a_dead_waiter_says_so(operator: Operator, queue: ByHand) -> None:
+async def test_show_of_a_dead_waiter_says_so(cli: CliRunner, queue: ScriptDriver) -> None:
     """It stands in the queue until the next poll finds it."""
-    await queue.let_die(B)
+    await queue.expire_waiters(TOKEN_B)
     before = await queue.state()
-    told = await operator("show", "name")
+    told = await cli("show", "name")
     assert "overdue" in told.out
-    (only,) = (await operator("show", "name", "--json")).json["queue"]
-    assert only["holder"] == OTHER
+    (only,) = (await cli("show", "name", "--json")).json["queue"]
+    assert only["holder"] == CLIENT_2
     assert only["alive_for"] < 0
     after = await queue.state()
     assert after._replace(ttls_ms={}) == before._replace(ttls_ms={})
 
 
-async def test_show_of_a_free_or_kept_name_says_why(operator: Operator, locks: LockClient) -> None:
+async def test_show_of_a_free_or_kept_name_says_why(cli: CliRunner, locks: LockClient) -> None:
     """It is free, with its last fencing token; or kept from all by who released it."""
     async with locks.lock("a") as lease:
         pass
-    told = await operator("show", "a")
+    told = await cli("show", "a")
     assert told.code == 0
     assert "nothing: it is free" in told.out
     assert str(lease.fencing_token) in told.out
-    never = (await operator("show", "never", "--json")).json
+    never = (await cli("show", "never", "--json")).json
     assert (never["held"], never["kind"], never["last_fencing_token"]) == (False, "free", None)
     async with locks.lock("tick", hold_at_least=30) as lease:
         pass
-    assert "released" in (await operator("show", "tick")).out
-    found = (await operator("show", "tick", "--json")).json
+    assert "released" in (await cli("show", "tick")).out
+    found = (await cli("show", "tick", "--json")).json
     assert (found["kind"], found["fencing_token"]) == ("kept", lease.fencing_token)
-    assert (await operator("break", "tick", "--yes")).code == 0  # So a job may run once more.
+    assert (await cli("break", "tick", "--yes")).code == 0  # So a job may run once more.
     assert not (await locks.lock("tick").inspect()).held
 
 
-async def test_ticket_that_waits_is_seen_and_broken(operator: Operator, locks: LockClient) -> None:
+async def test_ticket_that_waits_is_seen_and_broken(cli: CliRunner, locks: LockClient) -> None:
     """By who gave it, and until when it is good; nobody can adopt it from the screen."""
     async with locks.lock("job") as lease:
         ticket = await lease.hand_over(within=3600 + 50)
-    listed, told = await operator("ls"), await operator("show", "job")
+    listed, told = await cli("ls"), await cli("show", "job")
     assert re.search(r"job +ticket +\S+ +1 h 0 min", listed.out)
     assert "who has handed it over; its ticket waits to be adopted" in told.out
-    found = (await operator("show", "job", "--json")).json
+    found = (await cli("show", "job", "--json")).json
     assert (found["kind"], found["holder"]) == ("ticket", lease.holder)
     secret = lease.owner_token.rpartition(":")[2]
     assert secret not in f"{listed.out} {told.out} {found}"
-    assert (await operator("break", "job", "--yes")).code == 0
+    assert (await cli("break", "job", "--yes")).code == 0
     with pytest.raises(LeaseLostError):
         await locks.adopt(ticket)
 
 
-async def test_lock_of_another_library_is_seen_and_broken(operator: Operator, redis: Redis) -> None:
+async def test_lock_of_another_library_is_seen_and_broken(cli: CliRunner, redis: Redis) -> None:
     """Of which only the beginning is shown, for it is what releases it."""
     theirs = redis.lock("aiodlock:{old}", timeout=30)
     assert await theirs.acquire()
     value = theirs.local.token.decode()
-    told, text = await operator("show", "old", "--json"), await operator("show", "old")
+    told, text = await cli("show", "old", "--json"), await cli("show", "old")
     assert told.json["holder"].startswith(value[:8])
     assert told.json["fencing_token"] is None
-    broken = await operator("break", "old", "--yes")
+    broken = await cli("break", "old", "--yes")
     assert (broken.code, await redis.get("aiodlock:{old}")) == (0, None)
     assert value not in told.out + text.out + broken.err
 
@@ -318,62 +332,62 @@ async def test_lock_of_another_library_is_seen_and_broken(operator: Operator, re
 # wait
 
 
-async def test_wait_for_a_free_name_takes_nothing(operator: Operator, redis: Redis) -> None:
+async def test_wait_for_a_free_name_takes_nothing(cli: CliRunner, redis: Redis) -> None:
     """Nothing is left on the server."""
-    assert (await operator("wait", "a")).code == 0
+    assert (await cli("wait", "a")).code == 0
     assert await redis.keys("*") == []
-    assert (await operator("wait", "a", "-q")).err == ""
+    assert (await cli("wait", "a", "-q")).err == ""
 
 
-async def test_wait_for_a_held_name_ends_in_time(operator: Operator, locks: LockClient) -> None:
+async def test_wait_for_a_held_name_ends_in_time(cli: CliRunner, locks: LockClient) -> None:
     """It says whom it waits for."""
     async with locks.lock("a"):
         holder = (await locks.lock("a").inspect()).holder
-        told = await operator("wait", "a", "--wait", "0.3", "--json")
+        told = await cli("wait", "a", "--wait", "0.3", "--json")
         assert told.code == 75
         assert f"waiting for 'a': held by {holder}" in told.err
         assert (told.json["free"], told.json["holder"]) == (False, holder)
         assert told.json["waited"] >= 0.3
-        assert (await operator("wait", "a", "--wait", "0", "-q")).err == ""
+        assert (await cli("wait", "a", "--wait", "0", "-q")).err == ""
 
 
-async def test_wait_ends_when_the_name_is_released(operator: Operator, locks: LockClient) -> None:
+async def test_wait_ends_when_the_name_is_released(cli: CliRunner, locks: LockClient) -> None:
     """Long before its ttl is over."""
     lease = await locks.lock("a", ttl=3600).acquire()
-    told = asyncio.create_task(operator("wait", "a", "--wait", "30"))
-    await until(lambda: "waiting for" in operator.heard())
+    told = asyncio.create_task(cli("wait", "a", "--wait", "30"))
+    await wait_until(lambda: "waiting for" in cli.read_stderr())
     await lease.release()
     assert (await told).code == 0
 
 
-async def test_wait_leaves_the_dead_out_of_the_queue(operator: Operator, queue: ByHand) -> None:
+async def test_wait_leaves_the_dead_out_of_the_queue(cli: CliRunner, queue: ScriptDriver) -> None:
     """A waiter who is alive is about to have it; a dead one never will."""
-    await queue.let_expire()
-    told = await operator("wait", "name", "--wait", "0")
+    await queue.expire_lock()
+    told = await cli("wait", "name", "--wait", "0")
     assert (told.code, "waited for" in told.err) == (75, True)
-    await queue.let_die(B)
-    assert (await operator("wait", "name", "--wait", "0")).code == 0
+    await queue.expire_waiters(TOKEN_B)
+    assert (await cli("wait", "name", "--wait", "0")).code == 0
 
 
 @pytest.mark.deep
 async def test_wait_over_an_outage_goes_on(
-    operator: Operator, server: LockServer, redis: Redis, caplog: pytest.LogCaptureFixture
+    cli: CliRunner, server: LockServer, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Who does not answer is asked again; here it comes back empty."""
     await redis.set("aiodlock:{a}", "x", px=60_000)
-    waiting = asyncio.create_task(operator("wait", "a", "-v", "--wait", "30"))
-    await until(lambda: "waiting for" in operator.heard(), LIMIT_S)
+    waiting = asyncio.create_task(cli("wait", "a", "-v", "--wait", "30"))
+    await wait_until(lambda: "waiting for" in cli.read_stderr(), COMMAND_TIMEOUT_S)
     server.kill()
-    await until(lambda: "asking again" in caplog.text, LIMIT_S)
+    await wait_until(lambda: "asking again" in caplog.text, COMMAND_TIMEOUT_S)
     server.restart()
     assert (await waiting).code == 0
 
 
-async def test_key_that_is_no_lock_is_left_alone(operator: Operator, redis: Redis) -> None:
+async def test_key_that_is_no_lock_is_left_alone(cli: CliRunner, redis: Redis) -> None:
     """No lock comes of a hash, and it may be somebody's data."""
     await redis.hset("aiodlock:{a}", "field", "value")
     for argv in (["wait", "a"], ["break", "a", "--yes"]):
-        told = await operator(*argv)
+        told = await cli(*argv)
         assert (told.code, "no lock but a hash" in told.err) == (70, True)
     assert await redis.hgetall("aiodlock:{a}") == {"field": "value"}
 
@@ -383,31 +397,33 @@ async def test_key_that_is_no_lock_is_left_alone(operator: Operator, redis: Redi
 )
 def test_pause_of_a_wait_is_bounded(ttl_left: float | None, pause: float) -> None:
     """At most ten questions a second, at least one in two seconds, none long after the end."""
-    assert pause_s(held_for(Holding(A, ttl_left, 7, None))) == pytest.approx(pause)
+    assert compute_poll_delay(
+        make_held_snapshot(HolderRecord(TOKEN_A, ttl_left, 7, None))
+    ) == pytest.approx(pause)
 
 
 def test_pause_of_a_wait_for_nobody_is_short_but_not_nothing() -> None:
     """Where only waiters are, or no server answers."""
-    assert pause_s(held_for()) == 0.1
-    assert pause_s(None) == 0.5
+    assert compute_poll_delay(make_held_snapshot()) == 0.1
+    assert compute_poll_delay(None) == 0.5
 
 
-def held_for(*holders: Holding) -> Look:
+def make_held_snapshot(*holders: HolderRecord) -> LockReport:
     """What a server tells of a name."""
-    return Look("a", "aiodlock:{a}", Standing(holders, len(holders)))
+    return LockReport("a", "aiodlock:{a}", LockSnapshot(holders, len(holders)))
 
 
 # Breaking
 
 
 async def test_break_with_yes_hands_the_lock_to_the_next_waiter(
-    operator: Operator, locks: LockClient, make_client: MakeClient
+    cli: CliRunner, locks: LockClient, make_client: MakeClient
 ) -> None:
     """Who has it then is told."""
     other = make_client(label="other")
     lease = await locks.lock("a", auto_extend=False).acquire()
-    async with waiting(other.lock("a")):
-        told = await operator("break", "a", "--yes", "--json")
+    async with queued_waiter(other.lock("a")):
+        told = await cli("break", "a", "--yes", "--json")
         assert told.code == 0
         info = await locks.lock("a").inspect()
         assert info.holder is not None
@@ -419,31 +435,31 @@ async def test_break_with_yes_hands_the_lock_to_the_next_waiter(
 
 
 async def test_break_without_a_terminal_and_without_yes_is_a_usage_error(
-    operator: Operator, locks: LockClient, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever is not asked must have said so."""
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
     async with locks.lock("a") as lease:
-        told = await operator("break", "a")
+        told = await cli("break", "a")
         await lease.extend()
     assert told.code == 64
     assert "--yes" in told.err
 
 
 async def test_break_of_a_name_that_nobody_holds_says_so(
-    operator: Operator, server: LockServer, redis: Redis, monkeypatch: pytest.MonkeyPatch
+    cli: CliRunner, server: LockServer, redis: Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An ending of its own; also where the holder releases before the answer comes."""
-    told = await operator("break", "a", "--yes")
+    told = await cli("break", "a", "--yes")
     assert (told.code, "nothing to break" in told.err) == (3, True)
-    assert (await operator("break", "a", "--yes", "--json")).json["broken"] == []
-    await redis.set("aiodlock:{a}", f"{A}/1795992912345600", px=60_000)
+    assert (await cli("break", "a", "--yes", "--json")).json["broken"] == []
+    await redis.set("aiodlock:{a}", f"{TOKEN_A}/1795992912345600", px=60_000)
     with BlockingRedis.from_url(server.url) as admin:
-        monkeypatch.setattr(sys, "stdin", Person("yes\n", lambda: admin.delete("aiodlock:{a}")))
-        assert (await operator("break", "a")).code == 3
+        monkeypatch.setattr(sys, "stdin", FakeStdin("yes\n", lambda: admin.delete("aiodlock:{a}")))
+        assert (await cli("break", "a")).code == 3
 
 
-class Person:
+class FakeStdin:
     """Answers the question, after having done something else."""
 
     def __init__(self, answer: str, meanwhile: Any) -> None:
@@ -457,10 +473,10 @@ class Person:
         return self._answer
 
 
-@pytest.mark.parametrize("value", [f"{B}/1795992912345678", "another library's"])
-@pytest.mark.parametrize("shown", [f"{A}/1795992912345600", "a library's"])
+@pytest.mark.parametrize("value", [f"{TOKEN_B}/1795992912345678", "another library's"])
+@pytest.mark.parametrize("shown", [f"{TOKEN_A}/1795992912345600", "a library's"])
 async def test_break_of_a_grant_that_ended_meanwhile_leaves_the_next_one_alone(
-    operator: Operator,
+    cli: CliRunner,
     server: LockServer,
     redis: Redis,
     monkeypatch: pytest.MonkeyPatch,
@@ -471,8 +487,8 @@ async def test_break_of_a_grant_that_ended_meanwhile_leaves_the_next_one_alone(
     await redis.set("aiodlock:{a}", shown, px=60_000)
     with BlockingRedis.from_url(server.url) as admin:
         swap = lambda: admin.set("aiodlock:{a}", value, px=60_000)  # noqa: E731
-        monkeypatch.setattr(sys, "stdin", Person("y\n", swap))
-        told = await operator("break", "a")
+        monkeypatch.setattr(sys, "stdin", FakeStdin("y\n", swap))
+        told = await cli("break", "a")
     assert told.code == 4
     assert "nothing was broken" in told.err
     assert await redis.get("aiodlock:{a}") == value
@@ -480,37 +496,37 @@ async def test_break_of_a_grant_that_ended_meanwhile_leaves_the_next_one_alone(
 
 @pytest.mark.parametrize("answer", ["n\n", "\n", "", "maybe\n"])
 async def test_break_that_is_not_agreed_to_breaks_nothing(
-    operator: Operator, locks: LockClient, monkeypatch: pytest.MonkeyPatch, answer: str
+    cli: CliRunner, locks: LockClient, monkeypatch: pytest.MonkeyPatch, answer: str
 ) -> None:
     """No, nothing, Ctrl-D."""
-    monkeypatch.setattr(sys, "stdin", Person(answer, lambda: None))
+    monkeypatch.setattr(sys, "stdin", FakeStdin(answer, lambda: None))
     async with locks.lock("a") as lease:
-        assert (await operator("break", "a")).code == 1
-        assert (await operator("break", "a", "--json")).json["broken"] == []
+        assert (await cli("break", "a")).code == 1
+        assert (await cli("break", "a", "--json")).json["broken"] == []
         await lease.extend()
 
 
-async def test_break_shows_some_of_many_waiters(operator: Operator, redis: Redis) -> None:
+async def test_break_shows_some_of_many_waiters(cli: CliRunner, redis: Redis) -> None:
     """The question stays in sight; `show` has them all."""
-    world = ByHand(redis)
-    await world.granted(A)
+    world = ScriptDriver(redis)
+    await world.expect_granted(TOKEN_A)
     for number in range(7):
-        await world.refused(f"{OTHER}:{number + 1}", alive_ms=60_000)
-    told, shown = await operator("break", "name", "--yes"), await operator("show", "name")
-    assert (told.err.count(OTHER), "and 2 more" in told.err) == (5 + 1, True)  # One has it now.
-    assert shown.out.count(OTHER) == 1 + 6
+        await world.expect_refused(f"{CLIENT_2}:{number + 1}", waiter_ttl_ms=60_000)
+    told, shown = await cli("break", "name", "--yes"), await cli("show", "name")
+    assert (told.err.count(CLIENT_2), "and 2 more" in told.err) == (5 + 1, True)  # One has it now.
+    assert shown.out.count(CLIENT_2) == 1 + 6
 
 
-async def test_break_by_another_fencing_token_fails(operator: Operator, locks: LockClient) -> None:
+async def test_break_by_another_fencing_token_fails(cli: CliRunner, locks: LockClient) -> None:
     """For scripts: what `show` showed a while ago, or nothing."""
     async with locks.lock("a", auto_extend=False) as lease:
         number = str(lease.fencing_token - 1)
-        told = await operator("break", "a", "--yes", "--fencing-token", number)
+        told = await cli("break", "a", "--yes", "--fencing-token", number)
         assert told.code == 4
         assert f"not broken: no grant has the fencing token {number}" in told.err
         assert f"fencing token: {lease.fencing_token}" in told.err
         await lease.extend()
-        told = await operator("break", "a", "--yes", "--fencing-token", str(lease.fencing_token))
+        told = await cli("break", "a", "--yes", "--fencing-token", str(lease.fencing_token))
         assert told.code == 0
         assert not (await locks.lock("a").inspect()).held
         await lease.release()
@@ -522,10 +538,10 @@ async def test_break_by_another_fencing_token_fails(operator: Operator, locks: L
 @pytest.mark.parametrize("command", ["show", "wait", "break"])
 @pytest.mark.parametrize("name", ["", "x" * 513, "\udcff"])
 async def test_commands_with_a_name_that_cannot_be_locked_are_a_usage_error(
-    operator: Operator, command: str, name: str
+    cli: CliRunner, command: str, name: str
 ) -> None:
     """With what is allowed."""
-    told = await operator(command, name)
+    told = await cli(command, name)
     assert told.code == 64
     assert "non-empty str of at most 512" in told.err
 
@@ -541,11 +557,11 @@ async def test_commands_with_a_name_that_cannot_be_locked_are_a_usage_error(
 )
 @pytest.mark.parametrize("argv", [["ls"], ["show", "a"], ["break", "a", "--yes"]])
 async def test_commands_without_a_server_or_a_login_say_so_at_once(
-    operator: Operator, server: LockServer, argv: list[str], place: str, code: int, said: str
+    cli: CliRunner, server: LockServer, argv: list[str], place: str, code: int, said: str
 ) -> None:
     """In a line, without the password."""
     url = f"redis://{place.format(port=server.port)}"
-    told = await operator(argv[0], "--url", url, *argv[1:])
+    told = await cli(argv[0], "--url", url, *argv[1:])
     assert (told.code, told.err.count("\n"), said in told.err) == (code, 1, True)
     assert "hidden" not in told.err + told.out
     assert ".;" not in told.err
@@ -559,23 +575,23 @@ async def test_commands_without_a_server_or_a_login_say_so_at_once(
         *(["run", "-n", "a", "--", "true"], ["run", "-w", "0.1", "a", "--", "true"]),
     ],
 )
-async def test_commands_ask_a_silent_server_once(operator: Operator, argv: list[str]) -> None:
+async def test_commands_ask_a_silent_server_once(cli: CliRunner, argv: list[str]) -> None:
     """They take as long as one request, not as several one after the other."""
     taken: list[asyncio.StreamWriter] = []
     take = lambda _, writer: taken.append(writer)  # noqa: E731
     async with await asyncio.start_server(take, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
-        told = await operator(argv[0], "--url", f"redis://127.0.0.1:{port}", *argv[1:])
+        told = await cli(argv[0], "--url", f"redis://127.0.0.1:{port}", *argv[1:])
         for writer in taken:
             writer.close()
     assert (told.code, len(taken)) == (69, 1)
     assert "`aiodlock doctor` says more" in told.err
 
 
-async def test_commands_on_a_silent_server_end_69(operator: Operator, server: LockServer) -> None:
+async def test_commands_on_a_silent_server_end_69(cli: CliRunner, server: LockServer) -> None:
     """It keeps its connections and answers nobody."""
     server.pause()
-    told = await operator("ls")
+    told = await cli("ls")
     server.resume()
     assert told.code == 69
 
@@ -592,9 +608,9 @@ async def test_commands_on_a_silent_server_end_69(operator: Operator, server: Lo
         (["wait", "a", "--wait-timeout", "2"], "unrecognized arguments: --wait-timeout 2"),
     ],
 )
-async def test_bad_options_are_told(operator: Operator, argv: list[str], message: str) -> None:
+async def test_bad_options_are_told(cli: CliRunner, argv: list[str], message: str) -> None:
     """A sentence, and nothing is asked."""
-    told = await operator(*argv)
+    told = await cli(*argv)
     assert told.code == 64
     assert message in told.err
 
@@ -614,7 +630,7 @@ def test_command_without_a_stream_ends_as_it_would_with_it(
         shell=True,
         capture_output=True,
         env=os.environ | {"AIODLOCK_URL": server.url},
-        timeout=LIMIT_S,
+        timeout=COMMAND_TIMEOUT_S,
     )
     assert (ended.returncode, b"Traceback" in ended.stderr) == (code, False)
 
@@ -626,11 +642,11 @@ def test_command_without_a_stream_ends_as_it_would_with_it(
 @given(name=st.text(min_size=1, max_size=40), prefix=st.text("ab:*[]\\%?", max_size=5))
 def test_name_of_a_key_is_the_name_that_it_was_made_from(name: str, prefix: str) -> None:
     """Both ways, of the lock and of its queue; the other keys are of no name."""
-    keys = _keys.keys_of(prefix, name)
-    assert name_of(keys.lock, prefix) == name_of(keys.queue, prefix) == name
-    assert name_of(keys.fence, prefix) is name_of(keys.alive, prefix) is None
+    keys = _keys.build_keys(prefix, name)
+    assert parse_lock_name(keys.lock, prefix) == parse_lock_name(keys.queue, prefix) == name
+    assert parse_lock_name(keys.fence, prefix) is parse_lock_name(keys.alive, prefix) is None
 
 
 def test_glob_of_a_pattern_escapes_what_scan_takes_for_a_sign() -> None:
     """In the prefix, and in the pattern up to its own first sign."""
-    assert glob_of("a*[x]:", "job{:?2*") == "a\\*\\[x\\]:{job%7B:*"
+    assert build_scan_pattern("a*[x]:", "job{:?2*") == "a\\*\\[x\\]:{job%7B:*"

@@ -9,19 +9,19 @@ from redis.asyncio import Redis
 
 from aiodlock import LockClient
 from tests.conftest import MakeClient
-from tests.support.cli_runner import LIMIT_S, Operator, waiting
-from tests.support.redis.script_driver import ONE
-from tests.support.servers.quorum import Nodes
+from tests.support.cli_runner import COMMAND_TIMEOUT_S, CliRunner, queued_waiter
+from tests.support.redis.script_driver import CLIENT_1
+from tests.support.servers.quorum import QuorumNodes
 
 pytestmark = pytest.mark.realtime
 
 
-async def test_ls_tells_how_many_hold_a_name(operator: Operator, locks: LockClient) -> None:
+async def test_ls_tells_how_many_hold_a_name(cli: CliRunner, locks: LockClient) -> None:
     """A line for each name; the number of permits as the holders see it."""
     pool = locks.semaphore("pool", permits=3)
     async with locks.reader("doc"), locks.reader("doc"), locks.writer("w"), pool, pool:
-        told = await operator("ls")
-        doc, many, writer = (await operator("ls", "--json")).json["names"]
+        told = await cli("ls")
+        doc, many, writer = (await cli("ls", "--json")).json["names"]
     lines = told.out.splitlines()[2:]
     kinds = ["2 readers", "2 of 3 permits", "writer"]
     assert [kind in line for kind, line in zip(kinds, lines, strict=True)] == [True] * 3
@@ -31,57 +31,57 @@ async def test_ls_tells_how_many_hold_a_name(operator: Operator, locks: LockClie
 
 
 async def test_show_of_a_name_that_several_hold_tells_what_each_does(
-    operator: Operator, locks: LockClient, make_client: MakeClient
+    cli: CliRunner, locks: LockClient, make_client: MakeClient
 ) -> None:
     """A writer who only reads now, too; and what those who wait ask for."""
-    async with locks.writer("doc") as lease, waiting(make_client().writer("doc")):
+    async with locks.writer("doc") as lease, queued_waiter(make_client().writer("doc")):
         await lease.downgrade()
-        async with waiting(make_client().reader("doc")):
-            told, text = await operator("show", "doc", "--json"), await operator("show", "doc")
+        async with queued_waiter(make_client().reader("doc")):
+            told, text = await cli("show", "doc", "--json"), await cli("show", "doc")
     (holder,) = told.json["holders"]
     assert (holder["access"], holder["fencing_token"]) == ("reading", lease.fencing_token)
-    assert 0 <= holder["held_for"] < LIMIT_S
+    assert 0 <= holder["held_for"] < COMMAND_TIMEOUT_S
     lines = text.out.splitlines()
     assert ", reading" in next(line for line in lines if line.startswith("holder"))
     assert [line.split()[2] for line in lines[-2:]] == ["writing", "reading"]
     assert lease.owner_token not in told.out + text.out
 
 
-async def test_ls_of_permits_without_holders(operator: Operator, redis: Redis) -> None:
+async def test_ls_of_permits_without_holders(cli: CliRunner, redis: Redis) -> None:
     """The holder's time is over, the next poll has not come yet."""
-    await redis.zadd("aiodlock:{pool}:queue", {f"{ONE}:1s3": 1})
-    (only,) = (await operator("ls", "--json")).json["names"]
+    await redis.zadd("aiodlock:{pool}:queue", {f"{CLIENT_1}:1s3": 1})
+    (only,) = (await cli("ls", "--json")).json["names"]
     assert (only["kind"], only["held"], only["permits"]) == ("semaphore", False, 3)
-    assert "0 of 3 permits" in (await operator("ls")).out
+    assert "0 of 3 permits" in (await cli("ls")).out
 
 
 async def test_break_of_one_permit_lets_the_next_waiter_in_and_leaves_the_others(
-    operator: Operator, locks: LockClient, make_client: MakeClient
+    cli: CliRunner, locks: LockClient, make_client: MakeClient
 ) -> None:
     """By its fencing token; without one, all that were shown."""
     lock = locks.semaphore("pool", permits=2, auto_extend=False)
     first, second = await lock.acquire(), await lock.acquire()
-    async with waiting(make_client(label="next").semaphore("pool", permits=2)) as task:
-        told = await operator("break", "pool", "--yes", "--fencing-token", str(first.fencing_token))
-        third = await asyncio.wait_for(task, LIMIT_S)
+    async with queued_waiter(make_client(label="next").semaphore("pool", permits=2)) as task:
+        told = await cli("break", "pool", "--yes", "--fencing-token", str(first.fencing_token))
+        third = await asyncio.wait_for(task, COMMAND_TIMEOUT_S)
         assert told.code == 0
         now = {each.fencing_token for each in (await lock.inspect()).holders}
         assert now == {second.fencing_token, third.fencing_token}
-        assert (await operator("break", "pool", "--yes")).code == 0
+        assert (await cli("break", "pool", "--yes")).code == 0
         assert (await lock.inspect()).holders == ()
     await first.release()
     await second.release()
 
 
 async def test_break_of_all_readers_lets_the_writer_in(
-    operator: Operator, locks: LockClient, make_client: MakeClient
+    cli: CliRunner, locks: LockClient, make_client: MakeClient
 ) -> None:
     """It tells how many it broke, and who has it then."""
     lock = locks.reader("doc", auto_extend=False)
     readers = [await lock.acquire() for _ in range(3)]
-    async with waiting(make_client(label="next").writer("doc")) as task:
-        told = await operator("break", "doc", "--yes", "--json")
-        writer = await asyncio.wait_for(task, LIMIT_S)
+    async with queued_waiter(make_client(label="next").writer("doc")) as task:
+        told = await cli("break", "doc", "--yes", "--json")
+        writer = await asyncio.wait_for(task, COMMAND_TIMEOUT_S)
     assert told.code == 0
     assert "3 of 3 grants are broken" in told.err
     assert {each["fencing_token"] for each in told.json["broken"]} == {
@@ -93,7 +93,7 @@ async def test_break_of_all_readers_lets_the_writer_in(
 
 
 async def test_operator_of_a_quorum_sees_and_breaks_its_readers(
-    nodes: Nodes, operator: Operator
+    nodes: QuorumNodes, cli: CliRunner
 ) -> None:
     """Each on a majority of its own."""
     urls = nodes.urls[:3]
@@ -101,11 +101,11 @@ async def test_operator_of_a_quorum_sees_and_breaks_its_readers(
     async with LockClient.quorum(urls) as locks:
         lock = locks.reader("doc", auto_extend=False)
         readers = [await lock.acquire() for _ in range(2)]
-        told = await operator("show", "doc", "--json", *at)
+        told = await cli("show", "doc", "--json", *at)
         assert {each["fencing_token"] for each in told.json["holders"]} == {
             lease.fencing_token for lease in readers
         }
-        assert (await operator("break", "doc", "--yes", *at)).code == 0
+        assert (await cli("break", "doc", "--yes", *at)).code == 0
         assert not (await lock.inspect()).held
         for lease in readers:
             await lease.release()

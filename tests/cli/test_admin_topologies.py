@@ -14,17 +14,17 @@ from rich.text import Text
 
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
-from tests.cli.test_admin import names_of
-from tests.support.cli_runner import PROGRAM, Operator, Terminal
-from tests.support.compat import REDIS_PY
+from tests.cli.test_admin import get_lock_names
+from tests.support.cli_runner import PROGRAM, CliRunner, PseudoTerminal
+from tests.support.compat import REDIS_PY_MAJOR
 from tests.support.internals import ExitCode
-from tests.support.polling import until
-from tests.support.processes.base import Program
-from tests.support.processes.cli_run import Run
-from tests.support.redis.script_driver import A
+from tests.support.polling import wait_until
+from tests.support.processes.base import PythonProcess
+from tests.support.processes.cli_run import CliRunProcess
+from tests.support.redis.script_driver import TOKEN_A
 from tests.support.servers import redis as topologies
-from tests.support.servers.quorum import KEY, Nodes
-from tests.support.servers.redis import Cluster, module_fixture
+from tests.support.servers.quorum import KEY, QuorumNodes
+from tests.support.servers.redis import LocalCluster, module_fixture
 
 pytestmark = pytest.mark.deep
 
@@ -32,71 +32,73 @@ pytestmark = pytest.mark.deep
 
 
 @module_fixture
-async def cluster() -> AsyncIterator[Cluster]:
-    if REDIS_PY < 8:
+async def cluster() -> AsyncIterator[LocalCluster]:
+    if REDIS_PY_MAJOR < 8:
         pytest.skip("locks on a cluster need redis-py 8")
-    async with topologies.cluster() as made:
+    async with topologies.start_cluster() as made:
         yield made
 
 
 async def test_operator_of_a_cluster_sees_and_breaks_what_any_primary_has(
-    cluster: Cluster, operator: Operator
+    cluster: LocalCluster, cli: CliRunner
 ) -> None:
     """The URL of one node is enough."""
-    owners = await cluster.owners()
-    names = sorted(cluster.name_on(node, owners) for node in cluster.nodes)
+    owners = await cluster.get_slot_owners()
+    names = sorted(cluster.find_name_on_node(node, owners) for node in cluster.nodes)
     url = ("--url", cluster.nodes[0].url)
     async with aclosing(cluster.client()) as redis, LockClient(redis) as locks:
         leases = [await locks.lock(name, auto_extend=False).acquire() for name in names]
-        assert names_of((await operator("ls", "--json", *url)).json) == names
+        assert get_lock_names((await cli("ls", "--json", *url)).json) == names
         for lease in leases:
-            told = await operator("show", lease.name, "--json", *url)
+            told = await cli("show", lease.name, "--json", *url)
             assert told.json["fencing_token"] == lease.fencing_token
-            assert (await operator("break", lease.name, "--yes", *url)).code == 0
-            assert (await operator("wait", lease.name, *url)).code == 0
+            assert (await cli("break", lease.name, "--yes", *url)).code == 0
+            assert (await cli("wait", lease.name, *url)).code == 0
             await lease.release()
 
 
 async def test_operator_of_a_cluster_with_an_old_redis_py_is_told_which_it_needs(
-    cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
+    cluster: LocalCluster, cli: CliRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As a line, not as a traceback."""
     monkeypatch.setattr(redis, "__version__", "7.4.1")
-    told = await operator("ls", "--url", cluster.nodes[0].url)
-    assert (told.code, told.out) == (ExitCode.FAULT, "")
+    told = await cli("ls", "--url", cluster.nodes[0].url)
+    assert (told.code, told.out) == (ExitCode.SOFTWARE, "")
     assert "need redis-py 8.0 or newer" in told.err
 
 
-async def test_run_on_a_cluster_locks_a_name_wherever_it_is(cluster: Cluster) -> None:
+async def test_run_on_a_cluster_locks_a_name_wherever_it_is(cluster: LocalCluster) -> None:
     """By the URL of any node, as the other commands do; nothing stays."""
-    owners = await cluster.owners()
+    owners = await cluster.get_slot_owners()
     for node in cluster.nodes:
-        name = cluster.name_on(node, owners)
+        name = cluster.find_name_on_node(node, owners)
         key = f"aiodlock:{{{name}}}"
         command = ("sh", "-c", "echo $AIODLOCK_FENCING_TOKEN; read _ || sleep 600")
-        async with Run(cluster.nodes[0].url, "-n", name, "--", *command) as running:
-            fencing_token = await running.line()
-            assert str(await topologies.ask(node, "GET", key)).endswith(f"/{fencing_token}")
+        async with CliRunProcess(cluster.nodes[0].url, "-n", name, "--", *command) as running:
+            fencing_token = await running.read_line()
+            assert str(await topologies.execute_command(node, "GET", key)).endswith(
+                f"/{fencing_token}"
+            )
             running.process.terminate()
-            await running.ended()
-            assert await topologies.ask(node, "EXISTS", key) == 0
+            await running.communicate()
+            assert await topologies.execute_command(node, "EXISTS", key) == 0
 
 
 async def test_ls_on_a_cluster_with_a_silent_primary_tells_what_the_others_have(
-    cluster: Cluster, operator: Operator
+    cluster: LocalCluster, cli: CliRunner
 ) -> None:
     """And which of them it did not hear."""
-    owners = await cluster.owners()
+    owners = await cluster.get_slot_owners()
     first, silent, _ = cluster.nodes
-    name, lost = cluster.name_on(first, owners), cluster.name_on(silent, owners)
+    name, lost = cluster.find_name_on_node(first, owners), cluster.find_name_on_node(silent, owners)
     for node, each in ((first, name), (silent, lost)):
-        await topologies.ask(node, "SET", f"aiodlock:{{{each}}}", "x", "PX", 60_000)
+        await topologies.execute_command(node, "SET", f"aiodlock:{{{each}}}", "x", "PX", 60_000)
     silent.pause()
     try:
-        told = await operator("ls", "--url", first.url)
+        told = await cli("ls", "--url", first.url)
     finally:
         silent.resume()
-        await cluster.healed()
+        await cluster.wait_healthy()
     assert told.code == 0
     assert name in told.out
     assert f"127.0.0.1:{silent.port} does not answer" in told.err
@@ -107,24 +109,24 @@ async def test_ls_on_a_cluster_with_a_silent_primary_tells_what_the_others_have(
 
 @pytest.fixture
 def of_three(
-    nodes: Nodes, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> Operator:
+    nodes: QuorumNodes, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> CliRunner:
     """Calls commands about the first three of the servers."""
-    return Operator(capsys, monkeypatch, *nodes.urls[:3])
+    return CliRunner(capsys, monkeypatch, *nodes.urls[:3])
 
 
 async def test_operator_of_a_quorum_sees_each_name_once_and_breaks_it_everywhere(
-    nodes: Nodes, of_three: Operator
+    nodes: QuorumNodes, of_three: CliRunner
 ) -> None:
     """What a majority has, with what each node says."""
     async with LockClient.quorum(nodes.urls[:3]) as locks:
         lease = await locks.lock("n", auto_extend=False).acquire()
 
         async def is_on_every_node() -> bool:  # `acquire` returns as soon as a majority has it.
-            values = (await nodes.values())[:3]
+            values = (await nodes.get_values())[:3]
             return all(str(lease.fencing_token) in str(value) for value in values)
 
-        await until(is_on_every_node)
+        await wait_until(is_on_every_node)
         (only,) = (await of_three("ls", "--json")).json["names"]
         assert only["holder"] == lease.holder
         assert only["fencing_token"] == lease.fencing_token
@@ -133,13 +135,15 @@ async def test_operator_of_a_quorum_sees_each_name_once_and_breaks_it_everywhere
         assert all(f"127.0.0.1:{server.port}" in text.out for server in nodes.servers[:3])
         assert lease.owner_token not in told.out + text.out
         assert (await of_three("break", "n", "--yes")).code == 0
-        assert (await nodes.values())[:3] == [None] * 3
+        assert (await nodes.get_values())[:3] == [None] * 3
         await lease.release()
 
 
-async def test_operator_of_a_quorum_sees_past_dead_nodes(nodes: Nodes, of_three: Operator) -> None:
+async def test_operator_of_a_quorum_sees_past_dead_nodes(
+    nodes: QuorumNodes, of_three: CliRunner
+) -> None:
     """What a majority has; and who is silent."""
-    await nodes.put(KEY, f"{A}/1795992912345678", 0, 1)
+    await nodes.set_value(KEY, f"{TOKEN_A}/1795992912345678", 0, 1)
     nodes.servers[2].kill()
     listed, shown = await of_three("ls"), await of_three("show", "n", "--json")
     assert "1795992912345678" in listed.out
@@ -148,9 +152,11 @@ async def test_operator_of_a_quorum_sees_past_dead_nodes(nodes: Nodes, of_three:
     assert [node["trouble"] is None for node in shown.json["nodes"]] == [True, True, False]
 
 
-async def test_operator_of_an_undecided_quorum_is_told(nodes: Nodes, of_three: Operator) -> None:
+async def test_operator_of_an_undecided_quorum_is_told(
+    nodes: QuorumNodes, of_three: CliRunner
+) -> None:
     """Who is silent may make a majority of what one of the others has: it is not free."""
-    await nodes.put(KEY, f"{A}/1795992912345678", 0)
+    await nodes.set_value(KEY, f"{TOKEN_A}/1795992912345678", 0)
     nodes.servers[2].kill()
     assert (await of_three("show", "n", "--json")).json["held"] is None
     assert (await of_three("wait", "n", "--wait", "0")).code == 75
@@ -158,7 +164,7 @@ async def test_operator_of_an_undecided_quorum_is_told(nodes: Nodes, of_three: O
     assert (await of_three("break", "n", "--yes")).code == 3
 
 
-async def test_operator_of_a_dead_quorum_gets_69(nodes: Nodes, of_three: Operator) -> None:
+async def test_operator_of_a_dead_quorum_gets_69(nodes: QuorumNodes, of_three: CliRunner) -> None:
     """With what each node said."""
     for server in nodes.servers[1:3]:
         server.kill()
@@ -172,14 +178,14 @@ async def test_operator_of_a_dead_quorum_gets_69(nodes: Nodes, of_three: Operato
 # In processes of their own
 
 
-async def _watched(url: str, word: str, *options: str) -> list[str]:
+async def _collect_watch_output(url: str, word: str, *options: str) -> list[str]:
     """The lines of a watching `ls`, which is told to end once *word* came three times."""
     watching = ("-m", "aiodlock", "ls", "--watch", "0.1", *options)
-    async with Program(*watching, env={"AIODLOCK_URL": url}) as program:
+    async with PythonProcess(*watching, env={"AIODLOCK_URL": url}) as program:
         for _ in range(3):
-            await program.says(word)
+            await program.expect_line(word)
         program.process.terminate()
-        assert await program.ends() == 0
+        assert await program.wait_for_exit() == 0
         return program.lines
 
 
@@ -190,23 +196,25 @@ async def test_ls_watching_without_a_terminal_tells_block_after_block(
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("TERM", "xterm")
     async with locks.lock("a"):
-        assert "\x1b" not in "".join(await _watched(server.url, server.url))
-        rounds = [json.loads(line) for line in await _watched(server.url, "names", "--json")]
-    assert all(names_of(each) == ["a"] for each in rounds)
+        assert "\x1b" not in "".join(await _collect_watch_output(server.url, server.url))
+        rounds = [
+            json.loads(line) for line in await _collect_watch_output(server.url, "names", "--json")
+        ]
+    assert all(get_lock_names(each) == ["a"] for each in rounds)
     assert all(first["at"] < second["at"] for first, second in itertools.pairwise(rounds))
 
 
-WATCH = (*PROGRAM, "ls", "--watch", "0.1")
+WATCH_COMMAND = (*PROGRAM, "ls", "--watch", "0.1")
 
 
 async def _watch_screen(url: str, *, columns: int, rows: int = 24) -> list[str]:
     """Return the lines of one frame of `ls --watch`, after checking that Ctrl-C exits cleanly."""
-    async with Terminal(url, *WATCH, columns=columns, rows=rows) as terminal:
-        await terminal.shows("redis://", times=3)
-        terminal.type(b"\x03")
-        assert await terminal.ended() == 0
-    assert "\x1b[?1049l" in terminal.text  # Leaves the alternate screen.
-    frame = next(part for part in terminal.seen.split("\x1b[H") if "redis://" in part)
+    async with PseudoTerminal(url, *WATCH_COMMAND, columns=columns, rows=rows) as terminal:
+        await terminal.expect("redis://", times=3)
+        terminal.send_keys(b"\x03")
+        assert await terminal.wait_for_exit() == 0
+    assert "\x1b[?1049l" in terminal.unread_output  # Leaves the alternate screen.
+    frame = next(part for part in terminal.output.split("\x1b[H") if "redis://" in part)
     return [Text.from_ansi(line).plain.rstrip() for line in frame.split("\r\n")]
 
 
@@ -260,15 +268,15 @@ async def test_ls_watch_shows_names_literally_in_60_columns(
 
 async def test_ls_watching_through_an_outage_goes_on(server: LockServer) -> None:
     """It says that what it shows is old."""
-    async with Terminal(server.url, *WATCH) as terminal:
-        await terminal.shows("held as")
+    async with PseudoTerminal(server.url, *WATCH_COMMAND) as terminal:
+        await terminal.expect("held as")
         server.kill()
-        await terminal.shows("no answer now")
+        await terminal.expect("no answer now")
         server.restart()
-        await topologies.ask(server, "SET", "aiodlock:{back}", "x", "PX", 60_000)
-        await terminal.shows("back")
+        await topologies.execute_command(server, "SET", "aiodlock:{back}", "x", "PX", 60_000)
+        await terminal.expect("back")
         terminal.process.send_signal(signal.SIGINT)
-        assert await terminal.ended() == 0
+        assert await terminal.wait_for_exit() == 0
 
 
 @pytest.mark.parametrize(
@@ -279,12 +287,12 @@ async def test_break_in_a_terminal_asks_and_does_as_it_is_told(
 ) -> None:
     """It shows what it would break, first; one Ctrl-C ends it."""
     lease = await locks.lock("a", auto_extend=False).acquire()
-    async with Terminal(server.url, *PROGRAM, "break", "a") as terminal:
-        await terminal.shows("[y/N]")
-        terminal.type(keys)
-        assert await terminal.ended() == code
+    async with PseudoTerminal(server.url, *PROGRAM, "break", "a") as terminal:
+        await terminal.expect("[y/N]")
+        terminal.send_keys(keys)
+        assert await terminal.wait_for_exit() == code
     assert (await locks.lock("a").inspect()).held is is_held
     await lease.release()
-    seen = terminal.seen
+    seen = terminal.output
     assert seen.index(str(lease.fencing_token)) < seen.index("Break it? [y/N]")
     assert ("interrupted" in seen) is (code == 130)

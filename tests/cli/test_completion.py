@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cli_runner import Terminal, code_of_main
+from tests.support.cli_runner import PseudoTerminal, run_main
 
 pytestmark = pytest.mark.realtime
 
@@ -28,16 +28,16 @@ async def test_tab_completes_in_bash(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert code_of_main("completion", "bash") == 0
+    assert run_main("completion", "bash") == 0
     rcfile = tmp_path / "bashrc"
     echo_arguments = 'aiodlock() { echo "arguments: $*."; }'
     rcfile.write_text(f"{capsys.readouterr().out}\n{echo_arguments}\nPS1='ready> '\n")
     monkeypatch.setenv("HOME", str(tmp_path))  # Isolates the user's history and key bindings.
-    async with Terminal("", "bash", "--rcfile", str(rcfile)) as bash:
-        await bash.shows("ready> ")
-        bash.type(f"aiodlock {typed}\t\n".encode())
-        await bash.shows("ready> ")
-    assert f"arguments: {completed}." in bash.seen
+    async with PseudoTerminal("", "bash", "--rcfile", str(rcfile)) as bash:
+        await bash.expect("ready> ")
+        bash.send_keys(f"aiodlock {typed}\t\n".encode())
+        await bash.expect("ready> ")
+    assert f"arguments: {completed}." in bash.output
 
 
 @pytest.mark.parametrize(
@@ -46,12 +46,12 @@ async def test_tab_completes_in_bash(
 def test_script_is_generated_for_the_requested_shell(
     shell: str, registration: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert code_of_main("completion", shell) == 0
+    assert run_main("completion", shell) == 0
     script = capsys.readouterr().out
     assert registration in script
     assert "doctor" in script
 
 
 def test_zsh_script_allows_options_before_the_lock_name(capsys: pytest.CaptureFixture[str]) -> None:
-    assert code_of_main("completion", "zsh") == 0
+    assert run_main("completion", "zsh") == 0
     assert "_guard '^-*' NAME" in capsys.readouterr().out

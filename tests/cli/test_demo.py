@@ -18,24 +18,33 @@ import pytest
 from redis import Redis as BlockingRedis
 
 from aiodlock.testing import LockServer
-from tests.support.cli_runner import PROGRAM, Terminal, code_of_main
-from tests.support.internals import NS_PER_S, Interval, is_as_promised, out_of_order, overlaps, row
-from tests.support.polling import until
-from tests.support.processes.base import Program
+from tests.support.cli_runner import PROGRAM, PseudoTerminal, run_main
+from tests.support.internals import (
+    NS_PER_S,
+    Interval,
+    build_result_row,
+    find_out_of_order,
+    find_overlaps,
+    is_expected_outcome,
+)
+from tests.support.polling import wait_until
+from tests.support.processes.base import PythonProcess
 from tests.support.processes.cli_run import is_alive
 
 
-def stay(enter: float, leave: float, token: int | None = None, *, killed: bool = False) -> Interval:
+def make_interval(
+    enter: float, leave: float, token: int | None = None, *, killed: bool = False
+) -> Interval:
     """A stay from second *enter* to second *leave*."""
     return Interval(0, round(enter * NS_PER_S), round(leave * NS_PER_S), token, killed)
 
 
 def test_overlaps_name_each_entry_that_found_somebody_inside() -> None:
     """In whichever order the history comes; a hand-over at one instant is none."""
-    long, first, second = stay(0, 10), stay(1, 2), stay(3, 4)
-    assert overlaps([second, first, long]) == [(long, first), (long, second)]
-    assert overlaps([stay(0, 1), stay(1, 2), stay(3, 4)]) == []
-    assert overlaps([]) == []
+    long, first, second = make_interval(0, 10), make_interval(1, 2), make_interval(3, 4)
+    assert find_overlaps([second, first, long]) == [(long, first), (long, second)]
+    assert find_overlaps([make_interval(0, 1), make_interval(1, 2), make_interval(3, 4)]) == []
+    assert find_overlaps([]) == []
 
 
 @pytest.mark.parametrize(
@@ -45,36 +54,69 @@ def test_out_of_order_names_neighbours_that_do_not_grow(
     tokens: tuple[int | None, ...], wrong: int
 ) -> None:
     """A missing token is as bad as a repeated one."""
-    history = [stay(at, at + 0.5, token) for at, token in enumerate(tokens)]
-    assert len(out_of_order(history[::-1])) == wrong
+    history = [make_interval(at, at + 0.5, token) for at, token in enumerate(tokens)]
+    assert len(find_out_of_order(history[::-1])) == wrong
 
 
-STUCK = (stay(0, 0.5), stay(1, 1.5, killed=True))
-LEAKY = (stay(0, 0.5, killed=True), stay(1, 2.5), stay(2, 3))
-SOUND = (stay(0, 0.5, 1, killed=True), stay(1.25, 2.75, 2), stay(3, 4, 3))
+NEVER_RELEASED_HISTORY = (make_interval(0, 0.5), make_interval(1, 1.5, killed=True))
+OVERLAPPING_HISTORY = (
+    make_interval(0, 0.5, killed=True),
+    make_interval(1, 2.5),
+    make_interval(2, 3),
+)
+CORRECT_HISTORY = (
+    make_interval(0, 0.5, 1, killed=True),
+    make_interval(1.25, 2.75, 2),
+    make_interval(3, 4, 3),
+)
 
 
 def test_rows_say_what_was_seen() -> None:
     """Of one who is stuck, one that lets two in, one that is a lock."""
-    rows = [[cell.text for cell in row("x", history)[1:]] for history in (STUCK, LEAKY, SOUND)]
+    rows = [
+        [cell.text for cell in build_result_row("x", history)[1:]]
+        for history in (NEVER_RELEASED_HISTORY, OVERLAPPING_HISTORY, CORRECT_HISTORY)
+    ]
     assert rows == [
         ["2", "0", "3 stuck", "none"],
         ["3", "1", "next after 0.50 s", "none"],
         ["3", "0", "next after 0.75 s", "in order"],
     ]
-    assert row("x", [*SOUND, stay(5, 6, 3)])[4].text == "out of order"
+    assert (
+        build_result_row("x", [*CORRECT_HISTORY, make_interval(5, 6, 3)])[4].text == "out of order"
+    )
 
 
 @pytest.mark.parametrize(
     ("no_expiry", "unchecked", "ours", "is_well"),
     [
-        (STUCK, LEAKY, SOUND, True),
-        (SOUND, LEAKY, SOUND, False),
-        (STUCK, SOUND, SOUND, False),
-        (STUCK, LEAKY, (*SOUND, stay(3.5, 5, 4)), False),  # Two inside.
-        (STUCK, LEAKY, (*SOUND, stay(5, 6, 3)), False),  # A token twice.
-        (STUCK, LEAKY, SOUND[:1], False),  # Nobody went on.
-        (STUCK, LEAKY, (SOUND[0], SOUND[2]), False),  # No job outlasted the ttl.
+        (NEVER_RELEASED_HISTORY, OVERLAPPING_HISTORY, CORRECT_HISTORY, True),
+        (CORRECT_HISTORY, OVERLAPPING_HISTORY, CORRECT_HISTORY, False),
+        (NEVER_RELEASED_HISTORY, CORRECT_HISTORY, CORRECT_HISTORY, False),
+        (
+            NEVER_RELEASED_HISTORY,
+            OVERLAPPING_HISTORY,
+            (*CORRECT_HISTORY, make_interval(3.5, 5, 4)),
+            False,
+        ),  # Two inside.
+        (
+            NEVER_RELEASED_HISTORY,
+            OVERLAPPING_HISTORY,
+            (*CORRECT_HISTORY, make_interval(5, 6, 3)),
+            False,
+        ),  # A token twice.
+        (
+            NEVER_RELEASED_HISTORY,
+            OVERLAPPING_HISTORY,
+            CORRECT_HISTORY[:1],
+            False,
+        ),  # Nobody went on.
+        (
+            NEVER_RELEASED_HISTORY,
+            OVERLAPPING_HISTORY,
+            (CORRECT_HISTORY[0], CORRECT_HISTORY[2]),
+            False,
+        ),  # No job outlasted the ttl.
     ],
 )
 def test_run_is_as_promised_if_only_the_locks_made_by_hand_fail(
@@ -84,7 +126,14 @@ def test_run_is_as_promised_if_only_the_locks_made_by_hand_fail(
     is_well: bool,
 ) -> None:
     """If the judge finds nothing wrong with those, it may be blind."""
-    assert is_as_promised(row("", no_expiry), row("", unchecked), row("", ours)) is is_well
+    assert (
+        is_expected_outcome(
+            build_result_row("", no_expiry),
+            build_result_row("", unchecked),
+            build_result_row("", ours),
+        )
+        is is_well
+    )
 
 
 @pytest.mark.parametrize(
@@ -107,7 +156,7 @@ def test_demo_that_cannot_begin_says_why(
 ) -> None:
     """A sentence, no traceback."""
     monkeypatch.setenv("AIODLOCK_SERVER", "/nowhere/redis-server")
-    assert code_of_main(*argv) == code
+    assert run_main(*argv) == code
     out, err = capsys.readouterr()
     assert out == ""
     assert words in err
@@ -141,7 +190,7 @@ def test_demo_shows_what_it_promises(server: LockServer) -> None:
     ids=["Ctrl-C", "SIGTERM", "SIGKILL"],
 )
 async def test_demo_that_is_ended_leaves_nothing(
-    end: Callable[[Terminal], None],
+    end: Callable[[PseudoTerminal], None],
     code: int,
     words: str,
     tmp_path: Path,
@@ -149,16 +198,16 @@ async def test_demo_that_is_ended_leaves_nothing(
 ) -> None:
     """No process; and no file, unless it was killed."""
     monkeypatch.setenv("TMPDIR", str(tmp_path))
-    async with Terminal("", *PROGRAM, "demo") as demo:
-        await demo.shows("inside")
+    async with PseudoTerminal("", *PROGRAM, "demo") as demo:
+        await demo.expect("inside")
         assert (
-            len(session(demo.process.pid)) >= 5
+            len(list_session_processes(demo.process.pid)) >= 5
         )  # The demo, the server, and the surviving workers.
         end(demo)
-        assert await demo.ended() == code
-        await until(lambda: not session(demo.process.pid))
-        assert "Traceback" not in demo.seen
-        assert words in demo.seen
+        assert await demo.wait_for_exit() == code
+        await wait_until(lambda: not list_session_processes(demo.process.pid))
+        assert "Traceback" not in demo.output
+        assert words in demo.output
     assert code < 0 or list(tmp_path.iterdir()) == []  # noqa: ASYNC240
 
 
@@ -166,19 +215,19 @@ async def test_demo_that_is_ended_leaves_nothing(
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 async def test_demo_shows_progress_without_a_thread(server: LockServer) -> None:
     """The demo forks its workers, which is unsafe in a process with several threads."""
-    async with Terminal("", *PROGRAM, "demo", "--url", server.url) as demo:
-        await demo.shows("overlaps", times=3)
+    async with PseudoTerminal("", *PROGRAM, "demo", "--url", server.url) as demo:
+        await demo.expect("overlaps", times=3)
         assert "Threads:\t1\n" in Path(f"/proc/{demo.process.pid}/status").read_text()  # noqa: ASYNC240
-        demo.type(b"\x03")
-        assert await demo.ended() == 130
+        demo.send_keys(b"\x03")
+        assert await demo.wait_for_exit() == 130
 
 
 @pytest.mark.deep
 async def test_demo_succeeds_after_a_pause_longer_than_the_ttl(server: LockServer) -> None:
     """The paused holder loses its lease and stops working, which is the correct behavior."""
-    async with Program("-m", "aiodlock", "demo", "--url", server.url) as demo:
-        await demo.says("3/3")
-        await demo.says("killed")
+    async with PythonProcess("-m", "aiodlock", "demo", "--url", server.url) as demo:
+        await demo.expect_line("3/3")
+        await demo.expect_line("killed")
         with BlockingRedis.from_url(server.url) as admin:
             (key,) = admin.keys("*{aiodlock}:fence")
             first_seen = {admin.get(key): math.inf}  # Skip the killed worker's fencing token.
@@ -187,11 +236,11 @@ async def test_demo_succeeds_after_a_pause_longer_than_the_ttl(server: LockServe
                 now = time.monotonic()
                 return now - first_seen.setdefault(admin.get(key), now) > 0.3
 
-            await until(is_in_a_long_job)
+            await wait_until(is_in_a_long_job)
         os.killpg(demo.process.pid, signal.SIGSTOP)
         await asyncio.sleep(1.5)
         os.killpg(demo.process.pid, signal.SIGCONT)
-        assert await demo.ends() == 0, demo.text
+        assert await demo.wait_for_exit() == 0, demo.output
 
 
 @pytest.mark.deep
@@ -206,7 +255,7 @@ def test_demo_whose_reader_goes_away_ends_quietly() -> None:
         assert (process.wait(), process.stderr.read()) == (141, "")
 
 
-def session(leader: int) -> list[int]:
+def list_session_processes(leader: int) -> list[int]:
     """The living processes of the session that *leader* began."""
     found = []
     for path in Path("/proc").glob("[0-9]*"):

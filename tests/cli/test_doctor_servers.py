@@ -1,4 +1,4 @@
-"""`aiodlock doctor` on real servers: each fault is named, and a good server shows none."""
+"""`aiodlock run_doctor` on real servers: each fault is named, and a good server shows none."""
 
 from __future__ import annotations
 
@@ -19,32 +19,32 @@ from redis.exceptions import RedisError, ResponseError
 from aiodlock import LockClient
 from aiodlock.testing import LockServer, lock_server
 from tests.support.internals import (
-    Plan,
-    _doctor_ask,
-    _doctor_asker,
+    DiagnosticsConfig,
+    _doctor_collect,
+    _doctor_connection,
     _doctor_measure,
-    as_json,
-    examined,
-    facts_of,
-    findings,
+    collect_facts,
+    format_json,
+    run_checks,
+    run_diagnostics,
 )
-from tests.support.polling import until
-from tests.support.processes.base import Program
+from tests.support.polling import wait_until
+from tests.support.processes.base import PythonProcess
 from tests.support.proxy import ChaosProxy
 from tests.support.servers import redis as topologies
-from tests.support.servers.permissions import CLUSTER_PERMISSIONS, LEAST_PERMISSIONS
-from tests.support.servers.redis import ask, user
+from tests.support.servers.permissions import CLUSTER_PERMISSIONS, MINIMAL_PERMISSIONS
+from tests.support.servers.redis import create_acl_user, execute_command
 
 pytestmark = pytest.mark.deep
 
-SAFE = ("--appendonly", "yes", "--appendfsync", "always")
+DURABLE_OPTIONS = ("--appendonly", "yes", "--appendfsync", "always")
 NODES = 3
 # With these limits, a pause of the test machine is not reported as a slow server.
-PATIENT = Plan(ttl=300, request_timeout=30)
+LONG_TIMEOUT_PLAN = DiagnosticsConfig(ttl=300, request_timeout=30)
 ROOT = Path(__file__).parents[2]
 
 
-class Told:
+class DoctorResult:
     """What the command said: its exit code, all of its output, and by kind what was seen."""
 
     def __init__(self, code: int, output: str) -> None:
@@ -55,38 +55,41 @@ class Told:
         self.kinds = set(self.bad)
 
 
-async def doctor(*urls: str, plan: Plan = PATIENT) -> Told:
+async def run_doctor(*urls: str, plan: DiagnosticsConfig = LONG_TIMEOUT_PLAN) -> DoctorResult:
     """What it finds there; in this process, for most of a run is the start of a Python."""
-    found, code = await examined(urls, plan)
-    return Told(code, as_json(found, plan, code))
+    found, code = await run_diagnostics(urls, plan)
+    return DoctorResult(code, format_json(found, plan, code))
 
 
-async def seen(url: str) -> dict[str, str]:
+async def get_findings_by_kind(url: str) -> dict[str, str]:
     """By kind, what it finds there, ok or not."""
-    return {one.kind.id: one.text for one in findings(await facts_of(url, PATIENT), PATIENT)}
+    return {
+        one.kind.id: one.text
+        for one in run_checks(await collect_facts(url, LONG_TIMEOUT_PLAN), LONG_TIMEOUT_PLAN)
+    }
 
 
-async def run(*argv: str, **environment: str) -> tuple[int, str, str]:
+async def run_doctor_process(*argv: str, **environment: str) -> tuple[int, str, str]:
     """The command, as a process of its own: its exit code, stdout and stderr."""
-    program = Program("-m", "aiodlock", "doctor", *argv, env=environment, stderr=PIPE)
+    program = PythonProcess("-m", "aiodlock", "doctor", *argv, env=environment, stderr=PIPE)
     async with program:
         out, err = await program.process.communicate()
     assert program.process.returncode is not None
     return program.process.returncode, out.decode(), err.decode()
 
 
-def good_server(*options: str) -> LockServer:
+def healthy_server(*options: str) -> LockServer:
     """One without a fault but those of *options*."""
-    return lock_server(*SAFE, *options)
+    return lock_server(*DURABLE_OPTIONS, *options)
 
 
-async def keys_of(server: LockServer) -> list[str]:
-    return [str(key) for key in await ask(server, "KEYS", "*")]
+async def list_keys(server: LockServer) -> list[str]:
+    return [str(key) for key in await execute_command(server, "KEYS", "*")]
 
 
-async def tells(server: LockServer, field: str, value: object) -> bool:
+async def has_replication_field(server: LockServer, field: str, value: object) -> bool:
     """Whether it says so about its replication."""
-    return bool((await topologies.info(server, "replication")).get(field) == value)
+    return bool((await topologies.get_info(server, "replication")).get(field) == value)
 
 
 # A good server, and what doctor does to it
@@ -94,18 +97,18 @@ async def tells(server: LockServer, field: str, value: object) -> bool:
 
 async def test_good_server_shows_no_fault_and_is_left_as_it_was() -> None:
     """Exit code 0; no setting has changed, no key is left, and nothing that burdens was sent."""
-    async with good_server() as server:
-        before = await ask(server, "CONFIG", "GET", "*")
-        code, out, err = await run("--json", "--url", server.url)
-        told = Told(code, out)
+    async with healthy_server() as server:
+        before = await execute_command(server, "CONFIG", "GET", "*")
+        code, out, err = await run_doctor_process("--json", "--url", server.url)
+        told = DoctorResult(code, out)
         assert (code, err, told.bad) == (0, "", {})
         assert set(told.ok) == {
             *("server", "memory", "restart", "failover", "clock", "permissions"),
             *("messages", "latency", "leftovers", "connections"),
         }
-        used = await topologies.info(server, "commandstats")
-        assert await ask(server, "CONFIG", "GET", "*") == before
-        assert await keys_of(server) == []
+        used = await topologies.get_info(server, "commandstats")
+        assert await execute_command(server, "CONFIG", "GET", "*") == before
+        assert await list_keys(server) == []
         assert not {"cmdstat_keys", "cmdstat_config|set", "cmdstat_monitor"} & used.keys()
 
 
@@ -114,16 +117,16 @@ async def test_key_of_a_doctor_that_is_cut_off_does_not_stay(
 ) -> None:
     """It is deleted although the answer was lost; and where that fails too, its ttl ends it."""
     lost = proxy.drop_replies(1, b"PX", close=True)
-    facts = await facts_of(proxy.url, PATIENT)
-    assert (lost.hits, facts.trouble is not None) == (1, True)
-    assert await keys_of(server) == []
+    facts = await collect_facts(proxy.url, LONG_TIMEOUT_PLAN)
+    assert (lost.hits, facts.failure is not None) == (1, True)
+    assert await list_keys(server) == []
 
     async def fail(*keys: str) -> None:
         raise RedisError("cut off")
 
     monkeypatch.setattr(Redis, "delete", fail)
-    await facts_of(server.url, PATIENT)
-    (key,) = await keys_of(server)
+    await collect_facts(server.url, LONG_TIMEOUT_PLAN)
+    (key,) = await list_keys(server)
     assert key.startswith("aiodlock:{doctor:")
     assert 0 < await redis.pttl(key) <= 5000
 
@@ -131,16 +134,16 @@ async def test_key_of_a_doctor_that_is_cut_off_does_not_stay(
 async def test_locks_in_use_are_no_leftovers() -> None:
     """Held by one or several, waited for, released: every key of theirs is as it should be."""
     async with (
-        good_server() as server,
-        topologies.admin(server) as redis,
+        healthy_server() as server,
+        topologies.admin_client(server) as redis,
         LockClient.from_url(server.url) as locks,
     ):
         async with locks.lock("released"):
             pass
         async with locks.lock("held"), locks.reader("read"), locks.semaphore("s", permits=2):
             waiting = asyncio.create_task(locks.lock("held").acquire())
-            await until(lambda: redis.exists("aiodlock:{held}:queue"))
-            told = await doctor(server.url)
+            await wait_until(lambda: redis.exists("aiodlock:{held}:queue"))
+            told = await run_doctor(server.url)
         await (await waiting).release()
     assert (told.code, told.bad) == (0, {})
     assert told.ok["leftovers"].startswith("11 keys")
@@ -149,12 +152,12 @@ async def test_locks_in_use_are_no_leftovers() -> None:
 # Bad servers
 
 
-CACHE = (
+CACHE_OPTIONS = (
     *("--maxmemory", "10mb", "--maxmemory-policy", "allkeys-lru", "--timeout", "60"),
     *("--client-output-buffer-limit", "pubsub 1kb 1kb 1", "--maxclients", "10"),
     *("--lua-time-limit", "0"),
 )
-CACHE_SHOWS = {
+CACHE_FINDINGS = {
     "evicts": "allkeys-lru",
     "forgets": "nothing on disk",
     "idle-timeout": "",
@@ -166,14 +169,18 @@ CACHE_SHOWS = {
 @pytest.mark.parametrize(
     ("options", "code", "shows"),
     [
-        (CACHE, 2, CACHE_SHOWS),
+        (CACHE_OPTIONS, 2, CACHE_FINDINGS),
         (("--appendonly", "yes", "--appendfsync", "everysec"), 0, {"loses-seconds": ""}),
         (("--appendonly", "yes", "--appendfsync", "no"), 1, {"fsync-no": ""}),
         (("--save", "3600 1"), 1, {"forgets": ""}),
-        ((*SAFE, "--maxmemory", "1"), 2, {"full": "", "writes-refused": "OOM"}),
-        ((*SAFE, "--rename-command", "SUBSCRIBE", ""), 1, {"no-messages": "unknown command"}),
+        ((*DURABLE_OPTIONS, "--maxmemory", "1"), 2, {"full": "", "writes-refused": "OOM"}),
+        (
+            (*DURABLE_OPTIONS, "--rename-command", "SUBSCRIBE", ""),
+            1,
+            {"no-messages": "unknown command"},
+        ),
         # Whatever else it answers. Unless it is told not to, redis-py may go without by itself.
-        ((*SAFE, "--rename-command", "HELLO", ""), 2, {"resp2-only": "HELLO"}),
+        ((*DURABLE_OPTIONS, "--rename-command", "HELLO", ""), 2, {"resp2-only": "HELLO"}),
     ],
 )
 async def test_fault_of_a_server_is_named(
@@ -181,8 +188,8 @@ async def test_fault_of_a_server_is_named(
 ) -> None:
     """By what was seen, and by the write that it refuses."""
     async with lock_server(*options) as server:
-        told = await doctor(f"{server.url}?protocol=3")
-        older = await doctor(f"{server.url}?protocol=2")
+        told = await run_doctor(f"{server.url}?protocol=3")
+        older = await run_doctor(f"{server.url}?protocol=2")
     assert (told.code, told.kinds) == (code, set(shows))
     assert all(word in told.bad[kind] for kind, word in shows.items())
     assert "resp2-only" not in older.kinds
@@ -190,11 +197,11 @@ async def test_fault_of_a_server_is_named(
 
 async def test_primary_and_replica_under_sentinels_are_told_apart() -> None:
     """The primary can be cut off; the replica takes no writes; a Sentinel keeps no locks."""
-    async with topologies.watched() as watched:
+    async with topologies.start_sentinels() as watched:
         primary, replica, sentinel = await asyncio.gather(
-            doctor((await watched.master()).url),
-            doctor((await watched.replica()).url),
-            doctor(watched.sentinels[0].url),
+            run_doctor((await watched.get_master()).url),
+            run_doctor((await watched.get_replica()).url),
+            run_doctor(watched.sentinels[0].url),
         )
     assert primary.code == 1
     assert primary.kinds == {"forgets", "sentinels", "failover-loses", "cut-off-primary"}
@@ -209,11 +216,11 @@ async def test_primary_and_replica_under_sentinels_are_told_apart() -> None:
 async def test_primary_without_the_replicas_that_it_needs_is_named() -> None:
     """It refuses all writes; and one that has just come is behind."""
     options = ("--min-replicas-to-write", "1", "--repl-diskless-sync-delay", "60")
-    async with good_server(*options) as primary:
-        alone = await doctor(primary.url)
+    async with healthy_server(*options) as primary:
+        alone = await run_doctor(primary.url)
         async with lock_server("--replicaof", f"127.0.0.1 {primary.port}"):
-            await until(lambda: tells(primary, "connected_slaves", 1))
-            behind = await doctor(primary.url)
+            await wait_until(lambda: has_replication_field(primary, "connected_slaves", 1))
+            behind = await run_doctor(primary.url)
     assert (alone.code, alone.kinds) == (2, {"too-few-replicas", "writes-refused"})
     assert "NOREPLICAS" in alone.bad["writes-refused"]
     assert {"too-few-replicas", "replica-lags", "failover-loses"} <= behind.kinds
@@ -222,9 +229,9 @@ async def test_primary_without_the_replicas_that_it_needs_is_named() -> None:
 
 async def test_cluster_that_is_whole_shows_no_fault() -> None:
     """Any of its primaries, with a key in a slot of its own; a replica says what it is."""
-    async with topologies.cluster(replicas=True) as cluster:
-        told = [await doctor(node.url) for node in cluster.nodes[:NODES]]
-        replica = await doctor((await cluster.replica(0)).url)
+    async with topologies.start_cluster(replicas=True) as cluster:
+        told = [await run_doctor(node.url) for node in cluster.nodes[:NODES]]
+        replica = await run_doctor((await cluster.get_replica(0)).url)
     expected = {"forgets", "one-node-of-many", "failover-loses", "cut-off-primary"}
     assert [one.kinds for one in told] == [expected] * NODES
     assert all(one.ok["cluster"] == "state ok, 16384 of 16384 slots served" for one in told)
@@ -234,9 +241,9 @@ async def test_cluster_that_is_whole_shows_no_fault() -> None:
 
 async def test_cluster_with_an_uncovered_slot_is_named() -> None:
     """One slot of 16384 that is nobody's stops all of it, by the server's default."""
-    async with good_server("--cluster-enabled", "yes") as server:
-        await ask(server, "CLUSTER", "ADDSLOTS", *range(16383))
-        told = await doctor(server.url)
+    async with healthy_server("--cluster-enabled", "yes") as server:
+        await execute_command(server, "CLUSTER", "ADDSLOTS", *range(16383))
+        told = await run_doctor(server.url)
     assert told.code == 2
     assert told.bad["slots-uncovered"] == "state fail, 16383 of 16384 slots served"
     assert "CLUSTERDOWN" in told.bad["writes-refused"]
@@ -247,8 +254,8 @@ async def test_cluster_with_an_uncovered_slot_is_named() -> None:
 
 async def test_user_with_the_least_permissions_shows_no_fault(server: LockServer) -> None:
     """What such a one may not ask is said, and not guessed."""
-    async with user(server, *LEAST_PERMISSIONS) as somebody:
-        told = await doctor(somebody.url(server))
+    async with create_acl_user(server, *MINIMAL_PERMISSIONS) as somebody:
+        told = await run_doctor(somebody.url(server))
     assert (told.code, told.kinds) == (0, {"could-not-see"})
     assert told.ok.keys() == {"server", "clock", "permissions", "messages", "latency"}
     assert re.fullmatch(r"(Valkey|Redis) \d+\.\d+\.\d+ standalone", told.ok["server"])
@@ -256,57 +263,57 @@ async def test_user_with_the_least_permissions_shows_no_fault(server: LockServer
     assert "NOPERM" in told.output
 
 
-WITHOUT = dict.fromkeys(LEAST_PERMISSIONS, "not-allowed") | {
+FINDING_BY_MISSING_PERMISSION = dict.fromkeys(MINIMAL_PERMISSIONS, "not-allowed") | {
     "&aiodlock:*": "no-messages",
     "+publish": "no-messages",
     "+subscribe": "no-messages",
 }
 
 
-@pytest.mark.parametrize("missing", WITHOUT)
+@pytest.mark.parametrize("missing", FINDING_BY_MISSING_PERMISSION)
 async def test_user_without_one_permission_is_told_which(server: LockServer, missing: str) -> None:
     """Each of the least that a lock needs; and nothing is left behind."""
-    rules = [rule for rule in LEAST_PERMISSIONS if rule != missing]
-    async with user(server, *rules) as somebody:
-        found = await seen(somebody.url(server))
-    kind = WITHOUT[missing]
+    rules = [rule for rule in MINIMAL_PERMISSIONS if rule != missing]
+    async with create_acl_user(server, *rules) as somebody:
+        found = await get_findings_by_kind(somebody.url(server))
+    kind = FINDING_BY_MISSING_PERMISSION[missing]
     assert {"not-allowed", "no-messages"} & found.keys() == {kind}
     if kind == "not-allowed":
         assert found[kind] == f"missing: {missing}"
     else:
         assert "permissions" in found
         assert missing.strip("+&").split(":")[0] in found[kind] or "channel" in found[kind]
-    assert await keys_of(server) == []
+    assert await list_keys(server) == []
 
 
 async def test_user_without_scripts_or_a_database_is_told(server: LockServer) -> None:
     """What administrators like to take away; any other database than 0 needs `+select`."""
-    async with user(server, "+@all", "~*", "&*", "-@scripting") as somebody:
-        told = await doctor(somebody.url(server))
+    async with create_acl_user(server, "+@all", "~*", "&*", "-@scripting") as somebody:
+        told = await run_doctor(somebody.url(server))
     assert (told.code, told.bad["not-allowed"]) == (2, "missing: +eval +evalsha")
-    async with user(server, *LEAST_PERMISSIONS) as somebody:
-        told = await doctor(f"{somebody.url(server)}/3")
+    async with create_acl_user(server, *MINIMAL_PERMISSIONS) as somebody:
+        told = await run_doctor(f"{somebody.url(server)}/3")
     assert (told.code, told.kinds) == (2, {"login"})
     assert "select" in told.bad["login"]
 
 
 async def test_user_of_a_cluster_is_told_what_a_cluster_needs() -> None:
     """The map of slots; and `ASKING`, without which a move is waited out."""
-    async with good_server("--cluster-enabled", "yes") as server:
-        await ask(server, "CLUSTER", "ADDSLOTS", *range(16384))
-        await until(lambda: _is_up(server))
-        async with user(server, *LEAST_PERMISSIONS) as plain:
-            without = await doctor(plain.url(server))
-        rules = (*LEAST_PERMISSIONS, *CLUSTER_PERMISSIONS, "+asking")
-        async with user(server, *rules) as knowing:
-            with_ = await doctor(knowing.url(server))
+    async with healthy_server("--cluster-enabled", "yes") as server:
+        await execute_command(server, "CLUSTER", "ADDSLOTS", *range(16384))
+        await wait_until(lambda: _is_cluster_ok(server))
+        async with create_acl_user(server, *MINIMAL_PERMISSIONS) as plain:
+            without = await run_doctor(plain.url(server))
+        rules = (*MINIMAL_PERMISSIONS, *CLUSTER_PERMISSIONS, "+asking")
+        async with create_acl_user(server, *rules) as knowing:
+            with_ = await run_doctor(knowing.url(server))
     assert without.bad["not-allowed"] == "missing: +cluster|slots +command"
     assert without.bad["no-asking"] == "missing: +asking"
     assert (with_.code, with_.kinds) == (0, {"could-not-see"})
 
 
-async def _is_up(server: LockServer) -> bool:
-    return "cluster_state:ok" in await ask(server, "CLUSTER", "INFO")
+async def _is_cluster_ok(server: LockServer) -> bool:
+    return "cluster_state:ok" in await execute_command(server, "CLUSTER", "INFO")
 
 
 # Messages, clock, speed
@@ -315,36 +322,38 @@ async def _is_up(server: LockServer) -> bool:
 async def test_server_without_messages_or_speed_is_named(proxy: ChaosProxy) -> None:
     """Its scripts take more than a tenth of the TTL."""
     proxy.drop_messages()
-    assert "not heard" in (await doctor(proxy.url, plan=Plan())).bad["no-messages"]
+    assert "not heard" in (await run_doctor(proxy.url, plan=DiagnosticsConfig())).bad["no-messages"]
     proxy.heal()
     proxy.delay_replies(1.1, b"EVALSHA")
-    told = await doctor(proxy.url, plan=Plan(ttl=10, request_timeout=30))
+    told = await run_doctor(proxy.url, plan=DiagnosticsConfig(ttl=10, request_timeout=30))
     assert (told.code, "slow" in told.bad) == (1, True)
 
 
 async def test_wrong_clock_is_named(server: LockServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """By ours, which is set here, and by a second reading after everything else."""
     monkeypatch.setattr(_doctor_measure, "wall_clock", lambda: time.time() + 60)
-    assert re.fullmatch(r"(59|60)\.\d s behind ours", (await seen(server.url))["clock-off"])
+    assert re.fullmatch(
+        r"(59|60)\.\d s behind ours", (await get_findings_by_kind(server.url))["clock-off"]
+    )
     monkeypatch.setattr(_doctor_measure, "wall_clock", time.time)
-    whole = _doctor_ask._sentinels
+    whole = _doctor_collect._collect_sentinel_count
 
-    async def step(asker: _doctor_asker.Asker) -> None:
+    async def step(asker: _doctor_connection.ProbeConnection) -> None:
         monkeypatch.setattr(_doctor_measure, "wall_clock", lambda: time.time() - 60)
         await whole(asker)
 
-    monkeypatch.setattr(_doctor_ask, "_sentinels", step)
-    found = await seen(server.url)
+    monkeypatch.setattr(_doctor_collect, "_collect_sentinel_count", step)
+    found = await get_findings_by_kind(server.url)
     assert re.fullmatch(r"set by (59|60)\.\d s while we watched", found["clock-steps"])
 
 
 async def test_command_that_kept_the_server_busy_is_named_without_its_arguments() -> None:
-    async with good_server("--enable-debug-command", "yes") as server:
-        await ask(server, "DEBUG", "SLEEP", "1.1")
-        await ask(server, "CONFIG", "SET", "slowlog-log-slower-than", 0)
-        await ask(server, "ECHO", "a-secret-of-somebody")
-        await ask(server, "CONFIG", "SET", "slowlog-log-slower-than", 10_000)
-        told = await doctor(server.url, plan=Plan(ttl=10, request_timeout=30))
+    async with healthy_server("--enable-debug-command", "yes") as server:
+        await execute_command(server, "DEBUG", "SLEEP", "1.1")
+        await execute_command(server, "CONFIG", "SET", "slowlog-log-slower-than", 0)
+        await execute_command(server, "ECHO", "a-secret-of-somebody")
+        await execute_command(server, "CONFIG", "SET", "slowlog-log-slower-than", 10_000)
+        told = await run_doctor(server.url, plan=DiagnosticsConfig(ttl=10, request_timeout=30))
     assert told.kinds - {"slow", "too-slow"} == {"slow-commands"}
     found = re.search(r"DEBUG with ([\d.]+) s", told.bad["slow-commands"])
     assert found is not None
@@ -356,10 +365,10 @@ async def test_dripping_server_is_left(proxy: ChaosProxy, monkeypatch: pytest.Mo
     """It answers each question in time, but there is none for all; what was seen is told."""
     # On the doctor's clock, every request takes a second.
     clock = SimpleNamespace(monotonic=proxy.requests.total)
-    monkeypatch.setattr(_doctor_asker, "time", clock)
-    facts = await facts_of(proxy.url, PATIENT)
-    assert (facts.trouble, bool(facts.info), facts.leftovers) == (None, True, None)
-    assert "out of time" in facts.unseen
+    monkeypatch.setattr(_doctor_connection, "time", clock)
+    facts = await collect_facts(proxy.url, LONG_TIMEOUT_PLAN)
+    assert (facts.failure, bool(facts.info), facts.key_scan) == (None, True, None)
+    assert "out of time" in facts.unavailable
 
 
 # What is left under the prefix
@@ -378,7 +387,7 @@ async def test_leftovers_are_named(redis: Redis, server: LockServer) -> None:
     # As a name `100%` would be written in another way.
     for key in ("aiodlock:{no-ttl}", "aiodlock:{100%}", "another:{no-ttl}"):
         await redis.set(key, "x")
-    told = await doctor(server.url)
+    told = await run_doctor(server.url)
     assert told.code == 1
     expected = {
         "no-ttl": "1 without a ttl: aiodlock:{no-ttl}",
@@ -389,14 +398,14 @@ async def test_leftovers_are_named(redis: Redis, server: LockServer) -> None:
     }
     assert {kind: told.bad[kind] for kind in expected} == expected
     assert "a-secret" not in told.output
-    assert len(await keys_of(server)) == 9
+    assert len(await list_keys(server)) == 9
 
 
 async def test_prefix_with_signs_means_itself(redis: Redis, server: LockServer) -> None:
     """`*` and `[` are no patterns."""
     await redis.set("a*[x]:{one}", "x")
     await redis.set("abc[x]:{two}", "x")
-    _, out, _ = await run("--json", "--url", server.url, "--prefix", "a*[x]:")
+    _, out, _ = await run_doctor_process("--json", "--url", server.url, "--prefix", "a*[x]:")
     (no_ttl,) = [one for one in json.loads(out)["findings"] if one["kind"] == "no-ttl"]
     assert no_ttl["seen"] == "1 without a ttl: a*[x]:{one}"
 
@@ -406,7 +415,7 @@ async def test_doctor_says_that_there_are_more_keys(redis: Redis, server: LockSe
         for number in range(2100):
             pipe.set(f"aiodlock:{{{number}}}:fence", "1", px=60_000)
         await pipe.execute()
-    told = await doctor(server.url)
+    told = await run_doctor(server.url)
     assert told.bad["not-all-keys"] == "2000 keys looked at; not all keys were seen"
 
 
@@ -415,13 +424,15 @@ async def test_doctor_says_that_there_are_more_keys(redis: Redis, server: LockSe
 
 async def test_wrong_password_is_named_and_not_shown() -> None:
     """Refused by the server, so not unreachable; nor is a right one shown."""
-    async with good_server("--requirepass", "right-secret") as server:
+    async with healthy_server("--requirepass", "right-secret") as server:
         url = server.url.replace("//", "//:{}@")
         for each in (url.format("wrong-secret"), server.url):
-            told = await doctor(each)
+            told = await run_doctor(each)
             assert (told.code, told.kinds, "secret" in told.output) == (2, {"login"}, False)
         for which, expected, word in (("right", 0, "all is well"), ("wrong", 2, "login")):
-            code, out, err = await run("-v", AIODLOCK_URL=url.format(f"{which}-secret"))
+            code, out, err = await run_doctor_process(
+                "-v", AIODLOCK_URL=url.format(f"{which}-secret")
+            )
             assert (code, word in out, "secret" in out + err) == (expected, True, False)
 
 
@@ -434,17 +445,19 @@ async def test_server_of_http_is_named() -> None:
 
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as http:
         port = http.sockets[0].getsockname()[1]
-        told = await doctor(f"redis://127.0.0.1:{port}")
+        told = await run_doctor(f"redis://127.0.0.1:{port}")
     assert (told.code, told.kinds) == (69, {"not-redis"})
 
 
 async def test_port_of_tls_is_told_from_a_plain_one(server: LockServer) -> None:
     """Either asked as the other; and a certificate that is not trusted is no wrong port."""
-    async with topologies.tls(server.port) as tls:
-        plain = await doctor(f"redis://127.0.0.1:{tls.port}")
-        well = await doctor(tls.url(tls.ca_file))
-        distrusted = await doctor(f"rediss://localhost:{tls.port}")
-    reverse = await doctor(server.url.replace("redis://", "rediss://"), plan=Plan())
+    async with topologies.start_tls_proxy(server.port) as tls:
+        plain = await run_doctor(f"redis://127.0.0.1:{tls.port}")
+        well = await run_doctor(tls.url(tls.ca_file))
+        distrusted = await run_doctor(f"rediss://localhost:{tls.port}")
+    reverse = await run_doctor(
+        server.url.replace("redis://", "rediss://"), plan=DiagnosticsConfig()
+    )
     assert (plain.code, plain.kinds) == (69, {"not-redis"})
     assert (distrusted.code, distrusted.kinds) == (69, {"certificate"})
     assert reverse.code == 69
@@ -453,10 +466,10 @@ async def test_port_of_tls_is_told_from_a_plain_one(server: LockServer) -> None:
 
 async def test_quiet_doctor_says_nothing_of_what_is_well() -> None:
     """Where there are no faults, cron sends no mail."""
-    async with good_server() as server:
-        assert await run("-q", "--url", server.url) == (0, "", "")
-        await ask(server, "SET", "aiodlock:{n}", "x")
-        code, out, _ = await run("-q", "--url", server.url)
+    async with healthy_server() as server:
+        assert await run_doctor_process("-q", "--url", server.url) == (0, "", "")
+        await execute_command(server, "SET", "aiodlock:{n}", "x")
+        code, out, _ = await run_doctor_process("-q", "--url", server.url)
     assert (code, "no-ttl" in out, "\nok " in out) == (1, True, False)
 
 
@@ -464,7 +477,7 @@ async def test_password_where_none_is_set_is_well(server: LockServer) -> None:
     """As it is for locks, which log in by another handshake than the questions."""
     url = f"redis://:secret@127.0.0.1:{server.port}"
     async with LockClient.from_url(url) as locks, locks.lock("n"):
-        told = await doctor(url)
+        told = await run_doctor(url)
     assert "login" not in told.kinds
     assert {"server", "permissions", "messages"} <= told.ok.keys()
 
@@ -474,13 +487,15 @@ async def test_answer_of_a_strange_shape_is_noted_and_the_rest_is_asked(
     server: LockServer, monkeypatch: pytest.MonkeyPatch, question: str
 ) -> None:
     """As imitations give it; a number in place of a list, or of a text."""
-    whole = _doctor_asker.Asker.ask
+    whole = _doctor_connection.ProbeConnection.execute
 
-    async def ask_(asker: _doctor_asker.Asker, asked: str, *command: str | int) -> Any:
+    async def ask_(
+        asker: _doctor_connection.ProbeConnection, asked: str, *command: str | int
+    ) -> Any:
         return 5 if asked == question else await whole(asker, asked, *command)
 
-    monkeypatch.setattr(_doctor_asker.Asker, "ask", ask_)
-    told = await doctor(server.url)
+    monkeypatch.setattr(_doctor_connection.ProbeConnection, "execute", ask_)
+    told = await run_doctor(server.url)
     assert "no Redis gives" in told.bad["could-not-see"]
     assert {"permissions", "messages"} <= told.ok.keys()
 
@@ -492,16 +507,18 @@ async def test_command_that_a_proxy_does_not_know_is_noted(
     server: LockServer, monkeypatch: pytest.MonkeyPatch, command: str, kind: str
 ) -> None:
     """It answers by an error of its own, which is not about permissions."""
-    whole = _doctor_asker.Asker.ask_all
+    whole = _doctor_connection.ProbeConnection.execute_many
 
-    async def ask_all(asker: _doctor_asker.Asker, *commands: tuple[str | int, ...]) -> list[Any]:
+    async def ask_all(
+        asker: _doctor_connection.ProbeConnection, *commands: tuple[str | int, ...]
+    ) -> list[Any]:
         replies = await whole(asker, *commands)
         pairs = zip(commands, replies, strict=True)
         error = ResponseError("unsupported")
         return [error if asked[0] == command else reply for asked, reply in pairs]
 
-    monkeypatch.setattr(_doctor_asker.Asker, "ask_all", ask_all)
-    told = await doctor(server.url)
+    monkeypatch.setattr(_doctor_connection.ProbeConnection, "execute_many", ask_all)
+    told = await run_doctor(server.url)
     assert "unsupported" in told.bad[kind]
     assert ("permissions" in told.ok) == (kind == "could-not-see")
 
@@ -509,20 +526,23 @@ async def test_command_that_a_proxy_does_not_know_is_noted(
 async def test_server_that_falls_silent_is_unreachable(proxy: ChaosProxy) -> None:
     """From the start, and in the middle: what was seen before is told all the same."""
     proxy.delay_replies(60, b"TIME")
-    middle = await doctor(proxy.url, plan=Plan())
+    middle = await run_doctor(proxy.url, plan=DiagnosticsConfig())
     assert (middle.code, "unreachable" in middle.bad, "memory" in middle.ok) == (69, True, True)
     proxy.black_hole()
     for url in (proxy.url, "redis://127.0.0.1:1"):
-        told = await doctor(url, plan=Plan())
+        told = await run_doctor(url, plan=DiagnosticsConfig())
         assert (told.code, told.kinds) == (69, {"unreachable"})
 
 
 async def test_server_with_an_endless_script_is_named() -> None:
-    async with good_server("--lua-time-limit", "5") as server, topologies.admin(server) as redis:
+    async with (
+        healthy_server("--lua-time-limit", "5") as server,
+        topologies.admin_client(server) as redis,
+    ):
         endless = asyncio.ensure_future(redis.eval("while true do end", 0))
-        await until(lambda: _is_busy(server))
-        told = await doctor(server.url)
-        await ask(server, "SCRIPT", "KILL")
+        await wait_until(lambda: _is_busy(server))
+        told = await run_doctor(server.url)
+        await execute_command(server, "SCRIPT", "KILL")
         await asyncio.wait({endless})
         assert endless.exception() is not None
     assert (told.code, told.kinds) == (2, {"busy"})
@@ -530,27 +550,27 @@ async def test_server_with_an_endless_script_is_named() -> None:
 
 async def _is_busy(server: LockServer) -> bool:
     try:
-        await ask(server, "PING")
+        await execute_command(server, "PING")
     except Exception as error:
         return "BUSY" in str(error)
     return False
 
 
 async def test_server_without_room_for_a_connection_is_named() -> None:
-    async with good_server("--maxclients", "10") as server, AsyncExitStack() as stack:
+    async with healthy_server("--maxclients", "10") as server, AsyncExitStack() as stack:
         for _ in range(8):
-            redis = await stack.enter_async_context(topologies.admin(server))
+            redis = await stack.enter_async_context(topologies.admin_client(server))
             await redis.ping()
-        near = await doctor(server.url)
+        near = await run_doctor(server.url)
 
         async def has_disconnected() -> bool:
             return bool((await redis.info("clients"))["connected_clients"] == 8)
 
-        await until(has_disconnected)
+        await wait_until(has_disconnected)
         for _ in range(2):
-            redis = await stack.enter_async_context(topologies.admin(server))
+            redis = await stack.enter_async_context(topologies.admin_client(server))
             await redis.ping()
-        full = await doctor(server.url)
+        full = await run_doctor(server.url)
     assert (near.code, near.kinds) == (1, {"connections-near-limit"})
     assert (full.code, full.kinds) == (2, {"connections-full"})
 
@@ -560,14 +580,14 @@ async def test_server_without_room_for_a_connection_is_named() -> None:
 
 async def test_quorum_of_good_nodes_shows_no_fault() -> None:
     async with AsyncExitStack() as stack:
-        nodes = [await stack.enter_async_context(good_server()) for _ in range(NODES)]
+        nodes = [await stack.enter_async_context(healthy_server()) for _ in range(NODES)]
         urls = [node.url for node in nodes]
-        told = await doctor(*urls)
+        told = await run_doctor(*urls)
         assert (told.code, told.bad) == (0, {})
         assert told.ok["quorum"] == "3 nodes, bears the loss of 1"
         for node, code, kind in zip(nodes, (2, 69), ("nodes-missing", "no-majority"), strict=False):
             node.kill()
-            told = await doctor(*urls)
+            told = await run_doctor(*urls)
             assert (told.code, told.kinds) == (code, {"unreachable", kind})
 
 
@@ -576,11 +596,11 @@ async def test_quorum_of_nodes_that_are_not_independent_is_named(servers: list[L
     one, other, third = servers[:NODES]
     alias = one.url.replace("127.0.0.1", "localhost")
     try:
-        await ask(third, "REPLICAOF", "127.0.0.1", other.port)
-        await until(lambda: tells(third, "master_link_status", "up"))
-        told = await doctor(one.url, alias, other.url, third.url)
+        await execute_command(third, "REPLICAOF", "127.0.0.1", other.port)
+        await wait_until(lambda: has_replication_field(third, "master_link_status", "up"))
+        told = await run_doctor(one.url, alias, other.url, third.url)
     finally:
-        await ask(third, "REPLICAOF", "NO", "ONE")
+        await execute_command(third, "REPLICAOF", "NO", "ONE")
     assert told.code == 2
     assert {
         *("same-server", "nodes-replicate", "even-nodes", "replica"),
@@ -594,14 +614,14 @@ async def test_quorum_of_nodes_that_are_not_independent_is_named(servers: list[L
 # The page that shows it
 
 
-def shown_on_the_page() -> list[str]:
+def read_documented_output() -> list[str]:
     """Its blocks of the command's output."""
     page = (ROOT / "docs/how-to/check-a-server.md").read_text()
     blocks = re.findall(r"^```text\n(.*?)\n```$", page, re.DOTALL | re.MULTILINE)
     return [block for block in blocks if block.startswith("redis://")]
 
 
-def without_figures(text: str) -> list[str]:
+def normalize_output(text: str) -> list[str]:
     """What does not change from run to run, or with the server's make."""
     text = re.sub(r"redis://\S+|Valkey|Redis(?= )", "-", text)
     return [re.sub(r"[\d.]+|-{2,}|\b[kM]B", "#", line).rstrip() for line in text.splitlines()]
@@ -609,11 +629,11 @@ def without_figures(text: str) -> list[str]:
 
 async def test_page_shows_what_the_command_says() -> None:
     """A cache with a key that nobody deletes, then a server for locks; but for the figures."""
-    cache, better = shown_on_the_page()
+    cache, better = read_documented_output()
     async with lock_server("--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru") as server:
-        await ask(server, "SET", "aiodlock:{nightly-report}", "worker-3")
-        code, out, _ = await run("--url", server.url, COLUMNS="80")
-        assert (code, without_figures(out)) == (2, without_figures(cache))
+        await execute_command(server, "SET", "aiodlock:{nightly-report}", "worker-3")
+        code, out, _ = await run_doctor_process("--url", server.url, COLUMNS="80")
+        assert (code, normalize_output(out)) == (2, normalize_output(cache))
     async with lock_server("--maxmemory", "100mb", "--appendonly", "yes") as server:
-        code, out, _ = await run("--url", server.url, COLUMNS="80")
-        assert (code, without_figures(out)) == (0, without_figures(better))
+        code, out, _ = await run_doctor_process("--url", server.url, COLUMNS="80")
+        assert (code, normalize_output(out)) == (0, normalize_output(better))

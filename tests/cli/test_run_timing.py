@@ -13,8 +13,8 @@ from aiodlock import LeaseLostError, LockClient
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.holders import KEY
-from tests.support.internals import _child, _end_in_time, _status
-from tests.support.polling import until
+from tests.support.internals import _run_process, _stop_child, _supervise
+from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 
 
@@ -23,15 +23,15 @@ class StubbornChild:
 
     def __init__(self) -> None:
         self.signals: dict[str, float] = {}
-        self.ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self.exit_status: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._started = time.monotonic()
 
-    def end(self) -> None:
+    def terminate(self) -> None:
         self.signals["TERM"] = time.monotonic() - self._started
 
     def kill(self) -> None:
         self.signals["KILL"] = time.monotonic() - self._started
-        self.ended.set_result(137)
+        self.exit_status.set_result(137)
 
 
 @pytest.mark.parametrize(
@@ -48,9 +48,9 @@ async def test_command_is_killed_before_the_next_holder_starts(
     child = StubbornChild()
     if max_hold is None:
         proxy.black_hole()
-    supervising = asyncio.create_task(_status(cast(_child.Child, child), lease))
+    supervising = asyncio.create_task(_supervise(cast(_run_process.ChildProcess, child), lease))
     async with make_client().lock("n"):
-        assert child.ended.done()
+        assert child.exit_status.done()
     assert await supervising is None
     assert child.signals["KILL"] < (max_hold or 3)
     assert message in caplog.text
@@ -62,7 +62,7 @@ async def test_command_gets_a_third_of_the_ttl_to_exit_when_the_server_is_down(
     lease = await locks.lock("n", ttl=3).acquire()
     child, deadline = StubbornChild(), lease.remaining
     server.kill()
-    assert await _status(cast(_child.Child, child), lease) is None
+    assert await _supervise(cast(_run_process.ChildProcess, child), lease) is None
     assert child.signals == pytest.approx({"TERM": deadline - 1, "KILL": deadline - 0.1}, abs=0.001)
     await lease.wait_lost()
 
@@ -73,15 +73,15 @@ async def test_command_gets_one_second_to_exit_when_the_key_is_deleted(
     lease = await locks.lock("n").acquire()
     child = StubbornChild()
     await redis.delete(KEY)
-    assert await _status(cast(_child.Child, child), lease) is None
+    assert await _supervise(cast(_run_process.ChildProcess, child), lease) is None
     assert child.signals["KILL"] - child.signals["TERM"] == pytest.approx(1, abs=0.001)
 
 
 async def test_command_may_run_for_many_ttls(locks: LockClient) -> None:
     async with locks.lock("n", ttl=0.5) as lease:
         child = StubbornChild()
-        asyncio.get_running_loop().call_later(3, child.ended.set_result, 0)
-        assert await _status(cast(_child.Child, child), lease) == 0
+        asyncio.get_running_loop().call_later(3, child.exit_status.set_result, 0)
+        assert await _supervise(cast(_run_process.ChildProcess, child), lease) == 0
     assert child.signals == {}
 
 
@@ -90,8 +90,10 @@ async def test_command_is_killed_if_another_holds_the_lock(locks: LockClient, re
     lease = await locks.lock("n", ttl=60).acquire()
     child = StubbornChild()
     lost = asyncio.create_task(lease.wait_lost())
-    ending = asyncio.create_task(_end_in_time(cast(_child.Child, child), lease, lost, 20))
-    await until(lambda: list(child.signals) == ["TERM"])
+    ending = asyncio.create_task(
+        _stop_child(cast(_run_process.ChildProcess, child), lease, lost, 20)
+    )
+    await wait_until(lambda: list(child.signals) == ["TERM"])
     await redis.set(KEY, "another")
     with pytest.raises(LeaseLostError):
         await lease.extend()

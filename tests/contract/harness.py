@@ -11,21 +11,21 @@ from typing import Any, ClassVar, Final
 from aiodlock import LockClient
 from tests.support.proxy import ChaosProxy
 
-ONLY_LOCKS: Final = dict.fromkeys(
+LOCK_ONLY_EXCLUSIONS: Final = dict.fromkeys(
     ["a_lease_goes_on_with_its_ticket", "one_run_serves_all_who_call"],
     "it has neither tickets nor kept results, and refuses both with a sentence",
 )
 """Why rules do not apply."""
 
 
-class UrlWorld(AsyncExitStack, ABC):
+class UrlHarness(AsyncExitStack, ABC):
     """The clients of a `World`, closed at the end of its `async with`; a subclass looks inside.
 
     Each client has a proxy of its own, so that its connections can be cut on any server.
     """
 
-    grain_s = 0.0
-    calls: ClassVar[Mapping[str, bytes]]
+    expiry_granularity_s = 0.0
+    request_patterns: ClassVar[Mapping[str, bytes]]
     """For "acquire", "extend" and "release": bytes by which the proxy knows that request."""
 
     def __init__(self, port: int) -> None:
@@ -35,32 +35,32 @@ class UrlWorld(AsyncExitStack, ABC):
         self._proxies: list[ChaosProxy] = []
 
     @abstractmethod
-    def url_at(self, port: int) -> str:
+    def url_for_port(self, port: int) -> str:
         """The URL of the store, if it listened on that port of 127.0.0.1."""
 
-    async def new(self, **options: Any) -> LockClient:
-        return (await self.behind_proxies(**options))[0]
+    async def new_client(self, **options: Any) -> LockClient:
+        return (await self.new_proxied_client(**options))[0]
 
-    async def behind_proxies(self, **options: Any) -> tuple[LockClient, Way]:
+    async def new_proxied_client(self, **options: Any) -> tuple[LockClient, ProxyFaults]:
         proxy = await self.enter_async_context(ChaosProxy(self.port, is_resp=False))
         self._proxies.append(proxy)
-        locks = LockClient.from_url(self.url_at(proxy.port), **self.client_defaults | options)
-        return await self.enter_async_context(locks), Way(proxy, self.calls)
+        locks = LockClient.from_url(self.url_for_port(proxy.port), **self.client_defaults | options)
+        return await self.enter_async_context(locks), ProxyFaults(proxy, self.request_patterns)
 
-    async def cut_connections(self) -> None:
+    async def drop_connections(self) -> None:
         for proxy in self._proxies:
             proxy.kill_connections()
 
 
 @dataclass
-class Way:
+class ProxyFaults:
     """The `Network` of a client that has one server."""
 
     proxy: ChaosProxy
-    calls: Mapping[str, bytes]
+    request_patterns: Mapping[str, bytes]
 
-    def lose_replies(self, call: str) -> Callable[[], int]:
-        fault = self.proxy.drop_replies(matching=self.calls[call], close=True)
+    def drop_replies(self, call: str) -> Callable[[], int]:
+        fault = self.proxy.drop_replies(matching=self.request_patterns[call], close=True)
         return lambda: fault.hits
 
     def black_hole(self) -> None:

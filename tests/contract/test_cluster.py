@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from tests.backends.redis.harness import REDIS_RULES, RedisWorld, on_cluster
-from tests.contract.cases import Rule, rules
-from tests.support.compat import ON_CLUSTERS
-from tests.support.servers.redis import Cluster
+from tests.backends.redis.harness import REDIS_CASES, RedisHarness, cluster_harness
+from tests.contract.cases import ContractCase, case_params
+from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
+from tests.support.servers.redis import LocalCluster
 
-pytestmark = [pytest.mark.deep, ON_CLUSTERS]
+pytestmark = [pytest.mark.deep, REQUIRES_CLUSTER_SUPPORT]
 
 
-@pytest.mark.parametrize("rule", rules(*REDIS_RULES))
-async def test_cluster_keeps_the_contract(rule: Rule[RedisWorld], a_cluster: Cluster) -> None:
-    async with on_cluster(a_cluster) as world:
+@pytest.mark.parametrize("rule", case_params(*REDIS_CASES))
+async def test_cluster_keeps_the_contract(
+    rule: ContractCase[RedisHarness], optional_cluster: LocalCluster
+) -> None:
+    async with cluster_harness(optional_cluster) as world:
         await rule(world)

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.contract.cases import Rule, rules
-from tests.contract.harness import ONLY_LOCKS
-from tests.support.servers.etcd import EtcdServer, EtcdWorld
+from tests.contract.cases import ContractCase, case_params
+from tests.contract.harness import LOCK_ONLY_EXCLUSIONS
+from tests.support.servers.etcd import EtcdHarness, EtcdServer
 
 pytestmark = pytest.mark.deep
 
@@ -19,7 +19,7 @@ def etcd() -> Iterator[EtcdServer]:
         yield server
 
 
-@pytest.mark.parametrize("rule", rules(without=ONLY_LOCKS))
-async def test_etcd_keeps_the_contract(rule: Rule[EtcdWorld], etcd: EtcdServer) -> None:
-    async with EtcdWorld(etcd) as world:
+@pytest.mark.parametrize("rule", case_params(without=LOCK_ONLY_EXCLUSIONS))
+async def test_etcd_keeps_the_contract(rule: ContractCase[EtcdHarness], etcd: EtcdServer) -> None:
+    async with EtcdHarness(etcd) as world:
         await rule(world)

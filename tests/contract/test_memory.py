@@ -4,17 +4,25 @@ from __future__ import annotations
 
 import pytest
 
-from tests.backends.redis.harness import NO_CONNECTION, NO_QUEUE, REDIS_RULES, RedisWorld, in_memory
-from tests.contract.cases import Rule, rules
+from tests.backends.redis.harness import (
+    IN_MEMORY_EXCLUSIONS,
+    QUORUM_EXCLUSIONS,
+    REDIS_CASES,
+    RedisHarness,
+    memory_harness,
+)
+from tests.contract.cases import ContractCase, case_params
 
 
-@pytest.mark.parametrize("rule", rules(*REDIS_RULES, without=NO_CONNECTION))
-async def test_memory_keeps_the_contract(rule: Rule[RedisWorld]) -> None:
-    async with in_memory() as world:
+@pytest.mark.parametrize("rule", case_params(*REDIS_CASES, without=IN_MEMORY_EXCLUSIONS))
+async def test_memory_keeps_the_contract(rule: ContractCase[RedisHarness]) -> None:
+    async with memory_harness() as world:
         await rule(world)
 
 
-@pytest.mark.parametrize("rule", rules(*REDIS_RULES, without=NO_CONNECTION | NO_QUEUE))
-async def test_quorum_in_memory_keeps_the_contract(rule: Rule[RedisWorld]) -> None:
-    async with in_memory(nodes=3) as world:
+@pytest.mark.parametrize(
+    "rule", case_params(*REDIS_CASES, without=IN_MEMORY_EXCLUSIONS | QUORUM_EXCLUSIONS)
+)
+async def test_quorum_in_memory_keeps_the_contract(rule: ContractCase[RedisHarness]) -> None:
+    async with memory_harness(nodes=3) as world:
         await rule(world)

@@ -5,16 +5,21 @@ from __future__ import annotations
 import pytest
 
 from aiodlock.testing import LockServer
-from tests.backends.redis.harness import NO_QUEUE, REDIS_RULES, RedisWorld, on_quorum
-from tests.contract.cases import Rule, rules
+from tests.backends.redis.harness import (
+    QUORUM_EXCLUSIONS,
+    REDIS_CASES,
+    RedisHarness,
+    quorum_harness,
+)
+from tests.contract.cases import ContractCase, case_params
 
 pytestmark = pytest.mark.deep
 
 
 @pytest.mark.parametrize("count", [3, 5])
-@pytest.mark.parametrize("rule", rules(*REDIS_RULES, without=NO_QUEUE))
+@pytest.mark.parametrize("rule", case_params(*REDIS_CASES, without=QUORUM_EXCLUSIONS))
 async def test_quorum_keeps_the_contract(
-    rule: Rule[RedisWorld], servers: list[LockServer], count: int
+    rule: ContractCase[RedisHarness], servers: list[LockServer], count: int
 ) -> None:
-    async with on_quorum(servers[:count]) as world:
+    async with quorum_harness(servers[:count]) as world:
         await rule(world)

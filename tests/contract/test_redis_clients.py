@@ -23,29 +23,29 @@ from redis.credentials import StreamingCredentialProvider
 from aiodlock import LeaseLostError, LockClient, LostReason, NotAllowedError, ServerUnreachable
 from aiodlock.testing import LockServer, lock_server
 from tests.backends.redis.harness import (
-    RedisWorld,
+    RedisHarness,
     Remap,
     a_closed_client_leaves_the_users_own_alone,
-    admin_of,
-    key_of,
+    lock_key,
+    redis_harness,
+    retrying_admin_client,
     scripts_that_the_server_forgot_are_sent_again,
-    world_of,
 )
-from tests.contract.cases import CONNECTION_RULES, waiters
-from tests.support.compat import ON_CLUSTERS, REDIS_PY
-from tests.support.internals import hold_of
-from tests.support.polling import HANG_LIMIT_S, forever, until
+from tests.contract.cases import CONNECTION_CASES, has_waiters
+from tests.support.compat import REDIS_PY_MAJOR, REQUIRES_CLUSTER_SUPPORT
+from tests.support.internals import get_controller
+from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
 from tests.support.servers import redis as topologies
-from tests.support.servers.permissions import LEAST_PERMISSIONS
+from tests.support.servers.permissions import MINIMAL_PERMISSIONS
 from tests.support.servers.redis import module_fixture
 from tests.support.timing import frequent_renewals
 
 pytestmark = pytest.mark.deep
 
-RULES = {
+CONTRACT_CASES = {
     rule.__name__: rule
     for rule in [
-        *CONNECTION_RULES,
+        *CONNECTION_CASES,
         scripts_that_the_server_forgot_are_sent_again,
         a_closed_client_leaves_the_users_own_alone,
     ]
@@ -53,43 +53,45 @@ RULES = {
 
 
 @dataclass
-class Standing:
+class SharedServers:
     """The servers that all kinds share."""
 
     plain: LockServer
     socket_server: LockServer
     socket_url: str
-    cluster: topologies.Cluster
+    cluster: topologies.LocalCluster
 
 
-Open: TypeAlias = Callable[[Standing], AbstractAsyncContextManager[RedisWorld]]
+HarnessFactory: TypeAlias = Callable[[SharedServers], AbstractAsyncContextManager[RedisHarness]]
 
 
-def of_redis(**options: Any) -> Open:
+def from_redis(**options: Any) -> HarnessFactory:
     """`Redis(host=..., port=..., **options)` of the user's."""
 
-    def open_it(standing: Standing) -> AbstractAsyncContextManager[RedisWorld]:
+    def open_it(standing: SharedServers) -> AbstractAsyncContextManager[RedisHarness]:
         async def new(_: Remap | None) -> Redis:
             return Redis(host=topologies.HOST, port=standing.plain.port, **options)
 
-        return world_of(new, admin_of(standing.plain, options.get("db", 0)), standing.plain)
+        return redis_harness(
+            new, retrying_admin_client(standing.plain, options.get("db", 0)), standing.plain
+        )
 
     return open_it
 
 
-def of_pool(pool_class: type[ConnectionPool], **options: Any) -> Open:
+def from_pool(pool_class: type[ConnectionPool], **options: Any) -> HarnessFactory:
     """A client on a pool that the user made."""
 
-    def open_it(standing: Standing) -> AbstractAsyncContextManager[RedisWorld]:
+    def open_it(standing: SharedServers) -> AbstractAsyncContextManager[RedisHarness]:
         async def new(_: Remap | None) -> Redis:
             return Redis.from_pool(pool_class.from_url(standing.plain.url, **options))
 
-        return world_of(new, admin_of(standing.plain), standing.plain)
+        return redis_harness(new, retrying_admin_client(standing.plain), standing.plain)
 
     return open_it
 
 
-class NewestFirst(ConnectionPool):
+class LifoPool(ConnectionPool):
     """A pool of the user's own making."""
 
     def get_available_connection(self) -> Any:
@@ -102,56 +104,56 @@ class NewestFirst(ConnectionPool):
 
 
 @asynccontextmanager
-async def of_url(url: str, server: LockServer) -> AsyncIterator[RedisWorld]:
+async def from_url(url: str, server: LockServer) -> AsyncIterator[RedisHarness]:
     """`LockClient.from_url`."""
     async with AsyncExitStack() as stack:
-        admin = await stack.enter_async_context(admin_of(server))
+        admin = await stack.enter_async_context(retrying_admin_client(server))
 
         async def make(_: None, **options: Any) -> LockClient:
             return await stack.enter_async_context(LockClient.from_url(url, **options))
 
-        world = RedisWorld(url, make, [admin], stack, [server])
+        world = RedisHarness(url, make, [admin], stack, [server])
         await world.flush()
         yield world
 
 
 @asynccontextmanager
-async def over_tls(standing: Standing) -> AsyncIterator[RedisWorld]:
+async def over_tls(standing: SharedServers) -> AsyncIterator[RedisHarness]:
     """`rediss://` with certificates checked."""
     async with (
-        topologies.tls(standing.plain.port) as tls,
-        of_url(tls.url(tls.ca_file), standing.plain) as made,
+        topologies.start_tls_proxy(standing.plain.port) as tls,
+        from_url(tls.url(tls.ca_file), standing.plain) as made,
     ):
         yield made
 
 
 @asynccontextmanager
-async def with_least_permissions(standing: Standing) -> AsyncIterator[RedisWorld]:
+async def with_least_permissions(standing: SharedServers) -> AsyncIterator[RedisHarness]:
     """A user who may do what locks need, and nothing else."""
     async with (
-        topologies.user(standing.plain, *LEAST_PERMISSIONS) as user,
-        of_url(user.url(standing.plain), standing.plain) as made,
+        topologies.create_acl_user(standing.plain, *MINIMAL_PERMISSIONS) as user,
+        from_url(user.url(standing.plain), standing.plain) as made,
     ):
         yield made
 
 
-def of_cluster(**options: Any) -> Open:
+def from_cluster(**options: Any) -> HarnessFactory:
     """`RedisCluster` of three nodes."""
 
-    def open_it(standing: Standing) -> AbstractAsyncContextManager[RedisWorld]:
+    def open_it(standing: SharedServers) -> AbstractAsyncContextManager[RedisHarness]:
         async def new(_: Remap | None) -> RedisCluster:
             return standing.cluster.client(**options)
 
         admin = standing.cluster.client(decode_responses=True)
-        return world_of(new, admin, *standing.cluster.nodes)
+        return redis_harness(new, admin, *standing.cluster.nodes)
 
     return open_it
 
 
-class Rotating(StreamingCredentialProvider):
+class RotatingCredentials(StreamingCredentialProvider):
     """Credentials that change under those who use them, as those of clouds do."""
 
-    def __init__(self, user: topologies.User) -> None:
+    def __init__(self, user: topologies.AclUser) -> None:
         self._user = user
         self._callbacks: list[Callable[[Any], Awaitable[None]]] = []
 
@@ -172,74 +174,74 @@ class Rotating(StreamingCredentialProvider):
 
     async def rotate(self, server: LockServer) -> None:
         """A new password, told to redis-py; with the old one nobody logs in any more."""
-        self._user = topologies.User(self._user.name, f"{self._user.password}+")
+        self._user = topologies.AclUser(self._user.name, f"{self._user.password}+")
         words = ("SETUSER", self._user.name, "resetpass", f">{self._user.password}")
-        await topologies.ask(server, "ACL", *words)
+        await topologies.execute_command(server, "ACL", *words)
         token = SimpleToken(self._user.password, -1, 0, {"oid": self._user.name})
         for callback in self._callbacks:
             await callback(token)
 
 
 @asynccontextmanager
-async def with_streamed_credentials(standing: Standing) -> AsyncIterator[RedisWorld]:
+async def with_streamed_credentials(standing: SharedServers) -> AsyncIterator[RedisHarness]:
     """A provider whose password changes between any two clients."""
     server = standing.plain
-    async with topologies.user(server, "+@all", "~*", "&*") as user:
-        provider = Rotating(user)
+    async with topologies.create_acl_user(server, "+@all", "~*", "&*") as user:
+        provider = RotatingCredentials(user)
 
         async def new(_: Remap | None) -> Redis:
             await provider.rotate(server)
             return Redis(port=server.port, credential_provider=provider)
 
-        async with world_of(new, admin_of(server), server) as made:
+        async with redis_harness(new, retrying_admin_client(server), server) as made:
             yield made
 
 
-KINDS: dict[str, Open] = {
-    "Redis with a pool of its own": of_redis(),
-    "LockClient.from_url": lambda standing: of_url(standing.plain.url, standing.plain),
-    "a single connection client": of_redis(single_connection_client=True),
-    "two connections": of_redis(max_connections=2),
-    "three connections": of_redis(max_connections=3),
-    "a blocking pool": of_pool(BlockingConnectionPool, max_connections=3, timeout=1),
-    "a pool of the user's making": of_pool(NewestFirst),
+CLIENT_TYPES: dict[str, HarnessFactory] = {
+    "Redis with a pool of its own": from_redis(),
+    "LockClient.from_url": lambda standing: from_url(standing.plain.url, standing.plain),
+    "a single connection client": from_redis(single_connection_client=True),
+    "two connections": from_redis(max_connections=2),
+    "three connections": from_redis(max_connections=3),
+    "a blocking pool": from_pool(BlockingConnectionPool, max_connections=3, timeout=1),
+    "a pool of the user's making": from_pool(LifoPool),
     # Every pair of values; redis-py's own choice, RESP3 UTF-8 as bytes, is the first kind.
-    "RESP2 latin-1 decoded": of_redis(protocol=2, encoding="latin-1", decode_responses=True),
-    "RESP2 utf-8 as bytes": of_redis(protocol=2),
-    "RESP3 latin-1 as bytes": of_redis(protocol=3, encoding="latin-1"),
-    "RESP3 utf-8 decoded": of_redis(protocol=3, decode_responses=True),
-    "a Unix socket": lambda standing: of_url(standing.socket_url, standing.socket_server),
+    "RESP2 latin-1 decoded": from_redis(protocol=2, encoding="latin-1", decode_responses=True),
+    "RESP2 utf-8 as bytes": from_redis(protocol=2),
+    "RESP3 latin-1 as bytes": from_redis(protocol=3, encoding="latin-1"),
+    "RESP3 utf-8 decoded": from_redis(protocol=3, decode_responses=True),
+    "a Unix socket": lambda standing: from_url(standing.socket_url, standing.socket_server),
     "TLS": over_tls,
-    "database 7": of_redis(db=7),
+    "database 7": from_redis(db=7),
     "streaming credentials": with_streamed_credentials,
     "least permissions": with_least_permissions,
 }
-if REDIS_PY >= 8:
-    KINDS["responses as RESP3 has them"] = of_redis(legacy_responses=False)
-    KINDS["RedisCluster that reads from replicas, RESP2, decoded"] = of_cluster(
+if REDIS_PY_MAJOR >= 8:
+    CLIENT_TYPES["responses as RESP3 has them"] = from_redis(legacy_responses=False)
+    CLIENT_TYPES["RedisCluster that reads from replicas, RESP2, decoded"] = from_cluster(
         load_balancing_strategy=LoadBalancingStrategy.ROUND_ROBIN, protocol=2, decode_responses=True
     )
 
 
 @module_fixture
-async def standing(session_server: LockServer) -> AsyncIterator[Standing]:
+async def standing(session_server: LockServer) -> AsyncIterator[SharedServers]:
     """Every server, started at once."""
     async with AsyncExitStack() as stack:
         cluster, unix = await asyncio.gather(
-            stack.enter_async_context(topologies.cluster()),
-            stack.enter_async_context(topologies.unix_socket()),
+            stack.enter_async_context(topologies.start_cluster()),
+            stack.enter_async_context(topologies.start_unix_socket_server()),
         )
-        yield Standing(session_server, *unix, cluster)
+        yield SharedServers(session_server, *unix, cluster)
 
 
-@pytest.mark.parametrize("rule", RULES)
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("rule", CONTRACT_CASES)
+@pytest.mark.parametrize("kind", CLIENT_TYPES)
 async def test_client_of_every_kind_keeps_the_contract(
-    kind: str, rule: str, standing: Standing
+    kind: str, rule: str, standing: SharedServers
 ) -> None:
     """Cases 083 and 110: whatever it connects to, and how."""
-    async with KINDS[kind](standing) as world:
-        await RULES[rule](world)
+    async with CLIENT_TYPES[kind](standing) as world:
+        await CONTRACT_CASES[rule](world)
 
 
 # What only some kinds have.
@@ -248,9 +250,9 @@ async def test_client_of_every_kind_keeps_the_contract(
 async def test_client_over_tls_with_a_wrong_ca_says_so_at_once(server: LockServer) -> None:
     """The certificate is not signed by whom we trust: no lock, and the cause is told."""
     async with (
-        topologies.tls(server.port) as tls,
+        topologies.start_tls_proxy(server.port) as tls,
         LockClient.from_url(tls.url(tls.wrong_ca_file), request_timeout=3600) as locks,
-        asyncio.timeout(HANG_LIMIT_S),  # Fails if the client retries until `request_timeout`.
+        asyncio.timeout(HANG_TIMEOUT_S),  # Fails if the client retries until `request_timeout`.
     ):
         with pytest.raises(ServerUnreachable, match="certificate verify failed") as error:
             await locks.lock("a").try_acquire()
@@ -260,19 +262,21 @@ async def test_client_over_tls_with_a_wrong_ca_says_so_at_once(server: LockServe
 async def test_lease_whose_password_changed_does_not_notice(server: LockServer) -> None:
     """The password changes and the server drops the connections, three times; it is extended."""
     with frequent_renewals():
-        async with topologies.user(server, "+@all", "~*", "&*") as user:
-            provider = Rotating(user)
+        async with topologies.create_acl_user(server, "+@all", "~*", "&*") as user:
+            provider = RotatingCredentials(user)
             redis = Redis(port=server.port, credential_provider=provider)
             async with redis, LockClient(redis) as locks:
                 async with locks.lock("a").acquire(wait_timeout=5) as lease:
-                    validity = hold_of(lease).validity
+                    validity = get_controller(lease).state_machine
                     waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
-                    await until(lambda: waiters(locks, 1))
+                    await wait_until(lambda: has_waiters(locks, 1))
                     for _ in range(3):
                         await provider.rotate(server)
-                        await topologies.ask(server, "CLIENT", "KILL", "USER", user.name)
+                        await topologies.execute_command(
+                            server, "CLIENT", "KILL", "USER", user.name
+                        )
                         before = validity.deadline
-                        await until(lambda: validity.deadline > before)  # noqa: B023
+                        await wait_until(lambda: validity.deadline > before)  # noqa: B023
                     assert lease.is_held
                     assert await lease.extend() > 0
                 async with await waiting as next_lease:
@@ -281,11 +285,11 @@ async def test_lease_whose_password_changed_does_not_notice(server: LockServer) 
 
 @pytest.mark.parametrize("kind", ["Redis", "RedisCluster"])
 async def test_block_that_ends_while_no_token_can_be_had_raises_its_own_error_and_releases(
-    kind: str, standing: Standing
+    kind: str, standing: SharedServers
 ) -> None:
     """The cloud is away for a moment, just when every connection was lost."""
     await standing.cluster.flush()
-    cloud = topologies.Cloud()
+    cloud = topologies.FlakyCredentialProvider()
     servers = [standing.plain] if kind == "Redis" else standing.cluster.nodes
     redis: Any = (
         Redis(port=standing.plain.port, credential_provider=cloud)
@@ -295,45 +299,45 @@ async def test_block_that_ends_while_no_token_can_be_had_raises_its_own_error_an
     async with redis, LockClient(redis) as locks:
         with pytest.raises(KeyError, match="its own"):
             async with locks.lock("a"):
-                cloud.is_away = True
+                cloud.is_unavailable = True
                 for server in servers:
-                    await topologies.ask(server, "CLIENT", "KILL", "TYPE", "normal")
-                asyncio.get_running_loop().call_later(0.3, setattr, cloud, "is_away", False)
+                    await topologies.execute_command(server, "CLIENT", "KILL", "TYPE", "normal")
+                asyncio.get_running_loop().call_later(0.3, setattr, cloud, "is_unavailable", False)
                 raise KeyError("its own")
         assert not (await locks.lock("a").inspect()).held
 
 
-class Broken(ConnectionPool):
+class BrokenPool(ConnectionPool):
     """A pool of the user's own making, with a fault in it."""
 
     def get_available_connection(self) -> Any:
         raise topologies.NoTokenError("no token")
 
 
-async def no_token(_: Any) -> None:
+async def fail_on_connect(_: Any) -> None:
     """What a user has done with each new connection."""
     raise topologies.NoTokenError("no token")
 
 
 @pytest.mark.parametrize("culprit", ["credentials", "credentials of a cluster", "callback", "pool"])
 async def test_whatever_is_raised_while_connecting_is_no_answer(
-    culprit: str, standing: Standing
+    culprit: str, standing: SharedServers
 ) -> None:
     """Of whatever class, and with it as the cause."""
-    cloud = topologies.Cloud()
-    cloud.is_away = True
+    cloud = topologies.FlakyCredentialProvider()
+    cloud.is_unavailable = True
     port = standing.plain.port
     redis: Any = {
         "credentials": lambda: Redis(port=port, credential_provider=cloud),
         "credentials of a cluster": lambda: standing.cluster.client(credential_provider=cloud),
-        "callback": lambda: Redis(port=port, redis_connect_func=no_token),
-        "pool": lambda: Redis.from_pool(Broken()),  # type: ignore[no-untyped-call]
+        "callback": lambda: Redis(port=port, redis_connect_func=fail_on_connect),
+        "pool": lambda: Redis.from_pool(BrokenPool()),  # type: ignore[no-untyped-call]
     }[culprit]()
     async with aclosing(redis), LockClient(redis, request_timeout=1.5) as locks:
         for asking in (locks.lock("a").try_acquire, locks.lock("a").inspect):
             with pytest.raises(ServerUnreachable, match="no token") as told:
                 await asking()
-            assert isinstance(root_of(told.value), topologies.NoTokenError)
+            assert isinstance(get_root_cause(told.value), topologies.NoTokenError)
 
 
 async def test_who_has_no_time_for_another_try_hears_what_the_last_one_met(
@@ -341,7 +345,7 @@ async def test_who_has_no_time_for_another_try_hears_what_the_last_one_met(
 ) -> None:
     """In the words of whoever raised it: the pause before the next try is longer than a request."""
     async with (
-        Redis(port=server.port, redis_connect_func=no_token) as redis,
+        Redis(port=server.port, redis_connect_func=fail_on_connect) as redis,
         LockClient(redis, request_timeout=0.03) as locks,
         asyncio.timeout(30),
     ):
@@ -354,11 +358,11 @@ async def test_who_has_no_time_for_another_try_hears_what_the_last_one_met(
 
 
 async def test_who_has_no_time_for_another_map_hears_what_the_last_try_met(
-    standing: Standing,
+    standing: SharedServers,
 ) -> None:
     """On a cluster. The cloud refuses at first, and then says nothing."""
-    cloud = topologies.Cloud()
-    cloud.is_away = True
+    cloud = topologies.FlakyCredentialProvider()
+    cloud.is_unavailable = True
     redis = standing.cluster.client(credential_provider=cloud)
     async with aclosing(redis), LockClient(redis, request_timeout=30) as locks:
         with pytest.raises(ServerUnreachable, match="no token"):
@@ -366,21 +370,21 @@ async def test_who_has_no_time_for_another_map_hears_what_the_last_try_met(
         cloud.get_credentials_async = asyncio.Event().wait  # type: ignore[assignment]
         with pytest.raises(ServerUnreachable, match=r"in time; before that: .*no token") as told:
             await locks.lock("a").acquire(wait_timeout=0.05)
-    assert isinstance(root_of(told.value), topologies.NoTokenError)
+    assert isinstance(get_root_cause(told.value), topologies.NoTokenError)
 
 
-def root_of(error: BaseException) -> BaseException:
+def get_root_cause(error: BaseException) -> BaseException:
     """The cause of its cause, to the first."""
-    return error if error.__cause__ is None else root_of(error.__cause__)
+    return error if error.__cause__ is None else get_root_cause(error.__cause__)
 
 
 async def test_client_with_a_wrong_password_is_not_allowed_at_once(server: LockServer) -> None:
     """Nobody waits for a password to become right."""
-    async with topologies.user(server, "+@all", "~*", "&*") as user:
-        wrong = topologies.User(user.name, "wrong")
+    async with topologies.create_acl_user(server, "+@all", "~*", "&*") as user:
+        wrong = topologies.AclUser(user.name, "wrong")
         async with (
             LockClient.from_url(wrong.url(server), request_timeout=3600) as locks,
-            asyncio.timeout(HANG_LIMIT_S),
+            asyncio.timeout(HANG_TIMEOUT_S),
         ):
             with pytest.raises(NotAllowedError, match=r"(?i)password"):
                 await locks.lock("a").acquire(wait_timeout=3600)
@@ -395,7 +399,9 @@ def test_client_of_a_cluster_with_an_old_redis_py_is_told_which_it_needs(
         LockClient(RedisCluster(host="localhost", port=1))
 
 
-@pytest.mark.parametrize("client", [Redis, pytest.param(RedisCluster, marks=ON_CLUSTERS)])
+@pytest.mark.parametrize(
+    "client", [Redis, pytest.param(RedisCluster, marks=REQUIRES_CLUSTER_SUPPORT)]
+)
 def test_client_with_one_connection_is_refused(client: Callable[..., Any]) -> None:
     """One connection cannot carry both requests and messages: said when it is made."""
     with pytest.raises(ValueError, match="max_connections"):
@@ -411,16 +417,16 @@ async def test_case_081_holder_whose_key_was_evicted_is_told(policy: str) -> Non
     """
     async with (
         lock_server("--maxmemory", "4mb", "--maxmemory-policy", policy) as server,
-        admin_of(server) as admin,
+        retrying_admin_client(server) as admin,
         LockClient.from_url(server.url) as locks,
     ):
         with frequent_renewals(), pytest.raises(LeaseLostError) as lost:
             async with locks.lock("a").acquire(wait_timeout=5) as lease:
                 for n in range(2000):
                     await admin.set(f"filler {n}", "x" * 20_000, ex=1000)
-                    if await admin.get(key_of("a")) is None:
+                    if await admin.get(lock_key("a")) is None:
                         break
-                await forever()
+                await wait_for_cancellation()
         assert lost.value.reason is LostReason.DELETED
         async with locks.lock("a").acquire(wait_timeout=5) as next_lease:
             assert next_lease.fencing_token > lease.fencing_token
@@ -435,9 +441,9 @@ async def test_databases_of_one_server_do_not_share_locks(server: LockServer) ->
         first = await one.lock("a").acquire(wait_timeout=5)
         second = await two.lock("a").acquire(wait_timeout=5)
         waiting = asyncio.create_task(one.lock("a").acquire(wait_timeout=20))
-        await until(lambda: waiters(one, 1))
+        await wait_until(lambda: has_waiters(one, 1))
         await second.release()
-        assert await waiters(one, 1)
+        assert await has_waiters(one, 1)
         await first.release()
         assert await (await waiting).release() is True
 
@@ -446,7 +452,7 @@ async def test_url_with_options_of_redis_py_is_heeded(server: LockServer) -> Non
     """`?client_name=...&protocol=2` in the URL is what the server sees."""
     url = f"{server.url}/3?client_name=locker&protocol=2"
     async with LockClient.from_url(url) as locks, locks.lock("a").acquire(wait_timeout=5):
-        clients = await topologies.ask(server, "CLIENT", "LIST")
+        clients = await topologies.execute_command(server, "CLIENT", "LIST")
     ours = [line for line in clients.splitlines() if "name=locker" in line]
     assert len(ours) == 1
     assert " db=3 " in ours[0]

@@ -6,23 +6,33 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.backends.redis.harness import REDIS_RULES, RedisWorld, on_sentinels
-from tests.contract.cases import Rule, rules
-from tests.support.servers.redis import SERVICE, Watched, ask, module_fixture, watched
+from tests.backends.redis.harness import REDIS_CASES, RedisHarness, sentinel_harness
+from tests.contract.cases import ContractCase, case_params
+from tests.support.servers.redis import (
+    SERVICE,
+    SentinelDeployment,
+    execute_command,
+    module_fixture,
+    start_sentinels,
+)
 
 pytestmark = pytest.mark.deep
 
 
 @module_fixture
-async def sentinels() -> AsyncIterator[Watched]:
+async def sentinels() -> AsyncIterator[SentinelDeployment]:
     """They do not take a busy machine for a dead master: each rule looks at one server."""
-    async with watched() as made:
+    async with start_sentinels() as made:
         for sentinel in made.sentinels:
-            await ask(sentinel, "SENTINEL", "SET", SERVICE, "down-after-milliseconds", 60_000)
+            await execute_command(
+                sentinel, "SENTINEL", "SET", SERVICE, "down-after-milliseconds", 60_000
+            )
         yield made
 
 
-@pytest.mark.parametrize("rule", rules(*REDIS_RULES))
-async def test_sentinels_keep_the_contract(rule: Rule[RedisWorld], sentinels: Watched) -> None:
-    async with on_sentinels(sentinels) as world:
+@pytest.mark.parametrize("rule", case_params(*REDIS_CASES))
+async def test_sentinels_keep_the_contract(
+    rule: ContractCase[RedisHarness], sentinels: SentinelDeployment
+) -> None:
+    async with sentinel_harness(sentinels) as world:
         await rule(world)

@@ -16,44 +16,46 @@ import pytest
 from aiodlock import Lock, LockClient
 from aiodlock.testing import LockServer
 from tests.backends.redis.harness import (
-    NO_CONNECTION,
-    NO_QUEUE,
-    REDIS_RULES,
+    IN_MEMORY_EXCLUSIONS,
+    QUORUM_EXCLUSIONS,
+    REDIS_CASES,
     AnyRedis,
-    RedisWorld,
-    in_memory,
-    key_of,
-    on_cluster,
-    on_quorum,
-    on_server,
+    RedisHarness,
+    cluster_harness,
+    lock_key,
+    memory_harness,
+    quorum_harness,
+    standalone_harness,
 )
-from tests.contract.cases import Rule, rules
-from tests.support.compat import ON_CLUSTERS
-from tests.support.redis.script_driver import THIRD
-from tests.support.servers.redis import Cluster
+from tests.contract.cases import ContractCase, case_params
+from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
+from tests.support.redis.script_driver import CLIENT_3
+from tests.support.servers.redis import LocalCluster
 
-MAKERS: Final[dict[str, Callable[..., Lock]]] = {
+LOCK_FACTORIES: Final[dict[str, Callable[..., Lock]]] = {
     "reader": LockClient.reader,
     "writer": LockClient.writer,
     "semaphore": functools.partial(LockClient.semaphore, permits=1),
 }
-NO_OPTION: Final = "such a lock takes neither `reentrant` nor `hold_at_least`"
-OF_LOCKS: Final = "`all` and `election` are made of locks"
-NO_THIEF: Final = "where several may hold, whoever else does is no thief: the loss is DELETED"
-WITHOUT: Final = {
+UNSUPPORTED_OPTION_REASON: Final = "such a lock takes neither `reentrant` nor `hold_at_least`"
+EXCLUSIVE_ONLY_REASON: Final = "`all` and `election` are made of locks"
+CANNOT_BE_STOLEN_REASON: Final = (
+    "where several may hold, whoever else does is no thief: the loss is DELETED"
+)
+SKIPPED_CASES: Final = {
     "a_lease_goes_on_with_its_ticket": "only that of a plain lock does",
     "one_run_serves_all_who_call": "it is a plain lock",
     "a_shorter_job_interval_takes_effect": "it is a plain lock",
     "a_job_is_run_in_turn_and_never_too_early": "it is a plain lock",
     "a_lock_of_another_library_is_respected": "other libraries know one kind of lock only",
-    "a_thief_is_told_of_and_left_alone": NO_THIEF,
-    "an_operator_breaks_it_for_the_next": NO_THIEF,
-    "a_task_enters_its_own_lock_again": NO_OPTION,
-    "a_name_stays_taken_for_as_long_as_was_asked": NO_OPTION,
-    "several_names_are_got_all_or_none": OF_LOCKS,
-    "a_leader_is_seen_and_succeeded": OF_LOCKS,
+    "a_thief_is_told_of_and_left_alone": CANNOT_BE_STOLEN_REASON,
+    "an_operator_breaks_it_for_the_next": CANNOT_BE_STOLEN_REASON,
+    "a_task_enters_its_own_lock_again": UNSUPPORTED_OPTION_REASON,
+    "a_name_stays_taken_for_as_long_as_was_asked": UNSUPPORTED_OPTION_REASON,
+    "several_names_are_got_all_or_none": EXCLUSIVE_ONLY_REASON,
+    "a_leader_is_seen_and_succeeded": EXCLUSIVE_ONLY_REASON,
 }
-SHARED: Final = dict.fromkeys(
+SKIPPED_WHEN_SHARED: Final = dict.fromkeys(
     [
         "one_holds_and_others_do_not",
         "many_tasks_of_many_clients_go_one_by_one",
@@ -63,11 +65,16 @@ SHARED: Final = dict.fromkeys(
     ],
     "two readers of one client: they share",
 )
-STORES: Final = {"server": {}, "cluster": {}, "memory": NO_CONNECTION, "quorum": NO_QUEUE}
+BACKENDS: Final = {
+    "server": {},
+    "cluster": {},
+    "memory": IN_MEMORY_EXCLUSIONS,
+    "quorum": QUORUM_EXCLUSIONS,
+}
 """To what differs here Sentinel is one server, and every quorum the same."""
 
 
-class OfKind:
+class SharedLockClient:
     """A client whose locks are of one kind; else as it is."""
 
     def __init__(self, client: LockClient, make: Callable[..., Lock]) -> None:
@@ -82,40 +89,40 @@ class OfKind:
 
 
 @dataclass
-class SharedWorld(RedisWorld):
+class SharedLockHarness(RedisHarness):
     """The same store; what stands there is looked at as what several may hold."""
 
-    async def value(self, name: str) -> str | None:
-        found = [await _value(admin, name) for admin in self.admins]
+    async def get_value(self, name: str) -> str | None:
+        found = [await _read_value(admin, name) for admin in self.admins]
         return max(found, key=found.count)
 
     async def set_clock_back(self, name: str) -> None:
         await super().set_clock_back(name)
         for admin in self.admins:
-            for holder in await admin.zrange(key_of(name), 0, -1):
-                await admin.zincrby(key_of(name), 3_600_000, str(holder))
+            for holder in await admin.zrange(lock_key(name), 0, -1):
+                await admin.zincrby(lock_key(name), 3_600_000, str(holder))
 
-    async def put(self, name: str, value: str) -> None:
+    async def set_value(self, name: str, value: str) -> None:
         for admin in self.admins:
             seconds, _ = await admin.time()
-            await admin.delete(key_of(name))
-            await admin.zadd(key_of(name), {f"{THIRD}:1w": (int(seconds) + 30) * 1000})
-            await admin.pexpire(key_of(name), 30_000)
+            await admin.delete(lock_key(name))
+            await admin.zadd(lock_key(name), {f"{CLIENT_3}:1w": (int(seconds) + 30) * 1000})
+            await admin.pexpire(lock_key(name), 30_000)
 
-    async def left(self, *, ignoring_tombstones: bool = False) -> list[str]:
-        found = await super().left(ignoring_tombstones=ignoring_tombstones)
+    async def leftovers(self, *, ignore_tombstones: bool = False) -> list[str]:
+        found = await super().leftovers(ignore_tombstones=ignore_tombstones)
         # Beside a holder its grant; alone it would be left.
         return [key for key in found if key.removesuffix(":grants") == key or len(found) == 1]
 
 
-async def _value(admin: AnyRedis, name: str) -> str | None:
-    for holder in await admin.zrange(key_of(name), 0, 0):
-        fencing_token = await admin.zscore(f"{key_of(name)}:grants", str(holder))
+async def _read_value(admin: AnyRedis, name: str) -> str | None:
+    for holder in await admin.zrange(lock_key(name), 0, 0):
+        fencing_token = await admin.zscore(f"{lock_key(name)}:grants", str(holder))
         return f"{holder!s}/{fencing_token:.0f}"
     return None
 
 
-def of_kind(world: RedisWorld, kind: str) -> SharedWorld:
+def with_lock_type(world: RedisHarness, kind: str) -> SharedLockHarness:
     """*world*, with clients of that *kind* of lock; beside a first reader the others write."""
     made = 0
 
@@ -123,52 +130,63 @@ def of_kind(world: RedisWorld, kind: str) -> SharedWorld:
         nonlocal made
         made += 1
         of_this = "writer" if kind == "reader" and made > 1 else kind
-        return cast(LockClient, OfKind(await world.make(remap, **options), MAKERS[of_this]))
+        return cast(
+            LockClient,
+            SharedLockClient(await world.client_factory(remap, **options), LOCK_FACTORIES[of_this]),
+        )
 
     calls = ("acquire", "extend", "release")
-    scripts = {call: f"share_{world.scripts.get(call, call)}" for call in calls}
+    scripts = {call: f"shared_{world.script_names.get(call, call)}" for call in calls}
     label = f"{world.label}, {kind}"
-    return SharedWorld(**{**vars(world), "label": label, "make": make, "scripts": scripts})
+    return SharedLockHarness(**{**vars(world), "label": label, "client_factory": make, "script_names": scripts})
 
 
-def cases(store: str, *marks: pytest.MarkDecorator) -> list[Any]:
+def list_cases(store: str, *marks: pytest.MarkDecorator) -> list[Any]:
     """Return every combination of lock type and rule that applies to a backend."""
     return [
         pytest.param(store, kind, *rule.values, id=f"{store}-{kind}-{rule.id}", marks=marks)
-        for kind in MAKERS
+        for kind in LOCK_FACTORIES
         if (store, kind) != ("quorum", "semaphore")  # Refused there.
-        for rule in rules(
-            *REDIS_RULES, without=STORES[store] | WITHOUT | (SHARED if kind == "reader" else {})
+        for rule in case_params(
+            *REDIS_CASES,
+            without=BACKENDS[store]
+            | SKIPPED_CASES
+            | (SKIPPED_WHEN_SHARED if kind == "reader" else {}),
         )
     ]
 
 
 @pytest.mark.parametrize(
-    ("store", "kind", "rule"), [*cases("server"), *cases("memory", pytest.mark.deep)]
+    ("store", "kind", "rule"), [*list_cases("server"), *list_cases("memory", pytest.mark.deep)]
 )
 async def test_shared_locks_keep_the_contract_on_the_virtual_clock(
-    store: str, kind: str, rule: Rule[RedisWorld], server: LockServer
+    store: str, kind: str, rule: ContractCase[RedisHarness], server: LockServer
 ) -> None:
-    async with on_server(server) if store == "server" else in_memory() as world:
-        await rule(of_kind(world, kind))
+    async with standalone_harness(server) if store == "server" else memory_harness() as world:
+        await rule(with_lock_type(world, kind))
 
 
 @pytest.mark.deep
 @pytest.mark.parametrize(
-    ("store", "kind", "rule"), [*cases("server"), *cases("cluster", ON_CLUSTERS), *cases("quorum")]
+    ("store", "kind", "rule"),
+    [
+        *list_cases("server"),
+        *list_cases("cluster", REQUIRES_CLUSTER_SUPPORT),
+        *list_cases("quorum"),
+    ],
 )
 async def test_kind_that_lets_one_in_keeps_the_contract_of_a_lock(
     store: str,
     kind: str,
-    rule: Rule[RedisWorld],
+    rule: ContractCase[RedisHarness],
     server: LockServer,
-    a_cluster: Cluster,
+    optional_cluster: LocalCluster,
     servers: list[LockServer],
 ) -> None:
-    stores: dict[str, AbstractAsyncContextManager[RedisWorld]] = {
-        "server": on_server(server),
-        "cluster": on_cluster(a_cluster),
-        "quorum": on_quorum(servers[:3]),
+    stores: dict[str, AbstractAsyncContextManager[RedisHarness]] = {
+        "server": standalone_harness(server),
+        "cluster": cluster_harness(optional_cluster),
+        "quorum": quorum_harness(servers[:3]),
     }
     async with stores[store] as world:
-        await rule(of_kind(world, kind))
+        await rule(with_lock_type(world, kind))

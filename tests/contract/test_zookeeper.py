@@ -6,15 +6,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.backends.zookeeper.harness import ZooKeeperWorld
-from tests.contract.cases import Rule, World, rules
-from tests.contract.harness import ONLY_LOCKS
+from tests.backends.zookeeper.harness import ZooKeeperHarness
+from tests.contract.cases import BackendHarness, ContractCase, case_params
+from tests.contract.harness import LOCK_ONLY_EXCLUSIONS
 from tests.support.servers.zookeeper import ZooKeeperServer
 
 pytestmark = pytest.mark.deep
 
-WITHOUT = {
-    **ONLY_LOCKS,
+SKIPPED_CASES = {
+    **LOCK_ONLY_EXCLUSIONS,
     **dict.fromkeys(
         [
             "a_name_stays_taken_for_as_long_as_was_asked",
@@ -38,7 +38,9 @@ def zookeeper() -> Iterator[ZooKeeperServer]:
         yield server
 
 
-@pytest.mark.parametrize("rule", rules(without=WITHOUT))
-async def test_zookeeper_keeps_the_rule(rule: Rule[World], zookeeper: ZooKeeperServer) -> None:
-    async with ZooKeeperWorld(zookeeper) as world:
+@pytest.mark.parametrize("rule", case_params(without=SKIPPED_CASES))
+async def test_zookeeper_keeps_the_rule(
+    rule: ContractCase[BackendHarness], zookeeper: ZooKeeperServer
+) -> None:
+    async with ZooKeeperHarness(zookeeper) as world:
         await rule(world)

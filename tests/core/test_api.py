@@ -49,10 +49,10 @@ from aiodlock import (
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.internals import LockOptions
-from tests.support.polling import until
+from tests.support.polling import wait_until
 from tests.support.processes.base import ROOT, run_python
 from tests.support.proxy import ChaosProxy
-from tests.support.redis.keys import leftovers
+from tests.support.redis.keys import leftover_keys
 from tests.support.timing import approx_s
 
 KEY = "aiodlock:{n}"
@@ -61,7 +61,7 @@ KEY = "aiodlock:{n}"
 # Names and signatures.
 
 
-def shape(function: Callable[..., object]) -> str:
+def format_signature(function: Callable[..., object]) -> str:
     """The signature without annotations; an inherited default shows as `Ellipsis`."""
     signature = inspect.signature(function)
     bare = [
@@ -84,7 +84,7 @@ JOB_OPTIONS = (
     "every=None, retry=Backoff(initial=1, factor=2, maximum=60, jitter=0.5), ttl=None, "
     "max_hold=None"
 )
-OPTIONS = (
+CLIENT_OPTIONS = (
     "prefix='aiodlock:', ttl=30.0, wait_timeout=None, request_timeout=2.0, label=None, "
     "observer=None"
 )
@@ -93,8 +93,8 @@ OPTIONS = (
 @pytest.mark.parametrize(
     ("function", "expected"),
     [
-        (LockClient, f"(redis, *, {OPTIONS})"),
-        (LockClient.from_url, f"(url, *, {OPTIONS})"),
+        (LockClient, f"(redis, *, {CLIENT_OPTIONS})"),
+        (LockClient.from_url, f"(url, *, {CLIENT_OPTIONS})"),
         (LockClient.lock, f"(self, name, *, {LOCK_OPTIONS}, reentrant=False, hold_at_least=None)"),
         (LockClient.all, f"(self, *names, {LOCK_OPTIONS})"),
         (LockClient.election, f"(self, name, *, {ELECTION_OPTIONS})"),
@@ -127,7 +127,7 @@ def test_signature_of_each_call_is_the_designs(
     function: Callable[..., object], expected: str
 ) -> None:
     """Names, order, keyword-only marks and defaults are a promise; what is async does I/O."""
-    assert shape(function) == expected
+    assert format_signature(function) == expected
 
 
 def test_locked_takes_a_template_and_the_options_of_lock() -> None:
@@ -199,20 +199,20 @@ def test_pyinstaller_is_led_to_the_hook_that_adds_the_scripts() -> None:
 # Bad input.
 
 
-client = functools.partial(LockClient.from_url, "memory://")
+make_client_with = functools.partial(LockClient.from_url, "memory://")
 
 
-def lock(name: object = "n", **options: Any) -> Lock:
+def make_lock(name: object = "n", **options: Any) -> Lock:
     """A lock whose options are looked at."""
-    return client().lock(name, **options)  # type: ignore[arg-type]
+    return make_client_with().lock(name, **options)  # type: ignore[arg-type]
 
 
-def templated(template: object) -> object:
+def decorate_with_template(template: object) -> object:
     """A function of one argument, decorated with *template*."""
 
     async def settle(order: object) -> None: ...
 
-    return client().locked(template)(settle)  # type: ignore[arg-type]
+    return make_client_with().locked(template)(settle)  # type: ignore[arg-type]
 
 
 async def generator() -> AsyncIterator[int]:
@@ -221,68 +221,103 @@ async def generator() -> AsyncIterator[int]:
 
 NOT_NUMBERS: tuple[object, ...] = (True, "5", Decimal(5), timedelta(seconds=5), 1j, [1])
 
-SHOWN = "order:<Order object at 0x7f3a5c1d2e90>"
-NAME = r"non-empty str of at most 512 UTF-8 bytes"
-TTL = r"ttl must be .*real number.* at least 0\.01"
-WAIT = r"wait_timeout.*real number.* at least 0"
-HOLD = r"max_hold.*at least"
-PREFIX = r"prefix must be a str of at most 128 UTF-8 bytes without \{ and \}"
-LABEL = r"label must be a str of 1 to 64 characters"
-REQUEST = r"request_timeout must be .*real number"
-FACTOR = "factor must be (a real|finite|at least 1)"
-MOST = "maximum must be (a real|finite|at least initial)"
-JITTER = "jitter must be (a real|finite|from 0 to 1)"
+NAME_WITH_ADDRESS = "order:<Order object at 0x7f3a5c1d2e90>"
+NAME_ERROR = r"non-empty str of at most 512 UTF-8 bytes"
+TTL_ERROR = r"ttl must be .*real number.* at least 0\.01"
+WAIT_TIMEOUT_ERROR = r"wait_timeout.*real number.* at least 0"
+MAX_HOLD_ERROR = r"max_hold.*at least"
+PREFIX_ERROR = r"prefix must be a str of at most 128 UTF-8 bytes without \{ and \}"
+LABEL_ERROR = r"label must be a str of 1 to 64 characters"
+REQUEST_TIMEOUT_ERROR = r"request_timeout must be .*real number"
+FACTOR_ERROR = "factor must be (a real|finite|at least 1)"
+MAXIMUM_ERROR = "maximum must be (a real|finite|at least initial)"
+JITTER_ERROR = "jitter must be (a real|finite|from 0 to 1)"
 HUGE = 10**400  # an int that no float can hold
 
-Construct: TypeAlias = Callable[[Any], object]
+Constructor: TypeAlias = Callable[[Any], object]
 
 # What is called with the bad value, what the error says; what is a TypeError, what a ValueError.
-REFUSED: dict[str, tuple[Construct, str, tuple[object, ...], tuple[object, ...]]] = {
-    "name": (lock, NAME, (None, b"x", 5, ["x"]), ("", "x" * 513, "é" * 257, "\ud800")),
-    "name of an object": (lock, "the same in every process", (), (SHOWN,)),
-    "all": (lambda v: client().all("a", v), "the same in every", (), (SHOWN,)),
+INVALID_ARGUMENTS: dict[str, tuple[Constructor, str, tuple[object, ...], tuple[object, ...]]] = {
+    "name": (make_lock, NAME_ERROR, (None, b"x", 5, ["x"]), ("", "x" * 513, "é" * 257, "\ud800")),
+    "name of an object": (make_lock, "the same in every process", (), (NAME_WITH_ADDRESS,)),
+    "all": (
+        lambda v: make_client_with().all("a", v),
+        "the same in every",
+        (),
+        (NAME_WITH_ADDRESS,),
+    ),
     "ttl": (
-        *(lambda v: lock(ttl=v), TTL, NOT_NUMBERS),
+        *(lambda v: make_lock(ttl=v), TTL_ERROR, NOT_NUMBERS),
         (0, 0.0, -1, 0.0001, 0.0099, math.nan, math.inf, -math.inf, HUGE),
     ),
-    "client ttl": (lambda v: client(ttl=v), TTL, (None, *NOT_NUMBERS), (0, math.nan, math.inf)),
-    "wait_timeout": (
-        *(lambda v: lock(wait_timeout=v), WAIT, NOT_NUMBERS, (-0.1, -math.inf, math.nan)),
+    "client ttl": (
+        lambda v: make_client_with(ttl=v),
+        TTL_ERROR,
+        (None, *NOT_NUMBERS),
+        (0, math.nan, math.inf),
     ),
-    "client wait_timeout": (lambda v: client(wait_timeout=v), WAIT, ("1",), (-1,)),
-    "acquire": (lambda v: lock().acquire(wait_timeout=v), WAIT, ("1",), (-1,)),
-    "max_hold": (lambda v: lock(ttl=5, max_hold=v), HOLD, NOT_NUMBERS, (4.9, 0, -1, math.nan)),
-    "max_hold alone": (lambda v: lock(max_hold=v), HOLD, (), (29,)),
-    "on_lost": (lambda v: lock(on_lost=v), "on_lost.*raise", (), ("ignore", "", "CANCEL")),
+    "wait_timeout": (
+        *(
+            lambda v: make_lock(wait_timeout=v),
+            WAIT_TIMEOUT_ERROR,
+            NOT_NUMBERS,
+            (-0.1, -math.inf, math.nan),
+        ),
+    ),
+    "client wait_timeout": (
+        lambda v: make_client_with(wait_timeout=v),
+        WAIT_TIMEOUT_ERROR,
+        ("1",),
+        (-1,),
+    ),
+    "acquire": (lambda v: make_lock().acquire(wait_timeout=v), WAIT_TIMEOUT_ERROR, ("1",), (-1,)),
+    "max_hold": (
+        lambda v: make_lock(ttl=5, max_hold=v),
+        MAX_HOLD_ERROR,
+        NOT_NUMBERS,
+        (4.9, 0, -1, math.nan),
+    ),
+    "max_hold alone": (lambda v: make_lock(max_hold=v), MAX_HOLD_ERROR, (), (29,)),
+    "on_lost": (lambda v: make_lock(on_lost=v), "on_lost.*raise", (), ("ignore", "", "CANCEL")),
     "prefix": (
-        *(lambda v: client(prefix=v), PREFIX, (None, b"x:", 5)),
+        *(lambda v: make_client_with(prefix=v), PREFIX_ERROR, (None, b"x:", 5)),
         ("a{b", "}", "x" * 129, "é" * 65, "\udc80"),
     ),
     "label": (
-        *(lambda v: client(label=v), LABEL, (b"x", 5, True)),
+        *(lambda v: make_client_with(label=v), LABEL_ERROR, (b"x", 5, True)),
         ("", "a b", "x" * 65, "ä", "a:b", "a/b", "a\n"),
     ),
     "request_timeout": (
-        *(lambda v: client(request_timeout=v), REQUEST, (None, *NOT_NUMBERS), (0, -1, math.nan)),
+        *(
+            lambda v: make_client_with(request_timeout=v),
+            REQUEST_TIMEOUT_ERROR,
+            (None, *NOT_NUMBERS),
+            (0, -1, math.nan),
+        ),
     ),
-    "retry": (lambda v: lock(retry=v), "Backoff", (True, 0.5, "x", Backoff), ()),
-    "auto_extend": (lambda v: lock(auto_extend=v), "True or False", (1, 0, None, "yes"), ()),
+    "retry": (lambda v: make_lock(retry=v), "Backoff", (True, 0.5, "x", Backoff), ()),
+    "auto_extend": (lambda v: make_lock(auto_extend=v), "True or False", (1, 0, None, "yes"), ()),
     "initial": (
         *(lambda v: Backoff(initial=v, maximum=9), "initial"),
         *((None, *NOT_NUMBERS), (0, -1, math.nan, HUGE)),
     ),
-    "factor": (lambda v: Backoff(factor=v), FACTOR, ("2", None), (0.99, 0, -2, math.nan)),
-    "maximum": (lambda v: Backoff(initial=2, maximum=v), MOST, ("2", None), (1.9, 0, math.nan)),
-    "jitter": (lambda v: Backoff(jitter=v), JITTER, ("0", None, True), (-0.1, 1.1, math.nan)),
-    "template": (templated, "template|field", (b"x", 5, None), ("{", "a}", "{order")),
+    "factor": (lambda v: Backoff(factor=v), FACTOR_ERROR, ("2", None), (0.99, 0, -2, math.nan)),
+    "maximum": (
+        lambda v: Backoff(initial=2, maximum=v),
+        MAXIMUM_ERROR,
+        ("2", None),
+        (1.9, 0, math.nan),
+    ),
+    "jitter": (lambda v: Backoff(jitter=v), JITTER_ERROR, ("0", None, True), (-0.1, 1.1, math.nan)),
+    "template": (decorate_with_template, "template|field", (b"x", 5, None), ("{", "a}", "{order")),
     "field": (
-        *(templated, r"parameters \(order\)", ()),
+        *(decorate_with_template, r"parameters \(order\)", ()),
         ("{missing}", "a:{order}:{missing.id}", "{}", "{0}", "{order[0]}", "{order.}"),
     ),
-    "nested field": (templated, r"parameters \(order\)", (), ("{order:{width}}",)),
-    "name of a template": (templated, NAME, (), ("", "x" * 513)),
+    "nested field": (decorate_with_template, r"parameters \(order\)", (), ("{order:{width}}",)),
+    "name of a template": (decorate_with_template, NAME_ERROR, (), ("", "x" * 513)),
     "function": (
-        *(client().locked("n"), "takes async functions"),
+        *(make_client_with().locked("n"), "takes async functions"),
         *((lambda: None, 5, len, Backoff, generator), ()),
     ),
     "url": (LockClient.from_url, "redis://|url", (None, 5, b"redis://x"), ("http://localhost", "")),
@@ -291,10 +326,10 @@ REFUSED: dict[str, tuple[Construct, str, tuple[object, ...], tuple[object, ...]]
 }
 
 
-@pytest.mark.parametrize("what", REFUSED)
+@pytest.mark.parametrize("what", INVALID_ARGUMENTS)
 def test_bad_input_is_refused_at_construction_with_what_is_allowed(what: str) -> None:
     """Nothing runs on a wrong option: the error comes where the mistake was made."""
-    construct, says, not_types, not_values = REFUSED[what]
+    construct, says, not_types, not_values = INVALID_ARGUMENTS[what]
     for error, values in ((TypeError, not_types), (ValueError, not_values)):
         for value in values:
             with pytest.raises(error, match=says) as refused:
@@ -308,7 +343,7 @@ def test_bad_input_is_refused_at_construction_with_what_is_allowed(what: str) ->
     "call", ["lock", "all", "election", "reader", "locked", "acquire", "try_acquire"]
 )
 def test_unknown_option_is_rejected(call: str) -> None:
-    target, args = (lock(), ()) if call.endswith("acquire") else (client(), ("n",))
+    target, args = (make_lock(), ()) if call.endswith("acquire") else (make_client_with(), ("n",))
     with pytest.raises(TypeError, match="unexpected keyword argument 'timeout'"):
         getattr(target, call)(*args, timeout=1)
 
@@ -328,33 +363,33 @@ async def test_try_is_a_coroutine_to_tasks_and_to_mocks(locks: LockClient) -> No
 def test_input_at_the_very_limit_is_taken() -> None:
     """The limits are inclusive where the design says "at most" and "at least"."""
     for name in ("x" * 512, "é" * 256):
-        lock(name)
+        make_lock(name)
     for ttl in (0.01, Fraction(1, 3), 1e12):
-        lock(ttl=ttl)
-    assert lock(ttl=None).ttl == 30  # Case 065: it is not "for ever".
+        make_lock(ttl=ttl)
+    assert make_lock(ttl=None).ttl == 30  # Case 065: it is not "for ever".
     for wait_timeout in (0, None):
-        lock(ttl=5, max_hold=5, wait_timeout=wait_timeout)
-    client(prefix="", label="A-z_0.9" + "x" * 57)
-    client(prefix="é" * 64)
+        make_lock(ttl=5, max_hold=5, wait_timeout=wait_timeout)
+    make_client_with(prefix="", label="A-z_0.9" + "x" * 57)
+    make_client_with(prefix="é" * 64)
     Backoff(initial=1, factor=1, maximum=1, jitter=0)
     Backoff(jitter=1)
     for template in ("{order}", "{order.id}:{{literal}}:{order!r:>10}"):
-        templated(template)
+        decorate_with_template(template)
 
 
 async def test_lease_calls_with_bad_input_are_refused(locks: LockClient) -> None:
     """`extend`, `check` and `try_acquire` check as construction does, before any I/O."""
     async with locks.lock("n") as lease:
         for ttl in (0, -1, math.nan, math.inf):
-            with pytest.raises(ValueError, match=TTL):
+            with pytest.raises(ValueError, match=TTL_ERROR):
                 await lease.extend(ttl)
-        with pytest.raises(TypeError, match=TTL):
+        with pytest.raises(TypeError, match=TTL_ERROR):
             await lease.extend("5")  # type: ignore[arg-type]
         with pytest.raises(ValueError, match="min_left"):
             lease.check(-1)
         with pytest.raises(TypeError, match="min_left"):
             lease.check("1")  # type: ignore[arg-type]
-        with pytest.raises(ValueError, match=WAIT):
+        with pytest.raises(ValueError, match=WAIT_TIMEOUT_ERROR):
             await locks.lock("n").try_acquire(wait_timeout=-1)
         assert lease.state == "held"
 
@@ -380,7 +415,7 @@ async def test_client_with_any_prefix_keeps_to_it(
     ours, others = make_client(prefix=prefix), make_client(prefix=prefix)
     async with ours.lock("n") as lease:
         waiting = asyncio.create_task(others.lock("n").acquire())
-        await until(lambda: _waiters(ours, 1))
+        await wait_until(lambda: _has_waiters(ours, 1))
         keys = [str(key) async for key in redis.scan_iter()]
         assert keys
         assert [key for key in keys if not key.startswith(prefix + "{n}")] == []
@@ -388,7 +423,7 @@ async def test_client_with_any_prefix_keeps_to_it(
         assert second.fencing_token > lease.fencing_token
 
 
-async def _waiters(locks: LockClient, count: int, name: str = "n") -> bool:
+async def _has_waiters(locks: LockClient, count: int, name: str = "n") -> bool:
     return (await locks.lock(name).inspect()).waiters == count
 
 
@@ -400,7 +435,7 @@ async def test_acquire_not_in_time_tells_who_holds(make_client: MakeClient) -> N
     async with make_client(label="web-1").lock("n", ttl=20) as lease:
         locks = make_client()
         waiting = [asyncio.create_task(locks.lock("n").acquire()) for _ in range(2)]
-        await until(lambda: _waiters(locks, 2))
+        await wait_until(lambda: _has_waiters(locks, 2))
         with pytest.raises(LockTimeout, match=r"'n'.*web-1") as refused:
             await locks.lock("n").acquire(wait_timeout=0)
         for task in waiting:
@@ -462,13 +497,13 @@ async def test_acquire_gives_a_coroutine_by_the_abc(locks: LockClient) -> None:
     assert (await locks.lock("n").inspect()).held is False
 
 
-async def in_a_group(acquiring: Coroutine[Any, Any, Lease]) -> Lease:
+async def await_in_task_group(acquiring: Coroutine[Any, Any, Lease]) -> Lease:
     async with asyncio.TaskGroup() as group:
         task = group.create_task(acquiring)
     return task.result()
 
 
-async def gathered(acquiring: Coroutine[Any, Any, Lease]) -> Lease:
+async def await_with_gather(acquiring: Coroutine[Any, Any, Lease]) -> Lease:
     [lease] = await asyncio.gather(acquiring)
     return lease
 
@@ -476,7 +511,7 @@ async def gathered(acquiring: Coroutine[Any, Any, Lease]) -> Lease:
 @pytest.mark.parametrize(
     "way",
     [
-        *(asyncio.create_task, in_a_group, gathered, asyncio.shield),
+        *(asyncio.create_task, await_in_task_group, await_with_gather, asyncio.shield),
         functools.partial(asyncio.wait_for, timeout=5),
     ],
 )
@@ -488,7 +523,7 @@ async def test_acquire_works_wherever_asyncio_takes_a_coroutine(
         assert await redis.get(KEY) == f"{lease.owner_token}/{lease.fencing_token}"
     lease = await way(locks.lock("n").acquire())
     assert await asyncio.create_task(lease.release()) is True
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def test_acquire_object_is_used_once(locks: LockClient, redis: Redis) -> None:
@@ -507,17 +542,17 @@ async def test_acquire_object_is_used_once(locks: LockClient, redis: Redis) -> N
     with pytest.raises(RuntimeError, match="already awaited"):
         async with entered:
             pytest.fail("entered")
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def test_acquire_never_awaited_warns(locks: LockClient, redis: Redis) -> None:
     """The classic mistake, `lock.acquire()` without await, is told by Python itself."""
     with pytest.warns(RuntimeWarning, match="never awaited"):
-        _forget(locks.lock("n"))
-    assert await leftovers(redis) == []
+        _drop_and_collect(locks.lock("n"))
+    assert await leftover_keys(redis) == []
 
 
-def _forget(lock: Lock) -> None:
+def _drop_and_collect(lock: Lock) -> None:
     lock.acquire()
     gc.collect()
 
@@ -533,7 +568,7 @@ async def test_lock_entered_by_one_task_and_left_by_another_is_released(
     lease = await asyncio.create_task(_enter(lock))
     await lock.__aexit__(None, None, None)
     assert lease.state == "released"
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def _enter(lock: Lock) -> Lease:
@@ -551,7 +586,7 @@ async def test_lock_left_by_a_stranger_with_two_entries_says_that_it_is_unclear(
     assert [lease.is_held for lease in leases] == [False, True]
     for lease in leases:
         await lease.release()
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def test_lock_entered_twice_by_one_task_leaves_the_newest_first(
@@ -565,7 +600,7 @@ async def test_lock_entered_twice_by_one_task_leaves_the_newest_first(
                 assert (first.state, second.state) == ("lost", "held")
             assert second.state == "released"
     assert lost.value.fencing_token == first.fencing_token
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 # inspect().
@@ -606,7 +641,7 @@ async def test_break_lock_by_the_holders_own_client_hands_on_to_its_own_waiter(
     """Where all three share one client no message is sent; the reply has to wake the waiter."""
     lease = await locks.lock("n", ttl=0.6).acquire()
     waiting = asyncio.create_task(locks.lock("n", ttl=30).acquire())
-    await until(lambda: _waiters(locks, 1))
+    await wait_until(lambda: _has_waiters(locks, 1))
     assert await locks.lock("n").break_lock() is True
     second = await asyncio.wait_for(waiting, 0.003)
     assert await asyncio.wait_for(lease.wait_lost(), 0.6 / 3) is LostReason.STOLEN
@@ -625,7 +660,7 @@ async def test_break_lock_on_a_foreign_lock_removes_it(
     assert await lock.break_lock(fencing_token=12) is False
     assert await redis.exists(KEY) == 1
     waiting = asyncio.create_task(make_client().lock("n").acquire())
-    await until(lambda: redis.zcard(f"{KEY}:queue"))
+    await wait_until(lambda: redis.zcard(f"{KEY}:queue"))
     assert await lock.break_lock() is True
     handed_off = await lock.inspect()
     async with await waiting as lease:
@@ -665,7 +700,7 @@ async def test_check_for_too_little_time_in_the_body_comes_out_as_the_bodys_own(
             lease.check(min_left=5)
     assert lost.value.reason is LostReason.TOO_LITTLE_TIME
     assert lease.state == "released"
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
     task = asyncio.current_task()
     assert task is not None
     assert task.cancelling() == 0
@@ -728,7 +763,7 @@ async def test_lease_released_answers_as_released(locks: LockClient, redis: Redi
         async with lease:
             pytest.fail("entered")
     assert await lease.wait_lost() is None
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def test_lease_released_in_its_block_leaves_in_peace(locks: LockClient, redis: Redis) -> None:
@@ -804,9 +839,9 @@ class Account:
         self.number = number
 
 
-async def holders_of(redis: Redis) -> list[str]:
+async def list_locked_names(redis: Redis) -> list[str]:
     """The names that are locked now."""
-    keys = await leftovers(redis)
+    keys = await leftover_keys(redis)
     return [key.removeprefix("aiodlock:{").removesuffix("}") for key in keys]
 
 
@@ -815,13 +850,13 @@ async def test_decorator_fills_the_name_from_the_arguments(locks: LockClient, re
 
     @locks.locked("{a}:{b}:{account.number}:{n:03d}:{{x}}")
     async def work(a: str, /, b: str = "default", *, account: Account, n: int = 7) -> list[str]:
-        return await holders_of(redis)
+        return await list_locked_names(redis)
 
     escaped = "%7Bx%7D"
     assert await work("a", account=Account(5)) == [f"a:default:5:007:{escaped}"]
     assert await work("a", "b", account=Account(5), n=1) == [f"a:b:5:001:{escaped}"]
     assert await work("a", b="B", account=Account(6)) == [f"a:B:6:007:{escaped}"]
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def test_decorator_on_a_method_sees_self(locks: LockClient, redis: Redis) -> None:
@@ -832,28 +867,35 @@ async def test_decorator_on_a_method_sees_self(locks: LockClient, redis: Redis) 
         @locks.locked("account:{self.number}", wait_timeout=0)
         async def settle(self) -> list[str]:
             await both_inside.wait()
-            return await holders_of(redis)
+            return await list_locked_names(redis)
 
     seen = await asyncio.wait_for(asyncio.gather(Guarded(1).settle(), Guarded(2).settle()), 5)
     assert "account:1" in seen[0]
     assert "account:2" in seen[1]
 
 
-class Nameless:
+class DefaultReprObject:
     """As an object-relational mapper makes them: it shows where in memory it is."""
 
     id = 42
 
 
 @dataclasses.dataclass
-class Named:
+class CustomReprObject:
     """It shows what it is."""
 
     part: object
 
 
 @pytest.mark.parametrize(
-    "value", [Nameless(), [Nameless()], Named(Nameless()), asyncio.Event(), holders_of]
+    "value",
+    [
+        DefaultReprObject(),
+        [DefaultReprObject()],
+        CustomReprObject(DefaultReprObject()),
+        asyncio.Event(),
+        list_locked_names,
+    ],
 )
 async def test_object_that_shows_its_place_in_memory_makes_no_name(
     locks: LockClient, redis: Redis, value: object
@@ -886,7 +928,14 @@ async def test_set_makes_no_name(locks: LockClient, redis: Redis, value: object)
     "value",
     [
         *(5, None, Decimal("1.5"), uuid.UUID(int=7), date(2026, 1, 2), Fraction(1, 3)),
-        *(Named(5), Named, LostReason.CLOSED, "crash at 0x7f", {"a": [1]}, (b"x",)),
+        *(
+            CustomReprObject(5),
+            CustomReprObject,
+            LostReason.CLOSED,
+            "crash at 0x7f",
+            {"a": [1]},
+            (b"x",),
+        ),
     ],
 )
 async def test_value_that_is_the_same_everywhere_makes_a_name(
@@ -896,7 +945,7 @@ async def test_value_that_is_the_same_everywhere_makes_a_name(
 
     @locks.locked("order:{order}")
     async def settle(order: object) -> list[str]:
-        return await holders_of(redis)
+        return await list_locked_names(redis)
 
     (name,) = await settle(value)
     assert name == f"order:{value}".replace("{", "%7B").replace("}", "%7D")
@@ -933,7 +982,7 @@ async def test_decorator_keeps_the_function_s_face_and_its_exceptions(
         await work(5)
     with pytest.raises(TypeError, match="missing"):
         await work()  # type: ignore[call-arg]
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def test_decorator_calls_of_one_name_take_turns(locks: LockClient) -> None:
@@ -965,7 +1014,7 @@ async def test_memory_clients_of_one_word_share_and_others_do_not() -> None:
         answers = [await locks.lock("n").try_acquire() for locks in clients[1:]]
         assert [answer is None for answer in answers] == [True, False, False]
         waiting = asyncio.create_task(clients[1].lock("n").acquire())
-        await until(lambda: _waiters(clients[0], 1))
+        await wait_until(lambda: _has_waiters(clients[0], 1))
         await lease.release()
         async with await asyncio.wait_for(waiting, 5) as second:
             assert second.fencing_token > lease.fencing_token
@@ -973,7 +1022,7 @@ async def test_memory_clients_of_one_word_share_and_others_do_not() -> None:
 
 # Without asserts, without a loop.
 
-OUTCOMES = """
+OUTCOMES_SCRIPT = """
 import asyncio, sys
 from aiodlock import *
 
@@ -1012,7 +1061,7 @@ asyncio.run(main(sys.argv[1]))
 @pytest.mark.deep
 def test_interpreter_without_asserts_has_the_same_outcomes(server: LockServer) -> None:
     """`python -O` drops assert statements; none of them may do anything."""
-    _, stdout, stderr = run_python("-O", "-W", "error", "-c", OUTCOMES, server.url)
+    _, stdout, stderr = run_python("-O", "-W", "error", "-c", OUTCOMES_SCRIPT, server.url)
     assert stderr == ""
     assert stdout.splitlines() == [
         *("held None", "held True", "LockTimeout", "True False", "DELETED", "refused", "0")

@@ -22,15 +22,20 @@ from aiodlock.fastapi import Locked, install
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support import leaks
-from tests.support.cancellation import Check, Scenario, Steps, cancel_at_every_step
-from tests.support.compat import ANYIO
-from tests.support.holders import are_queued, hears, watchdogs
-from tests.support.polling import forever, until
+from tests.support.cancellation import (
+    AsyncCallback,
+    CancellationStats,
+    Scenario,
+    cancel_at_every_step,
+)
+from tests.support.compat import ANYIO_VERSION
+from tests.support.holders import has_queue_length, has_subscription, watchdog_task_names
+from tests.support.polling import wait_for_cancellation, wait_until
 from tests.support.processes import base as programs
 from tests.support.proxy import ChaosProxy
-from tests.support.redis.keys import is_clean, leftovers
+from tests.support.redis.keys import is_clean, leftover_keys
 from tests.support.servers import quorum as quorums
-from tests.support.servers.quorum import Nodes
+from tests.support.servers.quorum import QuorumNodes
 from tests.support.timing import approx_s
 from tests.support.virtual.redis import VirtualServer
 
@@ -38,44 +43,44 @@ KEY = "aiodlock:{x}"
 QUEUE = f"{KEY}:queue"
 REQUEST_TIMEOUT_S = 0.5
 # A cancelled caller waits for its release at most that long (design §7).
-CANCELLED_S = 1.0
+CANCEL_TIMEOUT_S = 1.0
 # Timers that all requests of a connection, or all leases of a client, share.
-KEPT_FOR_ALL = ("Link._on_time", "Watchdog._wake", "Watchdog._schedule_pending")
+SHARED_TIMERS = ("Multiplexer._on_timer", "Watchdog._wake", "Watchdog._schedule_pending")
 
 
-def strays() -> list[str]:
+def find_stray_timers() -> list[str]:
     """The timers that somebody has set, but for those that are kept for all."""
-    callbacks = (getattr(timer, "_callback", None) for timer in leaks.timers())
+    callbacks = (getattr(timer, "_callback", None) for timer in leaks.pending_timers())
     names = (getattr(callback, "__qualname__", repr(callback)) for callback in callbacks)
-    return sorted(name for name in names if not name.endswith(KEPT_FOR_ALL))
+    return sorted(name for name in names if not name.endswith(SHARED_TIMERS))
 
 
-async def play(
+async def check_cancellation_safety(
     act: Scenario,
-    assert_free: Check,
+    assert_free: AsyncCallback,
     *,
-    before: Check | None = None,
-    after: Check | None = None,
+    before: AsyncCallback | None = None,
+    after: AsyncCallback | None = None,
     instead: Callable[[], object] | None = None,
-) -> Steps:
+) -> CancellationStats:
     """Cancel *act* at each of its steps; *after* that all is free, and no timer is left."""
-    timers = strays()
+    timers = find_stray_timers()
 
     async def look() -> None:
         if after is not None:
             await after()
         await assert_free()
         # A connection that is being made has timers; a forgotten waiter's lives for 1.8 s or more.
-        for _ in range(100):  # `until` would add a timer of its own.
-            if strays() == timers:
+        for _ in range(100):  # `wait_until` would add a timer of its own.
+            if find_stray_timers() == timers:
                 break
             await asyncio.sleep(0.01)
-        assert strays() == timers
+        assert find_stray_timers() == timers
 
-    return await cancel_at_every_step(act, look, before=before, instead=instead)
+    return await cancel_at_every_step(act, look, before=before, interrupt=instead)
 
 
-class Stage:
+class ScenarioContext:
     """What is the same in every scenario: who else wants the lock, and what must be left.
 
     Attributes:
@@ -89,9 +94,9 @@ class Stage:
         self._is_over = asyncio.Event()
         self._handing: asyncio.Task[None] | None = None
 
-    async def play(self, act: Scenario, **options: Any) -> Steps:
+    async def play(self, act: Scenario, **options: Any) -> CancellationStats:
         """As `play`, on the one server."""
-        steps = await play(act, self.assert_clean, **options)
+        steps = await check_cancellation_safety(act, self.assert_clean, **options)
         await self.assert_free()
         return steps
 
@@ -110,7 +115,7 @@ class Stage:
         for lease in self.held:
             await lease.release()
         self._handing, self.held = None, []
-        assert await is_clean(self.redis, ignoring_tombstones=True)
+        assert await is_clean(self.redis, ignore_tombstones=True)
 
     async def hold(self, lock: Lock | None = None) -> None:
         """Somebody holds it: the rival, if no other lock is named."""
@@ -130,21 +135,21 @@ class Stage:
         async def is_time() -> bool:
             return self._is_over.is_set() or await self.redis.exists(QUEUE) > 0
 
-        await until(is_time)
+        await wait_until(is_time)
         await self.release()
 
 
 @pytest.fixture
-async def stage(redis: Redis, make_client: MakeClient) -> AsyncIterator[Stage]:
+async def stage(redis: Redis, make_client: MakeClient) -> AsyncIterator[ScenarioContext]:
     """The stage, with a rival that is connected and that hears."""
     async with make_client(label="rival") as rival:
-        yield Stage(redis, rival)
+        yield ScenarioContext(redis, rival)
 
 
 @pytest.fixture
 async def locks(locks: LockClient) -> LockClient:
     """A warm client."""
-    await warm(locks)
+    await warm_up(locks)
     return locks
 
 
@@ -152,19 +157,19 @@ async def locks(locks: LockClient) -> LockClient:
 async def slow(make_client: MakeClient, proxy: ChaosProxy) -> AsyncIterator[LockClient]:
     """A warm client, each of whose replies takes 10 ms."""
     async with make_client(proxy.url, request_timeout=REQUEST_TIMEOUT_S) as locks:
-        await warm(locks)
+        await warm_up(locks)
         proxy.delay_replies(0.01)
         yield locks
 
 
-async def warm(locks: LockClient) -> None:
+async def warm_up(locks: LockClient) -> None:
     """Connect, load the scripts, and subscribe, so that this is no step of a scenario."""
     lock = locks.lock("warm")
     async with lock.acquire() as lease:
         await lease.extend()
         waiting = asyncio.create_task(lock.acquire())
         try:
-            await until(lambda: hears(locks))
+            await wait_until(lambda: has_subscription(locks))
         finally:
             waiting.cancel()
             await asyncio.wait([waiting])
@@ -178,13 +183,13 @@ async def acquire_and_release(locks: LockClient, **options: Any) -> None:
     await lease.release()
 
 
-async def block(locks: LockClient) -> None:
+async def use_context_manager(locks: LockClient) -> None:
     async with locks.lock("x") as lease:
         await asyncio.sleep(0)
         assert lease.is_held
 
 
-async def nested_reentrant_blocks(locks: LockClient) -> None:
+async def use_reentrant_lock(locks: LockClient) -> None:
     """The inner block adds no await of its own."""
     lock = locks.lock("x", reentrant=True)
     async with lock as lease:
@@ -195,20 +200,20 @@ async def nested_reentrant_blocks(locks: LockClient) -> None:
         await asyncio.sleep(0)
 
 
-async def nested_locks(locks: LockClient) -> None:
+async def use_nested_locks(locks: LockClient) -> None:
     """The inner is released by the cancel, and so is the outer."""
     async with locks.lock("x"), locks.lock("y"):
         await asyncio.sleep(0)
 
 
-async def several_names(locks: LockClient) -> None:
+async def use_multi_lock(locks: LockClient) -> None:
     """One of the three is another's until it is waited for."""
     async with locks.all("w", "x", "y") as leases:
         await asyncio.sleep(0)
         leases.check()
 
 
-async def try_acquire(locks: LockClient) -> None:
+async def use_try_acquire(locks: LockClient) -> None:
     """The lease by itself, then its block."""
     lease = await locks.lock("x").try_acquire(wait_timeout=5)
     assert lease is not None
@@ -216,7 +221,7 @@ async def try_acquire(locks: LockClient) -> None:
         await asyncio.sleep(0)
 
 
-async def decorated(locks: LockClient) -> None:
+async def use_decorator(locks: LockClient) -> None:
 
     @locks.locked("{name}")
     async def work(name: str) -> str:
@@ -227,30 +232,32 @@ async def decorated(locks: LockClient) -> None:
 
 
 # With the number of its steps on a free lock, and how many it has at least where it must wait.
-USES: dict[str, tuple[Callable[[LockClient], Coroutine[Any, Any, None]], int, int]] = {
+USAGE_SCENARIOS: dict[str, tuple[Callable[[LockClient], Coroutine[Any, Any, None]], int, int]] = {
     "acquire, release": (acquire_and_release, 2, 3),
     "polling": (partial(acquire_and_release, retry=Backoff(initial=0.01, maximum=0.01)), 2, 3),
     # Where nothing extends the lease, one more poll confirms it.
     "no watchdog": (partial(acquire_and_release, auto_extend=False), 2, 4),
-    "block": (block, 3, 4),
-    "nested reentrant blocks": (nested_reentrant_blocks, 5, 6),
-    "nested locks": (nested_locks, 5, 6),
-    "several names": (several_names, 5, 6),
-    "try_acquire": (try_acquire, 3, 4),
-    "decorated": (decorated, 3, 4),
+    "block": (use_context_manager, 3, 4),
+    "nested reentrant blocks": (use_reentrant_lock, 5, 6),
+    "nested locks": (use_nested_locks, 5, 6),
+    "several names": (use_multi_lock, 5, 6),
+    "try_acquire": (use_try_acquire, 3, 4),
+    "decorated": (use_decorator, 3, 4),
 }
 
 
-@pytest.mark.parametrize("use", USES)
-async def test_use_cancelled_anywhere(stage: Stage, locks: LockClient, use: str) -> None:
+@pytest.mark.parametrize("use", USAGE_SCENARIOS)
+async def test_use_cancelled_anywhere(stage: ScenarioContext, locks: LockClient, use: str) -> None:
     """On a free lock, and on one that another client hands over."""
-    act, free, handed_over = USES[use]
+    act, free, handed_over = USAGE_SCENARIOS[use]
     assert (await stage.play(lambda: act(locks))).steps == free
     done = await stage.play(lambda: act(locks), before=stage.hand_over)
     assert done.steps >= handed_over
 
 
-async def test_hand_over_in_a_client_cancelled_anywhere(stage: Stage, locks: LockClient) -> None:
+async def test_hand_over_in_a_client_cancelled_anywhere(
+    stage: ScenarioContext, locks: LockClient
+) -> None:
     """Cancelled before, in, and after the tick in which the reply to the release arrives."""
     done = await stage.play(
         lambda: acquire_and_release(locks), before=lambda: stage.hand_over(locks.lock("x"))
@@ -258,7 +265,7 @@ async def test_hand_over_in_a_client_cancelled_anywhere(stage: Stage, locks: Loc
     assert done.steps >= 3
 
 
-WAITS: dict[str, tuple[Callable[[LockClient], Awaitable[object]], int]] = {
+WAIT_SCENARIOS: dict[str, tuple[Callable[[LockClient], Awaitable[object]], int]] = {
     "acquire": (lambda locks: locks.lock("x").acquire(wait_timeout=0.05), 3),
     "try_acquire": (lambda locks: locks.lock("x").try_acquire(wait_timeout=0.05), 3),
     "one request": (lambda locks: locks.lock("x").try_acquire(), 1),
@@ -266,10 +273,12 @@ WAITS: dict[str, tuple[Callable[[LockClient], Awaitable[object]], int]] = {
 }
 
 
-@pytest.mark.parametrize("wait", WAITS)
-async def test_wait_in_vain_cancelled_anywhere(stage: Stage, locks: LockClient, wait: str) -> None:
+@pytest.mark.parametrize("wait", WAIT_SCENARIOS)
+async def test_wait_in_vain_cancelled_anywhere(
+    stage: ScenarioContext, locks: LockClient, wait: str
+) -> None:
     """The entry is gone when the cancel comes out; a wait that is over leaves in the background."""
-    start, steps = WAITS[wait]
+    start, steps = WAIT_SCENARIOS[wait]
     is_over = asyncio.Event()
 
     async def act() -> None:
@@ -279,17 +288,19 @@ async def test_wait_in_vain_cancelled_anywhere(stage: Stage, locks: LockClient, 
 
     async def after() -> None:
         async def only_the_holder_is_left() -> bool:
-            return await leftovers(stage.redis, ignoring_tombstones=True) == [KEY]
+            return await leftover_keys(stage.redis, ignore_tombstones=True) == [KEY]
 
         if is_over.is_set():
-            await until(only_the_holder_is_left, 0.01)
+            await wait_until(only_the_holder_is_left, 0.01)
         is_over.clear()
         assert await only_the_holder_is_left()
 
     assert (await stage.play(act, before=stage.hold, after=after)).steps >= steps
 
 
-async def test_release_that_keeps_it_cancelled_anywhere(stage: Stage, locks: LockClient) -> None:
+async def test_release_that_keeps_it_cancelled_anywhere(
+    stage: ScenarioContext, locks: LockClient
+) -> None:
     """If it was got at all, the name is taken by nobody afterwards, for as long as was asked."""
     lock = locks.lock("x", hold_at_least=20)
     got: list[Lease] = []
@@ -309,7 +320,9 @@ async def test_release_that_keeps_it_cancelled_anywhere(stage: Stage, locks: Loc
     assert (await stage.play(act, after=after)).steps == 3
 
 
-async def test_hold_and_extend_cancelled_anywhere(stage: Stage, locks: LockClient) -> None:
+async def test_hold_and_extend_cancelled_anywhere(
+    stage: ScenarioContext, locks: LockClient
+) -> None:
     """Extended by hand, twice, and by the watchdog while the body waits for it."""
 
     async def act() -> None:
@@ -321,13 +334,15 @@ async def test_hold_and_extend_cancelled_anywhere(stage: Stage, locks: LockClien
     assert (await stage.play(act)).steps >= 5
 
 
-async def test_locks_in_a_task_group_cancelled_anywhere(stage: Stage, locks: LockClient) -> None:
+async def test_locks_in_a_task_group_cancelled_anywhere(
+    stage: ScenarioContext, locks: LockClient
+) -> None:
     """Three children want one lock, and whoever is inside or waits is cancelled by its group."""
 
     async def act() -> None:
         async with asyncio.TaskGroup() as group:
             for _ in range(3):
-                group.create_task(block(locks))
+                group.create_task(use_context_manager(locks))
             for _ in range(10):  # Steps at which the children are in the midst of something.
                 await locks.lock("x").inspect()
 
@@ -338,13 +353,15 @@ async def test_locks_in_a_task_group_cancelled_anywhere(stage: Stage, locks: Loc
 
 
 @pytest.mark.parametrize("extending", [False, True], ids=["at rest", "while it extends"])
-async def test_release_cancelled_anywhere(stage: Stage, slow: LockClient, extending: bool) -> None:
+async def test_release_cancelled_anywhere(
+    stage: ScenarioContext, slow: LockClient, extending: bool
+) -> None:
     """Case 001: the key is gone when the cancelled release returns, and a second one is quiet."""
 
     async def before() -> None:
         await stage.hold(slow.lock("x", ttl=0.3))
         if extending:
-            await until(lambda: "aiodlock watchdog batch" in watchdogs())
+            await wait_until(lambda: "aiodlock watchdog batch" in watchdog_task_names())
 
     async def after() -> None:
         assert stage.held[0].state == "released"
@@ -354,14 +371,16 @@ async def test_release_cancelled_anywhere(stage: Stage, slow: LockClient, extend
     await stage.play(stage.release, before=before, after=after)
 
 
-async def test_release_that_hands_over_cancelled_anywhere(stage: Stage, slow: LockClient) -> None:
+async def test_release_that_hands_over_cancelled_anywhere(
+    stage: ScenarioContext, slow: LockClient
+) -> None:
     """The waiter of another client holds when the cancel has come out."""
     waiting: list[asyncio.Task[Lease]] = []
 
     async def before() -> None:
         await stage.hold(slow.lock("x", ttl=30))
         waiting.append(asyncio.create_task(stage.rival.acquire(wait_timeout=20)))
-        await until(lambda: are_queued(stage.redis, 1, KEY))
+        await wait_until(lambda: has_queue_length(stage.redis, 1, KEY))
 
     async def after() -> None:
         assert await (await waiting.pop()).release() is True
@@ -370,7 +389,7 @@ async def test_release_that_hands_over_cancelled_anywhere(stage: Stage, slow: Lo
     await stage.play(stage.release, before=before, after=after)
 
 
-async def test_extend_cancelled_anywhere(stage: Stage, slow: LockClient) -> None:
+async def test_extend_cancelled_anywhere(stage: ScenarioContext, slow: LockClient) -> None:
     """The lease is held as before, and is released like any other."""
 
     async def after() -> None:
@@ -385,7 +404,9 @@ async def test_extend_cancelled_anywhere(stage: Stage, slow: LockClient) -> None
     )
 
 
-async def test_inspect_and_break_cancelled_anywhere(stage: Stage, slow: LockClient) -> None:
+async def test_inspect_and_break_cancelled_anywhere(
+    stage: ScenarioContext, slow: LockClient
+) -> None:
     """To look changes nothing; to break has broken it or not, and the holder is told if so."""
 
     async def act() -> None:
@@ -395,7 +416,9 @@ async def test_inspect_and_break_cancelled_anywhere(stage: Stage, slow: LockClie
     assert (await stage.play(act, before=stage.hold)).steps == 3
 
 
-async def test_wait_for_the_loss_cancelled_anywhere(stage: Stage, locks: LockClient) -> None:
+async def test_wait_for_the_loss_cancelled_anywhere(
+    stage: ScenarioContext, locks: LockClient
+) -> None:
     lock = locks.lock("x", ttl=0.05, auto_extend=False)
 
     async def act() -> None:
@@ -407,7 +430,7 @@ async def test_wait_for_the_loss_cancelled_anywhere(stage: Stage, locks: LockCli
 # Requests of FastAPI.
 
 
-class Asking:
+class AsgiCaller:
     """One request at a time to an app, called as its server calls it: no task between.
 
     Attributes:
@@ -445,7 +468,7 @@ class Asking:
         await asyncio.sleep(0)
 
 
-def app_on(locks: LockClient) -> FastAPI:
+def make_app(locks: LockClient) -> FastAPI:
     """A route for each way in which a request holds a lock."""
     app = FastAPI()
     install(app, locks)
@@ -483,24 +506,26 @@ def app_on(locks: LockClient) -> FastAPI:
 @pytest.mark.parametrize("how", ["cancelled", "hung up"])
 @pytest.mark.parametrize("route", ["function", "request", "stream"])
 async def test_request_that_ends_anywhere_leaves_nothing(
-    stage: Stage, locks: LockClient, route: str, how: str
+    stage: ScenarioContext, locks: LockClient, route: str, how: str
 ) -> None:
     """Its task is cancelled at each await, or its client hangs up there: the lock is free."""
-    if ANYIO < (4, 16) and (route, how) == ("stream", "cancelled"):
+    if ANYIO_VERSION < (4, 16) and (route, how) == ("stream", "cancelled"):
         pytest.skip("an older anyio swallows the cancel")
-    await end_request_anywhere(stage, locks, route, how)
+    await abort_request_at_every_step(stage, locks, route, how)
 
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("how", ["cancelled", "hung up"])
 async def test_threaded_request_that_ends_anywhere_leaves_nothing(
-    stage: Stage, locks: LockClient, how: str
+    stage: ScenarioContext, locks: LockClient, how: str
 ) -> None:
-    await end_request_anywhere(stage, locks, "thread", how)
+    await abort_request_at_every_step(stage, locks, "thread", how)
 
 
-async def end_request_anywhere(stage: Stage, locks: LockClient, route: str, how: str) -> None:
-    asking = Asking(app_on(locks), f"/{route}")
+async def abort_request_at_every_step(
+    stage: ScenarioContext, locks: LockClient, route: str, how: str
+) -> None:
+    asking = AsgiCaller(make_app(locks), f"/{route}")
 
     async def before_held() -> None:
         await asking.before()
@@ -516,7 +541,7 @@ async def end_request_anywhere(stage: Stage, locks: LockClient, route: str, how:
 # The client itself.
 
 
-class Closing:
+class CloseScenario:
     """Clients with a lease, a body, and a waiter; each is closed, and its close is cancelled.
 
     Args:
@@ -524,7 +549,7 @@ class Closing:
         left: What is left on the server.
     """
 
-    def __init__(self, make: Callable[[], LockClient], left: Check) -> None:
+    def __init__(self, make: Callable[[], LockClient], left: AsyncCallback) -> None:
         self._make = make
         self._left = left
 
@@ -540,7 +565,7 @@ class Closing:
         async with self._locks.lock("body"):
             entered.set()
             try:
-                await forever()
+                await wait_for_cancellation()
             finally:
                 await asyncio.sleep(0.01)
 
@@ -557,14 +582,14 @@ class Closing:
         assert not await self._left()
 
 
-async def test_close_cancelled_anywhere(stage: Stage, make_client: MakeClient) -> None:
-    closing = Closing(make_client, lambda: leftovers(stage.redis))
+async def test_close_cancelled_anywhere(stage: ScenarioContext, make_client: MakeClient) -> None:
+    closing = CloseScenario(make_client, lambda: leftover_keys(stage.redis))
     await stage.play(closing.close, before=closing.before, after=closing.after)
 
 
 @pytest.mark.parametrize("is_free", [True, False], ids=["free", "handed over"])
 async def test_first_acquire_cancelled_anywhere(
-    stage: Stage, make_client: MakeClient, is_free: bool
+    stage: ScenarioContext, make_client: MakeClient, is_free: bool
 ) -> None:
     """Connecting, loading the scripts, subscribing are under way."""
     clients: list[LockClient] = []
@@ -579,16 +604,18 @@ async def test_first_acquire_cancelled_anywhere(
         assert await is_clean(stage.redis)
         await clients[-1].aclose()
 
-    done = await stage.play(lambda: block(clients[-1]), before=before, after=after)
+    done = await stage.play(lambda: use_context_manager(clients[-1]), before=before, after=after)
     assert done.steps >= 4
 
 
-async def test_life_of_a_client_cancelled_anywhere(stage: Stage, make_client: MakeClient) -> None:
+async def test_life_of_a_client_cancelled_anywhere(
+    stage: ScenarioContext, make_client: MakeClient
+) -> None:
     """`async with client`, `async with lock`: what a script does."""
 
     async def act() -> None:
         async with make_client() as locks:
-            await block(locks)
+            await use_context_manager(locks)
 
     assert (await stage.play(act)).steps >= 5
 
@@ -598,10 +625,12 @@ async def test_life_of_a_client_cancelled_anywhere(stage: Stage, make_client: Ma
 
 @pytest.mark.parametrize("late", ["requests", "replies"])
 @pytest.mark.parametrize(
-    ("use", "steps"), [(block, 3), (several_names, 5)], ids=["block", "several names"]
+    ("use", "steps"),
+    [(use_context_manager, 3), (use_multi_lock, 5)],
+    ids=["block", "several names"],
 )
 async def test_use_on_a_slow_way_cancelled_anywhere(
-    stage: Stage,
+    stage: ScenarioContext,
     make_client: MakeClient,
     proxy: ChaosProxy,
     use: Callable[[LockClient], Coroutine[Any, Any, None]],
@@ -610,25 +639,25 @@ async def test_use_on_a_slow_way_cancelled_anywhere(
 ) -> None:
     """The server has not heard of it when the release is sent behind it; or has done it already."""
     async with make_client(proxy.url, request_timeout=REQUEST_TIMEOUT_S) as locks:
-        await warm(locks)
+        await warm_up(locks)
         if late == "requests":
             proxy.delay_requests(0.02, n=None)
         else:
             proxy.delay_replies(0.01)
         assert (await stage.play(lambda: use(locks))).steps == steps
         assert (await stage.play(lambda: use(locks), before=stage.hand_over)).steps >= steps
-        if late == "replies" and use is block:
+        if late == "replies" and use is use_context_manager:
             proxy.delay_messages(0.02, n=None)  # Now the hand-off arrives after the refusal.
             assert (await stage.play(lambda: use(locks), before=stage.hand_over)).steps > steps
 
 
 @pytest.mark.parametrize("lost", ["acquire", "extend", "release"])
 async def test_use_with_a_lost_reply_cancelled_anywhere(
-    stage: Stage, make_client: MakeClient, proxy: ChaosProxy, lost: str
+    stage: ScenarioContext, make_client: MakeClient, proxy: ChaosProxy, lost: str
 ) -> None:
     """The connection breaks when the reply comes, which the server has sent."""
     async with make_client(proxy.url, request_timeout=REQUEST_TIMEOUT_S) as locks:
-        await warm(locks)
+        await warm_up(locks)
 
         def lose_next_reply(of: str) -> None:
             if of == lost:
@@ -643,12 +672,12 @@ async def test_use_with_a_lost_reply_cancelled_anywhere(
 
         async def after() -> None:
             proxy.heal()
-            await warm(locks)
+            await warm_up(locks)
 
         assert (await stage.play(act, after=after)).steps >= 4
 
 
-async def cancel_took_s(work: Coroutine[Any, Any, object]) -> float:
+async def measure_cancel_s(work: Coroutine[Any, Any, object]) -> float:
     """How long a cancel takes to come out, once nothing answers."""
     task = asyncio.create_task(work)
     await asyncio.sleep(0.05)
@@ -661,33 +690,35 @@ async def cancel_took_s(work: Coroutine[Any, Any, object]) -> float:
 
 @pytest.mark.parametrize("what", ["acquire", "release"])
 async def test_call_in_a_black_hole_is_cancelled_within_a_second(
-    stage: Stage, make_client: MakeClient, proxy: ChaosProxy, what: str
+    stage: ScenarioContext, make_client: MakeClient, proxy: ChaosProxy, what: str
 ) -> None:
     """Nothing answers: the caller waits for its release at most 1 s; it is done later."""
     async with make_client(proxy.url, request_timeout=3) as locks:
-        await warm(locks)
+        await warm_up(locks)
         lock = locks.lock("x")
         call = lock.acquire if what == "acquire" else (await lock.acquire()).release
         proxy.black_hole()
-        assert await cancel_took_s(call()) == approx_s(CANCELLED_S)
+        assert await measure_cancel_s(call()) == approx_s(CANCEL_TIMEOUT_S)
         proxy.heal()
-        await until(lambda: is_clean(stage.redis), 0.01)
+        await wait_until(lambda: is_clean(stage.redis), 0.01)
     await stage.assert_free()
 
 
 async def test_acquire_that_cannot_connect_is_cancelled_at_once(
-    stage: Stage, make_client: MakeClient, proxy: ChaosProxy
+    stage: ScenarioContext, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """Nothing was sent, so nothing is to be given up, and nobody is waited for."""
     proxy.black_hole()
     async with make_client(proxy.url, request_timeout=1) as locks:
-        assert await cancel_took_s(locks.lock("x").acquire()) == approx_s(0)
+        assert await measure_cancel_s(locks.lock("x").acquire()) == approx_s(0)
     await stage.assert_free()
 
 
-@pytest.mark.skipif(ANYIO < (4, 16), reason="anyio before 4.16 swallows that cancel by itself")
+@pytest.mark.skipif(
+    ANYIO_VERSION < (4, 16), reason="anyio before 4.16 swallows that cancel by itself"
+)
 async def test_native_cancel_in_the_clean_up_of_a_cancelled_scope_is_not_swallowed(
-    stage: Stage, slow: LockClient, proxy: ChaosProxy
+    stage: ScenarioContext, slow: LockClient, proxy: ChaosProxy
 ) -> None:
     """The scope catches its own cancel, not the one of the task, which came while we cleaned up."""
     await stage.hold()
@@ -701,10 +732,10 @@ async def test_native_cancel_in_the_clean_up_of_a_cancelled_scope_is_not_swallow
         went_on = True
 
     task = asyncio.create_task(run())
-    await until(lambda: are_queued(stage.redis, 1, KEY))
+    await wait_until(lambda: has_queue_length(stage.redis, 1, KEY))
     proxy.delay_replies(0.4)
     scope.cancel()
-    await until(lambda: are_queued(stage.redis, 0, KEY))
+    await wait_until(lambda: has_queue_length(stage.redis, 0, KEY))
     assert not task.done()
     task.cancel()
     await asyncio.wait([task])
@@ -720,24 +751,28 @@ async def test_native_cancel_in_the_clean_up_of_a_cancelled_scope_is_not_swallow
 
 
 @pytest.fixture
-async def quorum(nodes: Nodes) -> AsyncIterator[LockClient]:
+async def quorum(nodes: QuorumNodes) -> AsyncIterator[LockClient]:
     """A client on all five, through the proxies, connected to all."""
-    async with nodes.open(request_timeout=REQUEST_TIMEOUT_S) as locks:
-        await quorums.warm(locks)
+    async with nodes.open_client(request_timeout=REQUEST_TIMEOUT_S) as locks:
+        await quorums.warm_up(locks)
         yield locks
 
 
 @pytest.mark.virtual
-async def test_quorum_with_slow_nodes_cancelled_anywhere(nodes: Nodes, quorum: LockClient) -> None:
+async def test_quorum_with_slow_nodes_cancelled_anywhere(
+    nodes: QuorumNodes, quorum: LockClient
+) -> None:
     """Replies of some are on their way, requests of others."""
     nodes.proxies[0].delay_replies(0.02)
     nodes.proxies[1].delay_requests(0.02, n=None)
     nodes.proxies[2].delay_requests(0.04, n=None)
-    assert (await play(lambda: block(quorum), nodes.free)).steps >= 4
+    assert (
+        await check_cancellation_safety(lambda: use_context_manager(quorum), nodes.wait_until_clean)
+    ).steps >= 4
 
 
 @pytest.mark.virtual
-async def test_quorum_first_acquire_cancelled_anywhere(nodes: Nodes) -> None:
+async def test_quorum_first_acquire_cancelled_anywhere(nodes: QuorumNodes) -> None:
     """Connecting and loading the scripts are under way, on each node by itself."""
     clients: list[LockClient] = []
 
@@ -746,14 +781,16 @@ async def test_quorum_first_acquire_cancelled_anywhere(nodes: Nodes) -> None:
 
     async def after() -> None:
         await clients[-1].aclose()
-        assert await nodes.left() == {}
+        assert await nodes.leftovers() == {}
 
-    done = await play(lambda: block(clients[-1]), nodes.free, before=before, after=after)
+    done = await check_cancellation_safety(
+        lambda: use_context_manager(clients[-1]), nodes.wait_until_clean, before=before, after=after
+    )
     assert done.steps >= 4
 
 
 @pytest.mark.virtual
-async def test_quorum_minority_cancelled_anywhere(nodes: Nodes, quorum: LockClient) -> None:
+async def test_quorum_minority_cancelled_anywhere(nodes: QuorumNodes, quorum: LockClient) -> None:
     """Another stands on three of five; cancelled while trying, giving back, pausing."""
     lock = quorum.lock("n", retry=Backoff(initial=0.01, maximum=0.02))
     another = ["another", None, "another", None, "another"]
@@ -763,36 +800,43 @@ async def test_quorum_minority_cancelled_anywhere(nodes: Nodes, quorum: LockClie
 
     async def after() -> None:
         async def is_given_back() -> bool:
-            return await nodes.values() == another
+            return await nodes.get_values() == another
 
-        await until(is_given_back, 0.01)
+        await wait_until(is_given_back, 0.01)
         await nodes.delete(quorums.KEY, 0, 2, 4)
 
-    done = await play(
-        act, nodes.free, before=lambda: nodes.put(quorums.KEY, "another", 0, 2, 4), after=after
+    done = await check_cancellation_safety(
+        act,
+        nodes.wait_until_clean,
+        before=lambda: nodes.set_value(quorums.KEY, "another", 0, 2, 4),
+        after=after,
     )
     assert done.steps >= 4
 
 
 @pytest.mark.virtual
-async def test_quorum_with_one_stopped_cancelled_anywhere(nodes: Nodes, quorum: LockClient) -> None:
+async def test_quorum_with_one_stopped_cancelled_anywhere(
+    nodes: QuorumNodes, quorum: LockClient
+) -> None:
     """On those that run at once, and on the stopped one when it goes on, its ttl at the latest."""
     nodes.servers[3].pause()
-    running = Nodes(nodes.servers[:3] + nodes.servers[4:], [])
+    running = QuorumNodes(nodes.servers[:3] + nodes.servers[4:], [])
 
     async def act() -> None:
         async with quorum.lock("n", ttl=2):
             await asyncio.sleep(0)
 
-    assert (await play(act, running.free)).steps >= 4
+    assert (await check_cancellation_safety(act, running.wait_until_clean)).steps >= 4
     for admin in running.admins:
         await admin.aclose()
     nodes.servers[3].resume()
-    await nodes.free()
+    await nodes.wait_until_clean()
 
 
 @pytest.mark.virtual
-async def test_quorum_hold_and_extend_cancelled_anywhere(nodes: Nodes, quorum: LockClient) -> None:
+async def test_quorum_hold_and_extend_cancelled_anywhere(
+    nodes: QuorumNodes, quorum: LockClient
+) -> None:
     """By hand, by the watchdog, and with a node that is healed by it."""
 
     # Synchronous, because redis-py's asyncio client sometimes swallows a cancellation.
@@ -805,12 +849,14 @@ async def test_quorum_hold_and_extend_cancelled_anywhere(nodes: Nodes, quorum: L
             await lease.extend(1)
             await asyncio.sleep(0.15)
 
-    assert (await play(act, nodes.free)).steps >= 6
+    assert (await check_cancellation_safety(act, nodes.wait_until_clean)).steps >= 6
 
 
 @pytest.mark.parametrize("slow_s", [0.0, 0.01])
 @pytest.mark.virtual
-async def test_quorum_release_cancelled(nodes: Nodes, quorum: LockClient, slow_s: float) -> None:
+async def test_quorum_release_cancelled(
+    nodes: QuorumNodes, quorum: LockClient, slow_s: float
+) -> None:
     """A second one is quiet."""
     leases: list[Lease] = []
     for proxy in nodes.proxies if slow_s else []:
@@ -826,13 +872,15 @@ async def test_quorum_release_cancelled(nodes: Nodes, quorum: LockClient, slow_s
         assert leases[-1].state == "released"
         assert not await leases[-1].release()
 
-    await play(act, nodes.free, before=before, after=after)
+    await check_cancellation_safety(act, nodes.wait_until_clean, before=before, after=after)
 
 
 @pytest.mark.virtual
-async def test_quorum_close_cancelled_anywhere(nodes: Nodes) -> None:
-    closing = Closing(lambda: LockClient.quorum(nodes.urls), nodes.left)
-    await play(closing.close, nodes.free, before=closing.before, after=closing.after)
+async def test_quorum_close_cancelled_anywhere(nodes: QuorumNodes) -> None:
+    closing = CloseScenario(lambda: LockClient.quorum(nodes.urls), nodes.leftovers)
+    await check_cancellation_safety(
+        closing.close, nodes.wait_until_clean, before=closing.before, after=closing.after
+    )
 
 
 # Case 007: cancelled and handed the lock in one tick.
@@ -842,16 +890,16 @@ async def test_quorum_close_cancelled_anywhere(nodes: Nodes) -> None:
 @pytest.mark.parametrize("first", ["cancel", "release"])
 @pytest.mark.parametrize("holder", ["another client", "the same client"])
 async def test_waiter_cancelled_when_it_is_handed_the_lock_passes_it_on(
-    stage: Stage, locks: LockClient, holder: str, first: str, turns: int
+    stage: ScenarioContext, locks: LockClient, holder: str, first: str, turns: int
 ) -> None:
     """Both orders, with some turns of the loop between; a third waiter gets it, then nobody."""
     # Case 007.
     lock = locks.lock("x")
     await stage.hold(lock if holder == "the same client" else None)
     second = asyncio.create_task(lock.acquire())
-    await until(lambda: are_queued(stage.redis, 1, KEY))
+    await wait_until(lambda: has_queue_length(stage.redis, 1, KEY))
     third = asyncio.create_task(stage.rival.acquire(wait_timeout=5))
-    await until(lambda: are_queued(stage.redis, 2, KEY))
+    await wait_until(lambda: has_queue_length(stage.redis, 2, KEY))
     if first == "cancel":
         second.cancel()
         for _ in range(turns):
@@ -874,22 +922,22 @@ async def test_waiter_cancelled_when_it_is_handed_the_lock_passes_it_on(
 # What people put around an acquisition; each raises TimeoutError when the time is over.
 
 
-async def wait_for(work: Coroutine[Any, Any, Any], seconds: float) -> Any:
+async def run_with_wait_for(work: Coroutine[Any, Any, Any], seconds: float) -> Any:
     """On 3.11 in a task of its own."""
     return await asyncio.wait_for(work, seconds)
 
 
-async def timeout(work: Coroutine[Any, Any, Any], seconds: float) -> Any:
+async def run_with_timeout(work: Coroutine[Any, Any, Any], seconds: float) -> Any:
     async with asyncio.timeout(seconds):
         return await work
 
 
-async def fail_after(work: Coroutine[Any, Any, Any], seconds: float) -> Any:
+async def run_with_fail_after(work: Coroutine[Any, Any, Any], seconds: float) -> Any:
     with anyio.fail_after(seconds):
         return await work
 
 
-async def task_group(work: Coroutine[Any, Any, Any], seconds: float) -> Any:
+async def run_in_failing_task_group(work: Coroutine[Any, Any, Any], seconds: float) -> Any:
     """A sibling that fails cancels it."""
 
     async def fail() -> None:
@@ -909,10 +957,12 @@ async def task_group(work: Coroutine[Any, Any, Any], seconds: float) -> Any:
 
 
 @pytest.mark.parametrize(
-    "bound", [wait_for, timeout, fail_after, task_group], ids=lambda it: it.__name__
+    "bound",
+    [run_with_wait_for, run_with_timeout, run_with_fail_after, run_in_failing_task_group],
+    ids=lambda it: it.__name__,
 )
 async def test_bound_around_an_acquire_or_a_body_ends_it_and_leaves_nothing(
-    stage: Stage, locks: LockClient, bound: Callable[..., Coroutine[Any, Any, Any]]
+    stage: ScenarioContext, locks: LockClient, bound: Callable[..., Coroutine[Any, Any, Any]]
 ) -> None:
     """Its entry in the queue is gone when the error comes out; a body can clean up first."""
     await stage.hold()
@@ -935,7 +985,7 @@ async def test_bound_around_an_acquire_or_a_body_ends_it_and_leaves_nothing(
         nonlocal has_cleaned_up
         async with locks.lock("x") as lease:
             try:
-                await forever()
+                await wait_for_cancellation()
             finally:
                 with anyio.CancelScope(shield=True):
                     await stage.redis.ping()
@@ -949,7 +999,9 @@ async def test_bound_around_an_acquire_or_a_body_ends_it_and_leaves_nothing(
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks came with Python 3.12")
-async def test_eager_tasks_cancelled_leave_the_queue(stage: Stage, locks: LockClient) -> None:
+async def test_eager_tasks_cancelled_leave_the_queue(
+    stage: ScenarioContext, locks: LockClient
+) -> None:
     """Tasks that run at their creation: holders, waiters, cancels."""
     loop = asyncio.get_running_loop()
     loop.set_task_factory(getattr(asyncio, "eager_task_factory"))  # noqa: B009 - not on 3.11
@@ -965,7 +1017,7 @@ async def test_eager_tasks_cancelled_leave_the_queue(stage: Stage, locks: LockCl
         assert order == list(range(10))
         await stage.hold()
         waiting = [asyncio.create_task(work(number)) for number in range(10)]
-        await until(lambda: are_queued(stage.redis, 10, KEY))
+        await wait_until(lambda: has_queue_length(stage.redis, 10, KEY))
         for task in waiting:
             task.cancel()
         await asyncio.wait(waiting)
@@ -1003,8 +1055,8 @@ asyncio.run(main())
 print([task.cancelled() for task in tasks])
 """
     # If the shutdown waited for a request to time out, the program would exceed its hang limit.
-    _, said, errors = await asyncio.to_thread(programs.run, script)
+    _, said, errors = await asyncio.to_thread(programs.run_script, script)
     assert said == "[True, True, True, True]\n", errors
     assert "Exception ignored" not in errors
     assert "never" not in errors
-    assert await is_clean(redis, ignoring_tombstones=True)
+    assert await is_clean(redis, ignore_tombstones=True)

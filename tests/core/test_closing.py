@@ -22,36 +22,42 @@ from aiodlock import Lease, LeaseLostError, LockClient, LostReason
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support import leaks
-from tests.support.holders import KEY, Holder, are_queued, begin_to_hear, inbox_of
-from tests.support.polling import until
+from tests.support.holders import (
+    KEY,
+    HolderTask,
+    ensure_subscribed,
+    get_subscriber,
+    has_queue_length,
+)
+from tests.support.polling import wait_until
 from tests.support.processes import base as programs
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import is_clean
-from tests.support.redis.traffic import warnings_of
+from tests.support.redis.traffic import logged_warnings
 from tests.support.timing import approx_s
 
 QUEUE = f"{KEY}:queue"
 # How long a closing client waits for bodies (design §3).
-BODIES_S = 5.0
+BODY_EXIT_TIMEOUT_S = 5.0
 
 
-def our_tasks() -> list[str]:
+def list_library_tasks() -> list[str]:
     names = (task.get_name() for task in asyncio.all_tasks())
     return sorted(name for name in names if name.startswith("aiodlock"))
 
 
-def known_tokens(locks: LockClient) -> list[str]:
+def get_tracked_tokens(locks: LockClient) -> list[str]:
     """The acquisitions that the client still knows of."""
-    session = locks._session
+    session = locks._runtime
     assert session is not None
-    holds = [hold.token for own in session._holds.values() for hold in own]
-    return [*vars(session.store)["_ours"], *holds]
+    holds = [hold.token for own in session._controllers.values() for hold in own]
+    return [*vars(session.backend)["_waiters"], *holds]
 
 
-async def closing_with(locks: LockClient, holder: Holder) -> asyncio.Task[None]:
+async def start_closing(locks: LockClient, holder: HolderTask) -> asyncio.Task[None]:
     """The client is being closed, and the body was told."""
     closing = asyncio.create_task(locks.aclose())
-    await until(lambda: holder.cancels, 0.01)
+    await wait_until(lambda: holder.cancel_count, 0.01)
     return closing
 
 
@@ -60,36 +66,36 @@ async def closing_with(locks: LockClient, holder: Holder) -> asyncio.Task[None]:
 
 async def test_close_tells_all_and_leaves_nothing(make_client: MakeClient, redis: Redis) -> None:
     """A waiter, a body, a lease without one, a newcomer; no key, no task, no timer is left."""
-    timers = len(leaks.timers())
+    timers = len(leaks.pending_timers())
     locks = make_client()
-    holder = Holder(locks.lock("n"))
-    await holder.entered()
+    holder = HolderTask(locks.lock("n"))
+    await holder.wait_acquired()
     waiter = asyncio.create_task(locks.lock("n").acquire())
     trying = asyncio.create_task(locks.lock("n").try_acquire(wait_timeout=60))
     lease = await locks.lock("y").acquire()
     lost = asyncio.create_task(lease.wait_lost())
-    await until(lambda: are_queued(redis, 2))
+    await wait_until(lambda: has_queue_length(redis, 2))
     await locks.aclose()
     ends = await asyncio.gather(waiter, trying, return_exceptions=True)
     assert [(type(end), "closed" in str(end)) for end in ends] == [(RuntimeError, True)] * 2
-    assert ((await holder.lost()).reason, holder.cancels) == (LostReason.CLOSED, 1)
+    assert ((await holder.wait_lost()).reason, holder.cancel_count) == (LostReason.CLOSED, 1)
     assert (lease.state, await lost) == ("released", None)
     for act in (locks.lock("n").acquire, locks.lock("n").try_acquire):
         with pytest.raises(RuntimeError, match="closed"):
             await act()
     assert await is_clean(redis)
-    assert our_tasks() == []
-    assert len(leaks.timers()) == timers
+    assert list_library_tasks() == []
+    assert len(leaks.pending_timers()) == timers
 
 
 async def test_close_lets_nobody_in_while_it_waits(make_client: MakeClient, redis: Redis) -> None:
     """The lock stands, and the queue is empty: waiters leave first."""
     locks = make_client()
-    holder = Holder(locks.lock("n"), cleaning_s=0.3)
-    await holder.entered()
+    holder = HolderTask(locks.lock("n"), cleanup_s=0.3)
+    await holder.wait_acquired()
     own = asyncio.create_task(locks.lock("n").acquire())
-    await until(lambda: are_queued(redis, 1))
-    closing = await closing_with(locks, holder)
+    await wait_until(lambda: has_queue_length(redis, 1))
+    closing = await start_closing(locks, holder)
     assert own.done()
     with pytest.raises(RuntimeError, match="closed"):
         await own
@@ -100,7 +106,7 @@ async def test_close_lets_nobody_in_while_it_waits(make_client: MakeClient, redi
     with pytest.raises(RuntimeError, match="being closed"):
         await locks.__aenter__()
     await closing
-    await holder.lost()
+    await holder.wait_lost()
     assert await is_clean(redis)
 
 
@@ -110,7 +116,7 @@ async def test_close_waits_for_who_is_not_cancelled(make_client: MakeClient, red
     with pytest.raises(LeaseLostError) as lost:
         async with locks.lock("n", on_lost="raise") as lease:
             closing = asyncio.create_task(locks.aclose())
-            await until(lambda: lease.state == "lost")
+            await wait_until(lambda: lease.state == "lost")
             assert await redis.exists(KEY) == 1
             assert not closing.done()
     await closing
@@ -119,7 +125,7 @@ async def test_close_waits_for_who_is_not_cancelled(make_client: MakeClient, red
 
 
 @asynccontextmanager
-async def grants(redis: Redis) -> AsyncIterator[list[str]]:
+async def record_grants(redis: Redis) -> AsyncIterator[list[str]]:
     """Collect the owner tokens to which the server grants the lock, in order."""
     seen: list[str] = []
     async with redis.monitor() as monitor:
@@ -147,19 +153,19 @@ async def test_lock_of_a_closing_client_goes_to_another_clients_waiter_not_to_it
 ) -> None:
     """Its own waiter stands first; were the lock released before it left, it would be handed it."""
     locks, other = make_client(), make_client()
-    async with grants(redis) as granted:
-        holder = Holder(locks.lock("n")) if has_body else None
-        held = await (holder.entered() if holder else locks.lock("n").acquire())
+    async with record_grants(redis) as granted:
+        holder = HolderTask(locks.lock("n")) if has_body else None
+        held = await (holder.wait_acquired() if holder else locks.lock("n").acquire())
         own = asyncio.create_task(locks.lock("n").acquire())
-        await until(lambda: are_queued(redis, 1))
+        await wait_until(lambda: has_queue_length(redis, 1))
         others = asyncio.create_task(other.lock("n").acquire())
-        await until(lambda: are_queued(redis, 2))
+        await wait_until(lambda: has_queue_length(redis, 2))
         await locks.aclose()
         lease = await others
         await lease.release()
     assert granted == [held.owner_token, lease.owner_token]
     if holder is not None:
-        await holder.lost()
+        await holder.wait_lost()
     with pytest.raises(RuntimeError, match="closed"):
         await own
 
@@ -170,17 +176,17 @@ async def test_lease_of_a_body_that_a_closing_client_waits_for_is_still_extended
 ) -> None:
     """Closed before, and after, the first extension: the key stands until the body has left."""
     locks = make_client()
-    holder = Holder(locks.lock("n", ttl=1.0), cleaning_s=2.0)
-    lease = await holder.entered()
+    holder = HolderTask(locks.lock("n", ttl=1.0), cleanup_s=2.0)
+    lease = await holder.wait_acquired()
     await asyncio.sleep(closed_after_s)
-    closing = await closing_with(locks, holder)
+    closing = await start_closing(locks, holder)
     while not holder.has_cleaned_up:
         found = await redis.get(KEY)
         assert found == f"{lease.owner_token}/{lease.fencing_token}" or holder.has_cleaned_up
         assert lease.state == "lost"
         await asyncio.sleep(0.05)
     await closing
-    await holder.lost()
+    await holder.wait_lost()
     assert await is_clean(redis)
 
 
@@ -189,16 +195,16 @@ async def test_lease_that_a_closing_client_lost_to_another_is_not_asked_for_with
 ) -> None:
     """While its body cleans up the watchdog must not storm the server about what is gone."""
     locks = make_client(proxy.url)
-    holder = Holder(locks.lock("n", ttl=0.6), cleaning_s=1.0)
-    await holder.entered()
-    closing = await closing_with(locks, holder)
+    holder = HolderTask(locks.lock("n", ttl=0.6), cleanup_s=1.0)
+    await holder.wait_acquired()
+    closing = await start_closing(locks, holder)
     await redis.set(KEY, "somebody else")
     before = proxy.requests["EVALSHA"]
     await closing
     # It may extend at 0.2 s, learns that it is not ours, and releases at the end.
     assert proxy.requests["EVALSHA"] - before <= 3
     assert await redis.get(KEY) == "somebody else"
-    await holder.lost()
+    await holder.wait_lost()
 
 
 async def test_client_whose_body_does_not_leave_is_closed_after_five_seconds(
@@ -206,13 +212,13 @@ async def test_client_whose_body_does_not_leave_is_closed_after_five_seconds(
 ) -> None:
     """One warning; then nothing extends the lease, and its ttl ends it."""
     locks = make_client()
-    holder = Holder(locks.lock("n", ttl=1.0), cleaning_s=2 * BODIES_S)
-    await holder.entered()
+    holder = HolderTask(locks.lock("n", ttl=1.0), cleanup_s=2 * BODY_EXIT_TIMEOUT_S)
+    await holder.wait_acquired()
     began = time.monotonic()
     await locks.aclose()
-    assert time.monotonic() - began == approx_s(BODIES_S)
-    assert our_tasks() == []
-    (message,) = warnings_of(caplog)
+    assert time.monotonic() - began == approx_s(BODY_EXIT_TIMEOUT_S)
+    assert list_library_tasks() == []
+    (message,) = logged_warnings(caplog)
     assert "'n'" in message
     assert "until its ttl" in message
     assert 0 < int(await redis.pttl(KEY)) <= 1000
@@ -239,8 +245,8 @@ async def test_body_that_closes_its_own_client_is_not_waited_for(
                 lease.check()
     assert time.monotonic() - began == approx_s(0)
     assert (steps, lost.value.reason) == (1, LostReason.CLOSED)
-    assert len(warnings_of(caplog)) == 1
-    assert our_tasks() == []
+    assert len(logged_warnings(caplog)) == 1
+    assert list_library_tasks() == []
     await asyncio.sleep(0.5)
     assert await is_clean(redis)
 
@@ -257,7 +263,7 @@ async def test_lease_entered_while_its_client_closes_is_not_held_in_vain(
         await asyncio.sleep(0)
     with pytest.raises((RuntimeError, LeaseLostError)):
         async with lease:
-            await until(lambda: not lease.is_held, 0.01)
+            await wait_until(lambda: not lease.is_held, 0.01)
     await closing
     assert await is_clean(redis)
 
@@ -265,8 +271,8 @@ async def test_lease_entered_while_its_client_closes_is_not_held_in_vain(
 async def test_close_by_several_is_done_for_each(make_client: MakeClient, redis: Redis) -> None:
     """Each returns when it is done."""
     locks = make_client()
-    holder = Holder(locks.lock("n"), cleaning_s=0.1)
-    await holder.entered()
+    holder = HolderTask(locks.lock("n"), cleanup_s=0.1)
+    await holder.wait_acquired()
 
     async def close() -> bool:
         await locks.aclose()
@@ -274,21 +280,21 @@ async def test_close_by_several_is_done_for_each(make_client: MakeClient, redis:
 
     assert await asyncio.gather(*(close() for _ in range(5))) == [True] * 5
     assert await close()
-    assert our_tasks() == []
-    await holder.lost()
+    assert list_library_tasks() == []
+    await holder.wait_lost()
 
 
 async def test_close_lets_the_blocks_error_out(make_client: MakeClient, redis: Redis) -> None:
     error = ValueError("mine")
     with pytest.raises(ValueError) as out:
         async with make_client() as locks:
-            holder = Holder(locks.lock("n"))
-            await holder.entered()
+            holder = HolderTask(locks.lock("n"))
+            await holder.wait_acquired()
             raise error
     assert out.value is error
-    await holder.lost()
+    await holder.wait_lost()
     assert await is_clean(redis)
-    assert our_tasks() == []
+    assert list_library_tasks() == []
 
 
 # Without a server.
@@ -306,11 +312,11 @@ async def test_client_whose_server_is_gone_is_closed_all_the_same(
     """Each step has the time of a request; one warning for a lease, no exception, no task."""
     request_timeout = 0.4
     locks = make_client(proxy.url, request_timeout=request_timeout)
-    holder = Holder(locks.lock("n"))
-    await holder.entered()
+    holder = HolderTask(locks.lock("n"))
+    await holder.wait_acquired()
     lease = await locks.lock("y").acquire()
     waiter = asyncio.create_task(locks.lock("n").acquire())
-    await until(lambda: are_queued(redis, 1))
+    await wait_until(lambda: has_queue_length(redis, 1))
     {"killed": server.kill, "stopped": server.pause, "black hole": proxy.black_hole}[gone]()
     began = time.monotonic()
     await locks.aclose()
@@ -319,9 +325,9 @@ async def test_client_whose_server_is_gone_is_closed_all_the_same(
     assert time.monotonic() - began <= 3 * (request_timeout + 0.005)
     with pytest.raises(RuntimeError, match="closed"):
         await waiter
-    await holder.lost()
-    assert our_tasks() == []
-    (message,) = [message for message in warnings_of(caplog) if "'y'" in message]
+    await holder.wait_lost()
+    assert list_library_tasks() == []
+    (message,) = [message for message in logged_warnings(caplog) if "'y'" in message]
     assert "ttl" in message
     assert not lease.is_held
     proxy.heal()
@@ -335,7 +341,7 @@ async def test_waiter_whose_request_is_in_flight_when_its_client_closes_is_told(
     await (await locks.lock("warm").acquire()).release()
     proxy.delay_replies(0.3, b"EVALSHA", n=1)
     waiter = asyncio.create_task(locks.lock("n").acquire())
-    await until(lambda: redis.exists(KEY))
+    await wait_until(lambda: redis.exists(KEY))
     await locks.aclose()
     with pytest.raises(RuntimeError, match="closed"):
         await waiter
@@ -354,7 +360,7 @@ async def test_close_tells_who_still_connects(make_client: MakeClient, proxy: Ch
     assert time.monotonic() - began <= 2 * request_timeout
     with pytest.raises(RuntimeError, match="closed"):
         await waiter
-    assert our_tasks() == []
+    assert list_library_tasks() == []
 
 
 # What is over is forgotten.
@@ -367,13 +373,13 @@ async def test_lost_lease_thrown_away_leaves_no_task(make_client: MakeClient, re
     assert lease is not None
     await redis.delete(KEY)
     assert await lease.wait_lost() is LostReason.DELETED
-    await until(lambda: not [name for name in our_tasks() if "watchdog" in name], 0.2)
+    await wait_until(lambda: not [name for name in list_library_tasks() if "watchdog" in name], 0.2)
     lease = None
     gc.collect()
     await asyncio.sleep(0)
-    assert known_tokens(locks) == []
+    assert get_tracked_tokens(locks) == []
     await locks.aclose()
-    assert our_tasks() == []
+    assert list_library_tasks() == []
 
 
 async def test_waiters_that_are_gone_are_forgotten(
@@ -384,17 +390,17 @@ async def test_waiters_that_are_gone_are_forgotten(
     async with lock as lease:
         tries = (lock.try_acquire(wait_timeout=0.2) for _ in range(50))
         assert await asyncio.gather(*tries) == [None] * 50
-        await until(lambda: are_queued(redis, 0), 0.01)
-        await until(lambda: known_tokens(locks) == [lease.owner_token], 0.01)
-    assert known_tokens(locks) == []
+        await wait_until(lambda: has_queue_length(redis, 0), 0.01)
+        await wait_until(lambda: get_tracked_tokens(locks) == [lease.owner_token], 0.01)
+    assert get_tracked_tokens(locks) == []
     proxy.black_hole()
     behind = make_client(proxy.url, request_timeout=5)
     waiting = [asyncio.create_task(behind.lock("n").acquire()) for _ in range(20)]
-    await until(lambda: proxy.connections)
+    await wait_until(lambda: proxy.connections)
     for task in waiting:
         task.cancel()
     await asyncio.wait(waiting)
-    assert known_tokens(behind) == []
+    assert get_tracked_tokens(behind) == []
 
 
 # Loops.
@@ -408,13 +414,13 @@ async def test_closed_client_can_be_entered_again(make_client: MakeClient, redis
         async with locks:
             async with locks.lock("n") as lease:
                 assert lease.is_held
-            holder = Holder(locks.lock("n"))
-            await holder.entered()
-        await holder.lost()
+            holder = HolderTask(locks.lock("n"))
+            await holder.wait_acquired()
+        await holder.wait_lost()
         with pytest.raises(RuntimeError, match="closed"):
             await locks.lock("n").acquire()
         assert await is_clean(redis)
-        assert our_tasks() == []
+        assert list_library_tasks() == []
 
 
 async def test_client_of_the_users_redis_gives_its_connections_back(server: LockServer) -> None:
@@ -422,8 +428,8 @@ async def test_client_of_the_users_redis_gives_its_connections_back(server: Lock
     async with Redis.from_url(server.url, max_connections=3) as users:
         for _ in range(3):
             async with LockClient(users) as locks:
-                await begin_to_hear(locks)
-            assert our_tasks() == []
+                await ensure_subscribed(locks)
+            assert list_library_tasks() == []
             assert await asyncio.gather(*(users.exists(KEY) for _ in range(3))) == [0, 0, 0]
 
 
@@ -461,7 +467,7 @@ def test_client_used_from_another_loop_says_so(server: LockServer) -> None:
 # Programs.
 
 
-def run(server: LockServer, script: str, *options: str, **env: str) -> tuple[int, str, str]:
+def run_script(server: LockServer, script: str, *options: str, **env: str) -> tuple[int, str, str]:
     """Run a program that has a client, `locks`: its exit code, stdout and stderr."""
     begin = f"""
 import asyncio, gc, logging, os
@@ -469,11 +475,11 @@ from aiodlock import LockClient, LeaseLostError
 url = {server.url!r}
 locks = LockClient.from_url(url, request_timeout=30)
 """
-    return programs.run(begin + script, "-W", "ignore::ResourceWarning", *options, **env)
+    return programs.run_script(begin + script, "-W", "ignore::ResourceWarning", *options, **env)
 
 
 # What asyncio says of the tasks that such a program leaves is no matter of ours.
-QUIET = 'logging.getLogger("asyncio").disabled = True\n'
+DISABLE_ASYNCIO_LOG = 'logging.getLogger("asyncio").disabled = True\n'
 
 
 @pytest.mark.deep
@@ -513,7 +519,7 @@ with Redis.from_url(url) as admin:
     admin.flushall()  # As if the keys had expired.
 asyncio.run(second())
 """
-    _, said, errors = run(server, QUIET + script)
+    _, said, errors = run_script(server, DISABLE_ASYNCIO_LOG + script)
     assert said == "True True True\nlost CLOSED\n1\n", errors
     (told,) = [line for line in errors.splitlines() if line.startswith("aiodlock ")]
     assert "event loop was closed" in told
@@ -548,7 +554,7 @@ loop.run_until_complete(first())
 loop.close()
 asyncio.run(second())
 """
-    _, said, errors = run(server, QUIET + script)
+    _, said, errors = run_script(server, DISABLE_ASYNCIO_LOG + script)
     assert said == "True\n", errors
 
 
@@ -575,7 +581,11 @@ async def main():
 asyncio.run(main())
 gc.collect()
 """
-    assert run(server, script, "-W", "error", PYTHONASYNCIODEBUG="1") == (0, "True True 1\n", "")
+    assert run_script(server, script, "-W", "error", PYTHONASYNCIODEBUG="1") == (
+        0,
+        "True True 1\n",
+        "",
+    )
     with BlockingRedis.from_url(server.url) as look:
         assert [key for key in look.keys("aiodlock:*") if not key.endswith(b":fence")] == []
 
@@ -589,7 +599,7 @@ async def main():
     assert await locks.lock("x").try_acquire(wait_timeout=30)
 asyncio.run(main())
 """
-    assert run(server, script) == (0, "", "")
+    assert run_script(server, script) == (0, "", "")
 
 
 @pytest.mark.deep
@@ -618,7 +628,7 @@ loop.close()
 del held
 gc.collect()
 """
-    assert run(server, QUIET + script) == (0, "GeneratorExit\n", "")
+    assert run_script(server, DISABLE_ASYNCIO_LOG + script) == (0, "GeneratorExit\n", "")
 
 
 def test_client_block_of_a_task_that_is_thrown_away_is_closed(server: LockServer) -> None:
@@ -639,7 +649,11 @@ async def main():
             await asyncio.sleep(0.01)
 asyncio.run(main())
 """
-    assert run(server, QUIET + script, "-W", "default::ResourceWarning") == (0, "", "")
+    assert run_script(server, DISABLE_ASYNCIO_LOG + script, "-W", "default::ResourceWarning") == (
+        0,
+        "",
+        "",
+    )
     with BlockingRedis.from_url(server.url) as look:
         assert look.keys("aiodlock:*") == [f"{KEY}:fence".encode()]
 
@@ -647,7 +661,7 @@ asyncio.run(main())
 # Forks.
 
 
-async def forked(work: Callable[[], object]) -> Any:
+async def run_in_fork(work: Callable[[], object]) -> Any:
     """What *work* returns in a forked child, while this loop goes on."""
     reading, writing = os.pipe()
 
@@ -665,7 +679,7 @@ async def forked(work: Callable[[], object]) -> Any:
         warnings.simplefilter("ignore", DeprecationWarning)
         process.start()
     os.close(writing)
-    await until(lambda: process.exitcode is not None)
+    await wait_until(lambda: process.exitcode is not None)
     assert process.exitcode == 0
     process.close()
     said = os.read(reading, 65536)
@@ -673,7 +687,7 @@ async def forked(work: Callable[[], object]) -> Any:
     return json.loads(said)
 
 
-def in_child(locks: LockClient, inherited: Lease) -> dict[str, object]:
+def probe_in_child(locks: LockClient, inherited: Lease) -> dict[str, object]:
     """What a forked child finds: the lease is lost, and it can lock by itself."""
     with pytest.raises(LeaseLostError) as lost:
         inherited.check()
@@ -697,7 +711,7 @@ def in_child(locks: LockClient, inherited: Lease) -> dict[str, object]:
     return found
 
 
-CHILD_FINDS = {
+EXPECTED_CHILD_RESULTS = {
     "lost": ["lost", False, "CLOSED"],
     "got the parent's": False,
     "holder differs": True,
@@ -714,19 +728,19 @@ async def test_child_forked_inside_a_coroutine_takes_nothing_from_its_parent(
     locks, other = make_client(proxy.url, label="parent"), make_client()
     # The child goes past the proxy, which is a part of its parent.
     childs = make_client(label="child")
-    await begin_to_hear(locks)
+    await ensure_subscribed(locks)
     connections = proxy.connections
     async with locks.lock("held") as lease:
         others = await other.lock("n").acquire()
         waiter = asyncio.create_task(locks.lock("n", ttl=30).acquire())
-        await until(lambda: are_queued(redis, 1))
-        assert await forked(lambda: in_child(childs, lease)) == CHILD_FINDS
+        await wait_until(lambda: has_queue_length(redis, 1))
+        assert await run_in_fork(lambda: probe_in_child(childs, lease)) == EXPECTED_CHILD_RESULTS
         assert await lease.extend() > 0
         lease.check()
-        inbox = inbox_of(locks)
+        inbox = get_subscriber(locks)
         with patch.object(inbox, "_on_message", wraps=inbox._on_message) as on_message:
             await others.release()
-            await until(lambda: on_message.called)
+            await wait_until(lambda: on_message.called)
         handed = await waiter
         assert await handed.release()
         assert proxy.connections == connections
@@ -747,7 +761,7 @@ async def test_child_forked_inside_a_coroutine_uses_the_client_it_inherited(
         else LockClient.from_url(server.url, label="both") as locks,
         locks.lock("held") as lease,
     ):
-        assert await forked(lambda: in_child(locks, lease)) == CHILD_FINDS
+        assert await run_in_fork(lambda: probe_in_child(locks, lease)) == EXPECTED_CHILD_RESULTS
         assert await lease.extend() > 0
         async with locks.lock("n") as other:
             assert other.is_held
@@ -765,7 +779,7 @@ async def test_child_that_leaves_a_block_releases_nothing(locks: LockClient, red
         return lost.value.reason.name
 
     async with locks.lock("n").acquire() as lease:
-        assert await forked(leave) == "CLOSED"
+        assert await run_in_fork(leave) == "CLOSED"
         assert await redis.get(KEY) == f"{lease.owner_token}/{lease.fencing_token}"
         assert await lease.extend() > 0
 
@@ -795,7 +809,7 @@ async def main():
         await client.aclose()
 asyncio.run(main(), debug=True)
 """
-    code, said, errors = run(server, script, "-W", "ignore::DeprecationWarning")
+    code, said, errors = run_script(server, script, "-W", "ignore::DeprecationWarning")
     assert (code, errors) == (0, "")
     assert said.splitlines() == ["['lost', 'lost', 'lost']", "0", *["True True None"] * 3]
 
@@ -839,7 +853,11 @@ async def main():
     gc.collect()
 asyncio.run(main())
 """
-    assert run(server, QUIET + script, "-W", "ignore::DeprecationWarning") == (0, "", "")
+    assert run_script(server, DISABLE_ASYNCIO_LOG + script, "-W", "ignore::DeprecationWarning") == (
+        0,
+        "",
+        "",
+    )
 
 
 @pytest.mark.realtime

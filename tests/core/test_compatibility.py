@@ -13,7 +13,7 @@ from httpx2 import ASGITransport, AsyncClient
 from aiodlock import LockClient
 from aiodlock.fastapi import Locked
 from aiodlock.testing import LockServer
-from tests.support.processes.base import output_of
+from tests.support.processes.base import check_output
 
 if TYPE_CHECKING:
     from decimal import Decimal
@@ -67,7 +67,7 @@ async def test_fastapi_route_accepts_unresolvable_annotations(locks: LockClient)
         assert (await client.get("/042")).json() == "order:42"
 
 
-WITHOUT_UNIX_NAMES = """
+NON_UNIX_SCRIPT = """
 import asyncio, os, signal, sys, time
 
 import redis.asyncio
@@ -94,4 +94,4 @@ sys.exit(main(["ls", "--url", sys.argv[1]]))
 
 @pytest.mark.realtime
 async def test_locking_and_cli_work_without_names_that_windows_lacks(server: LockServer) -> None:
-    assert "held" in await output_of("-c", WITHOUT_UNIX_NAMES, server.url)
+    assert "held" in await check_output("-c", NON_UNIX_SCRIPT, server.url)

@@ -21,44 +21,44 @@ from aiodlock import Lease, LeaseLostError, Lock, LockClient, LostReason
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support import leaks
-from tests.support.holders import drive_into_its_block
-from tests.support.polling import forever, until
+from tests.support.holders import drive_until_acquired
+from tests.support.polling import wait_for_cancellation, wait_until
 from tests.support.processes import base as programs
 from tests.support.proxy import ChaosProxy
-from tests.support.redis import traffic as wire
+from tests.support.redis import traffic
 from tests.support.redis.keys import is_clean
 
 TTL_S = 0.3
 # Of a lease that is to be lost: nothing but its first step must come before its end.
 SHORT_S = 0.15
 KEY = "aiodlock:{x}"
-FOREIGN = "somebody else"
+FOREIGN_VALUE = "somebody else"
 
-Cancel: TypeAlias = Callable[[], object]
-Block: TypeAlias = Callable[[Cancel], Coroutine[Any, Any, None]]
-Way: TypeAlias = Callable[[Block], Coroutine[Any, Any, None]]
+CancelCallback: TypeAlias = Callable[[], object]
+CancellableBody: TypeAlias = Callable[[CancelCallback], Coroutine[Any, Any, None]]
+CancelMethod: TypeAlias = Callable[[CancellableBody], Coroutine[Any, Any, None]]
 
 
-def me() -> asyncio.Task[Any]:
+def get_current_task() -> asyncio.Task[Any]:
     task = asyncio.current_task()
     assert task is not None
     return task
 
 
-async def assert_no_cancel_left() -> None:
+async def assert_no_pending_cancel() -> None:
     """Nothing of a cancel is left in this task: neither its count, nor one still to come."""
-    assert me().cancelling() == 0
+    assert get_current_task().cancelling() == 0
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    assert me().cancelling() == 0
+    assert get_current_task().cancelling() == 0
 
 
 @contextlib.asynccontextmanager
-async def raises_loss() -> AsyncIterator[pytest.ExceptionInfo[LeaseLostError]]:
+async def raises_lease_lost() -> AsyncIterator[pytest.ExceptionInfo[LeaseLostError]]:
     """LeaseLostError comes out, and no cancel is left."""
     with pytest.raises(LeaseLostError) as lost:
         yield lost
-    await assert_no_cancel_left()
+    await assert_no_pending_cancel()
 
 
 def stall_past_deadline(lease: Lease) -> None:
@@ -67,7 +67,7 @@ def stall_past_deadline(lease: Lease) -> None:
         time.sleep(lease.remaining)
 
 
-def lose(*leases: Lease) -> None:
+def expire_leases(*leases: Lease) -> None:
     """Lose them in this very tick: their time runs out, and check() finds it."""
     for lease in leases:
         stall_past_deadline(lease)
@@ -75,42 +75,42 @@ def lose(*leases: Lease) -> None:
             lease.check()
 
 
-async def lose_soon(*leases: Lease) -> None:
-    asyncio.get_running_loop().call_soon(lose, *leases)
-    await forever()
+async def expire_and_wait(*leases: Lease) -> None:
+    asyncio.get_running_loop().call_soon(expire_leases, *leases)
+    await wait_for_cancellation()
 
 
-def notes(error: BaseException) -> list[str]:
+def get_notes(error: BaseException) -> list[str]:
     """What we said on somebody else's exception."""
     return [note for note in getattr(error, "__notes__", []) if note.startswith("aiodlock: ")]
 
 
 @contextlib.contextmanager
-def noted(seen: list[list[str]]) -> Iterator[None]:
+def record_notes(seen: list[list[str]]) -> Iterator[None]:
     """Write down what we said on the cancel that passes."""
     try:
         yield
     except asyncio.CancelledError as error:
-        seen.append(notes(error))
+        seen.append(get_notes(error))
         raise
 
 
-def short(client: LockClient, name: str = "x") -> Lock:
-    """A lock whose lease runs out, so that `lose` can lose it."""
+def make_short_lock(client: LockClient, name: str = "x") -> Lock:
+    """A lock whose lease runs out, so that `expire_leases` can lose it."""
     return client.lock(name, ttl=SHORT_S, auto_extend=False)
 
 
 # How somebody else cancels: each runs a block, hands it what cancels it, and knows the outcome.
 
 
-async def by_task(block: Block) -> None:
+async def cancel_by_task(block: CancellableBody) -> None:
     """`task.cancel()`; the cancel comes out, counted once."""
 
     async def run() -> None:
         try:
-            await block(me().cancel)
+            await block(get_current_task().cancel)
         except asyncio.CancelledError:
-            assert me().cancelling() == 1
+            assert get_current_task().cancelling() == 1
             raise
 
     task = asyncio.create_task(run())
@@ -118,14 +118,14 @@ async def by_task(block: Block) -> None:
     assert task.cancelled(), f"it survived its cancel: {task.exception()!r}"
 
 
-async def by_timeout(block: Block) -> None:
+async def cancel_by_timeout(block: CancellableBody) -> None:
     """`asyncio.timeout`: TimeoutError."""
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(None) as bound:
             await block(lambda: bound.reschedule(0))
 
 
-async def by_group(block: Block) -> None:
+async def cancel_by_task_group(block: CancellableBody) -> None:
     """`asyncio.TaskGroup`: the sibling's error alone."""
     fail = asyncio.Event()
 
@@ -140,31 +140,33 @@ async def by_group(block: Block) -> None:
     assert [repr(error) for error in failed.value.exceptions] == ["KeyError('sibling')"]
 
 
-async def by_scope(block: Block) -> None:
+async def cancel_by_anyio_scope(block: CancellableBody) -> None:
     """`anyio.CancelScope`: it catches its cancel."""
     with anyio.CancelScope() as scope:
         await block(scope.cancel)
     assert scope.cancelled_caught
 
 
-way_to_cancel = pytest.mark.parametrize(
-    "way", [by_task, by_timeout, by_group, by_scope], ids=lambda way: way.__name__
+parametrize_cancel_method = pytest.mark.parametrize(
+    "way",
+    [cancel_by_task, cancel_by_timeout, cancel_by_task_group, cancel_by_anyio_scope],
+    ids=lambda way: way.__name__,
 )
 
 
 # The loss cancels the body.
 
 
-@pytest.mark.parametrize(("standing", "reason"), [(None, "DELETED"), (FOREIGN, "STOLEN")])
+@pytest.mark.parametrize(("standing", "reason"), [(None, "DELETED"), (FOREIGN_VALUE, "STOLEN")])
 async def test_body_whose_lease_is_lost_is_cancelled_once_and_can_clean_up(
     locks: LockClient, redis: Redis, standing: str | None, reason: str
 ) -> None:
     """Its clean-up awaits for longer than the ttl; then LeaseLostError stands for the cancel."""
     cancels = cleaned = 0
-    async with raises_loss() as lost, locks.lock("x", ttl=TTL_S) as lease:
+    async with raises_lease_lost() as lost, locks.lock("x", ttl=TTL_S) as lease:
         await (redis.delete(KEY) if standing is None else redis.set(KEY, standing))
         try:
-            await forever()
+            await wait_for_cancellation()
         except asyncio.CancelledError:
             cancels += 1
             for _ in range(4):
@@ -182,34 +184,34 @@ async def test_body_not_to_be_cancelled_runs_to_its_end(locks: LockClient, redis
     """`on_lost="raise"`: the loss is told at the exit only."""
     # Case 033.
     steps = 0
-    async with raises_loss() as lost, locks.lock("x", ttl=TTL_S, on_lost="raise") as lease:
-        await redis.set(KEY, FOREIGN)
+    async with raises_lease_lost() as lost, locks.lock("x", ttl=TTL_S, on_lost="raise") as lease:
+        await redis.set(KEY, FOREIGN_VALUE)
         assert await lease.wait_lost() is LostReason.STOLEN
         await asyncio.sleep(0.05)
-        assert (lease.state, me().cancelling()) == ("lost", 0)
+        assert (lease.state, get_current_task().cancelling()) == ("lost", 0)
         steps += 1
     assert (steps, lost.value.reason) == (1, LostReason.STOLEN)
 
 
-async def by_check(lease: Lease, redis: Redis) -> None:
-    lose(lease)
+async def detect_by_check(lease: Lease, redis: Redis) -> None:
+    expire_leases(lease)
 
 
-async def by_extend(lease: Lease, redis: Redis) -> None:
+async def detect_by_extend(lease: Lease, redis: Redis) -> None:
     await redis.delete(KEY)
     with pytest.raises(LeaseLostError) as found:
         await lease.extend()
     assert found.value.reason is LostReason.DELETED
 
 
-async def by_a_cancel_that_it_swallows(lease: Lease, redis: Redis) -> None:
+async def detect_by_swallowed_cancel(lease: Lease, redis: Redis) -> None:
     with contextlib.suppress(asyncio.CancelledError):
-        await lose_soon(lease)
+        await expire_and_wait(lease)
 
 
 @pytest.mark.parametrize(
     ("find", "ttl"),
-    [(by_check, SHORT_S), (by_extend, 30), (by_a_cancel_that_it_swallows, SHORT_S)],
+    [(detect_by_check, SHORT_S), (detect_by_extend, 30), (detect_by_swallowed_cancel, SHORT_S)],
     ids=["check", "extend", "cancel"],
 )
 async def test_body_that_knows_of_the_loss_may_go_on_and_is_told_again_at_the_exit(
@@ -219,7 +221,7 @@ async def test_body_that_knows_of_the_loss_may_go_on_and_is_told_again_at_the_ex
     ttl: float,
 ) -> None:
     steps = 0
-    async with raises_loss(), locks.lock("x", ttl=ttl, auto_extend=False) as lease:
+    async with raises_lease_lost(), locks.lock("x", ttl=ttl, auto_extend=False) as lease:
         await find(lease, redis)
         for _ in range(3):
             await asyncio.sleep(0.01)
@@ -229,13 +231,13 @@ async def test_body_that_knows_of_the_loss_may_go_on_and_is_told_again_at_the_ex
 
 async def test_body_that_turns_the_cancel_into_its_own_error_keeps_it(locks: LockClient) -> None:
     with pytest.raises(KeyError) as own:
-        async with short(locks).acquire() as lease:
+        async with make_short_lock(locks).acquire() as lease:
             try:
-                await lose_soon(lease)
+                await expire_and_wait(lease)
             except asyncio.CancelledError:
                 raise KeyError("mine") from None
-    assert len(notes(own.value)) == 1
-    await assert_no_cancel_left()
+    assert len(get_notes(own.value)) == 1
+    await assert_no_pending_cancel()
 
 
 @pytest.mark.parametrize("first", ["result", "loss"])
@@ -247,24 +249,24 @@ async def test_body_that_ends_with_the_loss_leaks_no_cancel(locks: LockClient, f
     def tick(lease: Lease) -> None:
         if first == "result":
             result.set_result(None)
-        lose(lease)
+        expire_leases(lease)
         if not result.done():
             result.set_result(None)
 
-    async with raises_loss(), short(locks).acquire() as lease:
+    async with raises_lease_lost(), make_short_lock(locks).acquire() as lease:
         loop.call_soon(tick, lease)
         await result
 
 
-def lose_in_an_eager_task(lease: Lease) -> None:
+def expire_in_eager_task(lease: Lease) -> None:
     """Another task finds the loss while ours runs: its cancel cannot be delivered yet.
 
     As a task of `asyncio.eager_task_factory` does; that came with Python 3.12, what it is made of
     was there before.
     """
-    loop, task = asyncio.get_running_loop(), me()
+    loop, task = asyncio.get_running_loop(), get_current_task()
     tasks._leave_task(loop, task)
-    lose(lease)
+    expire_leases(lease)
     tasks._enter_task(loop, task)
     assert task.cancelling() > 0
 
@@ -273,28 +275,28 @@ def lose_in_an_eager_task(lease: Lease) -> None:
 async def test_undelivered_cancel_is_taken_back(locks: LockClient, own: KeyError | None) -> None:
     """On every Python: the next awaits work (3.11 and 3.12 keep a cancel that is taken back)."""
     with pytest.raises((LeaseLostError, KeyError)) as out:
-        async with short(locks).acquire() as lease:
-            lose_in_an_eager_task(lease)
+        async with make_short_lock(locks).acquire() as lease:
+            expire_in_eager_task(lease)
             if own:
                 raise own
     assert isinstance(out.value, LeaseLostError) if own is None else out.value is own
-    assert len(notes(out.value)) == (own is not None)
-    await assert_no_cancel_left()
+    assert len(get_notes(out.value)) == (own is not None)
+    await assert_no_pending_cancel()
 
 
 @pytest.mark.parametrize("first", ["ours", "other"])
 async def test_cancel_beside_ours_is_delivered(locks: LockClient, redis: Redis, first: str) -> None:
     """Ours is taken back, the other's comes out."""
 
-    async def block(cancel: Cancel) -> None:
-        async with short(locks).acquire() as lease:
+    async def block(cancel: CancelCallback) -> None:
+        async with make_short_lock(locks).acquire() as lease:
             if first == "other":
                 cancel()
-            lose_in_an_eager_task(lease)
+            expire_in_eager_task(lease)
             if first == "ours":
                 cancel()
 
-    await by_task(block)
+    await cancel_by_task(block)
     assert await is_clean(redis)
 
 
@@ -303,75 +305,78 @@ async def test_cancel_beside_ours_is_delivered(locks: LockClient, redis: Redis, 
 
 @pytest.mark.parametrize("when", ["one callback", "same tick", "in the clean-up"])
 @pytest.mark.parametrize("first", ["ours", "other"])
-@way_to_cancel
+@parametrize_cancel_method
 async def test_body_that_somebody_else_cancels_too_ends_with_their_cancel(
-    locks: LockClient, redis: Redis, way: Way, first: str, when: str
+    locks: LockClient, redis: Redis, way: CancelMethod, first: str, when: str
 ) -> None:
     """CancelledError with a note on the loss, whichever came first; who cancelled catches it."""
     loop = asyncio.get_running_loop()
     seen: list[list[str]] = []
 
-    async def block(cancel: Cancel) -> None:
-        with noted(seen):
-            async with short(locks).acquire() as lease:
-                strikes: list[Cancel] = [lambda: lose(lease), cancel]
+    async def block(cancel: CancelCallback) -> None:
+        with record_notes(seen):
+            async with make_short_lock(locks).acquire() as lease:
+                strikes: list[CancelCallback] = [lambda: expire_leases(lease), cancel]
                 if first == "other":
                     strikes.reverse()
                 if when == "one callback":  # One CancelledError is delivered for two cancels.
                     loop.call_soon(lambda: [strike() for strike in strikes])
-                    await forever()
+                    await wait_for_cancellation()
                 loop.call_soon(strikes[0])
                 if when == "same tick":
                     loop.call_soon(strikes[1])
                 try:
-                    await forever()
+                    await wait_for_cancellation()
                 finally:
                     if when == "in the clean-up":
                         loop.call_soon(strikes[1])
-                        await forever()
+                        await wait_for_cancellation()
 
     await way(block)
     ((note,),) = seen
     assert "is lost" in note
     assert await is_clean(redis)
-    await assert_no_cancel_left()
+    await assert_no_pending_cancel()
 
 
 async def test_body_with_a_timeout_that_expired_ends_with_their_cancel(locks: LockClient) -> None:
     """A timeout inside takes its own cancel back; the one that counts came later."""
 
-    async def block(cancel: Cancel) -> None:
-        async with short(locks).acquire() as lease:
+    async def block(cancel: CancelCallback) -> None:
+        async with make_short_lock(locks).acquire() as lease:
             with contextlib.suppress(asyncio.CancelledError):
                 async with asyncio.timeout(0):
                     try:
-                        await forever()
+                        await wait_for_cancellation()
                     finally:
-                        await lose_soon(lease)
+                        await expire_and_wait(lease)
             asyncio.get_running_loop().call_soon(cancel)
-            await forever()
+            await wait_for_cancellation()
 
-    await by_task(block)
+    await cancel_by_task(block)
 
 
-@way_to_cancel
+@parametrize_cancel_method
 async def test_body_of_two_leases_lost_together_that_somebody_cancels_ends_with_their_cancel(
-    locks: LockClient, redis: Redis, way: Way
+    locks: LockClient, redis: Redis, way: CancelMethod
 ) -> None:
     """The inner block must not hide the cancel from the outer one."""
 
-    async def block(cancel: Cancel) -> None:
+    async def block(cancel: CancelCallback) -> None:
         def strike() -> None:
-            lose(outer, inner)
+            expire_leases(outer, inner)
             cancel()
 
-        async with short(locks, "x").acquire() as outer, short(locks, "y").acquire() as inner:
+        async with (
+            make_short_lock(locks, "x").acquire() as outer,
+            make_short_lock(locks, "y").acquire() as inner,
+        ):
             asyncio.get_running_loop().call_soon(strike)
-            await forever()
+            await wait_for_cancellation()
 
     await way(block)
     assert await is_clean(redis)
-    await assert_no_cancel_left()
+    await assert_no_pending_cancel()
 
 
 async def test_body_cancelled_before_it_entered_can_still_lose(locks: LockClient) -> None:
@@ -380,14 +385,14 @@ async def test_body_cancelled_before_it_entered_can_still_lose(locks: LockClient
 
     async def run() -> None:
         try:
-            await forever()
+            await wait_for_cancellation()
         except asyncio.CancelledError:
             try:
-                async with short(locks).acquire() as lease:
-                    await lose_soon(lease)
+                async with make_short_lock(locks).acquire() as lease:
+                    await expire_and_wait(lease)
             except BaseException as error:
                 seen.append(error)
-                assert me().cancelling() == 1
+                assert get_current_task().cancelling() == 1
             raise
 
     task = asyncio.create_task(run())
@@ -398,43 +403,45 @@ async def test_body_cancelled_before_it_entered_can_still_lose(locks: LockClient
     assert task.cancelled()
 
 
-@way_to_cancel
-async def test_cancel_without_a_loss_has_no_note(locks: LockClient, redis: Redis, way: Way) -> None:
+@parametrize_cancel_method
+async def test_cancel_without_a_loss_has_no_note(
+    locks: LockClient, redis: Redis, way: CancelMethod
+) -> None:
     """Released, no note, and whoever cancelled catches it."""
     seen: list[list[str]] = []
 
-    async def block(cancel: Cancel) -> None:
-        with noted(seen):
+    async def block(cancel: CancelCallback) -> None:
+        with record_notes(seen):
             async with locks.lock("x"):
                 asyncio.get_running_loop().call_soon(cancel)
-                await forever()
+                await wait_for_cancellation()
 
     await way(block)
     assert seen == [[]]
     assert await is_clean(redis)
-    await assert_no_cancel_left()
+    await assert_no_pending_cancel()
 
 
 async def test_body_within_a_bound_that_loses_raises_the_loss_through_it(locks: LockClient) -> None:
     """Our cancel is not taken for theirs."""
 
     async def body() -> None:
-        async with short(locks).acquire() as lease:
-            await lose_soon(lease)
+        async with make_short_lock(locks).acquire() as lease:
+            await expire_and_wait(lease)
 
-    async with raises_loss(), asyncio.timeout(60):
+    async with raises_lease_lost(), asyncio.timeout(60):
         await body()
-    async with raises_loss():
+    async with raises_lease_lost():
         await asyncio.wait_for(body(), 60)
-    async with raises_loss():
+    async with raises_lease_lost():
         with anyio.fail_after(60):
             await body()
     with pytest.raises(ExceptionGroup) as errors:
         async with asyncio.TaskGroup() as group:
-            group.create_task(forever())
+            group.create_task(wait_for_cancellation())
             await body()
     assert [type(error) for error in errors.value.exceptions] == [LeaseLostError]
-    await assert_no_cancel_left()
+    await assert_no_pending_cancel()
 
 
 # Loss that the body finds itself.
@@ -442,17 +449,17 @@ async def test_body_within_a_bound_that_loses_raises_the_loss_through_it(locks: 
 
 async def test_loss_found_in_a_thread_cancels_nobody(locks: LockClient) -> None:
     """Code beside the loop may ask; the answer is right, and no task is touched from outside."""
-    async with raises_loss(), short(locks).acquire() as lease:
-        thread = threading.Thread(target=lose, args=(lease,))
+    async with raises_lease_lost(), make_short_lock(locks).acquire() as lease:
+        thread = threading.Thread(target=expire_leases, args=(lease,))
         thread.start()
         thread.join()
-        assert (lease.state, me().cancelling()) == ("lost", 0)
+        assert (lease.state, get_current_task().cancelling()) == ("lost", 0)
 
 
 async def test_body_that_raises_the_loss_it_found_raises_that_very_error(locks: LockClient) -> None:
     """No second error, and no note on it that says the same."""
     found: list[LeaseLostError] = []
-    async with raises_loss() as lost, short(locks).acquire() as lease:
+    async with raises_lease_lost() as lost, make_short_lock(locks).acquire() as lease:
         stall_past_deadline(lease)
         try:
             lease.check()
@@ -460,7 +467,7 @@ async def test_body_that_raises_the_loss_it_found_raises_that_very_error(locks: 
             found.append(error)
             raise
     assert found == [lost.value]
-    assert notes(lost.value) == []
+    assert get_notes(lost.value) == []
 
 
 # Several leases of one task.
@@ -469,14 +476,14 @@ async def test_body_that_raises_the_loss_it_found_raises_that_very_error(locks: 
 async def test_leases_lost_together_cancel_their_task_once(locks: LockClient, redis: Redis) -> None:
     """One cancel until the outermost has left; between the blocks the task can await."""
     cancels = between = 0
-    async with raises_loss() as outermost, short(locks, "x").acquire() as outer:
+    async with raises_lease_lost() as outermost, make_short_lock(locks, "x").acquire() as outer:
         with pytest.raises(LeaseLostError) as innermost:
             async with (
-                short(locks, "y").acquire() as middle,
-                short(locks, "z").acquire() as inner,
+                make_short_lock(locks, "y").acquire() as middle,
+                make_short_lock(locks, "z").acquire() as inner,
             ):
                 try:
-                    await lose_soon(outer, middle, inner)
+                    await expire_and_wait(outer, middle, inner)
                 except asyncio.CancelledError:
                     cancels += 1
                     await asyncio.sleep(0.01)
@@ -493,15 +500,15 @@ async def test_lease_lost_in_the_clean_up_of_another_cancels_no_more(locks: Lock
     """The task is told already; each block still raises its own loss."""
     cancels = 0
     async with (
-        raises_loss() as lost,
-        short(locks, "x").acquire() as outer,
-        short(locks, "y").acquire() as inner,
+        raises_lease_lost() as lost,
+        make_short_lock(locks, "x").acquire() as outer,
+        make_short_lock(locks, "y").acquire() as inner,
     ):
         try:
-            await lose_soon(inner)
+            await expire_and_wait(inner)
         except asyncio.CancelledError:
             cancels += 1
-            asyncio.get_running_loop().call_soon(lose, outer)
+            asyncio.get_running_loop().call_soon(expire_leases, outer)
             for _ in range(5):
                 await asyncio.sleep(0)
             raise
@@ -511,22 +518,25 @@ async def test_lease_lost_in_the_clean_up_of_another_cancels_no_more(locks: Lock
 async def test_outer_lease_lost_alone_ends_both_blocks(locks: LockClient, redis: Redis) -> None:
     """The cancel passes through the inner block, which gives its lease up."""
     async with (
-        raises_loss() as lost,
-        short(locks, "x").acquire() as outer,
+        raises_lease_lost() as lost,
+        make_short_lock(locks, "x").acquire() as outer,
         locks.lock("y") as inner,
     ):
-        await lose_soon(outer)
+        await expire_and_wait(outer)
     assert (lost.value.name, inner.state) == ("x", "released")
     assert await is_clean(redis)
 
 
 async def test_outer_lease_lost_after_the_inner_was_left_cancels_again(locks: LockClient) -> None:
     """They were not lost together: the second loss is news."""
-    async with raises_loss() as second, locks.lock("x", ttl=2 * TTL_S, auto_extend=False) as outer:
+    async with (
+        raises_lease_lost() as second,
+        locks.lock("x", ttl=2 * TTL_S, auto_extend=False) as outer,
+    ):
         with pytest.raises(LeaseLostError) as first:
-            async with short(locks, "y").acquire() as inner:
-                await lose_soon(inner)
-        await lose_soon(outer)
+            async with make_short_lock(locks, "y").acquire() as inner:
+                await expire_and_wait(inner)
+        await expire_and_wait(outer)
     assert (first.value.name, second.value.name) == ("y", "x")
 
 
@@ -535,7 +545,7 @@ async def test_outer_lease_lost_after_the_inner_was_left_cancels_again(locks: Lo
 
 async def test_lock_left_in_another_task_is_released(locks: LockClient, redis: Redis) -> None:
     """As fixtures do, whose set-up and end are two tasks; a loss is raised where it is left."""
-    lock = short(locks)
+    lock = make_short_lock(locks)
     lease = await asyncio.create_task(lock.__aenter__())
     assert lease.is_held
     await asyncio.create_task(lock.__aexit__(None, None, None))
@@ -543,13 +553,13 @@ async def test_lock_left_in_another_task_is_released(locks: LockClient, redis: R
     assert await is_clean(redis)
     lease = await asyncio.create_task(lock.__aenter__())
     await lease.wait_lost()
-    async with raises_loss():
+    async with raises_lease_lost():
         await asyncio.create_task(lock.__aexit__(None, None, None))
 
 
 async def test_task_that_entered_is_left_alone_by_who_leaves_too_late(locks: LockClient) -> None:
     """The exit finds the loss and raises it; a cancel of the first task would serve nobody."""
-    lock = short(locks)
+    lock = make_short_lock(locks)
     left = asyncio.Event()
     leases: list[Lease] = []
 
@@ -557,10 +567,10 @@ async def test_task_that_entered_is_left_alone_by_who_leaves_too_late(locks: Loc
         leases.append(await lock.__aenter__())
         await left.wait()
         await asyncio.sleep(0)
-        return me().cancelling()
+        return get_current_task().cancelling()
 
     entering = asyncio.create_task(enter())
-    await until(lambda: leases)
+    await wait_until(lambda: leases)
     stall_past_deadline(leases[0])
     with pytest.raises(LeaseLostError):
         await lock.__aexit__(None, None, None)
@@ -573,11 +583,11 @@ async def test_task_that_waits_for_who_leaves_is_cancelled(locks: LockClient, re
 
     async def work(stack: contextlib.AsyncExitStack, lease: Lease) -> None:
         async with stack:
-            await lose_soon(lease)
+            await expire_and_wait(lease)
 
     stack = contextlib.AsyncExitStack()
-    lease = await stack.enter_async_context(short(locks))
-    async with raises_loss():
+    lease = await stack.enter_async_context(make_short_lock(locks))
+    async with raises_lease_lost():
         await asyncio.create_task(work(stack, lease))
     assert await is_clean(redis)
 
@@ -609,7 +619,7 @@ async def test_lock_whose_lease_expired_leaves_the_next(locks: LockClient, redis
             assert str(await redis.get(KEY)) == f"{lease.owner_token}/{lease.fencing_token}"
             lease.check()
 
-    async with raises_loss() as lost, lock as first:
+    async with raises_lease_lost() as lost, lock as first:
         await first.wait_lost()
         after = asyncio.create_task(second())
         await entered.wait()
@@ -623,7 +633,7 @@ async def test_lock_whose_lease_expired_leaves_the_next(locks: LockClient, redis
 
 async def test_late_release_leaves_the_next_holder_alone(locks: LockClient, redis: Redis) -> None:
     """Case 095 with leases: the late release removes nothing."""
-    first = await short(locks).acquire()
+    first = await make_short_lock(locks).acquire()
     await first.wait_lost()
     async with locks.lock("x") as second:
         assert not await first.release()
@@ -635,21 +645,21 @@ async def test_late_release_leaves_the_next_holder_alone(locks: LockClient, redi
 # Errors of the body.
 
 
-class Odd(BaseException):
+class CustomBaseException(BaseException):
     pass
 
 
 ERRORS: list[BaseException] = [
     ValueError("mine"),
     ExceptionGroup("mine", [ValueError("one"), KeyError("two")]),
-    BaseExceptionGroup("mine", [Odd(), asyncio.CancelledError()]),
+    BaseExceptionGroup("mine", [CustomBaseException(), asyncio.CancelledError()]),
     TimeoutError("mine"),
     LeaseLostError(name="another", fencing_token=1, reason=LostReason.STOLEN),
     asyncio.CancelledError("raised by hand"),
     KeyboardInterrupt("mine"),
     SystemExit(3),
     StopAsyncIteration("mine"),
-    Odd("mine"),
+    CustomBaseException("mine"),
 ]
 
 
@@ -666,7 +676,7 @@ def test_very_error_of_a_body_comes_out(server: LockServer, own: BaseException) 
         with pytest.raises(type(own)) as out:
             asyncio.run(program())
         assert out.value is own
-        assert notes(own) == []
+        assert get_notes(own) == []
         assert look.keys("aiodlock:*") == [f"{KEY}:fence".encode()]
 
 
@@ -681,7 +691,7 @@ async def main():
         await asyncio.sleep(60)
 asyncio.run(main())
 """
-    code, _, errors = programs.run(script)
+    code, _, errors = programs.run_script(script)
     assert code == -2, errors
     assert errors.rstrip().endswith("KeyboardInterrupt")
     assert "Exception ignored" not in errors
@@ -697,7 +707,7 @@ async def test_loss_nobody_noticed_is_a_note_on_the_error(locks: LockClient, red
             await redis.delete(KEY)
             raise own
     assert out.value is own
-    (note,) = notes(own)
+    (note,) = get_notes(own)
     assert LostReason.DELETED.value in note
 
 
@@ -713,32 +723,35 @@ async def test_release_that_fails_is_a_note_on_what_ended_the_body_else_a_warnin
             raise own
     server.resume()
     assert out.value is own
-    seen = [notes(own)]
+    seen = [get_notes(own)]
 
-    async def block(cancel: Cancel) -> None:
-        with noted(seen):
+    async def block(cancel: CancelCallback) -> None:
+        with record_notes(seen):
             async with locks.lock("y"):
                 server.pause()
                 asyncio.get_running_loop().call_soon(cancel)
-                await forever()
+                await wait_for_cancellation()
 
-    await by_task(block)
+    await cancel_by_task(block)
     server.resume()
     for name, (note,) in zip("xy", seen, strict=True):
         assert f"the release of {name!r} failed" in note
-    assert wire.warnings_of(caplog) == []
+    assert traffic.logged_warnings(caplog) == []
     async with locks.lock("z") as lease:
         server.pause()
     server.resume()
     assert lease.state == "released"
-    (warning,) = wire.warnings_of(caplog)
+    (warning,) = traffic.logged_warnings(caplog)
     assert "the release of 'z' failed" in warning
 
 
 @pytest.mark.parametrize("auto_extend", [True, False])
 async def test_body_that_blocked_the_loop_is_lost(locks: LockClient, auto_extend: bool) -> None:
     """The clock decides, not the timer, which had no chance to run."""
-    async with raises_loss() as lost, locks.lock("x", ttl=TTL_S, auto_extend=auto_extend) as lease:
+    async with (
+        raises_lease_lost() as lost,
+        locks.lock("x", ttl=TTL_S, auto_extend=auto_extend) as lease,
+    ):
         stall_past_deadline(lease)
     assert lost.value.reason is (LostReason.LOOP_STALLED if auto_extend else LostReason.EXPIRED)
 
@@ -759,7 +772,7 @@ async def test_body_that_succeeded_after_a_loss_nobody_noticed_is_told_at_the_ex
     """The release finds nothing of ours, and leaves alone what stands there."""
     with pytest.raises(LeaseLostError) as lost:
         async with locks.lock("x"):
-            await wire.command(redis, "EVAL", change, "1", KEY)
+            await traffic.run_command(redis, "EVAL", change, "1", KEY)
     assert lost.value.reason is LostReason[reason]
     assert await redis.type(KEY) == standing
 
@@ -768,11 +781,13 @@ async def test_body_that_succeeded_after_a_loss_nobody_noticed_is_told_at_the_ex
 
 
 @contextlib.asynccontextmanager
-async def slow_release(lock: Lock, proxy: ChaosProxy, cancel: Cancel) -> AsyncIterator[None]:
+async def slow_release(
+    lock: Lock, proxy: ChaosProxy, cancel: CancelCallback
+) -> AsyncIterator[None]:
     """A body whose release takes a while, in which it is cancelled."""
 
     async def cancel_it(lease: Lease) -> None:
-        await until(lambda: lease.state == "released")
+        await wait_until(lambda: lease.state == "released")
         cancel()
 
     canceller: asyncio.Task[None] | None = None
@@ -786,15 +801,15 @@ async def slow_release(lock: Lock, proxy: ChaosProxy, cancel: Cancel) -> AsyncIt
         assert canceller.done()
 
 
-@way_to_cancel
+@parametrize_cancel_method
 async def test_body_cancelled_while_it_releases_is_released_and_cancelled(
-    make_client: MakeClient, proxy: ChaosProxy, redis: Redis, way: Way
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis, way: CancelMethod
 ) -> None:
     """The release is finished before the cancel comes out."""
     locks = make_client(proxy.url)
     clean: list[bool] = []
 
-    async def block(cancel: Cancel) -> None:
+    async def block(cancel: CancelCallback) -> None:
         try:
             async with slow_release(locks.lock("x"), proxy, cancel):
                 pass
@@ -805,32 +820,32 @@ async def test_body_cancelled_while_it_releases_is_released_and_cancelled(
 
     await way(block)
     assert clean == [True]
-    await assert_no_cancel_left()
+    await assert_no_pending_cancel()
 
 
-@way_to_cancel
+@parametrize_cancel_method
 async def test_body_with_its_own_error_cancelled_while_it_releases_raises_it_and_is_cancelled(
-    make_client: MakeClient, proxy: ChaosProxy, redis: Redis, way: Way
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis, way: CancelMethod
 ) -> None:
     """Its own error comes out of the block with a note, and the cancel of the next await."""
     locks = make_client(proxy.url)
     own = ValueError("mine")
     seen: list[Exception] = []
 
-    async def block(cancel: Cancel) -> None:
+    async def block(cancel: CancelCallback) -> None:
         try:
             async with slow_release(locks.lock("x"), proxy, cancel):
                 raise own
         except ValueError as error:
             seen.append(error)
-        await forever()
+        await wait_for_cancellation()
 
     await way(block)
     assert seen == [own]
-    (note,) = notes(own)
+    (note,) = get_notes(own)
     assert "cancelled while" in note
     assert await is_clean(redis)
-    await assert_no_cancel_left()
+    await assert_no_pending_cancel()
 
 
 @pytest.mark.parametrize("bound", ["asyncio.timeout", "anyio scope"])
@@ -848,29 +863,29 @@ async def test_error_of_a_body_that_leaves_a_bound_leaves_no_cancel_behind(
             with anyio.CancelScope() as scope:
                 async with slow_release(lock, proxy, scope.cancel):
                     raise ValueError("mine")
-    await assert_no_cancel_left()
+    await assert_no_pending_cancel()
 
 
 # GeneratorExit.
 
 
-async def generator(lock: Lock) -> AsyncIterator[Lease]:
+async def yield_under_lock(lock: Lock) -> AsyncIterator[Lease]:
     """Yields under the lock, without more ado."""
     async with lock as lease:
         yield lease
 
 
-users_own = contextlib.asynccontextmanager(generator)
+user_context_manager = contextlib.asynccontextmanager(yield_under_lock)
 
 
-async def generator_around_another(lock: Lock) -> AsyncIterator[Lease]:
+async def yield_under_wrapped_lock(lock: Lock) -> AsyncIterator[Lease]:
     """The lock is in a context manager of the user's."""
-    async with users_own(lock) as lease:
+    async with user_context_manager(lock) as lease:
         yield lease
 
 
 @contextlib.contextmanager
-def nothing_ignored() -> Iterator[None]:
+def assert_no_unraisable() -> Iterator[None]:
     """No exception is ignored because it could not be raised anywhere."""
     seen: list[str] = []
     before = sys.unraisablehook
@@ -883,7 +898,7 @@ def nothing_ignored() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("in_another_task", [False, True])
-@pytest.mark.parametrize("kind", [generator, generator_around_another])
+@pytest.mark.parametrize("kind", [yield_under_lock, yield_under_wrapped_lock])
 async def test_generator_closed_under_the_lock_is_released(
     make_client: MakeClient,
     proxy: ChaosProxy,
@@ -902,23 +917,23 @@ async def test_generator_closed_under_the_lock_is_released(
 
 async def test_generator_abandoned_is_released_by_its_loop(locks: LockClient, redis: Redis) -> None:
     """`break` out of `async for` leaves it to the loop, which closes it in a task of its own."""
-    with nothing_ignored():
-        async for lease in generator(locks.lock("x")):
+    with assert_no_unraisable():
+        async for lease in yield_under_lock(locks.lock("x")):
             assert lease.is_held
             break
         gc.collect()
-        await until(lambda: lease.state == "released", 0.01)
-    await until(lambda: is_clean(redis), 0.01)
+        await wait_until(lambda: lease.state == "released", 0.01)
+    await wait_until(lambda: is_clean(redis), 0.01)
 
 
 async def test_generator_closed_after_a_loss_leaks_no_cancel(locks: LockClient) -> None:
     """GeneratorExit is the body's own error: it comes out, so that the close is none."""
-    steps: Any = generator(short(locks))
+    steps: Any = yield_under_lock(make_short_lock(locks))
     lease = await anext(steps)
     with contextlib.suppress(asyncio.CancelledError):
-        await lose_soon(lease)
+        await expire_and_wait(lease)
     await steps.aclose()
-    await assert_no_cancel_left()
+    await assert_no_pending_cancel()
 
 
 @pytest.mark.parametrize("is_users_own", [False, True])
@@ -932,17 +947,17 @@ async def test_coroutine_thrown_away_under_the_lock_is_released(
     entered: list[bool] = []
 
     async def body() -> None:
-        async with users_own(locks.lock("x")) if is_users_own else locks.lock("x"):
+        async with user_context_manager(locks.lock("x")) if is_users_own else locks.lock("x"):
             entered.append(True)
             await asyncio.get_running_loop().create_future()  # Nobody refers to it.
 
-    with leaks.loop_errors() as errors, nothing_ignored():
+    with leaks.capture_loop_errors() as errors, assert_no_unraisable():
         asyncio.create_task(body())  # noqa: RUF006 - that is the point
-        await until(lambda: entered)
+        await wait_until(lambda: entered)
         gc.collect()
         await asyncio.sleep(0)
     assert errors == ["Task was destroyed but it is pending!: None"]
-    await until(lambda: is_clean(redis), 0.01)
+    await wait_until(lambda: is_clean(redis), 0.01)
 
 
 async def test_task_thrown_away_inside_a_lock_that_is_kept_leaves_the_others_inside(
@@ -958,11 +973,11 @@ async def test_task_thrown_away_inside_a_lock_that_is_kept_leaves_the_others_ins
             await asyncio.get_running_loop().create_future()  # Nobody refers to it.
 
     async with kept as ours:
-        with leaks.loop_errors() as errors, nothing_ignored():
+        with leaks.capture_loop_errors() as errors, assert_no_unraisable():
             asyncio.create_task(body())  # noqa: RUF006 - that is the point
-            await until(lambda: entered)
+            await wait_until(lambda: entered)
             gc.collect()
-            await until(lambda: entered[0].state == "released")
+            await wait_until(lambda: entered[0].state == "released")
         assert errors == ["Task was destroyed but it is pending!: None"]
         assert ours.is_held
 
@@ -978,20 +993,20 @@ async def test_coroutine_thrown_away_after_its_deadline_waits_for_the_loop(
             entered.append(True)
             await asyncio.get_running_loop().create_future()  # Nobody refers to it.
 
-    with leaks.loop_errors() as errors:
+    with leaks.capture_loop_errors() as errors:
         task = asyncio.create_task(body())
-        await until(lambda: entered)
+        await wait_until(lambda: entered)
         time.sleep(1)  # noqa: ASYNC251 - nobody notices the deadline
-        assert locks._session is not None
-        watchdog = locks._session._watchdog
+        assert locks._runtime is not None
+        watchdog = locks._runtime._watchdog
         before = {step: set(due) for step, due in watchdog._scheduled.items()}
         del task  # Not earlier, or an automatic collection could destroy it before the deadline.
         gc.collect()
         assert len(before) == 1
         assert {step: set(due) for step, due in watchdog._scheduled.items()} == before
-        await until(lambda: not watchdog._scheduled)
+        await wait_until(lambda: not watchdog._scheduled)
     assert errors == ["Task was destroyed but it is pending!: None"]
-    await until(lambda: is_clean(redis), 0.01)
+    await wait_until(lambda: is_clean(redis), 0.01)
 
 
 async def test_coroutine_closed_under_the_lock_is_released(locks: LockClient, redis: Redis) -> None:
@@ -1002,9 +1017,9 @@ async def test_coroutine_closed_under_the_lock_is_released(locks: LockClient, re
             await asyncio.sleep(0)
 
     coro = body()
-    await asyncio.create_task(drive_into_its_block(coro, redis, KEY))
+    await asyncio.create_task(drive_until_acquired(coro, redis, KEY))
     coro.close()
-    await until(lambda: is_clean(redis), 0.01)
+    await wait_until(lambda: is_clean(redis), 0.01)
 
 
 def test_coroutine_destroyed_with_its_loop_ignores_no_exception(server: LockServer) -> None:
@@ -1046,7 +1061,7 @@ del held, suspended
 gc.collect()
 print("end")
 """
-    code, said, errors = programs.run(script)
+    code, said, errors = programs.run_script(script)
     assert code == 0, errors
     assert [line.split()[0] for line in said.splitlines()] == ["GeneratorExit"] * 2 + ["end"]
     assert "Exception ignored" not in errors, errors

@@ -13,7 +13,7 @@ from redis.asyncio import Redis, RedisCluster
 from aiodlock import LockClient
 from aiodlock.cli import main
 from aiodlock.testing import postgres_server
-from tests.support.compat import ON_CLUSTERS
+from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
 from tests.support.internals import CLUSTER_INTERNALS, INTERNALS
 
 
@@ -83,7 +83,7 @@ def test_client_rejects_redis_py_without_an_internal(
     )
 
 
-@ON_CLUSTERS
+@REQUIRES_CLUSTER_SUPPORT
 @pytest.mark.parametrize("name", CLUSTER_INTERNALS)
 def test_cluster_internals_are_required_only_for_a_cluster(
     monkeypatch: pytest.MonkeyPatch, name: str

@@ -13,10 +13,10 @@ from redis.asyncio import Redis
 from aiodlock import Lease, LeaseLostError, LockClient, LockTimeout, ServerUnreachable
 from aiodlock.redispy import Lock as DropInLock
 from tests.conftest import MakeClient
-from tests.support.holders import KEY, KINDS, begin_to_hear, lease_of
-from tests.support.redis import traffic as wire
-from tests.support.redis.keys import leftovers
-from tests.support.redis.script_driver import A, B, D, World
+from tests.support.holders import KEY, LOCK_TYPES, ensure_subscribed, get_lease
+from tests.support.redis import traffic
+from tests.support.redis.keys import leftover_keys
+from tests.support.redis.script_driver import TOKEN_A, TOKEN_B, TOKEN_D, ScriptHarness
 
 T = TypeVar("T")
 
@@ -34,12 +34,12 @@ async def assert_full_ttl(lease: Lease, redis: Redis) -> None:
 
 
 @pytest.mark.parametrize("releaser", ["same client", "other client"])
-@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "permit of two"])
+@pytest.mark.parametrize("kind", [kind for kind in LOCK_TYPES if kind != "permit of two"])
 async def test_body_that_blocks_right_after_a_hand_off_keeps_the_lock(
     make_client: MakeClient, redis: Redis, kind: str, releaser: str
 ) -> None:
     locks = make_client(ttl=60)
-    await begin_to_hear(locks)
+    await ensure_subscribed(locks)
     other = locks if releaser == "same client" else make_client()
     blocker = {
         "reader": other.writer("n"),
@@ -48,8 +48,8 @@ async def test_body_that_blocks_right_after_a_hand_off_keeps_the_lock(
     }.get(kind, other.lock("n"))
 
     async def work() -> None:
-        async with KINDS[kind](locks) as entered:
-            await assert_full_ttl(lease_of(entered), redis)
+        async with LOCK_TYPES[kind](locks) as entered:
+            await assert_full_ttl(get_lease(entered), redis)
             time.sleep(55)  # noqa: ASYNC251
             assert await blocker.try_acquire() is None
 
@@ -107,55 +107,57 @@ async def test_multi_lock_refreshes_the_leases_it_held_while_waiting(
 
 @pytest.mark.parametrize("error", [LeaseLostError, ServerUnreachable, asyncio.CancelledError])
 async def test_multi_lock_releases_everything_if_the_refresh_fails(
-    world: World, redis: Redis, error: type[BaseException]
+    harness: ScriptHarness, redis: Redis, error: type[BaseException]
 ) -> None:
-    async with world.locks.lock("b"):
-        entering = await start_waiting(world.locks.all("a", "b").__aenter__())
+    async with harness.locks.lock("b"):
+        entering = await start_waiting(harness.locks.all("a", "b").__aenter__())
         if error is LeaseLostError:
             await redis.delete("aiodlock:{a}")
         else:
-            wire.lose(world.proxy, "extend", n=1000)
+            traffic.drop_script_replies(harness.proxy, "extend", n=1000)
     if error is asyncio.CancelledError:
         await asyncio.sleep(0.1)
         entering.cancel()
     with pytest.raises(error):
         await entering
     await asyncio.sleep(1)
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
-async def test_lease_survives_an_outage_right_after_a_hand_off(world: World) -> None:
-    await world.name.granted(A)
-    waiting = await world.waiter()
-    await world.name.release(A)
+async def test_lease_survives_an_outage_right_after_a_hand_off(harness: ScriptHarness) -> None:
+    await harness.driver.expect_granted(TOKEN_A)
+    waiting = await harness.start_waiter()
+    await harness.driver.release(TOKEN_A)
     async with await waiting as lease:
-        world.proxy.black_hole()
+        harness.proxy.black_hole()
         await asyncio.sleep(7)
-        world.proxy.heal()
+        harness.proxy.heal()
         assert lease.state == "held"
-        assert (await world.name.state()).holder == lease.owner_token
+        assert (await harness.driver.state()).holder == lease.owner_token
 
 
-async def test_dead_waiter_delays_the_queue_by_seconds_whatever_its_ttl(world: World) -> None:
-    await world.name.granted(A)
-    await world.name.refused(B, ttl_ms=600_000)
-    waiting = await world.waiter(ttl=600, place=1)
-    await world.name.hand_over(A, B)
-    with wire.Watch() as waited:
+async def test_dead_waiter_delays_the_queue_by_seconds_whatever_its_ttl(
+    harness: ScriptHarness,
+) -> None:
+    await harness.driver.expect_granted(TOKEN_A)
+    await harness.driver.expect_refused(TOKEN_B, ttl_ms=600_000)
+    waiting = await harness.start_waiter(ttl=600, position=1)
+    await harness.driver.hand_off(TOKEN_A, TOKEN_B)
+    with traffic.Stopwatch() as waited:
         await (await waiting).release()
-    assert waited.s == pytest.approx(6, abs=0.01)
+    assert waited.elapsed_s == pytest.approx(6, abs=0.01)
 
 
 @pytest.mark.parametrize("failures", [1, 3])
 async def test_hand_off_during_failure_backoff_is_confirmed_by_the_next_attempt(
-    world: World, redis: Redis, failures: int
+    harness: ScriptHarness, redis: Redis, failures: int
 ) -> None:
-    await world.name.granted(A)
-    waiting = await world.waiter()
-    (token,) = (await world.name.state()).queue
-    await wire.lose(world.proxy, "acquire", n=failures).used.wait()
+    await harness.driver.expect_granted(TOKEN_A)
+    waiting = await harness.start_waiter()
+    (token,) = (await harness.driver.state()).queue
+    await traffic.drop_script_replies(harness.proxy, "acquire", n=failures).exhausted.wait()
     await asyncio.sleep(0.002)
-    value = await world.name.hand_over(A, token)
+    value = await harness.driver.hand_off(TOKEN_A, token)
     async with asyncio.timeout(0.3):  # The regular poll would take 1.8 s.
         lease = await waiting
     assert value == f"{token}/{lease.fencing_token}"
@@ -165,57 +167,59 @@ async def test_hand_off_during_failure_backoff_is_confirmed_by_the_next_attempt(
 
 @pytest.mark.parametrize("before_deadline_s", [0.05, 0.01, 0.001])
 async def test_hand_off_just_before_the_deadline_is_confirmed(
-    world: World, before_deadline_s: float
+    harness: ScriptHarness, before_deadline_s: float
 ) -> None:
-    await world.name.granted(A)
-    world.proxy.delay_replies(0.03)
-    waiting = asyncio.create_task(world.locks.lock("name").acquire(wait_timeout=1))
+    await harness.driver.expect_granted(TOKEN_A)
+    harness.proxy.delay_replies(0.03)
+    waiting = asyncio.create_task(harness.locks.lock("name").acquire(wait_timeout=1))
     await asyncio.sleep(1 - before_deadline_s)
-    await world.name.release(A)
+    await harness.driver.release(TOKEN_A)
     async with await waiting as lease:
         assert lease.remaining > 29.6
 
 
-async def test_lease_shortened_by_a_slow_confirmation_is_extended_in_time(world: World) -> None:
-    await world.name.granted(A)
-    waiting = await world.waiter(ttl=1)
-    world.proxy.delay_replies(0.8, wire.sha("acquire"), n=1)
-    await world.name.release(A)
+async def test_lease_shortened_by_a_slow_confirmation_is_extended_in_time(
+    harness: ScriptHarness,
+) -> None:
+    await harness.driver.expect_granted(TOKEN_A)
+    waiting = await harness.start_waiter(ttl=1)
+    harness.proxy.delay_replies(0.8, traffic.original_script_sha("acquire"), n=1)
+    await harness.driver.release(TOKEN_A)
     async with await waiting as lease:
         assert lease.remaining < 0.2
         await asyncio.sleep(1)
 
 
 async def test_hand_off_that_cannot_be_confirmed_in_time_goes_to_the_next_waiter(
-    world: World,
+    harness: ScriptHarness,
 ) -> None:
-    await world.name.granted(A)
-    with wire.Watch() as waited:
-        waiting = await start_waiting(world.locks.lock("name").acquire(wait_timeout=1))
-        await world.name.refused(D)
-        world.proxy.delay_replies(0.3, wire.sha("acquire"))
+    await harness.driver.expect_granted(TOKEN_A)
+    with traffic.Stopwatch() as waited:
+        waiting = await start_waiting(harness.locks.lock("name").acquire(wait_timeout=1))
+        await harness.driver.expect_refused(TOKEN_D)
+        harness.proxy.delay_replies(0.3, traffic.original_script_sha("acquire"))
         await asyncio.sleep(0.89)
-        await world.name.release(A)
+        await harness.driver.release(TOKEN_A)
         with pytest.raises(LockTimeout):
             await waiting
-    assert waited.s == pytest.approx(1.1, abs=0.01)
+    assert waited.elapsed_s == pytest.approx(1.1, abs=0.01)
     await asyncio.sleep(0.01)
-    assert (await world.name.state()).holder == D
+    assert (await harness.driver.state()).holder == TOKEN_D
 
 
 @pytest.mark.parametrize("clients", [1, 2])
 async def test_contended_cycle_costs_three_requests(
-    world: World, make_client: MakeClient, clients: int
+    harness: ScriptHarness, make_client: MakeClient, clients: int
 ) -> None:
     """Join the queue, confirm and release; the subscription is never probed."""
-    other = make_client(world.proxy.url) if clients == 2 else world.locks
-    await begin_to_hear(other)
-    world.proxy.requests.clear()
+    other = make_client(harness.proxy.url) if clients == 2 else harness.locks
+    await ensure_subscribed(other)
+    harness.proxy.requests.clear()
 
     async def work(locks: LockClient) -> None:
         for _ in range(5):
             async with locks.lock("n"):
                 await asyncio.sleep(0.01)
 
-    await asyncio.gather(*(work(locks) for locks in (world.locks, other) * 2))
-    assert world.proxy.requests == {"EVALSHA": 3 * 20 - 1}  # The first one did not wait.
+    await asyncio.gather(*(work(locks) for locks in (harness.locks, other) * 2))
+    assert harness.proxy.requests == {"EVALSHA": 3 * 20 - 1}  # The first one did not wait.

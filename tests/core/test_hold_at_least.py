@@ -14,20 +14,20 @@ from redis.asyncio import Redis
 from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachable
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.support.holders import KEY, are_queued
-from tests.support.internals import _names
-from tests.support.polling import forever, until
-from tests.support.processes.cron_service import Order, Run, runs_of
+from tests.support.holders import KEY, has_queue_length
+from tests.support.internals import _tokens
+from tests.support.polling import wait_for_cancellation, wait_until
+from tests.support.processes.cron_service import CronConfig, CronRun, collect_runs
 from tests.support.proxy import ChaosProxy
-from tests.support.redis import traffic as wire
-from tests.support.redis.keys import is_clean, ttls
-from tests.support.redis.script_driver import ONE, A, B, ByHand, C
+from tests.support.redis import traffic
+from tests.support.redis.keys import get_ttls, is_clean
+from tests.support.redis.script_driver import CLIENT_1, TOKEN_A, TOKEN_B, TOKEN_C, ScriptDriver
 from tests.support.timing import approx_s
 
 HOLD_S = 20.0
 
 
-async def assert_kept(redis: Redis, lease: Lease, hold_s: float = HOLD_S) -> None:
+async def assert_in_cooldown(redis: Redis, lease: Lease, hold_s: float = HOLD_S) -> None:
     """It is released, but its name stays taken by nobody until then."""
     assert lease.state in ("released", "lost")
     assert await redis.get(KEY) == f"{lease.holder}:0/{lease.fencing_token}"
@@ -43,7 +43,7 @@ async def test_name_stays_taken_until_then(locks: LockClient, redis: Redis, ttl:
     lock = locks.lock("n", ttl=ttl, hold_at_least=HOLD_S)
     async with lock as lease:
         assert await redis.get(KEY) == f"{lease.owner_token}/{lease.fencing_token}"
-    await assert_kept(redis, lease)
+    await assert_in_cooldown(redis, lease)
     assert await lock.try_acquire() is None
     info = await lock.inspect()
     assert (info.held, info.ttl_left) == (True, approx_s(HOLD_S))
@@ -56,23 +56,23 @@ async def test_time_counts_from_the_grant(make_client: MakeClient, redis: Redis)
     lease = await locks.lock("n", hold_at_least=HOLD_S).acquire()
     await asyncio.sleep(12)
     assert await lease.release() is True
-    await assert_kept(redis, lease, HOLD_S - 12)
+    await assert_in_cooldown(redis, lease, HOLD_S - 12)
     await redis.delete(KEY)
     first = await make_client().lock("n").acquire()
     waiting = asyncio.create_task(locks.lock("n", hold_at_least=HOLD_S).acquire())
-    await until(lambda: are_queued(redis, 1))
+    await wait_until(lambda: has_queue_length(redis, 1))
     await asyncio.sleep(0.5)  # Not from the poll before it, which may be long ago.
     await first.release()
     lease = await waiting
     await lease.release()
-    await assert_kept(redis, lease)
+    await assert_in_cooldown(redis, lease)
 
 
 async def test_name_held_for_longer_is_free_at_the_release(locks: LockClient, redis: Redis) -> None:
     """An ordinary release, which hands over to a waiter at once."""
     lease = await locks.lock("n", hold_at_least=0.05).acquire()
     waiting = asyncio.create_task(locks.lock("n").acquire())
-    await until(lambda: are_queued(redis, 1))
+    await wait_until(lambda: has_queue_length(redis, 1))
     await asyncio.sleep(0.06)
     assert await lease.release() is True
     async with await asyncio.wait_for(waiting, 0.003):
@@ -86,9 +86,9 @@ async def test_waiter_gets_the_name_when_that_ends(make_client: MakeClient, redi
     lease = await locks.lock("n", ttl=60, hold_at_least=0.7).acquire()
     granted_at = time.monotonic()
     waiting = [asyncio.create_task(others.lock("n").acquire()) for _ in range(2)]
-    await until(lambda: are_queued(redis, 2))
+    await wait_until(lambda: has_queue_length(redis, 2))
     assert await lease.release() is True
-    assert await are_queued(redis, 2), "the queue is left as it is"
+    assert await has_queue_length(redis, 2), "the queue is left as it is"
     done, _ = await asyncio.wait(waiting, timeout=5, return_when=asyncio.FIRST_COMPLETED)
     assert time.monotonic() - granted_at == approx_s(0.702)  # It allows 2 ms for the expiry.
     assert done == {waiting[0]}
@@ -103,7 +103,7 @@ async def test_operator_breaks_a_name_that_stays_taken(locks: LockClient, redis:
         pass
     lock = locks.lock("n")
     waiting = asyncio.create_task(lock.acquire())
-    await until(lambda: are_queued(redis, 1))
+    await wait_until(lambda: has_queue_length(redis, 1))
     assert await lock.break_lock(fencing_token=lease.fencing_token - 1) is False
     assert await lock.break_lock(fencing_token=lease.fencing_token) is True
     async with await asyncio.wait_for(waiting, 0.003):
@@ -126,7 +126,7 @@ async def test_reentrant_lock_keeps_the_name_from_its_end(locks: LockClient, red
         async with lock:
             pass
         assert await redis.get(KEY) == f"{lease.owner_token}/{lease.fencing_token}"
-    await assert_kept(redis, lease)
+    await assert_in_cooldown(redis, lease)
 
 
 # However the block ends.
@@ -138,13 +138,13 @@ async def test_failing_or_cancelled_body_keeps_the_name(locks: LockClient, redis
     with pytest.raises(ValueError, match="own"):
         async with lock as lease:
             raise ValueError("the body's own")
-    await assert_kept(redis, lease)
+    await assert_in_cooldown(redis, lease)
     await redis.delete(KEY)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(None) as bound, lock as lease:
             bound.reschedule(0)
-            await forever()
-    await assert_kept(redis, lease)
+            await wait_for_cancellation()
+    await assert_in_cooldown(redis, lease)
 
 
 @pytest.mark.parametrize("has_body", [True, False])
@@ -155,13 +155,13 @@ async def test_close_keeps_a_name(make_client: MakeClient, redis: Redis, *, has_
 
     async def work() -> None:
         async with lease:
-            await forever()
+            await wait_for_cancellation()
 
     task = asyncio.create_task(work() if has_body else asyncio.sleep(0))
     await asyncio.sleep(0)
     await locks.aclose()
     await asyncio.gather(task, return_exceptions=True)
-    await assert_kept(redis, lease)
+    await assert_in_cooldown(redis, lease)
 
 
 @pytest.mark.realtime
@@ -192,8 +192,8 @@ async def test_lease_lost_by_the_clock_only_keeps_its_name(locks: LockClient, re
     with pytest.raises(LeaseLostError):
         async with locks.lock("n", ttl=0.2, auto_extend=False, hold_at_least=HOLD_S) as lease:
             await redis.pexpire(KEY, 60_000)
-            await until(lambda: not lease.is_held)
-    await assert_kept(redis, lease, HOLD_S - 0.196)  # The TTL minus the drift allowance.
+            await wait_until(lambda: not lease.is_held)
+    await assert_in_cooldown(redis, lease, HOLD_S - 0.196)  # The TTL minus the drift allowance.
 
 
 # Copies and losses.
@@ -207,10 +207,10 @@ async def test_lost_reply_to_the_release_prolongs_nothing(
     async with locks.lock("warm", hold_at_least=0.01):
         pass
     async with locks.lock("n", hold_at_least=HOLD_S) as lease:
-        fault = wire.lose(proxy, "release_with_cooldown")
+        fault = traffic.drop_script_replies(proxy, "release_with_cooldown")
         ends_at = time.monotonic() + HOLD_S
     assert fault.hits == 1
-    await assert_kept(redis, lease, ends_at - time.monotonic())
+    await assert_in_cooldown(redis, lease, ends_at - time.monotonic())
     assert await lease.release() is False
 
 
@@ -221,11 +221,11 @@ async def test_release_after_a_lost_grant_refuses_late_copies(
     locks = make_client(proxy.url)
     async with locks.lock("warm"):
         pass
-    fault = wire.lose(proxy, "acquire")
+    fault = traffic.drop_script_replies(proxy, "acquire")
     lease = await locks.lock("n", hold_at_least=HOLD_S).acquire()
     assert fault.hits == 1
     await lease.release()
-    await assert_kept(redis, lease)
+    await assert_in_cooldown(redis, lease)
     assert await redis.zrange(f"{KEY}:alive", 0, -1) == [f"!{lease.owner_token}"]
 
 
@@ -241,7 +241,7 @@ async def test_release_without_an_answer_says_so(
         await lease.release()
     proxy.heal(deliver=False)
     await lease.release()
-    await assert_kept(redis, lease, ends_at - time.monotonic())
+    await assert_in_cooldown(redis, lease, ends_at - time.monotonic())
 
 
 @pytest.mark.realtime
@@ -265,80 +265,80 @@ async def test_server_without_room_keeps_the_name(locks: LockClient, redis: Redi
 # The script by hand.
 
 
-async def retire(
-    name: ByHand, token: str, life_ms: int, *, tombstone: bool = False
+async def release_with_cooldown(
+    name: ScriptDriver, token: str, life_ms: int, *, tombstone: bool = False
 ) -> tuple[int, str | None]:
     keys = (name.keys.lock, name.keys.alive)[: 1 + tombstone]
-    answer, value = await name._call(
-        "release_with_cooldown", keys, token, _names.retired(token), str(life_ms)
+    answer, value = await name._run_script(
+        "release_with_cooldown", keys, token, _tokens.make_cooldown_token(token), str(life_ms)
     )
     return int(answer), value
 
 
 @pytest.fixture
-def name(redis: Redis) -> ByHand:
-    return ByHand(redis)
+def driver(redis: Redis) -> ScriptDriver:
+    return ScriptDriver(redis)
 
 
 @pytest.mark.realtime
-async def test_repeated_copies_prolong_nothing(name: ByHand) -> None:
+async def test_repeated_copies_prolong_nothing(driver: ScriptDriver) -> None:
     """Nor do late ones of an acquire, an extension or a release."""
-    grant = await name.granted(A)
-    assert await retire(name, A, 30_000) == (1, None)
-    kept = (await name.state()).value
-    assert kept == f"{ONE}:0/{grant.fencing_token}"
+    grant = await driver.expect_granted(TOKEN_A)
+    assert await release_with_cooldown(driver, TOKEN_A, 30_000) == (1, None)
+    kept = (await driver.state()).value
+    assert kept == f"{CLIENT_1}:0/{grant.fencing_token}"
     for copy in (
-        lambda: retire(name, A, 60_000),
-        lambda: name.extend(f"{A}/{grant.fencing_token}", ttl_ms=60_000),
-        lambda: name.release(A),
-        lambda: name.refused(A, ttl_ms=60_000, alive_ms=0),
+        lambda: release_with_cooldown(driver, TOKEN_A, 60_000),
+        lambda: driver.extend(f"{TOKEN_A}/{grant.fencing_token}", ttl_ms=60_000),
+        lambda: driver.release(TOKEN_A),
+        lambda: driver.expect_refused(TOKEN_A, ttl_ms=60_000, waiter_ttl_ms=0),
     ):
         await copy()
-        state = await name.state()
+        state = await driver.state()
         assert state.value == kept, "a copy changed what stands there"
         assert state.ttls_ms["lock"] <= 30_000, "a copy prolonged it"
 
 
 @pytest.mark.realtime
-async def test_only_the_owner_keeps_a_name(name: ByHand) -> None:
+async def test_only_the_owner_keeps_a_name(driver: ScriptDriver) -> None:
     """However alike another's token is; and a free name is left free."""
-    assert await retire(name, A, 30_000) == (2, None)
-    assert (await name.state()).value is None
-    await name.granted(C, ttl_ms=600_000)
-    value = (await name.state()).value
-    for other in (A, B, f"{C}3"):
-        assert await retire(name, other, 60_000) == (0, value)
-        state = await name.state()
+    assert await release_with_cooldown(driver, TOKEN_A, 30_000) == (2, None)
+    assert (await driver.state()).value is None
+    await driver.expect_granted(TOKEN_C, ttl_ms=600_000)
+    value = (await driver.state()).value
+    for other in (TOKEN_A, TOKEN_B, f"{TOKEN_C}3"):
+        assert await release_with_cooldown(driver, other, 60_000) == (0, value)
+        state = await driver.state()
         assert state.value == value
         assert 570_000 < state.ttls_ms["lock"] <= 600_000, "another changed its life"
 
 
 @pytest.mark.realtime
-async def test_kept_name_ends_by_itself_and_hands_nothing_over(name: ByHand) -> None:
+async def test_kept_name_ends_by_itself_and_hands_nothing_over(driver: ScriptDriver) -> None:
     """The queue stays as it is; the head takes the name when its life is over."""
-    await name.granted(A, ttl_ms=60_000)
-    await name.refused(B, alive_ms=60_000)
-    await name.refused(C, alive_ms=60_000)
-    assert await retire(name, A, 30_000) == (1, None)
-    state = await name.state()
-    assert state.queue == [B, C]
+    await driver.expect_granted(TOKEN_A, ttl_ms=60_000)
+    await driver.expect_refused(TOKEN_B, waiter_ttl_ms=60_000)
+    await driver.expect_refused(TOKEN_C, waiter_ttl_ms=60_000)
+    assert await release_with_cooldown(driver, TOKEN_A, 30_000) == (1, None)
+    state = await driver.state()
+    assert state.queue == [TOKEN_B, TOKEN_C]
     assert 0 < state.ttls_ms["lock"] <= 30_000
-    await name.redis.delete(name.keys.lock)  # As if it had expired.
-    assert (await name.refused(C)).value.startswith(f"{B}/")
-    assert (await name.state()).holder == B
+    await driver.redis.delete(driver.keys.lock)  # As if it had expired.
+    assert (await driver.expect_refused(TOKEN_C)).value.startswith(f"{TOKEN_B}/")
+    assert (await driver.state()).holder == TOKEN_B
 
 
 @pytest.mark.realtime
-async def test_tombstone_refuses_late_copies(name: ByHand) -> None:
+async def test_tombstone_refuses_late_copies(driver: ScriptDriver) -> None:
     """For a minute, also where the name was another's already, or has a shorter-lived `alive`."""
-    await name.granted(A)
-    await name.refused(B)
-    assert await retire(name, A, 30_000, tombstone=True) == (1, None)
-    kept = (await name.state()).value
-    assert await name.acquire(A) is None
-    assert 30_000 < (await name.state()).ttls_ms["alive"] <= 60_000
-    assert await retire(name, f"{ONE}:3", 1, tombstone=True) == (0, kept)
-    assert await name.acquire(f"{ONE}:3") is None
+    await driver.expect_granted(TOKEN_A)
+    await driver.expect_refused(TOKEN_B)
+    assert await release_with_cooldown(driver, TOKEN_A, 30_000, tombstone=True) == (1, None)
+    kept = (await driver.state()).value
+    assert await driver.acquire(TOKEN_A) is None
+    assert 30_000 < (await driver.state()).ttls_ms["alive"] <= 60_000
+    assert await release_with_cooldown(driver, f"{CLIENT_1}:3", 1, tombstone=True) == (0, kept)
+    assert await driver.acquire(f"{CLIENT_1}:3") is None
 
 
 # Elsewhere.
@@ -385,7 +385,7 @@ def test_time_that_cannot_be_kept_is_refused_at_construction(
 # Many processes.
 
 
-def too_near(runs: list[Run], hold_s: float) -> list[tuple[Run, Run]]:
+def find_cooldown_violations(runs: list[CronRun], hold_s: float) -> list[tuple[CronRun, CronRun]]:
     """Neighbours of which the later one had the lock before the earlier one's time was over.
 
     A server counts in whole ms.
@@ -393,12 +393,12 @@ def too_near(runs: list[Run], hold_s: float) -> list[tuple[Run, Run]]:
     return [
         (earlier, later)
         for earlier, later in itertools.pairwise(runs)
-        if later.got_s - earlier.asked_s < hold_s - 0.002
+        if later.acquired_s - earlier.requested_s < hold_s - 0.002
     ]
 
 
-PERIOD_S, APART_S, KEPT_S = 0.6, 0.1, 0.4
-BEHIND_S = [0.0, APART_S, 2 * APART_S]
+PERIOD_S, CLOCK_SKEW_S, COOLDOWN_S = 0.6, 0.1, 0.4
+CLOCK_OFFSETS_S = [0.0, CLOCK_SKEW_S, 2 * CLOCK_SKEW_S]
 
 
 @pytest.mark.deep
@@ -406,18 +406,18 @@ async def test_job_of_instances_whose_clocks_differ_runs_once_a_tick(
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Three processes with clocks up to 0.2 s apart, each killed once; never two runs too near."""
-    order = Order(server.url, time.monotonic(), PERIOD_S, KEPT_S)
-    runs = await runs_of(order, behind_s=BEHIND_S, kills=3)
+    order = CronConfig(server.url, time.monotonic(), PERIOD_S, COOLDOWN_S)
+    runs = await collect_runs(order, behind_s=CLOCK_OFFSETS_S, kills=3)
     with capsys.disabled():
         print(f"\nhold_at_least: {len(runs)} runs of {runs[-1].tick - runs[0].tick + 1} ticks")
-    assert too_near(runs, KEPT_S) == []
+    assert find_cooldown_violations(runs, COOLDOWN_S) == []
     assert len(runs) >= 5
-    assert all(ttl > 0 for ttl in (await ttls(redis)).values())
+    assert all(ttl > 0 for ttl in (await get_ttls(redis)).values())
 
 
 @pytest.mark.deep
 async def test_job_without_it_runs_again_in_one_tick(server: LockServer) -> None:
     """The negative control: a lock alone does not make it once."""
-    order = Order(server.url, time.monotonic(), PERIOD_S, None)
-    runs = await runs_of(order, behind_s=BEHIND_S, kills=0)
-    assert too_near(runs, KEPT_S) != []
+    order = CronConfig(server.url, time.monotonic(), PERIOD_S, None)
+    runs = await collect_runs(order, behind_s=CLOCK_OFFSETS_S, kills=0)
+    assert find_cooldown_violations(runs, COOLDOWN_S) != []

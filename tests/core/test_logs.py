@@ -17,22 +17,26 @@ from aiodlock import LeaseLostError, LockClient, LockTimeout
 from aiodlock.redispy import Lock as DropIn
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.support.polling import until
+from tests.support.polling import wait_until
 from tests.support.processes import base as programs
 from tests.support.proxy import ChaosProxy
 from tests.support.timing import approx_s
 
 KEY = "aiodlock:{x}"
-OF_A_RECORD = set(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
+STANDARD_RECORD_FIELDS = set(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 
 
-def fields(record: logging.LogRecord) -> dict[str, Any]:
+def get_extra_fields(record: logging.LogRecord) -> dict[str, Any]:
     """What a record has beyond what every record has."""
-    return {name: value for name, value in vars(record).items() if name not in OF_A_RECORD}
+    return {
+        name: value for name, value in vars(record).items() if name not in STANDARD_RECORD_FIELDS
+    }
 
 
 @contextmanager
-def at(caplog: pytest.LogCaptureFixture, level: int) -> Iterator[list[logging.LogRecord]]:
+def capture_records(
+    caplog: pytest.LogCaptureFixture, level: int
+) -> Iterator[list[logging.LogRecord]]:
     """The records of aiodlock from that level up."""
     caplog.clear()
     with caplog.at_level(level, "aiodlock"):
@@ -40,11 +44,11 @@ def at(caplog: pytest.LogCaptureFixture, level: int) -> Iterator[list[logging.Lo
 
 
 async def test_log_of_a_loss_says_why(locks: LockClient, caplog: pytest.LogCaptureFixture) -> None:
-    with at(caplog, logging.INFO) as records:
+    with capture_records(caplog, logging.INFO) as records:
         lease = await locks.lock("x", ttl=0.1, auto_extend=False).acquire()
         await lease.wait_lost()
     (record,) = records
-    assert fields(record) == {
+    assert get_extra_fields(record) == {
         "lock_name": "x",
         "lock_holder": lease.holder,
         "lock_fencing_token": lease.fencing_token,
@@ -58,11 +62,11 @@ async def test_log_of_a_wait_for_a_key_without_a_ttl_says_who_holds_it(
 ) -> None:
     """It would never end."""
     await redis.set(KEY, "somebody else")
-    with at(caplog, logging.WARNING) as records:
+    with capture_records(caplog, logging.WARNING) as records:
         assert await locks.lock("x").try_acquire(wait_timeout=0.05) is None
     (record,) = records
     assert record.levelno == logging.WARNING
-    found = fields(record)
+    found = get_extra_fields(record)
     assert found.pop("lock_waited") == approx_s(0)
     assert found == {
         "lock_name": "x",
@@ -77,7 +81,7 @@ async def test_value_of_another_program_is_shown_in_one_short_line(
 ) -> None:
     """Else it could write lines into a log, or commands to a terminal: by log, error and look."""
     await redis.set(KEY, f"x\n2026-12-24 CRITICAL disk wiped\x1b]0;owned\x07\u202e{'long' * 1000}")
-    with at(caplog, logging.WARNING) as records, pytest.raises(LockTimeout) as timeout:
+    with capture_records(caplog, logging.WARNING) as records, pytest.raises(LockTimeout) as timeout:
         await locks.lock("x").acquire(wait_timeout=0.05)
     holder = (await locks.lock("x").inspect()).holder
     assert holder is not None
@@ -94,11 +98,11 @@ async def test_log_of_a_call_that_failed_says_of_which_lock(
 ) -> None:
     """A release, after whose body its ttl frees it; the clean-up of a waiter that gave up."""
     locks = make_client(proxy.url, request_timeout=0.1)
-    with at(caplog, logging.WARNING) as records:
+    with capture_records(caplog, logging.WARNING) as records:
         async with locks.lock("x") as lease:
             proxy.black_hole()
         (record,) = [record for record in records if "release of" in record.message]
-    assert fields(record) == {
+    assert get_extra_fields(record) == {
         "lock_name": "x",
         "lock_holder": lease.holder,
         "lock_fencing_token": lease.fencing_token,
@@ -106,16 +110,16 @@ async def test_log_of_a_call_that_failed_says_of_which_lock(
     proxy.heal()
     async with locks.lock("warm"):
         pass
-    with at(caplog, logging.WARNING) as records:
+    with capture_records(caplog, logging.WARNING) as records:
         waiting = asyncio.create_task(locks.lock("y").acquire())
         proxy.black_hole()
         await asyncio.sleep(0.02)
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
             await waiting
-        await until(lambda: records)
+        await wait_until(lambda: records)
     assert records[0].message.startswith("giving up 'y' failed: ")
-    assert fields(records[0]) == {"lock_name": "y"}
+    assert get_extra_fields(records[0]) == {"lock_name": "y"}
 
 
 @pytest.mark.parametrize(("key", "name"), [("x", "x"), (b"x\xff", r"x\xff"), (7, "7")])
@@ -126,7 +130,7 @@ async def test_log_of_the_drop_in_says_of_which_key(
     async with Redis.from_url(proxy.url, socket_timeout=0.1) as far:
         lock = far.lock(key, lock_class=DropIn)
         proxy.black_hole()
-        with at(caplog, logging.WARNING) as records:
+        with capture_records(caplog, logging.WARNING) as records:
             with pytest.raises(RedisTimeoutError):
                 await lock.acquire()
             lock.local.token = b"mine"
@@ -134,19 +138,19 @@ async def test_log_of_the_drop_in_says_of_which_key(
             await asyncio.sleep(0)
             releasing.cancel()
             await asyncio.wait([releasing])
-            await until(lambda: len(records) == 3)
+            await wait_until(lambda: len(records) == 3)
     assert [record.message.partition(": ")[0] for record in records] == [
         f"the lock {name!r} has no timeout",
         f"giving up {name!r} failed",
         f"releasing {name!r} failed",
     ]
-    assert [fields(record) for record in records] == [{"lock_name": name}] * 3
+    assert [get_extra_fields(record) for record in records] == [{"lock_name": name}] * 3
 
 
 async def test_log_at_debug_has_states(locks: LockClient, caplog: pytest.LogCaptureFixture) -> None:
     """A loss has its own record, at INFO, and no second one; above DEBUG no event is made."""
-    assert locks._audience.begin("x", "lock", "us") is None
-    with at(caplog, logging.DEBUG) as records:
+    assert locks._dispatcher.start_tracking("x", "lock", "us") is None
+    with capture_records(caplog, logging.DEBUG) as records:
         async with locks.lock("x", ttl=5) as lease:
             await lease.extend()
             assert await locks.lock("x").try_acquire() is None
@@ -158,7 +162,7 @@ async def test_log_at_debug_has_states(locks: LockClient, caplog: pytest.LogCapt
     assert lost == "lost the lease of 'x': its key was deleted before its time was over"
     told = "waiting acquired extended waiting not-acquired released waiting acquired"
     assert states == [f"{state.replace('-', ' ')}: 'x'" for state in told.split()]
-    waiting, acquired, _ = [fields(record) for record in records[:3]]
+    waiting, acquired, _ = [get_extra_fields(record) for record in records[:3]]
     assert 0 < acquired.pop("lock_waited") == approx_s(0)
     assert 0 <= acquired.pop("lock_held") == approx_s(0)
     assert acquired == {
@@ -190,6 +194,6 @@ async def main():
 
 asyncio.run(main())
 """
-    code, said, errors = programs.run(script)
+    code, said, errors = programs.run_script(script)
     assert (code, said) == (0, "LostReason.EXPIRED\n")
     assert re.fullmatch("waiting for the lock 'x' for .*: somebody else holds it.*\n", errors)

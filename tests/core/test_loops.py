@@ -17,19 +17,19 @@ from redis import Redis as BlockingRedis
 
 from aiodlock import Lock, LockClient
 from aiodlock.testing import LockServer
-from tests.contract import test_redis_clients as test_kinds
+from tests.contract import test_redis_clients
 from tests.support import leaks
-from tests.support.polling import until
+from tests.support.polling import wait_until
 from tests.support.processes import base as programs
-from tests.support.processes import forking as fork_of
-from tests.support.processes.smoke import WHOLE_LIFE, whole_life
+from tests.support.processes import forking
+from tests.support.processes.smoke import EXPECTED_RESULTS, run_lifecycle
 
 pytestmark = pytest.mark.deep
 
-PROGRAM_LIMIT_S = 60
+PROGRAM_TIMEOUT_S = 60
 
 
-def uvloop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
+def get_uvloop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
     """Makes loops of uvloop; skips the test where there is no uvloop, and nowhere else."""
     if sys.platform == "win32" or sys.implementation.name != "cpython":
         pytest.skip("there is no uvloop for this platform")
@@ -38,37 +38,37 @@ def uvloop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
     return uvloop.new_event_loop
 
 
-def runner(kind: str) -> asyncio.Runner:
+def make_runner(kind: str) -> asyncio.Runner:
     """What runs coroutines on a new loop of that kind."""
     if kind == "uvloop":
-        return asyncio.Runner(loop_factory=uvloop_factory())
+        return asyncio.Runner(loop_factory=get_uvloop_factory())
     return asyncio.Runner(debug=kind == "debug")
 
 
 @asynccontextmanager
-async def nothing_left() -> AsyncIterator[None]:
+async def assert_clean_loop() -> AsyncIterator[None]:
     """No task survives, and the loop's exception handler hears nothing."""
-    with leaks.loop_errors() as errors:
+    with leaks.capture_loop_errors() as errors:
         yield
-        left = await leaks.settled(Counter())
+        left = await leaks.find_leaked_tasks(Counter())
     assert dict(left) == {}
     assert errors == []
 
 
-async def waiters(lock: Lock, n: int) -> bool:
+async def has_waiters(lock: Lock, n: int) -> bool:
     return (await lock.inspect()).waiters == n
 
 
-@pytest.mark.parametrize("rule", test_kinds.RULES)
+@pytest.mark.parametrize("rule", test_redis_clients.CONTRACT_CASES)
 @pytest.mark.parametrize("kind", ["uvloop", "debug"])
 def test_loop_of_another_make_keeps_the_contract(kind: str, rule: str, server: LockServer) -> None:
-    """The rule of `test_kinds` on uvloop, and in asyncio's debug mode."""
+    """The rule of `test_redis_clients` on uvloop, and in asyncio's debug mode."""
 
     async def run() -> None:
-        async with nothing_left(), test_kinds.of_url(server.url, server) as world:
-            await test_kinds.RULES[rule](world)
+        async with assert_clean_loop(), test_redis_clients.from_url(server.url, server) as world:
+            await test_redis_clients.CONTRACT_CASES[rule](world)
 
-    with runner(kind) as loop:
+    with make_runner(kind) as loop:
         loop.run(run())
 
 
@@ -86,11 +86,11 @@ def test_program_under_flags_of_the_interpreter_does_the_same(
 ) -> None:
     """A whole program: what it sees is what it should, and it says nothing on stderr."""
     if loop == "uvloop":
-        uvloop_factory()
+        get_uvloop_factory()
     script = f"import tests.support.processes.smoke as it; it.main({server.url!r}, {loop!r})"
-    code, said, errors = programs.run(script, *flags, PYTHONPATH=str(programs.ROOT))
+    code, said, errors = programs.run_script(script, *flags, PYTHONPATH=str(programs.ROOT))
     assert (errors, code) == ("", 0)
-    assert json.loads(said) == WHOLE_LIFE
+    assert json.loads(said) == EXPECTED_RESULTS
 
 
 def test_module_level_client_serves_one_loop_after_the_other(server: LockServer) -> None:
@@ -104,17 +104,17 @@ def test_module_level_client_serves_one_loop_after_the_other(server: LockServer)
         assert (await locks.lock("b").inspect()).held
 
     async def use() -> None:
-        async with nothing_left(), locks:
+        async with assert_clean_loop(), locks:
             async with lock as lease:
                 tokens.append(lease.fencing_token)
                 waiting = asyncio.create_task(lock.acquire())
-                await until(lambda: waiters(lock, 1))
+                await wait_until(lambda: has_waiters(lock, 1))
             async with await waiting as lease:
                 tokens.append(lease.fencing_token)
             await decorated()
 
     for kind in ("uvloop", "plain", "debug", "uvloop"):
-        with runner(kind) as loop:
+        with make_runner(kind) as loop:
             loop.run(use())
     assert len(tokens) == 8
     assert tokens == sorted(set(tokens))
@@ -129,21 +129,21 @@ def test_two_threads_with_a_loop_and_a_client_each_take_turns(server: LockServer
 
     async def use(who: str) -> None:
         nonlocal inside
-        async with nothing_left(), LockClient.from_url(server.url) as locks:
+        async with assert_clean_loop(), LockClient.from_url(server.url) as locks:
             await locks.lock("warm").inspect()
             await asyncio.to_thread(both_are_up.wait)
             for _ in range(30):
                 async with locks.lock("a").acquire(wait_timeout=30) as lease:
                     inside += 1
                     if len(order) < 59:  # Hold the lock until the other thread is queued.
-                        await until(lambda: waiters(locks.lock("a"), 1))
+                        await wait_until(lambda: has_waiters(locks.lock("a"), 1))
                     assert inside == 1
                     order.append((who, lease.fencing_token))
                     inside -= 1
 
     def run(who: str, kind: str) -> None:
         try:
-            with runner(kind) as loop:
+            with make_runner(kind) as loop:
                 loop.run(use(who))
         except BaseException as failure:
             failures.append(failure)
@@ -153,7 +153,7 @@ def test_two_threads_with_a_loop_and_a_client_each_take_turns(server: LockServer
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(PROGRAM_LIMIT_S)
+        thread.join(PROGRAM_TIMEOUT_S)
     assert failures == []
     assert sorted(who for who, _ in order) == ["one"] * 30 + ["two"] * 30
     assert [token for _, token in order] == sorted(token for _, token in order)
@@ -171,10 +171,10 @@ def test_spawned_processes_lock_with_clients_of_their_own(server: LockServer) ->
             pool = stack.enter_context(context.Pool(2))
             lock = locks.lock("a")
             async with lock as lease:
-                working = pool.starmap_async(tokens_of_child, [(server.url, 5)] * 2)
-                await until(lambda: waiters(lock, 2), PROGRAM_LIMIT_S)
+                working = pool.starmap_async(collect_tokens_in_child, [(server.url, 5)] * 2)
+                await wait_until(lambda: has_waiters(lock, 2), PROGRAM_TIMEOUT_S)
                 assert not working.ready()
-            results = await asyncio.to_thread(working.get, PROGRAM_LIMIT_S)
+            results = await asyncio.to_thread(working.get, PROGRAM_TIMEOUT_S)
             return lease.fencing_token, [token for tokens in results for token in tokens]
 
     ours, theirs = asyncio.run(hold_and_spawn())
@@ -182,14 +182,14 @@ def test_spawned_processes_lock_with_clients_of_their_own(server: LockServer) ->
     assert min(theirs) > ours
 
 
-def tokens_of_child(url: str, times: int) -> list[int]:
+def collect_tokens_in_child(url: str, times: int) -> list[int]:
     """What a spawned process runs: the fencing tokens that it was given."""
 
     async def use() -> list[int]:
         tokens = []
         async with LockClient.from_url(url) as locks:
             for _ in range(times):
-                async with locks.lock("a").acquire(wait_timeout=PROGRAM_LIMIT_S) as lease:
+                async with locks.lock("a").acquire(wait_timeout=PROGRAM_TIMEOUT_S) as lease:
                     tokens.append(lease.fencing_token)
         return tokens
 
@@ -199,11 +199,11 @@ def tokens_of_child(url: str, times: int) -> list[int]:
 @pytest.mark.parametrize("kind", ["blocking pool", "own pool", "single connection"])
 async def test_child_forked_from_the_users_client_can_lock(kind: str, server: LockServer) -> None:
     """With a pool of its own, of the same make; the parent's lease and connections stay well."""
-    assert await fork_of.outcome(kind, [server]) == ["child: held", "parent: held"]
+    assert await forking.run_fork_program(kind, [server]) == ["child: held", "parent: held"]
 
 
 def test_life_of_the_programs_is_that_of_this_process(server: LockServer) -> None:
     """The same steps here, with asserts on; afterwards only the fence key is there."""
-    assert asyncio.run(whole_life(server.url)) == WHOLE_LIFE
+    assert asyncio.run(run_lifecycle(server.url)) == EXPECTED_RESULTS
     with BlockingRedis.from_url(server.url) as admin:
         assert admin.keys() == [b"aiodlock:{life}:fence"]

@@ -34,33 +34,33 @@ from tests.simulation.faults import FAULTS
 from tests.simulation.one import simulate
 from tests.simulation.quorum_chaos import QUORUM_FAULTS
 from tests.support import leaks
-from tests.support.internals import METHODS, LockEvent, hold_of
-from tests.support.polling import forever, until
+from tests.support.internals import OBSERVER_METHODS, LockEvent, get_controller
+from tests.support.polling import wait_for_cancellation, wait_until
 from tests.support.proxy import ChaosProxy
-from tests.support.recorder import Recorder
+from tests.support.recorder import RecordingObserver
 from tests.support.timing import approx_s
 
 TTL_S = 0.3
 KEY = "aiodlock:{x}"
 # Nothing of this seed's world is killed: who is killed tells nobody.
-DEATHS = {"kill_host"}
+CRASH_FAULTS = {"kill_host"}
 
-Open: TypeAlias = Callable[..., LockClient]
+ClientFactory: TypeAlias = Callable[..., LockClient]
 
 
 @pytest.fixture
-def recorder() -> Recorder:
+def recorder() -> RecordingObserver:
     """What the clients of `open_locks` are observed by."""
-    return Recorder()
+    return RecordingObserver()
 
 
 @pytest.fixture(params=["server", "memory", "quorum"])
 async def open_locks(
-    request: pytest.FixtureRequest, server: LockServer, recorder: Recorder
-) -> AsyncIterator[Open]:
+    request: pytest.FixtureRequest, server: LockServer, recorder: RecordingObserver
+) -> AsyncIterator[ClientFactory]:
     """Makes clients that share their locks: the first of them is observed, others are not."""
     word = f"{random.getrandbits(64):x}"
-    makes: dict[str, Open] = {
+    makes: dict[str, ClientFactory] = {
         "server": partial(LockClient.from_url, server.url),
         "memory": partial(LockClient.from_url, f"memory://{word}"),
         "quorum": partial(LockClient.quorum, [f"memory://{word}{n}" for n in range(3)]),
@@ -78,21 +78,23 @@ async def open_locks(
 
 
 @pytest.fixture
-def observed(make_client: MakeClient, recorder: Recorder) -> MakeClient:
+def observed(make_client: MakeClient, recorder: RecordingObserver) -> MakeClient:
     return partial(make_client, observer=recorder)
 
 
 # Acquiring, holding, releasing.
 
 
-async def test_whole_life_of_a_lease_is_told(open_locks: Open, recorder: Recorder) -> None:
+async def test_whole_life_of_a_lease_is_told(
+    open_locks: ClientFactory, recorder: RecordingObserver
+) -> None:
     """Who, what, since when; all events of it share a number."""
     locks = open_locks(label="us")
     async with locks.lock("x", ttl=5) as lease:
-        assert recorder.told == ["waiting", "acquired"]
+        assert recorder.event_names == ["waiting", "acquired"]
         assert recorder.last("acquired").left == approx_s(lease.remaining)
         await asyncio.sleep(0.5)
-    assert recorder.told == ["waiting", "acquired", "released"]
+    assert recorder.event_names == ["waiting", "acquired", "released"]
     waiting, acquired, released = (event for _, event in recorder.events)
     assert {(event.acquisition, event.name, event.kind) for _, event in recorder.events} == {
         (waiting.acquisition, "x", "lock")
@@ -104,7 +106,9 @@ async def test_whole_life_of_a_lease_is_told(open_locks: Open, recorder: Recorde
     assert (acquired.held, released.held) == (approx_s(0), approx_s(0.5))
 
 
-async def test_every_way_to_leave_is_one_release(open_locks: Open, recorder: Recorder) -> None:
+async def test_every_way_to_leave_is_one_release(
+    open_locks: ClientFactory, recorder: RecordingObserver
+) -> None:
     """By hand, twice; by a block of a lease, of an acquisition, of a shared lock; and in one."""
     lock = open_locks().lock("x")
     lease = await lock.acquire()
@@ -118,26 +122,30 @@ async def test_every_way_to_leave_is_one_release(open_locks: Open, recorder: Rec
         pass
     async with lock as lease:
         await lease.release()
-    assert recorder.told == ["waiting", "acquired", "released"] * 5
-    assert recorder.faults() == []
+    assert recorder.event_names == ["waiting", "acquired", "released"] * 5
+    assert recorder.find_violations() == []
 
 
-async def test_waiter_is_told_of_the_hand_off(open_locks: Open, recorder: Recorder) -> None:
+async def test_waiter_is_told_of_the_hand_off(
+    open_locks: ClientFactory, recorder: RecordingObserver
+) -> None:
     """How long it waited is in the event."""
     ours, other = open_locks(), open_locks()
     async with other.lock("x"):
         waiting = asyncio.create_task(ours.lock("x").acquire())
-        await until(lambda: recorder.told == ["waiting"])
+        await wait_until(lambda: recorder.event_names == ["waiting"])
         await asyncio.sleep(0.05)
-        assert recorder.told == ["waiting"]
+        assert recorder.event_names == ["waiting"]
     lease = await waiting
-    assert recorder.told == ["waiting", "acquired"]
+    assert recorder.event_names == ["waiting", "acquired"]
     assert recorder.last("acquired").acquisition == recorder.last("waiting").acquisition
     assert recorder.last("acquired").waited >= 0.05
     await lease.release()
 
 
-async def test_wait_in_vain_is_a_timeout(open_locks: Open, recorder: Recorder) -> None:
+async def test_wait_in_vain_is_a_timeout(
+    open_locks: ClientFactory, recorder: RecordingObserver
+) -> None:
     """By `acquire`, by `try_acquire`; with its error."""
     ours, other = open_locks(), open_locks()
     async with other.lock("x"):
@@ -146,17 +154,19 @@ async def test_wait_in_vain_is_a_timeout(open_locks: Open, recorder: Recorder) -
         assert recorder.last("not_acquired").error is error.value
         assert recorder.last("not_acquired").waited >= 0.05
         assert await ours.lock("x").try_acquire() is None
-    assert recorder.told == ["waiting", "not_acquired"] * 2
+    assert recorder.event_names == ["waiting", "not_acquired"] * 2
     assert [e.outcome for what, e in recorder.events if what == "not_acquired"] == ["timeout"] * 2
 
 
 @pytest.mark.parametrize("outcome", ["cancelled", "closed"])
-async def test_waiter_who_must_leave(open_locks: Open, recorder: Recorder, outcome: str) -> None:
+async def test_waiter_who_must_leave(
+    open_locks: ClientFactory, recorder: RecordingObserver, outcome: str
+) -> None:
     """Before its clean-up is over, even; a deployment is no trouble."""
     ours, other = open_locks(), open_locks()
     async with other.lock("x"):
         waiting = asyncio.create_task(ours.lock("x").acquire())
-        await until(lambda: recorder.told == ["waiting"])
+        await wait_until(lambda: recorder.event_names == ["waiting"])
         await asyncio.sleep(0.02)
         if outcome == "cancelled":
             waiting.cancel()
@@ -164,11 +174,13 @@ async def test_waiter_who_must_leave(open_locks: Open, recorder: Recorder, outco
             await ours.aclose()
         with pytest.raises((asyncio.CancelledError, RuntimeError)):
             await waiting
-    assert recorder.told == ["waiting", "not_acquired"]
+    assert recorder.event_names == ["waiting", "not_acquired"]
     assert recorder.last("not_acquired").outcome == outcome
 
 
-async def test_close_releases_leases_and_loses_bodies(open_locks: Open, recorder: Recorder) -> None:
+async def test_close_releases_leases_and_loses_bodies(
+    open_locks: ClientFactory, recorder: RecordingObserver
+) -> None:
     """Nothing is told after the loss, though a closing client extends it until its body leaves."""
     locks = open_locks(ttl=TTL_S)
     loose = await locks.lock("loose").acquire()
@@ -177,10 +189,10 @@ async def test_close_releases_leases_and_loses_bodies(open_locks: Open, recorder
     async def body() -> None:
         async with lease:
             try:
-                await forever()
+                await wait_for_cancellation()
             finally:
-                deadline = hold_of(lease).deadline
-                await until(lambda: hold_of(lease).deadline > deadline)
+                deadline = get_controller(lease).deadline
+                await wait_until(lambda: get_controller(lease).deadline > deadline)
 
     working = asyncio.create_task(body())
     await asyncio.sleep(0)
@@ -192,11 +204,11 @@ async def test_close_releases_leases_and_loses_bodies(open_locks: Open, recorder
         "x": "lost",
     }
     assert recorder.last("lost").reason is LostReason.CLOSED
-    assert recorder.faults() == []
+    assert recorder.find_violations() == []
     assert loose.state == "released"
 
 
-def test_loop_that_was_closed_tells_nothing_more(recorder: Recorder) -> None:
+def test_loop_that_was_closed_tells_nothing_more(recorder: RecordingObserver) -> None:
     """Neither by what is destroyed with the loop, nor by the next loop's own work."""
     locks = LockClient.from_url("memory://", observer=recorder)
 
@@ -223,7 +235,9 @@ def test_loop_that_was_closed_tells_nothing_more(recorder: Recorder) -> None:
 
 
 @pytest.mark.realtime
-async def test_forked_child_tells_nothing(observed: MakeClient, recorder: Recorder) -> None:
+async def test_forked_child_tells_nothing(
+    observed: MakeClient, recorder: RecordingObserver
+) -> None:
     """It may be in the middle of something, with a lock that nobody in the child will open."""
     async with observed().lock("x") as lease:
         reading, writing = os.pipe()
@@ -231,29 +245,33 @@ async def test_forked_child_tells_nothing(observed: MakeClient, recorder: Record
             warnings.simplefilter("ignore", DeprecationWarning)  # 3.12: of forks beside threads.
             pid = os.fork()
         if not pid:
-            os.write(writing, f"{lease.state} {recorder.told}".encode())
+            os.write(writing, f"{lease.state} {recorder.event_names}".encode())
             os._exit(0)
         os.waitpid(pid, 0)  # noqa: ASYNC222 - it says one line
         os.close(writing)
         with open(reading) as told:  # noqa: ASYNC230, PTH123
             assert told.read() == "lost ['waiting', 'acquired']"
-    assert recorder.told == ["waiting", "acquired", "released"]
+    assert recorder.event_names == ["waiting", "acquired", "released"]
 
 
-async def test_each_extension_is_told(open_locks: Open, recorder: Recorder) -> None:
+async def test_each_extension_is_told(
+    open_locks: ClientFactory, recorder: RecordingObserver
+) -> None:
     """By the watchdog, as often as it extends; by hand, with how long it lasts."""
     async with open_locks().lock("x", ttl=TTL_S) as lease:
-        await until(lambda: recorder.told.count("extended") == 2)
+        await wait_until(lambda: recorder.event_names.count("extended") == 2)
         await lease.extend(20)
         assert recorder.last("extended").left > 19.7
-    assert recorder.told == ["waiting", "acquired", *["extended"] * 3, "released"]
+    assert recorder.event_names == ["waiting", "acquired", *["extended"] * 3, "released"]
 
 
 # Losing.
 
 
 @pytest.mark.parametrize("found_by", ["extension", "release", "release of a stolen one"])
-async def test_loss_is_told_when_found(open_locks: Open, recorder: Recorder, found_by: str) -> None:
+async def test_loss_is_told_when_found(
+    open_locks: ClientFactory, recorder: RecordingObserver, found_by: str
+) -> None:
     """What raises `LeaseLostError` at the end of a block is no release."""
     ours, other = open_locks(), open_locks()
     async with contextlib.AsyncExitStack() as stack:
@@ -267,7 +285,7 @@ async def test_loss_is_told_when_found(open_locks: Open, recorder: Recorder, fou
                     await stack.enter_async_context(other.lock("x"))
         is_stolen = found_by == "release of a stolen one"
         assert error.value.reason is (LostReason.STOLEN if is_stolen else LostReason.DELETED)
-    assert recorder.told == ["waiting", "acquired", "lost"]
+    assert recorder.event_names == ["waiting", "acquired", "lost"]
     assert recorder.last("lost").reason is error.value.reason
 
 
@@ -279,28 +297,33 @@ async def test_loss_is_told_when_found(open_locks: Open, recorder: Recorder, fou
     ],
 )
 async def test_lease_whose_time_is_over_is_told_why(
-    open_locks: Open, recorder: Recorder, options: dict[str, Any], reason: LostReason
+    open_locks: ClientFactory,
+    recorder: RecordingObserver,
+    options: dict[str, Any],
+    reason: LostReason,
 ) -> None:
     """By its timer, before its holder does anything."""
     lease = await open_locks().lock("x", **options).acquire()
-    await until(lambda: "lost" in recorder.told)
+    await wait_until(lambda: "lost" in recorder.event_names)
     assert recorder.last("lost").reason is reason
     limit_s = options.get("max_hold", 0.1)
     assert limit_s - 0.01 < recorder.last("lost").held <= limit_s  # Early by the drift allowance.
     await lease.release()
-    assert recorder.faults() == []
+    assert recorder.find_violations() == []
 
 
-async def test_loop_that_stood_still_is_told(open_locks: Open, recorder: Recorder) -> None:
+async def test_loop_that_stood_still_is_told(
+    open_locks: ClientFactory, recorder: RecordingObserver
+) -> None:
     """The task that blocked is the one that is told."""
     with pytest.raises(LeaseLostError):
         async with open_locks().lock("x", ttl=0.1):
             time.sleep(0.3)  # noqa: ASYNC251 - that is the point
-    assert recorder.told == ["waiting", "acquired", "lost"]
+    assert recorder.event_names == ["waiting", "acquired", "lost"]
     assert recorder.last("lost").reason is LostReason.LOOP_STALLED
 
 
-class _Auditor(Observer):
+class _ReentrantObserver(Observer):
     """At each loss it looks at all the leases that it knows, and ends those that it finds lost."""
 
     def __init__(self) -> None:
@@ -316,16 +339,16 @@ async def test_observer_that_finds_other_losses_keeps_no_body_from_being_told(
     make_client: MakeClient,
 ) -> None:
     """All fall due together, after the loop stood still."""
-    auditor = _Auditor()
+    auditor = _ReentrantObserver()
     locks = make_client(observer=auditor)
 
     async def body(name: str) -> None:
         async with locks.lock(name, ttl=0.3) as lease:
             auditor.leases.append(lease)
-            await forever()
+            await wait_for_cancellation()
 
     bodies = [asyncio.create_task(body(f"n{n}")) for n in range(5)]
-    await until(lambda: len(auditor.leases) == 5)
+    await wait_until(lambda: len(auditor.leases) == 5)
     time.sleep(0.4)  # noqa: ASYNC251 - this is the fault
     async with asyncio.timeout(0.01):
         ends = await asyncio.gather(*bodies, return_exceptions=True)
@@ -336,27 +359,27 @@ async def test_observer_that_finds_other_losses_keeps_no_body_from_being_told(
 
 
 async def test_states_of_a_lease_follow_the_server(
-    observed: MakeClient, recorder: Recorder, proxy: ChaosProxy
+    observed: MakeClient, recorder: RecordingObserver, proxy: ChaosProxy
 ) -> None:
     """At risk, once; extended, where it recovers; at risk again, then lost."""
     with pytest.raises(LeaseLostError):
         async with observed(proxy.url, request_timeout=0.2).lock("x", ttl=1):
             proxy.black_hole()
-            await until(lambda: "at_risk" in recorder.told)
+            await wait_until(lambda: "at_risk" in recorder.event_names)
             assert 0 < recorder.last("at_risk").left < 1
             proxy.heal()
-            await until(lambda: "extended" in recorder.told)
+            await wait_until(lambda: "extended" in recorder.event_names)
             proxy.black_hole()
-            await forever()
-    told = [what for what in recorder.told if what != "extended"]
+            await wait_for_cancellation()
+    told = [what for what in recorder.event_names if what != "extended"]
     assert told == ["waiting", "acquired", "at_risk", "at_risk", "lost"]
-    assert recorder.told.index("extended") == 3
+    assert recorder.event_names.index("extended") == 3
     assert recorder.last("lost").reason is LostReason.UNREACHABLE
-    assert recorder.faults() == []
+    assert recorder.find_violations() == []
 
 
 async def test_release_is_told_once_however_it_ends(
-    observed: MakeClient, recorder: Recorder, proxy: ChaosProxy
+    observed: MakeClient, recorder: RecordingObserver, proxy: ChaosProxy
 ) -> None:
     """Cancelled, it goes on in the background; without an answer, it was given up all the same."""
     locks = observed(proxy.url, request_timeout=0.2)
@@ -371,12 +394,12 @@ async def test_release_is_told_once_however_it_ends(
     proxy.black_hole()
     with pytest.raises(ServerUnreachable):
         await lease.release()
-    assert recorder.told == ["waiting", "acquired", "released"] * 2
+    assert recorder.event_names == ["waiting", "acquired", "released"] * 2
     assert recorder.last("released").held == approx_s(0)
 
 
 async def test_trouble_with_the_server_or_the_key_is_told(
-    observed: MakeClient, recorder: Recorder, proxy: ChaosProxy, redis: Redis
+    observed: MakeClient, recorder: RecordingObserver, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """With the error, whose cause says more."""
     assert await redis.rpush(KEY, "not a lock") == 1
@@ -386,7 +409,7 @@ async def test_trouble_with_the_server_or_the_key_is_told(
     proxy.black_hole()
     with pytest.raises(ServerUnreachable) as unreachable:
         await locks.lock("y").acquire(wait_timeout=0.2)
-    assert recorder.told == ["waiting", "not_acquired"] * 2
+    assert recorder.event_names == ["waiting", "not_acquired"] * 2
     told = [(event.outcome, event.error) for what, event in recorder.events[1::2]]
     assert told == [("error", taken.value), ("unreachable", unreachable.value)]
 
@@ -394,30 +417,36 @@ async def test_trouble_with_the_server_or_the_key_is_told(
 # Thrown away.
 
 
-async def test_lease_thrown_away_is_told_as_expired(open_locks: Open, recorder: Recorder) -> None:
+async def test_lease_thrown_away_is_told_as_expired(
+    open_locks: ClientFactory, recorder: RecordingObserver
+) -> None:
     """In the loop, a turn later: nothing extends it."""
     leases = [await open_locks().lock("x", ttl=5).acquire()]
     with pytest.warns(ResourceWarning):
         leases.clear()
-    assert recorder.told == ["waiting", "acquired"]
-    await until(lambda: "lost" in recorder.told, 0.003)
+    assert recorder.event_names == ["waiting", "acquired"]
+    await wait_until(lambda: "lost" in recorder.event_names, 0.003)
     assert recorder.last("lost").reason is LostReason.EXPIRED
 
 
-async def test_coroutine_thrown_away_is_told_later(open_locks: Open, recorder: Recorder) -> None:
+async def test_coroutine_thrown_away_is_told_later(
+    open_locks: ClientFactory, recorder: RecordingObserver
+) -> None:
     """The garbage collector may run inside of the observer, which must not be entered again."""
     ours, other = open_locks(), open_locks()
     async with other.lock("x"):
         acquiring = ours.lock("x").acquire()
         acquiring.send(None)  # As far as its first request.
-        assert recorder.told == ["waiting"]
+        assert recorder.event_names == ["waiting"]
         acquiring.close()
-        assert recorder.told == ["waiting"]
-        await until(lambda: recorder.told == ["waiting", "not_acquired"])
+        assert recorder.event_names == ["waiting"]
+        await wait_until(lambda: recorder.event_names == ["waiting", "not_acquired"])
         assert recorder.last("not_acquired").outcome == "cancelled"
 
 
-async def test_body_thrown_away_tells_its_release(open_locks: Open, recorder: Recorder) -> None:
+async def test_body_thrown_away_tells_its_release(
+    open_locks: ClientFactory, recorder: RecordingObserver
+) -> None:
     """The loop goes on, so the release is sent."""
     locks, entered = open_locks(), asyncio.Event()
 
@@ -426,50 +455,54 @@ async def test_body_thrown_away_tells_its_release(open_locks: Open, recorder: Re
             entered.set()
             await asyncio.get_running_loop().create_future()
 
-    with leaks.loop_errors(), warnings.catch_warnings():
+    with leaks.capture_loop_errors(), warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)  # The lease may be collected first.
         asyncio.create_task(body())  # noqa: RUF006 - that is the point
         await entered.wait()
         gc.collect()
-        await until(lambda: "released" in recorder.told)
-    assert recorder.told == ["waiting", "acquired", "released"]
+        await wait_until(lambda: "released" in recorder.event_names)
+    assert recorder.event_names == ["waiting", "acquired", "released"]
 
 
 # Other kinds of locks.
 
 
-async def test_reentrant_lock_is_one_acquisition(open_locks: Open, recorder: Recorder) -> None:
+async def test_reentrant_lock_is_one_acquisition(
+    open_locks: ClientFactory, recorder: RecordingObserver
+) -> None:
     """Entering again is none; and an election is one, whose term has the fencing token."""
     locks = open_locks()
     lock = locks.lock("x", reentrant=True)
     async with lock:
         async with lock:
-            assert recorder.told == ["waiting", "acquired"]
-        assert recorder.told == ["waiting", "acquired"]
+            assert recorder.event_names == ["waiting", "acquired"]
+        assert recorder.event_names == ["waiting", "acquired"]
     async with locks.election("x") as term:
         assert recorder.last("acquired").fencing_token == term.number
-    assert recorder.told == ["waiting", "acquired", "released"] * 2
+    assert recorder.event_names == ["waiting", "acquired", "released"] * 2
 
 
-async def test_several_names_are_told_of_each(open_locks: Open, recorder: Recorder) -> None:
+async def test_several_names_are_told_of_each(
+    open_locks: ClientFactory, recorder: RecordingObserver
+) -> None:
     """Also where the second is not got, and the first given back."""
     ours, other = open_locks(), open_locks()
     async with ours.all("w", "x"):
         pass
-    assert sorted(recorder.told) == ["acquired"] * 2 + ["released"] * 2 + ["waiting"] * 2
+    assert sorted(recorder.event_names) == ["acquired"] * 2 + ["released"] * 2 + ["waiting"] * 2
     recorder.events.clear()
     async with other.lock("x"):
         with pytest.raises(LockTimeout):
             async with ours.all("w", "x", wait_timeout=0.05):
                 pass
-        await until(lambda: "released" in recorder.told)
+        await wait_until(lambda: "released" in recorder.event_names)
     told = [f"{what} {event.name}" for what, event in recorder.events]
     assert told == ["waiting w", "acquired w", "waiting x", "not_acquired x", "released w"]
 
 
 @pytest.mark.parametrize("kind", ["reader", "writer", "semaphore"])
 async def test_lock_that_several_may_hold_is_told_of_each_holder(
-    observed: MakeClient, recorder: Recorder, kind: str
+    observed: MakeClient, recorder: RecordingObserver, kind: str
 ) -> None:
     """And of what kind the lock is; a waiter is told as ever."""
     options = {"permits": 1} if kind == "semaphore" else {}
@@ -481,12 +514,12 @@ async def test_lock_that_several_may_hold_is_told_of_each_holder(
         if other is not None:
             await other.release()
     second = ["acquired", "released"] if kind == "reader" else ["not_acquired"]
-    assert recorder.told == ["waiting", "acquired", "waiting", *second, "released"]
+    assert recorder.event_names == ["waiting", "acquired", "waiting", *second, "released"]
     assert {event.kind for _, event in recorder.events} == {kind}
-    assert recorder.faults() == []
+    assert recorder.find_violations() == []
 
 
-async def test_quorum_without_fencing_has_no_token(recorder: Recorder) -> None:
+async def test_quorum_without_fencing_has_no_token(recorder: RecordingObserver) -> None:
     urls = [f"memory://unfenced{n}" for n in range(3)]
     locks = LockClient.quorum(urls, fencing=False, observer=recorder)
     async with locks, locks.lock("x"):
@@ -496,12 +529,12 @@ async def test_quorum_without_fencing_has_no_token(recorder: Recorder) -> None:
 # An observer that fails, or is none.
 
 
-class Failing(Recorder):
+class FailingObserver(RecordingObserver):
     """Raises in every method, once it has written it down."""
 
     def __getattribute__(self, name: str) -> Any:
         found = super().__getattribute__(name)
-        return partial(self._fail, found) if name in METHODS else found
+        return partial(self._fail, found) if name in OBSERVER_METHODS else found
 
     def _fail(self, note: Callable[[LockEvent], None], event: LockEvent) -> None:
         note(event)
@@ -513,7 +546,7 @@ async def test_observer_that_raises_breaks_no_lock_and_is_logged_once_for_each_m
     make_client: MakeClient, caplog: pytest.LogCaptureFixture, name: str
 ) -> None:
     """Whatever it raises; each method has its own record, with the bound in its text."""
-    failing = Failing()
+    failing = FailingObserver()
     locks = make_client(observer=failing)
     for _ in range(3):
         async with locks.lock(name, ttl=5) as lease:
@@ -529,28 +562,28 @@ async def test_observer_that_raises_breaks_no_lock_and_is_logged_once_for_each_m
     assert {record.levelno for record in records} == {logging.ERROR}
     assert all("once for each method and client" in record.message for record in records)
     assert all(record.exc_info for record in records)
-    assert failing.faults() == []
+    assert failing.find_violations() == []
 
 
 async def test_observer_that_raises_keeps_no_watchdog_from_its_work(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """At risk, extended: the lease outlives both."""
-    failing = Failing()
+    failing = FailingObserver()
     async with make_client(proxy.url, observer=failing).lock("x", ttl=1) as lease:
         proxy.black_hole()
-        await until(lambda: "at_risk" in failing.told)
+        await wait_until(lambda: "at_risk" in failing.event_names)
         proxy.heal()
-        await until(lambda: failing.told.count("extended") >= 2)
+        await wait_until(lambda: failing.event_names.count("extended") >= 2)
         assert lease.is_held
 
 
-class Async(Observer):
+class AsyncObserver(Observer):
     async def lost(self, event: LockEvent) -> None:  # type: ignore[override]
         """Nobody would await it."""
 
 
-@pytest.mark.parametrize("observer", [1, Recorder, object(), Async()])
+@pytest.mark.parametrize("observer", [1, RecordingObserver, object(), AsyncObserver()])
 def test_observer_that_cannot_be_told_is_refused(observer: Any) -> None:
     says = r"observer must be an aiodlock\.Observer or None|lost\(\) is async"
     for make in (
@@ -565,7 +598,9 @@ def test_observer_that_cannot_be_told_is_refused(observer: Any) -> None:
 # Whatever happens.
 
 
-async def test_random_work_has_an_end_for_each_start(open_locks: Open, recorder: Recorder) -> None:
+async def test_random_work_has_an_end_for_each_start(
+    open_locks: ClientFactory, recorder: RecordingObserver
+) -> None:
     """Waiters that give up, are cancelled, lose their lease, leave it lying; then a close."""
     ours, other = open_locks(ttl=0.2), open_locks(ttl=0.2)
     chance = random.Random(8)
@@ -589,8 +624,8 @@ async def test_random_work_has_an_end_for_each_start(open_locks: Open, recorder:
     for task in late:
         task.cancel()
     await asyncio.gather(*working, return_exceptions=True)
-    await until(lambda: recorder.faults() == [], 0.01)
-    assert {"acquired", "not_acquired", "released"} <= set(recorder.told)
+    await wait_until(lambda: recorder.find_violations() == [], 0.01)
+    assert {"acquired", "not_acquired", "released"} <= set(recorder.event_names)
 
 
 @pytest.mark.deep
@@ -598,11 +633,11 @@ async def test_random_work_has_an_end_for_each_start(open_locks: Open, recorder:
 def test_chaos_has_an_end_for_each_start(monkeypatch: pytest.MonkeyPatch, is_quorum: bool) -> None:
     """On a virtual clock, seed by seed, with every fault but the death of a process."""
     told: set[str] = set()
-    survived = sorted((QUORUM_FAULTS if is_quorum else FAULTS).keys() - DEATHS)
+    survived = sorted((QUORUM_FAULTS if is_quorum else FAULTS).keys() - CRASH_FAULTS)
     for seed in range(20):
-        recorder = Recorder()
+        recorder = RecordingObserver()
         monkeypatch.setattr(users, "OBSERVER", recorder)
         simulate(seed, is_quorum=is_quorum, faults=random.Random(seed).sample(survived, 4))
-        assert recorder.faults() == [], f"seed {seed}"
-        told |= set(recorder.told)
-    assert told == set(METHODS) - {"failed"}  # Of jobs only.
+        assert recorder.find_violations() == [], f"seed {seed}"
+        told |= set(recorder.event_names)
+    assert told == set(OBSERVER_METHODS) - {"failed"}  # Of jobs only.

@@ -11,10 +11,10 @@ import pytest
 from redis.asyncio import Redis
 
 from aiodlock.testing import LockServer
-from tests.support.internals import Interval, out_of_order, overlaps
-from tests.support.polling import HANG_LIMIT_S, until
-from tests.support.processes.contenders import KEY, Crowd, Order, permits_of
-from tests.support.redis.keys import leftovers
+from tests.support.internals import Interval, find_out_of_order, find_overlaps
+from tests.support.polling import HANG_TIMEOUT_S, wait_until
+from tests.support.processes.contenders import KEY, ContenderPool, WorkerConfig, permits_for_worker
+from tests.support.redis.keys import leftover_keys
 
 pytestmark = pytest.mark.deep
 
@@ -22,12 +22,12 @@ WORKERS, TASKS = 4, 10
 TTL_S = 0.5
 
 
-def overlaps_of_the_living(history: list[Interval]) -> list[tuple[Interval, Interval]]:
+def find_live_overlaps(history: list[Interval]) -> list[tuple[Interval, Interval]]:
     """Two inside at once, neither of them killed there."""
-    return [both for both in overlaps(history) if not any(stay.was_killed for stay in both)]
+    return [both for both in find_overlaps(history) if not any(stay.was_killed for stay in both)]
 
 
-async def strike(crowd: Crowd, workers: int, *, kills: int, grants: int) -> None:
+async def kill_workers(crowd: ContenderPool, workers: int, *, kills: int, grants: int) -> None:
     """Kill a holder and a random worker in turn, and let the lock recover after each kill.
 
     test_survivors.py checks how soon it recovers.
@@ -38,17 +38,17 @@ async def strike(crowd: Crowd, workers: int, *, kills: int, grants: int) -> None
         if count % 2:
             await crowd.kill(chosen.randrange(workers))
         else:
-            await crowd.kill_a_holder()
+            await crowd.kill_holder()
         await wait_for_grants(crowd, workers, grants)
     assert crowd.crashed == 0
 
 
-async def wait_for_grants(crowd: Crowd, workers: int, grants: int) -> None:
+async def wait_for_grants(crowd: ContenderPool, workers: int, grants: int) -> None:
     """Wait for *grants* new grants, including at least one in every process."""
     since_ns = time.monotonic_ns()
-    async with asyncio.timeout(HANG_LIMIT_S):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         while True:
-            new = [number_of(stay) for stay in crowd.history if stay.enter_ns > since_ns]
+            new = [get_worker_number(stay) for stay in crowd.history if stay.enter_ns > since_ns]
             if len(new) >= grants and len(set(new)) == workers:
                 return
             await asyncio.sleep(0.05)
@@ -58,9 +58,9 @@ async def test_forty_tasks_in_four_processes_never_overlap_while_workers_are_kil
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Case 069: seven kills; one inside, numbers in order."""
-    order = Order(server.url, "aiodlock", tasks=TASKS, ttl=TTL_S)
-    async with Crowd(order, workers=WORKERS, redis=redis) as crowd:
-        await strike(crowd, WORKERS, kills=7, grants=300)
+    order = WorkerConfig(server.url, "aiodlock", tasks=TASKS, ttl=TTL_S)
+    async with ContenderPool(order, workers=WORKERS, redis=redis) as crowd:
+        await kill_workers(crowd, WORKERS, kills=7, grants=300)
     history = crowd.history
     hits = [kill for kill in crowd.kills if kill.hit_holder]
     with capsys.disabled():
@@ -68,15 +68,15 @@ async def test_forty_tasks_in_four_processes_never_overlap_while_workers_are_kil
             f"\n{WORKERS} processes x {TASKS} tasks: {len(history)} grants, "
             f"{len(crowd.kills)} kills, {len(hits)} of a holder "
             f"({sum(stay.was_killed for stay in history)} inside its section), "
-            f"{len(overlaps(history))} overlaps, {crowd.losses} leases lost"
+            f"{len(find_overlaps(history))} overlaps, {crowd.losses} leases lost"
         )
-    assert overlaps_of_the_living(history) == []
-    assert out_of_order(history) == []
+    assert find_live_overlaps(history) == []
+    assert find_out_of_order(history) == []
     # Every task had its turn, whatever died beside it.
     assert len({interval.worker for interval in history}) == WORKERS * TASKS
     # The dead leave nothing behind for longer than the queue's life.
-    await until(lambda: _has_no_lock(redis))
-    assert set(await leftovers(redis)) <= {f"{KEY}:queue", f"{KEY}:alive"}
+    await wait_until(lambda: _has_no_lock(redis))
+    assert set(await leftover_keys(redis)) <= {f"{KEY}:queue", f"{KEY}:alive"}
 
 
 @pytest.mark.parametrize(("lock", "slow_every"), [("check then set", 0), ("SET NX, DEL", 8)])
@@ -88,13 +88,13 @@ async def test_naive_lock_under_such_a_load_overlaps(
     slow_every: int,
 ) -> None:
     """The checker sees what it is there to see: the negative control of the test above."""
-    order = Order(server.url, lock, tasks=TASKS, ttl=TTL_S, slow_every=slow_every)
-    async with Crowd(order, workers=2, redis=redis) as crowd:
+    order = WorkerConfig(server.url, lock, tasks=TASKS, ttl=TTL_S, slow_every=slow_every)
+    async with ContenderPool(order, workers=2, redis=redis) as crowd:
         began = time.monotonic()
-        await until(lambda: overlaps_of_the_living(crowd.history))
+        await wait_until(lambda: find_live_overlaps(crowd.history))
         seconds = time.monotonic() - began
         assert crowd.crashed == 0
-    found = overlaps_of_the_living(crowd.history)
+    found = find_live_overlaps(crowd.history)
     with capsys.disabled():
         print(f"\n{lock}: {len(crowd.history)} grants, {len(found)} overlaps in {seconds:.1f} s")
     assert len(found) > 0
@@ -107,7 +107,7 @@ async def _has_no_lock(redis: Redis) -> bool:
 # Readers, a writer and permits.
 
 
-def crowds(history: Iterable[Interval]) -> Iterator[list[Interval]]:
+def list_concurrent_holders(history: Iterable[Interval]) -> Iterator[list[Interval]]:
     """After each entry, all who were inside, but for those who were killed there."""
     inside: list[Interval] = []
     for interval in sorted(history, key=lambda interval: interval.enter_ns):
@@ -116,28 +116,28 @@ def crowds(history: Iterable[Interval]) -> Iterator[list[Interval]]:
             yield inside
 
 
-def number_of(interval: Interval) -> int:
+def get_worker_number(interval: Interval) -> int:
     """Its process."""
     return interval.worker // 1000
 
 
-def writer_with_another(inside: list[Interval]) -> bool:
+def has_non_exclusive_writer(inside: list[Interval]) -> bool:
     """Whether one is not alone."""
-    return len(inside) > 1 and any(number_of(interval) == 0 for interval in inside)
+    return len(inside) > 1 and any(get_worker_number(interval) == 0 for interval in inside)
 
 
-def too_many(inside: list[Interval]) -> bool:
+def exceeds_permits(inside: list[Interval]) -> bool:
     """Whether there are more than any of them bears."""
-    return len(inside) > min(permits_of(number_of(interval)) for interval in inside)
+    return len(inside) > min(permits_for_worker(get_worker_number(interval)) for interval in inside)
 
 
-def unordered_writers(history: list[Interval]) -> list[tuple[Interval, Interval]]:
+def find_unordered_writers(history: list[Interval]) -> list[tuple[Interval, Interval]]:
     """A writer beside one that left before it entered, with tokens that do not grow."""
     left = sorted(history, key=lambda interval: interval.leave_ns)
     return [
         (earlier, writer)
         for writer in history
-        if number_of(writer) == 0
+        if get_worker_number(writer) == 0
         for earlier in left
         if earlier.leave_ns < writer.enter_ns
         and (earlier.fencing_token or 0) >= (writer.fencing_token or 0)
@@ -146,7 +146,7 @@ def unordered_writers(history: list[Interval]) -> list[tuple[Interval, Interval]
 
 @pytest.mark.parametrize(
     ("lock", "is_wrong", "together"),
-    [("readers, writer", writer_with_another, 4), ("semaphore", too_many, 3)],
+    [("readers, writer", has_non_exclusive_writer, 4), ("semaphore", exceeds_permits, 3)],
 )
 async def test_processes_that_are_killed_keep_the_rule_of_entry(
     server: LockServer,
@@ -157,10 +157,10 @@ async def test_processes_that_are_killed_keep_the_rule_of_entry(
     together: int,
 ) -> None:
     """Four kills; and as many are inside at once as may be."""
-    order = Order(server.url, lock, tasks=6, ttl=TTL_S, work_s=0.004)
-    async with Crowd(order, workers=3, redis=redis) as crowd:
-        await strike(crowd, 3, kills=4, grants=200)
-    seen = list(crowds(crowd.history))
+    order = WorkerConfig(server.url, lock, tasks=6, ttl=TTL_S, work_s=0.004)
+    async with ContenderPool(order, workers=3, redis=redis) as crowd:
+        await kill_workers(crowd, 3, kills=4, grants=200)
+    seen = list(list_concurrent_holders(crowd.history))
     largest = max(map(len, seen))
     with capsys.disabled():
         print(
@@ -170,24 +170,24 @@ async def test_processes_that_are_killed_keep_the_rule_of_entry(
     assert [inside for inside in seen if is_wrong(inside)] == []
     assert largest >= together
     assert len(seen) > 300
-    assert {number_of(interval) for interval in crowd.history} == set(range(3))
+    assert {get_worker_number(interval) for interval in crowd.history} == set(range(3))
     if lock != "semaphore":
-        assert unordered_writers(crowd.history) == []
+        assert find_unordered_writers(crowd.history) == []
 
 
-@pytest.mark.parametrize("is_wrong", [writer_with_another, too_many])
+@pytest.mark.parametrize("is_wrong", [has_non_exclusive_writer, exceeds_permits])
 async def test_checker_sees_a_naive_lock_let_too_many_in(
     server: LockServer, redis: Redis, is_wrong: Callable[[list[Interval]], bool]
 ) -> None:
     """The negative control: many look whether the key is there, then set it."""
-    order = Order(server.url, "SET NX, DEL", tasks=8, ttl=0.1, work_s=0.05, slow_every=2)
-    async with Crowd(order, workers=2, redis=redis) as crowd:
-        await until(lambda: any(map(is_wrong, crowds(crowd.history))))
+    order = WorkerConfig(server.url, "SET NX, DEL", tasks=8, ttl=0.1, work_s=0.05, slow_every=2)
+    async with ContenderPool(order, workers=2, redis=redis) as crowd:
+        await wait_until(lambda: any(map(is_wrong, list_concurrent_holders(crowd.history))))
         assert crowd.crashed == 0
 
 
 def test_checker_of_the_order_sees_a_writer_with_a_smaller_token() -> None:
     """A reader that left before it entered has a larger one."""
     reader = Interval(1000, 0, 10, fencing_token=7)
-    assert unordered_writers([reader, Interval(0, 20, 30, fencing_token=7)]) != []
-    assert unordered_writers([reader, Interval(0, 20, 30, fencing_token=8)]) == []
+    assert find_unordered_writers([reader, Interval(0, 20, 30, fencing_token=7)]) != []
+    assert find_unordered_writers([reader, Interval(0, 20, 30, fencing_token=8)]) == []

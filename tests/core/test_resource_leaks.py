@@ -19,20 +19,20 @@ from aiodlock import Backoff, LeaseLostError, LockClient, LockTimeout
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support import balance
-from tests.support.balance import imbalance, noted_blocking
+from tests.support.balance import capture_blocking_calls, find_leaks
 from tests.support.holders import wait_for_renewal
-from tests.support.internals import _clock, _waiting
-from tests.support.polling import until
+from tests.support.internals import _acquire, _clock
+from tests.support.polling import wait_until
 from tests.support.processes.base import run_python
 
 pytestmark = pytest.mark.deep
 
 KEY = "aiodlock:{x}"
-AT_ONCE = 25
+CONCURRENCY = 25
 """How many wait together in cycles that are about waiting."""
 
 
-class Stage(NamedTuple):
+class ScenarioContext(NamedTuple):
     """Two clients of one server, and a look at it from outside."""
 
     ours: LockClient
@@ -46,23 +46,25 @@ class Stage(NamedTuple):
         async def is_so() -> bool:
             return int(await self.redis.zcard(f"{KEY}:queue")) == count
 
-        await until(is_so)
+        await wait_until(is_so)
 
 
 @pytest.fixture(autouse=True)
 def no_tight_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
     """Renew long leases every 0.2 s, and give the last try of a wait time for its reply."""
-    monkeypatch.setattr(_clock, "extension_delay", lambda *_: 0.2)
-    monkeypatch.setattr(_waiting, "LAST_TRY_S", 30)
+    monkeypatch.setattr(_clock, "compute_extension_delay", lambda *_: 0.2)
+    monkeypatch.setattr(_acquire, "LAST_ATTEMPT_TIMEOUT_S", 30)
 
 
 @pytest.fixture
-async def stage(make_client: MakeClient, redis: Redis, server: LockServer) -> AsyncIterator[Stage]:
+async def stage(
+    make_client: MakeClient, redis: Redis, server: LockServer
+) -> AsyncIterator[ScenarioContext]:
     async with make_client(request_timeout=30) as ours, make_client(request_timeout=30) as others:
-        yield Stage(ours, others, redis, server)
+        yield ScenarioContext(ours, others, redis, server)
 
 
-async def cancelled(tasks: list[asyncio.Task[Any]]) -> None:
+async def cancel_all(tasks: list[asyncio.Task[Any]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.wait(tasks)
@@ -71,71 +73,73 @@ async def cancelled(tasks: list[asyncio.Task[Any]]) -> None:
 # The cycles.
 
 
-async def acquired_and_released(stage: Stage) -> None:
+async def acquire_and_release(stage: ScenarioContext) -> None:
     async with stage.ours.lock("x"):
         pass
 
 
-async def extended(stage: Stage) -> None:
+async def extend_manually(stage: ScenarioContext) -> None:
     lease = await stage.ours.lock("x").acquire()
     await lease.extend()
     await lease.release()
 
 
-async def extended_by_its_watchdog(stage: Stage) -> None:
+async def extend_by_watchdog(stage: ScenarioContext) -> None:
     """Many leases at the same time, each until its watchdog has extended it."""
-    locks = [stage.ours.lock(f"x{n}") for n in range(2 * AT_ONCE)]
+    locks = [stage.ours.lock(f"x{n}") for n in range(2 * CONCURRENCY)]
     leases = await asyncio.gather(*(lock.acquire() for lock in locks))
     await wait_for_renewal(*leases)
     for lease in leases:
         await lease.release()
 
 
-async def refused_at_once(stage: Stage) -> None:
+async def fail_try_acquire(stage: ScenarioContext) -> None:
     async with stage.others.lock("x"):
         assert await stage.ours.lock("x").try_acquire() is None
 
 
-async def timed_out(stage: Stage) -> None:
+async def time_out_in_queue(stage: ScenarioContext) -> None:
     async with stage.others.lock("x"):
-        waits = (stage.ours.lock("x").acquire(wait_timeout=0.02) for _ in range(AT_ONCE))
+        waits = (stage.ours.lock("x").acquire(wait_timeout=0.02) for _ in range(CONCURRENCY))
         ends = await asyncio.gather(*waits, return_exceptions=True)
         assert {type(end) for end in ends} == {LockTimeout}
         await stage.queued(0)
 
 
-async def timed_out_while_polling(stage: Stage) -> None:
+async def time_out_while_polling(stage: ScenarioContext) -> None:
     polling = Backoff(initial=0.01, maximum=0.01)
     async with stage.others.lock("x"):
         lock = stage.ours.lock("x", retry=polling)
-        ends = await asyncio.gather(*(lock.try_acquire(wait_timeout=0.02) for _ in range(AT_ONCE)))
+        ends = await asyncio.gather(
+            *(lock.try_acquire(wait_timeout=0.02) for _ in range(CONCURRENCY))
+        )
         assert set(ends) == {None}
         await stage.queued(0)
 
 
-async def cancelled_in_the_queue(stage: Stage) -> None:
+async def cancel_in_queue(stage: ScenarioContext) -> None:
     async with stage.others.lock("x"):
-        waiting = [asyncio.create_task(stage.ours.lock("x").acquire()) for _ in range(AT_ONCE)]
-        await stage.queued(AT_ONCE)
-        await cancelled(waiting)
+        waiting = [asyncio.create_task(stage.ours.lock("x").acquire()) for _ in range(CONCURRENCY)]
+        await stage.queued(CONCURRENCY)
+        await cancel_all(waiting)
 
 
-async def cancelled_with_the_request_on_its_way(stage: Stage) -> None:
+async def cancel_in_flight(stage: ScenarioContext) -> None:
     """Free locks, and tasks that are cancelled before they hear."""
-    names = (f"x{n}" for n in range(AT_ONCE))
+    names = (f"x{n}" for n in range(CONCURRENCY))
     asking = [asyncio.create_task(stage.ours.lock(name).acquire()) for name in names]
     await asyncio.sleep(0)
-    await cancelled(asking)
+    await cancel_all(asking)
 
 
-async def lost(stage: Stage) -> None:
+async def lose_lease(stage: ScenarioContext) -> None:
     with suppress(LeaseLostError):
         async with stage.ours.lock("x") as lease:
             await stage.redis.delete(KEY)
             await lease.extend()
 
 
-async def handed_over(stage: Stage) -> None:
+async def hand_off_and_back(stage: ScenarioContext) -> None:
     """From one client to another, and back."""
     first = await stage.ours.lock("x").acquire()
     waiting = asyncio.create_task(stage.others.lock("x").acquire())
@@ -147,7 +151,7 @@ async def handed_over(stage: Stage) -> None:
     await (await again).release()
 
 
-async def opened_and_closed(stage: Stage) -> None:
+async def open_and_close_client(stage: ScenarioContext) -> None:
     """A client with a life of its own: a lease, a waiter, a body that is told."""
     async with LockClient.from_url(stage.server.url) as locks:
         lease = await locks.lock("x").acquire()
@@ -158,40 +162,40 @@ async def opened_and_closed(stage: Stage) -> None:
         await waiting
 
 
-async def looked_at_and_broken(stage: Stage) -> None:
+async def inspect_and_break(stage: ScenarioContext) -> None:
     lease = await stage.ours.lock("x").acquire()
     assert (await stage.others.lock("x").inspect()).held
     assert await stage.others.lock("x").break_lock()
     assert not await lease.release()
 
 
-CYCLES: dict[Callable[[Stage], Awaitable[None]], int] = {
-    acquired_and_released: 1500,
-    extended: 600,
-    extended_by_its_watchdog: 6,
-    refused_at_once: 600,
-    timed_out: 25,
-    timed_out_while_polling: 25,
-    cancelled_in_the_queue: 60,
-    cancelled_with_the_request_on_its_way: 80,
-    lost: 700,
-    handed_over: 300,
-    opened_and_closed: 60,
-    looked_at_and_broken: 300,
+REPETITIONS: dict[Callable[[ScenarioContext], Awaitable[None]], int] = {
+    acquire_and_release: 1500,
+    extend_manually: 600,
+    extend_by_watchdog: 6,
+    fail_try_acquire: 600,
+    time_out_in_queue: 25,
+    time_out_while_polling: 25,
+    cancel_in_queue: 60,
+    cancel_in_flight: 80,
+    lose_lease: 700,
+    hand_off_and_back: 300,
+    open_and_close_client: 60,
+    inspect_and_break: 300,
 }
 
 
-@pytest.mark.parametrize("cycle", CYCLES, ids=lambda cycle: cycle.__name__)
+@pytest.mark.parametrize("cycle", REPETITIONS, ids=lambda cycle: cycle.__name__)
 async def test_cycles_of_every_kind_leave_nothing(
-    stage: Stage, cycle: Callable[[Stage], Awaitable[None]]
+    stage: ScenarioContext, cycle: Callable[[ScenarioContext], Awaitable[None]]
 ) -> None:
     """Neither in the loop nor at the server nor in memory, and without a word."""
-    is_quiet = cycle is not lost  # Each lease that is lost is logged, as INFO.
-    times = CYCLES[cycle]
-    assert await imbalance(lambda: cycle(stage), stage.redis, times=times, quiet=is_quiet) == {}
+    is_quiet = cycle is not lose_lease  # Each lease that is lost is logged, as INFO.
+    times = REPETITIONS[cycle]
+    assert await find_leaks(lambda: cycle(stage), stage.redis, times=times, quiet=is_quiet) == {}
 
 
-KEPT: dict[str, Callable[[Stage], Any]] = {
+DELIBERATE_LEAKS: dict[str, Callable[[ScenarioContext], Any]] = {
     "tasks": lambda _: asyncio.create_task(asyncio.Event().wait()),
     "timers": lambda _: asyncio.get_running_loop().call_later(3600, lambda: None),
     "connections": lambda stage: asyncio.open_connection("127.0.0.1", stage.server.port),
@@ -203,20 +207,20 @@ KEPT: dict[str, Callable[[Stage], Any]] = {
 }
 
 
-@pytest.mark.parametrize("kind", KEPT)
+@pytest.mark.parametrize("kind", DELIBERATE_LEAKS)
 async def test_check_sees_what_is_kept(
-    stage: Stage, kind: str, monkeypatch: pytest.MonkeyPatch
+    stage: ScenarioContext, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The negative control: a cycle that leaves just that, and the finding that names it."""
-    monkeypatch.setattr(balance, "SETTLE_S", 0.1)
+    monkeypatch.setattr(balance, "RESOURCE_SETTLE_TIMEOUT_S", 0.1)
     kept: list[Any] = []
 
     async def keep() -> None:
-        one = KEPT[kind](stage)
+        one = DELIBERATE_LEAKS[kind](stage)
         kept.append(await one if inspect.iscoroutine(one) else one)
         await asyncio.sleep(0)
 
-    left = await imbalance(keep, stage.redis, times=1000 if kind == "bytes" else 5)
+    left = await find_leaks(keep, stage.redis, times=1000 if kind == "bytes" else 5)
     for one in kept:
         if kind == "connections":
             one[1].close()
@@ -229,7 +233,7 @@ async def test_check_sees_what_is_kept(
 # The loop is never blocked.
 
 
-async def whole_use(locks: LockClient) -> None:
+async def exercise_client(locks: LockClient) -> None:
     """First use, every call, a watchdog at work, a hand-off, the end of the client."""
 
     async def is_waited_for() -> bool:
@@ -241,11 +245,11 @@ async def whole_use(locks: LockClient) -> None:
             await wait_for_renewal(lease)
             assert await locks.lock("x").try_acquire() is None
             waiting = asyncio.create_task(locks.lock("x").acquire())
-            await until(is_waited_for)
+            await wait_until(is_waited_for)
         second = await waiting
         in_vain = asyncio.create_task(locks.lock("x").acquire())
-        await until(is_waited_for)
-        await cancelled([in_vain])
+        await wait_until(is_waited_for)
+        await cancel_all([in_vain])
         await second.release()
         await locks.lock("x").break_lock()
 
@@ -261,14 +265,14 @@ async def test_no_call_blocks_the_loop(server: LockServer, where: str) -> None:
     if where == "memory":
         async with locks, locks.lock("warm"):  # fakeredis reads a file at its first command.
             pass
-    with noted_blocking() as blocking:
-        await whole_use(locks)
+    with capture_blocking_calls() as blocking:
+        await exercise_client(locks)
     assert blocking == []
 
 
 async def test_check_sees_a_call_that_blocks() -> None:
     """Negative control: a sleep and a file, although somebody swallows their refusal."""
-    with noted_blocking() as blocking:
+    with capture_blocking_calls() as blocking:
         await asyncio.sleep(0)
         with suppress(Exception):
             time.sleep(0)  # noqa: ASYNC251 - it must be seen

@@ -15,19 +15,19 @@ from redis.asyncio import Redis
 from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachable
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.mutation.mutant import sha_of, text_of
+from tests.mutation.mutant import script_sha, script_source
 from tests.support.cancellation import cancel_at_every_step
-from tests.support.holders import KEY, are_queued
-from tests.support.internals import Ticket, hold_of
-from tests.support.polling import until
-from tests.support.processes.base import Program
+from tests.support.holders import KEY, has_queue_length
+from tests.support.internals import Ticket, get_controller
+from tests.support.polling import wait_until
+from tests.support.processes.base import PythonProcess
 from tests.support.proxy import ChaosProxy
-from tests.support.redis import traffic as wire
+from tests.support.redis import traffic
 from tests.support.redis.keys import is_clean
-from tests.support.redis.script_driver import A, ByHand
+from tests.support.redis.script_driver import TOKEN_A, ScriptDriver
 from tests.support.timing import approx_s
 
-WITHIN_S = 600.0
+TICKET_TTL_S = 600.0
 
 
 @pytest.fixture(params=["server", "memory"])
@@ -48,7 +48,7 @@ def theirs(make_client: MakeClient, url: str) -> LockClient:
     return make_client(url)
 
 
-async def reason_of(adopting: Awaitable[Lease]) -> LostReason:
+async def get_adoption_failure(adopting: Awaitable[Lease]) -> LostReason:
     """Why it came too late."""
     with pytest.raises(LeaseLostError) as error:
         await adopting
@@ -61,7 +61,7 @@ async def test_lease_goes_on_elsewhere(locks: LockClient, theirs: LockClient) ->
     """The name is never free, the giver's part is over, and the number is larger."""
     third = theirs.lock("n")
     async with locks.lock("n") as lease:
-        ticket = await lease.hand_over(within=WITHIN_S)
+        ticket = await lease.hand_over(within=TICKET_TTL_S)
         assert (lease.state, lease.is_held, await lease.wait_lost()) == ("released", False, None)
         assert await lease.release() is False
         with pytest.raises(RuntimeError, match="was released"):
@@ -70,7 +70,7 @@ async def test_lease_goes_on_elsewhere(locks: LockClient, theirs: LockClient) ->
     assert await third.try_acquire() is None
     info = await third.inspect()
     assert (info.holder, info.fencing_token) == (lease.holder, lease.fencing_token)
-    assert WITHIN_S - 30 < (info.ttl_left or 0) <= WITHIN_S
+    assert TICKET_TTL_S - 30 < (info.ttl_left or 0) <= TICKET_TTL_S
     async with theirs.adopt(ticket, ttl=90) as adopted:
         assert adopted.fencing_token > lease.fencing_token
         assert (adopted.name, adopted.ttl) == ("n", 90)
@@ -85,10 +85,10 @@ async def test_ticket_is_made_of_nothing_that_others_see(
 ) -> None:
     """Neither of the owner token, which a message may have had, nor of what `inspect()` tells."""
     lease = await locks.lock("n").acquire()
-    ticket = await lease.hand_over(within=WITHIN_S)
+    ticket = await lease.hand_over(within=TICKET_TTL_S)
     for owner_token in (lease.owner_token, f"{lease.holder}:1"):
         forged = Ticket("n", f"{owner_token}/0{lease.fencing_token}")
-        assert await reason_of(theirs.adopt(str(forged))) is LostReason.EXPIRED
+        assert await get_adoption_failure(theirs.adopt(str(forged))) is LostReason.EXPIRED
     with pytest.raises(ValueError, match="a ticket must be"):  # What a kept name looks like.
         theirs.adopt(str(Ticket("n", f"{lease.holder}:0/0{lease.fencing_token}")))
     await (await theirs.adopt(ticket)).release()
@@ -108,7 +108,7 @@ async def test_name_is_free_though_the_server_was_away_when_it_was_handed_over(
             await lease.hand_over(within=3600)
     finally:
         server.resume()
-    await until(lambda: is_clean(redis), 1.01)  # A failed release is retried every second.
+    await wait_until(lambda: is_clean(redis), 1.01)  # A failed release is retried every second.
 
 
 async def test_late_copy_of_the_givers_acquire_gets_nothing(
@@ -121,7 +121,7 @@ async def test_late_copy_of_the_givers_acquire_gets_nothing(
     late = proxy.delay_requests(0.8, b"{n}")
     lease = await giver.lock("n").acquire(wait_timeout=5)
     assert late.hits == 1
-    await (await worker.adopt(await lease.hand_over(within=WITHIN_S))).release()
+    await (await worker.adopt(await lease.hand_over(within=TICKET_TTL_S))).release()
     await asyncio.sleep(1)
     assert (await worker.lock("n").inspect()).held is False
 
@@ -129,16 +129,16 @@ async def test_late_copy_of_the_givers_acquire_gets_nothing(
 @pytest.mark.realtime
 async def test_one_of_all_who_have_the_ticket_adopts(locks: LockClient, theirs: LockClient) -> None:
     """The giver too; the others are told whether somebody is at it, or nobody any more."""
-    ticket = await (await locks.lock("n").acquire()).hand_over(within=WITHIN_S)
+    ticket = await (await locks.lock("n").acquire()).hand_over(within=TICKET_TTL_S)
     tries = [client.adopt(ticket) for client in (locks, theirs) for _ in range(3)]
     ends = await asyncio.gather(*tries, return_exceptions=True)
     (adopted,) = [end for end in ends if isinstance(end, Lease)]
     lost = [end for end in ends if isinstance(end, LeaseLostError)]
     assert [error.reason for error in lost] == [LostReason.ADOPTED] * 5
     await adopted.release()
-    assert await reason_of(locks.adopt(ticket)) is LostReason.EXPIRED
+    assert await get_adoption_failure(locks.adopt(ticket)) is LostReason.EXPIRED
     async with theirs.lock("n"):  # Nobody who has the ticket.
-        assert await reason_of(locks.adopt(ticket)) is LostReason.EXPIRED
+        assert await get_adoption_failure(locks.adopt(ticket)) is LostReason.EXPIRED
 
 
 async def test_ticket_ends_after_the_time_asked_for_whatever_the_ttl(
@@ -151,11 +151,11 @@ async def test_ticket_ends_after_the_time_asked_for_whatever_the_ttl(
         await asyncio.sleep(0.1)
         ticket = await lease.hand_over(within=0.3)
         assert not waiting.done()
-    with wire.Watch() as watch:
+    with traffic.Stopwatch() as watch:
         later = await waiting
-    assert watch.s == approx_s(0.302)  # The waiter allows 2 ms for the expiry.
+    assert watch.elapsed_s == approx_s(0.302)  # The waiter allows 2 ms for the expiry.
     assert later.fencing_token > lease.fencing_token
-    assert await reason_of(locks.adopt(ticket)) is LostReason.EXPIRED
+    assert await get_adoption_failure(locks.adopt(ticket)) is LostReason.EXPIRED
     await later.release()
 
 
@@ -172,15 +172,15 @@ async def test_waiter_gets_it_from_the_adopter(make_client: MakeClient, redis: R
     locks = make_client()
     lease = await locks.lock("n").acquire()
     waiting = asyncio.create_task(make_client().lock("n").acquire())
-    await until(lambda: are_queued(redis, 1))
-    adopted = await locks.adopt(await lease.hand_over(within=WITHIN_S))
-    assert await are_queued(redis, 1)
+    await wait_until(lambda: has_queue_length(redis, 1))
+    adopted = await locks.adopt(await lease.hand_over(within=TICKET_TTL_S))
+    assert await has_queue_length(redis, 1)
     await adopted.release()
     await (await asyncio.wait_for(waiting, 0.003)).release()
     lease = await locks.lock("n").acquire()
-    hold = hold_of(lease)
+    hold = get_controller(lease)
     await lease.hand_over(within=1)
-    await hold.extend_once(30, within=1)
+    await hold.extend_once(30, timeout=1)
     assert 995 < await redis.pttl(KEY) <= 1000
 
 
@@ -191,7 +191,7 @@ async def test_ticket_is_short_and_safe_and_never_told(
     caplog.set_level(logging.DEBUG)
     locks, name = make_client(label="x" * 64), "ü" * 256
     lease = await locks.lock(name).acquire()
-    ticket = await lease.hand_over(within=WITHIN_S)
+    ticket = await lease.hand_over(within=TICKET_TTL_S)
     assert re.fullmatch(r"[A-Za-z0-9_-]{1,1000}", ticket)
     seen = [repr(lease), repr(await locks.lock(name).inspect())]
     async with locks.adopt(ticket) as adopted:
@@ -206,16 +206,16 @@ async def test_ticket_is_short_and_safe_and_never_told(
         assert ticket[:20] not in text
 
 
-NO_PLAIN_LEASES: dict[str, Callable[[LockClient], Any]] = {
+NON_TRANSFERABLE_LOCKS: dict[str, Callable[[LockClient], Any]] = {
     "reentrant": lambda locks: locks.lock("n", reentrant=True),
     "reader": lambda locks: locks.reader("n"),
     "permit": lambda locks: locks.semaphore("n", permits=2),
 }
 
 
-@pytest.mark.parametrize("kind", NO_PLAIN_LEASES)
+@pytest.mark.parametrize("kind", NON_TRANSFERABLE_LOCKS)
 async def test_other_leases_stay_where_they_are(make_client: MakeClient, kind: str) -> None:
-    async with NO_PLAIN_LEASES[kind](make_client()) as lease:
+    async with NON_TRANSFERABLE_LOCKS[kind](make_client()) as lease:
         with pytest.raises(RuntimeError, match="only the lease of a plain lock"):
             await lease.hand_over(within=1)
         assert lease.is_held
@@ -279,26 +279,28 @@ async def test_lost_reply_is_asked_for_again(
     """The same ticket, the same lease."""
     locks = make_client(proxy.url)
     await (await locks.adopt(await (await locks.lock("m").acquire()).hand_over(within=1))).release()
-    fault = (wire.stall if is_silent else wire.lose)(proxy, script, 1)
+    fault = (traffic.stall_replies if is_silent else traffic.drop_script_replies)(proxy, script, 1)
     lease = await locks.lock("n").acquire()
-    ticket = await lease.hand_over(within=WITHIN_S)
+    ticket = await lease.hand_over(within=TICKET_TTL_S)
     async with locks.adopt(ticket) as adopted:
         await adopted.extend()
     assert (fault.hits, (await locks.lock("n").inspect()).held) == (1, False)
 
 
 @pytest.mark.realtime
-async def test_late_copy_of_an_adoption_gets_nothing(make_client: MakeClient, name: ByHand) -> None:
+async def test_late_copy_of_an_adoption_gets_nothing(
+    make_client: MakeClient, driver: ScriptDriver
+) -> None:
     """Its release left a tombstone; who comes next has a larger number, whatever the clock says."""
     locks = make_client()
-    ticket = await (await locks.lock("name").acquire()).hand_over(within=WITHIN_S)
-    value = str((await name.state()).value)
-    await name.release(A, tombstone=True)
-    late = A, "30000", "0", "inbox:", value
-    assert await name.redis.eval(text_of("adopt"), 4, *name.keys, *late) == [-1]
-    assert (await name.state()).value == value
+    ticket = await (await locks.lock("name").acquire()).hand_over(within=TICKET_TTL_S)
+    value = str((await driver.state()).value)
+    await driver.release(TOKEN_A, tombstone=True)
+    late = TOKEN_A, "30000", "0", "inbox:", value
+    assert await driver.redis.eval(script_source("adopt"), 4, *driver.keys, *late) == [-1]
+    assert (await driver.state()).value == value
     ahead = 9 * 10**15
-    await name.redis.set(name.keys.fence, ahead, ex=60)
+    await driver.redis.set(driver.keys.fence, ahead, ex=60)
     async with locks.adopt(ticket) as lease:
         assert lease.fencing_token == ahead + 1
 
@@ -309,12 +311,12 @@ async def test_hand_over_without_an_answer_frees_the_name(
     """The server has done it, but nobody has the ticket."""
     locks = make_client(proxy.url, request_timeout=0.2)
     lease = await locks.lock("n").acquire()
-    await redis.script_load(text_of("hand_over"))  # Otherwise only NOSCRIPT replies are lost.
-    proxy.drop_replies(100, sha_of("hand_over"), close=True)
+    await redis.script_load(script_source("hand_over"))  # Otherwise only NOSCRIPT replies are lost.
+    proxy.drop_replies(100, script_sha("hand_over"), close=True)
     with pytest.raises(ServerUnreachable, match="was not answered"):
-        await lease.hand_over(within=WITHIN_S)
+        await lease.hand_over(within=TICKET_TTL_S)
     assert lease.state == "released"
-    await until(lambda: is_clean(redis, ignoring_tombstones=True), 0.2)
+    await wait_until(lambda: is_clean(redis, ignore_tombstones=True), 0.2)
 
 
 async def test_cancelled_anywhere(make_client: MakeClient, redis: Redis) -> None:
@@ -323,20 +325,20 @@ async def test_cancelled_anywhere(make_client: MakeClient, redis: Redis) -> None
 
     async def pass_on() -> None:
         lease = await locks.lock("n").acquire()
-        tickets.append(await lease.hand_over(within=WITHIN_S))
+        tickets.append(await lease.hand_over(within=TICKET_TTL_S))
         async with locks.adopt(tickets[0]):
             await asyncio.sleep(0)
 
     async def after() -> None:
-        if tickets and not await is_clean(redis, ignoring_tombstones=True):
+        if tickets and not await is_clean(redis, ignore_tombstones=True):
             await (await locks.adopt(tickets[0])).release()
         tickets.clear()
-        assert await is_clean(redis, ignoring_tombstones=True)
+        assert await is_clean(redis, ignore_tombstones=True)
 
     assert (await cancel_at_every_step(pass_on, after)).steps == 5
 
 
-RELAY = """
+RELAY_SCRIPT = """
 import asyncio, sys
 from aiodlock import LockClient
 
@@ -367,8 +369,8 @@ async def test_lease_goes_from_process_to_process(
 
     trying = None
     for _ in range(6):
-        async with Program("-c", RELAY, server.url, *ticket) as relay:
-            token, *ticket = (await relay.says(" ")).split()
+        async with PythonProcess("-c", RELAY_SCRIPT, server.url, *ticket) as relay:
+            token, *ticket = (await relay.expect_line(" ")).split()
             tokens.append(int(token))
         trying = trying or asyncio.create_task(try_it())
     assert trying is not None

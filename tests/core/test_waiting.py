@@ -15,30 +15,30 @@ from redis.asyncio import Redis
 from aiodlock import Backoff, Lease, Lock, LockClient, LockTimeout, ServerUnreachable
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.support.compat import SINCE_8
-from tests.support.holders import hears, inbox_of
-from tests.support.internals import RedisStore, _clock, _waiting
-from tests.support.polling import until
+from tests.support.compat import REQUIRES_REDIS_PY_8
+from tests.support.holders import get_subscriber, has_subscription
+from tests.support.internals import RedisBackend, _acquire, _clock
+from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
-from tests.support.redis import traffic as wire
-from tests.support.redis.keys import leftovers
+from tests.support.redis import traffic
+from tests.support.redis.keys import leftover_keys
 from tests.support.servers import redis as topologies
 from tests.support.timing import approx_s
 from tests.support.virtual.redis import VirtualServer
 
-LAST_TRY_S = 0.1
+LAST_ATTEMPT_S = 0.1
 """How long the answer to the last try is awaited (design, issue 2)."""
 
 
-def key_of(name: str) -> str:
+def key_for(name: str) -> str:
     return f"aiodlock:{{{name}}}"
 
 
-async def queued(redis: Redis, n: int, name: str = "a") -> bool:
-    return int(await redis.zcard(f"{key_of(name)}:queue")) == n
+async def has_queue_length(redis: Redis, n: int, name: str = "a") -> bool:
+    return int(await redis.zcard(f"{key_for(name)}:queue")) == n
 
 
-async def warmed(locks: LockClient) -> LockClient:
+async def warm_up(locks: LockClient) -> LockClient:
     """The client, connected and with the scripts in the server's cache."""
     async with locks.lock("warm") as lease:
         await lease.extend()
@@ -46,7 +46,7 @@ async def warmed(locks: LockClient) -> LockClient:
 
 
 @asynccontextmanager
-async def apart(
+async def proxied_client(
     server: LockServer, query: str = "", **options: Any
 ) -> AsyncIterator[tuple[ChaosProxy, LockClient]]:
     """A warm client behind a proxy of its own, for cases that run at the same time."""
@@ -54,36 +54,38 @@ async def apart(
         ChaosProxy(server.port) as proxy,
         LockClient.from_url(proxy.url + query, **options) as locks,
     ):
-        yield proxy, await warmed(locks)
+        yield proxy, await warm_up(locks)
 
 
-def waits(locks: LockClient, n: int = 1, name: str = "a", **options: Any) -> list[Any]:
+def start_waiters(locks: LockClient, n: int = 1, name: str = "a", **options: Any) -> list[Any]:
     """Tasks that wait for *name*."""
     return [asyncio.create_task(locks.lock(name, **options).acquire()) for _ in range(n)]
 
 
-async def subscribed(locks: LockClient) -> None:
+async def wait_until_subscribed(locks: LockClient) -> None:
     """Until its inbox hears, and who waits has polled, as it does whenever that begins."""
-    await until(lambda: hears(locks))
+    await wait_until(lambda: has_subscription(locks))
     await asyncio.sleep(0.1)
 
 
-async def others_hold(redis: Redis, name: str = "a", ms: int = 60_000) -> None:
+async def set_foreign_lock(redis: Redis, name: str = "a", ms: int = 60_000) -> None:
     """A lock of another library: nobody extends it, and its release wakes nobody."""
-    await redis.set(key_of(name), "another library", px=ms)
+    await redis.set(key_for(name), "another library", px=ms)
 
 
-async def crowd(redis: Redis, locks: LockClient, n: int, name: str = "a", **options: Any) -> Any:
+async def queue_behind_foreign_lock(
+    redis: Redis, locks: LockClient, n: int, name: str = "a", **options: Any
+) -> Any:
     """Tasks that wait behind another library's lock, and hear."""
-    await warmed(locks)
-    await others_hold(redis, name)
-    waiting = waits(locks, n, name, **options)
-    await until(lambda: queued(redis, n, name))
-    await subscribed(locks)
+    await warm_up(locks)
+    await set_foreign_lock(redis, name)
+    waiting = start_waiters(locks, n, name, **options)
+    await wait_until(lambda: has_queue_length(redis, n, name))
+    await wait_until_subscribed(locks)
     return waiting
 
 
-async def cancelled(tasks: list[Any]) -> None:
+async def cancel_all(tasks: list[Any]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.wait(tasks)
@@ -93,7 +95,7 @@ async def cancelled(tasks: list[Any]) -> None:
 
 
 @asynccontextmanager
-async def trouble(kind: str, server: LockServer, proxy: ChaosProxy) -> AsyncIterator[None]:
+async def inject_fault(kind: str, server: LockServer, proxy: ChaosProxy) -> AsyncIterator[None]:
     """With the server, or on the way to it, until the end of the block."""
     match kind:
         case "slow":
@@ -131,78 +133,82 @@ async def test_wait_on_a_server_in_trouble_ends_in_time_and_not_before(
     A single request is bounded by `request_timeout`; trouble is never `None`.
     """
     # A refused connection is retried, and the last try may begin when the timeout ends.
-    single_s = 0.25 + (LAST_TRY_S if kind == "refusing" else 0)
+    single_s = 0.25 + (LAST_ATTEMPT_S if kind == "refusing" else 0)
     new, connected, polling = (make_client(proxy.url) for _ in range(3))
     single = make_client(proxy.url, request_timeout=0.25)
     for locks in (connected, polling, single):
-        await warmed(locks)
-    await others_hold(redis, "held")
-    with wire.Watch() as held_for:
+        await warm_up(locks)
+    await set_foreign_lock(redis, "held")
+    with traffic.Stopwatch() as held_for:
         held = asyncio.create_task(connected.lock("held").acquire(wait_timeout=0.5))
-        await until(lambda: queued(redis, 1, "held"))
-        await subscribed(connected)
-        async with trouble(kind, server, proxy):
+        await wait_until(lambda: has_queue_length(redis, 1, "held"))
+        await wait_until_subscribed(connected)
+        async with inject_fault(kind, server, proxy):
             cases = {
-                "new client": in_vain(new.lock("new"), 0.2),
-                "connected client": in_vain(connected.lock("connected"), 0.2),
-                "backoff": in_vain(polling.lock("polling", retry=Backoff()), 0.2),
-                "one request": in_vain(single.lock("single", ttl=0.5), 0.0, up_to=single_s),
+                "new client": assert_unreachable(new.lock("new"), 0.2),
+                "connected client": assert_unreachable(connected.lock("connected"), 0.2),
+                "backoff": assert_unreachable(polling.lock("polling", retry=Backoff()), 0.2),
+                "one request": assert_unreachable(
+                    single.lock("single", ttl=0.5), 0.0, up_to=single_s
+                ),
             }
-            await wire.at_once(cases)
+            await traffic.run_concurrently(cases)
             with pytest.raises(LockTimeout) as caught:
                 await held
-    assert 0.5 <= round(held_for.s, 3) <= 0.5 + LAST_TRY_S
+    assert 0.5 <= round(held_for.elapsed_s, 3) <= 0.5 + LAST_ATTEMPT_S
     assert caught.value.holder == "another library"
     for locks in (new, connected, polling, single):
         await locks.aclose()  # its clean-up goes on until here
 
     async def only_held() -> bool:
-        return await leftovers(redis, ignoring_tombstones=True) == [key_of("held")]
+        return await leftover_keys(redis, ignore_tombstones=True) == [key_for("held")]
 
     # In trouble for longer than its `request_timeout`, "single" may have to be left to the ttl.
-    await until(only_held, 1)
+    await wait_until(only_held, 1)
 
 
-async def in_vain(lock: Lock, wait_timeout: float, up_to: float | None = None) -> None:
+async def assert_unreachable(lock: Lock, wait_timeout: float, up_to: float | None = None) -> None:
     """An acquisition that ends with `ServerUnreachable`, on the dot; or by *up_to* seconds."""
-    latest = wait_timeout + LAST_TRY_S if up_to is None else up_to
-    with wire.Watch() as watch, pytest.raises(ServerUnreachable) as caught:
+    latest = wait_timeout + LAST_ATTEMPT_S if up_to is None else up_to
+    with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable) as caught:
         await lock.try_acquire(wait_timeout=wait_timeout)
-    assert wait_timeout <= round(watch.s, 3) <= round(latest, 3)
+    assert wait_timeout <= round(watch.elapsed_s, 3) <= round(latest, 3)
     assert caught.value.name == lock.name
     assert caught.value.__cause__ is not None
 
 
-@SINCE_8  # Older versions do not send HELLO.
+@REQUIRES_REDIS_PY_8  # Older versions do not send HELLO.
 async def test_connecting_and_asking_are_bounded_together(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """A connection that took most of the time leaves the request the rest, not all of it again."""
     # Case 041.
     proxy.delay_replies(0.5, b"HELLO")
-    wire.stall(proxy, n=60)
+    traffic.stall_replies(proxy, n=60)
 
     async def ask(call: str, expected_s: float, **options: float) -> None:
-        with wire.Watch() as watch, pytest.raises(ServerUnreachable):
+        with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
             await getattr(make_client(proxy.url, **options).lock("a"), call)()
-        assert watch.s == approx_s(expected_s)
+        assert watch.elapsed_s == approx_s(expected_s)
 
     cases = {call: ask(call, 0.7, request_timeout=0.7) for call in ("try_acquire", "inspect")}
-    await wire.at_once({**cases, "acquire": ask("acquire", 0.7 + LAST_TRY_S, wait_timeout=0.7)})
+    await traffic.run_concurrently(
+        {**cases, "acquire": ask("acquire", 0.7 + LAST_ATTEMPT_S, wait_timeout=0.7)}
+    )
     proxy.heal(deliver=False)
 
 
 async def test_try_acquire_is_one_request_that_does_not_queue(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    locks = await warmed(make_client(proxy.url))
-    await others_hold(redis)
+    locks = await warm_up(make_client(proxy.url))
+    await set_foreign_lock(redis)
     before = proxy.requests.total()
     assert await locks.lock("a").try_acquire() is None
     with pytest.raises(LockTimeout):
         await locks.lock("a").acquire(wait_timeout=0)
     assert proxy.requests.total() - before == 2
-    assert await leftovers(redis) == [key_of("a")]
+    assert await leftover_keys(redis) == [key_for("a")]
 
 
 # The end of a wait.
@@ -217,36 +223,36 @@ async def test_last_try_is_awaited_for_a_tenth_of_a_second(
     """
 
     async def try_last(name: str, delay_s: float, *, is_got: bool) -> None:
-        async with apart(server) as (proxy, locks):
-            await others_hold(redis, name)
-            with wire.Watch() as watch:
+        async with proxied_client(server) as (proxy, locks):
+            await set_foreign_lock(redis, name)
+            with traffic.Stopwatch() as watch:
                 trying = asyncio.create_task(locks.lock(name).try_acquire(wait_timeout=0.5))
-                await until(lambda: queued(redis, 1, name))
-                await subscribed(locks)
-                await redis.delete(key_of(name))
-                proxy.delay_replies(delay_s, wire.sha("acquire"))
+                await wait_until(lambda: has_queue_length(redis, 1, name))
+                await wait_until_subscribed(locks)
+                await redis.delete(key_for(name))
+                proxy.delay_replies(delay_s, traffic.original_script_sha("acquire"))
                 lease = await trying
-            assert watch.s == approx_s(0.5 + min(delay_s, LAST_TRY_S))
+            assert watch.elapsed_s == approx_s(0.5 + min(delay_s, LAST_ATTEMPT_S))
             assert (lease is not None) == is_got
             if lease is not None:
                 assert await lease.release()
             proxy.heal()
 
-    await wire.at_once(
+    await traffic.run_concurrently(
         {
             "in time": try_last("in time", 0.095, is_got=True),
             "too late": try_last("too late", 0.105, is_got=False),
         }
     )
-    assert await leftovers(redis, ignoring_tombstones=True) == []
+    assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
 async def test_last_try_is_made_where_a_request_took_all_of_the_time(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """The first reply comes just too late; the last try finds that the lock is ours."""
-    locks = await warmed(make_client(proxy.url))
-    late = proxy.delay_replies(0.43, wire.sha("acquire"), 1)
+    locks = await warm_up(make_client(proxy.url))
+    late = proxy.delay_replies(0.43, traffic.original_script_sha("acquire"), 1)
     lease = await locks.lock("a").acquire(wait_timeout=0.4)
     assert late.hits == 1
     assert await lease.release()
@@ -259,19 +265,19 @@ async def test_acquiring_rides_out_a_server_that_comes_back(
     make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis, kind: str
 ) -> None:
     """Begun before or meanwhile, with a time limit or none: all are granted soon after."""
-    await others_hold(redis, "held", ms=300)
-    locks = await warmed(make_client(proxy.url))
-    waiting = waits(locks, 5, "held", ttl=5)
-    await until(lambda: queued(redis, 5, "held"))
-    async with trouble(kind, server, proxy):
+    await set_foreign_lock(redis, "held", ms=300)
+    locks = await warm_up(make_client(proxy.url))
+    waiting = start_waiters(locks, 5, "held", ttl=5)
+    await wait_until(lambda: has_queue_length(redis, 5, "held"))
+    async with inject_fault(kind, server, proxy):
         acquiring = [
             asyncio.create_task(locks.lock(f"a{i}").acquire(wait_timeout=3 if i % 2 else None))
             for i in range(5)
         ]
         await asyncio.sleep(0.4)
-    with wire.Watch() as watch:
+    with traffic.Stopwatch() as watch:
         leases = await asyncio.gather(*acquiring)
-    assert watch.s < 1  # the longest pause between two tries
+    assert watch.elapsed_s < 1  # the longest pause between two tries
     assert [lease.is_held for lease in leases] == [True] * 5
     assert await asyncio.gather(*(lease.release() for lease in leases)) == [True] * 5
     tokens = []
@@ -290,13 +296,13 @@ async def test_wait_that_was_answered_lately_ends_with_what_it_was_told(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """Holder, ttl left and waiters of the last answer, younger than the bound."""
-    locks = await warmed(make_client(proxy.url, request_timeout=0.4))
+    locks = await warm_up(make_client(proxy.url, request_timeout=0.4))
     theirs = await make_client(label="them").lock("a", ttl=5).acquire()
-    others = waits(make_client(), 2)
-    await until(lambda: queued(redis, 2))
+    others = start_waiters(make_client(), 2)
+    await wait_until(lambda: has_queue_length(redis, 2))
     waiting = asyncio.create_task(locks.lock("a", ttl=1).acquire(wait_timeout=0.6))
-    await until(lambda: queued(redis, 3))
-    await subscribed(locks)
+    await wait_until(lambda: has_queue_length(redis, 3))
+    await wait_until_subscribed(locks)
     proxy.black_hole()
     with pytest.raises(LockTimeout) as caught:
         await waiting
@@ -305,7 +311,7 @@ async def test_wait_that_was_answered_lately_ends_with_what_it_was_told(
     assert caught.value.waiters == 3
     assert isinstance(caught.value, TimeoutError)
     proxy.heal()
-    await cancelled(others)
+    await cancel_all(others)
     await theirs.release()
 
 
@@ -313,10 +319,10 @@ async def test_wait_whose_last_answer_is_old_ends_with_server_unreachable(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """Older than `request_timeout` + alive/3 (0.2 + 0.33 s): nobody knows who holds it now."""
-    locks = await warmed(make_client(proxy.url, request_timeout=0.2))
-    await others_hold(redis)
+    locks = await warm_up(make_client(proxy.url, request_timeout=0.2))
+    await set_foreign_lock(redis)
     waiting = asyncio.create_task(locks.lock("a", ttl=1).acquire(wait_timeout=0.8))
-    await until(lambda: queued(redis, 1))
+    await wait_until(lambda: has_queue_length(redis, 1))
     proxy.black_hole()
     with pytest.raises(ServerUnreachable) as caught:
         await waiting
@@ -329,20 +335,20 @@ async def test_wait_for_ever_ends_after_thirty_seconds_of_silence(
     make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis, kind: str
 ) -> None:
     """Not before, whether or not there was an answer at first."""
-    locks = await warmed(make_client(proxy.url, request_timeout=0.2))
-    await others_hold(redis)
+    locks = await warm_up(make_client(proxy.url, request_timeout=0.2))
+    await set_foreign_lock(redis)
 
     async def lose_patience(waiting: asyncio.Task[Lease]) -> None:
-        with wire.Watch() as watch, pytest.raises(ServerUnreachable):
+        with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
             await waiting
         # Each of the last two polls adds at most a pause and a `request_timeout`.
-        assert 30 <= watch.s < 30 + 2 * (0.2 + 1 / 3)
+        assert 30 <= watch.elapsed_s < 30 + 2 * (0.2 + 1 / 3)
 
-    (refused,) = waits(locks, ttl=1)
-    await until(lambda: queued(redis, 1))
-    async with trouble(kind, server, proxy):
-        (unanswered,) = waits(locks, 1, "b", ttl=1)
-        await wire.at_once(
+    (refused,) = start_waiters(locks, ttl=1)
+    await wait_until(lambda: has_queue_length(redis, 1))
+    async with inject_fault(kind, server, proxy):
+        (unanswered,) = start_waiters(locks, 1, "b", ttl=1)
+        await traffic.run_concurrently(
             {"refused": lose_patience(refused), "unanswered": lose_patience(unanswered)}
         )
 
@@ -354,12 +360,12 @@ async def test_wait_for_ever_ends_by_silence_alone(
 
     `request_timeout` + alive/3 is longer than the patience.
     """
-    locks = await warmed(make_client(proxy.url, request_timeout=60))
-    await others_hold(redis)
-    (waiting,) = waits(locks)
+    locks = await warm_up(make_client(proxy.url, request_timeout=60))
+    await set_foreign_lock(redis)
+    (waiting,) = start_waiters(locks)
     await asyncio.sleep(35)
     assert not waiting.done()
-    async with trouble("refusing", server, proxy):
+    async with inject_fault("refusing", server, proxy):
         with pytest.raises(ServerUnreachable):
             await waiting
 
@@ -400,14 +406,16 @@ async def test_backoff_waiter_polls_at_its_pauses_at_a_third_of_its_liveness_and
     async def poll_in_vain(
         name: str, retry: Backoff, ttl: float, wait_timeout: float, expected: list[float]
     ) -> None:
-        async with apart(server) as (proxy, locks):
-            await others_hold(redis, name)
-            log = wire.logged(proxy)
+        async with proxied_client(server) as (proxy, locks):
+            await set_foreign_lock(redis, name)
+            log = traffic.log_requests(proxy)
             with pytest.raises(LockTimeout):
                 await locks.lock(name, ttl=ttl, retry=retry).acquire(wait_timeout=wait_timeout)
             await locks.aclose()
         assert log["SUBSCRIBE"] == 0
-        polls = [at for at, command in log.seen if command == "EVALSHA"][:-1]  # Then it cleans up.
+        polls = [at for at, command in log.entries if command == "EVALSHA"][
+            :-1
+        ]  # Then it cleans up.
         pauses = [after - before for before, after in itertools.pairwise(polls)]
         assert pauses == [approx_s(pause) for pause in expected]
 
@@ -418,7 +426,7 @@ async def test_backoff_waiter_polls_at_its_pauses_at_a_third_of_its_liveness_and
         "a third": poll_in_vain("a third", slow, 0.5, 0.8, [0.333, 0.333, 0.133]),
         "what is left": poll_in_vain("what is left", slow, 30, 0.3, [0.3]),
     }
-    await wire.at_once(cases)
+    await traffic.run_concurrently(cases)
 
 
 async def test_waiters_of_both_kinds_are_served_in_order_of_arrival(
@@ -437,7 +445,7 @@ async def test_waiters_of_both_kinds_are_served_in_order_of_arrival(
     async with asyncio.TaskGroup() as group:
         for i in range(9):
             group.create_task(wait(i))
-            await until(lambda i=i: queued(redis, i + 1))  # type: ignore[misc]
+            await wait_until(lambda i=i: has_queue_length(redis, i + 1))  # type: ignore[misc]
         await first.release()
     assert order == list(range(9))
 
@@ -450,15 +458,17 @@ async def test_idle_waiters_cost_little(
 ) -> None:
     """Fifty of ttl 6 s: at most 0.6 commands per second and waiter, over two connections."""
     # Case 055.
-    waiting = await crowd(redis, make_client(proxy.url), 50, ttl=6)
+    waiting = await queue_behind_foreign_lock(redis, make_client(proxy.url), 50, ttl=6)
     before, connections = proxy.requests.total(), proxy.connections
-    with wire.Watch() as watch:
+    with traffic.Stopwatch() as watch:
         await asyncio.sleep(4.2)
-    rate = (proxy.requests.total() - before) / watch.s / 50
-    print(f"idle waiters: {rate:.2f} commands per second and waiter (50 for {watch.s:.1f} s)")
+    rate = (proxy.requests.total() - before) / watch.elapsed_s / 50
+    print(
+        f"idle waiters: {rate:.2f} commands per second and waiter (50 for {watch.elapsed_s:.1f} s)"
+    )
     assert 0.3 < rate <= 0.6
     assert (connections, proxy.connections) == (2, 2)
-    await cancelled(waiting)
+    await cancel_all(waiting)
 
 
 async def test_server_in_trouble_is_not_stormed_by_its_waiters(
@@ -467,36 +477,40 @@ async def test_server_in_trouble_is_not_stormed_by_its_waiters(
     """A hundred waiters connect no oftener than a few would: twenty times a second at most."""
 
     async def count_connects(kind: str) -> None:
-        async with apart(server) as (proxy, locks):
-            waiting = await crowd(redis, locks, 100, kind)
+        async with proxied_client(server) as (proxy, locks):
+            waiting = await queue_behind_foreign_lock(redis, locks, 100, kind)
             before = proxy.connections
-            async with trouble(kind, server, proxy):
-                with wire.Watch() as watch:
+            async with inject_fault(kind, server, proxy):
+                with traffic.Stopwatch() as watch:
                     await asyncio.sleep(1.2)
-                rate = (proxy.connections - before) / watch.s
-            await redis.delete(key_of(kind))
+                rate = (proxy.connections - before) / watch.elapsed_s
+            await redis.delete(key_for(kind))
             first = await asyncio.wait_for(waiting[0], 3)
-            await cancelled(waiting[1:])
+            await cancel_all(waiting[1:])
             await first.release()
             print(f"{kind} server: {rate:.0f} connects per second, for 100 waiters")
             assert 1 < rate <= 20
 
-    await wire.at_once({kind: count_connects(kind) for kind in ("refusing", "dropping")})
+    await traffic.run_concurrently(
+        {kind: count_connects(kind) for kind in ("refusing", "dropping")}
+    )
 
 
 async def test_inbox_that_is_cut_again_and_again_is_no_storm(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """Something between us and the server closes each subscription: pauses grow."""
-    waiting = await crowd(redis, make_client(proxy.url), 20)
-    log = wire.logged(proxy)
-    with wire.Watch() as watch:
-        while watch.s < 1.2:
+    waiting = await queue_behind_foreign_lock(redis, make_client(proxy.url), 20)
+    log = traffic.log_requests(proxy)
+    with traffic.Stopwatch() as watch:
+        while watch.elapsed_s < 1.2:
             proxy.kill_connections("inbox")
             await asyncio.sleep(0.01)
     subscriptions, polls = log["SUBSCRIBE"], log["EVALSHA"] / 20
-    await cancelled(waiting)
-    print(f"cut inbox: {subscriptions} subscriptions, {polls:.0f} polls each in {watch.s:.1f} s")
+    await cancel_all(waiting)
+    print(
+        f"cut inbox: {subscriptions} subscriptions, {polls:.0f} polls each in {watch.elapsed_s:.1f} s"
+    )
     assert 2 <= subscriptions <= 10
     assert polls <= 25
 
@@ -505,11 +519,11 @@ async def test_inbox_that_is_cut_again_and_again_is_no_storm(
 async def test_waiters_are_served_when_a_real_server_denies_subscribe(
     make_client: MakeClient, server: LockServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with topologies.user(server, "+@all", "~*", "&*", "-subscribe") as user:
+    async with topologies.create_acl_user(server, "+@all", "~*", "&*", "-subscribe") as user:
         locks = make_client(f"redis://{user.name}:{user.password}@127.0.0.1:{server.port}")
         async with make_client().lock("a"):
-            waiting = waits(locks, 2)
-            await until(lambda: "no hand-off messages" in caplog.text)
+            waiting = start_waiters(locks, 2)
+            await wait_until(lambda: "no hand-off messages" in caplog.text)
         for task in asyncio.as_completed(waiting):
             assert await (await task).release()
         await locks.aclose()
@@ -526,21 +540,21 @@ async def test_waiters_without_the_right_to_subscribe_poll_with_one_warning(
     cast(VirtualServer, server).denied_commands.add(b"SUBSCRIBE")
     locks = make_client(proxy.url)
     theirs = await make_client().lock("a").acquire()
-    waiting = waits(locks, 5)
-    await until(lambda: queued(redis, 5))
-    await until(lambda: proxy.requests["SUBSCRIBE"] >= 2)
+    waiting = start_waiters(locks, 5)
+    await wait_until(lambda: has_queue_length(redis, 5))
+    await wait_until(lambda: proxy.requests["SUBSCRIBE"] >= 2)
     await theirs.release()
-    with wire.Watch() as watch:
+    with traffic.Stopwatch() as watch:
         for task in waiting:
             assert await (await task).release()
-    assert watch.s < 0.2  # A backoff pause, not the 2 s between polls with a subscription.
+    assert watch.elapsed_s < 0.2  # A backoff pause, not the 2 s between polls with a subscription.
     before = proxy.connections
-    with wire.Watch() as watch:
+    with traffic.Stopwatch() as watch:
         for _ in range(20):
             async with locks.lock("a"):
                 assert await locks.lock("a").try_acquire(wait_timeout=0.03) is None
-    assert proxy.connections - before <= 2 + 4 * watch.s
-    warnings = [text for text in wire.warnings_of(caplog) if "no hand-off messages" in text]
+    assert proxy.connections - before <= 2 + 4 * watch.elapsed_s
+    warnings = [text for text in traffic.logged_warnings(caplog) if "no hand-off messages" in text]
     assert len(warnings) == 1
 
 
@@ -552,12 +566,12 @@ async def test_free_name_behind_many_dead_waiters_is_got_at_the_first_try(
     """One script call drops only some of them: the client asks again."""
     tail = "w" if kind == "writer" else ""
     dead = {f"gone:{'0' * 32}:{n}{tail}": n for n in range(1, 251)}
-    await redis.zadd(f"{key_of('a')}:queue", dead)
-    await redis.zadd(f"{key_of('a')}:alive", dead)
+    await redis.zadd(f"{key_for('a')}:queue", dead)
+    await redis.zadd(f"{key_for('a')}:alive", dead)
     lease = await getattr(locks, kind)("a").try_acquire()
     assert lease is not None
     await lease.release()
-    assert await queued(redis, 0)
+    assert await has_queue_length(redis, 0)
 
 
 # The inbox.
@@ -568,28 +582,28 @@ async def test_deaf_inbox_is_found_out_and_replaced_with_one_warning(
 ) -> None:
     """Half-open: the hand-off is found by a poll, a PING is not answered, messages come again."""
     others = make_client()
-    locks = await warmed(make_client(proxy.url, request_timeout=0.4))
+    locks = await warm_up(make_client(proxy.url, request_timeout=0.4))
     short, long = await others.lock("a").acquire(), await others.lock("b").acquire()
-    (soon,), late = waits(locks, ttl=1), waits(locks, 3, "b", ttl=30)
-    await until(lambda: queued(redis, 3, "b"))
-    await subscribed(locks)
-    assert proxy.half_open_inboxes() == 1
-    log = wire.logged(proxy)
-    with wire.Watch() as watch:
+    (soon,), late = start_waiters(locks, ttl=1), start_waiters(locks, 3, "b", ttl=30)
+    await wait_until(lambda: has_queue_length(redis, 3, "b"))
+    await wait_until_subscribed(locks)
+    assert proxy.half_open_subscribers() == 1
+    log = traffic.log_requests(proxy)
+    with traffic.Stopwatch() as watch:
         await short.release()
         lease = await soon
-    assert watch.s < 1 / 3  # at its poll, a third of its liveness later at most
+    assert watch.elapsed_s < 1 / 3  # at its poll, a third of its liveness later at most
     assert await lease.release()
-    await until(lambda: log["SUBSCRIBE"] == 1, 0.5)
+    await wait_until(lambda: log["SUBSCRIBE"] == 1, 0.5)
     assert log["PING"] == 1
-    await subscribed(locks)
+    await wait_until_subscribed(locks)
     # The new one hears: the polls of these waiters are up to two seconds apart.
-    with wire.Watch() as watch:
+    with traffic.Stopwatch() as watch:
         await long.release()
         for task in late:
             assert await (await task).release()
-    assert watch.s == approx_s(0)
-    assert len(wire.warnings_of(caplog)) == 1
+    assert watch.elapsed_s == approx_s(0)
+    assert len(traffic.logged_warnings(caplog)) == 1
 
 
 async def test_inbox_lost_while_it_is_asked_is_replaced_once_without_a_warning(
@@ -597,16 +611,16 @@ async def test_inbox_lost_while_it_is_asked_is_replaced_once_without_a_warning(
 ) -> None:
     """The question ends with its connection: the next one must not be taken for deaf."""
     locks = make_client(proxy.url, request_timeout=0.4)
-    waiting = await crowd(redis, locks, 1)
-    log = wire.logged(proxy)
+    waiting = await queue_behind_foreign_lock(redis, locks, 1)
+    log = traffic.log_requests(proxy)
     asked = proxy.delay_requests(0.2, b"PING")
-    inbox_of(locks).doubt()
-    await until(lambda: asked.hits)
+    get_subscriber(locks).check_health()
+    await wait_until(lambda: asked.hits)
     proxy.kill_connections("inbox")
     await asyncio.sleep(0.8)  # longer than the answer to the PING may take
     assert log["SUBSCRIBE"] == 1
-    assert wire.warnings_of(caplog) == []
-    await cancelled(waiting)
+    assert traffic.logged_warnings(caplog) == []
+    await cancel_all(waiting)
 
 
 @pytest.mark.realtime  # Only a real socket fails on a write before its reader sees the reset.
@@ -615,15 +629,15 @@ async def test_inbox_lost_before_it_is_asked_is_replaced_without_a_warning(
 ) -> None:
     """The question finds its connection lost before who listens there does: it is not deaf."""
     locks = make_client(proxy.url)
-    waiting = await crowd(redis, locks, 1)
-    log, inbox = wire.logged(proxy), inbox_of(locks)
+    waiting = await queue_behind_foreign_lock(redis, locks, 1)
+    log, inbox = traffic.log_requests(proxy), get_subscriber(locks)
     proxy.kill_connections("inbox")
-    while inbox.hears:
-        inbox.doubt()
+    while inbox.is_subscribed:
+        inbox.check_health()
         await asyncio.sleep(0)
-    await until(lambda: log["SUBSCRIBE"] == 1)
-    assert wire.warnings_of(caplog) == []
-    await cancelled(waiting)
+    await wait_until(lambda: log["SUBSCRIBE"] == 1)
+    assert traffic.logged_warnings(caplog) == []
+    await cancel_all(waiting)
 
 
 async def test_inbox_that_was_just_cut_is_not_asked(
@@ -631,14 +645,14 @@ async def test_inbox_that_was_just_cut_is_not_asked(
 ) -> None:
     """redis-py would connect it anew for that, while it goes back to the pool, to others."""
     locks = make_client(proxy.url, request_timeout=0.4)
-    waiting = await crowd(redis, locks, 1)
-    log, inbox = wire.logged(proxy), inbox_of(locks)
-    await inbox.cut()
-    inbox.doubt()
+    waiting = await queue_behind_foreign_lock(redis, locks, 1)
+    log, inbox = traffic.log_requests(proxy), get_subscriber(locks)
+    await inbox.resubscribe()
+    inbox.check_health()
     await asyncio.sleep(0.8)  # longer than the answer to a PING may take
     assert (log["SUBSCRIBE"], log["PING"]) == (1, 0)
-    assert wire.warnings_of(caplog) == []
-    await cancelled(waiting)
+    assert traffic.logged_warnings(caplog) == []
+    await cancel_all(waiting)
 
 
 async def test_message_lost_on_a_healthy_inbox_costs_a_ping_and_no_warning(
@@ -648,24 +662,27 @@ async def test_message_lost_on_a_healthy_inbox_costs_a_ping_and_no_warning(
 
     async def lose_one(protocol: int) -> None:
         name = f"resp{protocol}"
-        async with apart(server, f"?protocol={protocol}", request_timeout=0.4) as (proxy, locks):
+        async with proxied_client(server, f"?protocol={protocol}", request_timeout=0.4) as (
+            proxy,
+            locks,
+        ):
             theirs = await make_client().lock(name).acquire()
-            (waiting,) = waits(locks, 1, name, ttl=1)
-            await until(lambda: queued(redis, 1, name))
-            await subscribed(locks)
-            log = wire.logged(proxy)
+            (waiting,) = start_waiters(locks, 1, name, ttl=1)
+            await wait_until(lambda: has_queue_length(redis, 1, name))
+            await wait_until_subscribed(locks)
+            log = traffic.log_requests(proxy)
             lost = proxy.drop_messages(1)
-            with wire.Watch() as watch:
+            with traffic.Stopwatch() as watch:
                 await theirs.release()
                 lease = await waiting
-            assert watch.s < 1 / 3
+            assert watch.elapsed_s < 1 / 3
             assert lost.hits == 1
             await asyncio.sleep(0.5)  # longer than the answer to a PING may take
             assert (log["PING"], log["SUBSCRIBE"]) == (1, 0)
             assert await lease.release()
 
-    await wire.at_once({f"RESP{protocol}": lose_one(protocol) for protocol in (2, 3)})
-    assert wire.warnings_of(caplog) == []
+    await traffic.run_concurrently({f"RESP{protocol}": lose_one(protocol) for protocol in (2, 3)})
+    assert traffic.logged_warnings(caplog) == []
 
 
 @pytest.mark.realtime
@@ -673,8 +690,8 @@ async def test_flood_of_messages_leaves_the_loop_to_others(
     locks: LockClient, server: LockServer, redis: Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Anybody may publish: what lies in the buffer is not read in one go, or leases are lost."""
-    waiting = await crowd(redis, locks, 1)
-    inbox = inbox_of(locks)
+    waiting = await queue_behind_foreign_lock(redis, locks, 1)
+    inbox = get_subscriber(locks)
     heard: list[str] = []
     monkeypatch.setattr(inbox, "_on_message", heard.append)
     with BlockingRedis.from_url(server.url) as flood, flood.pipeline(transaction=False) as pipe:
@@ -688,9 +705,9 @@ async def test_flood_of_messages_leaves_the_loop_to_others(
     assert turns >= 20
     # Bytes that are no text take a second to decode where there are 25 MB of them.
     await redis.publish(inbox._channel, b"\xff" * 100_000)
-    await until(lambda: len(heard) > 2000)
+    await wait_until(lambda: len(heard) > 2000)
     assert len(heard[-1]) <= 1000
-    await cancelled(waiting)
+    await cancel_all(waiting)
 
 
 @pytest.mark.realtime
@@ -698,12 +715,12 @@ async def test_inbox_bears_what_another_client_has_sent_to_it(
     make_client: MakeClient, server: LockServer, redis: Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Who may CLIENT TRACKING can have invalidations sent to whoever subscribes, in RESP2."""
-    await others_hold(redis)
-    locks = await warmed(make_client(f"{server.url}?protocol=2"))
-    waiting = waits(locks)
-    await subscribed(locks)
-    assert locks._session is not None
-    inbox = cast(RedisStore, locks._session.store)._inbox
+    await set_foreign_lock(redis)
+    locks = await warm_up(make_client(f"{server.url}?protocol=2"))
+    waiting = start_waiters(locks)
+    await wait_until_subscribed(locks)
+    assert locks._runtime is not None
+    inbox = cast(RedisBackend, locks._runtime.backend)._subscriber
     heard: list[str] = []
     monkeypatch.setattr(inbox, "_on_message", heard.append)
     (to,) = [client["id"] for client in await redis.client_list() if client["sub"] == "1"]
@@ -711,40 +728,40 @@ async def test_inbox_bears_what_another_client_has_sent_to_it(
         other.execute_command("CLIENT", "TRACKING", "ON", "REDIRECT", to, "BCAST")
         other.set("their key", "")
         other.publish(inbox._channel, "from us")
-    await until(lambda: heard)
+    await wait_until(lambda: heard)
     assert heard == ["from us"]
-    await cancelled(waiting)
+    await cancel_all(waiting)
 
 
 async def test_inbox_that_hears_what_no_server_says_is_replaced(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """A proxy may lose the thread: whatever we, or redis-py, stumble over is the end of it."""
-    waiting = await crowd(redis, make_client(proxy.url), 1)
-    log = wire.logged(proxy)
-    proxy.tell_inboxes(b"*2\r\n$7\r\nmessage\r\n$-1\r\n")
-    await until(lambda: log["SUBSCRIBE"] == 1, 0.5)
-    await cancelled(waiting)
+    waiting = await queue_behind_foreign_lock(redis, make_client(proxy.url), 1)
+    log = traffic.log_requests(proxy)
+    proxy.send_to_subscribers(b"*2\r\n$7\r\nmessage\r\n$-1\r\n")
+    await wait_until(lambda: log["SUBSCRIBE"] == 1, 0.5)
+    await cancel_all(waiting)
 
 
-@SINCE_8
+@REQUIRES_REDIS_PY_8
 @pytest.mark.parametrize("kind", ["inbox", "commands"])
 async def test_waiters_poll_once_after_a_connection_was_lost(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, kind: Any
 ) -> None:
     """Whatever was said meanwhile is not missed, and the server is not flooded."""
-    waiting = await crowd(redis, make_client(proxy.url), 20)
-    log = wire.logged(proxy)
+    waiting = await queue_behind_foreign_lock(redis, make_client(proxy.url), 20)
+    log = traffic.log_requests(proxy)
     assert proxy.kill_connections(kind) == 1
     if kind == "inbox":
-        await until(lambda: log["SUBSCRIBE"] == 1, 0.5)
-        await until(lambda: log.after_last("SUBSCRIBE").count("EVALSHA") >= 20, 0.5)
-    await until(lambda: log["EVALSHA"] >= 20, 0.5)
+        await wait_until(lambda: log["SUBSCRIBE"] == 1, 0.5)
+        await wait_until(lambda: log.after_last("SUBSCRIBE").count("EVALSHA") >= 20, 0.5)
+    await wait_until(lambda: log["EVALSHA"] >= 20, 0.5)
     await asyncio.sleep(0.3)
     assert log["EVALSHA"] <= 60
     # The inbox follows the requests, for another server may be there now.
     assert log["SUBSCRIBE"] == 1
-    await cancelled(waiting)
+    await cancel_all(waiting)
 
 
 async def test_waiter_misses_no_hand_off_while_a_connection_is_lost(
@@ -755,36 +772,38 @@ async def test_waiter_misses_no_hand_off_while_a_connection_is_lost(
 
     async def hand_over(kind: Any) -> None:
         name = f"lost: {kind}"
-        async with apart(server) as (proxy, locks):
+        async with proxied_client(server) as (proxy, locks):
             for _ in range(4):
                 theirs = await others.lock(name).acquire()
-                (waiting,) = waits(locks, 1, name)
-                await until(lambda: queued(redis, 1, name))
-                await subscribed(locks)
+                (waiting,) = start_waiters(locks, 1, name)
+                await wait_until(lambda: has_queue_length(redis, 1, name))
+                await wait_until_subscribed(locks)
                 proxy.kill_connections(kind)
                 await theirs.release()
-                with wire.Watch() as watch:
+                with traffic.Stopwatch() as watch:
                     lease = await waiting
-                assert watch.s < 0.7
+                assert watch.elapsed_s < 0.7
                 grant = f"{lease.owner_token}/{lease.fencing_token}"
-                assert await redis.get(key_of(name)) == grant
+                assert await redis.get(key_for(name)) == grant
                 assert await lease.release()
 
-    await wire.at_once({str(kind): hand_over(kind) for kind in ("inbox", "commands", None)})
+    await traffic.run_concurrently(
+        {str(kind): hand_over(kind) for kind in ("inbox", "commands", None)}
+    )
 
 
 async def test_head_gets_a_crashed_holders_lock_when_it_expires(
     make_client: MakeClient, redis: Redis
 ) -> None:
     """Not a poll interval (2 s) later."""
-    await others_hold(redis, ms=700)
-    waiting = waits(make_client(), 2)
-    await until(lambda: queued(redis, 2))
-    left_s = int(await redis.pttl(key_of("a"))) / 1000
-    with wire.Watch() as watch:
+    await set_foreign_lock(redis, ms=700)
+    waiting = start_waiters(make_client(), 2)
+    await wait_until(lambda: has_queue_length(redis, 2))
+    left_s = int(await redis.pttl(key_for("a"))) / 1000
+    with traffic.Stopwatch() as watch:
         first, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
     assert first == {waiting[0]}
-    assert watch.s == approx_s(left_s + 0.002)  # The waiter allows 2 ms for the expiry.
+    assert watch.elapsed_s == approx_s(left_s + 0.002)  # The waiter allows 2 ms for the expiry.
     for task in waiting:
         assert await (await task).release()
 
@@ -812,7 +831,7 @@ async def test_silence_is_told_again_after_an_answer_and_a_minute(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Not to a wait that was told of before."""
-    silence = _waiting.Silence("localhost:1")
+    silence = _acquire.OutageLogger("localhost:1")
     for now, since, told in [
         (1000.0, 996.0, 0),  # too early
         (1001.0, 996.0, 1),
@@ -821,7 +840,7 @@ async def test_silence_is_told_again_after_an_answer_and_a_minute(
         (1100.0, 1050.0, 2),
     ]:
         monkeypatch.setattr(_clock, "now", lambda now=now: now)
-        silence.tell("a", since, None)
+        silence.log("a", since, None)
         assert len(caplog.messages) == told
 
 

@@ -13,9 +13,9 @@ import pytest
 from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient, LostReason
-from tests.support.holders import KEY, wait_for_renewal, watchdog_timers, watchdogs
-from tests.support.internals import NoAnswer, _clock, hold_of
-from tests.support.polling import forever, until
+from tests.support.holders import KEY, wait_for_renewal, watchdog_task_names, watchdog_timers
+from tests.support.internals import TransientError, _clock, get_controller
+from tests.support.polling import wait_for_cancellation, wait_until
 
 WATCHDOG = "aiodlock watchdog"
 BATCH = "aiodlock watchdog batch"
@@ -29,17 +29,17 @@ def break_extensions(
     monkeypatch: pytest.MonkeyPatch, lease: Lease, *, failures: int
 ) -> list[list[str]]:
     """Fail the first requests that include `lease` and hang the rest. Return their lock names."""
-    store = hold_of(lease)._keeper.store
+    store = get_controller(lease)._context.backend
     real_extend = store.extend
     requests: list[list[str]] = []
 
     async def extend(holds: Sequence[Any], **options: Any) -> Any:
-        if hold_of(lease) not in holds:
+        if get_controller(lease) not in holds:
             return await real_extend(holds, **options)
         requests.append(sorted(hold.name for hold in holds))
         if len(requests) > failures:
-            await forever()
-        return [NoAnswer()] * len(holds)
+            await wait_for_cancellation()
+        return [TransientError()] * len(holds)
 
     monkeypatch.setattr(store, "extend", extend)
     return requests
@@ -49,7 +49,7 @@ async def test_one_task_serves_all_leases_until_the_last_is_released(locks: Lock
     for _ in range(2):  # The second round needs a new task.
         first = await locks.lock("a", ttl=0.6).acquire()
         second = await locks.lock("b", ttl=3).acquire()
-        assert watchdogs() == []
+        assert watchdog_task_names() == []
         await wait_for_renewal(first)
         (task,) = tasks_named(WATCHDOG)
         await wait_for_renewal(first, second)
@@ -58,7 +58,7 @@ async def test_one_task_serves_all_leases_until_the_last_is_released(locks: Lock
         assert tasks_named(WATCHDOG) == [task]
         await second.release()
         assert task.cancelled()
-        assert watchdogs() == []
+        assert watchdog_task_names() == []
 
 
 async def test_task_ends_when_the_last_lease_is_lost(locks: LockClient, redis: Redis) -> None:
@@ -68,16 +68,16 @@ async def test_task_ends_when_the_last_lease_is_lost(locks: LockClient, redis: R
     await redis.delete(KEY)
     assert await lease.wait_lost() is LostReason.DELETED
     await asyncio.wait([task], timeout=0.001)
-    assert watchdogs() == []
+    assert watchdog_task_names() == []
 
 
 async def test_lock_released_before_its_first_extension_starts_no_task(locks: LockClient) -> None:
     async with locks.lock("n", ttl=3):
         for _ in range(80):
             await asyncio.sleep(0.01)
-            assert watchdogs() == []
+            assert watchdog_task_names() == []
     await asyncio.sleep(1)  # The wakeup timer fires with nothing to do.
-    assert watchdogs() == []
+    assert watchdog_task_names() == []
 
 
 async def test_release_cancels_an_unanswered_extension(
@@ -85,9 +85,9 @@ async def test_release_cancels_an_unanswered_extension(
 ) -> None:
     lease = await locks.lock("n", ttl=0.6).acquire()
     requests = break_extensions(monkeypatch, lease, failures=1)
-    await until(lambda: len(requests) == 2)
+    await wait_until(lambda: len(requests) == 2)
     assert await lease.release() is True
-    assert (watchdogs(), watchdog_timers()) == ([], [])
+    assert (watchdog_task_names(), watchdog_timers()) == ([], [])
 
 
 async def test_hanging_request_delays_neither_other_extensions_nor_the_loss(
@@ -97,7 +97,7 @@ async def test_hanging_request_delays_neither_other_extensions_nor_the_loss(
         stuck = await locks.lock("stuck", ttl=3).acquire()
         break_extensions(monkeypatch, stuck, failures=1)
         assert await asyncio.wait_for(stuck.wait_lost(), 4) is LostReason.UNREACHABLE
-        assert 0 <= _clock.now() - hold_of(stuck).deadline <= 0.001
+        assert 0 <= _clock.now() - get_controller(stuck).deadline <= 0.001
         assert healthy.state == "held"
         await stuck.release()
 
@@ -105,7 +105,9 @@ async def test_hanging_request_delays_neither_other_extensions_nor_the_loss(
 async def test_lease_that_fails_its_batch_is_retried_alone(
     locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_clock, "step_at_end", lambda now, _: int(now / _clock.STEP_S) + 20)
+    monkeypatch.setattr(
+        _clock, "compute_due_step", lambda now, _: int(now / _clock.TIMER_STEP_S) + 20
+    )
     bad, good = await asyncio.gather(*(locks.lock(n, ttl=3).acquire() for n in ("bad", "good")))
     requests = break_extensions(monkeypatch, bad, failures=1)
     await wait_for_renewal(good)
@@ -119,7 +121,7 @@ async def test_retries_back_off_exponentially(
 ) -> None:
     lease = await locks.lock("n", ttl=3).acquire()
     requests = break_extensions(monkeypatch, lease, failures=100)
-    await until(lambda: requests)
+    await wait_until(lambda: requests)
     await asyncio.sleep(0.4)
     assert len(requests) == 5  # Retries follow after 20, 40, 80 and 160 ms.
     await lease.release()
@@ -164,7 +166,7 @@ async def test_lease_survives_cancelling_all_tasks() -> None:
         async with asyncio.timeout(0.001):
             await asyncio.gather(*tasks, return_exceptions=True)
         assert watchdog.cancelled()
-        assert watchdogs() == []
+        assert watchdog_task_names() == []
         await asyncio.sleep(2)
         assert lease.state == "held"
 
@@ -182,18 +184,18 @@ def test_asyncio_run_exits_promptly_and_quietly_with_a_lease_held(
 
     async def worker(lease: Lease) -> None:
         try:
-            await forever()
+            await wait_for_cancellation()
         finally:
             await asyncio.sleep(cleanup_s)
             states.append(lease.state)
 
-    async def extend(holds: Sequence[Any], *, ttl_ms: int, within: float) -> list[float]:
-        return [_clock.deadline(_clock.now(), ttl_ms)] * len(holds)
+    async def extend(holds: Sequence[Any], *, ttl_ms: int, timeout: float) -> list[float]:
+        return [_clock.compute_deadline(_clock.now(), ttl_ms)] * len(holds)
 
     async def main() -> float:
         lease = await LockClient.from_url("memory://").lock("shutdown", ttl=0.6).acquire()
         # A real request would reopen the connection, whose tasks are not under test here.
-        vars(hold_of(lease)._keeper.store)["extend"] = extend
+        vars(get_controller(lease)._context.backend)["extend"] = extend
         kept.extend([lease, asyncio.create_task(worker(lease))])
         await asyncio.sleep(work_s)
         return _clock.now()
@@ -216,7 +218,7 @@ async def test_callers_context_is_neither_inherited_nor_kept_alive(
 ) -> None:
     current = contextvars.ContextVar[Request]("current")
     async with locks.lock("connect", auto_extend=False) as first:
-        store = hold_of(first)._keeper.store
+        store = get_controller(first)._context.backend
     real_extend = store.extend
     seen: list[Request | None] = []
 

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 import pytest
 
 from aiodlock.testing import LockServer, postgres_server
-from tests.support.internals import _parser
-from tests.support.processes.base import ROOT, output_of
-from tests.support.servers.sql import Postgres
+from tests.support.internals import _build_parser
+from tests.support.processes.base import ROOT, check_output
+from tests.support.servers.sql import PostgresDatabase
 
 pytestmark = pytest.mark.deep
 
@@ -21,14 +21,14 @@ FILES = sorted(path.name for path in EXAMPLES.glob("*.py"))
 
 
 @pytest.fixture(scope="module")
-def postgres() -> Iterator[Postgres]:
+def postgres() -> Iterator[PostgresDatabase]:
     with postgres_server() as running:
-        yield Postgres(running.url)
+        yield PostgresDatabase(running.url)
 
 
-async def run(name: str, **env: str) -> list[str]:
+async def run_example(name: str, **env: str) -> list[str]:
     env["PYTHONUNBUFFERED"] = ""  # Unbuffered, lines of different processes can interleave.
-    return await output_of("-W", "error::ResourceWarning", str(EXAMPLES / name), env=env)
+    return await check_output("-W", "error::ResourceWarning", str(EXAMPLES / name), env=env)
 
 
 @pytest.mark.parametrize("name", FILES)
@@ -47,7 +47,9 @@ def test_page_shows_every_example_and_no_other() -> None:
 @pytest.mark.parametrize("is_own", [False, True], ids=["embedded", "own"])
 async def test_two_instances_of_the_service_take_turns(is_own: bool, server: LockServer) -> None:
     """In the order of their tokens, from both processes; on either kind of server."""
-    lines = await run("fastapi_service.py", **({"AIODLOCK_URL": server.url} if is_own else {}))
+    lines = await run_example(
+        "fastapi_service.py", **({"AIODLOCK_URL": server.url} if is_own else {})
+    )
     found = [re.fullmatch(r"process (\d+) charged with token (\d+)", line) for line in lines]
     turns = [(int(match[1]), int(match[2])) for match in found if match]
     assert len(turns) == 6
@@ -58,7 +60,7 @@ async def test_two_instances_of_the_service_take_turns(is_own: bool, server: Loc
 
 async def test_worker_that_is_killed_leaves_its_row_to_the_other() -> None:
     """Row 3 is begun again by the other, with a larger token; no row is done twice."""
-    lines = await run("surviving_worker.py")
+    lines = await run_example("surviving_worker.py")
     begun = re.findall(r"worker (\d+) begins row 3 with token (\d+)", "\n".join(lines))
     (dead, early), (heir, late) = begun
     assert dead != heir
@@ -68,23 +70,25 @@ async def test_worker_that_is_killed_leaves_its_row_to_the_other() -> None:
     assert lines[-1].startswith("a write with the dead one's token is refused: ")
 
 
-async def test_paused_worker_is_refused_by_postgresql(postgres: Postgres) -> None:
+async def test_paused_worker_is_refused_by_postgresql(postgres: PostgresDatabase) -> None:
     """And the deposit of the one that came in between stands."""
-    lines = await run("fenced_postgres.py", DATABASE_URL=await postgres.fresh())
+    lines = await run_example("fenced_postgres.py", DATABASE_URL=await postgres.reset())
     assert lines[0] == "B is done"
     assert re.fullmatch(r"A is refused: it has \d+, and \d+ stands", lines[1])
     assert lines[2:] == ["total: 101"]
 
 
-async def test_example_with_a_postgresql_leaves_there_what_it_found(postgres: Postgres) -> None:
+async def test_example_with_a_postgresql_leaves_there_what_it_found(
+    postgres: PostgresDatabase,
+) -> None:
     """A reader's own tables, with whatever names and rows; twice, and only the fence's are new."""
-    url = await postgres.fresh()
+    url = await postgres.reset()
     async with postgres.admin() as admin:
         for name in ("accounts", "account", "todo"):
             await admin.execute(f"CREATE TABLE {name} (id BIGINT, owner TEXT)")
             await admin.execute(f"INSERT INTO {name} VALUES (7, 'a customer')")
         for _ in range(2):
-            await run("fenced_postgres.py", DATABASE_URL=url)
+            await run_example("fenced_postgres.py", DATABASE_URL=url)
         found = await admin.fetch("SELECT tablename FROM pg_tables WHERE schemaname = 'public'")
         tables = {row["tablename"] for row in found}
         for name in ("accounts", "account", "todo"):
@@ -94,20 +98,22 @@ async def test_example_with_a_postgresql_leaves_there_what_it_found(postgres: Po
     assert tables == {"accounts", "account", "todo", "aiodlock_fence", "aiodlock_fence_once"}
 
 
-async def test_example_that_finds_a_table_of_its_name_touches_it_not(postgres: Postgres) -> None:
+async def test_example_that_finds_a_table_of_its_name_touches_it_not(
+    postgres: PostgresDatabase,
+) -> None:
     """It fails; whose it is nobody knows."""
-    url = await postgres.fresh()
+    url = await postgres.reset()
     async with postgres.admin() as admin:
         await admin.execute("CREATE TABLE aiodlock_example AS SELECT 7 AS total")
         with pytest.raises(AssertionError, match="already exists"):
-            await run("fenced_postgres.py", DATABASE_URL=url)
+            await run_example("fenced_postgres.py", DATABASE_URL=url)
         assert await admin.fetchval("SELECT total FROM aiodlock_example") == 7
 
 
 @pytest.mark.parametrize("name", ["job.py", "fastapi_job.py"])
 async def test_job_goes_on_when_an_instance_ends(name: str) -> None:
     """From start to start it is at least a second, by the server's clock, whoever runs it."""
-    lines = await run(name)
+    lines = await run_example(name)
     runs = [
         (match[1], int(match[2]) / 1e6)
         for line in lines
@@ -123,7 +129,7 @@ async def test_job_goes_on_when_an_instance_ends(name: str) -> None:
 
 async def test_bots_are_shared_out_and_a_request_finds_its_owner() -> None:
     """When an instance ends, only its bots move."""
-    lines = await run("shared_bots.py")
+    lines = await run_example("shared_bots.py")
     assert re.fullmatch(r"(\d+) passes it on: (?!\1)\d+ answers for @bot0", lines[1])
     assert lines[4].endswith("nobody has @bot0 now")
     assert lines[5].endswith("answers for @bot40")
@@ -132,7 +138,7 @@ async def test_bots_are_shared_out_and_a_request_finds_its_owner() -> None:
 
 async def test_tick_of_three_crontabs_is_worked_on_by_one(server: LockServer) -> None:
     """Also when the last machine comes after the job is done; to be locked out is no failure."""
-    lines = await run("cron_job.py", AIODLOCK_URL=server.url)
+    lines = await run_example("cron_job.py", AIODLOCK_URL=server.url)
     assert len([line for line in lines if line.startswith("the report is made")]) == 1
     ends = sorted(line for line in lines if line.startswith("machine"))
     assert ends == [f"machine {name}: exit code 0" for name in "ABC"]
@@ -144,5 +150,5 @@ def test_lines_for_crontabs_are_understood_by_the_command_line(page: str) -> Non
     lines = re.findall(r"\* +aiodlock (run .*)", (ROOT / "docs" / page).read_text())
     assert lines
     for line in lines:
-        args = _parser().parse_args(shlex.split(line))
+        args = _build_parser().parse_args(shlex.split(line))
         assert args.command[-1].startswith("/srv/")

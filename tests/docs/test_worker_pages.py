@@ -10,15 +10,15 @@ import pytest
 
 import conftest
 from aiodlock.testing import LockServer
-from tests.support.polling import HANG_LIMIT_S, until
-from tests.support.processes.base import Program, blocks_of, output_of
+from tests.support.polling import HANG_TIMEOUT_S, wait_until
+from tests.support.processes.base import PythonProcess, check_output, extract_code_blocks
 
 pytestmark = pytest.mark.deep
 
 PAGE = "how-to/workers.md"
-WORK = "asyncio.sleep(0.1)"
-BUFFERED = {"PYTHONUNBUFFERED": ""}  # Unbuffered, a log record can split a printed line.
-WORKERS = {
+WORK_SNIPPET = "asyncio.sleep(0.1)"
+BUFFERED_ENV = {"PYTHONUNBUFFERED": ""}  # Unbuffered, a log record can split a printed line.
+WORKER_COMMANDS = {
     "Taskiq": ("-m", "taskiq", "worker", "tasks:broker", "--workers", "2"),
     "arq": ("-m", "arq", "tasks.WorkerSettings"),
     "SAQ": ("-m", "saq", "tasks.settings"),
@@ -27,24 +27,24 @@ WORKERS = {
 
 def write_files(section: str, url: str, directory: Path, *changes: tuple[str, str]) -> None:
     """tasks.py and enqueue.py, as the section has them, with *changes* to the former."""
-    tasks, enqueue, *_ = blocks_of(PAGE, f"## {section}")
-    for old, new in ((conftest.URL_IN_DOCUMENTS, url), *changes):
+    tasks, enqueue, *_ = extract_code_blocks(PAGE, f"## {section}")
+    for old, new in ((conftest.DOCS_REDIS_URL, url), *changes):
         assert old in tasks
         tasks = tasks.replace(old, new)
     (directory / "tasks.py").write_text(tasks)
     (directory / "enqueue.py").write_text(enqueue)
 
 
-@pytest.mark.parametrize("section", WORKERS)
+@pytest.mark.parametrize("section", WORKER_COMMANDS)
 async def test_worker_with_three_tasks_for_one_invoice_does_one_after_the_other(
     section: str, server: LockServer, tmp_path: Path
 ) -> None:
     """None begins before the one before it has ended, and each has a larger fencing token."""
     write_files(section, server.url, tmp_path)
-    async with Program(*WORKERS[section], cwd=tmp_path, env=BUFFERED) as worker:
-        await output_of("enqueue.py", cwd=tmp_path)
+    async with PythonProcess(*WORKER_COMMANDS[section], cwd=tmp_path, env=BUFFERED_ENV) as worker:
+        await check_output("enqueue.py", cwd=tmp_path)
         for _ in range(3):
-            await worker.says("end 42")
+            await worker.expect_line("end 42")
     turns = [line.split() for line in worker.lines if line.startswith(("begin ", "end "))]
     assert [what for what, *_ in turns] == ["begin", "end"] * 3
     tokens = [int(token) for what, _, token in turns if what == "begin"]
@@ -56,17 +56,17 @@ async def test_taskiq_worker_killed_at_work_leaves_its_task_to_another(
 ) -> None:
     """The lock is free after its ttl, its tasks come again beside new ones, with larger tokens."""
     changes = (("idle_timeout=60_000", "idle_timeout=1_000"), ("ttl=10", "ttl=3"))
-    hangs = (WORK, "asyncio.sleep(60)")
+    hangs = (WORK_SNIPPET, "asyncio.sleep(60)")
     write_files("Taskiq", server.url, tmp_path, *changes, hangs)
-    async with Program(*WORKERS["Taskiq"], cwd=tmp_path, env=BUFFERED) as doomed:
-        await output_of("enqueue.py", cwd=tmp_path)
-        *_, before = (await doomed.says("begin 42")).split()
+    async with PythonProcess(*WORKER_COMMANDS["Taskiq"], cwd=tmp_path, env=BUFFERED_ENV) as doomed:
+        await check_output("enqueue.py", cwd=tmp_path)
+        *_, before = (await doomed.expect_line("begin 42")).split()
     write_files("Taskiq", server.url, tmp_path, *changes)
-    async with Program(*WORKERS["Taskiq"], cwd=tmp_path, env=BUFFERED) as other:
+    async with PythonProcess(*WORKER_COMMANDS["Taskiq"], cwd=tmp_path, env=BUFFERED_ENV) as other:
         await asyncio.sleep(1.0)  # idle_timeout: by the server's clock
-        await output_of("enqueue.py", cwd=tmp_path)
+        await check_output("enqueue.py", cwd=tmp_path)
         for _ in range(6):
-            *_, after = (await other.says("end 42")).split()
+            *_, after = (await other.expect_line("end 42")).split()
             assert int(after) > int(before)
 
 
@@ -74,20 +74,22 @@ async def test_worker_goes_on_with_the_lease_of_a_request(
     server: LockServer, tmp_path: Path
 ) -> None:
     """The files of the page on tickets: the second request is refused until the worker is done."""
-    tasks, app, *_ = blocks_of("how-to/go-on-in-a-worker.md", "## The request, and the worker")
-    (tmp_path / "tasks.py").write_text(tasks.replace(conftest.URL_IN_DOCUMENTS, server.url))
+    tasks, app, *_ = extract_code_blocks(
+        "how-to/go-on-in-a-worker.md", "## The request, and the worker"
+    )
+    (tmp_path / "tasks.py").write_text(tasks.replace(conftest.DOCS_REDIS_URL, server.url))
     (tmp_path / "app.py").write_text(app)
     async with (
-        Program("-m", "uvicorn", "app:app", "--port", "0", cwd=tmp_path) as site,
-        httpx2.AsyncClient(timeout=HANG_LIMIT_S) as client,
+        PythonProcess("-m", "uvicorn", "app:app", "--port", "0", cwd=tmp_path) as site,
+        httpx2.AsyncClient(timeout=HANG_TIMEOUT_S) as client,
     ):
-        *_, address = (await site.says("running on")).partition("running on ")
+        *_, address = (await site.expect_line("running on")).partition("running on ")
         export = f"{address.split()[0]}/accounts/7/export"
         assert [(await client.post(export)).status_code for _ in range(2)] == [202, 423]
-        async with Program("-m", "saq", "tasks.settings", cwd=tmp_path) as worker:
-            await worker.says("exported 7")
+        async with PythonProcess("-m", "saq", "tasks.settings", cwd=tmp_path) as worker:
+            await worker.expect_line("exported 7")
 
             async def is_free() -> bool:
                 return (await client.post(export)).status_code == 202
 
-            await until(is_free)
+            await wait_until(is_free)

@@ -26,10 +26,10 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from aiodlock import Lease, LockClient
 from aiodlock.fastapi import install
 from aiodlock.testing import LockServer
-from tests.support.polling import HANG_LIMIT_S, until
+from tests.support.polling import HANG_TIMEOUT_S, wait_until
 
 
-def an_app(locks: LockClient, **options: Any) -> FastAPI:
+def create_app(locks: LockClient, **options: Any) -> FastAPI:
     """An app without routes whose lifespan opens *locks*; *options* are those of `install`."""
 
     @asynccontextmanager
@@ -43,14 +43,14 @@ def an_app(locks: LockClient, **options: Any) -> FastAPI:
 
 
 @asynccontextmanager
-async def asking(app: FastAPI) -> AsyncIterator[httpx2.AsyncClient]:
+async def asgi_client(app: FastAPI) -> AsyncIterator[httpx2.AsyncClient]:
     """*app* without a server or its lifespan; what would be a 500 is raised."""
     transport = httpx2.ASGITransport(app)
     async with httpx2.AsyncClient(base_url="http://app", transport=transport) as client:
         yield client
 
 
-class Site:
+class RunningApp:
     """An app that is being served; `client` asks it, `uvicorn` serves it, in this loop."""
 
     def __init__(self, client: httpx2.AsyncClient, server: uvicorn.Server) -> None:
@@ -60,13 +60,13 @@ class Site:
     async def get(self, path: str) -> httpx2.Response:
         return await self.client.get(path)
 
-    def begin(self, path: str) -> asyncio.Task[httpx2.Response]:
+    def start_request(self, path: str) -> asyncio.Task[httpx2.Response]:
         """A request that the test does something else beside."""
         return asyncio.create_task(self.get(path))
 
 
 @asynccontextmanager
-async def serving(app: FastAPI, **config: Any) -> AsyncIterator[Site]:
+async def serve_app(app: FastAPI, **config: Any) -> AsyncIterator[RunningApp]:
     """*app* behind a real uvicorn for the length of a block; *config* is uvicorn's."""
     # Without a log_config of its own, what it logs reaches the tests by the root logger.
     server = uvicorn.Server(
@@ -74,51 +74,51 @@ async def serving(app: FastAPI, **config: Any) -> AsyncIterator[Site]:
     )
     running = asyncio.create_task(server.serve())
     try:
-        await until(lambda: server.started or running.done())
+        await wait_until(lambda: server.started or running.done())
         port = server.servers[0].sockets[0].getsockname()[1]
         url = f"http://127.0.0.1:{port}"
         async with httpx2.AsyncClient(
             verify=False,  # No TLS here; reading the authorities takes 0.1 s.
             base_url=url,
-            timeout=HANG_LIMIT_S,
+            timeout=HANG_TIMEOUT_S,
             trust_env=False,
         ) as client:
-            yield Site(client, server)
+            yield RunningApp(client, server)
     finally:
         server.should_exit = True
         await running
 
 
-class Work:
+class GatedHandler:
     """What a handler does: it says that it has begun, and goes on when the gate is set."""
 
     def __init__(self) -> None:
-        self.begun: list[str] = []
+        self.started: list[str] = []
         self.cancelled: list[str] = []
         self.leases: list[Lease] = []
         self.gate = asyncio.Event()
 
-    async def __call__(self, what: str) -> None:
-        self.begun.append(what)
+    async def __call__(self, label: str) -> None:
+        self.started.append(label)
         try:
             await self.gate.wait()
         except asyncio.CancelledError:
-            self.cancelled.append(what)
+            self.cancelled.append(label)
             raise
 
 
-class Passing(BaseHTTPMiddleware):
+class PassThroughMiddleware(BaseHTTPMiddleware):
     """Passes on what it gets, by tasks and queues of its own, as such middleware does."""
 
     async def dispatch(self, request: Request, call_next: RequestResponseEndpoint) -> Response:
         return await call_next(request)
 
 
-class Cancelling:
+class CancellingMiddleware:
     """Middleware that cancels its requests when it is told, natively or by an anyio scope."""
 
-    def __init__(self, app: ASGIApp, *, give_up: asyncio.Event, how: str) -> None:
-        self.app, self.give_up, self.how = app, give_up, how
+    def __init__(self, app: ASGIApp, *, cancel_event: asyncio.Event, mode: str) -> None:
+        self.app, self.cancel_event, self.mode = app, cancel_event, mode
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -128,20 +128,20 @@ class Cancelling:
         async def run() -> None:
             await self.app(scope, receive, send)
 
-        if self.how == "native":
+        if self.mode == "native":
             request = asyncio.create_task(run())
-            await self.give_up.wait()
+            await self.cancel_event.wait()
             request.cancel()
             await asyncio.wait([request])
         else:
             async with anyio.create_task_group() as group:
                 group.start_soon(run)
-                await self.give_up.wait()
+                await self.cancel_event.wait()
                 group.cancel_scope.cancel()
         await JSONResponse("given up", 504)(scope, receive, send)
 
 
-class Uvicorn:
+class UvicornProcess:
     """A process of its own that serves `tests.integrations.fastapi_worker`; it is killed at the end."""
 
     def __init__(self, server: LockServer, journal: pathlib.Path) -> None:
@@ -161,9 +161,9 @@ class Uvicorn:
                 pass_fds=[listener.fileno()],
             )
             url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-        self.client = httpx2.AsyncClient(base_url=url, trust_env=False, timeout=HANG_LIMIT_S)
+        self.client = httpx2.AsyncClient(base_url=url, trust_env=False, timeout=HANG_TIMEOUT_S)
         try:
-            await until(self._answers)
+            await wait_until(self._is_ready)
         except BaseException:
             self.process.kill()
             raise
@@ -183,26 +183,26 @@ class Uvicorn:
     async def post(self, path: str) -> bool:
         """Whether it answered; counted by route and status."""
         try:
-            answer = await self.client.post(path)
-            self.statuses[path.split("/")[1], answer.status_code] += 1
+            response = await self.client.post(path)
+            self.statuses[path.split("/")[1], response.status_code] += 1
         except httpx2.TransportError:
-            assert self.process.returncode is not None or await self._dies()
+            assert self.process.returncode is not None or await self._wait_for_exit()
             return False
         return True
 
-    async def _answers(self) -> bool:
+    async def _is_ready(self) -> bool:
         assert self.process.returncode is None, "uvicorn did not start"
         try:
             return (await self.client.get("/pid")).status_code == 200
         except httpx2.TransportError:
             return False
 
-    async def _dies(self) -> bool:
-        await asyncio.wait_for(self.process.wait(), HANG_LIMIT_S)
+    async def _wait_for_exit(self) -> bool:
+        await asyncio.wait_for(self.process.wait(), HANG_TIMEOUT_S)
         return True
 
 
-class Turn(NamedTuple):
+class HandlerInterval(NamedTuple):
     """One handler at work on one invoice."""
 
     invoice: str
@@ -212,30 +212,34 @@ class Turn(NamedTuple):
     end_ns: int
 
 
-def turns_of(journal: pathlib.Path, killed: Uvicorn | None = None) -> list[Turn]:
+def read_intervals(
+    journal: pathlib.Path, killed: UvicornProcess | None = None
+) -> list[HandlerInterval]:
     """Who was at work when, by invoice and begin; what was killed ended by its death."""
-    begun, turns = dict[tuple[str, ...], int](), list[Turn]()
+    started, intervals = dict[tuple[str, ...], int](), list[HandlerInterval]()
     for line in journal.read_text().splitlines():
-        what, *who, at_ns = line.split()
-        if what == "begin":
-            begun[tuple(who)] = int(at_ns)
+        event, *key, at_ns = line.split()
+        if event == "begin":
+            started[tuple(key)] = int(at_ns)
         else:
-            invoice, token, pid = who
-            began_ns = begun.pop(tuple(who))
-            turns.append(Turn(invoice, int(token), int(pid), began_ns, int(at_ns)))
-    for (invoice, token, pid), began_ns in begun.items():
+            invoice, token, pid = key
+            begin_ns = started.pop(tuple(key))
+            intervals.append(HandlerInterval(invoice, int(token), int(pid), begin_ns, int(at_ns)))
+    for (invoice, token, pid), begin_ns in started.items():
         assert killed is not None
         assert killed.killed_ns is not None
         assert killed.process.pid == int(pid)
-        turns.append(Turn(invoice, int(token), int(pid), began_ns, killed.killed_ns))
-    return sorted(turns, key=lambda turn: (turn.invoice, turn.begin_ns))
+        intervals.append(HandlerInterval(invoice, int(token), int(pid), begin_ns, killed.killed_ns))
+    return sorted(intervals, key=lambda interval: (interval.invoice, interval.begin_ns))
 
 
-def overlaps(turns: list[Turn]) -> list[tuple[Turn, Turn]]:
+def find_overlaps(
+    intervals: list[HandlerInterval],
+) -> list[tuple[HandlerInterval, HandlerInterval]]:
     """Neighbours on one invoice of which the second began too early, or with a smaller number."""
     return [
-        (one, other)
-        for one, other in itertools.pairwise(turns)
-        if one.invoice == other.invoice
-        and (other.begin_ns < one.end_ns or other.token <= one.token)
+        (first, second)
+        for first, second in itertools.pairwise(intervals)
+        if first.invoice == second.invoice
+        and (second.begin_ns < first.end_ns or second.token <= first.token)
     ]

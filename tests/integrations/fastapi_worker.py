@@ -12,24 +12,24 @@ from typing import Annotated
 
 from aiodlock import Lease, LockClient
 from aiodlock.fastapi import Locked
-from tests.integrations.fastapi_apps import an_app
+from tests.integrations.fastapi_apps import create_app
 
 TTL_S = 6.0  # The test waits this long for the locks of the killed process.
 WORK_S = 0.01
 
-app = an_app(LockClient.from_url(os.environ["LOCK_SERVER"], ttl=TTL_S))
+app = create_app(LockClient.from_url(os.environ["LOCK_SERVER"], ttl=TTL_S))
 # Opened to append: each line is written whole, whichever process it comes from.
 _journal = os.open(os.environ["JOURNAL"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
 
 async def _work(invoice: int, token: int, work_s: float = WORK_S) -> None:
-    _note("begin", invoice, token)
+    _write_event("begin", invoice, token)
     await asyncio.sleep(work_s)
-    _note("end", invoice, token)
+    _write_event("end", invoice, token)
 
 
-def _note(what: str, invoice: int, token: int) -> None:
-    line = f"{what} {invoice} {token} {os.getpid()} {time.monotonic_ns()}\n"
+def _write_event(event: str, invoice: int, token: int) -> None:
+    line = f"{event} {invoice} {token} {os.getpid()} {time.monotonic_ns()}\n"
     os.write(_journal, line.encode())
 
 
@@ -48,7 +48,7 @@ async def wait(
 
 
 @app.post("/try/{invoice_id}")
-async def try_it(
+async def try_lock(
     invoice_id: int, lease: Annotated[Lease, Locked("invoice:{invoice_id}", wait_timeout=0)]
 ) -> None:
     await _work(invoice_id, lease.fencing_token)

@@ -10,21 +10,21 @@ from starlette.types import Message
 from aiodlock import LockClient
 from aiodlock.fastapi import Locked
 from tests.conftest import MakeClient
-from tests.integrations.fastapi_apps import Work, an_app, asking
-from tests.integrations.test_fastapi import INVOICE_42, an_endless_app, an_invoice_app
-from tests.support.polling import until
+from tests.integrations.fastapi_apps import GatedHandler, asgi_client, create_app
+from tests.integrations.test_fastapi import INVOICE_42_KEY, make_invoice_app, make_streaming_app
+from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 
 
 async def test_request_gets_423_after_wait_timeout(
     make_client: MakeClient, locks: LockClient
 ) -> None:
-    app = an_app(make_client())
+    app = create_app(make_client())
 
     @app.get("/", dependencies=[Locked("a", wait_timeout=0.5)])
     async def handler() -> None: ...
 
-    async with asking(app) as client, locks.lock("a"):
+    async with asgi_client(app) as client, locks.lock("a"):
         started = time.monotonic()
         assert (await client.get("/")).status_code == 423
         assert time.monotonic() - started == pytest.approx(0.5, abs=0.005)
@@ -33,7 +33,7 @@ async def test_request_gets_423_after_wait_timeout(
 async def test_request_without_a_server_gets_503(
     make_client: MakeClient, proxy: ChaosProxy, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with asking(an_invoice_app(make_client(proxy.url, request_timeout=0.2))) as served:
+    async with asgi_client(make_invoice_app(make_client(proxy.url, request_timeout=0.2))) as served:
 
         async def is_ok() -> bool:
             return (await served.get("/hasty/42")).status_code == 200
@@ -42,7 +42,7 @@ async def test_request_without_a_server_gets_503(
         proxy.black_hole()
         answer = await served.get("/hasty/42")
         proxy.heal(deliver=False)
-        await until(is_ok)
+        await wait_until(is_ok)
     assert (answer.status_code, answer.headers["Retry-After"]) == (503, "1")
     assert answer.json() == {"detail": "The lock server gave no answer; try again."}
     assert "'/hasty/42' answered with 503" in caplog.text
@@ -51,11 +51,11 @@ async def test_request_without_a_server_gets_503(
 async def test_watchdog_extends_the_lease_of_a_request_and_cancels_it_on_loss(
     make_client: MakeClient, redis: Redis
 ) -> None:
-    work = Work()
-    async with asking(an_invoice_app(make_client(ttl=3), work)) as client:
+    work = GatedHandler()
+    async with asgi_client(make_invoice_app(make_client(ttl=3), work)) as client:
         request = asyncio.create_task(client.get("/invoices/42"))
         await asyncio.sleep(10)
-        assert await redis.delete(INVOICE_42)
+        assert await redis.delete(INVOICE_42_KEY)
         async with asyncio.timeout(1.105):  # A third of the TTL, plus jitter and a round trip.
             assert (await request).status_code == 409
     assert work.cancelled == ["invoice:42"]
@@ -65,14 +65,14 @@ async def test_watchdog_extends_the_lease_of_a_request_and_cancels_it_on_loss(
 async def test_disconnect_during_a_stream_releases_the_lock_immediately(
     locks: LockClient, redis: Redis, is_wrapped: bool
 ) -> None:
-    app, leases = an_endless_app(locks, is_wrapped=is_wrapped)
+    app, leases = make_streaming_app(locks, is_wrapped=is_wrapped)
     incoming, outgoing = asyncio.Queue[Message](), asyncio.Queue[Message]()
     scope = {"type": "http", "method": "GET", "path": "/42", "query_string": b"", "headers": []}
     request = asyncio.create_task(app(scope, incoming.get, outgoing.put))
-    await until(lambda: outgoing.qsize() > 2)
-    assert await redis.exists(INVOICE_42)
+    await wait_until(lambda: outgoing.qsize() > 2)
+    assert await redis.exists(INVOICE_42_KEY)
     incoming.put_nowait({"type": "http.disconnect"})
     async with asyncio.timeout(0.005):
         await request
-    assert not await redis.exists(INVOICE_42)
+    assert not await redis.exists(INVOICE_42_KEY)
     assert leases[0].state == "released"

@@ -19,32 +19,37 @@ from aiodlock import LeaseLostError, LockClient
 from aiodlock.fencing import Grant, RedisFence, StaleFenceError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.support.holders import KINDS, lease_of
+from tests.support.holders import LOCK_TYPES, get_lease
 from tests.support.proxy import ChaosProxy
-from tests.support.redis.keys import leftovers
+from tests.support.redis.keys import leftover_keys
 from tests.support.servers import redis as topologies
-from tests.support.servers.redis import Cluster
+from tests.support.servers.redis import LocalCluster
 
 pytestmark = pytest.mark.realtime
 
-Store: TypeAlias = Redis | RedisCluster
+RedisClient: TypeAlias = Redis | RedisCluster
 NAME = "account:1"
 KEY = "aiodlock-fence:{account:1}"
-TOTAL = "{account:1}:total"
+TOTAL_KEY = "{account:1}:total"
 FIRST, SECOND, THIRD = (Grant(NAME, token) for token in (101, 102, 103))
-STORES = ["server", "server-decoding", pytest.param("cluster", marks=pytest.mark.deep), "memory"]
+TOPOLOGIES = [
+    "server",
+    "server-decoding",
+    pytest.param("cluster", marks=pytest.mark.deep),
+    "memory",
+]
 
 
-@pytest.fixture(params=STORES)
+@pytest.fixture(params=TOPOLOGIES)
 async def store(
-    request: pytest.FixtureRequest, server: LockServer, a_cluster: Cluster | None
-) -> AsyncIterator[Store]:
+    request: pytest.FixtureRequest, server: LockServer, optional_cluster: LocalCluster | None
+) -> AsyncIterator[RedisClient]:
     """An empty server, seen by a client of each kind."""
     if request.param == "cluster":
-        assert a_cluster is not None
-        await a_cluster.flush()
+        assert optional_cluster is not None
+        await optional_cluster.flush()
         # Entered: lazily redis-py cannot connect when many ask at once.
-        async with a_cluster.client() as cluster:
+        async with optional_cluster.client() as cluster:
             yield cluster
     elif request.param == "memory":
         async with contextlib.aclosing(fakeredis.FakeAsyncRedis()) as memory:
@@ -56,20 +61,20 @@ async def store(
 
 
 @pytest.fixture
-def fence(store: Store) -> RedisFence:
+def fence(store: RedisClient) -> RedisFence:
     return RedisFence(store)
 
 
-async def stored(redis: Any, key: str) -> str | None:
+async def read_value(redis: Any, key: str) -> str | None:
     value = await redis.get(key)
     return value.decode() if isinstance(value, bytes) else value
 
 
-async def test_claim_with_a_larger_token_is_stored(store: Store, fence: RedisFence) -> None:
+async def test_claim_with_a_larger_token_is_stored(store: RedisClient, fence: RedisFence) -> None:
     """The first of a name, too; a fence that expired would let latecomers in."""
     await fence.claim(FIRST)
     await fence.claim(THIRD)
-    text = await stored(store, KEY)
+    text = await read_value(store, KEY)
     assert text is not None
     assert text.startswith("103/")
     assert await store.pttl(KEY) == -1
@@ -99,30 +104,30 @@ async def test_tokens_are_compared_exactly(fence: RedisFence, smaller: int, larg
     assert await fence.write(Grant(NAME, larger)) == []
 
 
-async def test_write_returns_the_replies(store: Store, fence: RedisFence) -> None:
+async def test_write_returns_the_replies(store: RedisClient, fence: RedisFence) -> None:
     await fence.claim(FIRST)
     replies = await fence.write(
         FIRST,
-        ("SET", TOTAL, 7),
+        ("SET", TOTAL_KEY, 7),
         ["GET", b"{account:1}:nothing"],
-        ("INCRBY", TOTAL, "3"),
+        ("INCRBY", TOTAL_KEY, "3"),
         ("INCRBYFLOAT", "{account:1}:share", 0.5),
     )
     assert replies[1:3] == [None, 10]
-    assert await stored(store, TOTAL) == "10"
-    assert await stored(store, "{account:1}:share") == "0.5"
+    assert await read_value(store, TOTAL_KEY) == "10"
+    assert await read_value(store, "{account:1}:share") == "0.5"
 
 
 @pytest.mark.parametrize(("grant", "token"), [(FIRST, 102), (THIRD, 102), (Grant("x", 7), None)])
 async def test_write_with_another_token_runs_nothing(
-    store: Store, fence: RedisFence, grant: Grant, token: int | None
+    store: RedisClient, fence: RedisFence, grant: Grant, token: int | None
 ) -> None:
     """An older one, one that has not claimed, and one of a name that nobody claimed."""
     await fence.claim(SECOND)
     with pytest.raises(StaleFenceError) as refused:
         await fence.write(grant, ("SET", f"{{{grant.name}}}:total", 1))
     assert refused.value.stored_token == token
-    assert await stored(store, f"{{{grant.name}}}:total") is None
+    assert await read_value(store, f"{{{grant.name}}}:total") is None
 
 
 @pytest.mark.parametrize("transaction", [False, True])
@@ -148,15 +153,17 @@ async def test_what_is_no_pipeline_is_refused(redis: Redis) -> None:
         RedisFence(redis).queue(redis, FIRST, ("SET", "a", "b"))  # type: ignore[arg-type]
 
 
-async def test_command_that_fails_ends_the_write(store: Store, fence: RedisFence) -> None:
+async def test_command_that_fails_ends_the_write(store: RedisClient, fence: RedisFence) -> None:
     """Those before it stay done, those behind it are not."""
     await fence.claim(FIRST)
     with pytest.raises(ResponseError, match="WRONGTYPE"):
-        await fence.write(FIRST, ("SET", TOTAL, 1), ("HSET", TOTAL, "field", 1), ("SET", TOTAL, 2))
-    assert await stored(store, TOTAL) == "1"
+        await fence.write(
+            FIRST, ("SET", TOTAL_KEY, 1), ("HSET", TOTAL_KEY, "field", 1), ("SET", TOTAL_KEY, 2)
+        )
+    assert await read_value(store, TOTAL_KEY) == "1"
 
 
-async def test_claim_once_is_won_by_one_of_many(store: Store, fence: RedisFence) -> None:
+async def test_claim_once_is_won_by_one_of_many(store: RedisClient, fence: RedisFence) -> None:
     """All at once; its key lives for ever, unless it was given an end."""
     won = await asyncio.gather(*(fence.claim_once("task:1") for _ in range(20)))
     assert sorted(won) == [False] * 19 + [True]
@@ -167,7 +174,7 @@ async def test_claim_once_is_won_by_one_of_many(store: Store, fence: RedisFence)
 
 
 async def test_holder_paused_past_its_ttl_is_refused_by_the_storage(
-    store: Store, fence: RedisFence, locks: LockClient
+    store: RedisClient, fence: RedisFence, locks: LockClient
 ) -> None:
     """Real leases: the second holder has claimed before the first one goes on."""
     lock = locks.lock(NAME, ttl=0.2, auto_extend=False, on_lost="raise")
@@ -176,10 +183,10 @@ async def test_holder_paused_past_its_ttl_is_refused_by_the_storage(
             await fence.claim(paused)
             async with locks.lock(NAME).acquire(wait_timeout=30) as lease:
                 await fence.claim(lease)
-                await fence.write(lease, ("SET", TOTAL, "of the second"))
-            await fence.write(paused, ("SET", TOTAL, "of the first"))
+                await fence.write(lease, ("SET", TOTAL_KEY, "of the second"))
+            await fence.write(paused, ("SET", TOTAL_KEY, "of the first"))
     assert refused.value.stored_token == lease.fencing_token
-    assert await stored(store, TOTAL) == "of the second"
+    assert await read_value(store, TOTAL_KEY) == "of the second"
 
 
 async def test_claim_sent_again_is_no_second_one(proxy: ChaosProxy, redis: Redis) -> None:
@@ -208,10 +215,10 @@ async def test_key_that_holds_something_else_is_left_alone(redis: Redis) -> None
     assert await redis.get(KEY) == "mine"
     await redis.delete(KEY)
     await redis.lpush(KEY, "mine")
-    for call in (fence.claim(FIRST), fence.write(FIRST, ("SET", TOTAL, 1))):
+    for call in (fence.claim(FIRST), fence.write(FIRST, ("SET", TOTAL_KEY, 1))):
         with pytest.raises(ResponseError, match="WRONGTYPE"):
             await call
-    assert await redis.exists(TOTAL) == 0
+    assert await redis.exists(TOTAL_KEY) == 0
 
 
 async def test_lost_reply_without_a_retry_is_said_by_redis_itself(proxy: ChaosProxy) -> None:
@@ -279,8 +286,8 @@ async def test_bad_command_is_refused_and_nothing_is_run(
     fence = RedisFence(redis)
     await fence.claim(FIRST)
     with pytest.raises(error, match="a command must"):
-        await fence.write(FIRST, ("SET", TOTAL, 1), command)
-    assert await redis.exists(TOTAL) == 0
+        await fence.write(FIRST, ("SET", TOTAL_KEY, 1), command)
+    assert await redis.exists(TOTAL_KEY) == 0
     assert await fence.write(FIRST, ("DEL", *map(str, range(999)))) == [0]
 
 
@@ -296,14 +303,14 @@ async def test_error_in_a_pipelines_reply_is_raised_as_it_is(redis: Redis) -> No
 
 
 async def test_error_while_connecting_is_one_of_redis_pys(server: LockServer) -> None:
-    cloud = topologies.Cloud()
-    cloud.is_away = True
+    cloud = topologies.FlakyCredentialProvider()
+    cloud.is_unavailable = True
     async with Redis(port=server.port, credential_provider=cloud) as redis:
         with pytest.raises(RedisConnectionError, match="no token"):
             await RedisFence(redis).claim(FIRST)
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", LOCK_TYPES)
 async def test_case_114_late_holder_of_every_kind_is_refused_by_its_number(
     make_client: MakeClient, redis: Redis, kind: str
 ) -> None:
@@ -311,27 +318,27 @@ async def test_case_114_late_holder_of_every_kind_is_refused_by_its_number(
     ours, others = make_client(), make_client()
     fence = RedisFence(redis)
     with pytest.raises(LeaseLostError):
-        async with KINDS[kind](ours) as entered:
-            late = lease_of(entered)
+        async with LOCK_TYPES[kind](ours) as entered:
+            late = get_lease(entered)
             number = late.fencing_token
             await late.extend(60)
             if kind == "writer":
                 await late.downgrade()
             if kind == "reentrant lock":
-                async with KINDS[kind](ours) as again:
+                async with LOCK_TYPES[kind](ours) as again:
                     assert again.fencing_token == number
             assert late.fencing_token == number
             # As if the holder had slept past its ttl, and the others had not.
-            await redis.delete(*await leftovers(redis))
-            async with KINDS[kind](others) as next_one:
-                newer = lease_of(next_one).fencing_token
-                await fence.claim(lease_of(next_one))
+            await redis.delete(*await leftover_keys(redis))
+            async with LOCK_TYPES[kind](others) as next_one:
+                newer = get_lease(next_one).fencing_token
+                await fence.claim(get_lease(next_one))
                 with pytest.raises(StaleFenceError):
                     await fence.claim(late)
     assert late.state == "lost"
     await redis.flushall()
-    async with KINDS[kind](ours) as entered:
-        assert number < newer < lease_of(entered).fencing_token
+    async with LOCK_TYPES[kind](ours) as entered:
+        assert number < newer < get_lease(entered).fencing_token
 
 
 def test_client_that_takes_pushes_for_replies_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

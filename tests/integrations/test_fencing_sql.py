@@ -24,42 +24,42 @@ from aiodlock import Lease, LockClient, LockError
 from aiodlock.fencing import Grant, SqlFence, StaleFenceError
 from aiodlock.testing import postgres_server
 from tests.support.servers.sql import (
-    POSTGRES_KINDS,
-    SQLITE_KINDS,
-    Desk,
-    Postgres,
-    alchemy_engine,
-    alchemy_url,
-    over_asyncpg,
+    POSTGRES_CONNECTIONS,
+    SQLITE_CONNECTIONS,
+    PostgresDatabase,
+    SqlConnection,
+    connect_asyncpg,
+    sqlalchemy_engine,
+    to_sqlalchemy_url,
 )
 
 pytestmark = pytest.mark.realtime
 
 NAME = "account:1"
 FIRST, SECOND, THIRD = (Grant(NAME, token) for token in (101, 102, 103))
-TOTAL = "SELECT total FROM accounts"
-TOKEN = "SELECT token FROM aiodlock_fence"
-LOCKED = (sqlite3.OperationalError, OperationalError)
-SERIALIZATION = (asyncpg.SerializationError, psycopg.errors.SerializationFailure)
+SELECT_TOTAL = "SELECT total FROM accounts"
+SELECT_TOKEN = "SELECT token FROM aiodlock_fence"
+LOCKED_ERRORS = (sqlite3.OperationalError, OperationalError)
+SERIALIZATION_ERRORS = (asyncpg.SerializationError, psycopg.errors.SerializationFailure)
 
 fence = SqlFence()
 
 
 @pytest.fixture(scope="session")
-def postgres() -> Iterator[Postgres]:
+def postgres() -> Iterator[PostgresDatabase]:
     with postgres_server() as running:
-        yield Postgres(running.url)
+        yield PostgresDatabase(running.url)
 
 
-class World:
+class DatabaseHarness:
     """An empty database, and connections to it of one kind."""
 
-    def __init__(self, kind: str, url: str, postgres: Postgres | None) -> None:
-        self._open = (POSTGRES_KINDS | SQLITE_KINDS)[kind]
+    def __init__(self, kind: str, url: str, postgres: PostgresDatabase | None) -> None:
+        self._open = (POSTGRES_CONNECTIONS | SQLITE_CONNECTIONS)[kind]
         self._url = url
         self.postgres = postgres
 
-    def desk(self) -> AbstractAsyncContextManager[Desk]:
+    def desk(self) -> AbstractAsyncContextManager[SqlConnection]:
         return self._open(self._url)
 
     async def after(self, older: AbstractAsyncContextManager[Any], newer: Any) -> Any:
@@ -70,96 +70,103 @@ class World:
         """
         if self.postgres is None:
             async with older:
-                with pytest.raises(LOCKED, match="locked"):
+                with pytest.raises(LOCKED_ERRORS, match="locked"):
                     await newer()
             return await newer()
         async with older:
             waiting = asyncio.create_task(newer())
-            await self.postgres.somebody_waits()
+            await self.postgres.wait_for_blocked_query()
             assert not waiting.done()
         return await waiting
 
 
 @pytest.fixture(
-    params=[*(pytest.param(kind, marks=pytest.mark.deep) for kind in POSTGRES_KINDS), *SQLITE_KINDS]
+    params=[
+        *(pytest.param(kind, marks=pytest.mark.deep) for kind in POSTGRES_CONNECTIONS),
+        *SQLITE_CONNECTIONS,
+    ]
 )
-async def world(request: pytest.FixtureRequest, tmp_path: Path) -> World:
+async def harness(request: pytest.FixtureRequest, tmp_path: Path) -> DatabaseHarness:
     """Every kind of connection in turn, with a table of fences and one account."""
     kind: str = request.param
-    postgres = request.getfixturevalue("postgres") if kind in POSTGRES_KINDS else None
+    postgres = request.getfixturevalue("postgres") if kind in POSTGRES_CONNECTIONS else None
     url = await postgres.fresh() if postgres else str(tmp_path / "database")
-    made = World(kind, url, postgres)
+    made = DatabaseHarness(kind, url, postgres)
     async with made.desk() as desk, desk.transaction():
         await fence.create_tables(desk.connection)
-        await desk.rows("CREATE TABLE accounts (id INTEGER PRIMARY KEY, total INTEGER)")
-        await desk.rows("INSERT INTO accounts VALUES (1, 100)")
+        await desk.fetch_all("CREATE TABLE accounts (id INTEGER PRIMARY KEY, total INTEGER)")
+        await desk.fetch_all("INSERT INTO accounts VALUES (1, 100)")
     return made
 
 
 @pytest.fixture
-async def a(world: World) -> AsyncIterator[Desk]:
-    async with world.desk() as desk:
+async def a(harness: DatabaseHarness) -> AsyncIterator[SqlConnection]:
+    async with harness.desk() as desk:
         yield desk
 
 
 @pytest.fixture
-async def b(world: World) -> AsyncIterator[Desk]:
-    async with world.desk() as desk:
+async def b(harness: DatabaseHarness) -> AsyncIterator[SqlConnection]:
+    async with harness.desk() as desk:
         yield desk
 
 
-async def claim(desk: Desk, grant: Grant | Lease) -> None:
+async def claim(desk: SqlConnection, grant: Grant | Lease) -> None:
     async with desk.transaction():
         await fence.claim(desk.connection, grant)
 
 
-async def check(desk: Desk, grant: Grant) -> None:
+async def check(desk: SqlConnection, grant: Grant) -> None:
     async with desk.transaction():
         await fence.check(desk.connection, grant)
 
 
 @pytest.mark.parametrize("late", [FIRST, SECOND])
-async def test_claim_with_no_larger_token_rolls_the_transaction_back(a: Desk, late: Grant) -> None:
+async def test_claim_with_no_larger_token_rolls_the_transaction_back(
+    a: SqlConnection, late: Grant
+) -> None:
     """A smaller one, and the same one again: what the transaction wrote before is undone."""
     await claim(a, SECOND)
     with pytest.raises(StaleFenceError) as refused:
         async with a.transaction():
-            await a.rows("UPDATE accounts SET total = 0")
+            await a.fetch_all("UPDATE accounts SET total = 0")
             await fence.claim(a.connection, late)
     assert (refused.value.fencing_token, refused.value.stored_token) == (late.fencing_token, 102)
     async with a.transaction():
-        assert (await a.value(TOTAL), await a.value(TOKEN)) == (100, 102)
+        assert (await a.fetch_value(SELECT_TOTAL), await a.fetch_value(SELECT_TOKEN)) == (100, 102)
 
 
-async def test_claim_with_a_larger_token_is_stored_with_its_transaction(a: Desk) -> None:
+async def test_claim_with_a_larger_token_is_stored_with_its_transaction(a: SqlConnection) -> None:
     """Where that is rolled back the old token stands, so the section may begin it again."""
     await claim(a, FIRST)
     with pytest.raises(ZeroDivisionError):
         async with a.transaction():
             await fence.claim(a.connection, SECOND)
-            assert await a.value(TOKEN) == 102
+            assert await a.fetch_value(SELECT_TOKEN) == 102
             raise ZeroDivisionError
     async with a.transaction():
-        assert await a.value(TOKEN) == 101
+        assert await a.fetch_value(SELECT_TOKEN) == 101
     await claim(a, THIRD)
     async with a.transaction():
-        assert await a.value(TOKEN) == 103
+        assert await a.fetch_value(SELECT_TOKEN) == 103
 
 
-async def test_check_with_the_claimed_token_passes_again_and_again(a: Desk) -> None:
+async def test_check_with_the_claimed_token_passes_again_and_again(a: SqlConnection) -> None:
     async with a.transaction():
         await fence.claim(a.connection, FIRST)
         await fence.check(a.connection, FIRST)
         await fence.check(a.connection, FIRST)
     async with a.transaction():
         await fence.check(a.connection, FIRST)
-        await a.rows("UPDATE accounts SET total = 1")
+        await a.fetch_all("UPDATE accounts SET total = 1")
     async with a.transaction():
-        assert await a.value(TOTAL) == 1
+        assert await a.fetch_value(SELECT_TOTAL) == 1
 
 
 @pytest.mark.parametrize(("grant", "stored"), [(FIRST, 102), (THIRD, 102), (Grant("x", 7), None)])
-async def test_check_with_another_token_fails(a: Desk, grant: Grant, stored: int | None) -> None:
+async def test_check_with_another_token_fails(
+    a: SqlConnection, grant: Grant, stored: int | None
+) -> None:
     """An older one, one that has not claimed, and one of a name that nobody claimed."""
     await claim(a, SECOND)
     with pytest.raises(StaleFenceError) as refused:
@@ -167,7 +174,7 @@ async def test_check_with_another_token_fails(a: Desk, grant: Grant, stored: int
     assert (refused.value.name, refused.value.stored_token) == (grant.name, stored)
 
 
-async def test_names_have_tokens_of_their_own(a: Desk) -> None:
+async def test_names_have_tokens_of_their_own(a: SqlConnection) -> None:
     largest = Grant("100% {of} $1 ? 'quoted' \"ü\" :name %s", 2**63 - 1)
     await claim(a, FIRST)
     await claim(a, largest)
@@ -175,7 +182,9 @@ async def test_names_have_tokens_of_their_own(a: Desk) -> None:
     await check(a, largest)
 
 
-async def test_newer_claim_waits_for_who_has_checked(world: World, a: Desk, b: Desk) -> None:
+async def test_newer_claim_waits_for_who_has_checked(
+    harness: DatabaseHarness, a: SqlConnection, b: SqlConnection
+) -> None:
     """Between check and commit nothing newer comes in; it sees what the older one wrote."""
     await claim(a, FIRST)
 
@@ -184,21 +193,21 @@ async def test_newer_claim_waits_for_who_has_checked(world: World, a: Desk, b: D
         async with a.transaction():
             await fence.check(a.connection, FIRST)
             yield
-            await a.rows("UPDATE accounts SET total = total + 1")
+            await a.fetch_all("UPDATE accounts SET total = total + 1")
 
     async def newer() -> int:
         async with b.transaction():
             await fence.claim(b.connection, SECOND)
-            return int(await b.value(TOTAL))
+            return int(await b.fetch_value(SELECT_TOTAL))
 
-    assert await world.after(older(), newer) == 101
+    assert await harness.after(older(), newer) == 101
     with pytest.raises(StaleFenceError):
         await check(a, FIRST)
 
 
 @pytest.mark.parametrize("is_rolled_back", [False, True])
 async def test_older_claim_waits_for_the_newer_one(
-    world: World, a: Desk, b: Desk, is_rolled_back: bool
+    harness: DatabaseHarness, a: SqlConnection, b: SqlConnection, is_rolled_back: bool
 ) -> None:
     """It is refused, unless nothing newer was ever seen: there is no row yet to be locked."""
 
@@ -216,11 +225,13 @@ async def test_older_claim_waits_for_the_newer_one(
         with contextlib.nullcontext() if is_rolled_back else stale:
             await claim(a, FIRST)
 
-    await world.after(newer(), older)
+    await harness.after(newer(), older)
     await check(a, FIRST if is_rolled_back else SECOND)
 
 
-async def test_claim_once_twice_at_once_is_won_by_one(world: World, a: Desk, b: Desk) -> None:
+async def test_claim_once_twice_at_once_is_won_by_one(
+    harness: DatabaseHarness, a: SqlConnection, b: SqlConnection
+) -> None:
     """The second waits for the first one's transaction; other names are free."""
 
     @contextlib.asynccontextmanager
@@ -234,10 +245,10 @@ async def test_claim_once_twice_at_once_is_won_by_one(world: World, a: Desk, b: 
             lost = await fence.claim_once(b.connection, "task:1")
             return lost, await fence.claim_once(b.connection, "task:2")
 
-    assert await world.after(first(), second) == (False, True)
+    assert await harness.after(first(), second) == (False, True)
 
 
-async def test_claim_once_of_a_task_that_failed_is_free_again(a: Desk) -> None:
+async def test_claim_once_of_a_task_that_failed_is_free_again(a: SqlConnection) -> None:
     """Claim and work stand or fall together."""
     with pytest.raises(ZeroDivisionError):
         async with a.transaction():
@@ -248,18 +259,20 @@ async def test_claim_once_of_a_task_that_failed_is_free_again(a: Desk) -> None:
         assert await fence.claim_once(a.connection, "task:1") is False
 
 
-async def test_claim_before_reading_saves_an_update_that_would_be_lost(a: Desk, b: Desk) -> None:
+async def test_claim_before_reading_saves_an_update_that_would_be_lost(
+    a: SqlConnection, b: SqlConnection
+) -> None:
     """Two sections read before either writes, their writes in the order of their tokens."""
 
-    async def read(desk: Desk) -> int:
+    async def read(desk: SqlConnection) -> int:
         async with desk.transaction():
-            return int(await desk.value(TOTAL))
+            return int(await desk.fetch_value(SELECT_TOTAL))
 
-    async def write(desk: Desk, total: int, grant: Grant | None = None) -> None:
+    async def write(desk: SqlConnection, total: int, grant: Grant | None = None) -> None:
         async with desk.transaction():
             if grant is not None:
                 await fence.check(desk.connection, grant)
-            await desk.rows(f"UPDATE accounts SET total = {total}")
+            await desk.fetch_all(f"UPDATE accounts SET total = {total}")
 
     # A check of the writes alone would let these pass, for their tokens are in order.
     of_a, of_b = await read(a), await read(b)
@@ -280,7 +293,9 @@ async def test_claim_before_reading_saves_an_update_that_would_be_lost(a: Desk, 
     assert await read(a) == 112
 
 
-async def test_holder_paused_past_its_ttl_is_refused(a: Desk, b: Desk, locks: LockClient) -> None:
+async def test_holder_paused_past_its_ttl_is_refused(
+    a: SqlConnection, b: SqlConnection, locks: LockClient
+) -> None:
     """Real leases: the second holder has claimed before the first one goes on."""
     lock = locks.lock(NAME, ttl=0.2, auto_extend=False, on_lost="raise")
     with pytest.raises(StaleFenceError) as refused:
@@ -289,39 +304,41 @@ async def test_holder_paused_past_its_ttl_is_refused(a: Desk, b: Desk, locks: Lo
             async with locks.lock(NAME).acquire(wait_timeout=30) as lease:
                 await claim(b, lease)
             async with a.transaction():
-                await a.rows("UPDATE accounts SET total = 0")
+                await a.fetch_all("UPDATE accounts SET total = 0")
                 await fence.check(a.connection, paused)
     assert refused.value.stored_token == lease.fencing_token
     async with a.transaction():
-        assert await a.value(TOTAL) == 100
+        assert await a.fetch_value(SELECT_TOTAL) == 100
 
 
-async def test_table_in_a_schema_works_under_any_name(world: World, a: Desk) -> None:
+async def test_table_in_a_schema_works_under_any_name(
+    harness: DatabaseHarness, a: SqlConnection
+) -> None:
     """Words of SQL, and capital letters, too."""
-    elsewhere = SqlFence("main.Order" if world.postgres is None else "public.Order")
+    elsewhere = SqlFence("main.Order" if harness.postgres is None else "public.Order")
     async with a.transaction():
         await elsewhere.create_tables(a.connection)
         await elsewhere.create_tables(a.connection)  # they are there: nothing
         await elsewhere.claim(a.connection, FIRST)
         assert await elsewhere.claim_once(a.connection, "task:1") is True
-        assert await a.value('SELECT token FROM "Order"') == 101
-        assert await a.value('SELECT name FROM "Order_once"') == "task:1"
+        assert await a.fetch_value('SELECT token FROM "Order"') == 101
+        assert await a.fetch_value('SELECT name FROM "Order_once"') == "task:1"
 
 
 @pytest.fixture(params=["repeatable_read", "serializable"])
 async def strict(
-    request: pytest.FixtureRequest, postgres: Postgres
+    request: pytest.FixtureRequest, postgres: PostgresDatabase
 ) -> AsyncIterator[tuple[Any, Any, str]]:
     """Two connections of asyncpg, and a level of isolation whose errors say "begin again"."""
-    url = await postgres.fresh()
-    async with over_asyncpg(url) as a, over_asyncpg(url) as b:
+    url = await postgres.reset()
+    async with connect_asyncpg(url) as a, connect_asyncpg(url) as b:
         await fence.create_tables(a.connection)
         yield a.connection, b.connection, request.param
 
 
 @pytest.mark.parametrize("once", [False, True])
 async def test_strict_claim_that_waited_for_another_is_to_be_begun_again(
-    strict: tuple[Any, Any, str], postgres: Postgres, once: bool
+    strict: tuple[Any, Any, str], postgres: PostgresDatabase, once: bool
 ) -> None:
     """Its view of the data is older than the other one's commit."""
     a, b, level = strict
@@ -336,11 +353,11 @@ async def test_strict_claim_that_waited_for_another_is_to_be_begun_again(
     async with a.transaction(isolation=level):
         await claims(a, FIRST)
         waiting = asyncio.create_task(claims(b, SECOND))
-        await postgres.somebody_waits()
-    with pytest.raises(SERIALIZATION):
+        await postgres.wait_for_blocked_query()
+    with pytest.raises(SERIALIZATION_ERRORS):
         await waiting
     assert await claims(b, SECOND) is not once
-    assert once or await a.fetchval(TOKEN) == 102
+    assert once or await a.fetchval(SELECT_TOKEN) == 102
 
 
 async def test_strict_check_with_an_old_view_fails(strict: tuple[Any, Any, str]) -> None:
@@ -348,17 +365,17 @@ async def test_strict_check_with_an_old_view_fails(strict: tuple[Any, Any, str])
     a, b, level = strict
     async with a.transaction():
         await fence.claim(a, FIRST)
-    with pytest.raises(SERIALIZATION):
+    with pytest.raises(SERIALIZATION_ERRORS):
         async with a.transaction(isolation=level):
-            assert await a.fetchval(TOKEN) == 101
+            assert await a.fetchval(SELECT_TOKEN) == 101
             async with b.transaction():
                 await fence.claim(b, SECOND)
             await fence.check(a, FIRST)
 
 
-async def test_psycopg_in_pipeline_mode_gets_its_answers(postgres: Postgres) -> None:
+async def test_psycopg_in_pipeline_mode_gets_its_answers(postgres: PostgresDatabase) -> None:
     """Its statements leave in a batch; ours ends the batch."""
-    async with await psycopg.AsyncConnection.connect(await postgres.fresh()) as connection:
+    async with await psycopg.AsyncConnection.connect(await postgres.reset()) as connection:
         await fence.create_tables(connection)
         async with connection.pipeline():
             await fence.claim(connection, SECOND)
@@ -375,7 +392,7 @@ async def test_claim_behind_a_read_that_is_out_of_date_is_refused_by_sqlite(tmp_
         await a.execute("PRAGMA journal_mode = WAL")
         await fence.create_tables(a)
         await a.execute("BEGIN")
-        await a.execute_fetchall(TOKEN)
+        await a.execute_fetchall(SELECT_TOKEN)
         await b.execute("BEGIN")
         await fence.claim(b, FIRST)
         await b.commit()
@@ -384,15 +401,17 @@ async def test_claim_behind_a_read_that_is_out_of_date_is_refused_by_sqlite(tmp_
         await a.rollback()
 
 
-NO_TRANSACTION = "no transaction is open"
+NO_TRANSACTION_MESSAGE = "no transaction is open"
 
 
-async def test_connection_without_transactions_fails(postgres: Postgres, tmp_path: Path) -> None:
+async def test_connection_without_transactions_fails(
+    postgres: PostgresDatabase, tmp_path: Path
+) -> None:
     """Before anything is written, whatever the library."""
-    url, path = await postgres.fresh(), str(tmp_path / "database")
+    url, path = await postgres.reset(), str(tmp_path / "database")
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
-        of_asyncpg = (await enter(over_asyncpg(url))).connection
+        of_asyncpg = (await enter(connect_asyncpg(url))).connection
         of_sqlite = await enter(aiosqlite.connect(path, isolation_level=None))
         blocking = stack.enter_context(
             contextlib.closing(sqlite3.connect(path, isolation_level=None))
@@ -400,7 +419,9 @@ async def test_connection_without_transactions_fails(postgres: Postgres, tmp_pat
         connections = [of_asyncpg, of_sqlite, blocking]
         connections.append(await enter(await psycopg.AsyncConnection.connect(url, autocommit=True)))
         for where, driver in ((url, "asyncpg"), (url, "psycopg"), (path, "")):
-            engine = alchemy_engine(alchemy_url(where, driver), isolation_level="AUTOCOMMIT")
+            engine = sqlalchemy_engine(
+                to_sqlalchemy_url(where, driver), isolation_level="AUTOCOMMIT"
+            )
             connections.append(await enter((await enter(engine)).connect()))
         await fence.create_tables(of_asyncpg)
         await fence.create_tables(blocking)
@@ -410,10 +431,10 @@ async def test_connection_without_transactions_fails(postgres: Postgres, tmp_pat
                 fence.check(connection, FIRST),
                 fence.claim_once(connection, NAME),
             ):
-                with pytest.raises(RuntimeError, match=NO_TRANSACTION):
+                with pytest.raises(RuntimeError, match=NO_TRANSACTION_MESSAGE):
                     await call
         for look in (of_asyncpg.fetch, of_sqlite.execute_fetchall):
-            assert list(await look(TOKEN)) == []
+            assert list(await look(SELECT_TOKEN)) == []
             assert list(await look("SELECT name FROM aiodlock_fence_once")) == []
 
 
@@ -425,20 +446,20 @@ if sys.version_info >= (3, 12):  # sqlite3 has this mode since then
         options: dict[str, Any] = {"autocommit": True}
         with contextlib.closing(sqlite3.connect(path, **options)) as connection:
             await fence.create_tables(connection)
-            with pytest.raises(RuntimeError, match=NO_TRANSACTION):
+            with pytest.raises(RuntimeError, match=NO_TRANSACTION_MESSAGE):
                 await fence.claim(connection, FIRST)
-            assert connection.execute(TOKEN).fetchall() == []
+            assert connection.execute(SELECT_TOKEN).fetchall() == []
             connection.execute("BEGIN")
             await fence.claim(connection, FIRST)
             connection.execute("COMMIT")
         async with aiosqlite.connect(path, **options) as hidden:
-            with pytest.raises(RuntimeError, match=NO_TRANSACTION):
+            with pytest.raises(RuntimeError, match=NO_TRANSACTION_MESSAGE):
                 await fence.claim(hidden, SECOND)
 
 
 async def test_sqlalchemy_that_begins_on_sqlite_by_an_event_is_allowed(tmp_path: Path) -> None:
     """The recipe of its documentation: SQLite commits by itself but for a BEGIN of the event."""
-    async with alchemy_engine(alchemy_url(str(tmp_path / "database"))) as engine:
+    async with sqlalchemy_engine(to_sqlalchemy_url(str(tmp_path / "database"))) as engine:
 
         @event.listens_for(engine.sync_engine, "connect")
         def connected(connection: Any, record: Any) -> None:

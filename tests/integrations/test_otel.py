@@ -17,7 +17,7 @@ from opentelemetry.trace import StatusCode, Tracer
 from aiodlock import Backoff, Lease, LeaseLostError, LockClient, LockTimeout, ServerUnreachable
 from aiodlock.otel import OtelObserver
 from tests.conftest import MakeClient
-from tests.support.polling import forever, until
+from tests.support.polling import wait_for_cancellation, wait_until
 from tests.support.processes import base as programs
 from tests.support.proxy import ChaosProxy
 
@@ -75,7 +75,7 @@ def telemetry() -> Iterator[Telemetry]:
     telemetry.meters.shutdown()
 
 
-def attributes(span: ReadableSpan) -> dict[str, Any]:
+def get_attributes(span: ReadableSpan) -> dict[str, Any]:
     return dict(span.attributes or {})
 
 
@@ -102,8 +102,8 @@ async def test_spans_of_a_lock_are_the_callers(telemetry: Telemetry, locks: Lock
         "aiodlock.lock.kind": "lock",
         "aiodlock.lock.holder": lease.holder,
     }
-    assert attributes(wait) == {**of_both, "aiodlock.lock.outcome": "acquired"}
-    assert attributes(telemetry.hold) == {
+    assert get_attributes(wait) == {**of_both, "aiodlock.lock.outcome": "acquired"}
+    assert get_attributes(telemetry.hold) == {
         **of_both,
         "aiodlock.lock.fencing_token": lease.fencing_token,
         "aiodlock.lock.outcome": "released",
@@ -139,8 +139,8 @@ async def test_span_of_a_lost_lease_is_an_error(telemetry: Telemetry, locks: Loc
     await lease.wait_lost()
     assert telemetry.hold.status.status_code is StatusCode.ERROR
     assert "its time was over" in str(telemetry.hold.status.description)
-    assert attributes(telemetry.hold)["aiodlock.lock.outcome"] == "lost"
-    assert attributes(telemetry.hold)["aiodlock.lock.lost_reason"] == "expired"
+    assert get_attributes(telemetry.hold)["aiodlock.lock.outcome"] == "lost"
+    assert get_attributes(telemetry.hold)["aiodlock.lock.lost_reason"] == "expired"
     await lease.release()
     assert len(telemetry.spans("aiodlock.lock.hold")) == 1
     assert telemetry.counted("aiodlock.lock.lost", "aiodlock.lock.lost_reason") == {"expired": 1}
@@ -159,8 +159,8 @@ async def test_span_of_a_job_that_failed_has_the_error(
     failed, well = telemetry.spans("aiodlock.lock.hold")
     assert failed.status.description == "no disk"
     assert [event.name for event in failed.events] == ["exception"]
-    assert attributes(failed)["error.type"] == "ValueError"
-    assert attributes(failed)["aiodlock.lock.outcome"] == "released"
+    assert get_attributes(failed)["error.type"] == "ValueError"
+    assert get_attributes(failed)["aiodlock.lock.outcome"] == "released"
     assert well.status.status_code is StatusCode.UNSET
     assert telemetry.counted("aiodlock.job.failures", "error.type") == {"ValueError": 1}
 
@@ -175,9 +175,9 @@ async def test_span_of_a_lease_at_risk_says_when(
 
     async with make_client(proxy.url, observer=telemetry.observer()).lock("x", ttl=1):
         proxy.black_hole()
-        await until(lambda: "at_risk" in extended())
+        await wait_until(lambda: "at_risk" in extended())
         proxy.heal()
-        await until(lambda: "extended" in extended())
+        await wait_until(lambda: "extended" in extended())
     assert [event.name for event in telemetry.hold.events] == ["at risk"]
     assert extended()["at_risk"] == 1
 
@@ -198,12 +198,12 @@ async def test_span_of_who_did_not_get_it_is_an_error_only_where_there_is_troubl
         with pytest.raises(ServerUnreachable):
             await locks.lock("x").acquire(wait_timeout=0.5)
     spans = telemetry.spans("aiodlock.lock.wait")
-    assert {attributes(it)["aiodlock.lock.outcome"]: it.status.status_code for it in spans} == {
+    assert {get_attributes(it)["aiodlock.lock.outcome"]: it.status.status_code for it in spans} == {
         "timeout": StatusCode.UNSET,
         "cancelled": StatusCode.UNSET,
         "unreachable": StatusCode.ERROR,
     }
-    assert attributes(spans[-1])["error.type"] == "ServerUnreachable"
+    assert get_attributes(spans[-1])["error.type"] == "ServerUnreachable"
     outcomes = telemetry.counted("aiodlock.lock.acquisitions", "aiodlock.lock.outcome")
     assert outcomes == {"timeout": 1, "cancelled": 1, "unreachable": 1}
 
@@ -230,7 +230,7 @@ async def test_metrics_with_a_name_attribute_carry_it(telemetry: Telemetry) -> N
     counted = telemetry.counted("aiodlock.lock.acquisitions", "aiodlock.lock.name")
     assert (counted["customer"], counted["invoice"]) == (2, 1)
     holds = telemetry.spans("aiodlock.lock.hold")
-    assert [attributes(span)["aiodlock.lock.name"] for span in holds] == names
+    assert [get_attributes(span)["aiodlock.lock.name"] for span in holds] == names
 
 
 async def test_observer_of_a_closed_client_keeps_no_span(telemetry: Telemetry) -> None:
@@ -240,13 +240,13 @@ async def test_observer_of_a_closed_client_keeps_no_span(telemetry: Telemetry) -
 
         async def body() -> None:
             async with locks.lock("x"):
-                await forever()
+                await wait_for_cancellation()
 
         working = [asyncio.create_task(body()) for _ in range(2)]
-        await until(lambda: len(observer._holds) == len(observer._waits) == 1)
+        await wait_until(lambda: len(observer._hold_spans) == len(observer._wait_spans) == 1)
     results = await asyncio.gather(*working, return_exceptions=True)
     assert {type(result) for result in results} == {LeaseLostError, RuntimeError}
-    assert (observer._waits, observer._holds) == ({}, {})
+    assert (observer._wait_spans, observer._hold_spans) == ({}, {})
 
 
 @pytest.mark.parametrize("name_attribute", ["name", 1])
@@ -273,4 +273,4 @@ except ImportError as error:
     print(error)
 """
     says = "aiodlock.otel needs OpenTelemetry: pip install 'aiodlock[otel]'\n"
-    assert programs.run(script) == (0, says, "")
+    assert programs.run_script(script) == (0, says, "")

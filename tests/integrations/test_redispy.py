@@ -22,19 +22,19 @@ from redis.exceptions import LockError, LockNotOwnedError, ResponseError
 
 from aiodlock.redispy import Lock as OurLock
 from aiodlock.testing import LockServer
-from tests.support.internals import _line
-from tests.support.polling import HANG_LIMIT_S
-from tests.support.servers.redis import Cluster
+from tests.support.internals import _wait_queue
+from tests.support.polling import HANG_TIMEOUT_S
+from tests.support.servers.redis import LocalCluster
 
 pytestmark = pytest.mark.realtime
 
 NAME = "reports:daily"
 
-Client: TypeAlias = Redis | RedisCluster
-Make: TypeAlias = Callable[..., RedisPyLock]
+RedisClient: TypeAlias = Redis | RedisCluster
+LockFactory: TypeAlias = Callable[..., RedisPyLock]
 
 
-def locks_with(method: str, argument: str) -> pytest.MarkDecorator:
+def lock_classes_supporting(method: str, argument: str) -> pytest.MarkDecorator:
     """Both classes, where redis-py's has that argument; the drop-in has it on any version."""
     has_it = argument in inspect.signature(getattr(RedisPyLock, method)).parameters
     reason = f"Lock.{method} of this redis-py has no argument {argument}"
@@ -45,18 +45,18 @@ def locks_with(method: str, argument: str) -> pytest.MarkDecorator:
 @pytest.fixture(autouse=True)
 def wait_for_the_last_reply(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a slow reply from turning a short `blocking_timeout` into an error."""
-    monkeypatch.setattr(_line, "LAST_ANSWER_S", HANG_LIMIT_S)
+    monkeypatch.setattr(_wait_queue, "LAST_RESPONSE_TIMEOUT_S", HANG_TIMEOUT_S)
 
 
 @pytest.fixture(params=["bytes", "decoded", pytest.param("cluster", marks=pytest.mark.deep)])
 async def client(
-    request: pytest.FixtureRequest, server: LockServer, a_cluster: Cluster | None
-) -> AsyncIterator[Client]:
+    request: pytest.FixtureRequest, server: LockServer, optional_cluster: LocalCluster | None
+) -> AsyncIterator[RedisClient]:
     """Each kind of client that a code base may have."""
     if request.param == "cluster":
-        assert a_cluster is not None
-        await a_cluster.flush()
-        cluster = a_cluster.client()
+        assert optional_cluster is not None
+        await optional_cluster.flush()
+        cluster = optional_cluster.client()
         async with aclosing(cluster):
             yield cluster
     else:
@@ -66,7 +66,7 @@ async def client(
 
 
 @pytest.fixture(params=[RedisPyLock, OurLock], ids=["redis-py", "drop-in"])
-def make(request: pytest.FixtureRequest, client: Client) -> Make:
+def make(request: pytest.FixtureRequest, client: RedisClient) -> LockFactory:
     """Makes locks of either class, as a code base does."""
 
     def lock(name: Any = NAME, **options: Any) -> RedisPyLock:
@@ -80,7 +80,7 @@ def ours(redis: Redis) -> RedisPyLock:
     return redis.lock(NAME, timeout=100, lock_class=OurLock)
 
 
-async def stored(client: Client, name: Any = NAME) -> bytes | None:
+async def read_value(client: RedisClient, name: Any = NAME) -> bytes | None:
     value = await client.get(name)
     return value.encode() if isinstance(value, str) else value
 
@@ -90,17 +90,17 @@ async def stored(client: Client, name: Any = NAME) -> bytes | None:
 
 @pytest.mark.parametrize("life", [100, None])
 async def test_lock_stands_under_its_name_with_its_token(
-    client: Client, make: Make, life: int | None
+    client: RedisClient, make: LockFactory, life: int | None
 ) -> None:
     """What old and new instances agree on; without a timeout it stays until it is released."""
     lock = make(timeout=life)
     assert lock.local.token is None
     assert await lock.acquire() is True
-    assert await stored(client) == lock.local.token
+    assert await read_value(client) == lock.local.token
     left_ms = await client.pttl(NAME)
     assert 70_000 < left_ms <= 100_000 if life else left_ms == -1
     await lock.release()
-    assert await stored(client) is None
+    assert await read_value(client) is None
     assert lock.local.token is None
 
 
@@ -108,23 +108,23 @@ async def test_lock_stands_under_its_name_with_its_token(
 @pytest.mark.parametrize("thread_local", [True, False])
 @pytest.mark.parametrize("token", ["job-7", b"job-7"])
 async def test_lock_with_a_token_of_the_users_has_that_token(
-    client: Client, make: Make, token: Any, thread_local: bool, life: int | None
+    client: RedisClient, make: LockFactory, token: Any, thread_local: bool, life: int | None
 ) -> None:
     """As text or bytes, for one that another process is to release."""
     lock = make(timeout=life, thread_local=thread_local)
     assert await lock.acquire(token=token)
-    assert await stored(client) == b"job-7" == lock.local.token
+    assert await read_value(client) == b"job-7" == lock.local.token
     assert (await client.pttl(NAME) > 0) is (life is not None)
     other = make()
     other.local.token = b"job-7"
     assert await other.owned()
     await other.release()
-    assert await stored(client) is None
+    assert await read_value(client) is None
     with pytest.raises(LockNotOwnedError):
         await lock.release()
 
 
-async def test_lock_with_a_token_that_another_has_waits_like_any_other(make: Make) -> None:
+async def test_lock_with_a_token_that_another_has_waits_like_any_other(make: LockFactory) -> None:
     """Two that were given one token exclude each other."""
     one, two = make(timeout=100), make(timeout=100)
     assert await one.acquire(token="same")
@@ -134,7 +134,7 @@ async def test_lock_with_a_token_that_another_has_waits_like_any_other(make: Mak
     await one.release()
 
 
-async def test_lock_is_locked_for_all_and_owned_by_one(make: Make) -> None:
+async def test_lock_is_locked_for_all_and_owned_by_one(make: LockFactory) -> None:
     """Before, while and after; the other gets it when it is released, not before."""
     one, two = make(), make()
     for holder, other in ((one, two), (two, one)):
@@ -147,7 +147,7 @@ async def test_lock_is_locked_for_all_and_owned_by_one(make: Make) -> None:
 
 
 @pytest.mark.parametrize("left", [0, -0.2, -60])
-async def test_late_waiter_asks(make: Make, left: float) -> None:
+async def test_late_waiter_asks(make: LockFactory, left: float) -> None:
     """`blocking_timeout=deadline - now`, for a caller who is late: got if it is free, else not."""
     one, two = make(timeout=100), make(timeout=100, blocking_timeout=left)
     assert await one.acquire(blocking_timeout=left) is True
@@ -157,7 +157,7 @@ async def test_late_waiter_asks(make: Make, left: float) -> None:
     await two.release()
 
 
-async def test_waiter_gets_the_lock_once_it_is_released(make: Make) -> None:
+async def test_waiter_gets_the_lock_once_it_is_released(make: LockFactory) -> None:
     one, two = make(), make()
     await one.acquire()
     waiting = asyncio.create_task(two.acquire())
@@ -165,25 +165,25 @@ async def test_waiter_gets_the_lock_once_it_is_released(make: Make) -> None:
     assert not waiting.done()
     await one.release()
     assert await waiting
-    two.local.token = await stored(two.redis)
+    two.local.token = await read_value(two.redis)
     await two.release()
 
 
-async def test_block_holds_the_lock_for_its_length(client: Client, make: Make) -> None:
+async def test_block_holds_the_lock_for_its_length(client: RedisClient, make: LockFactory) -> None:
     """It releases when its body raises, and raises if it lost the lock."""
     with pytest.raises(ZeroDivisionError):
         async with make(timeout=100, blocking_timeout=30) as lock:
-            assert await stored(client) == lock.local.token
+            assert await read_value(client) == lock.local.token
             raise ZeroDivisionError
-    assert await stored(client) is None
+    assert await read_value(client) is None
     with pytest.raises(LockNotOwnedError):
         async with make(timeout=100):
             await client.delete(NAME)
 
 
-@locks_with("__init__", "raise_on_release_error")
+@lock_classes_supporting("__init__", "raise_on_release_error")
 async def test_block_that_lost_the_lock_logs_it_if_told_to(
-    client: Client, lock_class: type[RedisPyLock], caplog: pytest.LogCaptureFixture
+    client: RedisClient, lock_class: type[RedisPyLock], caplog: pytest.LogCaptureFixture
 ) -> None:
     """`raise_on_release_error=False`, in redis-py's log."""
     async with lock_class(client, NAME, timeout=100, raise_on_release_error=False):
@@ -192,7 +192,7 @@ async def test_block_that_lost_the_lock_logs_it_if_told_to(
     assert "no longer owned when exiting context manager" in record.message
 
 
-async def test_release_of_what_is_not_held_raises(client: Client, make: Make) -> None:
+async def test_release_of_what_is_not_held_raises(client: RedisClient, make: LockFactory) -> None:
     """Never acquired; taken by another, after which the token is gone."""
     lock = make()
     with pytest.raises(LockError, match="Cannot release a"):
@@ -202,10 +202,10 @@ async def test_release_of_what_is_not_held_raises(client: Client, make: Make) ->
     with pytest.raises(LockNotOwnedError, match="Cannot release a lock that's no longer owned"):
         await lock.release()
     assert lock.local.token is None
-    assert await stored(client) == b"another"
+    assert await read_value(client) == b"another"
 
 
-async def test_extension_adds_or_replaces(client: Client, make: Make) -> None:
+async def test_extension_adds_or_replaces(client: RedisClient, make: LockFactory) -> None:
     """`extend(100)` adds to the remaining time, unless `replace_ttl` is set."""
     lock = make(timeout=100)
     await lock.acquire()
@@ -220,7 +220,9 @@ async def test_extension_adds_or_replaces(client: Client, make: Make) -> None:
 
 
 @pytest.mark.parametrize("word", ["extend", "reacquire"])
-async def test_extension_of_what_is_not_held_raises(client: Client, make: Make, word: str) -> None:
+async def test_extension_of_what_is_not_held_raises(
+    client: RedisClient, make: LockFactory, word: str
+) -> None:
     """Unlocked or without timeout at once, before anything is awaited; lost when it is known."""
 
     def change(lock: RedisPyLock) -> Any:
@@ -242,42 +244,44 @@ async def test_extension_of_what_is_not_held_raises(client: Client, make: Make, 
 
 
 @pytest.mark.parametrize("name", ["ünï{x}", b"\xff\x00bytes"])
-async def test_lock_takes_any_name(client: Client, make: Make, name: Any) -> None:
+async def test_lock_takes_any_name(client: RedisClient, make: LockFactory, name: Any) -> None:
     async with make(name, timeout=100) as lock:
         assert lock.name == name
         assert await client.exists(name)
     assert not await client.exists(name)
 
 
-async def test_key_that_is_no_lock_counts_as_held(client: Client, make: Make) -> None:
+async def test_key_that_is_no_lock_counts_as_held(client: RedisClient, make: LockFactory) -> None:
     await client.rpush(NAME, "a job")
     assert await make(timeout=100).acquire(blocking=False) is False
 
 
 @pytest.mark.parametrize("token", [None, "job"])
 async def test_timeout_below_a_millisecond_is_refused(
-    client: Client, make: Make, token: str | None
+    client: RedisClient, make: LockFactory, token: str | None
 ) -> None:
     """It would be 0; a claim that was made for a token of the user's does not stay."""
     with pytest.raises(ResponseError, match="invalid expire"):
         await make(timeout=0.0001).acquire(token=token)
-    assert await stored(client) is None
+    assert await read_value(client) is None
 
 
-async def test_one_try_and_one_release_can_be_made_by_hand(client: Client, make: Make) -> None:
+async def test_one_try_and_one_release_can_be_made_by_hand(
+    client: RedisClient, make: LockFactory
+) -> None:
     """`do_acquire` and `do_release`, which leave `local.token` alone."""
     lock = make(timeout=100)
     assert await lock.do_acquire(b"by hand") is True
     assert await lock.do_acquire(b"another") is False
-    assert await stored(client) == b"by hand"
+    assert await read_value(client) == b"by hand"
     assert lock.local.token is None
     with pytest.raises(LockNotOwnedError):
         await lock.do_release(b"another")
     await lock.do_release(b"by hand")
-    assert await stored(client) is None
+    assert await read_value(client) is None
 
 
-@locks_with("__init__", "raise_on_release_error")
+@lock_classes_supporting("__init__", "raise_on_release_error")
 def test_lock_has_the_attributes_of_its_arguments(lock_class: type[RedisPyLock]) -> None:
     """Under redis-py's names; no loop is needed."""
     options = {"name": "n", "timeout": 3.5, "sleep": 0.2, "blocking": False, "blocking_timeout": 4}
@@ -390,7 +394,7 @@ async def test_task_that_never_acquired_may_release_for_the_one_that_did(ours: R
     assert ours.local.token is None
 
 
-async def in_a_task(awaitable: Any) -> Any:
+async def await_in_new_task(awaitable: Any) -> Any:
     """What it gives, awaited in a task of its own."""
 
     async def awaits() -> Any:
@@ -399,7 +403,7 @@ async def in_a_task(awaitable: Any) -> Any:
     return await asyncio.create_task(awaits())
 
 
-async def is_got_elsewhere(lock: RedisPyLock) -> bool:
+async def can_other_task_acquire(lock: RedisPyLock) -> bool:
     """Whether another task gets it, too."""
 
     async def acquires() -> bool:
@@ -409,15 +413,15 @@ async def is_got_elsewhere(lock: RedisPyLock) -> bool:
 
 
 async def test_calls_made_into_tasks_are_of_their_maker(ours: RedisPyLock, redis: Redis) -> None:
-    """`wait_for` and `gather` run a coroutine in a task of its own."""
-    assert await in_a_task(ours.acquire())
+    """`run_with_wait_for` and `gather` run a coroutine in a task of its own."""
+    assert await await_in_new_task(ours.acquire())
     token = ours.local.token
     assert await redis.get(NAME) == token.decode()
-    assert not await is_got_elsewhere(ours)
+    assert not await can_other_task_acquire(ours)
     assert ours.local.token == token
-    assert await in_a_task(ours.owned())
-    await in_a_task(ours.extend(5))
-    await in_a_task(ours.release())
+    assert await await_in_new_task(ours.owned())
+    await await_in_new_task(ours.extend(5))
+    await await_in_new_task(ours.release())
     assert not await redis.exists(NAME)
 
 
@@ -425,8 +429,8 @@ async def test_one_token_for_all_is_had_by_thread_local_false(redis: Redis) -> N
     """As redis-py has it: who was refused may release."""
     lock = redis.lock(NAME, timeout=100, thread_local=False, lock_class=OurLock)
     await lock.acquire()
-    assert not await is_got_elsewhere(lock)
-    await in_a_task(lock.release())
+    assert not await can_other_task_acquire(lock)
+    await await_in_new_task(lock.release())
     assert not await lock.locked()
     assert lock.local.token is None
 

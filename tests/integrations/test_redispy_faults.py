@@ -21,23 +21,23 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from aiodlock.redispy import Lock as OurLock
 from aiodlock.testing import LockServer
-from tests.core.test_processes import overlaps_of_the_living
+from tests.core.test_processes import find_live_overlaps
 from tests.support.cancellation import cancel_at_every_step
-from tests.support.compat import SINCE_8
+from tests.support.compat import REQUIRES_REDIS_PY_8
 from tests.support.internals import _acquisition, _lock
-from tests.support.polling import until
-from tests.support.processes.contenders import Crowd, Order
+from tests.support.polling import wait_until
+from tests.support.processes.contenders import ContenderPool, WorkerConfig
 from tests.support.proxy import ChaosProxy
 
 NAME = "reports"
 TTL_S = 60.0
 
-OURS: dict[str, Any] = {"lock_class": OurLock, "timeout": TTL_S}
-ACQUISITIONS: list[dict[str, Any]] = [{}, {"timeout": None}, {"token": "job"}]
+DROP_IN_OPTIONS: dict[str, Any] = {"lock_class": OurLock, "timeout": TTL_S}
+ACQUIRE_VARIANTS: list[dict[str, Any]] = [{}, {"timeout": None}, {"token": "job"}]
 
 
-def options(more: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    of_lock = {**OURS, **more}
+def split_options(more: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    of_lock = {**DROP_IN_OPTIONS, **more}
     token = of_lock.pop("token", None)
     return of_lock, {"token": token} if token else {}
 
@@ -48,7 +48,7 @@ async def far(proxy: ChaosProxy) -> AsyncIterator[Redis]:
         yield client
 
 
-def retrying_client(proxy: ChaosProxy) -> Redis:
+def make_retrying_client(proxy: ChaosProxy) -> Redis:
     """Return a client that resends a request after a reset, as `Redis()` does since version 6."""
     return Redis(
         port=proxy.port, retry=Retry(NoBackoff(), 3), retry_on_error=[RedisConnectionError]
@@ -65,29 +65,29 @@ async def cancel(task: asyncio.Task[Any]) -> None:
     assert task.cancelled()
 
 
-async def warmed(lock: RedisPyLock) -> None:
+async def warm_up(lock: RedisPyLock) -> None:
     """Connected, and the server knows the scripts: the next request is the one that counts."""
     for token in (None, "warm"):
         await lock.acquire(token=token)
         await lock.release()
 
 
-async def nothing_runs_on() -> None:
+async def wait_for_background_tasks() -> None:
     """Once what goes on behind a call has ended."""
 
     def of_ours() -> list[asyncio.Task[Any]]:
         return [task for task in asyncio.all_tasks() if task.get_name().startswith("aiodlock")]
 
-    await until(lambda: not of_ours(), limit_s=1)
+    await wait_until(lambda: not of_ours(), timeout_s=1)
 
 
 # Cancels.
 
 
-@pytest.mark.parametrize("more", ACQUISITIONS, ids=str)
+@pytest.mark.parametrize("more", ACQUIRE_VARIANTS, ids=str)
 async def test_acquire_cancelled_anywhere_leaves_no_key(redis: Redis, more: dict[str, Any]) -> None:
     """Also where the server has done it, and its reply is on the way."""
-    of_lock, of_acquire = options(more)
+    of_lock, of_acquire = split_options(more)
     got = False
 
     async def acquire() -> None:
@@ -111,7 +111,7 @@ async def test_wait_cancelled_at_any_step_leaves_no_key_nor_place(redis: Redis) 
         await lock.release()
 
     async def wait() -> None:
-        holder, waiter = (redis.lock(NAME, sleep=0.02, **OURS) for _ in range(2))
+        holder, waiter = (redis.lock(NAME, sleep=0.02, **DROP_IN_OPTIONS) for _ in range(2))
         await holder.acquire()
         releasing = asyncio.create_task(release_soon(holder))
         try:
@@ -121,8 +121,8 @@ async def test_wait_cancelled_at_any_step_leaves_no_key_nor_place(redis: Redis) 
             await asyncio.wait([releasing])
 
     async def after() -> None:
-        await until(lambda: is_free(redis))
-        async with redis.lock(NAME, blocking_timeout=0, **OURS):
+        await wait_until(lambda: is_free(redis))
+        async with redis.lock(NAME, blocking_timeout=0, **DROP_IN_OPTIONS):
             pass
 
     await cancel_at_every_step(wait, after, label="drop-in waits")
@@ -130,7 +130,7 @@ async def test_wait_cancelled_at_any_step_leaves_no_key_nor_place(redis: Redis) 
 
 async def test_release_cancelled_at_any_step_has_released(redis: Redis) -> None:
     """And the object knows it: a second release says that there is nothing."""
-    lock = redis.lock(NAME, **OURS)
+    lock = redis.lock(NAME, **DROP_IN_OPTIONS)
 
     async def after() -> None:
         assert await is_free(redis)
@@ -146,7 +146,7 @@ async def test_release_cancelled_at_any_step_has_released(redis: Redis) -> None:
 
 async def test_block_cancelled_at_any_step_leaves_no_key(redis: Redis) -> None:
     async def block() -> None:
-        async with redis.lock(NAME, **OURS):
+        async with redis.lock(NAME, **DROP_IN_OPTIONS):
             await asyncio.sleep(0)
 
     async def after() -> None:
@@ -159,15 +159,15 @@ async def test_cancel_with_a_server_that_does_not_answer_comes_out_within_a_seco
     far: Redis, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The clean-up goes on behind it."""
-    await warmed(far.lock(NAME, **OURS))
+    await warm_up(far.lock(NAME, **DROP_IN_OPTIONS))
     proxy.delay_replies(1.5, b"EVALSHA", n=1)
-    acquiring = asyncio.create_task(far.lock(NAME, **OURS).acquire())
-    await until(lambda: redis.exists(NAME))
+    acquiring = asyncio.create_task(far.lock(NAME, **DROP_IN_OPTIONS).acquire())
+    await wait_until(lambda: redis.exists(NAME))
     began = time.monotonic()
     await cancel(acquiring)
     assert time.monotonic() - began == pytest.approx(1, abs=0.001)
-    await until(lambda: is_free(redis), limit_s=1)
-    await nothing_runs_on()
+    await wait_until(lambda: is_free(redis), timeout_s=1)
+    await wait_for_background_tasks()
 
 
 @pytest.mark.parametrize(
@@ -184,45 +184,45 @@ async def test_acquire_cancelled_while_its_reply_is_on_the_way_leaves_no_key(
 ) -> None:
     """The server has done it, for a token of the user's by a second request, which settles it."""
     lock = far.lock(NAME, TTL_S, lock_class=lock_class)
-    await warmed(lock)
-    proxy.delay_replies(0.2, (_acquisition._SETTLE.digest if token else NAME).encode())
+    await warm_up(lock)
+    proxy.delay_replies(0.2, (_acquisition._SETTLE_SCRIPT.digest if token else NAME).encode())
     acquiring = asyncio.create_task(lock.acquire(token=token))
-    await until(lambda: stands(redis, token))
+    await wait_until(lambda: has_value(redis, token))
     await cancel(acquiring)
     assert await is_free(redis) is not leaves_it
 
 
-async def stands(redis: Redis, value: str | None) -> bool:
+async def has_value(redis: Redis, value: str | None) -> bool:
     """Whether that is in the key; None: anything."""
     return await redis.get(NAME) == value if value else not await is_free(redis)
 
 
-@pytest.mark.parametrize("more", [*ACQUISITIONS, "release"], ids=str)
+@pytest.mark.parametrize("more", [*ACQUIRE_VARIANTS, "release"], ids=str)
 async def test_call_cancelled_before_the_server_has_its_request_leaves_no_key(
     far: Redis, proxy: ChaosProxy, redis: Redis, more: Any
 ) -> None:
     """It arrives all the same, an acquire with its release behind it, before the cancel is out."""
-    of_lock, of_acquire = options({} if more == "release" else more)
+    of_lock, of_acquire = split_options({} if more == "release" else more)
     lock = far.lock(NAME, **of_lock)
-    await warmed(lock)
+    await warm_up(lock)
     if more == "release":
         await lock.acquire()
     late = proxy.delay_requests(0.2, NAME.encode())
     call = lock.release() if more == "release" else lock.acquire(**of_acquire)
     calling = asyncio.create_task(call)
-    await late.used.wait()
+    await late.exhausted.wait()
     await cancel(calling)
     assert await is_free(redis)
 
 
 async def test_equal_token_is_left_alone(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
     """What it undoes is its claim."""
-    await warmed(far.lock(NAME, **OURS))
+    await warm_up(far.lock(NAME, **DROP_IN_OPTIONS))
     await redis.set(NAME, "same")
     proxy.drop_replies(2, b"EVAL", close=True)
     with pytest.raises(RedisConnectionError):
-        await far.lock(NAME, **OURS).acquire(token="same")
-    await nothing_runs_on()
+        await far.lock(NAME, **DROP_IN_OPTIONS).acquire(token="same")
+    await wait_for_background_tasks()
     assert await redis.get(NAME) == "same"
 
 
@@ -230,22 +230,22 @@ async def test_equal_token_is_left_alone(far: Redis, proxy: ChaosProxy, redis: R
 
 
 @pytest.mark.realtime
-@pytest.mark.parametrize("more", ACQUISITIONS, ids=str)
+@pytest.mark.parametrize("more", ACQUIRE_VARIANTS, ids=str)
 async def test_acquire_whose_replies_are_lost_one_by_one_has_the_lock(
     proxy: ChaosProxy, redis: Redis, more: dict[str, Any]
 ) -> None:
     """Asked again, it is recognised by its token; also where its settling is lost."""
-    of_lock, of_acquire = options(more)
-    for script in (_acquisition._CLAIM, _acquisition._SETTLE):
+    of_lock, of_acquire = split_options(more)
+    for script in (_acquisition._CLAIM_SCRIPT, _acquisition._SETTLE_SCRIPT):
         # One that tries again by itself, as `Redis()` does, and one not.
-        for far in (retrying_client(proxy), Redis.from_url(proxy.url)):
+        for far in (make_retrying_client(proxy), Redis.from_url(proxy.url)):
             async with far:
                 lock = far.lock(NAME, **of_lock)
-                await warmed(lock)
+                await warm_up(lock)
                 lost = proxy.drop_replies(1, script.digest.encode(), close=True)
                 assert await lock.acquire(blocking=False, **of_acquire)
                 settles = of_lock["timeout"] is None or bool(of_acquire)
-                assert lost.hits == (script is _acquisition._CLAIM or settles)
+                assert lost.hits == (script is _acquisition._CLAIM_SCRIPT or settles)
                 proxy.heal()
                 assert await redis.get(NAME) == lock.local.token.decode()
                 assert await redis.pttl(NAME) == -1 if of_lock["timeout"] is None else True
@@ -258,9 +258,9 @@ async def test_acquire_whose_replies_are_lost_one_by_one_has_the_lock(
 async def test_lost_replies(proxy: ChaosProxy, redis: Redis, lock_class: type[RedisPyLock]) -> None:
     """redis-py's lock locks itself out, and calls a lock lost that it has released."""
     is_ours = lock_class is OurLock
-    async with retrying_client(proxy) as far:
+    async with make_retrying_client(proxy) as far:
         lock = far.lock(NAME, TTL_S, lock_class=lock_class)
-        await warmed(lock)
+        await warm_up(lock)
         proxy.drop_replies(1, NAME.encode(), close=True)
         assert await lock.acquire(blocking=False) is is_ours
         assert await redis.getdel(NAME)
@@ -273,24 +273,24 @@ async def test_lost_replies(proxy: ChaosProxy, redis: Redis, lock_class: type[Re
 
 async def test_acquire_without_answer_ends(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
     """Both its copies were done by the server."""
-    lock = far.lock(NAME, **OURS)
-    await warmed(lock)
-    proxy.drop_replies(2, _acquisition._CLAIM.digest.encode(), close=True)
+    lock = far.lock(NAME, **DROP_IN_OPTIONS)
+    await warm_up(lock)
+    proxy.drop_replies(2, _acquisition._CLAIM_SCRIPT.digest.encode(), close=True)
     with pytest.raises(RedisConnectionError):
         await lock.acquire()
-    await until(lambda: is_free(redis), limit_s=1)
+    await wait_until(lambda: is_free(redis), timeout_s=1)
     assert lock.local.token is None
 
 
 async def test_wait_without_an_answer_ends(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
     """False where another was seen to hold it, else an error; nothing stands there afterwards."""
-    lock = far.lock(NAME, blocking_timeout=0.3, sleep=0.05, **OURS)
-    await warmed(lock)
+    lock = far.lock(NAME, blocking_timeout=0.3, sleep=0.05, **DROP_IN_OPTIONS)
+    await warm_up(lock)
     proxy.black_hole()
     with pytest.raises(RedisTimeoutError, match="no answer"):
         await lock.acquire()
     proxy.heal()
-    await nothing_runs_on()
+    await wait_for_background_tasks()
     assert await is_free(redis)
 
     await redis.set(NAME, "another")
@@ -300,25 +300,25 @@ async def test_wait_without_an_answer_ends(far: Redis, proxy: ChaosProxy, redis:
     assert await waiting is False
     proxy.heal()
     await redis.delete(NAME)
-    await nothing_runs_on()
+    await wait_for_background_tasks()
     assert await is_free(redis)
 
 
-@SINCE_8  # The pool of redis-py 5 opens one connection at a time.
+@REQUIRES_REDIS_PY_8  # The pool of redis-py 5 opens one connection at a time.
 async def test_waiters_hear_of_a_failure_together(proxy: ChaosProxy, redis: Redis) -> None:
     """Not one after the other."""
     await redis.set(NAME, "another")
     async with Redis.from_url(proxy.url, socket_timeout=0.5) as far:
-        locks = [far.lock(NAME, sleep=0.05, **OURS) for _ in range(20)]
+        locks = [far.lock(NAME, sleep=0.05, **DROP_IN_OPTIONS) for _ in range(20)]
         waiting = [asyncio.create_task(lock.acquire()) for lock in locks]
-        await until(lambda: proxy.requests["EVALSHA"] > 2)
+        await wait_until(lambda: proxy.requests["EVALSHA"] > 2)
         proxy.black_hole()
         # One after the other it would be twice 0.5 s, and the same to undo it, for each.
         done, _ = await asyncio.wait(waiting, timeout=4.1)
         assert len(done) == 20
         assert all(isinstance(task.exception(), RedisTimeoutError) for task in done)
         proxy.heal()
-        await nothing_runs_on()
+        await wait_for_background_tasks()
 
 
 # Crowds.
@@ -341,7 +341,7 @@ async def test_hundred_tasks_take_turns_in_order(far: Redis, proxy: ChaosProxy) 
     turns, order = 2, []
 
     async def take_turns(number: int) -> None:
-        lock = far.lock(NAME, **OURS)
+        lock = far.lock(NAME, **DROP_IN_OPTIONS)
         for _ in range(turns):
             async with lock:
                 order.append(number)
@@ -354,7 +354,7 @@ async def test_hundred_tasks_take_turns_in_order(far: Redis, proxy: ChaosProxy) 
 async def test_waiter_that_leaves_makes_room_for_the_next(redis: Redis) -> None:
     """The first is cancelled, the second's time ends: the third has the lock."""
     await redis.set(NAME, "another")
-    locks = [redis.lock(NAME, sleep=0.02, **OURS) for _ in range(3)]
+    locks = [redis.lock(NAME, sleep=0.02, **DROP_IN_OPTIONS) for _ in range(3)]
     first = asyncio.create_task(locks[0].acquire())
     await asyncio.sleep(0)
     second = asyncio.create_task(locks[1].acquire(blocking_timeout=0.05))
@@ -371,7 +371,10 @@ async def test_waiter_that_leaves_makes_room_for_the_next(redis: Redis) -> None:
 async def test_impatient_waiter_behind_a_patient_one_sets_the_pace(redis: Redis) -> None:
     """The first would look again in a minute."""
     await redis.set(NAME, "another")
-    patient, impatient = redis.lock(NAME, sleep=60, **OURS), redis.lock(NAME, sleep=0.02, **OURS)
+    patient, impatient = (
+        redis.lock(NAME, sleep=60, **DROP_IN_OPTIONS),
+        redis.lock(NAME, sleep=0.02, **DROP_IN_OPTIONS),
+    )
     first = asyncio.create_task(patient.acquire())
     await asyncio.sleep(0.1)
     second = asyncio.create_task(impatient.acquire())
@@ -386,13 +389,13 @@ async def test_impatient_waiter_behind_a_patient_one_sets_the_pace(redis: Redis)
 async def test_waiter_keeps_its_pace_however_many_come_behind_it(redis: Redis) -> None:
     """Each of them asks for the pace anew."""
     await redis.set(NAME, "another")
-    first = asyncio.create_task(redis.lock(NAME, sleep=0.2, **OURS).acquire())
+    first = asyncio.create_task(redis.lock(NAME, sleep=0.2, **DROP_IN_OPTIONS).acquire())
     await asyncio.sleep(0.05)
     await redis.delete(NAME)
     behind = []
     async with asyncio.timeout(0.2):
         while not first.done():
-            lock = redis.lock(NAME, sleep=0.2, **OURS)
+            lock = redis.lock(NAME, sleep=0.2, **DROP_IN_OPTIONS)
             behind.append(asyncio.create_task(lock.acquire()))
             await asyncio.sleep(0.02)
     assert await first
@@ -403,7 +406,7 @@ async def test_waiter_keeps_its_pace_however_many_come_behind_it(redis: Redis) -
 
 async def test_waiter_asks_when_the_time_of_the_one_before_it_is_over(redis: Redis) -> None:
     """Who got the lock while this one waited, and never releases."""
-    holder = redis.lock(NAME, **OURS)
+    holder = redis.lock(NAME, **DROP_IN_OPTIONS)
     await holder.acquire()
     before, behind = (redis.lock(NAME, sleep=60, lock_class=OurLock, timeout=0.3) for _ in range(2))
     waiting = [asyncio.create_task(lock.acquire()) for lock in (before, behind)]
@@ -415,7 +418,7 @@ async def test_waiter_asks_when_the_time_of_the_one_before_it_is_over(redis: Red
 
 async def test_waiter_that_was_told_and_is_cancelled_tells_the_next(redis: Redis) -> None:
     """Who would look by itself in a minute."""
-    holder, second, third = (redis.lock(NAME, sleep=60, **OURS) for _ in range(3))
+    holder, second, third = (redis.lock(NAME, sleep=60, **DROP_IN_OPTIONS) for _ in range(3))
     await holder.acquire()
     waiting = [asyncio.create_task(lock.acquire()) for lock in (second, third)]
     await asyncio.sleep(0.1)
@@ -434,7 +437,7 @@ async def test_tasks_that_hand_it_on_among_themselves_leave_gaps_for_others(redi
 
     async def take_turns() -> None:
         nonlocal freed_at
-        lock = redis.lock(NAME, sleep=sleep, **OURS)
+        lock = redis.lock(NAME, sleep=sleep, **DROP_IN_OPTIONS)
         while sum(pause >= sleep for pause in pauses) < 5:
             async with lock:
                 pauses.append(loop.time() - freed_at if freed_at else 0.0)
@@ -450,7 +453,7 @@ async def test_old_instance_elsewhere_gets_its_turns(redis: Redis, server: LockS
     stop = False
 
     async def take_turns() -> None:
-        lock = redis.lock(NAME, sleep=0.05, **OURS)
+        lock = redis.lock(NAME, sleep=0.05, **DROP_IN_OPTIONS)
         while not stop:
             async with lock:
                 await asyncio.sleep(0.01)
@@ -468,9 +471,9 @@ async def test_old_instance_elsewhere_gets_its_turns(redis: Redis, server: LockS
 async def test_line_is_gone_with_its_last_waiter(redis: Redis) -> None:
     """Thousands of names leave nothing behind in the process."""
     for number in range(50):
-        async with redis.lock(f"{NAME}:{number}", **OURS):
+        async with redis.lock(f"{NAME}:{number}", **DROP_IN_OPTIONS):
             pass
-    assert not _lock._lines_of(asyncio.get_running_loop(), redis)
+    assert not _lock._get_wait_queues(asyncio.get_running_loop(), redis)
 
 
 @pytest.mark.deep
@@ -481,20 +484,20 @@ async def test_old_and_new_instances_in_several_processes_never_overlap(
     workers, tasks, kills = 4, 5, 4
     # Neither lock has a client-side deadline, so they only exclude holders that do not stall
     # for the whole TTL. The test waits that long after each kill of a holder.
-    order = Order(server.url, "redis-py, old and new", tasks=tasks, ttl=3)
+    order = WorkerConfig(server.url, "redis-py, old and new", tasks=tasks, ttl=3)
 
     def has_had_turns(parity: int) -> bool:
         return sum(stay.worker // 1000 % 2 == parity for stay in crowd.history) >= 20
 
-    async with Crowd(order, workers=workers, redis=redis) as crowd:
+    async with ContenderPool(order, workers=workers, redis=redis) as crowd:
         for count in range(kills):
             await asyncio.sleep(1.0)
             if count % 2:
                 await crowd.kill(random.randrange(workers))
             else:
-                await crowd.kill_a_holder()
+                await crowd.kill_holder()
         for parity in (0, 1):  # Even workers use redis-py's lock, odd ones the drop-in.
-            await until(partial(has_had_turns, parity))
+            await wait_until(partial(has_had_turns, parity))
         assert crowd.crashed == 0
     history = crowd.history
     of_old = sum(interval.worker // 1000 % 2 == 0 for interval in history)
@@ -504,5 +507,5 @@ async def test_old_and_new_instances_in_several_processes_never_overlap(
             f"\n{workers} processes x {tasks} tasks: {of_old} grants of redis-py's lock, "
             f"{len(history) - of_old} of the drop-in, {kills} kills, {hits} of a holder"
         )
-    assert overlaps_of_the_living(history) == []
+    assert find_live_overlaps(history) == []
     assert hits >= kills // 2

@@ -15,9 +15,9 @@ from redis.exceptions import LockError, LockNotOwnedError
 
 from aiodlock.redispy import Lock as OurLock
 from aiodlock.testing import LockServer
-from tests.integrations.test_redispy import NAME, locks_with
-from tests.support.compat import GOES_ON_WITHOUT_A_LOGIN, SINCE_8
-from tests.support.polling import forever
+from tests.integrations.test_redispy import NAME, lock_classes_supporting
+from tests.support.compat import REQUIRES_REDIS_PY_8, SKIPS_AUTH_AFTER_PROVIDER_ERROR
+from tests.support.polling import wait_for_cancellation
 from tests.support.servers import redis as topologies
 
 
@@ -40,7 +40,7 @@ async def test_waiter_gives_up_after_blocking_timeout(
     await holder.release()
 
 
-@locks_with("acquire", "sleep")
+@lock_classes_supporting("acquire", "sleep")
 async def test_waiter_may_have_its_own_sleep(redis: Redis, lock_class: type[RedisPyLock]) -> None:
     """In place of the lock's, which is much too long."""
     await redis.set(NAME, "another")
@@ -79,23 +79,23 @@ async def test_cancel_of_a_body_that_lost_the_lock_comes_out(
     with pytest.raises(error):
         async with asyncio.timeout(0.05), redis.lock(NAME, timeout=10, lock_class=lock_class):
             await redis.delete(NAME)
-            await forever()
+            await wait_for_cancellation()
 
 
-@SINCE_8
+@REQUIRES_REDIS_PY_8
 async def test_error_while_connecting_is_one_of_redis_pys(server: LockServer) -> None:
     """So the release is repeated as often as after any other failure to connect."""
-    cloud, retry = topologies.Cloud(), Retry(ConstantBackoff(0.05), 10)
+    cloud, retry = topologies.FlakyCredentialProvider(), Retry(ConstantBackoff(0.05), 10)
     async with Redis(port=server.port, credential_provider=cloud, retry=retry) as redis:
         lock = redis.lock("a", timeout=10, lock_class=OurLock)
         assert await lock.acquire()
         await redis.connection_pool.disconnect()
-        cloud.is_away = True
-        asyncio.get_running_loop().call_later(0.1, setattr, cloud, "is_away", False)
+        cloud.is_unavailable = True
+        asyncio.get_running_loop().call_later(0.1, setattr, cloud, "is_unavailable", False)
         await lock.release()
         assert not await lock.locked()
-        if not GOES_ON_WITHOUT_A_LOGIN:
-            cloud.is_away = True
+        if not SKIPS_AUTH_AFTER_PROVIDER_ERROR:
+            cloud.is_unavailable = True
             await redis.connection_pool.disconnect()
             with pytest.raises(RedisConnectionError, match="no token"):
                 await lock.acquire()

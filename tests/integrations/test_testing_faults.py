@@ -11,7 +11,7 @@ import pytest
 from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachable
 from aiodlock.testing import lose_lease, memory_client, paused, server_away
 from tests.support.cancellation import cancel_at_every_step
-from tests.support.polling import forever, until
+from tests.support.polling import wait_for_cancellation, wait_until
 
 
 @pytest.fixture
@@ -20,7 +20,7 @@ async def locks() -> AsyncIterator[LockClient]:
         yield client
 
 
-async def section(lock: Any, body: Any = forever) -> LostReason | None:
+async def run_until_lost(lock: Any, body: Any = wait_for_cancellation) -> LostReason | None:
     """Why it was lost."""
     try:
         async with lock:
@@ -32,7 +32,7 @@ async def section(lock: Any, body: Any = forever) -> LostReason | None:
 
 @pytest.mark.parametrize("kind", ["lock", "reader", "election", "all"])
 async def test_lost_lease_cancels_a_block_that_had_not_begun(locks: LockClient, kind: str) -> None:
-    working = asyncio.create_task(section(getattr(locks, kind)("n")))
+    working = asyncio.create_task(run_until_lost(getattr(locks, kind)("n")))
     await lose_lease(locks, "n")
     assert not (await locks.lock("n").inspect()).held
     assert await working is LostReason.DELETED
@@ -46,7 +46,7 @@ async def test_lease_is_lost_from_inside(locks: LockClient, on_lost: Any, expect
         await lose_lease(locks, "n")
         log.append("went on")
 
-    assert await section(locks.lock("n", on_lost=on_lost), body) is LostReason.DELETED
+    assert await run_until_lost(locks.lock("n", on_lost=on_lost), body) is LostReason.DELETED
     assert log == expected
 
 
@@ -59,9 +59,9 @@ async def test_paused_holder_goes_on_behind_another_and_is_told_late(locks: Lock
             tokens.append(newer.fencing_token)
         await asyncio.sleep(0)
         tokens.append(lease.fencing_token)
-        await forever()
+        await wait_for_cancellation()
 
-    assert await section(lease, body) is LostReason.LOOP_STALLED
+    assert await run_until_lost(lease, body) is LostReason.LOOP_STALLED
     assert tokens[0] > tokens[1]
 
 
@@ -70,7 +70,9 @@ async def test_block_that_is_being_left_gets_no_late_cancel(locks: LockClient) -
         async with paused(locks, told_after=0):
             pass
 
-    assert await asyncio.create_task(section(locks.lock("n"), body)) is LostReason.LOOP_STALLED
+    assert (
+        await asyncio.create_task(run_until_lost(locks.lock("n"), body)) is LostReason.LOOP_STALLED
+    )
 
 
 async def test_paused_waiter_begins_only_after_the_pause(locks: LockClient) -> None:
@@ -81,14 +83,14 @@ async def test_paused_waiter_begins_only_after_the_pause(locks: LockClient) -> N
     async def is_queued() -> int:
         return (await lock.inspect()).waiters
 
-    await until(is_queued)
+    await wait_until(is_queued)
     async with paused(locks) as other, other.lock("n", wait_timeout=0):
         assert (first.is_held, waiting.done()) == (False, False)
     assert await (await waiting).release()
 
 
 async def test_outage_ends_short_leases_and_endangers_long_ones(locks: LockClient) -> None:
-    short = asyncio.create_task(section(await locks.lock("short", ttl=9).acquire()))
+    short = asyncio.create_task(run_until_lost(await locks.lock("short", ttl=9).acquire()))
     async with locks.lock("long") as long:
         async with server_away(locks, 10):
             assert await short is LostReason.UNREACHABLE
@@ -105,7 +107,7 @@ async def test_outage_that_ends_with_an_error_is_over_too(locks: LockClient) -> 
         with pytest.raises(ServerUnreachable):
             async with server_away(locks, 200):
                 await locks.lock("new").try_acquire()
-        await until(lambda: lease.state == "held")
+        await wait_until(lambda: lease.state == "held")
 
 
 async def test_outage_goes_on_in_real_time(locks: LockClient) -> None:

@@ -9,92 +9,99 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tests.mutation.mutant import Mutant
+from tests.mutation.mutant import SourceMutation
 
-REGISTER: Final = Path(__file__).with_name("cases.txt")
+CATALOG_PATH: Final = Path(__file__).with_name("cases.txt")
 
 
-class Proof(NamedTuple):
+class MutationCase(NamedTuple):
     """A fault, and the test that fails by it; None: the test applies its own."""
 
-    fault: Mutant | None
+    mutation: SourceMutation | None
     test: str
 
 
-class Rule(NamedTuple):
+class DesignRule(NamedTuple):
     """A sentence of the design, and what shows that the tests hold it."""
 
-    sentence: str
-    proofs: tuple[Proof, ...]
+    description: str
+    cases: tuple[MutationCase, ...]
 
 
-def read(text: str) -> list[Rule]:
+def parse_catalog(text: str) -> list[DesignRule]:
     """A paragraph for each rule: the sentence, a test, a file, and its lines as in a diff."""
-    return [_rule(*paragraph.splitlines()) for paragraph in text.strip("\n").split("\n\n")]
+    return [_parse_rule(*paragraph.splitlines()) for paragraph in text.strip("\n").split("\n\n")]
 
 
-def _rule(sentence: str, *lines: str) -> Rule:
-    proofs: list[Proof] = []
+def _parse_rule(description: str, *lines: str) -> DesignRule:
+    cases: list[MutationCase] = []
     test = file = ""
     old: list[str] = []
     new: list[str] = []
-    for line, following in zip(lines, (*lines[1:], ""), strict=True):
+    for line, next_line in zip(lines, (*lines[1:], ""), strict=True):
         if line.startswith("-"):
             old.append(line[1:])
         elif line.startswith("+"):
             new.append(line[1:])
-            if not following.startswith("+"):
-                proofs.append(Proof(Mutant(file, "\n".join(old), "\n".join(new)), test))
+            if not next_line.startswith("+"):
+                cases.append(
+                    MutationCase(SourceMutation(file, "\n".join(old), "\n".join(new)), test)
+                )
                 old, new = [], []
         elif "::" not in line:
             file = line
         else:
             test = line
-            if "::" in following or not following:
-                proofs.append(Proof(None, test))
-    return Rule(sentence, tuple(proofs))
+            if "::" in next_line or not next_line:
+                cases.append(MutationCase(None, test))
+    return DesignRule(description, tuple(cases))
 
 
-def written(rules: list[Rule]) -> str:
-    """The text of which `read` makes them."""
+def format_catalog(rules: list[DesignRule]) -> str:
+    """The text of which `parse_catalog` makes them."""
     lines = []
-    for sentence, proofs in rules:
-        lines += ["", sentence]
+    for description, cases in rules:
+        lines += ["", description]
         test = file = ""
-        for proof in proofs:
-            if proof.test != test:
-                test, file = proof.test, ""
+        for case in cases:
+            if case.test != test:
+                test, file = case.test, ""
                 lines.append(test)
-            if proof.fault is None:
+            if case.mutation is None:
                 continue
-            if proof.fault.file != file:
-                file = proof.fault.file
+            if case.mutation.file != file:
+                file = case.mutation.file
                 lines.append(file)
-            lines += [f"-{line}" for line in proof.fault.old.split("\n")]
-            lines += [f"+{line}" for line in proof.fault.new.split("\n")]
+            lines += [f"-{line}" for line in case.mutation.old.split("\n")]
+            lines += [f"+{line}" for line in case.mutation.new.split("\n")]
     return "\n".join([*lines[1:], ""])
 
 
-RULES: Final = read(REGISTER.read_text())
-PROOFS: Final = [proof for rule in RULES for proof in rule.proofs if proof.fault]
+RULES: Final = parse_catalog(CATALOG_PATH.read_text())
+CASES: Final = [proof for rule in RULES for proof in rule.cases if proof.mutation]
 
 
 def main() -> None:
     """Run every fault; write down another test where one is not noticed."""
     from tests.mutation import runner as rule_runs
 
-    found = {}
-    for proof, outcome in zip(PROOFS, rule_runs.outcomes(PROOFS), strict=True):
-        if not outcome.is_noticed:
-            print(f"{proof}\n  not noticed: {outcome.text or 'it passed'}", flush=True)
-            found[proof] = test = rule_runs.who_notices(proof)
+    replacements = {}
+    for case, result in zip(CASES, rule_runs.run_cases(CASES), strict=True):
+        if not result.is_detected:
+            print(f"{case}\n  not noticed: {result.text or 'it passed'}", flush=True)
+            replacements[case] = test = rule_runs.find_detecting_test(case)
             print(f"  now by {test}", flush=True)
     rules = [
-        Rule(rule.sentence, tuple(Proof(p.fault, found.get(p) or p.test) for p in rule.proofs))
+        DesignRule(
+            rule.description,
+            tuple(MutationCase(p.mutation, replacements.get(p) or p.test) for p in rule.cases),
+        )
         for rule in RULES
     ]
-    REGISTER.write_text(written(rules))
-    print(f"{len(RULES)} rules, {len(PROOFS)} faults, {len(found)} of them not noticed as before")
+    CATALOG_PATH.write_text(format_catalog(rules))
+    print(
+        f"{len(RULES)} rules, {len(CASES)} faults, {len(replacements)} of them not noticed as before"
+    )
 
 
 if __name__ == "__main__":

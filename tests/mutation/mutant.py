@@ -14,13 +14,13 @@ from types import CodeType, FunctionType
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
-from tests.support.internals import Script, digest, pack, with_includes
+from tests.support.internals import LuaScript, compute_sha1, expand_includes, pack_args
 
 ROOT: Final = Path(__file__).parents[2]
 
 
-class Mutant(NamedTuple):
-    """One change of one file, for as long as it is ``applied()``: this process runs the spoilt one.
+class SourceMutation(NamedTuple):
+    """One change of one file, for as long as it is ``apply()``: this process runs the spoilt one.
 
     Attributes:
         file: Path of the file, relative to the repository root.
@@ -41,23 +41,23 @@ class Mutant(NamedTuple):
         return self.file.endswith(".sql")
 
     @contextmanager
-    def applied(self) -> Iterator[None]:
+    def apply(self) -> Iterator[None]:
         """Apply the mutation in this process, without changing the file.
 
         Python and Lua mutations take effect at once. An SQL mutation only affects databases that
         are set up while it is applied.
         """
-        sound = self.path.read_text()
-        assert sound.count(self.old) == 1, f"no such text: {self}"
+        original = self.path.read_text()
+        assert original.count(self.old) == 1, f"no such text: {self}"
         assert self.old != self.new, f"no change: {self}"
-        spoilt = sound.replace(self.old, self.new)
+        mutated = original.replace(self.old, self.new)
         if self.file.endswith(".lua"):
-            changed = _script_changed(with_includes(sound), with_includes(spoilt))
+            patch = _patch_script(expand_includes(original), expand_includes(mutated))
         elif self.is_sql:
-            changed = _file_changed(self.path, spoilt)
+            patch = _file_changed(self.path, mutated)
         else:
-            changed = _module_changed(Path(self.file), spoilt, sound.index(self.old))
-        with changed:
+            patch = _patch_module(Path(self.file), mutated, original.index(self.old))
+        with patch:
             yield
 
 
@@ -74,98 +74,98 @@ def _file_changed(file: Path, text: str) -> Iterator[None]:
 
 
 @contextmanager
-def _module_changed(file: Path, spoilt: str, at: int) -> Iterator[None]:
-    """With the function in which the change at *at* is, or else the constant."""
+def _patch_module(file: Path, mutated: str, offset: int) -> Iterator[None]:
+    """With the function in which the change at *offset* is, or else the constant."""
     name = ".".join(file.with_suffix("").parts)
     module = importlib.import_module(name)
-    module_code = compile(spoilt, f"<mutant of {file}>", "exec", dont_inherit=True)
-    line = spoilt.count("\n", 0, at) + 1
-    for code in _functions_of(module_code):
+    module_code = compile(mutated, f"<mutant of {file}>", "exec", dont_inherit=True)
+    line = mutated.count("\n", 0, offset) + 1
+    for code in _iter_functions(module_code):
         if code.co_firstlineno <= line <= _last_line(code):
             owner = functools.reduce(getattr, code.co_qualname.split(".")[:-1], module)
-            function = _function(inspect.getattr_static(owner, code.co_name))
-            sound, function.__code__ = function.__code__, code
+            function = _unwrap_function(inspect.getattr_static(owner, code.co_name))
+            original, function.__code__ = function.__code__, code
             try:
                 yield
             finally:
-                function.__code__ = sound
+                function.__code__ = original
             return
-    *_, constant = re.findall(r"^\w+", spoilt[: spoilt.index("\n", at)], re.MULTILINE)
-    space = {**vars(module)}
-    exec(module_code, space)
-    with mock.patch.object(module, constant, space[constant]):
+    *_, constant = re.findall(r"^\w+", mutated[: mutated.index("\n", offset)], re.MULTILINE)
+    namespace = {**vars(module)}
+    exec(module_code, namespace)
+    with mock.patch.object(module, constant, namespace[constant]):
         yield
 
 
-def _function(found: Any) -> FunctionType:
+def _unwrap_function(attribute: Any) -> FunctionType:
     """What runs, below a property, a static method or a decorator that wraps."""
     function: FunctionType = inspect.unwrap(
-        getattr(found, "fget", getattr(found, "__func__", found))
+        getattr(attribute, "fget", getattr(attribute, "__func__", attribute))
     )
     return function
 
 
 def _last_line(code: CodeType) -> int:
     """Of the code itself, or of what is inside it."""
-    inside = [_last_line(part) for part in code.co_consts if isinstance(part, CodeType)]
-    return max([line for _, _, line in code.co_lines() if line] + inside)
+    nested_lines = [_last_line(part) for part in code.co_consts if isinstance(part, CodeType)]
+    return max([line for _, _, line in code.co_lines() if line] + nested_lines)
 
 
-def _functions_of(code: CodeType) -> Iterator[CodeType]:
+def _iter_functions(code: CodeType) -> Iterator[CodeType]:
     """Those of a module, and of its classes."""
     for part in code.co_consts:
         if isinstance(part, CodeType) and part.co_flags & inspect.CO_OPTIMIZED:
             yield part
         elif isinstance(part, CodeType):
-            yield from _functions_of(part)
+            yield from _iter_functions(part)
 
 
 @contextmanager
-def _script_changed(sound: str, spoilt: str) -> Iterator[None]:
+def _patch_script(original: str, mutated: str) -> Iterator[None]:
     """Whoever calls a script of which the file is a part calls the spoilt one."""
     with ExitStack() as stack:
-        for script in _scripts():
-            if sound in script.text:
-                text = script.text.replace(sound, spoilt)
+        for script in _loaded_scripts():
+            if original in script.source:
+                text = script.source.replace(original, mutated)
                 for name, value in {
                     "text": text,
-                    "evalsha": script.evalsha.replace(
-                        pack(digest(script.text)), pack(digest(text))
+                    "evalsha": script.packed_evalsha.replace(
+                        pack_args(compute_sha1(script.source)), pack_args(compute_sha1(text))
                     ),
-                    "eval": script.eval.replace(pack(script.text), pack(text)),
+                    "eval": script.packed_eval.replace(pack_args(script.source), pack_args(text)),
                 }.items():
                     stack.enter_context(mock.patch.object(script, name, value))
-        for module in _modules():
+        for module in _loaded_modules():
             for name, value in tuple(vars(module).items()):
-                if value == sound:
-                    stack.enter_context(mock.patch.object(module, name, spoilt))
+                if value == original:
+                    stack.enter_context(mock.patch.object(module, name, mutated))
         yield
 
 
-def _modules() -> list[Any]:
+def _loaded_modules() -> list[Any]:
     return [module for name, module in tuple(sys.modules.items()) if name.startswith("aiodlock.")]
 
 
-def _scripts() -> set[Script]:
+def _loaded_scripts() -> set[LuaScript]:
     """Those that the stores of this process call."""
     return {
         value
-        for module in _modules()
+        for module in _loaded_modules()
         for value in vars(module).values()
-        if isinstance(value, Script)
+        if isinstance(value, LuaScript)
     }
 
 
-def texts() -> dict[str, str]:
+def script_sources() -> dict[str, str]:
     """The scripts as they are sent now, by name."""
-    return {script.name: script.text for script in _scripts()}
+    return {script.name: script.source for script in _loaded_scripts()}
 
 
-def text_of(name: str) -> str:
+def script_source(name: str) -> str:
     """A script as it is sent now."""
-    return texts()[name]
+    return script_sources()[name]
 
 
-def sha_of(name: str) -> bytes:
+def script_sha(name: str) -> bytes:
     """What its calls contain, for the rules of the proxy."""
-    return digest(text_of(name)).encode()
+    return compute_sha1(script_source(name)).encode()

@@ -18,20 +18,20 @@ from typing import Any, Final, NamedTuple
 import pytest
 from _pytest.runner import runtestprotocol
 
-from tests.mutation.catalog import Proof
-from tests.mutation.mutant import ROOT, Mutant
+from tests.mutation.catalog import MutationCase
+from tests.mutation.mutant import ROOT, SourceMutation
 
 # Most of a test's time is waiting, so that there may be more processes than cores.
 PROCESSES: Final = 6
-RUN_LIMIT_S: Final = 20.0
-ALL_LIMIT_S: Final = 900.0
+TEST_TIMEOUT_S: Final = 20.0
+TOTAL_TIMEOUT_S: Final = 900.0
 # What a fault raises that is none, but a slip in its text.
-_SLIPS: Final = {"NameError", "AttributeError", "ImportError", "TypeError"}
+_INVALID_MUTATION_ERRORS: Final = {"NameError", "AttributeError", "ImportError", "TypeError"}
 
-_TOLD: Final = pytest.StashKey[list[BaseException]]()
+_RAISED_ERRORS: Final = pytest.StashKey[list[BaseException]]()
 
 
-class Outcome(NamedTuple):
+class MutationResult(NamedTuple):
     """What the test of a fault came to; that it passes without one is seen where it runs itself.
 
     Attributes:
@@ -43,32 +43,32 @@ class Outcome(NamedTuple):
     text: str
 
     @property
-    def is_noticed(self) -> bool:
+    def is_detected(self) -> bool:
         """Whether the fault, and no slip in its text, turns the test red."""
-        return bool(self.errors) and not _SLIPS & set(self.errors)
+        return bool(self.errors) and not _INVALID_MUTATION_ERRORS & set(self.errors)
 
 
-def outcomes(proofs: Sequence[Proof]) -> list[Outcome]:
+def run_cases(cases: Sequence[MutationCase]) -> list[MutationResult]:
     """Run the test of each of these proofs with its fault.
 
     Raises:
         AssertionError: A process failed as a whole, or did not end.
     """
     tests: dict[str, list[int]] = {}
-    for number, proof in enumerate(proofs):
-        tests.setdefault(proof.test, []).append(number)
+    for number, case in enumerate(cases):
+        tests.setdefault(case.test, []).append(number)
     in_order = sorted(tests.values(), key=len, reverse=True)
-    shares = [share for start in range(PROCESSES) if (share := in_order[start::PROCESSES])]
-    with tempfile.TemporaryDirectory() as place, ExitStack() as stack:
+    batches = [batch for start in range(PROCESSES) if (batch := in_order[start::PROCESSES])]
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         runs = []
-        for index, share in enumerate(shares):
-            asked = Path(place, f"{index}.json")
-            numbers = [number for test in share for number in test]
-            asked.write_text(json.dumps([(number, proofs[number]) for number in numbers]))
-            files = {f"tests/{proofs[number].test.partition('::')[0]}" for number in numbers}
+        for index, batch in enumerate(batches):
+            cases_file = Path(directory, f"{index}.json")
+            numbers = [number for test in batch for number in test]
+            cases_file.write_text(json.dumps([(number, cases[number]) for number in numbers]))
+            files = {f"tests/{cases[number].test.partition('::')[0]}" for number in numbers}
             # Whole files, for pytest stops at a test that there is not.
             process = subprocess.Popen(
-                _pytest("-m", "", "--faults", str(asked), *sorted(files)),
+                _pytest_command("-m", "", "--faults", str(cases_file), *sorted(files)),
                 cwd=ROOT,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
@@ -76,32 +76,33 @@ def outcomes(proofs: Sequence[Proof]) -> list[Outcome]:
             )
             stack.callback(process.communicate)
             stack.callback(process.kill)
-            runs.append((process, asked))
-        ended: dict[int, Outcome] = {}
-        end = time.monotonic() + ALL_LIMIT_S
-        for process, asked in runs:
-            output, _ = process.communicate(timeout=max(0.0, end - time.monotonic()))
+            runs.append((process, cases_file))
+        results: dict[int, MutationResult] = {}
+        deadline = time.monotonic() + TOTAL_TIMEOUT_S
+        for process, cases_file in runs:
+            output, _ = process.communicate(timeout=max(0.0, deadline - time.monotonic()))
             assert process.returncode == 0, output
-            ended |= {
-                number: Outcome(*outcome) for number, outcome in json.loads(asked.read_text())
+            results |= {
+                number: MutationResult(*result)
+                for number, result in json.loads(cases_file.read_text())
             }
-        return [ended[number] for number in range(len(proofs))]
+        return [results[number] for number in range(len(cases))]
 
 
-def who_notices(proof: Proof) -> str | None:
+def find_detecting_test(case: MutationCase) -> str | None:
     """The first of the quick tests that fails by the fault; None: there is none."""
-    with tempfile.TemporaryDirectory() as place:
-        asked = Path(place, "fault.json")
-        asked.write_text(json.dumps([(0, proof)]))
-        options = ("--maxfail=1", "--faults-in-all", str(asked))
-        done = subprocess.run(
-            _pytest(*options), cwd=ROOT, capture_output=True, text=True, check=False
+    with tempfile.TemporaryDirectory() as directory:
+        cases_file = Path(directory, "fault.json")
+        cases_file.write_text(json.dumps([(0, case)]))
+        options = ("--maxfail=1", "--faults-in-all", str(cases_file))
+        completed = subprocess.run(
+            _pytest_command(*options), cwd=ROOT, capture_output=True, text=True, check=False
         )
-    failed = re.search(r"^FAILED tests/(.*?)(?: - |$)", done.stdout, re.MULTILINE)
+    failed = re.search(r"^FAILED tests/(.*?)(?: - |$)", completed.stdout, re.MULTILINE)
     return None if failed is None else failed[1]
 
 
-def _pytest(*arguments: str) -> list[str]:
+def _pytest_command(*arguments: str) -> list[str]:
     # A native traceback, for CPython 3.11 may fail to parse what pytest would show.
     plugin = ("-p", "tests.mutation.runner", "-p", "no:cacheprovider", "-q", "--tb=native")
     return [sys.executable, "-m", "pytest", *plugin, "--timeout=0", *arguments]
@@ -110,7 +111,7 @@ def _pytest(*arguments: str) -> list[str]:
 # From here on a plugin of the process with the faults.
 
 
-class StuckError(Exception):
+class HangError(Exception):
     """A test with a fault hangs."""
 
 
@@ -122,24 +123,24 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """One fault for all tests."""
-    if place := config.getoption("--faults-in-all"):
-        ((_, (fault, _)),) = json.loads(Path(place).read_text())
+    if path := config.getoption("--faults-in-all"):
+        ((_, (mutation, _)),) = json.loads(Path(path).read_text())
         stack = ExitStack()
-        stack.enter_context(Mutant(*fault).applied())
+        stack.enter_context(SourceMutation(*mutation).apply())
         config.add_cleanup(stack.close)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtestloop(session: pytest.Session) -> bool | None:
     """Each test with each of its faults."""
-    if not (place := session.config.getoption("--faults")):
+    if not (path := session.config.getoption("--faults")):
         return None
     items = {item.nodeid: item for item in session.items if isinstance(item, pytest.Function)}
-    told = [
-        (number, _run(items.get(f"tests/{test}"), Mutant(*fault)))
-        for number, (fault, test) in json.loads(Path(place).read_text())
+    results = [
+        (number, _run_mutated(items.get(f"tests/{test}"), SourceMutation(*mutation)))
+        for number, (mutation, test) in json.loads(Path(path).read_text())
     ]
-    Path(place).write_text(json.dumps(told))
+    Path(path).write_text(json.dumps(results))
     session.testsfailed = 0
     return True
 
@@ -148,17 +149,17 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
 def pytest_runtest_call() -> Generator[None, None, None]:
     """No test hangs for ever."""
 
-    def stuck(signum: int, frame: FrameType | None) -> None:
-        raise StuckError(f"it hangs for {RUN_LIMIT_S} s")
+    def on_alarm(signum: int, frame: FrameType | None) -> None:
+        raise HangError(f"it hangs for {TEST_TIMEOUT_S} s")
 
-    before = signal.signal(signal.SIGALRM, stuck)
+    previous_handler = signal.signal(signal.SIGALRM, on_alarm)
     # Again and again, for the loop may take an exception for that of a callback.
-    signal.setitimer(signal.ITIMER_REAL, RUN_LIMIT_S, 1.0)
+    signal.setitimer(signal.ITIMER_REAL, TEST_TIMEOUT_S, 1.0)
     try:
         return (yield)
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
+        signal.signal(signal.SIGALRM, previous_handler)
 
 
 # Nor does its end: the alarm may have broken off the callback that a fixture waits for.
@@ -171,39 +172,39 @@ def pytest_runtest_makereport(
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Keep what was raised, at the end of a test's fixtures too."""
     if call.excinfo is not None:
-        item.stash.setdefault(_TOLD, []).append(call.excinfo.value)
+        item.stash.setdefault(_RAISED_ERRORS, []).append(call.excinfo.value)
     return (yield)
 
 
-def _run(item: pytest.Function | None, mutation: Mutant) -> tuple[list[str], str]:
+def _run_mutated(item: pytest.Function | None, mutation: SourceMutation) -> tuple[list[str], str]:
     """Run a test with a mutation. Return the names of the error types and the first error."""
     if item is None:
         return [], "no such test"
-    item.stash[_TOLD] = []
+    item.stash[_RAISED_ERRORS] = []
     item._initrequest()
     with ExitStack() as stack:
         try:
-            stack.enter_context(mutation.applied())
+            stack.enter_context(mutation.apply())
         except Exception as error:
             return [], repr(error)
         # Tear down all fixtures after the test, except for the session's servers.
-        following: Any = item.session
+        next_item: Any = item.session
         if mutation.is_sql:
             # PostgreSQL keeps the functions it was set up with, so this test needs its own server.
             item.session._setupstate.teardown_exact(None)
-            following = None
-        setup, *_ = runtestprotocol(item, log=False, nextitem=following)
-    told = item.stash[_TOLD]
+            next_item = None
+        setup, *_ = runtestprotocol(item, log=False, nextitem=next_item)
+    raised = item.stash[_RAISED_ERRORS]
     if setup.failed and mutation.is_sql:  # Invalid SQL must not count as a detected mutation.
-        return [], f"setup failed: {told[0]!r}"
-    errors = [name for error in told for name in names_of(error)]
-    return errors, repr(told[0])[:200] if told else ""
+        return [], f"setup failed: {raised[0]!r}"
+    errors = [name for error in raised for name in exception_type_names(error)]
+    return errors, repr(raised[0])[:200] if raised else ""
 
 
-def names_of(error: BaseException) -> list[str]:
+def exception_type_names(error: BaseException) -> list[str]:
     """The names of an error's types, those within a group too."""
     if isinstance(error, BaseExceptionGroup):
-        return [name for inner in error.exceptions for name in names_of(inner)]
+        return [name for inner in error.exceptions for name in exception_type_names(inner)]
     if isinstance(error, pytest.fail.Exception):  # As `raises` does where nothing was raised.
         return ["AssertionError"]
     return [cls.__name__ for cls in type(error).__mro__]

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from tests.backends.redis.harness import REDIS_RULES
+from tests.backends.redis.harness import REDIS_CASES
 from tests.contract import cases as contract
-from tests.mutation.catalog import PROOFS, RULES
+from tests.mutation.catalog import CASES, RULES
 from tests.mutation.mutant import ROOT
 from tests.simulation.mutants import MUTANTS
 
 
 def test_every_mutated_snippet_occurs_exactly_once() -> None:
-    mutations = {proof.fault for proof in PROOFS} | {mutant.source_change for mutant in MUTANTS}
+    mutations = {proof.mutation for proof in CASES} | {mutant.source_change for mutant in MUTANTS}
     stale = [
         mutation
         for mutation in filter(None, mutations)
@@ -20,9 +20,9 @@ def test_every_mutated_snippet_occurs_exactly_once() -> None:
 
 
 def test_every_rule_names_an_existing_test_function() -> None:
-    assert [rule.sentence for rule in RULES if not rule.proofs] == []
+    assert [rule.description for rule in RULES if not rule.cases] == []
     missing = []
-    for test_id in {proof.test for rule in RULES for proof in rule.proofs}:
+    for test_id in {proof.test for rule in RULES for proof in rule.cases}:
         file, _, function = test_id.partition("[")[0].partition("::")
         if f"def {function}(" not in (ROOT / "tests" / file).read_text("utf-8"):
             missing.append(test_id)
@@ -30,6 +30,6 @@ def test_every_rule_names_an_existing_test_function() -> None:
 
 
 def test_every_contract_case_has_a_mutation() -> None:
-    test_ids = [proof.test for proof in PROOFS if "_keeps_the_contract[" in proof.test]
+    test_ids = [proof.test for proof in CASES if "_keeps_the_contract[" in proof.test]
     covered = {test_id.partition("[")[2].removesuffix("]") for test_id in test_ids}
-    assert covered == {*contract.RULES, *(rule.__name__ for rule in REDIS_RULES)}
+    assert covered == {*contract.CASES, *(rule.__name__ for rule in REDIS_CASES)}

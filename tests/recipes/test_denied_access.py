@@ -13,7 +13,7 @@ from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient, NotAllowedError
 from aiodlock.testing import LockServer, postgres_server
-from tests.support.polling import until
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.realtime
 
@@ -100,14 +100,14 @@ async def test_jobs_and_shares_continue_after_a_denial(
         async with account.admin.lock("standby"):
             periodic = jobs.create_task(locks.run("periodic", work, every=0.1))
             jobs.create_task(locks.run("standby", work))
-            await until(is_standing_by)
-            await until(lambda: runs and share.owned)
+            await wait_until(is_standing_by)
+            await wait_until(lambda: runs and share.owned)
             await account.set_enabled(False)
             names.append("b")
-            await until(lambda: caplog.text.count("was denied; retrying") == 3)
+            await wait_until(lambda: caplog.text.count("was denied; retrying") == 3)
             runs.clear()
             await account.set_enabled(True)
-        await until(lambda: set(runs) == {"periodic", "standby"} and len(share.owned) == 2)
+        await wait_until(lambda: set(runs) == {"periodic", "standby"} and len(share.owned) == 2)
         periodic.cancel()
 
 
@@ -123,4 +123,4 @@ async def test_result_and_cooldown_are_stored_after_a_denial(account: Account) -
         assert await account.locks.once("n", keep=60)(work)("first") == "first"
     await account.set_enabled(True)
     assert await account.admin.once("n", keep=60)(work)("second") == "first"
-    await until(has_cooldown)
+    await wait_until(has_cooldown)

@@ -21,8 +21,8 @@ from aiodlock import (
     Term,
 )
 from tests.conftest import MakeClient
-from tests.support.holders import KEY, are_queued
-from tests.support.polling import forever, until
+from tests.support.holders import KEY, has_queue_length
+from tests.support.polling import wait_for_cancellation, wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import is_clean
 
@@ -41,10 +41,10 @@ async def test_candidates_lead_in_order_of_coming(make_client: MakeClient, redis
     tasks = []
     for candidate in range(4):
         tasks.append(asyncio.create_task(stand(candidate, make_client())))
-        await until(lambda: terms)
-        await until(lambda waiting=candidate: are_queued(redis, waiting))  # type: ignore[misc]
+        await wait_until(lambda: terms)
+        await wait_until(lambda waiting=candidate: has_queue_length(redis, waiting))  # type: ignore[misc]
     for candidate in range(4):
-        await until(lambda so_many=candidate + 1: len(terms) == so_many, 0.003)  # type: ignore[misc]
+        await wait_until(lambda so_many=candidate + 1: len(terms) == so_many, 0.003)  # type: ignore[misc]
         ends[candidate].set()
     await asyncio.gather(*tasks)
     assert [candidate for candidate, _ in terms] == [0, 1, 2, 3]
@@ -106,7 +106,7 @@ async def test_deposed_leader_is_told_once_and_why(make_client: MakeClient, redi
             assert short.value.reason is LostReason.TOO_LITTLE_TIME
             await make_client().lock("n").break_lock(fencing_token=term.number)
             try:
-                await forever()
+                await wait_for_cancellation()
             except asyncio.CancelledError:
                 cancels += 1
                 await asyncio.sleep(0.002)
@@ -166,7 +166,7 @@ async def test_shared_election_knows_which_term_ends(locks: LockClient, redis: R
     held = fixture()
     term = await asyncio.create_task(held.__anext__())
     waiting = asyncio.create_task(stand_once())
-    await until(lambda: are_queued(redis, 1))
+    await wait_until(lambda: has_queue_length(redis, 1))
     with pytest.raises(StopAsyncIteration):
         await asyncio.create_task(held.__anext__())
     assert await waiting > term.number

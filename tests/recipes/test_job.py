@@ -20,19 +20,19 @@ from aiodlock import Backoff, Lease, LockClient, LockTimeout, LostReason, NameTa
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.cancellation import cancel_at_every_step
-from tests.support.holders import KEY, are_queued, begin_to_hear
-from tests.support.internals import _waiting
-from tests.support.polling import forever, until
-from tests.support.processes import job_service as instances
+from tests.support.holders import KEY, ensure_subscribed, has_queue_length
+from tests.support.internals import _acquire
+from tests.support.polling import wait_for_cancellation, wait_until
+from tests.support.processes import job_service
 from tests.support.proxy import ChaosProxy
-from tests.support.recorder import Recorder
-from tests.support.redis import traffic as wire
+from tests.support.recorder import RecordingObserver
+from tests.support.redis import traffic
 from tests.support.redis.keys import is_clean
 
-SOON = Backoff(initial=0.05, factor=1, maximum=0.05, jitter=0)
+FAST_RETRY = Backoff(initial=0.05, factor=1, maximum=0.05, jitter=0)
 
 
-class Service:
+class JobService:
     """Instances that run one job; ``starts`` has when each run began, and where.
 
     Attributes:
@@ -63,7 +63,7 @@ class Service:
         return self.tasks[-1]
 
     async def ran(self, times: int, limit_s: float = 10) -> None:
-        await until(lambda: len(self.starts) >= times, limit_s)
+        await wait_until(lambda: len(self.starts) >= times, limit_s)
 
     @property
     def gaps(self) -> list[float]:
@@ -72,8 +72,8 @@ class Service:
 
 
 @pytest.fixture
-async def service() -> AsyncIterator[Service]:
-    made = Service()
+async def service() -> AsyncIterator[JobService]:
+    made = JobService()
     yield made
     for task in made.tasks:
         task.cancel()
@@ -84,7 +84,7 @@ async def service() -> AsyncIterator[Service]:
 
 
 async def test_each_run_begins_on_time_on_whichever_instance(
-    make_client: MakeClient, service: Service
+    make_client: MakeClient, service: JobService
 ) -> None:
     """Those who wait poll far more rarely than that."""
     for _ in range(3):
@@ -95,7 +95,7 @@ async def test_each_run_begins_on_time_on_whichever_instance(
 
 
 async def test_run_that_takes_longer_is_followed_at_once(
-    make_client: MakeClient, service: Service
+    make_client: MakeClient, service: JobService
 ) -> None:
     """It never overlaps itself, and what it missed is not made up for."""
 
@@ -110,16 +110,16 @@ async def test_run_that_takes_longer_is_followed_at_once(
 
 
 async def test_instance_that_ends_after_its_run_makes_the_next_neither_early_nor_late(
-    make_client: MakeClient, service: Service, redis: Redis
+    make_client: MakeClient, service: JobService, redis: Redis
 ) -> None:
     """The others asked last when another had it, and nobody tells them that it is free."""
     second = make_client()
-    await begin_to_hear(second)
-    service.body = lambda _: until(lambda: are_queued(redis, 1))
+    await ensure_subscribed(second)
+    service.body = lambda _: wait_until(lambda: has_queue_length(redis, 1))
     first = service.begin(make_client(), every=1)
     await service.ran(1)
     service.begin(second, every=1)
-    await until(lambda: service.inside == 0)
+    await wait_until(lambda: service.inside == 0)
     service.body = None
     first.cancel()
     await service.ran(2)
@@ -127,7 +127,7 @@ async def test_instance_that_ends_after_its_run_makes_the_next_neither_early_nor
 
 
 async def test_rolling_restart_keeps_the_schedule(
-    make_client: MakeClient, service: Service
+    make_client: MakeClient, service: JobService
 ) -> None:
     for _ in range(3):
         service.begin(make_client(), every=1)
@@ -140,9 +140,9 @@ async def test_rolling_restart_keeps_the_schedule(
 
 
 async def test_standby_takes_over_from_a_disconnected_instance_after_ttl(
-    make_client: MakeClient, proxy: ChaosProxy, service: Service
+    make_client: MakeClient, proxy: ChaosProxy, service: JobService
 ) -> None:
-    service.body = lambda _: forever()
+    service.body = lambda _: wait_for_cancellation()
     service.begin(make_client(proxy.url), every=60, ttl=3)
     await service.ran(1)
     proxy.black_hole()
@@ -152,7 +152,7 @@ async def test_standby_takes_over_from_a_disconnected_instance_after_ttl(
 
 
 async def test_work_that_goes_on_ends_the_job_where_it_returns(
-    make_client: MakeClient, service: Service, redis: Redis
+    make_client: MakeClient, service: JobService, redis: Redis
 ) -> None:
     """And the next instance begins."""
     ends = [asyncio.Event(), asyncio.Event()]
@@ -160,7 +160,7 @@ async def test_work_that_goes_on_ends_the_job_where_it_returns(
     first = service.begin(make_client())
     await service.ran(1)
     second = service.begin(make_client())
-    await until(lambda: are_queued(redis, 1))
+    await wait_until(lambda: has_queue_length(redis, 1))
     ends[0].set()
     await first
     await service.ran(2, 0.003)
@@ -175,22 +175,22 @@ async def test_work_that_goes_on_ends_the_job_where_it_returns(
 @pytest.mark.parametrize("error", [RuntimeError("its own"), asyncio.CancelledError("its own")])
 async def test_work_that_raises_is_told_of_and_tried_again(
     make_client: MakeClient,
-    service: Service,
+    service: JobService,
     caplog: pytest.LogCaptureFixture,
     error: BaseException,
 ) -> None:
     """After a pause, on whichever instance; a cancel that nobody asked for is no other error."""
-    recorder = Recorder()
+    recorder = RecordingObserver()
 
     async def fail(lease: Lease) -> None:
         if len(service.starts) == 1:
             raise error
 
     service.body = fail
-    service.begin(make_client(observer=recorder), every=30, retry=SOON)
+    service.begin(make_client(observer=recorder), every=30, retry=FAST_RETRY)
     await service.ran(2)
     assert 0.05 <= service.gaps[0] < 0.055
-    assert recorder.told[:4] == ["waiting", "acquired", "failed", "released"]
+    assert recorder.event_names[:4] == ["waiting", "acquired", "failed", "released"]
     assert recorder.last("failed").error is error
     assert recorder.last("failed").left > 0
     (record,) = [record for record in caplog.records if record.levelno >= logging.ERROR]
@@ -200,7 +200,7 @@ async def test_work_that_raises_is_told_of_and_tried_again(
 
 
 async def test_pauses_after_failures_grow_but_end_with_the_next_start(
-    make_client: MakeClient, service: Service
+    make_client: MakeClient, service: JobService
 ) -> None:
     """And begin anew after a run that was well, or went well for long."""
 
@@ -220,12 +220,12 @@ async def test_pauses_after_failures_grow_but_end_with_the_next_start(
 
 
 async def test_run_that_hangs_is_cancelled_and_has_failed(
-    make_client: MakeClient, service: Service, caplog: pytest.LogCaptureFixture
+    make_client: MakeClient, service: JobService, caplog: pytest.LogCaptureFixture
 ) -> None:
     """After `max_hold`, which may be shorter than *every*."""
-    recorder = Recorder()
-    service.body = lambda _: forever()
-    service.begin(make_client(observer=recorder), every=30, ttl=0.2, max_hold=0.2, retry=SOON)
+    recorder = RecordingObserver()
+    service.body = lambda _: wait_for_cancellation()
+    service.begin(make_client(observer=recorder), every=30, ttl=0.2, max_hold=0.2, retry=FAST_RETRY)
     await service.ran(2)
     assert 0.25 <= service.gaps[0] < 0.255
     assert str(recorder.last("failed").error) == "it took longer than max_hold, 0.2 s"
@@ -233,10 +233,10 @@ async def test_run_that_hangs_is_cancelled_and_has_failed(
 
 
 async def test_run_that_does_not_end_when_it_hangs_loses_its_lease(
-    make_client: MakeClient, service: Service
+    make_client: MakeClient, service: JobService
 ) -> None:
     """A ttl later: another instance does not wait for it any longer."""
-    recorder, ends_at = Recorder(), time.monotonic() + 1.5
+    recorder, ends_at = RecordingObserver(), time.monotonic() + 1.5
 
     async def stubborn(lease: Lease) -> None:
         service.inside = 0
@@ -257,7 +257,7 @@ async def test_run_that_does_not_end_when_it_hangs_loses_its_lease(
 
 
 async def test_job_goes_on_after_a_lease_was_lost(
-    make_client: MakeClient, service: Service, redis: Redis, caplog: pytest.LogCaptureFixture
+    make_client: MakeClient, service: JobService, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The work is cancelled, or finds out by itself; one warning for each."""
     ends: list[BaseException] = []
@@ -268,7 +268,7 @@ async def test_job_goes_on_after_a_lease_was_lost(
         await redis.delete(KEY)
         try:
             if len(service.starts) == 1:
-                await forever()
+                await wait_for_cancellation()
             await lease.extend()
         except BaseException as error:
             ends.append(error)
@@ -285,10 +285,10 @@ async def test_job_goes_on_after_a_lease_was_lost(
 
 
 async def test_server_that_is_away_for_long_is_waited_for(
-    make_client: MakeClient, proxy: ChaosProxy, service: Service, monkeypatch: pytest.MonkeyPatch
+    make_client: MakeClient, proxy: ChaosProxy, service: JobService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Longer than an acquisition has patience."""
-    monkeypatch.setattr(_waiting, "PATIENCE_S", 0.3)
+    monkeypatch.setattr(_acquire, "MAX_OUTAGE_S", 0.3)
     service.begin(make_client(proxy.url, request_timeout=0.2), every=0.1, ttl=0.5)
     await service.ran(2)
     proxy.black_hole()
@@ -300,12 +300,12 @@ async def test_server_that_is_away_for_long_is_waited_for(
 
 async def test_standing_by_for_long_is_worth_no_warning(
     make_client: MakeClient,
-    service: Service,
+    service: JobService,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """It is what the others are for."""
-    monkeypatch.setattr(_waiting, "PATIENCE_S", 0.1)
+    monkeypatch.setattr(_acquire, "MAX_OUTAGE_S", 0.1)
     async with make_client().lock("n"):
         service.begin(make_client(ttl=1))
         await asyncio.sleep(1)
@@ -314,19 +314,19 @@ async def test_standing_by_for_long_is_worth_no_warning(
 
 
 async def test_what_waiting_cannot_mend_comes_out(
-    make_client: MakeClient, service: Service, redis: Redis
+    make_client: MakeClient, service: JobService, redis: Redis
 ) -> None:
     """A name that is no lock; a client that is closed, during a run and while another has it."""
     await redis.rpush(KEY, "not a lock")
     with pytest.raises(NameTakenError):
         await service.begin(make_client())
     await redis.delete(KEY)
-    service.body = lambda _: forever()
+    service.body = lambda _: wait_for_cancellation()
     clients = make_client(), make_client()
     for locks in clients:
         task = service.begin(locks)
-        await until(lambda: service.starts)
-    await until(lambda: are_queued(redis, 1))
+        await wait_until(lambda: service.starts)
+    await wait_until(lambda: has_queue_length(redis, 1))
     for task, locks in zip(service.tasks[:0:-1], clients[::-1], strict=True):
         await locks.aclose()
         with pytest.raises(RuntimeError, match="closed"):
@@ -336,7 +336,7 @@ async def test_what_waiting_cannot_mend_comes_out(
 
 @pytest.mark.parametrize("every", [None, 10])
 async def test_run_that_finishes_after_its_lease_expired_is_not_repeated(
-    make_client: MakeClient, service: Service, every: float | None
+    make_client: MakeClient, service: JobService, every: float | None
 ) -> None:
     async def block(lease: Lease) -> None:
         time.sleep(1.3)  # noqa: ASYNC251
@@ -354,7 +354,7 @@ async def test_run_that_finishes_after_its_lease_expired_is_not_repeated(
 
 @pytest.mark.parametrize("outage", [3, 12])  # Shorter and longer than the TTL.
 async def test_outage_at_the_end_of_a_run_does_not_repeat_it(
-    make_client: MakeClient, proxy: ChaosProxy, service: Service, outage: float
+    make_client: MakeClient, proxy: ChaosProxy, service: JobService, outage: float
 ) -> None:
     async def disconnect(lease: Lease) -> None:
         service.body = None
@@ -371,7 +371,7 @@ async def test_outage_at_the_end_of_a_run_does_not_repeat_it(
 
 
 async def test_work_that_releases_its_lease_keeps_the_schedule(
-    locks: LockClient, service: Service
+    locks: LockClient, service: JobService
 ) -> None:
     service.body = Lease.release
     service.begin(locks, every=1)
@@ -379,10 +379,10 @@ async def test_work_that_releases_its_lease_keeps_the_schedule(
     assert service.gaps == pytest.approx([1], abs=0.005)
 
 
-async def test_repeated_lease_losses_back_off(locks: LockClient, service: Service) -> None:
+async def test_repeated_lease_losses_back_off(locks: LockClient, service: JobService) -> None:
     async def block(lease: Lease) -> None:
         time.sleep(2)  # noqa: ASYNC251
-        await forever()
+        await wait_for_cancellation()
 
     service.body = block
     service.begin(locks, every=3600, ttl=1, retry=Backoff(initial=1, maximum=60, jitter=0))
@@ -391,10 +391,10 @@ async def test_repeated_lease_losses_back_off(locks: LockClient, service: Servic
 
 
 async def test_leader_that_returns_because_of_a_loss_runs_again(
-    locks: LockClient, service: Service, redis: Redis
+    locks: LockClient, service: JobService, redis: Redis
 ) -> None:
     service.body = Lease.wait_lost
-    service.begin(locks, ttl=1, retry=SOON)
+    service.begin(locks, ttl=1, retry=FAST_RETRY)
     await service.ran(1)
     await redis.delete(KEY)
     await service.ran(2, 0.4)
@@ -405,7 +405,7 @@ async def test_leader_that_returns_because_of_a_loss_runs_again(
 
 @pytest.mark.parametrize("deployed_after", [2, 7])
 async def test_shorter_interval_counts_from_the_last_start(
-    make_client: MakeClient, service: Service, deployed_after: float
+    make_client: MakeClient, service: JobService, deployed_after: float
 ) -> None:
     old = service.begin(make_client(), every=86400)
     await asyncio.sleep(deployed_after)
@@ -417,7 +417,7 @@ async def test_shorter_interval_counts_from_the_last_start(
 
 
 async def test_rolling_deployment_uses_the_shorter_interval(
-    make_client: MakeClient, service: Service
+    make_client: MakeClient, service: JobService
 ) -> None:
     for every in (86400, 2, 86400, 2):
         service.begin(make_client(), every=every)
@@ -427,7 +427,7 @@ async def test_rolling_deployment_uses_the_shorter_interval(
 
 
 async def test_delayed_request_does_not_end_the_next_cooldown(
-    make_client: MakeClient, proxy: ChaosProxy, service: Service
+    make_client: MakeClient, proxy: ChaosProxy, service: JobService
 ) -> None:
     service.begin(make_client(), every=86400)
     await service.ran(1)
@@ -435,14 +435,14 @@ async def test_delayed_request_does_not_end_the_next_cooldown(
     service.begin(make_client(), every=10)
     service.begin(make_client(proxy.url), every=10)
     await asyncio.sleep(1)
-    delayed = proxy.delay_requests(0.5, wire.sha("release"))
+    delayed = proxy.delay_requests(0.5, traffic.original_script_sha("release"))
     await asyncio.sleep(13)
     assert delayed.hits == 1
     assert service.gaps == pytest.approx([10], abs=0.01)
 
 
 async def test_shorter_interval_does_not_break_a_running_job(
-    make_client: MakeClient, service: Service
+    make_client: MakeClient, service: JobService
 ) -> None:
     service.body = lambda _: asyncio.sleep(5.5)
     service.begin(make_client(), every=86400)
@@ -461,7 +461,7 @@ async def test_cooldown_is_broken_although_quorum_nodes_store_different_values()
         assert not (await locks.lock("job").inspect()).held
 
 
-async def test_unchanged_interval_is_not_shortened_without_fencing(service: Service) -> None:
+async def test_unchanged_interval_is_not_shortened_without_fencing(service: JobService) -> None:
     async with LockClient.quorum([f"memory://job-{n}" for n in "abc"], fencing=False) as locks:
         service.begin(locks, every=40)
         await asyncio.sleep(85)
@@ -470,7 +470,7 @@ async def test_unchanged_interval_is_not_shortened_without_fencing(service: Serv
 
 
 async def test_unchanged_interval_is_not_shortened_after_a_late_grant(
-    make_client: MakeClient, proxy: ChaosProxy, service: Service
+    make_client: MakeClient, proxy: ChaosProxy, service: JobService
 ) -> None:
     locks = make_client(proxy.url, request_timeout=10)
     async with locks.lock("warm up"):
@@ -484,7 +484,7 @@ async def test_unchanged_interval_is_not_shortened_after_a_late_grant(
 
 
 async def test_cooldown_that_blocks_other_callers_is_reported(
-    locks: LockClient, service: Service, caplog: pytest.LogCaptureFixture
+    locks: LockClient, service: JobService, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with locks.lock("n", hold_at_least=86400):
         pass
@@ -501,14 +501,14 @@ async def test_cooldown_that_blocks_other_callers_is_reported(
 
 @pytest.mark.parametrize("obeys", [True, False])
 async def test_cancelled_job_ends_and_the_next_instance_goes_on_at_once(
-    make_client: MakeClient, service: Service, redis: Redis, *, obeys: bool
+    make_client: MakeClient, service: JobService, redis: Redis, *, obeys: bool
 ) -> None:
     """Once the work has ended, also where that takes a while, or swallows the cancel."""
     cleaned: list[float] = []
 
     async def work(lease: Lease) -> None:
         try:
-            await forever()
+            await wait_for_cancellation()
         except asyncio.CancelledError:
             await asyncio.sleep(0.05)
             lease.check()
@@ -520,7 +520,7 @@ async def test_cancelled_job_ends_and_the_next_instance_goes_on_at_once(
     first = service.begin(make_client(), every=30)
     await service.ran(1)
     service.begin(make_client(), every=30)
-    await until(lambda: are_queued(redis, 1))
+    await wait_until(lambda: has_queue_length(redis, 1))
     first.cancel()
     with pytest.raises(asyncio.CancelledError):
         await first
@@ -558,7 +558,7 @@ async def test_job_cancelled_anywhere_leaves_nothing(locks: LockClient, redis: R
         kept = str(await redis.get(KEY) or "")
         assert (":0/" in kept) == (ended and scenario is every)
         await redis.delete(KEY)
-        assert await is_clean(redis, ignoring_tombstones=True)
+        assert await is_clean(redis, ignore_tombstones=True)
         ended = False
 
     for scenario in (act, every):
@@ -577,8 +577,8 @@ async def test_job_cancelled_anywhere_leaves_nothing(locks: LockClient, redis: R
         ({"ttl": 5, "max_hold": 4}, ValueError, r"max_hold .* at least 5"),
         ({"name": ""}, ValueError, "non-empty"),
         ({"work": time.sleep}, TypeError, r"aiodlock\.run_in_thread"),
-        ({"work": forever}, TypeError, "with the lease alone"),
-        ({"work": forever()}, TypeError, "async function"),
+        ({"work": wait_for_cancellation}, TypeError, "with the lease alone"),
+        ({"work": wait_for_cancellation()}, TypeError, "async function"),
     ],
 )
 def test_argument_that_is_not_allowed_is_refused_at_once(
@@ -617,24 +617,26 @@ async def test_work_may_be_any_async_callable(locks: LockClient) -> None:
 @pytest.mark.deep
 async def test_job_of_three_processes_outlives_kills_and_stops(server: LockServer) -> None:
     """Freeze and kill the active instance, then restart all of them. Runs continue throughout."""
-    async with instances.service("-m", "tests.support.processes.job_service", server.url) as job:
+    async with job_service.run_service(
+        "-m", "tests.support.processes.job_service", server.url
+    ) as job:
 
         def count(how: str) -> int:
-            return sum(run.how == how and run.ended_s < math.inf for run in job.runs)
+            return sum(run.outcome == how and run.ended_s < math.inf for run in job.runs)
 
         for _ in range(3):
-            await job.start()
+            await job.start_instance()
         while count("killed") < 2:  # A signal only counts if it arrives during a run.
-            stopped = await job.worker()
-            standing = asyncio.create_task(stopped.stand_still(2 * instances.TTL_S))
-            await until(lambda: job.runs[-1] is not stopped.runs[-1])  # noqa: B023
+            stopped = await job.wait_for_active_instance()
+            standing = asyncio.create_task(stopped.pause_for(2 * job_service.TTL_S))
+            await wait_until(lambda: job.runs[-1] is not stopped.runs[-1])  # noqa: B023
             await standing
-            await (await job.worker()).end(signal.SIGKILL)
-            await job.start()
-        for old in [one for one in job.started if one.process.returncode is None]:
-            await job.start()
-            assert await old.end(signal.SIGTERM) == 0
+            await (await job.wait_for_active_instance()).terminate(signal.SIGKILL)
+            await job.start_instance()
+        for old in [one for one in job.instances if one.process.returncode is None]:
+            await job.start_instance()
+            assert await old.terminate(signal.SIGTERM) == 0
         completed = count("done")
-        await until(lambda: count("done") >= completed + 2)
-    assert not any(instance.gave_up for instance in job.started)
-    assert [a for a, _ in job.overlaps if not a.stood_still] == []
+        await wait_until(lambda: count("done") >= completed + 2)
+    assert not any(instance.exited_early for instance in job.instances)
+    assert [a for a, _ in job.overlaps if not a.was_paused] == []

@@ -22,24 +22,24 @@ from aiodlock import (
 )
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.support.holders import are_queued, drive_into_its_block, watchdogs
-from tests.support.internals import out_of_order, overlaps
-from tests.support.polling import forever, until
-from tests.support.processes.contenders import Crowd, Order
+from tests.support.holders import drive_until_acquired, has_queue_length, watchdog_task_names
+from tests.support.internals import find_out_of_order, find_overlaps
+from tests.support.polling import wait_for_cancellation, wait_until
+from tests.support.processes.contenders import ContenderPool, WorkerConfig
 from tests.support.proxy import ChaosProxy
-from tests.support.redis import traffic as wire
-from tests.support.redis.keys import is_clean, leftovers
+from tests.support.redis import traffic
+from tests.support.redis.keys import is_clean, leftover_keys
 from tests.support.timing import RESOLUTION_S, approx_s, assert_elapsed
 
 
-def key(name: str) -> str:
+def key_for(name: str) -> str:
     """The key of a name that needs no escapes."""
     return f"aiodlock:{{{name}}}"
 
 
-async def only_are_held(redis: Redis, *names: str) -> bool:
+async def holds_exactly(redis: Redis, *names: str) -> bool:
     """Whether these alone are held, and nobody waits for any."""
-    return await leftovers(redis, ignoring_tombstones=True) == [key(name) for name in names]
+    return await leftover_keys(redis, ignore_tombstones=True) == [key_for(name) for name in names]
 
 
 def assert_not_cancelled() -> None:
@@ -48,12 +48,12 @@ def assert_not_cancelled() -> None:
     assert task.cancelling() == 0
 
 
-async def enter(locks: LockClient, **options: Any) -> list[float]:
+async def enter_multi_lock(locks: LockClient, **options: Any) -> list[float]:
     async with locks.all("a", "b", **options) as leases:
         return [lease.ttl for lease in leases.values()]
 
 
-async def assert_refused(locks: LockClient, *names: str, wait_timeout: float) -> LockTimeout:
+async def assert_times_out(locks: LockClient, *names: str, wait_timeout: float) -> LockTimeout:
     with pytest.raises(LockTimeout) as timeout:
         async with locks.all(*names, wait_timeout=wait_timeout):
             pytest.fail("entered")
@@ -75,7 +75,7 @@ async def test_names_are_acquired_in_the_order_of_bytes(locks: LockClient, redis
         assert leases["a"].fencing_token == leases.fencing_tokens["a"]
         assert leases.is_held
         leases.check(min_left=1)
-        assert await redis.exists(key("a"), key("b"), key("Z"), key("ä")) == 4
+        assert await redis.exists(key_for("a"), key_for("b"), key_for("Z"), key_for("ä")) == 4
     assert not leases.is_held
     assert await is_clean(redis)
 
@@ -107,11 +107,11 @@ async def test_one_that_is_not_got_in_time_leaves_none(locks: LockClient, redis:
     """The error names it; the budget is one for all of them; one request each, if it is 0."""
     async with locks.lock("b"), locks.lock("d"):
         for wait_timeout in (0.3, 0):
-            with wire.Watch() as took:
-                timeout = await assert_refused(locks, *"dcba", wait_timeout=wait_timeout)
+            with traffic.Stopwatch() as took:
+                timeout = await assert_times_out(locks, *"dcba", wait_timeout=wait_timeout)
             assert timeout.name == "b"
-            assert took.s == approx_s(wait_timeout)
-            await until(lambda: only_are_held(redis, "b", "d"), RESOLUTION_S)
+            assert took.elapsed_s == approx_s(wait_timeout)
+            await wait_until(lambda: holds_exactly(redis, "b", "d"), RESOLUTION_S)
     async with locks.all("a", "b", "c", wait_timeout=0) as leases:
         assert len(leases) == 3
 
@@ -128,11 +128,11 @@ async def test_budget_that_one_name_used_up_is_not_given_to_the_next(
 
     async with make_client().lock("b"):
         releasing = asyncio.create_task(release_later())
-        with wire.Watch() as took:
-            assert (await assert_refused(locks, "a", "b", wait_timeout=1.2)).name == "b"
-        assert took.s == approx_s(1.2)
+        with traffic.Stopwatch() as took:
+            assert (await assert_times_out(locks, "a", "b", wait_timeout=1.2)).name == "b"
+        assert took.elapsed_s == approx_s(1.2)
         assert await releasing is True
-    await until(lambda: is_clean(redis, ignoring_tombstones=True), RESOLUTION_S)
+    await wait_until(lambda: is_clean(redis, ignore_tombstones=True), RESOLUTION_S)
 
 
 async def test_many_names_do_not_outlast_the_budget(
@@ -141,28 +141,28 @@ async def test_many_names_do_not_outlast_the_budget(
     """All are free, but far away: what is left when the time is over has a tenth of a second."""
     locks = make_client(proxy.url)
     async with locks.lock("warm"):
-        proxy.delay_replies(0.04, wire.sha("acquire"))
+        proxy.delay_replies(0.04, traffic.original_script_sha("acquire"))
     before = proxy.requests["EVALSHA"]
     started = time.monotonic()
-    timeout = await assert_refused(locks, *(f"{n:03}" for n in range(100)), wait_timeout=0.1)
+    timeout = await assert_times_out(locks, *(f"{n:03}" for n in range(100)), wait_timeout=0.1)
     assert_elapsed(started, 0.1, up_to=0.1 + 0.1 + 0.04)  # The last reply is delayed too.
     assert proxy.requests["EVALSHA"] - before < 100
     assert (timeout.holder, timeout.name > "000") == (None, True)
-    await until(lambda: is_clean(redis, ignoring_tombstones=True), RESOLUTION_S)
+    await wait_until(lambda: is_clean(redis, ignore_tombstones=True), RESOLUTION_S)
 
 
 async def test_name_that_cannot_be_acquired_leaves_none(locks: LockClient, redis: Redis) -> None:
     """A key that is no lock; one that the task holds already, and would wait for for ever."""
-    await redis.rpush(key("b"), "not a lock")
+    await redis.rpush(key_for("b"), "not a lock")
     with pytest.raises(NameTakenError) as taken:
-        await enter(locks)
+        await enter_multi_lock(locks)
     assert taken.value.name == "b"
-    await until(lambda: only_are_held(redis, "b"), RESOLUTION_S)
-    await redis.delete(key("b"))
+    await wait_until(lambda: holds_exactly(redis, "b"), RESOLUTION_S)
+    await redis.delete(key_for("b"))
     async with locks.lock("b"):
         with pytest.raises(RuntimeError, match="holds the lock 'b' already"):
-            await enter(locks)
-        await until(lambda: only_are_held(redis, "b"), RESOLUTION_S)
+            await enter_multi_lock(locks)
+        await wait_until(lambda: holds_exactly(redis, "b"), RESOLUTION_S)
     async with locks.all("a", "b"):
         with pytest.raises(RuntimeError, match="holds the lock 'a' already"):
             await locks.lock("a").acquire()
@@ -218,8 +218,8 @@ async def test_names_that_are_polled_for_are_got(make_client: MakeClient, redis:
     """The other options are those of each lock."""
     other = await make_client().lock("b").acquire()
     retry = Backoff(initial=0.01, maximum=0.02)
-    waiting = asyncio.create_task(enter(make_client(), retry=retry, ttl=7, max_hold=9))
-    await until(lambda: are_queued(redis, 1, key("b")))
+    waiting = asyncio.create_task(enter_multi_lock(make_client(), retry=retry, ttl=7, max_hold=9))
+    await wait_until(lambda: has_queue_length(redis, 1, key_for("b")))
     await other.release()
     assert await waiting == [7.0, 7.0]
 
@@ -232,9 +232,9 @@ async def test_lost_lease_ends_the_body_and_frees_others(locks: LockClient, redi
     with pytest.raises(LeaseLostError) as lost:
         async with locks.all("a", "b", "c", ttl=0.3) as leases:
             watching = asyncio.create_task(leases.wait_lost())
-            await redis.delete(key("b"))
+            await redis.delete(key_for("b"))
             try:
-                await forever()
+                await wait_for_cancellation()
             except asyncio.CancelledError:
                 cancels += 1
                 assert_elapsed(started, up_to=0.3 / 3)
@@ -249,7 +249,7 @@ async def test_lost_lease_ends_the_body_and_frees_others(locks: LockClient, redi
     assert await watching is LostReason.DELETED
     assert_not_cancelled()
     assert await is_clean(redis)
-    assert watchdogs() == []
+    assert watchdog_task_names() == []
 
 
 async def test_loss_that_extending_all_finds_is_raised_there_and_cancels_nothing(
@@ -257,7 +257,7 @@ async def test_loss_that_extending_all_finds_is_raised_there_and_cancels_nothing
 ) -> None:
     with pytest.raises(LeaseLostError):
         async with locks.all("a", "b") as leases:
-            await redis.delete(key("a"))
+            await redis.delete(key_for("a"))
             with pytest.raises(LeaseLostError, match="'a'"):
                 await leases.extend()
             await asyncio.sleep(0)  # A cancel would come out here.
@@ -272,7 +272,7 @@ async def test_all_lost_at_once_cancel_once(make_client: MakeClient, proxy: Chao
         async with locks.all("a", "b", "c", ttl=0.3):
             proxy.black_hole()
             try:
-                await forever()
+                await wait_for_cancellation()
             except asyncio.CancelledError:
                 cancels += 1
                 await asyncio.sleep(0.1)
@@ -290,22 +290,22 @@ async def test_lease_lost_while_the_next_is_waited_for_ends_the_wait(
 ) -> None:
     """Whatever `on_lost` is: there is no body yet that could go on without it."""
     async with make_client().lock("b"):
-        waiting = asyncio.create_task(enter(make_client(), ttl=0.3, on_lost=on_lost))
-        await until(lambda: are_queued(redis, 1, key("b")))
-        await redis.delete(key("a"))
+        waiting = asyncio.create_task(enter_multi_lock(make_client(), ttl=0.3, on_lost=on_lost))
+        await wait_until(lambda: has_queue_length(redis, 1, key_for("b")))
+        await redis.delete(key_for("a"))
         with pytest.raises(LeaseLostError) as lost:
             await asyncio.wait_for(waiting, 0.3 / 3 + RESOLUTION_S)
         assert (lost.value.name, lost.value.reason) == ("a", LostReason.DELETED)
         assert waiting.cancelling() == 0
-        await until(lambda: only_are_held(redis, "b"), RESOLUTION_S)
+        await wait_until(lambda: holds_exactly(redis, "b"), RESOLUTION_S)
 
 
 async def test_body_not_to_be_cancelled_runs_to_its_end(locks: LockClient, redis: Redis) -> None:
     """`on_lost="raise"`: it may ask; the error comes at the end."""
     with pytest.raises(LeaseLostError) as lost:
         async with locks.all("a", "b", ttl=0.3, on_lost="raise") as leases:
-            await redis.delete(key("a"))
-            await until(lambda: leases["a"].state == "lost", 0.3 / 3 + RESOLUTION_S)
+            await redis.delete(key_for("a"))
+            await wait_until(lambda: leases["a"].state == "lost", 0.3 / 3 + RESOLUTION_S)
             await asyncio.sleep(0.01)
             assert leases["b"].is_held
     assert lost.value.name == "a"
@@ -317,15 +317,15 @@ async def test_loss_found_by_a_call_is_raised_there(locks: LockClient, redis: Re
     with pytest.raises(LeaseLostError) as at_the_end:
         async with locks.all("a", "b") as leases:
             assert 39 < await leases.extend(40) <= 40
-            assert await redis.pttl(key("a")) > 39_000 < await redis.pttl(key("b"))
-            await redis.delete(key("b"))
+            assert await redis.pttl(key_for("a")) > 39_000 < await redis.pttl(key_for("b"))
+            await redis.delete(key_for("b"))
             with pytest.raises(LeaseLostError) as at_the_call:
                 await leases.extend()
             await asyncio.sleep(0.01)
     assert at_the_call.value.name == at_the_end.value.name == "b"
     with pytest.raises(ValueError, match="own") as raised:
         async with locks.all("a", "b") as leases:
-            await redis.delete(key("b"))
+            await redis.delete(key_for("b"))
             with pytest.raises(LeaseLostError):
                 await leases.extend()
             raise ValueError("the body's own")
@@ -365,9 +365,9 @@ async def test_release_whose_reply_is_lost_is_repeated(
 ) -> None:
     """The others do not wait for it, and nothing is taken for a loss."""
     async with make_client(proxy.url).all("a", "b", "c"):
-        fault = wire.lose(proxy)
+        fault = traffic.drop_script_replies(proxy)
     assert fault.hits == 1
-    assert await is_clean(redis, ignoring_tombstones=True)
+    assert await is_clean(redis, ignore_tombstones=True)
 
 
 async def test_release_without_an_answer_is_a_warning_of_each(
@@ -394,7 +394,7 @@ async def test_close_tells_the_body_and_releases_all(make_client: MakeClient, re
         async with locks.all("a", "b"):
             inside.set()
             try:
-                await forever()
+                await wait_for_cancellation()
             except asyncio.CancelledError:
                 cancels.append("told")
                 raise
@@ -425,18 +425,18 @@ async def test_block_that_is_thrown_away_is_released(locks: LockClient, redis: R
             await asyncio.sleep(0)
 
     coroutine = work()
-    await drive_into_its_block(coroutine, redis, key("a"))
+    await drive_until_acquired(coroutine, redis, key_for("a"))
     coroutine.close()
-    await until(lambda: is_clean(redis), RESOLUTION_S)
+    await wait_until(lambda: is_clean(redis), RESOLUTION_S)
 
     async with locks.lock("b"):
         coroutine = work()
-        driving = asyncio.create_task(drive_into_its_block(coroutine, redis, key("a")))
-        await until(lambda: are_queued(redis, 1, key("b")))
+        driving = asyncio.create_task(drive_until_acquired(coroutine, redis, key_for("a")))
+        await wait_until(lambda: has_queue_length(redis, 1, key_for("b")))
         driving.cancel()
         await asyncio.wait([driving])
         coroutine.close()
-        await until(lambda: only_are_held(redis, "b"), RESOLUTION_S)
+        await wait_until(lambda: holds_exactly(redis, "b"), RESOLUTION_S)
 
 
 # Elsewhere.
@@ -447,19 +447,19 @@ async def test_processes_that_name_the_same_in_any_order_never_overlap_while_the
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Three processes of four tasks, each second a kill of a holder: one inside, none stuck."""
-    order = Order(server.url, "several names", tasks=4, ttl=0.5)
-    async with Crowd(order, workers=3, redis=redis) as crowd:
+    order = WorkerConfig(server.url, "several names", tasks=4, ttl=0.5)
+    async with ContenderPool(order, workers=3, redis=redis) as crowd:
         for _ in range(4):
             await asyncio.sleep(1)
-            await crowd.kill_a_holder()
+            await crowd.kill_holder()
         kills, grants = len(crowd.kills), len(crowd.history)
-        await until(lambda: len(crowd.history) > grants + 50, 20)
+        await wait_until(lambda: len(crowd.history) > grants + 50, 20)
         assert crowd.crashed == 0
     history = crowd.history
     with capsys.disabled():
         print(f"\nseveral names, 3 processes: {len(history)} grants, {kills} kills of a holder")
-    assert all(any(stay.was_killed for stay in both) for both in overlaps(history))
-    assert out_of_order(history) == []
+    assert all(any(stay.was_killed for stay in both) for both in find_overlaps(history))
+    assert find_out_of_order(history) == []
 
 
 async def test_case_101_two_who_wait_for_each_other_end_in_the_time_of_one(

@@ -25,16 +25,16 @@ from aiodlock import (
 )
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.mutation.mutant import sha_of
+from tests.mutation.mutant import script_sha
 from tests.support.cancellation import cancel_at_every_step
-from tests.support.holders import KEY, are_queued, begin_to_hear
-from tests.support.polling import until
-from tests.support.processes.base import Program
+from tests.support.holders import KEY, ensure_subscribed, has_queue_length
+from tests.support.polling import wait_until
+from tests.support.processes.base import PythonProcess
 from tests.support.proxy import ChaosProxy
-from tests.support.redis import traffic as wire
-from tests.support.redis.keys import leftovers, ttls
+from tests.support.redis import traffic
+from tests.support.redis.keys import get_ttls, leftover_keys
 
-RESULT = f"{KEY}:result"
+RESULT_KEY = f"{KEY}:result"
 
 
 @pytest.fixture(params=["server", "memory"])
@@ -43,7 +43,7 @@ def url(request: pytest.FixtureRequest, server: LockServer) -> str:
     return server.url if request.param == "server" else f"memory://{uuid.uuid4()}"
 
 
-class Runs:
+class ControlledFunction:
     """A function of several clients, named `n`, which ends when it is told to."""
 
     def __init__(self, keep: float = 60, **options: Any) -> None:
@@ -65,10 +65,10 @@ class Runs:
 
 async def test_one_runs_for_all(make_client: MakeClient, url: str) -> None:
     """Those who wait, and those who come within `keep`; the next one after it runs again."""
-    runs = Runs(keep=0.5)
+    runs = ControlledFunction(keep=0.5)
     works = [runs.of(make_client(url)) for _ in range(3)]
     calls = [asyncio.ensure_future(work()) for work in works for _ in range(10)]
-    await until(lambda: runs.count)
+    await wait_until(lambda: runs.count)
     await asyncio.sleep(0.1)
     runs.end.set_result(("a tuple", None))
     assert await asyncio.gather(*calls) == [["a tuple", None]] * 30
@@ -84,29 +84,29 @@ async def test_one_runs_for_all(make_client: MakeClient, url: str) -> None:
 async def test_queued_callers_get_the_result_on_a_real_server(
     locks: LockClient, redis: Redis
 ) -> None:
-    runs = Runs()
+    runs = ControlledFunction()
     calls = [asyncio.ensure_future(runs.of(locks)()) for _ in range(4)]
-    await until(lambda: are_queued(redis, 3))
+    await wait_until(lambda: has_queue_length(redis, 3))
     runs.end.set_result(1)
     assert await asyncio.gather(*calls) == [1] * 4
-    assert (runs.count, await leftovers(redis, ignoring_tombstones=True)) == (1, [RESULT])
-    assert min((await ttls(redis)).values()) > 0
+    assert (runs.count, await leftover_keys(redis, ignore_tombstones=True)) == (1, [RESULT_KEY])
+    assert min((await get_ttls(redis)).values()) > 0
 
 
 async def test_all_who_wait_hear_of_the_end_at_once(make_client: MakeClient, redis: Redis) -> None:
     """Not one after the other, nor when they poll; and nothing else is left."""
-    others, runs = make_client(), Runs()
-    await begin_to_hear(others)
+    others, runs = make_client(), ControlledFunction()
+    await ensure_subscribed(others)
     first = asyncio.ensure_future(runs.of(make_client())())
-    await until(lambda: runs.count)
+    await wait_until(lambda: runs.count)
     calls = [asyncio.ensure_future(runs.of(others)()) for _ in range(100)]
-    await until(lambda: are_queued(redis, 100))
+    await wait_until(lambda: has_queue_length(redis, 100))
     began = time.monotonic()
     runs.end.set_result(None)
     assert set(await asyncio.gather(first, *calls)) == {None}
     assert time.monotonic() - began < 0.002
-    assert (runs.count, await leftovers(redis)) == (1, [RESULT])
-    assert min((await ttls(redis)).values()) > 0
+    assert (runs.count, await leftover_keys(redis)) == (1, [RESULT_KEY])
+    assert min((await get_ttls(redis)).values()) > 0
 
 
 async def test_what_is_raised_is_not_kept(make_client: MakeClient) -> None:
@@ -123,7 +123,7 @@ async def test_what_is_raised_is_not_kept(make_client: MakeClient) -> None:
         return count
 
     calls = [asyncio.ensure_future(work("n")) for _ in range(4)]
-    await until(lambda: count == 2)
+    await wait_until(lambda: count == 2)
     calls[1].cancel()
     ends = await asyncio.gather(*calls, return_exceptions=True)
     assert [type(end) for end in ends] == [KeyError, asyncio.CancelledError, int, int]
@@ -132,12 +132,12 @@ async def test_what_is_raised_is_not_kept(make_client: MakeClient) -> None:
 
 async def test_it_runs_under_the_lock_of_that_name(make_client: MakeClient, redis: Redis) -> None:
     """A plain lock waits for the run, and gets its turn when that ends."""
-    locks, runs = make_client(), Runs()
+    locks, runs = make_client(), ControlledFunction()
     call = asyncio.ensure_future(runs.of(make_client())())
-    await until(lambda: runs.count)
+    await wait_until(lambda: runs.count)
     assert await locks.lock("n").try_acquire() is None
     waiting = asyncio.ensure_future(locks.lock("n").acquire())
-    await until(lambda: are_queued(redis, 1))
+    await wait_until(lambda: has_queue_length(redis, 1))
     runs.end.set_result(1)
     async with await asyncio.wait_for(waiting, 0.002):
         assert await runs.of(locks)() == await call == 1, "a kept result needs no lock"
@@ -147,16 +147,16 @@ async def test_nobody_is_handed_the_lock_after_the_run(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """Somebody who did not hear of the end would run again."""
-    others, runs = make_client(proxy.url), Runs()
-    await begin_to_hear(others)
+    others, runs = make_client(proxy.url), ControlledFunction()
+    await ensure_subscribed(others)
     first = asyncio.ensure_future(runs.of(make_client())())
-    await until(lambda: runs.count)
+    await wait_until(lambda: runs.count)
     waiting = asyncio.ensure_future(runs.of(others)())
-    await until(lambda: are_queued(redis, 1))
+    await wait_until(lambda: has_queue_length(redis, 1))
     unheard = proxy.drop_messages(1)
     runs.end.set_result(1)
     await first
-    await until(lambda: unheard.hits)
+    await wait_until(lambda: unheard.hits)
     async with make_client().lock("n").acquire(wait_timeout=0):
         pass
     assert await waiting == 1
@@ -169,19 +169,19 @@ async def test_result_that_cannot_be_kept_is_an_error(
     """Of the call that ran, at its end; nothing is left."""
     locks = make_client()
     for result, error in ((object(), TypeError), ("x" * 1_000_000, ValueError)):
-        runs = Runs()
+        runs = ControlledFunction()
         runs.end.set_result(result)
         with pytest.raises(error, match=r"JSON serializable|may have 1000000 bytes; got 1000002"):
             await runs.of(locks)()
-    runs = Runs(dumps=lambda result: result)
+    runs = ControlledFunction(dumps=lambda result: result)
     runs.end.set_result(1)
     with pytest.raises(TypeError, match="dumps must return str or bytes; got a int"):
         await runs.of(locks)()
-    runs = Runs(dumps=str, loads=int)
+    runs = ControlledFunction(dumps=str, loads=int)
     runs.end.set_result("no number")
     with pytest.raises(ValueError, match=r"'n' has run.* dumps and loads.* invalid literal"):
         await runs.of(locks)()
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,7 @@ async def test_result_comes_back_as_it_was(
     make_client: MakeClient, url: str, result: object, dumps: Any, loads: Any
 ) -> None:
     """To the call that ran, and from the server."""
-    runs = Runs(**({"dumps": dumps, "loads": loads} if dumps else {}))
+    runs = ControlledFunction(**({"dumps": dumps, "loads": loads} if dumps else {}))
     runs.end.set_result(result)
     work = runs.of(make_client(url))
     assert [await work(), await work()] == [result, result]
@@ -209,22 +209,22 @@ async def test_result_comes_back_as_it_was(
 async def test_run_whose_lease_was_lost_keeps_nothing(
     make_client: MakeClient, redis: Redis
 ) -> None:
-    runs = Runs(on_lost="raise")
+    runs = ControlledFunction(on_lost="raise")
     call = asyncio.ensure_future(runs.of(make_client())())
-    await until(lambda: runs.count)
+    await wait_until(lambda: runs.count)
     await redis.set(KEY, "another", px=60_000)
     runs.end.set_result(1)
     with pytest.raises(LeaseLostError) as error:
         await call
     assert error.value.reason is LostReason.STOLEN
-    assert await leftovers(redis) == [KEY]
+    assert await leftover_keys(redis) == [KEY]
 
 
 async def test_who_may_not_wait_is_told(make_client: MakeClient) -> None:
     """By the options of a lock."""
-    locks, runs = make_client(), Runs(wait_timeout=0.05)
+    locks, runs = make_client(), ControlledFunction(wait_timeout=0.05)
     first = asyncio.ensure_future(runs.of(locks)())
-    await until(lambda: runs.count)
+    await wait_until(lambda: runs.count)
     with pytest.raises(LockTimeout):
         await runs.of(locks)()
     runs.end.set_result(1)
@@ -241,7 +241,7 @@ async def test_observer_hears_who_ran_and_who_did_not(make_client: MakeClient) -
         def not_acquired(self, event: NotAcquiredEvent) -> None:
             self.heard.append(event.outcome)
 
-    runs = Runs()
+    runs = ControlledFunction()
     runs.end.set_result(1)
     work = runs.of(make_client(observer=Ends()))
     await work()
@@ -256,7 +256,7 @@ def test_arguments_are_checked() -> None:
         locks.once("n", keep=0)
     with pytest.raises(TypeError, match=r"@locks.once\("):
         locks.once(len, keep=1)  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match="no option 'reentrant'"):
+    with pytest.raises(TypeError, match="unexpected keyword argument 'reentrant'"):
         locks.once("n", keep=1, reentrant=True)  # type: ignore[call-arg]
     with pytest.raises(TypeError, match="once\\(\\) takes async functions"):
         locks.once("n", keep=1)(len)  # type: ignore[arg-type]
@@ -299,7 +299,7 @@ class Invoice(TypedDict):
     total: Decimal
 
 
-def returning(hint: object) -> Callable[[], Awaitable[Any]]:
+def make_function_returning(hint: object) -> Callable[[], Awaitable[Any]]:
     async def charge() -> Any:
         return Receipt(id=1)
 
@@ -312,18 +312,18 @@ async def test_return_type_that_json_cannot_restore_is_rejected(locks: LockClien
     hints += [tuple[int, int], dict[int, int], Annotated[set[str], ""], NewType("Id", uuid.UUID)]
     for hint in hints:
         with pytest.raises(TypeError, match=r"return type of charge\(\)\. Pass dumps and loads"):
-            locks.once("n", keep=60)(returning(hint))
+            locks.once("n", keep=60)(make_function_returning(hint))
     once = locks.once(
         "n", keep=60, dumps=Receipt.model_dump_json, loads=Receipt.model_validate_json
     )
-    assert await once(returning(Receipt))() == Receipt(id=1)
+    assert await once(make_function_returning(Receipt))() == Receipt(id=1)
 
 
 async def test_json_and_unresolvable_return_types_are_accepted(locks: LockClient) -> None:
     hints: list[object] = [None, Any, object, dict, Tree, int | None, "Missing", "not a type"]
     hints += [Mapping[str, Sequence[float]], Literal["Receipt", 1], Annotated[int, "Receipt"]]
     for hint in hints:
-        locks.once("n", keep=60)(returning(hint))
+        locks.once("n", keep=60)(make_function_returning(hint))
 
 
 async def test_forward_reference_is_checked_before_the_function_runs(locks: LockClient) -> None:
@@ -339,11 +339,11 @@ async def test_forward_reference_is_checked_before_the_function_runs(locks: Lock
 
 
 async def test_unreadable_result_of_an_earlier_release_is_named(locks: LockClient) -> None:
-    old = Runs()
+    old = ControlledFunction()
     old.end.set_result("text")
     await old.of(locks)()
     with pytest.raises(ValueError, match=r"stored result of 'n'.* change the name"):
-        await Runs(loads=int).of(locks)()
+        await ControlledFunction(loads=int).of(locks)()
 
 
 # Faults.
@@ -357,8 +357,8 @@ async def test_lost_reply_is_asked_for_again(
     """One run, and its result."""
     locks = make_client(proxy.url)
     await locks.once("warm up", keep=1)(asyncio.sleep)(0)
-    fault = (wire.stall if is_silent else wire.lose)(proxy, script, 1)
-    runs = Runs()
+    fault = (traffic.stall_replies if is_silent else traffic.drop_script_replies)(proxy, script, 1)
+    runs = ControlledFunction()
     runs.end.set_result(1)
     assert [await runs.of(locks)(), await runs.of(make_client())()] == [1, 1]
     assert (runs.count, fault.hits) == (1, 1)
@@ -369,9 +369,9 @@ async def test_lost_reply_is_asked_for_again(
 async def test_storing_the_result_is_retried_until_the_lease_expires(
     make_client: MakeClient, proxy: ChaosProxy, outage: float, expected_runs: int, cancel: bool
 ) -> None:
-    runs = Runs()
+    runs = ControlledFunction()
     call = asyncio.ensure_future(runs.of(make_client(proxy.url))())
-    await until(lambda: runs.count)
+    await wait_until(lambda: runs.count)
     waiter = asyncio.ensure_future(runs.of(make_client())())
     proxy.black_hole()
     runs.end.set_result(1)
@@ -388,14 +388,14 @@ async def test_result_is_returned_whether_its_end_was_answered_or_not(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The release after it finds no lease, and that is no loss."""
-    runs = Runs()
+    runs = ControlledFunction()
     runs.end.set_result(1)
     locks = make_client(proxy.url, request_timeout=0.2)
     await locks.once("warm up", keep=1)(asyncio.sleep)(0)
-    proxy.drop_replies(100, sha_of("store_result"), close=True)
+    proxy.drop_replies(100, script_sha("store_result"), close=True)
     asyncio.get_running_loop().call_later(0.25, proxy.heal)
     assert await runs.of(locks)() == 1
-    assert await redis.exists(RESULT)
+    assert await redis.exists(RESULT_KEY)
 
 
 async def test_cancelled_anywhere(make_client: MakeClient, redis: Redis) -> None:
@@ -403,26 +403,26 @@ async def test_cancelled_anywhere(make_client: MakeClient, redis: Redis) -> None
     locks = make_client()
 
     async def after() -> None:
-        assert set(await leftovers(redis, ignoring_tombstones=True)) <= {RESULT}
-        await redis.delete(RESULT)
+        assert set(await leftover_keys(redis, ignore_tombstones=True)) <= {RESULT_KEY}
+        await redis.delete(RESULT_KEY)
 
     async def run() -> None:
-        runs = Runs()
+        runs = ControlledFunction()
         runs.end.set_result(1)
         assert [await runs.of(locks)(), await runs.of(locks)()] == [1, 1]
 
     assert (await cancel_at_every_step(run, after)).steps == 3
-    theirs, running = Runs(), list[asyncio.Future[Any]]()
+    theirs, running = ControlledFunction(), list[asyncio.Future[Any]]()
     others = theirs.of(make_client())
 
     async def begin() -> None:
         theirs.end, count = asyncio.get_running_loop().create_future(), theirs.count
         running.append(asyncio.ensure_future(others()))
-        await until(lambda: theirs.count > count)
+        await wait_until(lambda: theirs.count > count)
         asyncio.get_running_loop().call_later(0.02, theirs.end.set_result, 1)
 
     async def wait() -> None:
-        assert await Runs().of(locks)() == 1
+        assert await ControlledFunction().of(locks)() == 1
 
     async def after_both() -> None:
         assert await running.pop() == 1
@@ -431,7 +431,7 @@ async def test_cancelled_anywhere(make_client: MakeClient, redis: Redis) -> None
     assert (await cancel_at_every_step(wait, after_both, before=begin)).steps >= 2
 
 
-CALLERS = """
+CALLERS_SCRIPT = """
 import asyncio, sys
 from aiodlock import LockClient
 
@@ -455,12 +455,14 @@ asyncio.run(main(*sys.argv[1:]))
 async def test_crash_in_the_middle_costs_one_more_run(server: LockServer, redis: Redis) -> None:
     """Of 200 callers in 4 processes; those that are left get the second one's result."""
     async with AsyncExitStack() as stack:
-        doomed = await stack.enter_async_context(Program("-c", CALLERS, server.url, "60"))
-        await doomed.says("runs")
-        programs = [Program("-c", CALLERS, server.url, "0.1") for _ in range(3)]
+        doomed = await stack.enter_async_context(
+            PythonProcess("-c", CALLERS_SCRIPT, server.url, "60")
+        )
+        await doomed.expect_line("runs")
+        programs = [PythonProcess("-c", CALLERS_SCRIPT, server.url, "0.1") for _ in range(3)]
         others = [await stack.enter_async_context(program) for program in programs]
-        await until(lambda: are_queued(redis, 199), 30)
+        await wait_until(lambda: has_queue_length(redis, 199), 30)
         doomed.kill()
         for other in others:
-            await other.says("all have it")
+            await other.expect_line("all have it")
     assert sum(other.lines.count("runs") for other in others) == 1

@@ -17,9 +17,9 @@ from aiodlock import Backoff, Lease, LockClient, NameTakenError, ServerUnreachab
 from aiodlock.testing import LockServer, lose_lease, server_away
 from tests.conftest import MakeClient
 from tests.support.cancellation import cancel_at_every_step
-from tests.support.cli_runner import Operator
-from tests.support.internals import _group, _listing, _member, _serving
-from tests.support.polling import HANG_LIMIT_S, forever, until
+from tests.support.cli_runner import CliRunner
+from tests.support.internals import _group, _item_source, _item_worker, _member
+from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
 from tests.support.redis.keys import is_clean
 from tests.support.servers import redis as topologies
 from tests.support.virtual.loop import VirtualLoop
@@ -27,7 +27,7 @@ from tests.support.virtual.loop import VirtualLoop
 NAMES = [f"n{number}" for number in range(11)]
 
 
-class Bots:
+class PartitionGroup:
     """Members of one group; all that it knows, `serve` has written.
 
     Attributes:
@@ -69,7 +69,7 @@ class Bots:
 
         # On the virtual clock, fail before an expired TTL or a periodic refresh can hide a bug.
         is_virtual = isinstance(asyncio.get_running_loop(), VirtualLoop)
-        await until(lambda: now() == sorted(counts), 5 if is_virtual else HANG_LIMIT_S)
+        await wait_until(lambda: now() == sorted(counts), 5 if is_virtual else HANG_TIMEOUT_S)
 
     async def ignore_cancel(self) -> None:
         with contextlib.suppress(asyncio.CancelledError):
@@ -85,17 +85,19 @@ class Bots:
 
 
 @pytest.fixture
-async def bots(make_client: MakeClient, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Bots]:
+async def bots(
+    make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[PartitionGroup]:
     """They end before their clients, and count each other more often than in real life."""
-    monkeypatch.setattr(_member, "_COUNT_S", 0.03)
-    monkeypatch.setattr(_member, "_SOON_S", 0.01)
-    monkeypatch.setattr(_listing, "_LISTEN_S", 0.2)
-    made = Bots()
+    monkeypatch.setattr(_member, "_BALANCE_INTERVAL_S", 0.03)
+    monkeypatch.setattr(_member, "_MIN_BALANCE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(_item_source, "_CHANGE_POLL_INTERVAL_S", 0.2)
+    made = PartitionGroup()
     yield made
     await made.end()
 
 
-async def come_and_go(bots: Bots, new_client: Callable[[], LockClient]) -> int:
+async def count_excess_moves(bots: PartitionGroup, new_client: Callable[[], LockClient]) -> int:
     """Three join, the first leaves; how many more names moved than had to."""
     async with new_client() as a, new_client() as b, new_client() as c:
         bots.join(a)
@@ -115,44 +117,46 @@ async def come_and_go(bots: Bots, new_client: Callable[[], LockClient]) -> int:
 
 
 async def test_only_what_must_move_moves(
-    bots: Bots, make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
+    bots: PartitionGroup, make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    assert await come_and_go(bots, make_client) == 0
-    assert await is_clean(redis, ignoring_tombstones=True)
+    assert await count_excess_moves(bots, make_client) == 0
+    assert await is_clean(redis, ignore_tombstones=True)
     assert caplog.messages == []
 
 
-async def test_names_are_shared_in_memory(bots: Bots) -> None:
-    assert await come_and_go(bots, lambda: LockClient.from_url("memory://bots")) == 0
+async def test_names_are_shared_in_memory(bots: PartitionGroup) -> None:
+    assert await count_excess_moves(bots, lambda: LockClient.from_url("memory://bots")) == 0
 
 
 @pytest.mark.deep
-async def test_names_are_shared_on_a_cluster(bots: Bots) -> None:
-    async with topologies.cluster() as cluster, cluster.client() as redis:
-        assert await come_and_go(bots, lambda: LockClient(redis)) == 0
+async def test_names_are_shared_on_a_cluster(bots: PartitionGroup) -> None:
+    async with topologies.start_cluster() as cluster, cluster.client() as redis:
+        assert await count_excess_moves(bots, lambda: LockClient(redis)) == 0
 
 
 @pytest.mark.parametrize("fencing", [True, False])
 async def test_names_are_shared_on_a_quorum_with_a_node_down(
-    bots: Bots, servers: list[LockServer], fencing: bool
+    bots: PartitionGroup, servers: list[LockServer], fencing: bool
 ) -> None:
     """A newcomer without a fencing token may count as the oldest, and get one name more."""
     urls = [servers[0].url, servers[1].url, "redis://localhost:1"]
-    assert await come_and_go(bots, lambda: LockClient.quorum(urls, fencing=fencing)) <= 4
+    assert await count_excess_moves(bots, lambda: LockClient.quorum(urls, fencing=fencing)) <= 4
 
 
 def test_quotas_add_up_and_no_join_makes_one_larger() -> None:
     for count, members in itertools.product(range(30), range(1, 9)):
-        quotas = [_group.quota(count, members, place) for place in range(members)]
+        quotas = [_group.compute_quota(count, members, place) for place in range(members)]
         assert (sum(quotas), max(quotas) - min(quotas) <= 1) == (count, True)
-        assert all(_group.quota(count, members + 1, at) <= had for at, had in enumerate(quotas))
+        assert all(
+            _group.compute_quota(count, members + 1, at) <= had for at, had in enumerate(quotas)
+        )
 
 
 @pytest.mark.deep
 async def test_more_members_than_the_server_tells_serve_every_name(locks: LockClient) -> None:
-    bots, names = Bots(), [str(number) for number in range(3)]
+    bots, names = PartitionGroup(), [str(number) for number in range(3)]
     shares = [bots.join(locks, names) for _ in range(205)]
-    await until(lambda: sum(len(share.owned) == 1 for share in shares) == 3)
+    await wait_until(lambda: sum(len(share.owned) == 1 for share in shares) == 3)
     await bots.end()
 
 
@@ -161,7 +165,11 @@ async def test_more_members_than_the_server_tells_serve_every_name(locks: LockCl
 
 @pytest.mark.parametrize("error", [None, ValueError("no"), asyncio.CancelledError()])
 async def test_serve_that_ends_begins_again_later_and_later_with_a_new_lease(
-    bots: Bots, locks: LockClient, redis: Redis, caplog: pytest.LogCaptureFixture, error: Any
+    bots: PartitionGroup,
+    locks: LockClient,
+    redis: Redis,
+    caplog: pytest.LogCaptureFixture,
+    error: Any,
 ) -> None:
     """An end during the pause frees the name at once."""
 
@@ -171,21 +179,21 @@ async def test_serve_that_ends_begins_again_later_and_later_with_a_new_lease(
 
     bots.body = end
     bots.join(locks, ["a"], retry=Backoff(initial=0.001, factor=50, maximum=60, jitter=0))
-    await until(lambda: len(caplog.messages) >= 3)
+    await wait_until(lambda: len(caplog.messages) >= 3)
     await bots.end()
     assert bots.starts[2][0] - bots.starts[1][0] == pytest.approx(0.05, abs=0.002)
     assert len({lease.fencing_token for _, lease in bots.starts}) == len(bots.starts)
     assert all(text.startswith("the work of 'bots:a' failed") for text in caplog.messages)
-    assert await is_clean(redis, ignoring_tombstones=True)
+    assert await is_clean(redis, ignore_tombstones=True)
 
 
 async def test_serve_that_ignores_its_cancel_delays_only_its_name(
-    bots: Bots,
+    bots: PartitionGroup,
     make_client: MakeClient,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(_serving, "_STUCK_S", 0.05)
+    monkeypatch.setattr(_item_worker, "_STUCK_WARNING_DELAY_S", 0.05)
     bots.body = lambda: bots.ignore_cancel() if len(bots.starts) == 1 else asyncio.Event().wait()
     bots.join(make_client())
     await bots.have(11)
@@ -193,7 +201,7 @@ async def test_serve_that_ignores_its_cancel_delays_only_its_name(
     bots.join(make_client())
     await bots.have(1, 10)
     stuck = bots.starts[0][1]
-    await until(lambda: f"serve of {stuck.name!r} was cancelled" in caplog.text, 0.06)
+    await wait_until(lambda: f"serve of {stuck.name!r} was cancelled" in caplog.text, 0.06)
     assert (stuck.is_held, bots.members[0].done()) == (True, False)
     bots.may_end.set()
     await bots.have(11)
@@ -201,35 +209,35 @@ async def test_serve_that_ignores_its_cancel_delays_only_its_name(
 
 
 async def test_serve_that_ignored_its_cancel_gets_another_when_its_lease_is_lost(
-    bots: Bots, locks: LockClient
+    bots: PartitionGroup, locks: LockClient
 ) -> None:
     bots.body = bots.ignore_cancel
     share = bots.join(locks, ["a"])
     await bots.have(1)
     bots.members[0].cancel()
-    await until(lambda: not share.owned)
+    await wait_until(lambda: not share.owned)
     await lose_lease(locks, "bots:a")
-    await until(lambda: not bots.on, 0.003)
+    await wait_until(lambda: not bots.on, 0.003)
 
 
 # What the list does.
 
 
-async def test_names_vanish_and_come_back(bots: Bots, locks: LockClient) -> None:
+async def test_names_vanish_and_come_back(bots: PartitionGroup, locks: LockClient) -> None:
     """Also while the old `serve` has not ended."""
     names, bots.body = {"a", "b"}, bots.ignore_cancel
     share = bots.join(locks, names, refresh=0.01)
     await bots.have(2)
     names.clear()
-    await until(lambda: not share.owned)
+    await wait_until(lambda: not share.owned)
     names.update("ac")
-    await until(lambda: share.owned == {"c"})
+    await wait_until(lambda: share.owned == {"c"})
     bots.may_end.set()
-    await until(lambda: share.owned == bots.on.keys() == {"a", "c"})
+    await wait_until(lambda: share.owned == bots.on.keys() == {"a", "c"})
 
 
 async def test_change_that_one_member_finds_reaches_the_others(
-    bots: Bots, make_client: MakeClient
+    bots: PartitionGroup, make_client: MakeClient
 ) -> None:
     """With the old list they would have no room for what it gives up."""
     names = set(NAMES)
@@ -244,7 +252,7 @@ async def test_change_that_one_member_finds_reaches_the_others(
 
 
 async def test_names_that_another_does_not_list_are_served_until_it_does(
-    bots: Bots, make_client: MakeClient, caplog: pytest.LogCaptureFixture
+    bots: PartitionGroup, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     few = ["other"]
     bots.join(make_client(), few, refresh=0.05)
@@ -257,7 +265,7 @@ async def test_names_that_another_does_not_list_are_served_until_it_does(
 
 
 async def test_list_is_read_again_after_its_task_group_failed(
-    bots: Bots, locks: LockClient
+    bots: PartitionGroup, locks: LockClient
 ) -> None:
     """Before Python 3.13 that leaves its task looking cancelled."""
     answers = iter([["a"], []])
@@ -276,7 +284,9 @@ async def test_list_is_read_again_after_its_task_group_failed(
     await bots.have(2)
 
 
-async def test_newcomer_makes_all_read_the_list(bots: Bots, make_client: MakeClient) -> None:
+async def test_newcomer_makes_all_read_the_list(
+    bots: PartitionGroup, make_client: MakeClient
+) -> None:
     names = NAMES[:2]
     bots.join(make_client(), names)
     await bots.have(2)
@@ -287,7 +297,7 @@ async def test_newcomer_makes_all_read_the_list(bots: Bots, make_client: MakeCli
 
 @pytest.mark.parametrize("bad", [OSError("no database"), asyncio.CancelledError(), None, [""]])
 async def test_list_that_fails_later_leaves_the_old_one(
-    bots: Bots, locks: LockClient, caplog: pytest.LogCaptureFixture, bad: Any
+    bots: PartitionGroup, locks: LockClient, caplog: pytest.LogCaptureFixture, bad: Any
 ) -> None:
     answer: Any = ["a"]
 
@@ -299,13 +309,13 @@ async def test_list_that_fails_later_leaves_the_old_one(
     bots.join(locks, listed, refresh=0.01)
     await bots.have(1)
     answer = bad
-    await until(lambda: "the old list stays" in caplog.text)
+    await wait_until(lambda: "the old list stays" in caplog.text)
     answer = ["a", "b", "b"]
     await bots.have(2)
     assert len(bots.starts) == 2
 
 
-async def test_first_list_that_raises_comes_out(bots: Bots, locks: LockClient) -> None:
+async def test_first_list_that_raises_comes_out(bots: PartitionGroup, locks: LockClient) -> None:
     async def listed() -> list[str]:
         raise KeyError("no database")
 
@@ -317,13 +327,13 @@ async def test_first_list_that_raises_comes_out(bots: Bots, locks: LockClient) -
 # What the server does.
 
 
-async def test_share_goes_on_after_losses(bots: Bots, locks: LockClient) -> None:
+async def test_share_goes_on_after_losses(bots: PartitionGroup, locks: LockClient) -> None:
     """Of the membership, which ends no `serve`; of one name; of everything."""
     bots.join(locks)
     await bots.have(11)
     assert await locks.reader("bots").break_lock()
     await lose_lease(locks, "bots:n1")
-    await until(lambda: len(bots.starts) == 12, 0.2)
+    await wait_until(lambda: len(bots.starts) == 12, 0.2)
     async with server_away(locks, 60):
         await bots.have()
     await bots.have(11)
@@ -331,7 +341,7 @@ async def test_share_goes_on_after_losses(bots: Bots, locks: LockClient) -> None
 
 
 async def test_share_outlives_its_server(
-    bots: Bots, make_client: MakeClient, server: LockServer
+    bots: PartitionGroup, make_client: MakeClient, server: LockServer
 ) -> None:
     for _ in range(2):
         bots.join(make_client(ttl=2))
@@ -343,22 +353,24 @@ async def test_share_outlives_its_server(
 
 
 async def test_server_that_forgot_all_ends_each_serve_long_before_its_next_extension(
-    bots: Bots, locks: LockClient, redis: Redis
+    bots: PartitionGroup, locks: LockClient, redis: Redis
 ) -> None:
     bots.join(locks, ttl=300)
     await bots.have(11)
     await redis.flushall()
-    await until(lambda: len(bots.starts) == 22, 0.2)
+    await wait_until(lambda: len(bots.starts) == 22, 0.2)
 
 
-async def test_other_reader_of_the_group_gets_no_share(bots: Bots, locks: LockClient) -> None:
+async def test_other_reader_of_the_group_gets_no_share(
+    bots: PartitionGroup, locks: LockClient
+) -> None:
     async with locks.reader("bots"):
         bots.join(locks)
         await bots.have(11)
 
 
 async def test_name_that_is_no_lock_stops_no_other(
-    bots: Bots, locks: LockClient, redis: Redis, caplog: pytest.LogCaptureFixture
+    bots: PartitionGroup, locks: LockClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     await redis.hset("aiodlock:{bots:n1}", "a", "b")
     bots.join(locks)
@@ -366,7 +378,7 @@ async def test_name_that_is_no_lock_stops_no_other(
     assert caplog.text.count("cannot take 'bots:n1'") == 1
 
 
-async def test_what_waiting_cannot_mend_comes_out(bots: Bots, locks: LockClient) -> None:
+async def test_what_waiting_cannot_mend_comes_out(bots: PartitionGroup, locks: LockClient) -> None:
     share = locks.share("bots", NAMES, bots.serve, wait_timeout=0)
     async with locks.lock("bots"):
         with pytest.raises(NameTakenError):
@@ -390,7 +402,7 @@ async def test_what_waiting_cannot_mend_comes_out(bots: Bots, locks: LockClient)
 @pytest.mark.deep
 @pytest.mark.parametrize("error", [None, KeyError])
 async def test_share_cancelled_anywhere_leaves_nothing(
-    bots: Bots, locks: LockClient, redis: Redis, error: type[Exception] | None
+    bots: PartitionGroup, locks: LockClient, redis: Redis, error: type[Exception] | None
 ) -> None:
     """Each turn of the loop is a step of the body: the cancel meets every task at every await."""
     await locks.share("bots").owner("connected")
@@ -408,7 +420,7 @@ async def test_share_cancelled_anywhere_leaves_nothing(
 
     async def after() -> None:
         assert bots.on == {}
-        assert await is_clean(redis, ignoring_tombstones=True)
+        assert await is_clean(redis, ignore_tombstones=True)
 
     assert (await cancel_at_every_step(scenario, after)).steps >= 10
 
@@ -418,27 +430,27 @@ async def test_share_cancelled_anywhere_leaves_nothing(
 
 @pytest.mark.realtime
 async def test_ls_tells_members_their_names_and_who_is_moving(
-    bots: Bots, make_client: MakeClient, operator: Operator
+    bots: PartitionGroup, make_client: MakeClient, cli: CliRunner
 ) -> None:
     """Also where the pattern fits the group alone; other readers are no share."""
 
     async def told(*arguments: str) -> list[str]:
-        rows = (await operator("ls", *arguments)).out.partition("\n\n")[0].splitlines()[2:]
+        rows = (await cli("ls", *arguments)).out.partition("\n\n")[0].splitlines()[2:]
         return [f"{row[1][0]} {' '.join(row[2:])}" for row in map(str.split, rows)]
 
     bots.body = bots.ignore_cancel
     first = bots.join(make_client(label="a"))
     await bots.have(11)
     second = bots.join(locks := make_client(label="b"))
-    await until(lambda: len(first.owned) == 6)
+    await wait_until(lambda: len(first.owned) == 6)
     assert await told() == await told("bots") == ["a 11 gives 5", "b 0 takes 5"]
     bots.members[0].cancel()
-    await until(lambda: not first.owned)
+    await wait_until(lambda: not first.owned)
     assert await told() == ["b 0 takes 11", "a 11 gives 11: it has left, or is dead"]
     bots.may_end.set()
-    await until(lambda: len(second.owned) == 11)
+    await wait_until(lambda: len(second.owned) == 11)
     async with locks.reader("doc"), locks.lock("doc:1"):
-        (part,) = (await operator("ls", "--json")).json["shares"]
+        (part,) = (await cli("ls", "--json")).json["shares"]
     assert (part["names"], part["quota"]) == (sorted(NAMES), 11)
 
 
@@ -456,7 +468,7 @@ async def test_ls_tells_members_their_names_and_who_is_moving(
         ({"names": time.time}, TypeError, "run_in_thread"),
         ({"serve": None}, TypeError, "both names and serve"),
         ({"serve": print}, TypeError, "run_in_thread"),
-        ({"serve": forever}, TypeError, "a name and its lease"),
+        ({"serve": wait_for_cancellation}, TypeError, "a name and its lease"),
         ({"refresh": 0}, ValueError, "refresh .* at least"),
         ({"retry": None}, TypeError, "Backoff"),
     ],
@@ -464,7 +476,7 @@ async def test_ls_tells_members_their_names_and_who_is_moving(
 def test_bad_argument_of_a_share_is_refused_at_once(
     arguments: dict[str, Any], error: type[Exception], words: str
 ) -> None:
-    good: dict[str, Any] = {"name": "bots", "names": NAMES, "serve": Bots().serve}
+    good: dict[str, Any] = {"name": "bots", "names": NAMES, "serve": PartitionGroup().serve}
     with pytest.raises(error, match=words):
         LockClient.from_url("redis://unused").share(**(good | arguments))
 
@@ -475,6 +487,8 @@ async def test_share_without_names_cannot_be_entered(locks: LockClient) -> None:
 
 
 def test_store_without_readers_refuses_a_share(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("aiodlock._core.backend.Opener.lacks", {"reader": "it has none"})
+    monkeypatch.setattr(
+        "aiodlock._core.backend.BackendFactory.unsupported", {"reader": "it has none"}
+    )
     with pytest.raises(ValueError, match=r"share\(\) needs .* it has none"):
         LockClient.from_url("redis://unused").share("bots")

@@ -27,30 +27,38 @@ from aiodlock import (
 )
 from aiodlock.testing import lock_server
 from tests.conftest import MakeClient
-from tests.mutation.mutant import sha_of
+from tests.mutation.mutant import script_sha
 from tests.support.cancellation import cancel_at_every_step
-from tests.support.holders import begin_to_hear, hears
-from tests.support.internals import Acquisition, NoAnswer, QueuedWait, _keys, _names
-from tests.support.polling import HANG_LIMIT_S, forever, until
+from tests.support.holders import ensure_subscribed, has_subscription
+from tests.support.internals import Acquisition, QueuedAcquireLoop, TransientError, _keys, _tokens
+from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
 from tests.support.proxy import ChaosProxy
-from tests.support.redis import traffic as wire
-from tests.support.redis.keys import leftovers, ttls
-from tests.support.redis.script_driver import ONE, OTHER, THIRD, Grant, client_id
-from tests.support.redis.shared_by_hand import SharedByHand, queue_is
+from tests.support.redis import traffic
+from tests.support.redis.keys import get_ttls, leftover_keys
+from tests.support.redis.script_driver import (
+    CLIENT_1,
+    CLIENT_2,
+    CLIENT_3,
+    GrantReply,
+    parse_client_id,
+)
+from tests.support.redis.shared_by_hand import SharedScriptDriver, queue_length_is
 from tests.support.timing import RESOLUTION_S, assert_elapsed, frequent_renewals
 
 KEY = "aiodlock:{x}"
-R1, R2, R3 = f"{ONE}:1r", f"{OTHER}:1r", f"{ONE}:12r"
-W1, W2 = f"{THIRD}:1w", f"{ONE}:3w"
+R1, R2, R3 = f"{CLIENT_1}:1r", f"{CLIENT_2}:1r", f"{CLIENT_1}:12r"
+W1, W2 = f"{CLIENT_3}:1w", f"{CLIENT_1}:3w"
 
 
-async def queued(redis: Redis, *acquiring: Coroutine[Any, Any, Lease]) -> list[asyncio.Task[Lease]]:
+async def enqueue_in_order(
+    redis: Redis, *acquiring: Coroutine[Any, Any, Lease]
+) -> list[asyncio.Task[Lease]]:
     """Tasks that acquire, one behind the other in the queue."""
     before = int(await redis.zcard(f"{KEY}:queue"))
     tasks = []
     for number, coroutine in enumerate(acquiring, before + 1):
         tasks.append(asyncio.create_task(coroutine))
-        await until(queue_is(redis, number))
+        await wait_until(queue_length_is(redis, number))
     return tasks
 
 
@@ -66,8 +74,8 @@ async def test_readers_of_two_clients_share_and_a_writer_waits_for_all_of_them(
     second = await others.reader("x").acquire()
     assert first.fencing_token < second.fencing_token
     assert await others.writer("x").try_acquire() is None
-    (writing,) = await queued(redis, others.writer("x").acquire())
-    await until(lambda: hears(others))
+    (writing,) = await enqueue_in_order(redis, others.writer("x").acquire())
+    await wait_until(lambda: has_subscription(others))
     await first.release()
     assert not writing.done()
     released_at = time.monotonic()
@@ -79,7 +87,7 @@ async def test_readers_of_two_clients_share_and_a_writer_waits_for_all_of_them(
         assert await ours.writer("x").try_acquire() is None
     async with ours.reader("x").acquire(wait_timeout=5):
         pass
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 @pytest.mark.parametrize("by_own_client", [True, False])
@@ -92,14 +100,14 @@ async def test_crowd_of_readers_enters_although_one_call_lets_in_a_part(
     by_own_client: bool,
 ) -> None:
     """Nobody polls by itself here: the newest is woken, by reply or by message, and goes on."""
-    monkeypatch.setattr(QueuedWait, "_pause", lambda _: 60.0)
+    monkeypatch.setattr(QueuedAcquireLoop, "_compute_delay", lambda _: 60.0)
     ours, others = make_client(), make_client()
-    await begin_to_hear(ours)
+    await ensure_subscribed(ours)
     writer = await (ours if by_own_client else others).writer("x").acquire()
     crowd = [asyncio.create_task(ours.reader("x").acquire()) for _ in range(120)]
-    await until(queue_is(redis, len(crowd)))
+    await wait_until(queue_length_is(redis, len(crowd)))
     await writer.release()
-    async with asyncio.timeout(HANG_LIMIT_S):
+    async with asyncio.timeout(HANG_TIMEOUT_S):
         leases = await asyncio.gather(*crowd)
     for lease in leases:
         await lease.release()
@@ -110,9 +118,9 @@ async def test_neighbouring_readers_of_any_client_enter_together(
 ) -> None:
     """One release of the writer lets three in; the writer behind them waits, with who follows."""
     ours, others = make_client(), make_client()
-    await asyncio.gather(begin_to_hear(ours), begin_to_hear(others))
+    await asyncio.gather(ensure_subscribed(ours), ensure_subscribed(others))
     writer = await ours.writer("x").acquire()
-    *readers, second, last = await queued(
+    *readers, second, last = await enqueue_in_order(
         redis,
         ours.reader("x").acquire(),
         others.reader("x").acquire(),
@@ -131,7 +139,7 @@ async def test_neighbouring_readers_of_any_client_enter_together(
         await lease.release()
     await (await second).release()
     await (await last).release()
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def test_reader_does_not_overtake_a_waiting_writer_nor_a_writer_readers(
@@ -168,10 +176,10 @@ async def test_reader_does_not_overtake_a_waiting_writer_nor_a_writer_readers(
         for number in range(8):  # Of different lengths: some are inside whenever one leaves.
             locks = (ours, others)[number % 2]
             group.create_task(read_again_and_again(locks, 0.003 + 0.002 * number))
-        await until(lambda: entered["r"] > 20)
+        await wait_until(lambda: entered["r"] > 20)
         group.create_task(write_all())
     assert entered["w"] == 40
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 @pytest.mark.realtime
@@ -182,7 +190,7 @@ async def test_inspect_shows_every_holder_with_what_it_does(
     ours, others = make_client(label="ours"), make_client(label="others")
     first = await ours.reader("x", ttl=60).acquire()
     second = await others.reader("x", ttl=90).acquire()
-    (writing,) = await queued(redis, ours.writer("x").acquire())
+    (writing,) = await enqueue_in_order(redis, ours.writer("x").acquire())
     told = await others.writer("x").inspect()
     assert (told.held, told.fencing_token, told.waiters) == (True, first.fencing_token, 1)
     assert [(h.holder, h.fencing_token, h.access) for h in told.holders] == [
@@ -204,8 +212,8 @@ async def test_inspect_shows_every_holder_with_what_it_does(
 async def test_every_key_of_shared_holders_has_a_ttl(redis: Redis, locks: LockClient) -> None:
     """The lock and its grants live as long as the longest life of a holder."""
     async with locks.reader("x", ttl=60) as longest, locks.reader("x", ttl=30):
-        (writing,) = await queued(redis, locks.writer("x").acquire())
-        lives = await ttls(redis)
+        (writing,) = await enqueue_in_order(redis, locks.writer("x").acquire())
+        lives = await get_ttls(redis)
         assert len(lives) == 5
         assert min(lives.values()) > 0
         assert longest.remaining * 1000 < min(lives[KEY], lives[f"{KEY}:grants"]) <= 60_000
@@ -221,12 +229,14 @@ async def test_writer_that_downgrades_lets_in_the_readers_at_the_head(
     redis: Redis, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With its fencing token, and until it leaves; the writer behind them waits for all."""
-    monkeypatch.setattr(QueuedWait, "_pause", lambda _: 60.0)  # Nobody polls by itself.
+    monkeypatch.setattr(
+        QueuedAcquireLoop, "_compute_delay", lambda _: 60.0
+    )  # Nobody polls by itself.
     ours, others = make_client(), make_client()
-    await asyncio.gather(begin_to_hear(ours), begin_to_hear(others))
+    await asyncio.gather(ensure_subscribed(ours), ensure_subscribed(others))
     async with ours.writer("x").acquire() as lease:
         token = lease.fencing_token
-        *readers, writing = await queued(
+        *readers, writing = await enqueue_in_order(
             redis,
             others.reader("x").acquire(),
             ours.reader("x").acquire(),
@@ -234,7 +244,7 @@ async def test_writer_that_downgrades_lets_in_the_readers_at_the_head(
         )
         await lease.downgrade()
         await lease.downgrade()
-        async with asyncio.timeout(HANG_LIMIT_S):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             leases = await asyncio.gather(*readers)
         assert lease.fencing_token == token
         assert await lease.extend(60) > 50
@@ -242,10 +252,10 @@ async def test_writer_that_downgrades_lets_in_the_readers_at_the_head(
         assert [holder.access for holder in holders] == ["reading"] * 3
         for reader in leases:
             await reader.release()
-        assert await queue_is(redis, 1)()
+        assert await queue_length_is(redis, 1)()
         assert not writing.done()
     await (await writing).release()
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def test_downgrade_of_what_is_no_writers_lease_is_refused(locks: LockClient) -> None:
@@ -284,13 +294,13 @@ async def test_downgrade_whose_reply_is_lost_is_asked_for_again(
     """It is idempotent: readers enter once."""
     locks, others = make_client(proxy.url), make_client()
     async with locks.writer("x").acquire() as lease:
-        (reading,) = await queued(redis, others.reader("x").acquire())
-        lost = wire.lose(proxy, "shared_release")
+        (reading,) = await enqueue_in_order(redis, others.reader("x").acquire())
+        lost = traffic.drop_script_replies(proxy, "shared_release")
         await lease.downgrade()
         assert lost.hits == 1
         await (await reading).release()
         assert lease.is_held
-    assert await leftovers(redis, ignoring_tombstones=True) == []
+    assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
 async def test_downgrade_that_is_never_answered_raises_in_time(
@@ -322,7 +332,7 @@ async def test_case_099_reader_that_would_become_the_writer_is_refused_with_the_
         async with locks.reader("x"):  # Nobody waits: readers share, their own task too.
             assert await locks.writer("x").try_acquire() is None
         assert lease.is_held
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def test_task_that_is_cancelled_while_it_leaves_the_queue_is_cancelled(
@@ -335,13 +345,13 @@ async def test_task_that_is_cancelled_while_it_leaves_the_queue_is_cancelled(
         async with locks.reader("x"):
             await locks.writer("x").acquire()
 
-    late = proxy.delay_requests(0.3, sha_of("shared_release"))
+    late = proxy.delay_requests(0.3, script_sha("shared_release"))
     upgrading = asyncio.create_task(upgrade())
-    await late.used.wait()
+    await late.exhausted.wait()
     upgrading.cancel()
     await asyncio.wait([upgrading])
     assert upgrading.cancelled()
-    assert await leftovers(redis, ignoring_tombstones=True) == []
+    assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
 async def test_case_099_writer_that_asks_to_read_is_refused_and_told_of_downgrade(
@@ -363,14 +373,14 @@ async def test_case_099_reader_that_reads_again_behind_a_waiting_writer_is_refus
 ) -> None:
     """The writer waits for its first lease, it would wait for the writer."""
     async with locks.reader("x"):
-        (writing,) = await queued(redis, locks.writer("x").acquire())
+        (writing,) = await enqueue_in_order(redis, locks.writer("x").acquire())
         with pytest.raises(RuntimeError, match="a writer waits between"):
             await locks.reader("x").acquire()
         other = asyncio.create_task(locks.reader("x").acquire())  # Another task just waits.
-        await until(queue_is(redis, 2))
+        await wait_until(queue_length_is(redis, 2))
     await (await writing).release()
     await (await other).release()
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def test_task_that_reads_one_name_may_wait_to_write_another(
@@ -384,7 +394,7 @@ async def test_task_that_reads_one_name_may_wait_to_write_another(
         asyncio.get_running_loop().call_later(0.1, asyncio.ensure_future, held.release())
         async with waiter:
             pass
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def test_writer_that_waits_for_a_reader_in_another_task_is_not_refused(
@@ -398,7 +408,7 @@ async def test_writer_that_waits_for_a_reader_in_another_task_is_not_refused(
             await may_leave.wait()
 
     reading = asyncio.create_task(read())
-    await until(lambda: redis.exists(KEY))
+    await wait_until(lambda: redis.exists(KEY))
     asyncio.get_running_loop().call_later(0.1, may_leave.set)
     async with locks.writer("x").acquire(wait_timeout=20):
         await reading
@@ -407,12 +417,16 @@ async def test_writer_that_waits_for_a_reader_in_another_task_is_not_refused(
 # Crashes, expiry, breaking.
 
 
-async def test_crashed_reader_frees_only_itself(hand: SharedByHand, locks: LockClient) -> None:
+async def test_crashed_reader_frees_only_itself(
+    shared_driver: SharedScriptDriver, locks: LockClient
+) -> None:
     """The others read on until they leave, and only then does the writer get in."""
-    await hand.enter(R1, ttl_ms=150)
+    await shared_driver.acquire_all(R1, ttl_ms=150)
     lease = await locks.reader("x").acquire()
-    (writing,) = await queued(hand.redis, locks.writer("x").acquire())
-    await until(lambda: _are(hand, [lease.owner_token]), 0.15 + RESOLUTION_S)
+    (writing,) = await enqueue_in_order(shared_driver.redis, locks.writer("x").acquire())
+    await wait_until(
+        lambda: _has_live_tokens(shared_driver, [lease.owner_token]), 0.15 + RESOLUTION_S
+    )
     assert not writing.done()
     await lease.extend()
     await lease.release()
@@ -421,16 +435,16 @@ async def test_crashed_reader_frees_only_itself(hand: SharedByHand, locks: LockC
 
 @pytest.mark.realtime
 async def test_holder_whose_time_is_over_is_not_shown(
-    hand: SharedByHand, locks: LockClient
+    shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
     """Though nobody has cleared it away yet."""
-    await hand.enter(R1, R2)
-    await hand.let_end(R1)
+    await shared_driver.acquire_all(R1, R2)
+    await shared_driver.expire_holders(R1)
     told = await locks.reader("x").inspect()
     assert [holder.holder for holder in told.holders] == [R2.rpartition(":")[0]]
 
 
-async def _are(hand: SharedByHand, tokens: list[str]) -> bool:
+async def _has_live_tokens(hand: SharedScriptDriver, tokens: list[str]) -> bool:
     """Whether these, and no others, live."""
     now_ms = await hand.now_ms()
     lives = (await hand.state()).holders
@@ -438,18 +452,18 @@ async def _are(hand: SharedByHand, tokens: list[str]) -> bool:
 
 
 async def test_writer_enters_when_the_last_crashed_reader_has_ended(
-    hand: SharedByHand, locks: LockClient
+    shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
     """Nobody tells of it: the head polls at the end of the first, then at the end of the next."""
-    await hand.enter(R1, ttl_ms=150)
-    await hand.enter(R2, ttl_ms=400)
+    await shared_driver.acquire_all(R1, ttl_ms=150)
+    await shared_driver.acquire_all(R2, ttl_ms=400)
     began_at = time.monotonic()
     async with locks.writer("x", ttl=30).acquire(wait_timeout=10):
         assert_elapsed(began_at, 0.4)
 
 
 async def test_reader_whose_time_ran_out_cannot_extend_and_takes_nothing_away(
-    hand: SharedByHand, locks: LockClient
+    shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
     """Its end is its own: the other reader's lease stands."""
     late = await locks.reader("x", ttl=0.15, auto_extend=False).acquire()
@@ -460,16 +474,18 @@ async def test_reader_whose_time_ran_out_cannot_extend_and_takes_nothing_away(
         assert error.value.reason is LostReason.EXPIRED
         await asyncio.sleep(0.01)
         await late.release()
-        assert await hand.holders() == [lease.owner_token]
+        assert await shared_driver.holders() == [lease.owner_token]
         assert await lease.extend() > 20
 
 
-async def test_reader_is_extended_by_its_watchdog(hand: SharedByHand, locks: LockClient) -> None:
+async def test_reader_is_extended_by_its_watchdog(
+    shared_driver: SharedScriptDriver, locks: LockClient
+) -> None:
     """It outlasts its ttl, alone and beside another."""
     async with locks.reader("x", ttl=0.3) as first, locks.reader("x", ttl=0.3) as second:
         await asyncio.sleep(0.7)
         assert (first.is_held, second.is_held) == (True, True)
-        assert await hand.holders() == sorted([first.owner_token, second.owner_token])
+        assert await shared_driver.holders() == sorted([first.owner_token, second.owner_token])
 
 
 @pytest.mark.realtime
@@ -479,7 +495,7 @@ async def test_reader_deleted_behind_its_back_is_lost(redis: Redis, locks: LockC
         with frequent_renewals(), pytest.raises(LeaseLostError) as error:
             async with locks.reader("x"):
                 await redis.delete(key)
-                await forever()
+                await wait_for_cancellation()
         assert error.value.reason is LostReason.DELETED
 
 
@@ -504,7 +520,7 @@ async def test_key_that_became_something_else_is_lost_as_stolen(
     with frequent_renewals(), pytest.raises(LeaseLostError) as error:
         async with locks.writer("x"):
             await redis.set(KEY, "something else", px=30_000)
-            await forever()
+            await wait_for_cancellation()
     assert error.value.reason is LostReason.STOLEN
 
 
@@ -519,7 +535,7 @@ async def test_break_lock_breaks_one_grant_or_all(redis: Redis, make_client: Mak
     assert await lock.break_lock(fencing_token=leases[1].fencing_token) is True
     assert await lock.break_lock(fencing_token=leases[1].fencing_token) is False
     assert len((await lock.inspect()).holders) == 2
-    (writing,) = await queued(redis, ours.writer("x").acquire())
+    (writing,) = await enqueue_in_order(redis, ours.writer("x").acquire())
     assert await lock.break_lock() is True
     await (await writing).release()
     assert await lock.break_lock() is False
@@ -536,39 +552,41 @@ async def test_late_copy_of_a_readers_acquire_is_refused_by_its_tombstone(
     locks = make_client(proxy.url)
     async with locks.reader("warm"):
         pass
-    late = proxy.delay_requests(0.5, sha_of("shared_acquire"))
+    late = proxy.delay_requests(0.5, script_sha("shared_acquire"))
     acquiring = asyncio.create_task(locks.reader("x").acquire())
-    await until(lambda: late.hits)
+    await wait_until(lambda: late.hits)
     proxy.kill_connections("commands")
     acquiring.cancel()
     await asyncio.wait([acquiring])
     await asyncio.sleep(0.7)
-    assert await leftovers(redis, ignoring_tombstones=True) == []
+    assert await leftover_keys(redis, ignore_tombstones=True) == []
     (tombstone,) = await redis.zrange(f"{KEY}:alive", 0, -1)
     assert str(tombstone).startswith("!")
 
 
 async def test_hand_off_to_a_reader_that_is_gone_is_given_back(
-    hand: SharedByHand, make_client: MakeClient, proxy: ChaosProxy
+    shared_driver: SharedScriptDriver, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """Its release was not answered: its client releases it again, as what it was."""
     locks = make_client(proxy.url)  # Without the proxy the answer may come at once.
-    await hand.enter(W1)
+    await shared_driver.acquire_all(W1)
     waiter = asyncio.create_task(locks.reader("x").acquire())
-    await until(queue_is(hand.redis, 1))
-    await until(lambda: hears(locks))
-    (token,) = (await hand.state()).queue
+    await wait_until(queue_length_is(shared_driver.redis, 1))
+    await wait_until(lambda: has_subscription(locks))
+    (token,) = (await shared_driver.state()).queue
     holder, _, number = token.rpartition(":")
     for tail in ("r", "w"):
         stray = f"{holder}:{int(number[:-1]) + 500}{tail}"
         gone = Acquisition("x", stray, is_shared=True, was_sent=True)
-        with pytest.raises(NoAnswer):
-            await locks._session.store.release(gone, within=0.0)  # type: ignore[union-attr]
+        with pytest.raises(TransientError):
+            await locks._runtime.backend.release(gone, timeout=0.0)  # type: ignore[union-attr]
         await locks.reader("x").inspect()  # behind that release, which did arrive
-        channel = _keys.inbox_of("aiodlock:", client_id(token))
-        await hand.redis.zadd(hand.keys.lock, {stray: await hand.now_ms() + 30_000})
-        await hand.redis.publish(channel, stray)
-        await until(lambda: _are(hand, [W1]), RESOLUTION_S)
+        channel = _keys.build_channel("aiodlock:", parse_client_id(token))
+        await shared_driver.redis.zadd(
+            shared_driver.keys.lock, {stray: await shared_driver.now_ms() + 30_000}
+        )
+        await shared_driver.redis.publish(channel, stray)
+        await wait_until(lambda: _has_live_tokens(shared_driver, [W1]), RESOLUTION_S)
     waiter.cancel()
     await asyncio.wait([waiter])
 
@@ -580,14 +598,14 @@ async def test_wait_that_is_over_tells_who_holds_and_makes_room_for_those_behind
     ours, others = make_client(label="ours"), make_client()
     async with ours.reader("x") as lease:
         writing = asyncio.create_task(others.writer("x").acquire(wait_timeout=0.5))
-        await until(queue_is(redis, 1))
-        (reading,) = await queued(redis, others.reader("x").acquire())
+        await wait_until(queue_length_is(redis, 1))
+        (reading,) = await enqueue_in_order(redis, others.reader("x").acquire())
         with pytest.raises(LockTimeout) as error:
             await writing
         assert error.value.holder == lease.holder
         async with asyncio.timeout(RESOLUTION_S):
             await (await reading).release()
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def test_downgrade_cancelled_anywhere_leaves_nothing(redis: Redis, locks: LockClient) -> None:
@@ -596,7 +614,7 @@ async def test_downgrade_cancelled_anywhere_leaves_nothing(redis: Redis, locks: 
             await lease.downgrade()
 
     async def after() -> None:
-        assert await leftovers(redis, ignoring_tombstones=True) == []
+        assert await leftover_keys(redis, ignore_tombstones=True) == []
 
     done = await cancel_at_every_step(use, after, label="downgrade")
     assert done.steps >= 2
@@ -626,264 +644,272 @@ async def test_name_of_another_kind_is_refused_and_left_as_it_is(
                     with pytest.raises(NameTakenError, match="not one of this kind"):
                         await second().acquire(wait_timeout=wait_timeout)
                 assert lease.is_held
-            assert await leftovers(redis) == [], (inside, asking)
+            assert await leftover_keys(redis) == [], (inside, asking)
 
 
 @pytest.mark.realtime
 async def test_waiter_of_another_kind_on_a_free_name_is_not_overtaken(
-    hand: SharedByHand, locks: LockClient
+    shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
     """Nor let in: it would hold by scripts that it does not know."""
-    await hand.redis.zadd(hand.keys.queue, {f"{OTHER}:7": 5})
-    await hand.redis.pexpire(hand.keys.queue, 30_000)
+    await shared_driver.redis.zadd(shared_driver.keys.queue, {f"{CLIENT_2}:7": 5})
+    await shared_driver.redis.pexpire(shared_driver.keys.queue, 30_000)
     with pytest.raises(NameTakenError):
         await locks.reader("x").acquire(wait_timeout=5)
-    assert await hand.holders() == []
+    assert await shared_driver.holders() == []
 
 
-@pytest.mark.parametrize("token", [R1, W1, f"{ONE}:4s2"], ids=["reader", "writer", "permit"])
+@pytest.mark.parametrize("token", [R1, W1, f"{CLIENT_1}:4s2"], ids=["reader", "writer", "permit"])
 @pytest.mark.realtime
 async def test_lock_on_a_free_name_for_which_a_sharer_waits_is_refused(
-    hand: SharedByHand, locks: LockClient, token: str
+    shared_driver: SharedScriptDriver, locks: LockClient, token: str
 ) -> None:
     """It neither takes the name nor hands it to who cannot hold it so; the sharer gets it."""
-    await hand.redis.zadd(hand.keys.queue, {token: 5})
-    await hand.let_live(token, 6_000)
+    await shared_driver.redis.zadd(shared_driver.keys.queue, {token: 5})
+    await shared_driver.refresh_waiter(token, 6_000)
     for wait_timeout in (0, 5):
         with pytest.raises(NameTakenError, match="not one of this kind"):
             await locks.lock("x").acquire(wait_timeout=wait_timeout)
-    state = await hand.state()
-    assert (state.holders, state.queue, list(state.alive)) == ({}, [token], [token])
-    await hand.enter(token)
+    state = await shared_driver.state()
+    assert (state.holders, state.queue, list(state.waiter_deadlines)) == ({}, [token], [token])
+    await shared_driver.acquire_all(token)
 
 
 # The scripts by hand, each rule with the line without which it fails.
 
 
 @pytest.mark.realtime
-async def test_writer_is_alone(hand: SharedByHand) -> None:
+async def test_writer_is_alone(shared_driver: SharedScriptDriver) -> None:
     """Nobody enters beside it, and it beside nobody."""
-    await hand.enter(R1)
-    await hand.queue(W1)
-    await hand.release(R1)
-    assert await hand.holders() == [W1]
-    await hand.queue(R2, W2)
-    assert await hand.holders() == [W1]
+    await shared_driver.acquire_all(R1)
+    await shared_driver.enqueue(W1)
+    await shared_driver.release(R1)
+    assert await shared_driver.holders() == [W1]
+    await shared_driver.enqueue(R2, W2)
+    assert await shared_driver.holders() == [W1]
 
 
 @pytest.mark.realtime
-async def test_only_the_head_enters(hand: SharedByHand) -> None:
+async def test_only_the_head_enters(shared_driver: SharedScriptDriver) -> None:
     """A reader would fit in, but a writer waits before it."""
-    await hand.enter(R1)
-    await hand.queue(W1, R2)
-    await hand.queue(R2)
-    await hand.release(R3)
-    assert (await hand.state()).queue == [W1, R2]
-    assert await hand.holders() == [R1]
+    await shared_driver.acquire_all(R1)
+    await shared_driver.enqueue(W1, R2)
+    await shared_driver.enqueue(R2)
+    await shared_driver.release(R3)
+    assert (await shared_driver.state()).queue == [W1, R2]
+    assert await shared_driver.holders() == [R1]
 
 
 @pytest.mark.realtime
-async def test_neighbours_enter_together(hand: SharedByHand) -> None:
+async def test_neighbours_enter_together(shared_driver: SharedScriptDriver) -> None:
     """By a release, and by the poll of another."""
     for by_release in (True, False):
-        await hand.redis.flushall()
-        await hand.enter(W1)
-        await hand.queue(R1, R2, W2, R3)
+        await shared_driver.redis.flushall()
+        await shared_driver.acquire_all(W1)
+        await shared_driver.enqueue(R1, R2, W2, R3)
         if by_release:
-            await hand.release(W1)
+            await shared_driver.release(W1)
         else:
-            await hand.let_end(W1)
-            await hand.queue(R3)
-        assert await hand.holders() == sorted([R1, R2])
-        assert (await hand.state()).queue == [W2, R3]
+            await shared_driver.expire_holders(W1)
+            await shared_driver.enqueue(R3)
+        assert await shared_driver.holders() == sorted([R1, R2])
+        assert (await shared_driver.state()).queue == [W2, R3]
 
 
 @pytest.mark.realtime
-async def test_ended_holder_is_none(hand: SharedByHand) -> None:
+async def test_ended_holder_is_none(shared_driver: SharedScriptDriver) -> None:
     """It keeps nobody out, cannot extend, and its grant goes with it."""
-    (token,) = await hand.enter(W1)
-    await hand.let_end(W1)
-    assert await hand.extend(W1, token) is None
-    await hand.enter(R1, R2)
-    await hand.let_end(R1)
-    await hand.enter(R3)
-    assert sorted((await hand.state()).grants) == sorted([R2, R3])
+    (token,) = await shared_driver.acquire_all(W1)
+    await shared_driver.expire_holders(W1)
+    assert await shared_driver.extend(W1, token) is None
+    await shared_driver.acquire_all(R1, R2)
+    await shared_driver.expire_holders(R1)
+    await shared_driver.acquire_all(R3)
+    assert sorted((await shared_driver.state()).grants) == sorted([R2, R3])
 
 
 @pytest.mark.realtime
-async def test_grant_asked_for_again_is_the_same(hand: SharedByHand) -> None:
+async def test_grant_asked_for_again_is_the_same(shared_driver: SharedScriptDriver) -> None:
     """It has its number still, though others wait; but not when its life is over."""
-    (token,) = await hand.enter(W1)
-    await hand.queue(R1)
-    answer = await hand.acquire(W1)
-    assert isinstance(answer, Grant)
-    assert (answer.fencing_token, answer.already) == (token, True)
-    assert (await hand.state()).queue == [R1]
-    await hand.let_end(W1)
-    await hand.queue(W1)
-    assert await hand.holders() == [R1]
+    (token,) = await shared_driver.acquire_all(W1)
+    await shared_driver.enqueue(R1)
+    answer = await shared_driver.acquire(W1)
+    assert isinstance(answer, GrantReply)
+    assert (answer.fencing_token, answer.already_held) == (token, True)
+    assert (await shared_driver.state()).queue == [R1]
+    await shared_driver.expire_holders(W1)
+    await shared_driver.enqueue(W1)
+    assert await shared_driver.holders() == [R1]
 
 
 @pytest.mark.realtime
-async def test_extension_is_of_that_grant(hand: SharedByHand) -> None:
+async def test_extension_is_of_that_grant(shared_driver: SharedScriptDriver) -> None:
     """Not of an earlier one to the same token, nor of another's; nor does it make one."""
-    (token,) = await hand.enter(R1)
-    assert await hand.extend(R1, token - 1) is None
-    assert await hand.extend(R2, token) is None
-    assert await hand.extend(R1, token) is not None
-    await hand.redis.delete(hand.keys.grants)
-    assert await hand.extend(R1, 0) is None
-    assert await hand.holders() == [R1]
+    (token,) = await shared_driver.acquire_all(R1)
+    assert await shared_driver.extend(R1, token - 1) is None
+    assert await shared_driver.extend(R2, token) is None
+    assert await shared_driver.extend(R1, token) is not None
+    await shared_driver.redis.delete(shared_driver.keys.grants)
+    assert await shared_driver.extend(R1, 0) is None
+    assert await shared_driver.holders() == [R1]
 
 
 @pytest.mark.realtime
-async def test_release_removes_one(hand: SharedByHand) -> None:
+async def test_release_removes_one(shared_driver: SharedScriptDriver) -> None:
     """Its own, whether anybody waits or not; and a second time nothing."""
-    await hand.enter(R1, R2, R3)
-    assert await hand.release(R1) == (True, [])
-    assert await hand.release(R1) == (False, [])
-    await hand.queue(W1)
-    assert await hand.release(R2) == (True, [])
-    assert await hand.holders() == [R3]
-    assert list((await hand.state()).grants) == [R3]
+    await shared_driver.acquire_all(R1, R2, R3)
+    assert await shared_driver.release(R1) == (True, [])
+    assert await shared_driver.release(R1) == (False, [])
+    await shared_driver.enqueue(W1)
+    assert await shared_driver.release(R2) == (True, [])
+    assert await shared_driver.holders() == [R3]
+    assert list((await shared_driver.state()).grants) == [R3]
 
 
 @pytest.mark.realtime
-async def test_evicted_lock_leaves_no_grant(hand: SharedByHand) -> None:
+async def test_evicted_lock_leaves_no_grant(shared_driver: SharedScriptDriver) -> None:
     """By the next poll, and by the next release."""
-    await hand.enter(R1)
-    await hand.redis.delete(hand.keys.lock)
-    await hand.enter(R2)
-    assert list((await hand.state()).grants) == [R2]
-    await hand.queue(W1)
-    await hand.redis.delete(hand.keys.lock)
-    await hand.release(R1)
-    assert list((await hand.state()).grants) == [W1]
+    await shared_driver.acquire_all(R1)
+    await shared_driver.redis.delete(shared_driver.keys.lock)
+    await shared_driver.acquire_all(R2)
+    assert list((await shared_driver.state()).grants) == [R2]
+    await shared_driver.enqueue(W1)
+    await shared_driver.redis.delete(shared_driver.keys.lock)
+    await shared_driver.release(R1)
+    assert list((await shared_driver.state()).grants) == [W1]
 
 
 @pytest.mark.realtime
-async def test_places_are_by_arrival(hand: SharedByHand) -> None:
+async def test_places_are_by_arrival(shared_driver: SharedScriptDriver) -> None:
     """Who polls again keeps its place; who comes later stands behind, whatever the clock says."""
-    await hand.enter(W1)
-    await hand.redis.zadd(hand.keys.queue, {R1: 2**52})
-    await hand.let_live(R1, 6_000)
-    await hand.queue(R2, R3)
-    await hand.queue(R1)
-    assert (await hand.state()).queue == [R1, R2, R3]
+    await shared_driver.acquire_all(W1)
+    await shared_driver.redis.zadd(shared_driver.keys.queue, {R1: 2**52})
+    await shared_driver.refresh_waiter(R1, 6_000)
+    await shared_driver.enqueue(R2, R3)
+    await shared_driver.enqueue(R1)
+    assert (await shared_driver.state()).queue == [R1, R2, R3]
 
 
 @pytest.mark.realtime
-async def test_waiter_that_polls_lives(hand: SharedByHand) -> None:
+async def test_waiter_that_polls_lives(shared_driver: SharedScriptDriver) -> None:
     """Though its liveness had passed: its own poll does not drop it."""
-    await hand.enter(W1)
-    await hand.queue(R1, R2)
-    await hand.let_die(R1)
-    await hand.queue(R1)
-    assert (await hand.state()).queue == [R1, R2]
+    await shared_driver.acquire_all(W1)
+    await shared_driver.enqueue(R1, R2)
+    await shared_driver.expire_waiters(R1)
+    await shared_driver.enqueue(R1)
+    assert (await shared_driver.state()).queue == [R1, R2]
 
 
 @pytest.mark.realtime
-async def test_downgrade_of_no_holder_makes_none(hand: SharedByHand) -> None:
+async def test_downgrade_of_no_holder_makes_none(shared_driver: SharedScriptDriver) -> None:
     """A waiting writer, one whose life is over, one whose grant was evicted."""
-    await hand.enter(W1)
-    await hand.queue(W2)
-    assert await hand.release(W2, how="r") == (False, [])
-    await hand.redis.delete(hand.keys.grants)
-    assert await hand.release(W1, how="r") == (False, [])
-    await hand.redis.flushall()
-    await hand.enter(W1)
-    await hand.let_end(W1)
-    assert await hand.release(W1, how="r") == (False, [])
-    assert (await hand.state()).grants == {}
+    await shared_driver.acquire_all(W1)
+    await shared_driver.enqueue(W2)
+    assert await shared_driver.release(W2, mode="r") == (False, [])
+    await shared_driver.redis.delete(shared_driver.keys.grants)
+    assert await shared_driver.release(W1, mode="r") == (False, [])
+    await shared_driver.redis.flushall()
+    await shared_driver.acquire_all(W1)
+    await shared_driver.expire_holders(W1)
+    assert await shared_driver.release(W1, mode="r") == (False, [])
+    assert (await shared_driver.state()).grants == {}
 
 
 @pytest.mark.realtime
-async def test_dead_head_keeps_nobody_out(hand: SharedByHand) -> None:
+async def test_dead_head_keeps_nobody_out(shared_driver: SharedScriptDriver) -> None:
     """The writer at the head polls no more: the next poll of anybody, or release, passes it."""
     for by_release in (True, False):
-        await hand.redis.flushall()
-        await hand.enter(R1, R2)
-        await hand.queue(W1, R3)
-        await hand.let_die(W1)
+        await shared_driver.redis.flushall()
+        await shared_driver.acquire_all(R1, R2)
+        await shared_driver.enqueue(W1, R3)
+        await shared_driver.expire_waiters(W1)
         if by_release:
-            await hand.release(R2)
+            await shared_driver.release(R2)
         else:
-            await hand.acquire(R3)
-        assert R3 in await hand.holders()
+            await shared_driver.acquire(R3)
+        assert R3 in await shared_driver.holders()
 
 
 @pytest.mark.realtime
-async def test_holder_that_is_queued_is_not_granted_again(hand: SharedByHand) -> None:
+async def test_holder_that_is_queued_is_not_granted_again(
+    shared_driver: SharedScriptDriver,
+) -> None:
     """As after a failover to a stale queue: it keeps its life and its number, and leaves it."""
     for by_release in (True, False):
-        await hand.redis.flushall()
-        tokens = await hand.enter(R1, R2)
-        await hand.redis.zadd(hand.keys.queue, {R1: 5})
-        await hand.let_live(R1, 6_000)
+        await shared_driver.redis.flushall()
+        tokens = await shared_driver.acquire_all(R1, R2)
+        await shared_driver.redis.zadd(shared_driver.keys.queue, {R1: 5})
+        await shared_driver.refresh_waiter(R1, 6_000)
         if by_release:
-            await hand.release(R2)
+            await shared_driver.release(R2)
         else:
-            await hand.enter(R3)
-        state = await hand.state()
+            await shared_driver.acquire_all(R3)
+        state = await shared_driver.state()
         assert state.queue == []
         assert state.grants[R1] == tokens[0]
-        assert state.holders[R1] - await hand.now_ms() > 20_000
+        assert state.holders[R1] - await shared_driver.now_ms() > 20_000
 
 
 @pytest.mark.realtime
-async def test_lives_are_never_shortened(hand: SharedByHand) -> None:
+async def test_lives_are_never_shortened(shared_driver: SharedScriptDriver) -> None:
     """Of the keys, by a holder with a shorter ttl; of a holder, by its own shorter extension."""
-    (token,) = await hand.enter(R1, ttl_ms=600_000)
-    await hand.enter(R2, ttl_ms=30_000)
-    state = await hand.state()
+    (token,) = await shared_driver.acquire_all(R1, ttl_ms=600_000)
+    await shared_driver.acquire_all(R2, ttl_ms=30_000)
+    state = await shared_driver.state()
     assert min(state.ttls_ms["lock"], state.ttls_ms["grants"]) > 500_000
-    left_ms = await hand.extend(R1, token, ttl_ms=30_000)
+    left_ms = await shared_driver.extend(R1, token, ttl_ms=30_000)
     assert left_ms is not None
     assert left_ms > 500_000
-    answer = await hand.acquire(R1, ttl_ms=30_000)
+    answer = await shared_driver.acquire(R1, ttl_ms=30_000)
     assert answer is not None
     assert answer.ttl_left_ms > 500_000
 
 
 @pytest.mark.realtime
-async def test_lives_grow_with_the_longest(hand: SharedByHand) -> None:
+async def test_lives_grow_with_the_longest(shared_driver: SharedScriptDriver) -> None:
     """Both keys outlive every holder."""
-    await hand.enter(R1, ttl_ms=30_000)
-    await hand.enter(R2, ttl_ms=600_000)
-    state = await hand.state()
+    await shared_driver.acquire_all(R1, ttl_ms=30_000)
+    await shared_driver.acquire_all(R2, ttl_ms=600_000)
+    state = await shared_driver.state()
     assert min(state.ttls_ms["lock"], state.ttls_ms["grants"]) > 500_000
 
 
 @pytest.mark.realtime
-async def test_fencing_tokens_grow(hand: SharedByHand) -> None:
+async def test_fencing_tokens_grow(shared_driver: SharedScriptDriver) -> None:
     """In the order of the grants, also of those that are made at once, and ahead of the clock."""
-    await hand.redis.set(hand.keys.fence, 2**52, ex=86_400)
-    (first,) = await hand.enter(W1)
-    await hand.queue(R1, R2, R3)
-    await hand.release(W1)
-    grants = (await hand.state()).grants
-    tokens = [first, grants[R1], grants[R2], grants[R3], *await hand.enter(f"{OTHER}:9r")]
+    await shared_driver.redis.set(shared_driver.keys.fence, 2**52, ex=86_400)
+    (first,) = await shared_driver.acquire_all(W1)
+    await shared_driver.enqueue(R1, R2, R3)
+    await shared_driver.release(W1)
+    grants = (await shared_driver.state()).grants
+    tokens = [
+        first,
+        grants[R1],
+        grants[R2],
+        grants[R3],
+        *await shared_driver.acquire_all(f"{CLIENT_2}:9r"),
+    ]
     assert tokens == list(range(2**52 + 1, 2**52 + 6))
 
 
 @pytest.mark.realtime
-async def test_downgrade_marks_until_release(hand: SharedByHand) -> None:
+async def test_downgrade_marks_until_release(shared_driver: SharedScriptDriver) -> None:
     """Readers enter beside it; after it left nothing of the mark is left."""
-    await hand.enter(W1)
-    await hand.release(W1, how="r")
-    await hand.enter(R1)
-    await hand.release(W1)
-    assert list((await hand.state()).grants) == [R1]
+    await shared_driver.acquire_all(W1)
+    await shared_driver.release(W1, mode="r")
+    await shared_driver.acquire_all(R1)
+    await shared_driver.release(W1)
+    assert list((await shared_driver.state()).grants) == [R1]
 
 
 @pytest.mark.realtime
-async def test_grant_lives_as_long_as_its_waiter(hand: SharedByHand) -> None:
+async def test_grant_lives_as_long_as_its_waiter(shared_driver: SharedScriptDriver) -> None:
     """Who is let in without asking holds no longer than it is known to live."""
-    await hand.enter(W1)
-    await hand.acquire(R1, alive_ms=5_000)
-    alive_until_ms = (await hand.state()).alive[R1]
-    await hand.release(W1)
-    (end_ms,) = (await hand.state()).holders.values()
+    await shared_driver.acquire_all(W1)
+    await shared_driver.acquire(R1, waiter_ttl_ms=5_000)
+    alive_until_ms = (await shared_driver.state()).waiter_deadlines[R1]
+    await shared_driver.release(W1)
+    (end_ms,) = (await shared_driver.state()).holders.values()
     assert end_ms == alive_until_ms
 
 
@@ -986,9 +1012,9 @@ async def test_options_of_reader_and_writer_are_those_of_a_lock(
 )
 def test_owner_token_tells_what_it_asks_for(tail: str, access: str | None, limit: int) -> None:
     """By its tail; whatever letters its label has."""
-    token = _names.owner_token(_names.holder_of("srw-s7", "0" * 32), 45) + tail
-    assert _names.access_of(token) == access
-    assert _names.limit_of(token) == limit
-    value = _names.read_value(f"{token}/7")
+    token = _tokens.format_owner_token(_tokens.format_holder("srw-s7", "0" * 32), 45) + tail
+    assert _tokens.parse_access(token) == access
+    assert _tokens.parse_limit(token) == limit
+    value = _tokens.parse_value(f"{token}/7")
     assert value == (token, 7, f"srw-s7:{'0' * 32}")
-    assert _names.read_value(f"{token}x/7") is None
+    assert _tokens.parse_value(f"{token}x/7") is None

@@ -11,14 +11,21 @@ from redis.asyncio import Redis
 
 from aiodlock import Backoff, Lease, LeaseLostError, Lock, LockClient, LockTimeout, LostReason
 from tests.conftest import MakeClient
-from tests.support.holders import KEY, KINDS, are_queued, drive_into_its_block, lease_of, watchdogs
-from tests.support.polling import forever, until
+from tests.support.holders import (
+    KEY,
+    LOCK_TYPES,
+    drive_until_acquired,
+    get_lease,
+    has_queue_length,
+    watchdog_task_names,
+)
+from tests.support.polling import wait_for_cancellation, wait_until
 from tests.support.proxy import ChaosProxy
-from tests.support.redis import traffic as wire
+from tests.support.redis import traffic
 from tests.support.redis.keys import is_clean
 from tests.support.timing import RESOLUTION_S
 
-HELD_TWICE = "this task holds the lock 'n' already and would wait for itself for ever"
+SELF_DEADLOCK_MESSAGE = "this task holds the lock 'n' already and would wait for itself for ever"
 
 
 @pytest.fixture
@@ -41,7 +48,7 @@ async def test_task_that_enters_again_gets_the_same_lease_without_a_call(
 ) -> None:
     """By every way in, from any lock of that name; not one script call is made."""
     async with again as lease:
-        calls = await wire.calls(redis, "evalsha")
+        calls = await traffic.count_command_calls(redis, "evalsha")
         entered: list[Lease | None] = []
         async with again as inner:
             entered.append(inner)
@@ -52,7 +59,7 @@ async def test_task_that_enters_again_gets_the_same_lease_without_a_call(
         assert await lease.release() is False
         assert await lease.release() is False
         assert all(inner is lease for inner in entered)
-        assert await wire.calls(redis, "evalsha") == calls
+        assert await traffic.count_command_calls(redis, "evalsha") == calls
         assert lease.ttl == 30, "the options of the first stay"
         assert await redis.get(KEY) == f"{lease.owner_token}/{lease.fencing_token}"
     assert lease.state == "released"
@@ -124,7 +131,7 @@ async def test_other_task_and_child_task_wait_their_turn(again: Lock, redis: Red
 
     async with again, again:
         children = [asyncio.create_task(child()) for _ in range(2)]
-        await until(lambda: are_queued(redis, 2))
+        await wait_until(lambda: has_queue_length(redis, 2))
         order.append("parent")
     await asyncio.gather(*children)
     assert order == ["parent", *["child", "child again"] * 2]
@@ -157,7 +164,7 @@ async def test_lost_lease_cancels_once_and_ends_every_block(short: Lock, redis: 
                 async with short:
                     await redis.delete(KEY)
                     try:
-                        await forever()
+                        await wait_for_cancellation()
                     except asyncio.CancelledError:
                         cancels += 1
                         await asyncio.sleep(0.002)  # it may clean up
@@ -232,7 +239,7 @@ async def test_close_waits_for_the_outermost_block(make_client: MakeClient, redi
                 try:
                     async with again:
                         inside.set()
-                        await forever()
+                        await wait_for_cancellation()
                 finally:
                     clean.append(await is_clean(redis))
         finally:
@@ -266,7 +273,7 @@ async def test_lease_thrown_away_may_be_acquired_anew(again: Lock, redis: Redis)
     assert len(held) == 1
     with pytest.warns(ResourceWarning, match="thrown away"):
         held.clear()
-    await until(lambda: not watchdogs(), RESOLUTION_S)
+    await wait_until(lambda: not watchdog_task_names(), RESOLUTION_S)
     assert await again.try_acquire() is None  # it stands until its ttl is over
     await redis.delete(KEY)
     async with again as anew:
@@ -301,9 +308,9 @@ async def test_coroutine_destroyed_in_nested_blocks_is_released(again: Lock, red
             await asyncio.sleep(0)
 
     coroutine = work()
-    await drive_into_its_block(coroutine, redis)
+    await drive_until_acquired(coroutine, redis)
     coroutine.close()
-    await until(lambda: is_clean(redis), RESOLUTION_S)
+    await wait_until(lambda: is_clean(redis), RESOLUTION_S)
 
 
 # Without the option.
@@ -323,11 +330,11 @@ async def test_plain_lock_entered_again_without_an_end_is_refused_at_once(
 
     async with lock as lease:
         for way in (inner.__aenter__, inner.acquire, try_for_ever):
-            with pytest.raises(RuntimeError, match=f"{HELD_TWICE}.*reentrant=True"):
+            with pytest.raises(RuntimeError, match=f"{SELF_DEADLOCK_MESSAGE}.*reentrant=True"):
                 await way()
-        await until(lambda: are_queued(redis, 0), RESOLUTION_S)
+        await wait_until(lambda: has_queue_length(redis, 0), RESOLUTION_S)
         lease.check()
-    await until(lambda: is_clean(redis), RESOLUTION_S)
+    await wait_until(lambda: is_clean(redis), RESOLUTION_S)
 
 
 async def test_reentrant_and_plain_locks_exclude_each_other(locks: LockClient, again: Lock) -> None:
@@ -335,7 +342,7 @@ async def test_reentrant_and_plain_locks_exclude_each_other(locks: LockClient, a
     plain = locks.lock("n")
     for first, second in ((again, plain), (plain, again)):
         async with first:
-            with pytest.raises(RuntimeError, match=HELD_TWICE):
+            with pytest.raises(RuntimeError, match=SELF_DEADLOCK_MESSAGE):
                 await second.acquire()
 
 
@@ -368,7 +375,7 @@ async def test_task_that_waits_for_another_is_not_refused(locks: LockClient, red
     """Nor one whose own lease was never entered, for another task may release that."""
     lease = await locks.lock("n").acquire()
     waiting = asyncio.create_task(locks.lock("n").acquire())
-    await until(lambda: are_queued(redis, 1))
+    await wait_until(lambda: has_queue_length(redis, 1))
     await lease.release()
     async with await waiting as second:
         third = asyncio.create_task(locks.lock("n").acquire())
@@ -384,7 +391,7 @@ async def test_plain_lock_entered_again_on_a_quorum_is_refused() -> None:
     locks = LockClient.quorum([f"memory://again{n}" for n in range(3)])
     async with locks:
         async with locks.lock("n"):
-            with pytest.raises(RuntimeError, match=HELD_TWICE):
+            with pytest.raises(RuntimeError, match=SELF_DEADLOCK_MESSAGE):
                 await locks.lock("n").acquire()
         async with locks.lock("n").acquire(wait_timeout=0):
             pass
@@ -400,7 +407,11 @@ def test_reentrant_that_is_no_bool_is_refused(locks: LockClient, value: Any) -> 
 @pytest.mark.parametrize(
     ("kind", "told"),
     [
-        *((kind, "holds the lock '[mn]' already") for kind in list(KINDS)[:5] if kind[0] != "r"),
+        *(
+            (kind, "holds the lock '[mn]' already")
+            for kind in list(LOCK_TYPES)[:5]
+            if kind[0] != "r"
+        ),
         ("writer", "enter once"),
         ("permit of one", "it has every permit"),
     ],
@@ -410,12 +421,12 @@ async def test_case_099_task_that_would_wait_for_itself_is_told_so_by_every_kind
 ) -> None:
     """Not a hang; it has left the queue by then, and what it has it keeps."""
     locks = make_client(proxy.url)
-    first = KINDS[kind](locks)
+    first = LOCK_TYPES[kind](locks)
     async with first as entered:
         for script in ("release", "shared_release"):
-            proxy.delay_requests(0.1, wire.sha(script))
+            proxy.delay_requests(0.1, traffic.original_script_sha(script))
         with pytest.raises(RuntimeError, match=told):
-            async with asyncio.timeout(10), first if is_same else KINDS[kind](locks):
+            async with asyncio.timeout(10), first if is_same else LOCK_TYPES[kind](locks):
                 pytest.fail("entered")
         assert await redis.keys("*:queue") == []
-        lease_of(entered).check()
+        get_lease(entered).check()

@@ -11,12 +11,12 @@ from redis.asyncio import Redis
 
 from aiodlock import LeaseLostError, LockClient, LostReason
 from tests.conftest import MakeClient
-from tests.support.holders import hears
-from tests.support.polling import until
-from tests.support.redis import traffic as wire
-from tests.support.redis.keys import leftovers
-from tests.support.redis.script_driver import ONE, OTHER, THIRD
-from tests.support.redis.shared_by_hand import SharedByHand, queue_is
+from tests.support.holders import has_subscription
+from tests.support.polling import wait_until
+from tests.support.redis import traffic
+from tests.support.redis.keys import leftover_keys
+from tests.support.redis.script_driver import CLIENT_1, CLIENT_2, CLIENT_3
+from tests.support.redis.shared_by_hand import SharedScriptDriver, queue_length_is
 from tests.support.timing import RESOLUTION_S, assert_elapsed
 
 KEY = "aiodlock:{x}"
@@ -50,12 +50,12 @@ async def test_thousand_tasks_with_ten_permits_are_never_more_than_ten_inside(
     async with asyncio.TaskGroup() as group:
         for number in range(TASKS):
             group.create_task(work(number))
-        await until(queue_is(redis, TASKS - PERMITS), 30)
-        calls, began_at = await wire.calls(redis, "evalsha"), time.monotonic()
+        await wait_until(queue_length_is(redis, TASKS - PERMITS), 30)
+        calls, began_at = await traffic.count_command_calls(redis, "evalsha"), time.monotonic()
         all_wait.set()
-        await until(lambda: sum(turns) >= 5 * TASKS, 60)
+        await wait_until(lambda: sum(turns) >= 5 * TASKS, 60)
         cycles, seconds = sum(turns), time.monotonic() - began_at
-        calls = await wire.calls(redis, "evalsha") - calls
+        calls = await traffic.count_command_calls(redis, "evalsha") - calls
         counted = list(turns)
         is_over.set()
     jain = sum(counted) ** 2 / (len(counted) * sum(turn * turn for turn in counted))
@@ -68,7 +68,7 @@ async def test_thousand_tasks_with_ten_permits_are_never_more_than_ten_inside(
     assert jain >= 0.99
     # A waiter polls each 2 s beside that, while its wait is longer.
     assert calls / cycles <= 3.3 + seconds / 1.8 * TASKS / cycles
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 @pytest.mark.deep
@@ -78,7 +78,7 @@ async def test_cycle_of_short_waits_costs_little_more_than_three_calls(
     """Forty tasks in two clients: nobody waits as long as a poll."""
     clients = [make_client(), make_client()]
     cycles = 0
-    calls = await wire.calls(redis, "evalsha")
+    calls = await traffic.count_command_calls(redis, "evalsha")
 
     async def work(locks: LockClient) -> None:
         nonlocal cycles
@@ -89,7 +89,7 @@ async def test_cycle_of_short_waits_costs_little_more_than_three_calls(
 
     await asyncio.gather(*(work(clients[number % 2]) for number in range(40)))
     assert cycles == 2000
-    assert (await wire.calls(redis, "evalsha") - calls) / cycles <= 3.3
+    assert (await traffic.count_command_calls(redis, "evalsha") - calls) / cycles <= 3.3
 
 
 async def test_permits_are_given_by_arrival_and_as_many_as_there_is_room_for(
@@ -103,8 +103,8 @@ async def test_permits_are_given_by_arrival_and_as_many_as_there_is_room_for(
     for number in range(4):
         locks = (ours, others)[number % 2]
         tasks.append(asyncio.create_task(locks.semaphore("x", permits=3).acquire()))
-        await until(queue_is(redis, number + 1))
-    await until(lambda: hears(ours) and hears(others))
+        await wait_until(queue_length_is(redis, number + 1))
+    await wait_until(lambda: has_subscription(ours) and has_subscription(others))
     released_at = time.monotonic()
     await leases[0].release()
     await leases[1].release()
@@ -119,22 +119,22 @@ async def test_permits_are_given_by_arrival_and_as_many_as_there_is_room_for(
         await lease.release()
     for task in tasks[2:]:
         await (await task).release()
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def test_permit_of_a_crashed_holder_comes_back_by_its_ttl(
-    hand: SharedByHand, locks: LockClient
+    shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
     """The others keep theirs."""
     lock = locks.semaphore("x", permits=2)
     async with lock as lease:
-        await hand.enter(f"{OTHER}:1s2", ttl_ms=200)
+        await shared_driver.acquire_all(f"{CLIENT_2}:1s2", ttl_ms=200)
         began_at = time.monotonic()
         waiter = asyncio.create_task(lock.acquire(wait_timeout=10))
         async with await waiter:
             assert_elapsed(began_at, 0.2)
             assert lease.is_held
-    assert await leftovers(hand.redis) == []
+    assert await leftover_keys(shared_driver.redis) == []
 
 
 async def test_two_deployments_with_different_permits_let_in_the_smaller_number(
@@ -147,19 +147,19 @@ async def test_two_deployments_with_different_permits_let_in_the_smaller_number(
     assert await many.try_acquire() is None
     assert await few.try_acquire() is None
     entering = [asyncio.create_task(many.acquire(wait_timeout=20)) for _ in range(2)]
-    await until(queue_is(redis, 2))
+    await wait_until(queue_length_is(redis, 2))
     await first.release()  # Now nobody inside bears less than three.
     leases = await asyncio.gather(*entering)
     assert await few.try_acquire() is None
     waiter = asyncio.create_task(few.acquire(wait_timeout=20))
-    await until(queue_is(redis, 1))
+    await wait_until(queue_length_is(redis, 1))
     await second.release()
     await asyncio.sleep(0.05)
     assert not waiter.done()
     await leases[0].release()
     await (await waiter).release()
     await leases[1].release()
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def test_task_with_every_permit_that_asks_for_one_more_is_refused(
@@ -189,7 +189,7 @@ async def test_permit_is_extended_and_lost_by_itself(redis: Redis, locks: LockCl
         assert error.value.reason is LostReason.DELETED
         await asyncio.sleep(0.6)
         assert kept.is_held
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
 async def test_permits_that_are_no_number_of_permits_are_refused(locks: LockClient) -> None:
@@ -215,43 +215,55 @@ async def test_semaphore_over_a_quorum_is_refused_with_the_reason() -> None:
 # The scripts by hand, each rule with the line without which it fails.
 
 
-def permit(client: str, number: int, permits: int) -> str:
+def make_permit_token(client: str, number: int, permits: int) -> str:
     """An owner token."""
     return f"{client}:{number}s{permits}"
 
 
 @pytest.mark.realtime
-async def test_no_more_than_permits(hand: SharedByHand) -> None:
+async def test_no_more_than_permits(shared_driver: SharedScriptDriver) -> None:
     """By entering at once, and by being let in."""
-    await hand.enter(permit(ONE, 1, 2), permit(OTHER, 1, 2))
-    await hand.queue(permit(ONE, 2, 2), permit(THIRD, 1, 2), permit(THIRD, 2, 2))
-    await hand.release(permit(ONE, 1, 2))
-    assert len(await hand.holders()) == 2
-    await hand.queue(permit(THIRD, 3, 2), permit(THIRD, 4, 2))
-    await hand.let_end(*await hand.holders())
-    await hand.acquire(permit(THIRD, 2, 2))
-    assert len(await hand.holders()) == 2
+    await shared_driver.acquire_all(
+        make_permit_token(CLIENT_1, 1, 2), make_permit_token(CLIENT_2, 1, 2)
+    )
+    await shared_driver.enqueue(
+        make_permit_token(CLIENT_1, 2, 2),
+        make_permit_token(CLIENT_3, 1, 2),
+        make_permit_token(CLIENT_3, 2, 2),
+    )
+    await shared_driver.release(make_permit_token(CLIENT_1, 1, 2))
+    assert len(await shared_driver.holders()) == 2
+    await shared_driver.enqueue(
+        make_permit_token(CLIENT_3, 3, 2), make_permit_token(CLIENT_3, 4, 2)
+    )
+    await shared_driver.expire_holders(*await shared_driver.holders())
+    await shared_driver.acquire(make_permit_token(CLIENT_3, 2, 2))
+    assert len(await shared_driver.holders()) == 2
 
 
 @pytest.mark.realtime
-async def test_smallest_number_counts(hand: SharedByHand) -> None:
+async def test_smallest_number_counts(shared_driver: SharedScriptDriver) -> None:
     """Of all inside, not only of the one that ends first; and of who enters."""
-    await hand.enter(permit(ONE, 1, 3), ttl_ms=30_000)
-    await hand.enter(permit(OTHER, 1, 2), ttl_ms=60_000)
-    await hand.queue(permit(ONE, 2, 3))
-    await hand.release(permit(THIRD, 9, 3))
-    assert len(await hand.holders()) == 2
-    await hand.release(permit(OTHER, 1, 2))
-    assert len(await hand.holders()) == 2
-    await hand.queue(permit(OTHER, 2, 2))
+    await shared_driver.acquire_all(make_permit_token(CLIENT_1, 1, 3), ttl_ms=30_000)
+    await shared_driver.acquire_all(make_permit_token(CLIENT_2, 1, 2), ttl_ms=60_000)
+    await shared_driver.enqueue(make_permit_token(CLIENT_1, 2, 3))
+    await shared_driver.release(make_permit_token(CLIENT_3, 9, 3))
+    assert len(await shared_driver.holders()) == 2
+    await shared_driver.release(make_permit_token(CLIENT_2, 1, 2))
+    assert len(await shared_driver.holders()) == 2
+    await shared_driver.enqueue(make_permit_token(CLIENT_2, 2, 2))
 
 
 @pytest.mark.realtime
-async def test_room_is_filled(hand: SharedByHand) -> None:
+async def test_room_is_filled(shared_driver: SharedScriptDriver) -> None:
     """Two end, three wait: the next release of anybody lets two in."""
-    await hand.enter(*(permit(ONE, number, 3) for number in (1, 2, 3)))
-    await hand.queue(*(permit(OTHER, number, 3) for number in (1, 2, 3)))
-    await hand.let_end(permit(ONE, 1, 3), permit(ONE, 2, 3))
-    await hand.release(permit(THIRD, 1, 3))
-    assert len(await hand.holders()) == 3
-    assert (await hand.state()).queue == [permit(OTHER, 3, 3)]
+    await shared_driver.acquire_all(
+        *(make_permit_token(CLIENT_1, number, 3) for number in (1, 2, 3))
+    )
+    await shared_driver.enqueue(*(make_permit_token(CLIENT_2, number, 3) for number in (1, 2, 3)))
+    await shared_driver.expire_holders(
+        make_permit_token(CLIENT_1, 1, 3), make_permit_token(CLIENT_1, 2, 3)
+    )
+    await shared_driver.release(make_permit_token(CLIENT_3, 1, 3))
+    assert len(await shared_driver.holders()) == 3
+    assert (await shared_driver.state()).queue == [make_permit_token(CLIENT_2, 3, 3)]

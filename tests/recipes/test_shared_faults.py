@@ -14,14 +14,14 @@ from aiodlock import Lease, LeaseLostError, Lock, LockClient, NameTakenError
 from aiodlock.testing import LockServer, lock_server
 from tests.conftest import MakeClient
 from tests.support.internals import Acquisition
-from tests.support.polling import until
+from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
-from tests.support.redis import traffic as wire
-from tests.support.redis.keys import leftovers, ttls
-from tests.support.redis.script_driver import OTHER, THIRD
-from tests.support.redis.shared_by_hand import SharedByHand, queue_is
+from tests.support.redis import traffic
+from tests.support.redis.keys import get_ttls, leftover_keys
+from tests.support.redis.script_driver import CLIENT_2, CLIENT_3
+from tests.support.redis.shared_by_hand import SharedScriptDriver, queue_length_is
 from tests.support.servers import quorum as quorums
-from tests.support.servers.quorum import Nodes
+from tests.support.servers.quorum import QuorumNodes
 from tests.support.timing import RESOLUTION_S
 from tests.support.virtual.loop import VirtualLoop
 from tests.support.virtual.redis import VirtualServer
@@ -35,32 +35,32 @@ KEY = "aiodlock:{x}"
 @pytest.mark.parametrize("tail", ["r", "w", "s2"])
 @pytest.mark.realtime
 async def test_lock_that_is_refused_hands_a_free_name_to_nobody_who_would_share_it(
-    hand: SharedByHand, locks: LockClient, tail: str
+    shared_driver: SharedScriptDriver, locks: LockClient, tail: str
 ) -> None:
     """Neither its poll nor its clean-up; and the waiter enters when it polls."""
-    waiter = f"{OTHER}:1{tail}"
-    await hand.enter(f"{THIRD}:1w" if tail != "s2" else f"{THIRD}:1s1")
-    await hand.queue(waiter)
-    await hand.redis.delete(hand.keys.lock, hand.keys.grants)
+    waiter = f"{CLIENT_2}:1{tail}"
+    await shared_driver.acquire_all(f"{CLIENT_3}:1w" if tail != "s2" else f"{CLIENT_3}:1s1")
+    await shared_driver.enqueue(waiter)
+    await shared_driver.redis.delete(shared_driver.keys.lock, shared_driver.keys.grants)
     for wait_timeout in (0, 5):
         with pytest.raises(NameTakenError):
             await locks.lock("x").acquire(wait_timeout=wait_timeout)
         await asyncio.sleep(0)
-        await locks._session.background.drain()  # type: ignore[union-attr]
-        assert await hand.redis.exists(hand.keys.lock) == 0
-    assert all(ttl_ms > 0 for ttl_ms in (await ttls(hand.redis, "")).values())
-    await hand.enter(waiter)
+        await locks._runtime.background.drain()  # type: ignore[union-attr]
+        assert await shared_driver.redis.exists(shared_driver.keys.lock) == 0
+    assert all(ttl_ms > 0 for ttl_ms in (await get_ttls(shared_driver.redis, "")).values())
+    await shared_driver.acquire_all(waiter)
 
 
 @pytest.mark.realtime
 async def test_dead_waiter_of_another_kind_keeps_nobody_out(
-    hand: SharedByHand, locks: LockClient
+    shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
     """Whoever is dead stands for no kind."""
-    await hand.redis.zadd(hand.keys.queue, {f"{OTHER}:7": 5})
-    await hand.redis.zadd(hand.keys.alive, {f"{OTHER}:7": 5})
-    for key in (hand.keys.queue, hand.keys.alive):
-        await hand.redis.pexpire(key, 30_000)
+    await shared_driver.redis.zadd(shared_driver.keys.queue, {f"{CLIENT_2}:7": 5})
+    await shared_driver.redis.zadd(shared_driver.keys.alive, {f"{CLIENT_2}:7": 5})
+    for key in (shared_driver.keys.queue, shared_driver.keys.alive):
+        await shared_driver.redis.pexpire(key, 30_000)
     async with locks.reader("x").acquire(wait_timeout=0):
         pass
 
@@ -80,9 +80,9 @@ async def test_sorted_set_of_a_stranger_is_refused_and_left_as_it_is(
     for call in (lock.try_acquire(), lock.acquire(wait_timeout=5), lock.inspect()):
         with pytest.raises(NameTakenError):
             await call
-    await locks._session.background.drain()  # type: ignore[union-attr]
+    await locks._runtime.background.drain()  # type: ignore[union-attr]
     assert await redis.zcard(KEY) == len(scores)
-    assert await leftovers(redis) == [KEY]
+    assert await leftover_keys(redis) == [KEY]
 
 
 # Waiting for oneself.
@@ -99,14 +99,14 @@ async def test_reader_whose_lease_is_lost_may_wait_for_the_writer(
             await redis.zrem(KEY, lease.owner_token)
             with pytest.raises(LeaseLostError):
                 await lease.extend()
-            releasing = asyncio.create_task(_release_when_one_waits(redis, other))
+            releasing = asyncio.create_task(_release_after_waiter_queues(redis, other))
             await (await ours.writer("x").acquire(wait_timeout=20)).release()
             await releasing
-    assert await leftovers(redis) == []
+    assert await leftover_keys(redis) == []
 
 
-async def _release_when_one_waits(redis: Redis, lease: Lease) -> None:
-    await until(queue_is(redis, 1))
+async def _release_after_waiter_queues(redis: Redis, lease: Lease) -> None:
+    await wait_until(queue_length_is(redis, 1))
     await lease.release()
 
 
@@ -149,7 +149,7 @@ async def test_downgraded_writer_that_reads_again_behind_a_writer_is_told_as_a_r
     async with locks.writer("x") as lease:
         await lease.downgrade()
         writing = asyncio.create_task(make_client().writer("x").acquire(wait_timeout=20))
-        await until(queue_is(redis, 1))
+        await wait_until(queue_length_is(redis, 1))
         with pytest.raises(RuntimeError, match="a writer waits between the two"):
             await locks.reader("x").acquire()
     await (await writing).release()
@@ -185,7 +185,9 @@ async def test_release_that_gets_the_reply_of_an_acquire_ends_in_time(
     locks = make_client(proxy.url, request_timeout=0.5)
     make = locks.lock if kind == "lock" else locks.reader
     lease = await make("x").acquire()
-    proxy.drop_replies(1, wire.sha("release" if kind == "lock" else "shared_release"))
+    proxy.drop_replies(
+        1, traffic.original_script_sha("release" if kind == "lock" else "shared_release")
+    )
     async with asyncio.timeout(0.5 + RESOLUTION_S):
         releasing = asyncio.create_task(lease.release())
         await asyncio.sleep(0)
@@ -198,27 +200,27 @@ async def test_release_that_gets_the_reply_of_an_acquire_ends_in_time(
 
 
 @pytest.fixture
-async def three(virtual_loop: VirtualLoop) -> AsyncIterator[Nodes]:
+async def three(virtual_loop: VirtualLoop) -> AsyncIterator[QuorumNodes]:
     """A quorum of three, with a proxy before each."""
     servers = [cast(LockServer, VirtualServer(virtual_loop)) for _ in range(3)]
-    async with quorums.nodes_of(servers) as nodes:
+    async with quorums.open_nodes(servers) as nodes:
         yield nodes
 
 
-async def test_downgraded_writer_is_healed_beside_a_reader(three: Nodes) -> None:
+async def test_downgraded_writer_is_healed_beside_a_reader(three: QuorumNodes) -> None:
     """It asks only to read, and so outlives the next node that fails."""
     async with (
-        three.open(ttl=1.0, request_timeout=0.6) as ours,
-        three.open(ttl=1.0, request_timeout=0.6) as others,
+        three.open_client(ttl=1.0, request_timeout=0.6) as ours,
+        three.open_client(ttl=1.0, request_timeout=0.6) as others,
     ):
-        await quorums.warm(ours)
-        await quorums.warm(others, "warm 2")
+        await quorums.warm_up(ours)
+        await quorums.warm_up(others, "warm 2")
         three.proxies[0].black_hole()
         async with ours.writer("x") as lease:
             await lease.downgrade()
             async with others.reader("x").acquire(wait_timeout=5):
                 three.proxies[0].heal()
-                await until(functools.partial(_stand, three, 0, 2), 20)
+                await wait_until(functools.partial(_has_holder_count, three, 0, 2), 20)
                 assert await others.writer("x").try_acquire() is None
                 three.proxies[1].black_hole()
                 await asyncio.sleep(1.5)
@@ -226,18 +228,18 @@ async def test_downgraded_writer_is_healed_beside_a_reader(three: Nodes) -> None
                 three.proxies[1].heal()
 
 
-async def _stand(nodes: Nodes, index: int, count: int) -> bool:
+async def _has_holder_count(nodes: QuorumNodes, index: int, count: int) -> bool:
     return int(await nodes.admins[index].zcard(KEY)) == count
 
 
-async def test_downgrade_over_a_quorum_is_asked_for_again(three: Nodes) -> None:
+async def test_downgrade_over_a_quorum_is_asked_for_again(three: QuorumNodes) -> None:
     """One node is silent, and the reply of another is lost with its connection."""
-    async with three.open(ttl=5) as locks:
-        await quorums.warm(locks)
+    async with three.open_client(ttl=5) as locks:
+        await quorums.warm_up(locks)
         async with locks.writer("x") as lease:
             await lease.extend()
             three.proxies[2].black_hole()
-            lost = wire.lose(three.proxies[0], "shared_confirm")
+            lost = traffic.drop_script_replies(three.proxies[0], "shared_confirm")
             await lease.downgrade()
             assert lost.hits == 1
             three.proxies[2].heal()
@@ -245,15 +247,17 @@ async def test_downgrade_over_a_quorum_is_asked_for_again(three: Nodes) -> None:
 
 @pytest.mark.realtime
 async def test_acquire_sent_after_a_downgrade_asks_for_read_access(
-    hand: SharedByHand, make_client: MakeClient
+    shared_driver: SharedScriptDriver, make_client: MakeClient
 ) -> None:
     """A quorum grants the lock, and the writer downgrades, while one node is still connecting."""
-    store = make_client()._bound().store
-    writer = Acquisition("x", f"{THIRD}:1w", is_shared=True)
-    acquiring = asyncio.ensure_future(store.acquire(writer, ttl_ms=60_000, alive_ms=0, within=30))
+    store = make_client()._get_runtime().backend
+    writer = Acquisition("x", f"{CLIENT_3}:1w", is_shared=True)
+    acquiring = asyncio.ensure_future(
+        store.acquire(writer, ttl_ms=60_000, waiter_ttl_ms=0, timeout=30)
+    )
     await asyncio.sleep(0)
     assert not writer.was_sent
-    writer.reads_only = True
+    writer.is_downgraded = True
     await acquiring
-    await hand.enter(f"{OTHER}:1r")
-    assert await hand.holders() == sorted([writer.token, f"{OTHER}:1r"])
+    await shared_driver.acquire_all(f"{CLIENT_2}:1r")
+    assert await shared_driver.holders() == sorted([writer.token, f"{CLIENT_2}:1r"])

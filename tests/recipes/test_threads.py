@@ -13,7 +13,7 @@ import pytest
 
 from aiodlock import Lease, LeaseLostError, LockClient, run_in_thread
 from aiodlock.testing import LockServer, lose_lease
-from tests.support.polling import HANG_LIMIT_S, forever, until
+from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
 
 pytestmark = pytest.mark.realtime
 
@@ -25,7 +25,7 @@ class BlockingWork:
 
     def block(self) -> None:
         self.started.set()
-        assert self.finish.wait(HANG_LIMIT_S)
+        assert self.finish.wait(HANG_TIMEOUT_S)
 
     async def run(self, *_: object) -> None:
         await run_in_thread(self.block)
@@ -48,7 +48,7 @@ async def test_arguments_context_and_exceptions_are_passed_through() -> None:
     with pytest.raises(RuntimeError, match="StopIteration"):
         await run_in_thread(iter(()).__next__)
     with pytest.raises(TypeError, match="takes a blocking function"):
-        _ = await run_in_thread(forever)
+        _ = await run_in_thread(wait_for_cancellation)
 
 
 @pytest.mark.parametrize("api", ["run", "share", "election", "locked", "once"])
@@ -57,7 +57,7 @@ async def test_repeated_cancellation_keeps_the_lock_until_the_thread_returns(
 ) -> None:
     async def share() -> None:
         async with locks.share("a", ["b"], work.run):
-            await forever()
+            await wait_for_cancellation()
 
     async def election() -> None:
         async with locks.election("a:b"):
@@ -69,7 +69,7 @@ async def test_repeated_cancellation_keeps_the_lock_until_the_thread_returns(
     locked, once = locks.locked("a:b")(work.run), locks.once("a:b", keep=60)(work.run)
     calls = {"run": run, "share": share, "election": election, "locked": locked, "once": once}
     task = asyncio.create_task(calls[api]())
-    await until(work.started.is_set)
+    await wait_until(work.started.is_set)
     for _ in range(10):
         assert task.cancel()
         assert (await locks.lock("a:b").inspect()).held
@@ -83,7 +83,7 @@ async def test_repeated_cancellation_keeps_the_lock_until_the_thread_returns(
 async def test_anyio_cancellation_waits_for_the_thread(work: BlockingWork) -> None:
     async with anyio.create_task_group() as group:
         group.start_soon(work.run)
-        await until(work.started.is_set)
+        await wait_until(work.started.is_set)
         group.cancel_scope.cancel()
         asyncio.get_running_loop().call_later(0.02, work.finish.set)
     assert work.finish.is_set()
@@ -93,7 +93,7 @@ async def test_lease_loss_is_raised_after_the_thread_returns(
     locks: LockClient, work: BlockingWork
 ) -> None:
     task = asyncio.create_task(locks.locked("n")(work.run)())
-    await until(work.started.is_set)
+    await wait_until(work.started.is_set)
     await lose_lease(locks, "n")
     asyncio.get_running_loop().call_later(0.02, work.finish.set)
     with pytest.raises(LeaseLostError):
@@ -111,12 +111,12 @@ async def test_cancellation_skips_a_queued_function_and_logs_a_failure(
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
     skipped = threading.Event()
     running, queued = (asyncio.create_task(run_in_thread(f)) for f in (fail, skipped.set))
-    await until(work.started.is_set)
+    await wait_until(work.started.is_set)
     running.cancel()
     queued.cancel()
-    await until(queued.cancelled)
+    await wait_until(queued.cancelled)
     work.finish.set()
-    await until(running.cancelled)
+    await wait_until(running.cancelled)
     assert not await run_in_thread(skipped.is_set)
     assert caplog.messages == ["A thread failed after its caller was cancelled: disk full"]
 
@@ -137,10 +137,10 @@ async def test_lease_can_be_extended_while_asyncio_run_shuts_down(
 
     async def main() -> None:
         tasks.append(asyncio.create_task(serve()))
-        await until(work.started.is_set)
+        await wait_until(work.started.is_set)
 
     program = asyncio.create_task(asyncio.to_thread(asyncio.run, main()))
-    await until(lambda: tasks and tasks[0].cancelling())
+    await wait_until(lambda: tasks and tasks[0].cancelling())
     ((lease, loop),) = leases
     for _ in range(3):
         await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(lease.extend(), loop))

@@ -8,94 +8,117 @@ from typing import Any, Final, NamedTuple
 from unittest import mock
 
 from tests.mutation import mutant as mutants
-from tests.support.internals import Background, Link, Part, QueuedWait, Watchdog
+from tests.support.internals import (
+    BackgroundTasks,
+    Multiplexer,
+    NodeState,
+    QueuedAcquireLoop,
+    Watchdog,
+)
 
 
-class Mutant(NamedTuple):
-    """One rule put out, while it is ``applied()``; or a world worse than the design says."""
+class SimulationMutant(NamedTuple):
+    """One rule put out, while it is ``apply()``; or a world worse than the design says."""
 
     name: str
-    world: dict[str, Any]  # What `simulate` is told, above all the faults that matter.
-    applied: Callable[[], AbstractContextManager[Any]] = nullcontext
-    first: int = 0  # The seeds before this one notice nothing, and take their time.
-    source_change: mutants.Mutant | None = None
+    simulate_kwargs: dict[str, Any]  # What `simulate` is told, above all the faults that matter.
+    apply: Callable[[], AbstractContextManager[Any]] = nullcontext
+    first_seed: int = 0  # The seeds before this one notice nothing, and take their time.
+    source_change: mutants.SourceMutation | None = None
 
 
-def changed(
-    name: str, file: str, old: str, new: str, *faults: str, first: int = 0, **world: Any
-) -> Mutant:
-    change = mutants.Mutant(file, old, new)
-    return Mutant(name, {"faults": faults or None, **world}, change.applied, first, change)
+def source_mutant(
+    name: str,
+    file: str,
+    old: str,
+    new: str,
+    *faults: str,
+    first_seed: int = 0,
+    **simulate_kwargs: Any,
+) -> SimulationMutant:
+    change = mutants.SourceMutation(file, old, new)
+    return SimulationMutant(
+        name, {"faults": faults or None, **simulate_kwargs}, change.apply, first_seed, change
+    )
 
 
-def replaced(name: str, owner: Any, attribute: str, value: object, *faults: str) -> Mutant:
-    return Mutant(
+def attribute_mutant(
+    name: str, owner: Any, attribute: str, value: object, *faults: str
+) -> SimulationMutant:
+    return SimulationMutant(
         name, {"faults": faults or None}, lambda: mock.patch.object(owner, attribute, value)
     )
 
 
-def nothing(*_: object) -> None:
+def do_nothing(*_: object) -> None:
     """In place of what should be done."""
 
 
-_FROM_REPLY: Final = ("aiodlock/_core/clock.py", "return sent_at + ttl_s", "return now() + ttl_s")
-_NO_DRIFT: Final = ("aiodlock/_core/clock.py", " - ttl_s * _DRIFT_SHARE - _DRIFT_S", "")
-_NO_REQUEST: Final = "if not acquisition.may_stand"
+_DEADLINE_FROM_REPLY: Final = (
+    "aiodlock/_core/clock.py",
+    "return sent_at + ttl_s",
+    "return now() + ttl_s",
+)
+_NO_DRIFT: Final = (
+    "aiodlock/_core/clock.py",
+    "return sent_at + ttl_s - ttl_s * _DRIFT_FACTOR - _DRIFT_MARGIN_S",
+    "return sent_at + ttl_s",
+)
 _PUT: Final = 'self._server.put(self.lock, b"%s/%d" % (token, fencing_token), '
 
-_OF_ONE: Final = (
-    changed("deadline counted from the reply", *_FROM_REPLY, "slow", "uneven", "stop_host"),
-    changed("no drift", *_NO_DRIFT, "stop_host"),
-    Mutant("clocks run 3 % apart", {"faults": ("stop_host",), "rate_share": 0.03}),
-    changed(
+_SINGLE_SERVER_MUTANTS: Final = (
+    source_mutant(
+        "deadline counted from the reply", *_DEADLINE_FROM_REPLY, "slow", "uneven", "stop_host"
+    ),
+    source_mutant("no drift", *_NO_DRIFT, "stop_host"),
+    SimulationMutant("clocks run 3 % apart", {"faults": ("stop_host",), "rate_share": 0.03}),
+    source_mutant(
         "a confirmed hand-off keeps its short TTL",
         *(
             "tests/support/redis/model.py",
-            "self._server.live_at_least(self.lock, ttl_ms)",
-            "ttl_ms",
+            "remaining_ms = self._server.extend_ttl(self.lock, ttl_ms)",
+            "remaining_ms = ttl_ms",
             "stop_host",
         ),
     ),
-    changed(
+    source_mutant(
         "no tombstone",
         "tests/support/redis/model.py",
-        'args[1] == b"1"',
-        "False",
+        'token, leaves_tombstone, channel_prefix, client_id = (\n            args[0],\n            args[1] == b"1",\n            args[2],\n            args[3],\n        )',
+        "token, leaves_tombstone, channel_prefix, client_id = args[0], False, args[2], args[3]",
         "stall",
         "uneven",
         "cut",
     ),
-    changed(
+    source_mutant(
         "acquire sent again after it was given up",
-        *(
-            "aiodlock/_backends/redis/connection/multiplexer.py",
-            "if call.is_waited_for:\n                self._send",
-        ),
-        *("if True:\n                self._send", "script_flush", "slow"),
+        "aiodlock/_backends/redis/connection/multiplexer.py",
+        "if call.is_awaited:",
+        "if True:",
+        "script_flush",
+        "slow",
     ),
-    changed(
+    source_mutant(
         "release without a look at the owner",
-        *(
-            "tests/support/redis/model.py",
-            "value is not None and (value == token or _is_of(token, value))",
-        ),
-        "value is not None",
+        "tests/support/redis/model.py",
+        "is_owned = value is not None and (value == token or _is_owned_by(token, value))",
+        "is_owned = value is not None",
     ),
-    changed(
+    source_mutant(
         "extend makes a key again",
-        *("tests/support/redis/model.py", "ours = standing == value"),
-        "ours = standing == value or (standing is None and not self.put(lock, value, ttl_ms))",
-        *("evict", "flushall"),
+        "tests/support/redis/model.py",
+        "is_owned = current_value == value",
+        "is_owned = current_value == value or (\n                current_value is None and not self.put(lock, value, ttl_ms)\n            )",
+        "evict",
+        "flushall",
     ),
-    changed(
+    source_mutant(
         "release hands nothing on",
-        *(
-            "tests/support/redis/model.py",
-            "for _ in range(DEAD_MAX):\n            head, left_ms = self._head(keeps",
-        ),
-        "for _ in ():\n            head, left_ms = self._head(keeps",
+        "tests/support/redis/model.py",
+        "for _ in range(MAX_PURGED):\n            head, remaining_ms = self._head(refresh=False)",
+        "for _ in ():\n            head, remaining_ms = self._head(refresh=False)",
     ),
-    changed(
+    source_mutant(
         "fencing token is the time",
         *(
             "tests/support/redis/model.py",
@@ -103,13 +126,15 @@ _OF_ONE: Final = (
         ),
         *("self._server.now_us", "step"),
     ),
-    changed(
+    source_mutant(
         "granted to a dead waiter",
-        *("tests/support/redis/model.py", "if left_ms > 0:\n                return head, left_ms"),
-        "return head, LIVENESS_MS_MAX",
-        *("kill_host", "stop_host"),
+        "tests/support/redis/model.py",
+        "if remaining_ms > 0:\n                return head, remaining_ms",
+        "return head, MAX_WAITER_TTL_MS",
+        "kill_host",
+        "stop_host",
     ),
-    changed(
+    source_mutant(
         "last come, first served",
         *(
             "tests/support/redis/model.py",
@@ -117,49 +142,74 @@ _OF_ONE: Final = (
             "-self._server.now_us",
         ),
     ),
-    changed(
+    source_mutant(
         "hand-off without a ttl", "tests/support/redis/model.py", f"{_PUT}ttl_ms)", f"{_PUT}None)"
     ),
-    changed(
+    source_mutant(
         "a lost reply locks its own caller out",
-        *("tests/support/redis/model.py", "value is not None and _is_of(token, value)", "False"),
+        *(
+            "tests/support/redis/model.py",
+            "if value is not None and _is_owned_by(token, value):",
+            "if False:",
+        ),
     ),
-    changed(
+    source_mutant(
         "nothing is given up on cancel",
-        *("aiodlock/_core/runtime.py", _NO_REQUEST, "if isinstance(error, asyncio.CancelledError)"),
+        "aiodlock/_core/runtime.py",
+        "if not acquisition.needs_release or get_running_loop_or_none() is not self.loop:",
+        "if isinstance(error, asyncio.CancelledError) or get_running_loop_or_none() is not self.loop:",
     ),
-    changed(
+    source_mutant(
         "nothing is given up on timeout",
-        *("aiodlock/_core/runtime.py", _NO_REQUEST, "if isinstance(error, TimeoutError)"),
+        "aiodlock/_core/runtime.py",
+        "if not acquisition.needs_release or get_running_loop_or_none() is not self.loop:",
+        "if isinstance(error, TimeoutError) or get_running_loop_or_none() is not self.loop:",
     ),
-    changed(
-        "extends when it is too late", "aiodlock/_core/clock.py", "valid_s / 3", "valid_s * 1.1"
+    source_mutant(
+        "extends when it is too late",
+        "aiodlock/_core/clock.py",
+        "return apply_jitter(remaining_s / 3, random_value)",
+        "return apply_jitter(remaining_s * 1.1, random_value)",
     ),
-    changed(
+    source_mutant(
         "messages wake nobody",
-        *("aiodlock/_backends/redis/backend.py", "on_message=self._wake", "on_message=len"),
+        *(
+            "aiodlock/_backends/redis/backend.py",
+            "on_message=self._wake_waiter,",
+            "on_message=len,",
+        ),
     ),
-    replaced("nobody tells of the deadline", Watchdog, "_watch_deadline", nothing),
-    replaced("watchdog that goes on", Watchdog, "stop", nothing),
-    changed(
+    attribute_mutant("nobody tells of the deadline", Watchdog, "_watch_deadline", do_nothing),
+    attribute_mutant("watchdog that goes on", Watchdog, "stop", do_nothing),
+    source_mutant(
         "clean-up without its shield",
         "aiodlock/_core/tasks.py",
         "CancelScope(shield=True)",
         "CancelScope()",
     ),
-    replaced("clean-up in the cancelled task", Background, "finish", lambda _, work, *_names: work),
-    replaced("wait without an end", QueuedWait, "_is_over", lambda _: False),
-    replaced("silent connection is kept", Link, "_judge", nothing, "silence"),
-)
-_OF_SHARED: Final = (
-    changed(
-        "who is inside sets no limit", "tests/support/redis/shared_model.py", "members[:1]", "[]"
+    attribute_mutant(
+        "clean-up in the cancelled task",
+        BackgroundTasks,
+        "run_shielded",
+        lambda _, work, *_names: work,
     ),
-    changed(
+    attribute_mutant("wait without an end", QueuedAcquireLoop, "_is_timed_out", lambda _: False),
+    attribute_mutant(
+        "silent connection is kept", Multiplexer, "_check_timeouts", do_nothing, "silence"
+    ),
+)
+_SHARED_LOCK_MUTANTS: Final = (
+    source_mutant(
+        "who is inside sets no limit",
+        "tests/support/redis/shared_model.py",
+        "members[:1]",
+        "[]",
+    ),
+    source_mutant(
         "holders go early",
         *(
             "tests/support/redis/shared_model.py",
-            "self._server.now_ms, DEAD_MAX",
+            "self._server.now_ms, MAX_PURGED",
             "self._server.now_ms + 50, 9",
         ),
         "slow",
@@ -168,122 +218,135 @@ _OF_SHARED: Final = (
 )
 
 # Who holds for longer than the ttl, and extends by hand at most.
-_OUTLIVERS: Final = {"ttl_s": 1.0, "hold_s": 3.0, "auto_extend_share": 0.0, "cancel_share": 0.0}
-_SLOW_OUTLIVERS: Final = _OUTLIVERS | {"ttl_s": 10.0, "hold_s": 30.0}
+_HOLD_PAST_TTL: Final = {"ttl_s": 1.0, "hold_s": 3.0, "auto_extend_share": 0.0, "cancel_share": 0.0}
+_HOLD_PAST_LONG_TTL: Final = _HOLD_PAST_TTL | {"ttl_s": 10.0, "hold_s": 30.0}
 # Who breaks locks that are held for long.
-_BREAKERS: Final = {"ttl_s": 3.0, "hold_s": 1.0, "auto_extend_share": 1.0, "breaks": 6}
-_STORE: Final = "aiodlock/_backends/redis/quorum/backend.py"
-_ASKED: Final = (
-    "node.ask(call, within, partial(self._hear_confirm, ballot, index, round_, heal))\n"
-    "        outcome = await round_.settled()"
-)
-_CONFIRM: Final = ", fencing_token) = keys, args\n        value = self.string(lock)"
+_FREQUENT_BREAKS: Final = {"ttl_s": 3.0, "hold_s": 1.0, "auto_extend_share": 1.0, "breaks": 6}
+_QUORUM_BACKEND: Final = "aiodlock/_backends/redis/quorum/backend.py"
 
-_OF_QUORUM: Final = (
-    changed(
+_QUORUM_MUTANTS: Final = (
+    source_mutant(
         "the second round leaves the counters",
-        *("tests/support/redis/model.py", "self.put(fence, fencing_token, FENCE_MS)", "pass"),
+        *("tests/support/redis/model.py", "self.put(fence, fencing_token, FENCE_TTL_MS)", "pass"),
     ),
-    changed(
+    source_mutant(
         "the second round lowers a counter",
         *(
             "tests/support/redis/model.py",
-            "(_number(self.string(fence)) or 0) < int(fencing_token)",
-            "True",
+            "if (_parse_number(self.get_string(fence)) or 0) < int(fencing_token):",
+            "if True:",
         ),
     ),
-    changed(
+    source_mutant(
         "fencing without a second round",
-        *(_STORE, "await self._confirm(ballot, ttl_ms, within=max(left, _SECOND_S))", "deadline"),
+        *(
+            _QUORUM_BACKEND,
+            "confirmed = await self._confirm(\n            contender, ttl_ms, timeout=max(remaining, _MIN_CONFIRM_TIMEOUT_S)\n        )",
+            "confirmed = deadline",
+        ),
     ),
-    changed(
+    source_mutant(
         "the smallest counter is the fencing token",
-        *(_STORE, "max(grant.fencing_token or 0", "min(grant.fencing_token or 0"),
+        *(_QUORUM_BACKEND, "max(grant.fencing_token or 0", "min(grant.fencing_token or 0"),
     ),
-    changed(
+    source_mutant(
         "a failed round heals",
-        *(_STORE, _ASKED, f"{_ASKED}; ballot.is_over or self._heal(ballot, ttl_ms, within)"),
-        *("partition", "silence"),
-        options=_BREAKERS,
-        first=60,
+        _QUORUM_BACKEND,
+        'if outcome == "yes":',
+        'contender.is_released or self._repair_nodes(contender, ttl_ms, timeout)\n        if outcome == "yes":',
+        "partition",
+        "silence",
+        options=_FREQUENT_BREAKS,
+        first_seed=60,
     ),
-    changed(
+    source_mutant(
         "healed before the majority spoke",
-        *(_STORE, "heal is not None and round_.has_majority and", "heal is not None and"),
+        *(
+            _QUORUM_BACKEND,
+            "if repair_nodes is not None and round_.has_majority and not contender.is_released:",
+            "if repair_nodes is not None and not contender.is_released:",
+        ),
         *("partition", "silence"),
-        options=_BREAKERS,
-        first=60,
+        options=_FREQUENT_BREAKS,
+        first_seed=60,
     ),
-    changed(
+    source_mutant(
         "half of the nodes are a majority",
         "aiodlock/_backends/redis/quorum/voting.py",
-        "nodes // 2 + 1",
-        "nodes // 2",
+        "self.majority = node_count // 2 + 1",
+        "self.majority = node_count // 2",
     ),
-    changed(
+    source_mutant(
         "deadline of the slowest node",
-        *(_STORE, "min(grant.deadline for", "max(grant.deadline for"),
+        *(_QUORUM_BACKEND, "min(grant.deadline for", "max(grant.deadline for"),
         *("slow", "client_kill", "crash"),
-        options=_OUTLIVERS | {"fencing": False, "request_timeout_s": 2.0},
-        first=30,
+        options=_HOLD_PAST_TTL | {"fencing": False, "request_timeout_s": 2.0},
+        first_seed=30,
     ),
-    changed(
+    source_mutant(
         "deadline counted from the reply",
-        *(*_FROM_REPLY, "slow", "stop_host", "stall"),
-        options=_OUTLIVERS | {"ttl_s": 0.3, "hold_s": 1.0},
-        first=80,
+        *(*_DEADLINE_FROM_REPLY, "slow", "stop_host", "stall"),
+        options=_HOLD_PAST_TTL | {"ttl_s": 0.3, "hold_s": 1.0},
+        first_seed=80,
     ),
-    changed("no drift", *_NO_DRIFT, faults=(), options=_SLOW_OUTLIVERS),
-    changed(
+    source_mutant("no drift", *_NO_DRIFT, faults=(), options=_HOLD_PAST_LONG_TTL),
+    source_mutant(
         "only what was granted is released",
-        *(_STORE, "if part.may_stand or self._us.traces(part.acquisition).asked:"),
-        "if part.may_stand and not self._us.traces(part.acquisition).asked:",
+        _QUORUM_BACKEND,
+        "or self._context.get_state(node_state.acquisition).pending_connection_ids",
+        "and not self._context.get_state(node_state.acquisition).pending_connection_ids",
     ),
-    changed(
+    source_mutant(
         "a try is not undone",
         *(
             "aiodlock/_core/acquire.py",
-            "await self._store.release(self.acquisition, within=within)",
+            "await self._backend.release(self.acquisition, timeout=timeout)",
             "pass",
         ),
     ),
-    changed(
+    source_mutant(
         "the next try has the same owner token",
         *(
             "aiodlock/_core/acquire.py",
-            "self.acquisition = self._host.new_acquisition(self.acquisition.name, self.kind)",
+            "self.acquisition = self._context.create_acquisition(self.acquisition.name, self.policy)",
             "pass",
         ),
     ),
-    changed(
+    source_mutant(
         "confirm makes a key again",
-        *("tests/support/redis/model.py", _CONFIRM),
-        f'{_CONFIRM} or self.put(lock, b"%s/%s" % (token, fencing_token), int(ttl_ms))'
-        " or self.string(lock)",
+        "tests/support/redis/model.py",
+        "(lock, fence), (token, ttl_ms, fencing_token) = keys, args\n        value = self.get_string(lock)",
+        '(lock, fence), (token, ttl_ms, fencing_token) = keys, args\n        value = (\n            self.get_string(lock)\n            or self.put(lock, b"%s/%s" % (token, fencing_token), int(ttl_ms))\n            or self.get_string(lock)\n        )',
     ),
-    changed(
+    source_mutant(
         "confirm takes another's key",
-        *(
-            "tests/support/redis/model.py",
-            f"{_CONFIRM}\n        if value is None or not _is_of(token, value):",
-        ),
-        f"{_CONFIRM}\n        if value is None:",
+        "tests/support/redis/model.py",
+        "(lock, fence), (token, ttl_ms, fencing_token) = keys, args\n        value = self.get_string(lock)\n        if value is None or not _is_owned_by(token, value):\n            return [0, value]",
+        "(lock, fence), (token, ttl_ms, fencing_token) = keys, args\n        value = self.get_string(lock)\n        if value is None:\n            return [0, value]",
     ),
-    replaced("what is unsent leaves after the release", Part, "give_up", nothing),
-    changed(
+    attribute_mutant("what is unsent leaves after the release", NodeState, "abandon", do_nothing),
+    source_mutant(
         "healed after the release",
-        *(_STORE, "if not isinstance(answer, NotOurs) and not ballot.is_over"),
-        "if not isinstance(answer, NotOurs) and True",
+        _QUORUM_BACKEND,
+        "if not isinstance(result, NotOwned) and not contender.is_released:",
+        "if not isinstance(result, NotOwned) and True:",
     ),
-    Mutant("clocks run 3 % apart", {"faults": (), "rate_share": 0.03, "options": _SLOW_OUTLIVERS}),
+    SimulationMutant(
+        "clocks run 3 % apart", {"faults": (), "rate_share": 0.03, "options": _HOLD_PAST_LONG_TTL}
+    ),
     # What the guarantee rests on: without it, it does not stand.
-    Mutant("who lost its keys comes back at once", {"faults": ("crash_empty",), "is_hasty": True}),
+    SimulationMutant(
+        "who lost its keys comes back at once", {"faults": ("crash_empty",), "restarts_early": True}
+    ),
 )
 MUTANTS: Final = (
-    *_OF_ONE,
+    *_SINGLE_SERVER_MUTANTS,
     *(
-        one._replace(name=f"{world}: {one.name}", world={**one.world, f"is_{world}": True})
-        for world, ones in (("shared", _OF_SHARED), ("quorum", _OF_QUORUM))
+        one._replace(
+            name=f"{world}: {one.name}",
+            simulate_kwargs={**one.simulate_kwargs, f"is_{world}": True},
+        )
+        for world, ones in (("shared", _SHARED_LOCK_MUTANTS), ("quorum", _QUORUM_MUTANTS))
         for one in ones
     ),
 )

@@ -2,67 +2,78 @@
 
 from __future__ import annotations
 
-from tests.simulation.lease_checker import CLEANED_S, Belief, Referee
-from tests.simulation.scheduler import World
-from tests.simulation.script_checker import ScriptReferee, is_nobodys, owner, short
+from tests.simulation.lease_checker import MAX_CLEANUP_S, LeaseChecker, LeaseRecord
+from tests.simulation.scheduler import Scheduler
+from tests.simulation.script_checker import (
+    ScriptChecker,
+    is_cooldown_value,
+    parse_owner,
+    shorten_token,
+)
 
 
-class QuorumReferee(Referee):
+class QuorumLeaseChecker(LeaseChecker):
     """The same where servers are nodes: what a minority of them loses breaks no lease."""
 
-    def __init__(self, world: World, *scripts: ScriptReferee) -> None:
-        super().__init__(world, *scripts)
-        self._largest: dict[str, Belief] = {}  # By name: the last lease that has a fencing token.
+    def __init__(self, scheduler: Scheduler, *script_checkers: ScriptChecker) -> None:
+        super().__init__(scheduler, *script_checkers)
+        self._latest_fenced: dict[
+            str, LeaseRecord
+        ] = {}  # By name: the last lease that has a fencing token.
 
-    def believe(self, belief: Belief) -> None:
+    def begin_lease(self, lease: LeaseRecord) -> None:
         """Its fencing token is larger than that of every lease there was."""
-        super().believe(belief)
-        if not belief.fencing_token:
+        super().begin_lease(lease)
+        if not lease.fencing_token:
             return
-        last = self._largest.get(belief.name)
-        if last is not None and belief.fencing_token <= last.fencing_token:
-            self._world.breach("6 fencing", f"{belief} after {last}")
-        self._largest[belief.name] = belief
+        last = self._latest_fenced.get(lease.name)
+        if last is not None and lease.fencing_token <= last.fencing_token:
+            self._scheduler.report_violation("6 fencing", f"{lease} after {last}")
+        self._latest_fenced[lease.name] = lease
 
-    def look_for_orphans(self) -> None:
+    def check_orphans(self) -> None:
         """Nor does a try leave anything that failed."""
-        super().look_for_orphans()
-        for node in self.scripts:
+        super().check_orphans()
+        for node in self.script_checkers:
             for lock in node.locks:
-                value = node.model.string(lock.encode())
-                if value is not None and not is_nobodys(value.decode()):
-                    self._check_try(node, lock, owner(value.decode()))
+                value = node.model.get_string(lock.encode())
+                if value is not None and not is_cooldown_value(value.decode()):
+                    self._check_failed_attempt(node, lock, parse_owner(value.decode()))
 
-    def _check_try(self, node: ScriptReferee, lock: str, token: str) -> None:
-        since = node.taken[token]
-        if any(belief.token == token for belief in self.beliefs) or not self._is_good_since(since):
+    def _check_failed_attempt(self, node: ScriptChecker, lock: str, token: str) -> None:
+        since = node.first_granted_at[token]
+        if any(lease.token == token for lease in self.leases) or not self._is_healthy_since(since):
             return
-        late_s = self._world.now - since - CLEANED_S
-        if late_s > 0 and not self._is_of_dead(token):
-            self._world.breach("orphan", f"{short(token)}, a try, stands in {node.node}{lock}")
+        overdue_s = self._scheduler.now - since - MAX_CLEANUP_S
+        if overdue_s > 0 and not self._belongs_to_dead_host(token):
+            self._scheduler.report_violation(
+                "orphan", f"{shorten_token(token)}, a try, stands in {node.node}{lock}"
+            )
 
-    def _is_of_dead(self, token: str) -> bool:
+    def _belongs_to_dead_host(self, token: str) -> bool:
         label = token.partition(":")[0]
-        return any(host.is_dead and host.name == label for host in self._world.hosts)
+        return any(host.is_dead and host.name == label for host in self._scheduler.hosts)
 
     def check_revived(self) -> None:
         """A lease that another has followed is over: no majority says again that it stands."""
-        majority = len(self.scripts) // 2 + 1
-        for n, first in enumerate(self.beliefs):
-            later = [other for other in self.beliefs[n + 1 :] if other.name == first.name]
+        majority = len(self.script_checkers) // 2 + 1
+        for n, first in enumerate(self.leases):
+            later = [other for other in self.leases[n + 1 :] if other.name == first.name]
             if not later:
                 continue
-            said = [
+            confirmations = [
                 any(at > later[0].since and token == first.token for at, token in node.confirmed)
-                for node in self.scripts
+                for node in self.script_checkers
             ]
-            if sum(said) >= majority:
-                self._world.breach("revived", f"{first} after {later[0]}")
+            if sum(confirmations) >= majority:
+                self._scheduler.report_violation("revived", f"{first} after {later[0]}")
 
-    def _may_be_gone(self, belief: Belief) -> bool:
-        is_lost = any(at >= belief.asked_at for node in self.scripts for at in node.lost_at)
-        return is_lost or super()._may_be_gone(belief)
+    def _may_be_revoked(self, lease: LeaseRecord) -> bool:
+        is_lost = any(
+            at >= lease.requested_at for node in self.script_checkers for at in node.lost_at
+        )
+        return is_lost or super()._may_be_revoked(lease)
 
-    def _granted_at(self, belief: Belief) -> float:
+    def _granted_at(self, lease: LeaseRecord) -> float:
         """When its holder learnt of it: before, it was no lease."""
-        return belief.since
+        return lease.since

@@ -18,41 +18,41 @@ from typing import Final, NamedTuple
 
 from tests.simulation.faults import FAULTS
 from tests.simulation.mutants import MUTANTS
-from tests.simulation.one import Verdict, simulate
+from tests.simulation.one import SimulationResult, simulate
 from tests.simulation.quorum_chaos import QUORUM_FAULTS
 
 # Within so many seeds each mutant must be caught.
-SEEDS_OF_MUTANT: Final = 200
-_CHUNK: Final = 5
+SEEDS_PER_MUTANT: Final = 200
+_CHUNK_SIZE: Final = 5
 
 
-class Caught(NamedTuple):
+class MutantResult(NamedTuple):
     mutant: str
     rule: str | None
-    breach: str
+    violation: str
     seed: int
     seeds: int
 
 
 @dataclass
-class Tally:
+class SimulationSummary:
     seeds: int = 0
     turns: int = 0
     virtual_s: float = 0.0
     counts: Counter[str] = field(default_factory=Counter)
     injected: Counter[str] = field(default_factory=Counter)
     hits: Counter[str] = field(default_factory=Counter)
-    failed: list[Verdict] = field(default_factory=list)
+    failed: list[SimulationResult] = field(default_factory=list)
 
-    def add(self, verdict: Verdict) -> None:
+    def add(self, result: SimulationResult) -> None:
         self.seeds += 1
-        self.turns += verdict.turns
-        self.virtual_s += verdict.virtual_s
-        self.counts += verdict.counts
-        self.injected += verdict.injected
-        self.hits += verdict.hits
-        if verdict.breaches:
-            self.failed.append(verdict)
+        self.turns += result.turns
+        self.virtual_s += result.virtual_s
+        self.counts += result.counts
+        self.injected += result.injected
+        self.hits += result.hits
+        if result.violations:
+            self.failed.append(result)
 
     def __str__(self) -> str:
         lines = [f"{'fault':<14} injected  hit a holder or a waiter"]
@@ -60,7 +60,7 @@ class Tally:
             f"{fault:<14} {count:8d}  {self.hits[fault]:8d}"
             for fault, count in sorted(self.injected.items())
         ]
-        told = (
+        event_types = (
             "got",
             "acquire",
             "release",
@@ -70,23 +70,29 @@ class Tally:
             "cut off",
             "overlap",
         )
-        lines.append(", ".join(f"{kind}: {self.counts[kind]}" for kind in told))
-        outcomes = sorted(kind for kind in self.counts if kind.startswith("outcome "))
-        lines.append(", ".join(f"{kind[8:]}: {self.counts[kind]}" for kind in outcomes))
-        for verdict in sorted(self.failed, key=lambda verdict: verdict.seed):
-            lines.append(f"seed {verdict.seed}: {len(verdict.breaches)} breaches")
-            lines += [f"    {breach}" for breach in verdict.breaches[:3]]
-            lines.append(f"    python -m tests.simulation --seed {verdict.seed} --trace")
+        lines.append(
+            ", ".join(f"{event_type}: {self.counts[event_type]}" for event_type in event_types)
+        )
+        outcomes = sorted(
+            event_type for event_type in self.counts if event_type.startswith("outcome ")
+        )
+        lines.append(
+            ", ".join(f"{event_type[8:]}: {self.counts[event_type]}" for event_type in outcomes)
+        )
+        for result in sorted(self.failed, key=lambda result: result.seed):
+            lines.append(f"seed {result.seed}: {len(result.violations)} breaches")
+            lines += [f"    {violation}" for violation in result.violations[:3]]
+            lines.append(f"    python -m tests.simulation --seed {result.seed} --trace")
         return "\n".join(lines)
 
 
 @contextmanager
-def workers(count: int) -> Iterator[multiprocessing.pool.Pool]:
+def process_pool(count: int) -> Iterator[multiprocessing.pool.Pool]:
     """Processes of their own, which hash as every other run does."""
     before = os.environ.get("PYTHONHASHSEED")
     os.environ["PYTHONHASHSEED"] = "0"
     try:
-        with multiprocessing.get_context("spawn").Pool(count, initializer=_begin) as pool:
+        with multiprocessing.get_context("spawn").Pool(count, initializer=_init_worker) as pool:
             yield pool
     finally:
         if before is None:
@@ -95,57 +101,57 @@ def workers(count: int) -> Iterator[multiprocessing.pool.Pool]:
             os.environ["PYTHONHASHSEED"] = before
 
 
-def run_many(
+def run_seeds(
     first: int,
     count: int,
     pool: multiprocessing.pool.Pool,
-    work: Callable[[int], Verdict] = simulate,
-    on_failed: Callable[[Verdict], object] = lambda _: None,
-) -> Tally:
+    run_seed: Callable[[int], SimulationResult] = simulate,
+    on_failed: Callable[[SimulationResult], object] = lambda _: None,
+) -> SimulationSummary:
     """The seeds from *first* on; one that failed is told of at once."""
-    tally = Tally()
-    for verdict in pool.imap(work, range(first, first + count), chunksize=_CHUNK):
-        tally.add(verdict)
-        if verdict.breaches:
-            on_failed(verdict)
-    return tally
+    summary = SimulationSummary()
+    for result in pool.imap(run_seed, range(first, first + count), chunksize=_CHUNK_SIZE):
+        summary.add(result)
+        if result.violations:
+            on_failed(result)
+    return summary
 
 
-def hunt(number: int) -> Caught:
+def detect_mutant(number: int) -> MutantResult:
     mutant = MUTANTS[number]
-    with mutant.applied():
-        for seed in range(mutant.first, mutant.first + SEEDS_OF_MUTANT):
-            if breaches := simulate(seed, stops_early=True, **mutant.world).breaches:
-                rule, _, what = breaches[0].partition(": ")
-                return Caught(mutant.name, rule, what, seed, seed + 1 - mutant.first)
-    return Caught(mutant.name, None, "", -1, SEEDS_OF_MUTANT)
+    with mutant.apply():
+        for seed in range(mutant.first_seed, mutant.first_seed + SEEDS_PER_MUTANT):
+            if violations := simulate(seed, stops_early=True, **mutant.simulate_kwargs).violations:
+                rule, _, message = violations[0].partition(": ")
+                return MutantResult(mutant.name, rule, message, seed, seed + 1 - mutant.first_seed)
+    return MutantResult(mutant.name, None, "", -1, SEEDS_PER_MUTANT)
 
 
 def main(arguments: list[str]) -> int:
-    asked = _parser().parse_args(arguments)
-    if asked.mutants:
-        return _hunt_all(asked.workers)
-    options = {"faults": asked.faults, "is_quorum": asked.quorum, "is_shared": asked.shared}
-    work: Callable[..., Verdict] = functools.partial(simulate, **options)
-    if asked.seed is not None:
-        verdict = work(asked.seed, trace=asked.trace)
-        for line in verdict.trace:
+    args = _build_parser().parse_args(arguments)
+    if args.mutants:
+        return _detect_all_mutants(args.workers)
+    options = {"faults": args.faults, "is_quorum": args.quorum, "is_shared": args.shared}
+    run_seed: Callable[..., SimulationResult] = functools.partial(simulate, **options)
+    if args.seed is not None:
+        result = run_seed(args.seed, trace=args.trace)
+        for line in result.trace:
             print(line)
-        print(f"seed {verdict.seed}: history {verdict.digest}, breaches: {verdict.breaches}")
-        return int(bool(verdict.breaches))
-    began_at = time.perf_counter()
-    with workers(asked.workers) as pool:
-        tally = run_many(asked.first, asked.seeds, pool, work, _tell)
-    took_s = time.perf_counter() - began_at
-    print(tally)
+        print(f"seed {result.seed}: history {result.digest}, breaches: {result.violations}")
+        return int(bool(result.violations))
+    started_at = time.perf_counter()
+    with process_pool(args.workers) as pool:
+        summary = run_seeds(args.first, args.seeds, pool, run_seed, _report_failure)
+    elapsed_s = time.perf_counter() - started_at
+    print(summary)
     print(
-        f"{tally.seeds} seeds from {asked.first} in {took_s:.0f} s: {tally.seeds / took_s:.1f} per "
-        f"second in {asked.workers} processes, {tally.turns} turns; {len(tally.failed)} failed"
+        f"{summary.seeds} seeds from {args.first} in {elapsed_s:.0f} s: {summary.seeds / elapsed_s:.1f} per "
+        f"second in {args.workers} processes, {summary.turns} turns; {len(summary.failed)} failed"
     )
-    return int(bool(tally.failed))
+    return int(bool(summary.failed))
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     parser.add_argument("--seeds", type=int, default=1000, help="how many (%(default)s)")
     parser.add_argument("--first", type=int, default=0, help="the first one (%(default)s)")
@@ -164,22 +170,26 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _tell(verdict: Verdict) -> None:
-    print(f"seed {verdict.seed} failed: {verdict.breaches[0]}", file=sys.stderr, flush=True)
+def _report_failure(result: SimulationResult) -> None:
+    print(f"seed {result.seed} failed: {result.violations[0]}", file=sys.stderr, flush=True)
 
 
-def _hunt_all(processes: int) -> int:
-    with workers(processes) as pool:
-        caught = list(pool.imap(hunt, range(len(MUTANTS))))
-    for one in caught:
-        result = f"{one.rule:<12} seed {one.seed:<4} {one.breach[:80]}" if one.rule else "MISSED"
-        print(f"{one.mutant:<44} {result}")
-    missed = [one for one in caught if one.rule is None]
-    print(f"{len(caught) - len(missed)} of {len(caught)} mutants caught")
+def _detect_all_mutants(processes: int) -> int:
+    with process_pool(processes) as pool:
+        results = list(pool.imap(detect_mutant, range(len(MUTANTS))))
+    for result in results:
+        summary = (
+            f"{result.rule:<12} seed {result.seed:<4} {result.violation[:80]}"
+            if result.rule
+            else "MISSED"
+        )
+        print(f"{result.mutant:<44} {summary}")
+    missed = [result for result in results if result.rule is None]
+    print(f"{len(results) - len(missed)} of {len(results)} mutants caught")
     return int(bool(missed))
 
 
-def _begin() -> None:
+def _init_worker() -> None:
     """What a process has from the beginning is no garbage to look at again and again."""
     gc.collect()
     gc.freeze()

@@ -10,161 +10,187 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from tests.simulation.config import Setting
-from tests.simulation.faults import Chaos, Site
-from tests.simulation.lease_checker import Referee
-from tests.simulation.network import Network, Weather
-from tests.simulation.scheduler import ONLY, Clock, History, Host, World
-from tests.simulation.script_checker import ScriptReferee
+from tests.simulation.config import SimulationConfig
+from tests.simulation.faults import FaultInjector, ServerNode
+from tests.simulation.lease_checker import LeaseChecker
+from tests.simulation.network import NetworkConditions, SimulatedNetwork
+from tests.simulation.scheduler import (
+    SINGLE_SERVER,
+    EventHistory,
+    HostClock,
+    Scheduler,
+    SimulatedHost,
+)
+from tests.simulation.script_checker import ScriptChecker
 from tests.simulation.server import SimulatedServer
-from tests.simulation.users import Crew
+from tests.simulation.users import ClientProcess
 
-_SAMPLE_S: Final = 0.5
+_SAMPLE_INTERVAL_S: Final = 0.5
 # After everybody has left: longer than any key but the fences.
-_AFTER_S: Final = 400.0
+_KEY_EXPIRY_WAIT_S: Final = 400.0
 # A day, and what slow clocks or such that were set back may add.
-_DAY_S: Final = 86_400.0 * 1.05
+_FENCE_EXPIRY_WAIT_S: Final = 86_400.0 * 1.05
 
 
 class Simulation:
-    setting_of = Setting.of
-    referee_of: type[Referee] = Referee
-    chaos_of: type[Chaos] = Chaos
+    create_config = SimulationConfig.random_single_server
+    checker_class: type[LeaseChecker] = LeaseChecker
+    injector_class: type[FaultInjector] = FaultInjector
 
-    def __init__(self, seed: int, setting: Setting, chance: random.Random) -> None:
+    def __init__(self, seed: int, config: SimulationConfig, rng: random.Random) -> None:
         self.stops_early = False
         self._has_newcomers = False
-        self.history = History()
-        self.world = World(seed, self.history)
-        self.setting = setting
-        self.sites = {
-            name: self._site(
-                name, random.Random(f"weather {seed}{name.removeprefix(ONLY)}"), chance
+        self.history = EventHistory()
+        self.scheduler = Scheduler(seed, self.history)
+        self.config = config
+        self.nodes = {
+            name: self._create_node(
+                name, random.Random(f"weather {seed}{name.removeprefix(SINGLE_SERVER)}"), rng
             )
-            for name in setting.options.nodes
+            for name in config.options.nodes
         }
-        self.referee = self.referee_of(self.world, *(s.scripts for s in self.sites.values()))
-        self.crews = [self._crew(n, chance) for n in range(setting.hosts)]
-        self.chaos = self.chaos_of(self)
+        self.checker = self.checker_class(
+            self.scheduler, *(s.script_checker for s in self.nodes.values())
+        )
+        self.processes = [self._create_process(n, rng) for n in range(config.hosts)]
+        self.injector = self.injector_class(self)
 
     def run(self) -> None:
-        options = self.setting.options
-        self.chaos.plan()
+        options = self.config.options
+        self.injector.plan()
         self._sample()
-        self.world.run(until=options.until_s)
+        self.scheduler.run(until=options.until_s)
         # The longest wait there is, then each of at most 12 waiters holds for at most 6 ttls.
-        most_s = 60 + 12 * (6 * options.ttl_s + 10)
-        is_over = self.world.run(until=options.until_s + most_s, is_over=self._may_end)
-        if self.stops_early and self.history.breaches:
+        timeout_s = 60 + 12 * (6 * options.ttl_s + 10)
+        is_finished = self.scheduler.run(
+            until=options.until_s + timeout_s, is_finished=self._should_stop
+        )
+        if self.stops_early and self.history.violations:
             return
-        if not is_over:
-            self.world.breach("end", f"hung: {self._under_way()}")
+        if not is_finished:
+            self.scheduler.report_violation("end", f"hung: {self._describe_pending_tasks()}")
             return
-        self._check_left()
-        self.referee.check_overlaps()
+        self._check_leaks()
+        self.checker.check_overlaps()
         self._check_at_end()
         self._check_keys()
 
-    def check_garbage(self, ignored: list[str]) -> None:
+    def check_garbage(self, unraisable: list[str]) -> None:
         """What is destroyed is destroyed in silence, but for what killed hosts left."""
         gc.collect()
-        for crew in self.crews:
-            for error in crew.host.errors:
-                if not crew.host.is_dead:
-                    self.world.breach("error", f"{crew.host.name}: {error}")
-        for what in ignored:
-            self.world.breach("ignored", what)
+        for process in self.processes:
+            for error in process.host.errors:
+                if not process.host.is_dead:
+                    self.scheduler.report_violation("error", f"{process.host.name}: {error}")
+        for message in unraisable:
+            self.scheduler.report_violation("ignored", message)
 
-    def leave(self) -> bool:
+    def close(self) -> bool:
         """Destroy what hosts left that were killed, or did not come to their end."""
-        for host in self.world.hosts:
+        for host in self.scheduler.hosts:
             for task in asyncio.all_tasks(host.loop):
                 task._log_destroy_pending = False  # type: ignore[attr-defined]
-            host.loop.leave()
-        return any(crew.host.is_dead or not crew.is_over for crew in self.crews)
+            host.loop.shut_down()
+        return any(process.host.is_dead or not process.is_finished for process in self.processes)
 
     def _check_at_end(self) -> None:
-        options = self.setting.options
-        longest_s = 2 * options.ttl_most_s + 6 + 4 + 1 + self.referee.stepped_back_s
-        self.referee.check_waits(options.until_s + 20, longest_s)
+        options = self.config.options
+        longest_s = 2 * options.max_ttl_s + 6 + 4 + 1 + self.checker.stepped_back_s
+        self.checker.check_waits(options.until_s + 20, longest_s)
 
-    def _site(self, name: str, weather: random.Random, chance: random.Random) -> Site:
-        rate, ahead_s = self._rate(chance), 0.0
-        if name != ONLY:
-            ahead_s = self.setting.clocks_apart_s * chance.choice((0.0, 1.0, chance.random()))
-        server = SimulatedServer(self.world, rate=rate, ahead_us=int(ahead_s * 1e6))
-        scripts = ScriptReferee(self.world, server.model, node="" if name == ONLY else name)
-        server.on_script = scripts.on_script
-        return Site(name, server, Network(self.world, server, Weather(weather)), scripts)
+    def _create_node(self, name: str, network_rng: random.Random, rng: random.Random) -> ServerNode:
+        rate, ahead_s = self._choose_clock_rate(rng), 0.0
+        if name != SINGLE_SERVER:
+            ahead_s = self.config.clock_skew_s * rng.choice((0.0, 1.0, rng.random()))
+        server = SimulatedServer(self.scheduler, rate=rate, ahead_us=int(ahead_s * 1e6))
+        script_checker = ScriptChecker(
+            self.scheduler, server.model, node="" if name == SINGLE_SERVER else name
+        )
+        server.on_script = script_checker.on_script
+        return ServerNode(
+            name,
+            server,
+            SimulatedNetwork(self.scheduler, server, NetworkConditions(network_rng)),
+            script_checker,
+        )
 
-    def add_host(self, name: str, chance: random.Random) -> Host:
-        clock = Clock(offset_s=chance.random() * 1e6, rate=self._rate(chance))
-        host = Host(self.world, name, clock)
+    def add_host(self, name: str, rng: random.Random) -> SimulatedHost:
+        clock = HostClock(offset_s=rng.random() * 1e6, rate=self._choose_clock_rate(rng))
+        host = SimulatedHost(self.scheduler, name, clock)
         host.connect = functools.partial(self._connect, host)
-        self.world.hosts.append(host)
+        self.scheduler.hosts.append(host)
         return host
 
-    async def _connect(self, host: Host, make: Callable[[], asyncio.Protocol], to: str) -> Any:
-        return await self.sites[to].network.connect(host, make)
+    async def _connect(
+        self, host: SimulatedHost, protocol_factory: Callable[[], asyncio.Protocol], node_name: str
+    ) -> Any:
+        return await self.nodes[node_name].network.connect(host, protocol_factory)
 
-    def _rate(self, chance: random.Random) -> float:
-        return 1 + self.setting.rate_share * chance.choice((-1, 0, 1, chance.uniform(-1, 1)))
+    def _choose_clock_rate(self, rng: random.Random) -> float:
+        return 1 + self.config.rate_share * rng.choice((-1, 0, 1, rng.uniform(-1, 1)))
 
-    def _crew(self, n: int, chance: random.Random) -> Crew:
-        host, setting = self.add_host(f"h{n}", chance), self.setting
-        options = setting.options
-        if len(self.sites) > 1:
-            has_fencing = chance.random() < setting.fencing_share
+    def _create_process(self, n: int, rng: random.Random) -> ClientProcess:
+        host, config = self.add_host(f"h{n}", rng), self.config
+        options = config.options
+        if len(self.nodes) > 1:
+            has_fencing = rng.random() < config.fencing_share
             options = replace(options, fencing=options.fencing and has_fencing)
-        closes_at = setting.options.until_s * chance.random() if chance.random() < 0.15 else None
-        return Crew(
+        closes_at = config.options.until_s * rng.random() if rng.random() < 0.15 else None
+        return ClientProcess(
             host,
-            self.referee,
+            self.checker,
             options,
-            random.Random(chance.random()),
-            tasks=setting.tasks[n],
+            random.Random(rng.random()),
+            tasks=config.tasks[n],
             closes_at=closes_at,
         )
 
     def _sample(self) -> None:
         if self._has_newcomers:
             return
-        self.referee.look_for_orphans()
-        if not self._are_over():
-            self.world.after(_SAMPLE_S, self._sample)
+        self.checker.check_orphans()
+        if not self._all_finished():
+            self.scheduler.call_later(_SAMPLE_INTERVAL_S, self._sample)
 
-    def _are_over(self) -> bool:
-        return all(crew.is_over for crew in self.crews)
+    def _all_finished(self) -> bool:
+        return all(process.is_finished for process in self.processes)
 
-    def _may_end(self) -> bool:
-        return (self.stops_early and bool(self.history.breaches)) or self._are_over()
+    def _should_stop(self) -> bool:
+        return (self.stops_early and bool(self.history.violations)) or self._all_finished()
 
-    def _under_way(self) -> list[str]:
+    def _describe_pending_tasks(self) -> list[str]:
         return [
-            f"{crew.host.name}: {sorted(map(_place, asyncio.all_tasks(crew.host.loop)))}"
-            for crew in self.crews
-            if not crew.is_over
+            f"{process.host.name}: {sorted(map(_format_task_location, asyncio.all_tasks(process.host.loop)))}"
+            for process in self.processes
+            if not process.is_finished
         ]
 
-    def _check_left(self) -> None:
-        self.world.run(until=self.world.now + 0.1)
-        for crew in self.crews:
-            if crew.host.is_dead:
+    def _check_leaks(self) -> None:
+        self.scheduler.run(until=self.scheduler.now + 0.1)
+        for process in self.processes:
+            if process.host.is_dead:
                 continue
-            for task in asyncio.all_tasks(crew.host.loop):
-                self.world.breach("left", f"{crew.host.name}: task {task.get_name()}")
-            for timer in crew.host.loop.timers():
-                self.world.breach("left", f"{crew.host.name}: {timer}")
+            for task in asyncio.all_tasks(process.host.loop):
+                self.scheduler.report_violation(
+                    "left", f"{process.host.name}: task {task.get_name()}"
+                )
+            for timer in process.host.loop.timers():
+                self.scheduler.report_violation("left", f"{process.host.name}: {timer}")
 
     def _check_keys(self) -> None:
-        for after_s, may_stay in ((_AFTER_S, ":fence"), (_DAY_S, "nothing")):
-            self.world.run(until=self.world.now + after_s)
-            for site in self.sites.values():
-                for key in site.server.model.dump():
-                    if not key.decode().endswith(may_stay):
-                        self.world.breach("left", f"{key.decode()} after {after_s:g} s")
+        for after_s, allowed_suffix in (
+            (_KEY_EXPIRY_WAIT_S, ":fence"),
+            (_FENCE_EXPIRY_WAIT_S, "nothing"),
+        ):
+            self.scheduler.run(until=self.scheduler.now + after_s)
+            for node in self.nodes.values():
+                for key in node.server.model.dump():
+                    if not key.decode().endswith(allowed_suffix):
+                        self.scheduler.report_violation(
+                            "left", f"{key.decode()} after {after_s:g} s"
+                        )
 
 
-def _place(task: asyncio.Task[Any]) -> str:
+def _format_task_location(task: asyncio.Task[Any]) -> str:
     frames = task.get_stack(limit=1)
     return f"{frames[0].f_code.co_qualname}:{frames[0].f_lineno}" if frames else "?"

@@ -13,18 +13,18 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 # What a simulation of one server calls it.
-ONLY: Final = "server"
+SINGLE_SERVER: Final = "server"
 # Rates differ by so much at most: less than the drift that aiodlock allows for.
-RATE_SHARE: Final = 0.0045
+MAX_CLOCK_DRIFT: Final = 0.0045
 # What the turns of a loop that follow at once cost, in true seconds. One that spins is seen.
 _TURN_S: Final = 30e-6
-_AT_ONCE_MAX: Final = 20
-_BURSTS_MAX: Final = 5
+_MAX_TURNS_PER_BURST: Final = 20
+_MAX_BURSTS: Final = 5
 # A simulation of some dozens of seconds takes a few thousand turns.
-TURNS_MAX: Final = 200_000
+MAX_TURNS: Final = 200_000
 
 
-class Event(NamedTuple):
+class HistoryEvent(NamedTuple):
     at: float
     kind: str
     details: tuple[object, ...]
@@ -33,14 +33,14 @@ class Event(NamedTuple):
         return f"{self.at:12.6f}  {self.kind:<16} {' '.join(map(str, self.details))}"
 
 
-class History:
+class EventHistory:
     def __init__(self) -> None:
-        self.events: list[Event] = []
-        self.breaches: list[str] = []
+        self.events: list[HistoryEvent] = []
+        self.violations: list[str] = []
         self.counts: Counter[str] = Counter()
 
     def add(self, at: float, kind: str, *details: object) -> None:
-        self.events.append(Event(at, kind, details))
+        self.events.append(HistoryEvent(at, kind, details))
         self.counts[kind] += 1
 
     def digest(self) -> str:
@@ -48,19 +48,19 @@ class History:
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-class Endless(Exception):
+class LivelockError(Exception):
     """The simulation did not come to its end."""
 
 
-class Clock:
+class HostClock:
     def __init__(self, *, offset_s: float, rate: float) -> None:
         self.offset_s = offset_s
         self.rate = rate
 
-    def at(self, true_s: float) -> float:
+    def to_local(self, true_s: float) -> float:
         return self.offset_s + true_s * self.rate
 
-    def true(self, at: float) -> float:
+    def to_true_time(self, at: float) -> float:
         return (at - self.offset_s) / self.rate
 
 
@@ -74,7 +74,7 @@ class HostLoop(asyncio.BaseEventLoop):
     _timer_cancelled_count: int
     _run_once: Callable[[], None]
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: SimulatedHost) -> None:
         super().__init__()
         self.host = host
         self._selector = _NoSelector()
@@ -84,12 +84,12 @@ class HostLoop(asyncio.BaseEventLoop):
     def time(self) -> float:
         return self.host.monotonic()
 
-    def turn(self) -> int:
+    def run_ready(self) -> int:
         """Run what is ready, with what that makes ready in turn: how many turns it took."""
         asyncio._set_running_loop(self)
         try:
             turns = 0
-            while turns < _AT_ONCE_MAX and (self._ready or not turns):
+            while turns < _MAX_TURNS_PER_BURST and (self._ready or not turns):
                 self._run_once()
                 turns += 1
             return turns
@@ -109,7 +109,7 @@ class HostLoop(asyncio.BaseEventLoop):
     def timers(self) -> list[str]:
         return [repr(timer) for timer in self._scheduled if not timer._cancelled]
 
-    def leave(self) -> None:
+    def shut_down(self) -> None:
         """No more turns: its host is gone."""
         self._thread_id = None
         self._ready.clear()
@@ -134,11 +134,11 @@ class _NoSelector:
         """Nothing is open."""
 
 
-class Host:
+class SimulatedHost:
     """A machine with one process of a user's: it may be stopped, suspended, killed."""
 
-    def __init__(self, world: World, name: str, clock: Clock) -> None:
-        self.world = world
+    def __init__(self, scheduler: Scheduler, name: str, clock: HostClock) -> None:
+        self.scheduler = scheduler
         self.name = name
         self.is_dead = False
         self.stopped_until = 0.0
@@ -151,33 +151,33 @@ class Host:
         self._suspended_s = 0.0
         self._busy_until = 0.0
         self.loop = HostLoop(self)
-        self.loop.set_exception_handler(self._note_error)
+        self.loop.set_exception_handler(self._record_error)
 
     def now(self) -> float:
         """The clock of deadlines, which goes on while the machine sleeps."""
-        return self._clock.at(self.world.now)
+        return self._clock.to_local(self.scheduler.now)
 
     def monotonic(self) -> float:
         """The clock of timers, which does not."""
-        return self._clock.at(self.world.now) - self._suspended_s
+        return self._clock.to_local(self.scheduler.now) - self._suspended_s
 
-    def true(self, at: float) -> float:
-        return self._clock.true(at)
+    def to_true_time(self, at: float) -> float:
+        return self._clock.to_true_time(at)
 
     def deliver(self, callback: Callable[..., object], *args: Any) -> None:
         """Something arrived from outside; it waits while the host is stopped."""
         if not self.is_dead:
             self.loop.call_soon(callback, *args)
 
-    def stop(self, for_s: float, *, suspend: bool) -> None:
+    def stop(self, duration_s: float, *, suspend: bool) -> None:
         """It stands still, as by SIGSTOP; or sleeps, in which time timers do not go on."""
-        self.stopped_until = max(self.stopped_until, self.world.now + for_s)
-        self.stopped_s += for_s
+        self.stopped_until = max(self.stopped_until, self.scheduler.now + duration_s)
+        self.stopped_s += duration_s
         if suspend:
-            self._suspended_s += for_s * self._clock.rate
+            self._suspended_s += duration_s * self._clock.rate
 
     def resume(self) -> None:
-        self.stopped_until = min(self.stopped_until, self.world.now)
+        self.stopped_until = min(self.stopped_until, self.scheduler.now)
 
     def kill(self) -> None:
         self.is_dead = True
@@ -189,66 +189,66 @@ class Host:
         at = self.loop.due_at()
         if at is None:
             return None
-        earliest = max(self._busy_until, self.stopped_until, self.world.now)
-        return max(earliest, self._clock.true(at + self._suspended_s))
+        earliest = max(self._busy_until, self.stopped_until, self.scheduler.now)
+        return max(earliest, self._clock.to_true_time(at + self._suspended_s))
 
-    def turn(self) -> int:
+    def run_ready(self) -> int:
         """How many turns of its loop it took.
 
         Raises:
-            Endless: It is never idle.
+            LivelockError: It is never idle.
         """
-        self._busy_until = self.world.now + _TURN_S
-        turns = self.loop.turn()
-        self._bursts = self._bursts + 1 if turns == _AT_ONCE_MAX else 0
-        if self._bursts > _BURSTS_MAX:
-            raise Endless(f"the loop of {self.name} spins")
+        self._busy_until = self.scheduler.now + _TURN_S
+        turns = self.loop.run_ready()
+        self._bursts = self._bursts + 1 if turns == _MAX_TURNS_PER_BURST else 0
+        if self._bursts > _MAX_BURSTS:
+            raise LivelockError(f"the loop of {self.name} spins")
         return turns
 
-    def _note_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def _record_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
         self.errors.append(f"{context['message']}: {error!r}")
 
 
-class World:
+class Scheduler:
     """Moves time to the next event, for the network and for every host.
 
     Order: events by their time, those of one time as they were planned; hosts that are due at one
     time by lot. Within a host asyncio's own order stands, for it promises that.
     """
 
-    def __init__(self, seed: int, history: History) -> None:
+    def __init__(self, seed: int, history: EventHistory) -> None:
         self.now = 0.0
-        self.random = random.Random(f"world {seed}")
+        self.rng = random.Random(f"world {seed}")
         self.history = history
-        self.hosts: list[Host] = []
+        self.hosts: list[SimulatedHost] = []
         self.turns = 0
         self._events: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
         self._numbers = itertools.count()
 
-    def at(self, time: float, callback: Callable[..., object], *args: Any) -> None:
+    def call_at(self, time: float, callback: Callable[..., object], *args: Any) -> None:
         heapq.heappush(self._events, (time, next(self._numbers), callback, args))
 
-    def after(self, pause_s: float, callback: Callable[..., object], *args: Any) -> None:
-        self.at(self.now + pause_s, callback, *args)
+    def call_later(self, delay_s: float, callback: Callable[..., object], *args: Any) -> None:
+        self.call_at(self.now + delay_s, callback, *args)
 
-    def note(self, kind: str, *details: object) -> None:
+    def record(self, kind: str, *details: object) -> None:
         self.history.add(self.now, kind, *details)
 
-    def breach(self, rule: str, what: str) -> None:
-        self.history.breaches.append(f"{rule}: {what} (at {self.now:.6f})")
-        self.note("BREACH", rule, what)
+    def report_violation(self, rule: str, message: str) -> None:
+        self.history.violations.append(f"{rule}: {message} (at {self.now:.6f})")
+        self.record("BREACH", rule, message)
 
-    def run(self, *, until: float, is_over: Callable[[], bool] = lambda: False) -> bool:
+    def run(self, *, until: float, is_finished: Callable[[], bool] = lambda: False) -> bool:
         """Until that true time, or until it is over: was it over?
 
         Raises:
-            Endless: It took too many turns.
+            LivelockError: It took too many turns.
         """
-        while not is_over():
+        while not is_finished():
             if not self._step(until):
                 self.now = max(self.now, until)
-                return is_over()
+                return is_finished()
         return True
 
     def _step(self, until: float) -> bool:
@@ -262,19 +262,19 @@ class World:
             callback(*args)
             return True
         assert host is not None
-        if self.turns > TURNS_MAX:
-            raise Endless(f"{TURNS_MAX} turns of loops, at {self.now:.3f} s")
+        if self.turns > MAX_TURNS:
+            raise LivelockError(f"{MAX_TURNS} turns of loops, at {self.now:.3f} s")
         self.now = max(self.now, at)
-        self.turns += host.turn()
+        self.turns += host.run_ready()
         return True
 
-    def _next_host(self) -> tuple[float, Host | None]:
+    def _next_host(self) -> tuple[float, SimulatedHost | None]:
         best, chosen, ties = float("inf"), None, 1
         for host in self.hosts:
             at = host.due_at()
             if at is None or at > best:
                 continue
             ties = ties + 1 if at == best else 1
-            if at < best or self.random.random() * ties < 1:
+            if at < best or self.rng.random() * ties < 1:
                 best, chosen = at, host
         return best, chosen

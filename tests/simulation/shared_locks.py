@@ -15,68 +15,68 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from aiodlock import Lease, LockError
-from tests.simulation.config import Setting
+from tests.simulation.config import SimulationConfig
 from tests.simulation.faults import FAULTS
-from tests.simulation.lease_checker import Referee
+from tests.simulation.lease_checker import LeaseChecker
 from tests.simulation.scenario import Simulation
-from tests.simulation.scheduler import Host
-from tests.simulation.users import Crew
-from tests.support.internals import hold_of
+from tests.simulation.scheduler import SimulatedHost
+from tests.simulation.users import ClientProcess
+from tests.support.internals import get_controller
 
 # What loses keys, or moves the server's clock, breaks any lock.
-EXCUSES: Final = ("crash_empty", "failover", "evict", "flushall", "step")
-SHARED_FAULTS: Final = sorted(set(FAULTS) - set(EXCUSES))
-_GRAIN_S: Final = 1e-6
+UNTOLERATED_FAULTS: Final = ("crash_empty", "failover", "evict", "flushall", "step")
+SHARED_FAULTS: Final = sorted(set(FAULTS) - set(UNTOLERATED_FAULTS))
+_EPSILON_S: Final = 1e-6
 
 
 @dataclass(eq=False)
-class Stay:
+class HoldInterval:
     """Somebody inside, as long as he may believe in it; in true time.
 
     Attributes:
-        limit: How many holders he bears, himself included.
+        max_holders: How many holders he bears, himself included.
     """
 
-    host: Host
+    host: SimulatedHost
     lease: Lease
-    limit: float
+    max_holders: float
     fencing_token: int
     since: float
     until: float = math.inf
 
     def end(self) -> None:
-        deadline = self.host.true(hold_of(self.lease).deadline)
-        self.until = min(self.until, self.host.world.now, deadline)
+        deadline = self.host.to_true_time(get_controller(self.lease).deadline)
+        self.until = min(self.until, self.host.scheduler.now, deadline)
 
 
-class Onlooker(Referee):
+class PassiveChecker(LeaseChecker):
     """Nobody tells this one who waits and who holds."""
 
-    def concerned(self) -> list[Host]:
-        return [host for host in self._world.hosts if not host.is_dead]
+    def active_hosts(self) -> list[SimulatedHost]:
+        return [host for host in self._scheduler.hosts if not host.is_dead]
 
 
-class SharedCrew(Crew):
+class SharedLockProcess(ClientProcess):
     """Its tasks read and write, or take permits."""
 
     def __init__(self, *args: Any, permits: int | None, tasks: int) -> None:
         super().__init__(*args, tasks=tasks, closes_at=None)
-        self.stays: list[Stay] = []
+        self.holds: list[HoldInterval] = []
         self._permits = permits
 
-    def die(self) -> None:
-        super().die()
-        for stay in self.stays:
-            stay.end()
+    def on_killed(self) -> None:
+        super().on_killed()
+        for hold in self.holds:
+            hold.end()
 
-    async def _act(self, chance: random.Random) -> None:
-        acting = asyncio.current_task()
-        assert acting is not None
-        cut_s = chance.random() * 0.5 if chance.random() < 0.2 else 1e9
-        timer = self.host.loop.call_later(cut_s, acting.cancel)
+    async def _run_operation(self, rng: random.Random) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        cancel_after_s = rng.random() * 0.5 if rng.random() < 0.2 else 1e9
+        timer = self.host.loop.call_later(cancel_after_s, task.cancel)
         outcome = "got"
         try:
-            await self._hold(chance)
+            await self._hold(rng)
         except LockError as error:
             outcome = type(error).__name__
         except asyncio.CancelledError:
@@ -84,75 +84,79 @@ class SharedCrew(Crew):
             raise
         finally:
             timer.cancel()
-            self.note(f"outcome {outcome}")
+            self.record(f"outcome {outcome}")
 
-    async def _hold(self, chance: random.Random) -> None:
-        is_writer = chance.random() < 0.4
-        wait_timeout = chance.choice((0.0, 0.5, 5.0, 60.0))
-        limit: float = self._permits or (1 if is_writer else math.inf)
+    async def _hold(self, rng: random.Random) -> None:
+        is_writer = rng.random() < 0.4
+        wait_timeout = rng.choice((0.0, 0.5, 5.0, 60.0))
+        max_holders: float = self._permits or (1 if is_writer else math.inf)
         lock: Any = (self.client.writer if is_writer else self.client.reader)("a")
         if self._permits:
             lock = self.client.semaphore("a", permits=self._permits)
         async with lock.acquire(wait_timeout=wait_timeout) as lease:
-            self._enter(lease, limit)
+            self._begin_hold(lease, max_holders)
             try:
-                await asyncio.sleep(chance.choice((0.01, 0.3, 1.0)) * chance.random())
-                if limit == 1 and chance.random() < 0.5:
-                    self._leave(lease)
-                    self._enter(lease, math.inf)
+                await asyncio.sleep(rng.choice((0.01, 0.3, 1.0)) * rng.random())
+                if max_holders == 1 and rng.random() < 0.5:
+                    self._end_hold(lease)
+                    self._begin_hold(lease, math.inf)
                     await lease.downgrade()
-                    self.note("downgraded")
-                    await asyncio.sleep(0.3 * chance.random())
+                    self.record("downgraded")
+                    await asyncio.sleep(0.3 * rng.random())
             finally:
-                self._leave(lease)
+                self._end_hold(lease)
 
-    def _enter(self, lease: Lease, limit: float) -> None:
-        now = self.host.world.now
-        self.stays.append(Stay(self.host, lease, limit, lease.fencing_token, now))
+    def _begin_hold(self, lease: Lease, max_holders: float) -> None:
+        now = self.host.scheduler.now
+        self.holds.append(HoldInterval(self.host, lease, max_holders, lease.fencing_token, now))
 
-    def _leave(self, lease: Lease) -> None:
-        for stay in self.stays:
-            if stay.lease is lease and stay.until == math.inf:
-                stay.end()
+    def _end_hold(self, lease: Lease) -> None:
+        for hold in self.holds:
+            if hold.lease is lease and hold.until == math.inf:
+                hold.end()
 
 
-class SharedSimulation(Simulation):
-    referee_of = Onlooker
-    crews: list[SharedCrew]  # type: ignore[assignment]
+class SharedLockSimulation(Simulation):
+    checker_class = PassiveChecker
+    processes: list[SharedLockProcess]  # type: ignore[assignment]
 
-    def __init__(self, seed: int, setting: Setting, chance: random.Random) -> None:
-        self._are_readers = chance.random() < 0.6
-        super().__init__(seed, setting, chance)
-        for site in self.sites.values():
-            site.server.on_script = lambda *_: None  # Its referee knows locks of one holder only.
+    def __init__(self, seed: int, config: SimulationConfig, rng: random.Random) -> None:
+        self._uses_read_write_lock = rng.random() < 0.6
+        super().__init__(seed, config, rng)
+        for node in self.nodes.values():
+            node.server.on_script = lambda *_: None  # Its referee knows locks of one holder only.
 
     @staticmethod
-    def setting_of(
-        chance: random.Random, *, rate_share: float, faults: Sequence[str] | None
-    ) -> Setting:
+    def create_config(
+        rng: random.Random, *, rate_share: float, faults: Sequence[str] | None
+    ) -> SimulationConfig:
         if faults is None:
-            faults = chance.sample(SHARED_FAULTS, chance.randint(0, 6))
-        setting = Setting.of(chance, rate_share=rate_share, faults=faults)
-        return replace(setting, options=replace(setting.options, names=("a",)))
+            faults = rng.sample(SHARED_FAULTS, rng.randint(0, 6))
+        config = SimulationConfig.random_single_server(rng, rate_share=rate_share, faults=faults)
+        return replace(config, options=replace(config.options, names=("a",)))
 
-    def _crew(self, n: int, chance: random.Random) -> SharedCrew:
-        host, options = self.add_host(f"h{n}", chance), self.setting.options
-        permits = None if self._are_readers else chance.choice((2, 2, 3))
-        crew_chance = random.Random(chance.random())
-        tasks = self.setting.tasks[n]
-        return SharedCrew(host, self.referee, options, crew_chance, permits=permits, tasks=tasks)
+    def _create_process(self, n: int, rng: random.Random) -> SharedLockProcess:
+        host, options = self.add_host(f"h{n}", rng), self.config.options
+        permits = None if self._uses_read_write_lock else rng.choice((2, 2, 3))
+        process_rng = random.Random(rng.random())
+        tasks = self.config.tasks[n]
+        return SharedLockProcess(
+            host, self.checker, options, process_rng, permits=permits, tasks=tasks
+        )
 
     def _check_at_end(self) -> None:
         """At nobody's entry more were inside than any of them bears."""
-        stays = [stay for crew in self.crews for stay in crew.stays]
-        inside: list[Stay] = []
-        for stay in sorted(stays, key=lambda stay: stay.since):
-            inside = [other for other in inside if other.until > stay.since + _GRAIN_S]
-            if stay.until > stay.since + _GRAIN_S:
-                inside.append(stay)
-                self.history.counts[f"{len(inside)} inside"] += 1
-                if len(inside) > (limit := min(other.limit for other in inside)):
-                    self.world.breach("entry", f"{len(inside)} inside, one bears {limit:g}")
-        grants = Counter((stay.fencing_token, stay.lease.owner_token) for stay in stays)
+        holds = [hold for process in self.processes for hold in process.holds]
+        active: list[HoldInterval] = []
+        for hold in sorted(holds, key=lambda hold: hold.since):
+            active = [other for other in active if other.until > hold.since + _EPSILON_S]
+            if hold.until > hold.since + _EPSILON_S:
+                active.append(hold)
+                self.history.counts[f"{len(active)} inside"] += 1
+                if len(active) > (max_holders := min(other.max_holders for other in active)):
+                    self.scheduler.report_violation(
+                        "entry", f"{len(active)} inside, one bears {max_holders:g}"
+                    )
+        grants = Counter((hold.fencing_token, hold.lease.owner_token) for hold in holds)
         if len({fencing_token for fencing_token, _ in grants}) != len(grants):
-            self.world.breach("fencing", "two grants have one number")
+            self.scheduler.report_violation("fencing", "two grants have one number")

@@ -13,41 +13,43 @@ from typing import Final, NamedTuple
 import pytest
 
 from aiodlock import QuorumError
-from tests.simulation import runner as many
-from tests.simulation.config import Setting
+from tests.simulation import runner
+from tests.simulation.config import SimulationConfig
 from tests.simulation.faults import FAULTS
 from tests.simulation.mutants import MUTANTS
-from tests.simulation.one import Verdict, simulate
+from tests.simulation.one import SimulationResult, simulate
 from tests.simulation.quorum_chaos import QUORUM_FAULTS
 from tests.simulation.quorum_course import QuorumSimulation
-from tests.simulation.runner import Caught
+from tests.simulation.runner import MutantResult
 from tests.simulation.shared_locks import SHARED_FAULTS
-from tests.simulation.users import client_of, redis_of
-from tests.simulation.virtual import under_seed
+from tests.simulation.users import create_client, create_redis
+from tests.simulation.virtual import deterministic_environment
 from tests.support.processes.base import run_python
 
 pytestmark = pytest.mark.deep
 
 
-class World(NamedTuple):
+class SimulationSuite(NamedTuple):
     """So many seeds, in which each fault hits somebody, and all this happens so often at least."""
 
     seeds: int
-    simulates: Callable[[int], Verdict]
+    simulates: Callable[[int], SimulationResult]
     faults: Collection[str]
     ways: dict[str, int]
 
 
-_COMMON: Final = dict.fromkeys(("got", "release", "cut off", "close", "act", "overlap"), 1)
-WORLDS: Final = {
-    "one": World(150, simulate, FAULTS, {**_COMMON, "grant": 1, "publish": 1}),
-    "quorum": World(
+_COMMON_MIN_COUNTS: Final = dict.fromkeys(
+    ("got", "release", "cut off", "close", "act", "overlap"), 1
+)
+SUITES: Final = {
+    "one": SimulationSuite(150, simulate, FAULTS, {**_COMMON_MIN_COUNTS, "grant": 1, "publish": 1}),
+    "quorum": SimulationSuite(
         60,
         partial(simulate, is_quorum=True),
         QUORUM_FAULTS,
-        {**_COMMON, "confirm": 1, "newcomer": 60},
+        {**_COMMON_MIN_COUNTS, "confirm": 1, "newcomer": 60},
     ),
-    "shared": World(
+    "shared": SimulationSuite(
         *(120, partial(simulate, is_shared=True), SHARED_FAULTS),
         {
             **{f"outcome {way}": 10 for way in ("got", "LockTimeout", "LeaseLostError")},
@@ -61,31 +63,35 @@ WORLDS: Final = {
 @pytest.fixture(scope="module")
 def pool() -> Iterator[multiprocessing.pool.Pool]:
     """Processes that simulate."""
-    with many.workers(2) as processes:
+    with runner.process_pool(2) as processes:
         yield processes
 
 
-@pytest.mark.parametrize("world", WORLDS)
+@pytest.mark.parametrize("world", SUITES)
 def test_clients_under_chaos_keep_every_rule(world: str, pool: multiprocessing.pool.Pool) -> None:
     """A seed that fails comes with the command that replays it; what never happens is not tested.
 
     The same seeds in each run: a test that fails by chance helps nobody.
     """
-    seeds, simulates, faults, ways = WORLDS[world]
-    tally = many.run_many(0, seeds, pool, simulates)
+    seeds, simulates, faults, ways = SUITES[world]
+    tally = runner.run_seeds(0, seeds, pool, simulates)
     assert not tally.failed, f"\n{tally}"
     assert [fault for fault in faults if not tally.hits[fault]] == []
     assert [way for way, least in ways.items() if tally.counts[way] < least] == []
 
 
 @pytest.fixture(scope="module")
-def caught(pool: multiprocessing.pool.Pool) -> dict[str, Caught]:
+def caught(pool: multiprocessing.pool.Pool) -> dict[str, MutantResult]:
     """Who noticed which mutant."""
-    return {one.mutant: one for one in pool.imap_unordered(many.hunt, range(len(MUTANTS)))}
+    return {
+        one.mutant: one for one in pool.imap_unordered(runner.detect_mutant, range(len(MUTANTS)))
+    }
 
 
 @pytest.mark.parametrize("mutant", [mutant.name for mutant in MUTANTS])
-def test_referee_with_one_rule_put_out_notices(mutant: str, caught: dict[str, Caught]) -> None:
+def test_referee_with_one_rule_put_out_notices(
+    mutant: str, caught: dict[str, MutantResult]
+) -> None:
     """Each rule is there because something breaks without it."""
     assert caught[mutant].rule is not None, f"not within {caught[mutant].seeds} seeds"
 
@@ -95,29 +101,29 @@ def test_lease_whose_nodes_differ_lasts_as_long_as_the_shortest() -> None:
 
     Three nodes: the first extended to 10 s, the second to 3 s, the third is down.
     """
-    with under_seed(0):
-        setting = Setting.of_quorum(random.Random(0), rate_share=0.0, faults=[])
+    with deterministic_environment(0):
+        setting = SimulationConfig.random_quorum(random.Random(0), rate_share=0.0, faults=[])
         users = replace(setting.options, nodes=("s0", "s1", "s2"), request_timeout_s=0.2)
         setting = replace(setting, hosts=0, tasks=(), options=users)
         simulation = QuorumSimulation(0, setting, random.Random(0))
         host = simulation.add_host("h0", random.Random(0))
-        _, second, third = (site.server for site in simulation.sites.values())
+        _, second, third = (site.server for site in simulation.nodes.values())
 
         async def hold() -> float:
-            servers = [redis_of(node, users) for node in users.nodes]
-            async with client_of(servers, users, label="h0") as client:
+            servers = [create_redis(node, users) for node in users.nodes]
+            async with create_client(servers, users, label="h0") as client:
                 lease = await client.lock("a", ttl=3.0, auto_extend=False).acquire()
-                third.crash(tells=True)
-                second.refusal = "BUSY Redis is busy running a script."
+                third.crash(notify_clients=True)
+                second.script_error = "BUSY Redis is busy running a script."
                 with pytest.raises(QuorumError):
                     await lease.extend(10.0)
-                second.refusal = None
+                second.script_error = None
                 await asyncio.sleep(0.5)
                 return await lease.extend(3.0)
 
         task = host.loop.create_task(hold())
-        assert simulation.world.run(until=10.0, is_over=task.done)
-        simulation.leave()
+        assert simulation.scheduler.run(until=10.0, is_finished=task.done)
+        simulation.close()
         assert 2.5 < task.result() < 3.0
 
 

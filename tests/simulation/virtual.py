@@ -15,10 +15,10 @@ from typing import Any
 from unittest import mock
 
 from tests.simulation.scheduler import HostLoop
-from tests.support.internals import _clock, _hold, _names, _waiting, _watchdog
+from tests.support.internals import _acquire, _clock, _controller, _tokens, _watchdog
 
 
-class Chance(random.Random):
+class SeededRandom(random.Random):
     """What aiodlock draws from: in place of its modules `random` and `secrets`."""
 
     def token_hex(self, count: int) -> str:
@@ -28,35 +28,43 @@ class Chance(random.Random):
         return self.randbytes(count)
 
 
-def now() -> float:
+def host_now() -> float:
     """The clock of deadlines of the host whose loop runs."""
     loop = asyncio._get_running_loop()
     return loop.host.now() if isinstance(loop, HostLoop) else 0.0
 
 
 @contextmanager
-def under_seed(seed: int) -> Iterator[list[str]]:
+def deterministic_environment(seed: int) -> Iterator[list[str]]:
     """What aiodlock does depends on *seed* only; brings what was raised where nobody listens.
 
     Sets of waits and of leases are walked in an order that the process does not choose.
     """
-    chance = Chance(f"product {seed}")
-    ignored: list[str] = []
+    rng = SeededRandom(f"product {seed}")
+    errors: list[str] = []
 
-    def note(unraisable: Any) -> None:
-        ignored.append(f"{unraisable.err_msg or ''} {unraisable.exc_value!r}".strip())
+    def record_unraisable(unraisable: Any) -> None:
+        errors.append(f"{unraisable.err_msg or ''} {unraisable.exc_value!r}".strip())
 
     with ExitStack() as stack:
         for owner, name, value in (
-            (_clock, "now", now),
-            (_hold, "random", chance),
-            (_waiting, "random", chance),
-            (_watchdog, "random", chance),
-            (_names, "secrets", chance),
-            (_waiting.QueuedWait, "__hash__", lambda wait: _stable(wait.acquisition.token)),
+            (_clock, "now", host_now),
+            (_controller, "random", rng),
+            (_acquire, "random", rng),
+            (_watchdog, "random", rng),
+            (_tokens, "secrets", rng),
+            (
+                _acquire.QueuedAcquireLoop,
+                "__hash__",
+                lambda wait: _stable_hash(wait.acquisition.token),
+            ),
             # Its token changes from try to try.
-            (_waiting.RetryingWait, "__hash__", lambda tries: hash(tries._started_at)),
-            (sys, "unraisablehook", note),
+            (
+                _acquire.RetryAcquireLoop,
+                "__hash__",
+                lambda retry_wait: hash(retry_wait._started_at),
+            ),
+            (sys, "unraisablehook", record_unraisable),
             (logging.getLogger("aiodlock"), "disabled", True),
             (logging.getLogger("asyncio"), "disabled", True),
         ):
@@ -65,8 +73,8 @@ def under_seed(seed: int) -> Iterator[list[str]]:
         warnings.simplefilter("ignore", ResourceWarning)  # Users here do throw leases away.
         stack.callback(gc.enable)
         gc.disable()
-        yield ignored
+        yield errors
 
 
-def _stable(token: str) -> int:
+def _stable_hash(token: str) -> int:
     return zlib.crc32(token.encode())

@@ -17,27 +17,27 @@ from blockbuster import BlockBuster
 from redis.asyncio import Redis
 
 from tests.support import leaks
-from tests.support.polling import until
+from tests.support.polling import wait_until
 from tests.support.redis import keys
 
-WARM_UP = 30
+WARM_UP_CYCLES = 30
 """At most so many cycles first, in which what is made once is made."""
 
-BYTES_LIMIT = 40_000
+MAX_GROWTH_BYTES = 40_000
 """What the loop's heap of cancelled timers and the caches of others come and go by.
 
 Seventy bytes for each of 600 cycles would be more.
 """
 
-RECORDS_LIMIT = 20
+MAX_LOG_RECORDS = 20
 """How many log records are kept for the report; one is a finding."""
 
-SETTLE_S = 5.0
+RESOURCE_SETTLE_TIMEOUT_S = 5.0
 
 Cycle = Callable[[], Awaitable[object]]
 
 
-class Standing(NamedTuple):
+class ResourceSnapshot(NamedTuple):
     """What there is now."""
 
     tasks: Counter[str]
@@ -46,26 +46,26 @@ class Standing(NamedTuple):
     keys: list[str]
 
     @classmethod
-    async def now(cls, redis: Redis) -> Standing:
+    async def capture(cls, redis: Redis) -> ResourceSnapshot:
         """*redis* looks at the server from outside; its own connection counts, then as now."""
         connections = len(await redis.client_list())
-        left = await keys.leftovers(redis, ignoring_tombstones=True)
-        return cls(leaks.tasks(), len(leaks.timers()), connections, left)
+        leftover_keys = await keys.leftover_keys(redis, ignore_tombstones=True)
+        return cls(leaks.count_tasks(), len(leaks.pending_timers()), connections, leftover_keys)
 
-    def more_than(self, before: Standing) -> dict[str, object]:
+    def growth_since(self, before: ResourceSnapshot) -> dict[str, object]:
         """What there is more of, by kind; nothing: it balances."""
         # A connection has one timer for all its requests, a client for its watchdogs, set or not.
-        links = max(self.connections, before.connections)
-        found: dict[str, object] = {
+        connection_timers = max(self.connections, before.connections)
+        growth: dict[str, object] = {
             "tasks": dict(self.tasks - before.tasks),
-            "timers": max(0, self.timers - before.timers - links),
+            "timers": max(0, self.timers - before.timers - connection_timers),
             "connections": self.connections - before.connections,
             "keys": sorted(set(self.keys) - set(before.keys)),
         }
-        return {kind: more for kind, more in found.items() if more}
+        return {kind: excess for kind, excess in growth.items() if excess}
 
 
-async def imbalance(
+async def find_leaks(
     cycle: Cycle, redis: Redis, *, times: int, quiet: bool = True
 ) -> dict[str, object]:
     """What *cycle*, awaited 2 * *times* times one after the other, leaves behind, by kind.
@@ -79,119 +79,125 @@ async def imbalance(
         times: The second half of the cycles must need no more memory than the first left.
         quiet: Whether a log record is a finding; not where something goes wrong on purpose.
     """
-    with leaks.loop_errors() as errors, noted_records() as records, noted_warnings() as warned:
-        await _repeated(cycle, min(WARM_UP, times))
-        before = await _settled(redis, None)
-        grown = await _grown_bytes(cycle, times)
-        after = await _settled(redis, before)
+    with (
+        leaks.capture_loop_errors() as errors,
+        capture_log_records() as records,
+        capture_warnings() as caught_warnings,
+    ):
+        await _repeat(cycle, min(WARM_UP_CYCLES, times))
+        before = await _wait_for_stable_snapshot(redis, None)
+        grown = await _measure_memory_growth(cycle, times)
+        after = await _wait_for_stable_snapshot(redis, before)
         gc.collect()
-    found = after.more_than(before)
-    if sum(grown.values()) > BYTES_LIMIT:
-        found["bytes"] = dict(grown.most_common(5))
-    found |= {"records": records} if records and quiet else {}
-    found |= {"warnings": warned} if warned else {}
-    found |= {"errors": errors} if errors else {}
-    return found
+    leaked = after.growth_since(before)
+    if sum(grown.values()) > MAX_GROWTH_BYTES:
+        leaked["bytes"] = dict(grown.most_common(5))
+    leaked |= {"records": records} if records and quiet else {}
+    leaked |= {"warnings": caught_warnings} if caught_warnings else {}
+    leaked |= {"errors": errors} if errors else {}
+    return leaked
 
 
-async def _repeated(cycle: Cycle, times: int) -> None:
+async def _repeat(cycle: Cycle, times: int) -> None:
     for _ in range(times):
         await cycle()
 
 
-async def _settled(redis: Redis, before: Standing | None) -> Standing:
+async def _wait_for_stable_snapshot(
+    redis: Redis, before: ResourceSnapshot | None
+) -> ResourceSnapshot:
     """As soon as it is no more than before; what a moment's patience does not end is left."""
 
     async def is_balanced() -> bool:
-        now = await Standing.now(redis)
-        return not now.more_than(before or now)
+        current = await ResourceSnapshot.capture(redis)
+        return not current.growth_since(before or current)
 
     with suppress(TimeoutError):
-        await until(is_balanced, SETTLE_S)
-    return await Standing.now(redis)
+        await wait_until(is_balanced, RESOURCE_SETTLE_TIMEOUT_S)
+    return await ResourceSnapshot.capture(redis)
 
 
-async def _grown_bytes(cycle: Cycle, times: int) -> Counter[str]:
+async def _measure_memory_growth(cycle: Cycle, times: int) -> Counter[str]:
     """By the line that asked for them; negative where some were given back."""
     tracemalloc.start()
     try:
-        await _repeated(cycle, times)
-        first = _traced()
-        await _repeated(cycle, times)
-        grown = _traced()
+        await _repeat(cycle, times)
+        first = _snapshot_allocations()
+        await _repeat(cycle, times)
+        grown = _snapshot_allocations()
     finally:
         tracemalloc.stop()
     grown.subtract(first)
     return grown
 
 
-def _traced() -> Counter[str]:
+def _snapshot_allocations() -> Counter[str]:
     gc.collect()
     snapshot = tracemalloc.take_snapshot().filter_traces(
         (tracemalloc.Filter(False, tracemalloc.__file__), tracemalloc.Filter(False, __file__))
     )
-    return Counter({str(each.traceback): each.size for each in snapshot.statistics("lineno")})
+    return Counter({str(stat.traceback): stat.size for stat in snapshot.statistics("lineno")})
 
 
 @contextmanager
-def noted_records() -> Iterator[list[str]]:
+def capture_log_records() -> Iterator[list[str]]:
     """Every log record above DEBUG meanwhile, of any logger."""
-    seen: list[str] = []
+    captured: list[str] = []
 
-    class Noting(logging.Handler):
+    class CapturingHandler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            if len(seen) < RECORDS_LIMIT and record.levelno > logging.DEBUG:
-                seen.append(f"{record.levelname} {record.name}: {record.getMessage()}")
+            if len(captured) < MAX_LOG_RECORDS and record.levelno > logging.DEBUG:
+                captured.append(f"{record.levelname} {record.name}: {record.getMessage()}")
 
     root = logging.getLogger()
     # Alone: pytest's own handlers keep every record, which would be found as bytes.
-    handlers, root.handlers = root.handlers, [Noting()]
+    handlers, root.handlers = root.handlers, [CapturingHandler()]
     level = root.level
     root.setLevel(logging.INFO)
     try:
-        yield seen
+        yield captured
     finally:
         root.setLevel(level)
         root.handlers = handlers
 
 
 @contextmanager
-def noted_warnings() -> Iterator[list[str]]:
+def capture_warnings() -> Iterator[list[str]]:
     """Every warning meanwhile, of any category, ResourceWarnings of collected objects too."""
-    seen: list[str] = []
+    captured: list[str] = []
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         try:
-            yield seen
+            yield captured
         finally:
             gc.collect()
-            seen += [f"{each.category.__name__}: {each.message}" for each in caught]
+            captured += [f"{warning.category.__name__}: {warning.message}" for warning in caught]
 
 
 @contextmanager
-def noted_blocking() -> Iterator[list[str]]:
+def capture_blocking_calls() -> Iterator[list[str]]:
     """Every call meanwhile, in a running loop, that may block it, with the line that made it.
 
     Each is refused, too; whoever swallows that is noted all the same.
     """
-    seen: list[str] = []
+    captured: list[str] = []
     original = blockbuster.blockbuster.BlockingError
 
-    class Noted(original):  # type: ignore[misc, valid-type]
+    class RecordedBlockingError(original):  # type: ignore[misc, valid-type]
         def __init__(self, function: str) -> None:
             super().__init__(function)
             caller = traceback.extract_stack(limit=3)[0]
-            seen.append(f"{function} at {caller.filename}:{caller.lineno}")
+            captured.append(f"{function} at {caller.filename}:{caller.lineno}")
 
-    watching = BlockBuster()
-    for function in watching.functions.values():
+    detector = BlockBuster()
+    for function in detector.functions.values():
         # redis-py looks up its own version for each connection that it makes.
         function.can_block_in("redis/utils.py", "get_lib_version")
     module: Any = blockbuster.blockbuster
-    module.BlockingError = Noted
-    watching.activate()
+    module.BlockingError = RecordedBlockingError
+    detector.activate()
     try:
-        yield seen
+        yield captured
     finally:
-        watching.deactivate()
+        detector.deactivate()
         module.BlockingError = original

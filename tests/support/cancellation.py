@@ -15,19 +15,19 @@ from typing import Any
 import anyio
 
 from tests.support import leaks
-from tests.support.polling import HANG_LIMIT_S
+from tests.support.polling import HANG_TIMEOUT_S
 from tests.support.virtual.loop import VirtualLoop
 
-STEPS_LIMIT = 1000
+MAX_STEPS = 1000
 
-told: list[str] = []
+summary_lines: list[str] = []
 """What was printed, for the summary at the end of the test run."""
 
 Scenario = Callable[[], Coroutine[Any, Any, object]]
-Check = Callable[[], Awaitable[object]]
+AsyncCallback = Callable[[], Awaitable[object]]
 
 
-class Mode(StrEnum):
+class CancelMode(StrEnum):
     """How the cancel comes."""
 
     NATIVE = "native"
@@ -43,7 +43,7 @@ class Mode(StrEnum):
 
 
 @dataclass(frozen=True)
-class Steps:
+class CancellationStats:
     """What :func:`cancel_at_every_step` did."""
 
     steps: int
@@ -54,14 +54,14 @@ class Steps:
 
 async def cancel_at_every_step(
     scenario: Scenario,
-    after: Check,
+    after: AsyncCallback,
     *,
-    before: Check | None = None,
-    modes: tuple[Mode, ...] = tuple(Mode),
+    before: AsyncCallback | None = None,
+    modes: tuple[CancelMode, ...] = tuple(CancelMode),
     allowed: tuple[type[Exception], ...] = (),
-    instead: Callable[[], object] | None = None,
+    interrupt: Callable[[], object] | None = None,
     label: str | None = None,
-) -> Steps:
+) -> CancellationStats:
     """Run *scenario* undisturbed, then once per mode and step with the cancel injected there.
 
     It prints and returns the number of steps. A run fails unless the cancel comes out of the
@@ -74,29 +74,29 @@ async def cancel_at_every_step(
         before: Awaited before every run, not counted as steps.
         modes: The ways to cancel.
         allowed: Errors that may come out instead of the cancel.
-        instead: Done at each step in place of a cancel: a client that hangs up, say. Nothing but
+        interrupt: Done at each step in place of a cancel: a client that hangs up, say. Nothing but
             what is allowed may come out then. One way, whatever *modes* says.
         label: Printed beside the count. Default: the test's name.
     """
     label = label or os.environ["PYTEST_CURRENT_TEST"].partition("::")[2].removesuffix(" (call)")
-    modes = (Mode.NATIVE,) if instead else modes
+    modes = (CancelMode.NATIVE,) if interrupt else modes
     steps = 0
     for _ in range(2):  # the first may connect, and start what stays: it counts too many
-        probe = _Run(scenario, None, 0)
-        await _checked(probe, before, after, None, allowed)
+        probe = _ScenarioRun(scenario, None, 0)
+        await _run_and_check(probe, before, after, None, allowed)
         if probe.error is not None:
             raise AssertionError(f"{label} fails undisturbed: {probe.error!r}") from probe.error
         steps = probe.steps
-    tasks = leaks.tasks()
+    tasks = leaks.count_tasks()
     runs = 0
     is_virtual = isinstance(asyncio.get_running_loop(), VirtualLoop)
     for mode in modes:
-        for step in range(1, STEPS_LIMIT):
+        for step in range(1, MAX_STEPS):
             if is_virtual and mode is not modes[0] and step > steps:
                 break  # The first mode has already looked for further steps.
-            run = _Run(scenario, mode, step, instead)
+            run = _ScenarioRun(scenario, mode, step, interrupt)
             try:
-                await _checked(run, before, after, tasks, allowed)
+                await _run_and_check(run, before, after, tasks, allowed)
             except BaseException as failure:
                 failure.add_note(f"{label}: {mode} cancel at step {step} of {steps}")
                 raise
@@ -107,128 +107,128 @@ async def cancel_at_every_step(
             elif step > steps:
                 break
         else:
-            raise AssertionError(f"{label} has more than {STEPS_LIMIT} steps")
-    told.append(f"cancel-steps {label}: {steps} steps x {len(modes)} ways, {runs} runs")
-    print(told[-1])
-    return Steps(steps, runs)
+            raise AssertionError(f"{label} has more than {MAX_STEPS} steps")
+    summary_lines.append(f"cancel-steps {label}: {steps} steps x {len(modes)} ways, {runs} runs")
+    print(summary_lines[-1])
+    return CancellationStats(steps, runs)
 
 
-async def _checked(
-    run: _Run,
-    before: Check | None,
-    after: Check,
+async def _run_and_check(
+    run: _ScenarioRun,
+    before: AsyncCallback | None,
+    after: AsyncCallback,
     tasks_before: Counter[str] | None,
     allowed: tuple[type[Exception], ...],
 ) -> None:
-    with leaks.loop_errors() as errors:
+    with leaks.capture_loop_errors() as errors:
         if before is not None:
             await before()
-        await run.to_the_end()
+        await run.run_to_completion()
         await after()
         if tasks_before is not None:
-            left = await leaks.settled(tasks_before)
-            assert not left, f"tasks left: {dict(left)}"
+            leaked = await leaks.find_leaked_tasks(tasks_before)
+            assert not leaked, f"tasks left: {dict(leaked)}"
     assert not errors, f"errors in the loop: {errors}"
-    if run.instead:
+    if run.interrupt:
         assert run.error is None or isinstance(run.error, allowed), f"it ended with {run.error!r}"
     elif run.injected and not run.was_cancelled and not isinstance(run.error, allowed):
         assert run.is_too_late, f"the cancel did not come out, but {run.error!r}"
 
 
-class _Run:
+class _ScenarioRun:
     """One run of the scenario, cancelled at one step."""
 
     def __init__(
         self,
         scenario: Scenario,
-        mode: Mode | None,
+        mode: CancelMode | None,
         at_step: int,
-        instead: Callable[[], object] | None = None,
+        interrupt: Callable[[], object] | None = None,
     ) -> None:
         self._scenario = scenario
-        self.instead = instead
+        self.interrupt = interrupt
         self._mode = mode
         self._at_step = at_step
         self._loop = asyncio.get_running_loop()
         self.steps = 0
         self.injected = False
         self.was_cancelled = False
-        self._was_struck = False
+        self._saw_cancellation = False
         self.error: BaseException | None = None
 
     @property
     def is_too_late(self) -> bool:
         """Whether it succeeded because anyio cancels no await whose result is there already."""
-        return self._mode is Mode.SCOPE and self.error is None and not self._was_struck
+        return self._mode is CancelMode.SCOPE and self.error is None and not self._saw_cancellation
 
-    async def to_the_end(self) -> None:
+    async def run_to_completion(self) -> None:
         self._task = asyncio.create_task(self._run(), name=f"scenario {self._mode} {self._at_step}")
-        self._cancel: Callable[[], object] = self.instead or self._task.cancel
+        self._cancel: Callable[[], object] = self.interrupt or self._task.cancel
         try:
-            done, _ = await asyncio.wait({self._task}, timeout=HANG_LIMIT_S)
+            done, _ = await asyncio.wait({self._task}, timeout=HANG_TIMEOUT_S)
         finally:
             if not self._task.done():
                 self._task.print_stack()
                 self._task.cancel()
-        assert done, f"not over after {HANG_LIMIT_S} s; see its stack on stderr"
+        assert done, f"not over after {HANG_TIMEOUT_S} s; see its stack on stderr"
         if self._task.cancelled():
             self.was_cancelled = True
         else:
             self.error = self._task.exception()
 
     async def _run(self) -> None:
-        if self._mode is Mode.SCOPE:
+        if self._mode is CancelMode.SCOPE:
             with anyio.CancelScope() as scope:
                 self._cancel = scope.cancel
-                await self._stepped(self._scenario())
+                await self._drive(self._scenario())
             self.was_cancelled = scope.cancelled_caught
-        elif self._mode is Mode.DEADLINE:
+        elif self._mode is CancelMode.DEADLINE:
             deadline = asyncio.timeout(None)
             self._cancel = partial(deadline.reschedule, 0)
             try:
                 async with deadline:
-                    await self._stepped(self._scenario())
+                    await self._drive(self._scenario())
             except TimeoutError:
                 self.was_cancelled = deadline.expired()
         else:
-            await self._stepped(self._scenario())
+            await self._drive(self._scenario())
 
     @coroutine
-    def _stepped(self, scenario: Coroutine[Any, Any, object]) -> Generator[Any, Any, None]:
+    def _drive(self, scenario: Coroutine[Any, Any, object]) -> Generator[Any, Any, None]:
         """Await it by hand, to know of each suspension and each cancel."""
         resume = partial(scenario.send, None)
         while True:
             try:
-                waits_for = resume()
+                awaited = resume()
             except StopIteration:
                 return
-            self._on_step(waits_for)
+            self._on_step(awaited)
             try:
-                yield waits_for
+                yield awaited
             except GeneratorExit:
                 scenario.close()
                 raise
             except BaseException as error:
-                self._was_struck |= isinstance(error, asyncio.CancelledError)
+                self._saw_cancellation |= isinstance(error, asyncio.CancelledError)
                 resume = partial(scenario.throw, error)
             else:
                 resume = partial(scenario.send, None)
 
-    def _on_step(self, waits_for: object) -> None:
+    def _on_step(self, awaited: object) -> None:
         """Called at each suspension, before the task knows what the scenario waits for."""
         self.steps += 1
         if self.steps != self._at_step:
             return
         self.injected = True
-        if self._mode is Mode.DEADLINE:
+        if self._mode is CancelMode.DEADLINE:
             self._cancel()  # it cancels in the next turn of the loop by itself
-        elif self._mode is Mode.LATE and isinstance(waits_for, asyncio.Future):
+        elif self._mode is CancelMode.LATE and isinstance(awaited, asyncio.Future):
             # First in its list of callbacks: it runs just before the one that resumes the task.
-            waits_for.add_done_callback(lambda _: self._cancel())
+            awaited.add_done_callback(lambda _: self._cancel())
         else:
             self._loop.call_soon(self._inject)
 
     def _inject(self) -> None:
         self._cancel()
-        if self._mode is Mode.TWICE:
+        if self._mode is CancelMode.TWICE:
             self._loop.call_soon(self._cancel)

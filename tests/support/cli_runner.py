@@ -20,14 +20,14 @@ import pytest
 
 from aiodlock import Lease, Lock
 from aiodlock.cli import main
-from tests.support.polling import until
+from tests.support.polling import wait_until
 
 PROGRAM = (sys.executable, "-m", "aiodlock")
-LIMIT_S = 30.0
+COMMAND_TIMEOUT_S = 30.0
 """Far more than a command takes: a bound on hanging."""
 
 
-class Told(NamedTuple):
+class CliResult(NamedTuple):
     code: int
     out: str
     err: str
@@ -38,7 +38,7 @@ class Told(NamedTuple):
         return json.loads(self.out)
 
 
-class Operator:
+class CliRunner:
     """Calls commands in this process, each in a thread, while the test's loop goes on.
 
     Args:
@@ -52,18 +52,18 @@ class Operator:
         self._capsys = capsys
         monkeypatch.setenv("AIODLOCK_URL", " ".join(url))
 
-    async def __call__(self, *argv: str) -> Told:
+    async def __call__(self, *argv: str) -> CliResult:
         self._capsys.readouterr()
-        code = await asyncio.to_thread(code_of_main, *argv)
-        return Told(code, *self._capsys.readouterr())
+        code = await asyncio.to_thread(run_main, *argv)
+        return CliResult(code, *self._capsys.readouterr())
 
-    def heard(self) -> str:
+    def read_stderr(self) -> str:
         """What it has said on stderr up to now."""
         # Do not reset the capture: that could drop what the command's thread is writing.
         return cast(io.StringIO, sys.stderr).getvalue()
 
 
-class Terminal:
+class PseudoTerminal:
     """``async with Terminal(url, *program)``: before a terminal of its own; killed at the end."""
 
     def __init__(self, url: str, *program: str, columns: int = 80, rows: int = 24) -> None:
@@ -73,23 +73,23 @@ class Terminal:
         for size in ("LINES", "COLUMNS"):  # They would hide that of the terminal.
             self._environment.pop(size, None)
         self._size = struct.pack("HHHH", rows, columns, 0, 0)
-        self.seen = ""
-        self.text = ""
+        self.output = ""
+        self.unread_output = ""
         """What was seen behind the last words that were waited for."""
 
     async def __aenter__(self) -> Self:
-        self._fd, theirs = pty.openpty()
-        fcntl.ioctl(theirs, termios.TIOCSWINSZ, self._size)
+        self._fd, child_fd = pty.openpty()
+        fcntl.ioctl(child_fd, termios.TIOCSWINSZ, self._size)
         self.process = await asyncio.create_subprocess_exec(
             *self._program,
             env=self._environment,
-            stdin=theirs,
-            stdout=theirs,
-            stderr=theirs,
+            stdin=child_fd,
+            stdout=child_fd,
+            stderr=child_fd,
             start_new_session=True,
             preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),
         )
-        os.close(theirs)
+        os.close(child_fd)
         os.set_blocking(self._fd, False)
         asyncio.get_running_loop().add_reader(self._fd, self._read)
         return self
@@ -101,48 +101,50 @@ class Terminal:
             await self.process.wait()
         os.close(self._fd)
 
-    def type(self, keys: bytes) -> None:
+    def send_keys(self, keys: bytes) -> None:
         os.write(self._fd, keys)
 
-    async def shows(self, words: str, times: int = 1) -> None:
-        """Once it shows *words*; what is looked at next time begins behind them."""
-        await until(lambda: self.text.count(words) >= times, limit_s=LIMIT_S)
-        self.text = self.text.split(words, times)[-1]
+    async def expect(self, text: str, times: int = 1) -> None:
+        """Once it shows *text*; what is looked at next time begins behind them."""
+        await wait_until(
+            lambda: self.unread_output.count(text) >= times, timeout_s=COMMAND_TIMEOUT_S
+        )
+        self.unread_output = self.unread_output.split(text, times)[-1]
 
-    async def ended(self) -> int:
+    async def wait_for_exit(self) -> int:
         """The exit code of the program; -n: signal n ended it."""
-        code = await asyncio.wait_for(self.process.wait(), LIMIT_S)
+        code = await asyncio.wait_for(self.process.wait(), COMMAND_TIMEOUT_S)
         while self._read():
             pass
         return code
 
     def _read(self) -> bool:
         try:
-            new = os.read(self._fd, 65536).decode(errors="replace")
+            chunk = os.read(self._fd, 65536).decode(errors="replace")
         except BlockingIOError:
             return False
         except OSError:  # The last one that had it open has ended.
             asyncio.get_running_loop().remove_reader(self._fd)
             return False
-        self.seen += new
-        self.text += new
+        self.output += chunk
+        self.unread_output += chunk
         return True
 
 
 @asynccontextmanager
-async def waiting(lock: Lock) -> AsyncIterator[asyncio.Task[Lease]]:
+async def queued_waiter(lock: Lock) -> AsyncIterator[asyncio.Task[Lease]]:
     """Somebody who stands in its queue, and gives back what it gets."""
     before = (await lock.inspect()).waiters
 
-    async def acquired() -> Lease:
+    async def acquire() -> Lease:
         return await lock.acquire()
 
     async def is_queued() -> bool:
         return (await lock.inspect()).waiters > before
 
-    task = asyncio.create_task(acquired())
+    task = asyncio.create_task(acquire())
     try:
-        await until(is_queued)
+        await wait_until(is_queued)
         yield task
     finally:
         task.cancel()
@@ -151,7 +153,7 @@ async def waiting(lock: Lock) -> AsyncIterator[asyncio.Task[Lease]]:
             await task.result().release()
 
 
-def code_of_main(*argv: str) -> int:
+def run_main(*argv: str) -> int:
     """How the program would end; argparse raises it."""
     logger = logging.getLogger("aiodlock")
     handlers, level = list(logger.handlers), logger.level

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import pytest
 
-from tests.support.internals import Endpoint, resolve
+from tests.support.internals import Endpoint, resolve_endpoint
 from tests.support.virtual.loop import VirtualLoop
 
 
@@ -35,13 +35,13 @@ def route_by_address(
     connect = loop.create_connection
 
     async def create_connection(factory: Any, host: str, port: int, **options: Any) -> Any:
-        ip = (await resolve(Endpoint(host, port)))[0].ip
+        ip = (await resolve_endpoint(Endpoint(host, port)))[0].ip
         return await connect(factory, ip, ports.get(ip, 0))
 
     monkeypatch.setattr(loop, "create_connection", create_connection)
 
 
-def frozen_server(port: int) -> socket.socket:
+def listen_without_responding(port: int) -> socket.socket:
     """Return a real socket on 127.0.0.2 that accepts connections but never responds."""
     if sys.platform == "darwin":
         pytest.skip("macOS has only one IPv4 loopback address")

@@ -13,65 +13,73 @@ from redis.asyncio import Redis
 
 from aiodlock import AllLeases, Lease, LeaseLostError, Lock, LockClient, Term
 from tests.support import leaks
-from tests.support.internals import Inbox, QueueStore, RedisStore, Script, Watchdog, _clock, hold_of
-from tests.support.polling import HANG_LIMIT_S, until
+from tests.support.internals import (
+    LuaScript,
+    RedisBackend,
+    Subscriber,
+    SupportsQueue,
+    Watchdog,
+    _clock,
+    get_controller,
+)
+from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.timing import approx_s
 
 KEY = "aiodlock:{n}"
 
 
-class Holder:
-    """A task that works under a lock for as long as it may, then takes *cleaning_s* to leave."""
+class HolderTask:
+    """A task that works under a lock for as long as it may, then takes *cleanup_s* to leave."""
 
-    def __init__(self, lock: Lock, cleaning_s: float = 0.002) -> None:
+    def __init__(self, lock: Lock, cleanup_s: float = 0.002) -> None:
         self._lock = lock
-        self._cleaning_s = cleaning_s
-        self._entered: asyncio.Future[Lease] = asyncio.get_running_loop().create_future()
-        self.task = asyncio.create_task(self._work())
+        self._cleanup_s = cleanup_s
+        self._acquired: asyncio.Future[Lease] = asyncio.get_running_loop().create_future()
+        self.task = asyncio.create_task(self._run())
         self.deadline = 0.0
         """The last deadline that its lease had, on the library's clock."""
-        self.told_at = 0.0
+        self.cancelled_at = 0.0
         """When its body was cancelled, on that clock."""
-        self.cancels = 0
+        self.cancel_count = 0
         self.has_cleaned_up = False
 
-    async def entered(self) -> Lease:
-        async with asyncio.timeout(HANG_LIMIT_S):
-            return await self._entered
+    async def wait_acquired(self) -> Lease:
+        async with asyncio.timeout(HANG_TIMEOUT_S):
+            return await self._acquired
 
-    async def lost(self, limit_s: float = HANG_LIMIT_S) -> LeaseLostError:
+    async def wait_lost(self, timeout_s: float = HANG_TIMEOUT_S) -> LeaseLostError:
         """What came out of its block; fails if nothing does."""
         with pytest.raises(LeaseLostError) as error:
-            await asyncio.wait_for(self.task, limit_s)
+            await asyncio.wait_for(self.task, timeout_s)
         return error.value
 
-    async def _work(self) -> None:
+    async def _run(self) -> None:
         async with self._lock.acquire() as lease:
-            self._entered.set_result(lease)
+            self._acquired.set_result(lease)
             try:
                 while True:
                     if lease.is_held:
                         self.deadline = max(self.deadline, _clock.now() + lease.remaining)
                     await asyncio.sleep(0.004)
             except asyncio.CancelledError:
-                self.told_at = _clock.now()
-                self.cancels += 1
-                await asyncio.sleep(self._cleaning_s)
+                self.cancelled_at = _clock.now()
+                self.cancel_count += 1
+                await asyncio.sleep(self._cleanup_s)
                 self.has_cleaned_up = True
                 raise
 
     @property
-    def late_s(self) -> float:
+    def notification_delay_s(self) -> float:
         """How long after its deadline its body was told."""
-        return self.told_at - self.deadline
+        return self.cancelled_at - self.deadline
 
 
 @contextlib.asynccontextmanager
-async def holding(lock: Lock) -> AsyncIterator[Holder]:
+async def start_holder(lock: Lock) -> AsyncIterator[HolderTask]:
     """A holder inside its block; it is cancelled at the end if it is still there."""
-    holder = Holder(lock)
+    holder = HolderTask(lock)
     try:
-        await holder.entered()
+        await holder.wait_acquired()
         yield holder
     finally:
         holder.task.cancel()
@@ -79,19 +87,19 @@ async def holding(lock: Lock) -> AsyncIterator[Holder]:
 
 
 @contextlib.asynccontextmanager
-async def extensions_seen(redis: Redis) -> AsyncIterator[list[float]]:
+async def record_extensions(redis: Redis) -> AsyncIterator[list[float]]:
     """The instants (the server's clock) of every extension that the server does meanwhile."""
     digest = await script_digest(redis, "extend")
-    seen: list[float] = []
+    timestamps: list[float] = []
     async with redis.monitor() as monitor:
 
         async def listen() -> None:
             async for command in monitor.listen():
-                seen.extend([command["time"]] if digest in command["command"] else [])
+                timestamps.extend([command["time"]] if digest in command["command"] else [])
 
         listening = asyncio.create_task(listen())
         try:
-            yield seen
+            yield timestamps
         finally:
             listening.cancel()
             await asyncio.wait({listening})
@@ -99,46 +107,46 @@ async def extensions_seen(redis: Redis) -> AsyncIterator[list[float]]:
 
 async def script_digest(redis: Redis, name: str) -> str:
     """How requests for one of our scripts can be told from others; the server knows it then."""
-    return str(await redis.script_load(Script(name).text))
+    return str(await redis.script_load(LuaScript(name).source))
 
 
-def hears(locks: LockClient) -> bool:
+def has_subscription(locks: LockClient) -> bool:
     """Whether messages reach the waiters of *locks*."""
-    return locks._session is not None and cast(QueueStore, locks._session.store).hears
+    return locks._runtime is not None and cast(SupportsQueue, locks._runtime.backend).is_subscribed
 
 
-def inbox_of(locks: LockClient) -> Inbox:
-    assert locks._session is not None
-    return cast(RedisStore, locks._session.store)._inbox
+def get_subscriber(locks: LockClient) -> Subscriber:
+    assert locks._runtime is not None
+    return cast(RedisBackend, locks._runtime.backend)._subscriber
 
 
-async def begin_to_hear(locks: LockClient) -> None:
+async def ensure_subscribed(locks: LockClient) -> None:
     """Subscribe *locks* to its wake-up messages."""
     async with locks.lock("warm up"):
         waiting = asyncio.create_task(locks.lock("warm up").acquire())
-        await until(lambda: hears(locks))
+        await wait_until(lambda: has_subscription(locks))
     await (await waiting).release()
 
 
 async def wait_for_renewal(*leases: Lease) -> None:
     """Wait until the watchdog has extended each lease once more."""
-    deadlines = [(hold_of(lease), hold_of(lease).deadline) for lease in leases]
-    await until(lambda: all(hold.deadline > before for hold, before in deadlines))
+    deadlines = [(get_controller(lease), get_controller(lease).deadline) for lease in leases]
+    await wait_until(lambda: all(controller.deadline > before for controller, before in deadlines))
 
 
-async def are_queued(redis: Redis, waiters: int, key: str = KEY) -> bool:
+async def has_queue_length(redis: Redis, waiters: int, key: str = KEY) -> bool:
     return int(await redis.zcard(f"{key}:queue")) == waiters
 
 
-async def drive_into_its_block(work: Any, redis: Redis, key: str = KEY) -> None:
+async def drive_until_acquired(coroutine: Any, redis: Redis, key: str = KEY) -> None:
     """Run a coroutine by hand until it holds the lock, and waits by ``asyncio.sleep(0)``."""
-    while (waits_for := work.send(None)) is not None or not await redis.exists(key):
-        if waits_for is not None:
-            waits_for._asyncio_future_blocking = False
-            await asyncio.wait([waits_for])
+    while (awaited := coroutine.send(None)) is not None or not await redis.exists(key):
+        if awaited is not None:
+            awaited._asyncio_future_blocking = False
+            await asyncio.wait([awaited])
 
 
-def watchdogs() -> list[str]:
+def watchdog_task_names() -> list[str]:
     """Return the names of the watchdog tasks and their children."""
     names = (task.get_name() for task in asyncio.all_tasks())
     return sorted(name for name in names if name.startswith("aiodlock watchdog"))
@@ -146,39 +154,39 @@ def watchdogs() -> list[str]:
 
 def watchdog_timers() -> list[asyncio.TimerHandle]:
     """Return the deadline timers of individual leases."""
-    timers: list[Any] = timers_of(Watchdog)
+    timers: list[Any] = find_timers(Watchdog)
     return [timer for timer in timers if timer._callback.__name__ == "_watch_deadline"]
 
 
-def timers_of(owner: type) -> list[asyncio.TimerHandle]:
+def find_timers(owner: type) -> list[asyncio.TimerHandle]:
     """The timers that call a method of an *owner*."""
     return [
         timer
-        for timer in leaks.timers()
+        for timer in leaks.pending_timers()
         if isinstance(getattr(getattr(timer, "_callback", None), "__self__", None), owner)
     ]
 
 
-class NextHolder(NamedTuple):
+class KeySnapshot(NamedTuple):
     """What stood in the key at some instant: the next holder's, to be left alone."""
 
     value: object
-    ends_at: float
+    expires_at: float
 
     @classmethod
-    async def of(cls, redis: Redis) -> Self:
+    async def capture(cls, redis: Redis) -> Self:
         """What stands now."""
-        value, asked_at = await redis.get(KEY), _clock.now()
+        value, requested_at = await redis.get(KEY), _clock.now()
         pttl = await redis.pttl(KEY)
-        return cls(value, asked_at + pttl / 1000 if pttl >= 0 else 0.0)
+        return cls(value, requested_at + pttl / 1000 if pttl >= 0 else 0.0)
 
-    async def is_untouched(self, redis: Redis) -> bool:
+    async def is_unchanged(self, redis: Redis) -> bool:
         """Return whether the value and the expiry time are unchanged. Needs the virtual clock."""
-        value, ends_at = await NextHolder.of(redis)
-        return value == self.value and ends_at == approx_s(self.ends_at)
+        value, expires_at = await KeySnapshot.capture(redis)
+        return value == self.value and expires_at == approx_s(self.expires_at)
 
 
-KINDS: Final[dict[str, Callable[[LockClient], AbstractAsyncContextManager[Any]]]] = {
+LOCK_TYPES: Final[dict[str, Callable[[LockClient], AbstractAsyncContextManager[Any]]]] = {
     "lock": lambda locks: locks.lock("n", on_lost="raise"),
     "reentrant lock": lambda locks: locks.lock("n", reentrant=True, on_lost="raise"),
     "kept for a while": lambda locks: locks.lock("n", hold_at_least=0.05, on_lost="raise"),
@@ -191,7 +199,7 @@ KINDS: Final[dict[str, Callable[[LockClient], AbstractAsyncContextManager[Any]]]
 }
 
 
-def lease_of(entered: Lease | AllLeases | Term) -> Lease:
+def get_lease(entered: Lease | AllLeases | Term) -> Lease:
     """That of the name `n`, whatever the block was given."""
     if isinstance(entered, AllLeases):
         return entered["n"]

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from tests.support.polling import POLL_S
+from tests.support.polling import POLL_INTERVAL_S
 
-SETTLE_S = 2.0
+TASK_SETTLE_TIMEOUT_S = 2.0
 
 
-def tasks() -> Counter[str]:
+def count_tasks() -> Counter[str]:
     """The unfinished tasks beside the current one, counted by the function that they run."""
     current = asyncio.current_task()
     return Counter(
@@ -23,33 +23,33 @@ def tasks() -> Counter[str]:
     )
 
 
-def timers() -> list[asyncio.TimerHandle]:
+def pending_timers() -> list[asyncio.TimerHandle]:
     loop: Any = asyncio.get_running_loop()
     return [timer for timer in loop._scheduled if not timer.cancelled()]
 
 
-async def settled(before: Counter[str]) -> Counter[str]:
+async def find_leaked_tasks(before: Counter[str]) -> Counter[str]:
     """The tasks that there are beyond *before*, once they had time to end: empty is well."""
     # Count polls instead of setting a deadline, so that a stalled process uses up no allowance.
-    for _ in range(round(SETTLE_S / POLL_S)):
-        if not tasks() - before:
+    for _ in range(round(TASK_SETTLE_TIMEOUT_S / POLL_INTERVAL_S)):
+        if not count_tasks() - before:
             break
-        await asyncio.sleep(POLL_S)
-    return tasks() - before
+        await asyncio.sleep(POLL_INTERVAL_S)
+    return count_tasks() - before
 
 
 @contextmanager
-def loop_errors() -> Iterator[list[str]]:
+def capture_loop_errors() -> Iterator[list[str]]:
     """Collect what the running loop's exception handler is told."""
     loop = asyncio.get_running_loop()
-    seen: list[str] = []
-    before = loop.get_exception_handler()
+    errors: list[str] = []
+    previous_handler = loop.get_exception_handler()
 
-    def note(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        seen.append(f"{context.get('message')}: {context.get('exception')!r}")
+    def record_error(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        errors.append(f"{context.get('message')}: {context.get('exception')!r}")
 
-    loop.set_exception_handler(note)
+    loop.set_exception_handler(record_error)
     try:
-        yield seen
+        yield errors
     finally:
-        loop.set_exception_handler(before)
+        loop.set_exception_handler(previous_handler)

@@ -8,60 +8,62 @@ from typing import Any
 
 from aiodlock import Observer
 
-ENDS_OF_A_WAIT = ("acquired", "not_acquired")
-ENDS_OF_A_LEASE = ("lost", "released")
+WAIT_END_EVENTS = ("acquired", "not_acquired")
+LEASE_END_EVENTS = ("lost", "released")
 
 
-class Recorder(Observer):
+class RecordingObserver(Observer):
     """Attributes: `events`, each with the method that was called, in order."""
 
     def __init__(self) -> None:
         self.events: list[tuple[str, Any]] = []
 
-    def _note(self, what: str, event: Any) -> None:
-        self.events.append((what, event))
+    def _record(self, event_name: str, event: Any) -> None:
+        self.events.append((event_name, event))
 
-    waiting = partialmethod(_note, "waiting")
-    acquired = partialmethod(_note, "acquired")
-    not_acquired = partialmethod(_note, "not_acquired")
-    extended = partialmethod(_note, "extended")
-    at_risk = partialmethod(_note, "at_risk")
-    failed = partialmethod(_note, "failed")
-    lost = partialmethod(_note, "lost")
-    released = partialmethod(_note, "released")
+    waiting = partialmethod(_record, "waiting")
+    acquired = partialmethod(_record, "acquired")
+    not_acquired = partialmethod(_record, "not_acquired")
+    extended = partialmethod(_record, "extended")
+    at_risk = partialmethod(_record, "at_risk")
+    failed = partialmethod(_record, "failed")
+    lost = partialmethod(_record, "lost")
+    released = partialmethod(_record, "released")
 
     @property
-    def told(self) -> list[str]:
+    def event_names(self) -> list[str]:
         """The methods that were called, in order."""
-        return [what for what, _ in self.events]
+        return [event_name for event_name, _ in self.events]
 
-    def last(self, what: str) -> Any:
+    def last(self, event_name: str) -> Any:
         """The last event of that method."""
-        return [event for told, event in self.events if told == what][-1]
+        return [event for name, event in self.events if name == event_name][-1]
 
-    def faults(self) -> list[str]:
+    def find_violations(self) -> list[str]:
         """What is wrong: each acquisition begins once, and each beginning has one end."""
         by_acquisition: dict[int, list[str]] = defaultdict(list)
-        for what, event in self.events:
-            by_acquisition[event.acquisition].append(what)
+        for event_name, event in self.events:
+            by_acquisition[event.acquisition].append(event_name)
         return [
-            f"{fault}: {told}" for told in by_acquisition.values() for fault in _faults_of(told)
+            f"{violation}: {event_names}"
+            for event_names in by_acquisition.values()
+            for violation in _check_sequence(event_names)
         ]
 
 
-def _faults_of(told: list[str]) -> list[str]:
+def _check_sequence(event_names: list[str]) -> list[str]:
     """What is wrong with the events of one acquisition, told in that order."""
-    waits = [what for what in told if what in ENDS_OF_A_WAIT]
-    leases = [what for what in told if what in ENDS_OF_A_LEASE]
-    faults = []
-    if told.count("waiting") != 1 or told[0] != "waiting":
-        faults.append("it does not begin by waiting, once")
+    waits = [event_name for event_name in event_names if event_name in WAIT_END_EVENTS]
+    leases = [event_name for event_name in event_names if event_name in LEASE_END_EVENTS]
+    violations = []
+    if event_names.count("waiting") != 1 or event_names[0] != "waiting":
+        violations.append("it does not begin by waiting, once")
     if len(waits) != 1:
-        faults.append(f"its wait has {len(waits)} ends")
+        violations.append(f"its wait has {len(waits)} ends")
     if len(leases) != ("acquired" in waits):
-        faults.append(f"its lease has {len(leases)} ends")
-    if waits and told[1] not in ENDS_OF_A_WAIT:
-        faults.append("something happens before it is acquired")
-    if (leases or "not_acquired" in waits) and told[-1] not in (*leases, "not_acquired"):
-        faults.append("something happens after its end")
-    return faults
+        violations.append(f"its lease has {len(leases)} ends")
+    if waits and event_names[1] not in WAIT_END_EVENTS:
+        violations.append("something happens before it is acquired")
+    if (leases or "not_acquired" in waits) and event_names[-1] not in (*leases, "not_acquired"):
+        violations.append("something happens after its end")
+    return violations

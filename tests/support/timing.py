@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from tests.support.internals import _clock, _waiting
+from tests.support.internals import _acquire, _clock
 from tests.support.virtual.loop import VirtualLoop
 
 RESOLUTION_S: Final = 0.005
@@ -43,12 +43,16 @@ def assert_elapsed(since: float, seconds: float = 0.0, *, up_to: float | None = 
 @contextmanager
 def poll_interval(seconds: float) -> Iterator[None]:
     """Set how often subscribed waiters poll. Retries after errors keep their normal pace."""
-    original = _waiting.QueuedWait._pause
+    original = _acquire.QueuedAcquireLoop._compute_delay
 
-    def pause(wait: Any) -> float:
-        return seconds if wait._store.hears and not wait._failures else original(wait)
+    def fixed_delay(wait: Any) -> float:
+        return (
+            seconds
+            if wait._backend.is_subscribed and not wait._consecutive_failures
+            else original(wait)
+        )
 
-    with mock.patch.object(_waiting.QueuedWait, "_pause", pause):
+    with mock.patch.object(_acquire.QueuedAcquireLoop, "_compute_delay", fixed_delay):
         yield
 
 
@@ -58,17 +62,17 @@ def frequent_renewals() -> Iterator[None]:
     if is_virtual():
         yield
         return
-    with mock.patch.object(_clock, "extension_delay", return_value=0.2):
+    with mock.patch.object(_clock, "compute_extension_delay", return_value=0.2):
         yield
 
 
-class Countdown:
+class TtlCountdown:
     """Checks a real server's TTLs against the time that has actually passed since creation."""
 
     def __init__(self) -> None:
         self._started_at = time.monotonic()
 
-    def matches(self, left_ms: float, ttl_ms: float) -> bool:
-        """Return whether a TTL that was set to `ttl_ms` since then can have `left_ms` left."""
+    def matches(self, remaining_ms: float, ttl_ms: float) -> bool:
+        """Return whether a TTL that was set to `ttl_ms` since then can have `remaining_ms` left."""
         elapsed_ms = (time.monotonic() - self._started_at + RESOLUTION_S) * 1000
-        return ttl_ms - elapsed_ms <= left_ms <= ttl_ms
+        return ttl_ms - elapsed_ms <= remaining_ms <= ttl_ms

@@ -9,41 +9,45 @@ from pathlib import Path
 import pytest
 
 from benchmarks import _stays
-from benchmarks._measure import measure
-from benchmarks._stays import Stay
-from benchmarks.harness.results import Results
-from benchmarks.harness.runner import Plan, run
-from benchmarks.report.markdown import markdown
-from benchmarks.scenarios import Row
+from benchmarks._measure import measure_scenario
+from benchmarks._stays import HoldInterval
+from benchmarks.harness.results import BenchmarkResults
+from benchmarks.harness.runner import BenchmarkPlan, run_benchmarks
+from benchmarks.report.markdown import render_report
+from benchmarks.scenarios import Scenario
 
 pytestmark = pytest.mark.deep
 
 
-def stay(who: str, entered: int, left: int, asked: int = 0) -> Stay:
-    return Stay(who, asked * 1_000_000, entered * 1_000_000, left * 1_000_000)
+def make_interval(who: str, entered: int, left: int, asked: int = 0) -> HoldInterval:
+    return HoldInterval(who, asked * 1_000_000, entered * 1_000_000, left * 1_000_000)
 
 
 @pytest.mark.parametrize(
     ("stays", "overlaps"),
     [
-        ([stay("b", 10, 20), stay("a", 0, 10), stay("c", 21, 22)], 0),
-        ([stay("a", 0, 10), stay("b", 9, 12)], 1),
-        ([stay("a", 0, 100), stay("b", 1, 2), stay("c", 50, 51)], 2),
+        ([make_interval("b", 10, 20), make_interval("a", 0, 10), make_interval("c", 21, 22)], 0),
+        ([make_interval("a", 0, 10), make_interval("b", 9, 12)], 1),
+        ([make_interval("a", 0, 100), make_interval("b", 1, 2), make_interval("c", 50, 51)], 2),
     ],
 )
-def test_overlaps_are_those_of_two_inside(stays: list[Stay], overlaps: int) -> None:
+def test_overlaps_are_those_of_two_inside(stays: list[HoldInterval], overlaps: int) -> None:
     """Not where one enters as another leaves; also a short stay inside a long one."""
-    assert _stays.overlaps(stays) == overlaps
+    assert _stays.count_overlaps(stays) == overlaps
 
 
-SHORT = Row("handoff-2", "", "compete", 2, ("aiodlock", "redis-py"), window_s=0.3)
+SHORT_SCENARIO = Scenario("handoff-2", "", "compete", 2, ("aiodlock", "redis-py"), window_s=0.3)
 
 
 async def test_short_run_yields_a_file_of_results_of_the_right_shape(tmp_path: Path) -> None:
     said: list[str] = []
     file = tmp_path / "results.json"
-    await run(Plan(rows=[SHORT], rounds=1), said.append, lambda results: results.save(file))
-    loaded = Results.load(file)
+    await run_benchmarks(
+        BenchmarkPlan(scenarios=[SHORT_SCENARIO], rounds=1),
+        said.append,
+        lambda results: results.save(file),
+    )
+    loaded = BenchmarkResults.load(file)
     assert sorted(one.client for one in loaded.runs) == ["aiodlock", "redis-py"]
     for one in loaded.runs:
         figures = one.figures
@@ -56,11 +60,11 @@ async def test_short_run_yields_a_file_of_results_of_the_right_shape(tmp_path: P
     assert known <= set(head["about"])
     assert head["parameters"]["rows"]["handoff-2"]["window_s"] == 0.3
     assert len(said) == 2
-    assert "aiodlock, acquire and release" in markdown(loaded)
+    assert "aiodlock, acquire and release" in render_report(loaded)
 
 
 async def test_run_without_a_lock_shows_overlaps() -> None:
     """The control: a checker that finds none here would find none anywhere."""
-    row = dataclasses.replace(SHORT, clients=("none",))
-    measured = await measure(row, "none", window_s=0.1, warm_up_s=0.0)
-    assert measured.figures["overlaps"] > 10
+    row = dataclasses.replace(SHORT_SCENARIO, clients=("none",))
+    measured = await measure_scenario(row, "none", window_s=0.1, warm_up_s=0.0)
+    assert measured.metrics["overlaps"] > 10

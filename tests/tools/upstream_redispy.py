@@ -23,11 +23,11 @@ from redis.asyncio import Redis
 from aiodlock.redispy import Lock
 from aiodlock.testing import LockServer, lock_server
 
-FILE = "tests/test_asyncio/test_lock.py"
+UPSTREAM_TEST_FILE = "tests/test_asyncio/test_lock.py"
 # They put a clock of their own into redis-py's module, and count its sleeps. What they say of the
 # wait stands in tests/integrations/test_redispy.py, for both classes. (Each is the beginning of a name.)
-LEFT_OUT = ("test_blocking_timeout", "test_acquire_sleep_overrides")
-OURS = "AIODLOCK_DROP_IN"
+EXCLUDED_TESTS = ("test_blocking_timeout", "test_acquire_sleep_overrides")
+DROP_IN_ENV_VAR = "AIODLOCK_DROP_IN"
 
 MakeRedis = Callable[..., Awaitable[Redis]]
 
@@ -35,26 +35,26 @@ MakeRedis = Callable[..., Awaitable[Redis]]
 def pytest_configure(config: pytest.Config) -> None:
     """Before the file imports the class."""
     config.addinivalue_line("markers", "onlynoncluster: needs no cluster")
-    if os.environ.get(OURS):
+    if os.environ.get(DROP_IN_ENV_VAR):
         redis.asyncio.lock.Lock = Lock  # type: ignore[misc]
 
 
 @pytest.fixture(scope="session")
-def lone_server() -> Iterator[LockServer]:
+def standalone_server() -> Iterator[LockServer]:
     with lock_server() as server:
         yield server
 
 
 @pytest_asyncio.fixture
-async def create_redis(lone_server: LockServer) -> AsyncIterator[MakeRedis]:
-    made: list[Redis] = []
+async def create_redis(standalone_server: LockServer) -> AsyncIterator[MakeRedis]:
+    clients: list[Redis] = []
 
-    async def make(**options: Any) -> Redis:
-        made.append(Redis.from_url(lone_server.url, **options))
-        return made[-1]
+    async def create_client(**options: Any) -> Redis:
+        clients.append(Redis.from_url(standalone_server.url, **options))
+        return clients[-1]
 
-    yield make
-    for client in made:
+    yield create_client
+    for client in clients:
         await client.flushall()
         await client.aclose()
 
@@ -67,22 +67,28 @@ async def r(create_redis: MakeRedis) -> Redis:
 def main(distribution: str) -> int:
     """Run the file of that distribution on both classes; 0: all passed."""
     with tempfile.TemporaryDirectory() as directory, tarfile.open(distribution) as archive:
-        member = next(name for name in archive.getnames() if name.endswith(FILE))
+        member = next(name for name in archive.getnames() if name.endswith(UPSTREAM_TEST_FILE))
         content = archive.extractfile(member)
         assert content is not None
         file = Path(directory, "test_lock.py")
         file.write_bytes(content.read())
-        return max(_run(file, ours=ours) for ours in (False, True))
+        return max(_run(file, use_drop_in=use_drop_in) for use_drop_in in (False, True))
 
 
-def _run(file: Path, *, ours: bool) -> int:
-    print(f"redis-py's tests on {'the drop-in' if ours else 'its own lock'}", flush=True)
+def _run(file: Path, *, use_drop_in: bool) -> int:
+    print(f"redis-py's tests on {'the drop-in' if use_drop_in else 'its own lock'}", flush=True)
     options = ("-c", os.devnull, "-o", "asyncio_mode=auto", "--rootdir", file.parent)
     plugins = ("-p", "tests.tools.upstream_redispy", "-p", "no:valkey", "-p", "no:cacheprovider")
-    left_out = [f"--deselect={file.name}::TestLock::{name}" for name in LEFT_OUT if ours]
+    deselected = [
+        f"--deselect={file.name}::TestLock::{name}" for name in EXCLUDED_TESTS if use_drop_in
+    ]
     return subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", *options, *plugins, *left_out, file],
-        env={**os.environ, "PYTHONPATH": str(Path.cwd()), OURS: "1" if ours else ""},
+        [sys.executable, "-m", "pytest", "-q", *options, *plugins, *deselected, file],
+        env={
+            **os.environ,
+            "PYTHONPATH": str(Path.cwd()),
+            DROP_IN_ENV_VAR: "1" if use_drop_in else "",
+        },
         check=False,
     ).returncode
 

@@ -1,6 +1,6 @@
 """The store on etcd: who may ask when, and who is told what.
 
-How to think about it: a `Place` knows what to ask for one acquisition. Here each such step becomes
+How to think about it: a `EtcdContender` knows what to ask for one acquisition. Here each such step becomes
 a request, in a task of its own. Only a few run at once, each sort in a lane of its own, so that a
 crowd that acquires cannot keep a holder from extending.
 
@@ -18,272 +18,318 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from ..._core import clock
-from ..._core.acquire import LAST_TRY_S
+from ..._core.acquire import LAST_ATTEMPT_TIMEOUT_S
 from ..._core.backend import (
     Acquisition,
     Granted,
-    Granting,
-    NoAnswer,
-    NotOurs,
+    LeaseRef,
+    LockSnapshot,
+    NotOwned,
     Refused,
     Released,
-    Standing,
+    TransientError,
     Waiter,
 )
 from ..._core.errors import LockError
-from ..inflight import Requests, answer, insist
-from . import diagnostics as operators
-from .batching import Deletions
+from ..inflight import InflightRequests, retry_request, wait_for_reply
+from . import diagnostics
+from .batching import DeleteBatcher
 from .cleanup import CleanupTasks, ObservedCooldowns
-from .connection import Gateway, Unreached
-from .contender import Behind, Place
-from .keys import path_of
-from .lease_pool import Lives
-from .wakeups import Watch
+from .connection import ConnectError, EtcdGateway
+from .contender import EtcdContender, QueueStatus
+from .keys import build_path
+from .lease_pool import EtcdLeasePool
+from .wakeups import DeletionWatcher
 
 _T = TypeVar("_T")
 
-_AT_ONCE: Final = {"acquire": 8, "poll": 4, "extend": 4, "release": 64, "other": 4}
+_CONCURRENCY_LIMITS: Final = {"acquire": 8, "poll": 4, "extend": 4, "release": 64, "other": 4}
 # So many of our waiters for one name have a key. Later ones wait here, and cost etcd nothing.
-_QUEUED_MAX: Final = 300
+_MAX_QUEUED_WAITERS: Final = 300
 # How often a waiter looks who is far back: with a watch, and without one.
-_LOOK_S, _LOOK_DEAF_S = 6.0, 1.0
-_FRESH_S: Final = 2.0  # For so long a refusal may stand for the answer to a last try.
+_LIST_INTERVAL_S, _UNWATCHED_LIST_INTERVAL_S = 6.0, 1.0
+_MAX_REFUSAL_AGE_S: Final = 2.0  # For so long a refusal may stand for the answer to a last try.
 # To join a queue takes so many calls. If they had to share one `request_timeout`, a busy etcd would
 # see the same clients begin again and again.
-_CALLS_OF_POLL: Final = 7
+_MAX_REQUESTS_PER_POLL: Final = 7
 
 
 @dataclass(slots=True)
-class _Line:
+class _LocalWaiters:
     """Our waiters for one name, by token in their order, and what one of them saw last."""
 
-    places: dict[str, Place] = field(default_factory=dict)
-    refused: Refused | None = None
+    contenders: dict[str, EtcdContender] = field(default_factory=dict)
+    last_refusal: Refused | None = None
     refused_at: float = 0.0
 
-    def is_full_before(self, place: Place) -> bool:
+    def must_wait_locally(self, contender: EtcdContender) -> bool:
         """Whether it must wait without a key."""
-        first = itertools.islice(self.places.values(), _QUEUED_MAX)
-        return not place.revision and place not in first
+        queued = itertools.islice(self.contenders.values(), _MAX_QUEUED_WAITERS)
+        return not contender.revision and contender not in queued
 
-    def knows_enough(self, place: Place, fresh_s: float) -> bool:
-        """Whether *place* need not look: its turn is not near, or another of ours is before it."""
-        if self.is_full_before(place) or place.is_far_back(fresh_s):
+    def can_skip_listing(self, contender: EtcdContender, max_age_s: float) -> bool:
+        """Whether *contender* need not look: its turn is not near, or another of ours is before it."""
+        if self.must_wait_locally(contender) or contender.is_far_from_head(max_age_s):
             return True
-        revisions = (other.revision for other in self.places.values())
-        return bool(place.ahead) and any(0 < other < place.revision for other in revisions)
+        revisions = (other.revision for other in self.contenders.values())
+        return bool(contender.predecessors) and any(
+            0 < other < contender.revision for other in revisions
+        )
 
 
-class EtcdStore:
+class EtcdBackend:
     has_queue = True
-    extends_together = 1
+    max_extend_batch = 1
 
-    def __init__(self, etcd: Gateway, prefix: str, request_timeout: float) -> None:
-        self._etcd = etcd
+    def __init__(self, gateway: EtcdGateway, prefix: str, request_timeout: float) -> None:
+        self._gateway = gateway
         self._prefix = prefix
         self._request_timeout = request_timeout
-        self._requests = Requests(request_timeout)
-        self._polls = Requests(_CALLS_OF_POLL * request_timeout)
-        self._lanes = {lane: asyncio.Semaphore(most) for lane, most in _AT_ONCE.items()}
-        self._lives = Lives(etcd)
-        self._deletions = Deletions(etcd)
-        self._watch = Watch(etcd, prefix, request_timeout)
+        self._requests = InflightRequests(request_timeout)
+        self._polls = InflightRequests(_MAX_REQUESTS_PER_POLL * request_timeout)
+        self._limiters = {
+            category: asyncio.Semaphore(limit) for category, limit in _CONCURRENCY_LIMITS.items()
+        }
+        self._lease_pool = EtcdLeasePool(gateway)
+        self._delete_batcher = DeleteBatcher(gateway)
+        self._watcher = DeletionWatcher(gateway, prefix, request_timeout)
         # Bound: an entry for each task that acquires.
         self._waiters: dict[str, Waiter] = {}
-        self._names: dict[str, str] = {}
-        self._lines: dict[str, _Line] = {}
+        self._names_by_token: dict[str, str] = {}
+        self._local_waiters: dict[str, _LocalWaiters] = {}
         self._cleanup = CleanupTasks()
         self._cooldowns = ObservedCooldowns()
 
     @property
-    def hears(self) -> bool:
-        return self._watch.hears
+    def is_subscribed(self) -> bool:
+        return self._watcher.is_subscribed
 
-    def enlist(self, token: str, waiter: Waiter) -> None:
+    def add_waiter(self, token: str, waiter: Waiter) -> None:
         self._waiters[token] = waiter
 
-    def listen(self, token: str) -> None:
+    def subscribe(self, token: str) -> None:
         """Its poll has begun the watch already."""
 
-    def delist(self, token: str) -> None:
+    def remove_waiter(self, token: str) -> None:
         self._waiters.pop(token, None)
-        if (name := self._names.pop(token, None)) is not None:
-            places = self._lines[name].places
-            self._watch.unfollow(places.pop(token))
-            if not places:
-                del self._lines[name]
-            for last in itertools.islice(places, _QUEUED_MAX - 1, _QUEUED_MAX):
-                self._waiters[last].poke()  # It may have a key now.
+        if (name := self._names_by_token.pop(token, None)) is not None:
+            contenders = self._local_waiters[name].contenders
+            self._watcher.unregister(contenders.pop(token))
+            if not contenders:
+                del self._local_waiters[name]
+            for promoted_token in itertools.islice(
+                contenders, _MAX_QUEUED_WAITERS - 1, _MAX_QUEUED_WAITERS
+            ):
+                self._waiters[promoted_token].wake()  # It may have a key now.
 
     async def acquire(
-        self, acquisition: Acquisition, *, ttl_ms: int, alive_ms: int, within: float
+        self, acquisition: Acquisition, *, ttl_ms: int, waiter_ttl_ms: int, timeout: float
     ) -> Granted | Refused:
-        name, token, asked_at = acquisition.name, acquisition.token, clock.now()
-        place = acquisition.traces = acquisition.traces or self._place(acquisition)
-        line, waiter = _Line(), self._waiters.get(token)
+        name, token, requested_at = acquisition.name, acquisition.token, clock.now()
+        contender = acquisition.backend_state = acquisition.backend_state or self._create_contender(
+            acquisition
+        )
+        local_waiters, waiter = _LocalWaiters(), self._waiters.get(token)
         if waiter is not None:
-            line = self._lines.setdefault(name, line)
-            line.places[token], self._names[token] = place, name
-            if line.refused and line.is_full_before(place):
-                return line.refused._replace(place=-1)
-        self._watch.unfollow(place)
-        acquisition.may_stand = acquisition.was_sent = True
-        poll = partial(self._poll, place, line, ttl_ms / 1000, alive_ms / 1000)
+            local_waiters = self._local_waiters.setdefault(name, local_waiters)
+            local_waiters.contenders[token], self._names_by_token[token] = contender, name
+            if local_waiters.last_refusal and local_waiters.must_wait_locally(contender):
+                return local_waiters.last_refusal._replace(queue_position=-1)
+        self._watcher.unregister(contender)
+        acquisition.needs_release = acquisition.was_sent = True
+        poll = partial(self._poll, contender, local_waiters, ttl_ms / 1000, waiter_ttl_ms / 1000)
         try:
-            got = await self._ask("poll" if place.revision else "acquire", name, poll, within)
-        except Unreached:
-            acquisition.may_stand = acquisition.was_sent = place.may_stand
+            result = await self._request(
+                "poll" if contender.revision else "acquire", name, poll, timeout
+            )
+        except ConnectError:
+            acquisition.needs_release = acquisition.was_sent = contender.needs_release
             raise
-        except NoAnswer:
+        except TransientError:
             # A wait may be too short to join the queue, though etcd has just said who holds.
-            if line.refused and within <= LAST_TRY_S and asked_at < line.refused_at + _FRESH_S:
-                return line.refused._replace(place=-1)
+            if (
+                local_waiters.last_refusal
+                and timeout <= LAST_ATTEMPT_TIMEOUT_S
+                and requested_at < local_waiters.refused_at + _MAX_REFUSAL_AGE_S
+            ):
+                return local_waiters.last_refusal._replace(queue_position=-1)
             raise
-        acquisition.may_stand = place.may_stand
-        if isinstance(got, Granted):  # Its life may be longer than was asked for.
-            return got._replace(deadline=min(got.deadline, clock.deadline(asked_at, ttl_ms)))
-        if waiter is not None and place.ahead:
-            self._watch.follow(place, waiter.poke)
-        return got
+        acquisition.needs_release = contender.needs_release
+        if isinstance(result, Granted):  # Its life may be longer than was asked for.
+            return result._replace(
+                deadline=min(result.deadline, clock.compute_deadline(requested_at, ttl_ms))
+            )
+        if waiter is not None and contender.predecessors:
+            self._watcher.register(contender, waiter.wake)
+        return result
 
-    async def _poll(self, place: Place, line: _Line, ttl: float, alive: float) -> Granted | Refused:
-        async with place.turn:
-            if place.is_given_up:
-                raise NoAnswer("its release came first")
-            if is_queued := await place.stay(alive):
-                self._watch.want()
-            if line.refused and line.knows_enough(place, _LOOK_S if self.hears else _LOOK_DEAF_S):
-                return line.refused._replace(place=len(place.ahead) - 1)
-            if not is_queued and not line.refused:
-                tried = await self._note(await place.take(ttl), place, line)
-                if isinstance(tried, Granted) or not alive:
-                    return tried
-            self._watch.want()
-            ahead, seen_at = place.ahead, place.seen_at
-            got = await place.queue(ttl, alive)
-            if ahead and all(entry.key != ahead[-1].key for entry in place.ahead):
-                self._watch.expect(ahead[-1], seen_at)
-            return await self._note(got, place, line)
+    async def _poll(
+        self, contender: EtcdContender, local_waiters: _LocalWaiters, ttl: float, waiter_ttl: float
+    ) -> Granted | Refused:
+        async with contender.mutex:
+            if contender.is_abandoned:
+                raise TransientError("its release came first")
+            if is_queued := await contender.keep_alive(waiter_ttl):
+                self._watcher.ensure_running()
+            if local_waiters.last_refusal and local_waiters.can_skip_listing(
+                contender, _LIST_INTERVAL_S if self.is_subscribed else _UNWATCHED_LIST_INTERVAL_S
+            ):
+                return local_waiters.last_refusal._replace(
+                    queue_position=len(contender.predecessors) - 1
+                )
+            if not is_queued and not local_waiters.last_refusal:
+                first_result = await self._record_result(
+                    await contender.try_acquire(ttl), contender, local_waiters
+                )
+                if isinstance(first_result, Granted) or not waiter_ttl:
+                    return first_result
+            self._watcher.ensure_running()
+            predecessors, seen_revision = contender.predecessors, contender.seen_revision
+            result = await contender.acquire_or_enqueue(ttl, waiter_ttl)
+            if predecessors and all(
+                entry.key != predecessors[-1].key for entry in contender.predecessors
+            ):
+                self._watcher.expect_deletion(predecessors[-1], seen_revision)
+            return await self._record_result(result, contender, local_waiters)
 
-    async def _note(self, got: Granted | Behind, place: Place, line: _Line) -> Granted | Refused:
-        """The answer for the core. A refusal is remembered for the whole *line*."""
-        if isinstance(got, Granted):
-            return got
-        left = await self._lives.left(got.first.life_id)
+    async def _record_result(
+        self, result: Granted | QueueStatus, contender: EtcdContender, local_waiters: _LocalWaiters
+    ) -> Granted | Refused:
+        """The answer for the core. A refusal is remembered for the whole *local_waiters*."""
+        if isinstance(result, Granted):
+            return result
+        remaining = await self._lease_pool.time_to_live(result.holder.lease_id)
         # Zero proves nothing: a new leader also reports it for a lease that it has yet to apply.
-        if left and got.first.is_cooldown:
-            left = self._cooldowns.observe(got.first.life_id, left)
-            if left <= 0:
-                await self._lives.end(got.first.life_id)
-                raise NoAnswer("an overdue cooldown was removed; the attempt must be repeated")
-        line.refused = Refused(got.first.value, left, len(place.ahead) - 1, got.waiters)
-        line.refused_at = clock.now()
-        return line.refused
+        if remaining and result.holder.is_cooldown:
+            remaining = self._cooldowns.observe(result.holder.lease_id, remaining)
+            if remaining <= 0:
+                await self._lease_pool.revoke(result.holder.lease_id)
+                raise TransientError(
+                    "an overdue cooldown was removed; the attempt must be repeated"
+                )
+        local_waiters.last_refusal = Refused(
+            result.holder.value, remaining, len(contender.predecessors) - 1, result.waiters
+        )
+        local_waiters.refused_at = clock.now()
+        return local_waiters.last_refusal
 
     async def extend(
-        self, leases: Sequence[Granting], *, ttl_ms: int, within: float
-    ) -> Sequence[float | NotOurs | LockError | NoAnswer]:
+        self, leases: Sequence[LeaseRef], *, ttl_ms: int, timeout: float
+    ) -> Sequence[float | NotOwned | LockError | TransientError]:
         (acquisition,) = [lease.acquisition for lease in leases]
-        place: Place = acquisition.traces
+        contender: EtcdContender = acquisition.backend_state
 
-        async def extend() -> float | NotOurs:
+        async def extend() -> float | NotOwned:
             # A short lease cannot wait for `request_timeout` to find out that a member is silent.
-            async with asyncio.timeout(within), place.turn:
-                return await place.extend(ttl_ms)
+            async with asyncio.timeout(timeout), contender.mutex:
+                return await contender.extend(ttl_ms)
 
         try:
-            return [await self._ask("extend", acquisition.name, extend, within)]
-        except (NoAnswer, LockError) as error:
+            return [await self._request("extend", acquisition.name, extend, timeout)]
+        except (TransientError, LockError) as error:
             return [error]
 
     async def release(
         self,
         acquisition: Acquisition,
         *,
-        within: float,
-        keep_until: float | None = None,
-        insists: bool = True,
+        timeout: float,
+        cooldown_until: float | None = None,
+        retry: bool = True,
     ) -> Released:
-        place: Place = acquisition.traces or self._place(acquisition)
+        contender: EtcdContender = acquisition.backend_state or self._create_contender(acquisition)
 
         async def release() -> Released:
-            async with place.turn:
-                if acquisition.traces is None:
-                    return await place.break_lock()
-                released = await place.release(keep_until)
-            if released.removed and place.life is not None and keep_until is not None:
-                revoke = partial(self._revoke, acquisition.name, place.life.id)
-                self._cleanup.schedule(place.life, keep_until, revoke)
+            async with contender.mutex:
+                if acquisition.backend_state is None:
+                    return await contender.break_lock()
+                released = await contender.release(cooldown_until)
+            if released.removed and contender.lease is not None and cooldown_until is not None:
+                revoke = partial(self._revoke, acquisition.name, contender.lease.id)
+                self._cleanup.schedule(contender.lease, cooldown_until, revoke)
             return released
 
-        async def ask(within: float) -> Released:
-            end = clock.now() + within
-            is_kept = keep_until is not None and keep_until > clock.now()
-            if not is_kept and await place.release_with(self._deletions, within):
-                return Released(True, None, repeated=False)
-            return await self._ask("release", acquisition.name, release, end - clock.now())
+        async def attempt(timeout: float) -> Released:
+            deadline = clock.now() + timeout
+            is_cooldown = cooldown_until is not None and cooldown_until > clock.now()
+            if not is_cooldown and await contender.release_batched(self._delete_batcher, timeout):
+                return Released(True, None, was_retried=False)
+            return await self._request("release", acquisition.name, release, deadline - clock.now())
 
         try:
-            return await (insist(ask, within) if insists else ask(within))
-        except (NoAnswer, LockError):
-            if place.may_stand:  # The caller only retries until the key should have expired.
-                expires_at = place.life.ends_at if place.life else clock.now()
-                self._cleanup.schedule(place, expires_at, partial(ask, self._request_timeout))
+            return await (retry_request(attempt, timeout) if retry else attempt(timeout))
+        except (TransientError, LockError):
+            if (
+                contender.needs_release
+            ):  # The caller only retries until the key should have expired.
+                expires_at = contender.lease.expires_at if contender.lease else clock.now()
+                self._cleanup.schedule(
+                    contender, expires_at, partial(attempt, self._request_timeout)
+                )
             raise
 
-    async def _revoke(self, name: str, life_id: str) -> None:
-        await self._ask("other", name, partial(self._lives.end, life_id), self._request_timeout)
+    async def _revoke(self, name: str, lease_id: str) -> None:
+        await self._request(
+            "other", name, partial(self._lease_pool.revoke, lease_id), self._request_timeout
+        )
 
-    async def inspect(self, name: str, *, within: float, tells_queue: bool = False) -> Standing:
-        path = path_of(self._prefix, name)
-        look = partial(operators.standing, self._etcd, self._lives, path, tells_queue=tells_queue)
-        return await insist(partial(self._ask, "other", name, look), within)
+    async def inspect(
+        self, name: str, *, timeout: float, include_waiters: bool = False
+    ) -> LockSnapshot:
+        path = build_path(self._prefix, name)
+        query = partial(
+            diagnostics.read_snapshot,
+            self._gateway,
+            self._lease_pool,
+            path,
+            include_waiters=include_waiters,
+        )
+        return await retry_request(partial(self._request, "other", name, query), timeout)
 
-    def key_of(self, name: str) -> str:
-        return path_of(self._prefix, name)
+    def key_for(self, name: str) -> str:
+        return build_path(self._prefix, name)
 
-    async def names(self, begin: str, *, within: float) -> Collection[str]:
-        look = partial(operators.names, self._etcd, self._prefix, begin)
-        return await insist(partial(self._ask, "other", begin, look), within)
+    async def list_names(self, name_prefix: str, *, timeout: float) -> Collection[str]:
+        query = partial(diagnostics.scan_names, self._gateway, self._prefix, name_prefix)
+        return await retry_request(partial(self._request, "other", name_prefix, query), timeout)
 
-    async def examine(self, *, ttl: float, within: float) -> Sequence[tuple[str, str]]:
-        return await operators.examine(self._etcd, self._prefix, ttl=ttl, within=within)
+    async def diagnose(self, *, ttl: float, timeout: float) -> Sequence[tuple[str, str]]:
+        return await diagnostics.diagnose(self._gateway, self._prefix, ttl=ttl, timeout=timeout)
 
     async def aclose(self) -> None:
         try:
             await self._cleanup.aclose()
             await self._requests.drain()
             await self._polls.drain()
-            await self._deletions.drain()
-            await self._watch.aclose()
-            await self._lives.aclose()
+            await self._delete_batcher.drain()
+            await self._watcher.aclose()
+            await self._lease_pool.aclose()
         finally:
-            await self._etcd.aclose()
+            await self._gateway.aclose()
         await asyncio.sleep(0)  # Sockets close in the next turn of the loop.
 
-    def _place(self, acquisition: Acquisition) -> Place:
-        path = path_of(self._prefix, acquisition.name)
-        return Place(self._etcd, self._lives, path, acquisition.token)
+    def _create_contender(self, acquisition: Acquisition) -> EtcdContender:
+        path = build_path(self._prefix, acquisition.name)
+        return EtcdContender(self._gateway, self._lease_pool, path, acquisition.token)
 
-    async def _ask(
-        self, lane: str, name: str, step: Callable[[], Coroutine[Any, Any, _T]], within: float
+    async def _request(
+        self, category: str, name: str, step: Callable[[], Coroutine[Any, Any, _T]], timeout: float
     ) -> _T:
         """Do *step* when its lane has room.
 
         It waits for that for half of its time. Else, in a crowd, each step would begin just before
         its caller gives up, and every answer would be in vain.
         """
-        room, end = self._lanes[lane], clock.now() + within
+        limiter, deadline = self._limiters[category], clock.now() + timeout
         try:
-            async with asyncio.timeout(within / 2):
-                await room.acquire()
+            async with asyncio.timeout(timeout / 2):
+                await limiter.acquire()
         except TimeoutError:
-            raise NoAnswer("etcd has not answered the requests before this one yet") from None
-        request = (self._polls if lane in ("acquire", "poll") else self._requests).start(step())
-        request.add_done_callback(lambda _: room.release())
+            raise TransientError("etcd has not answered the requests before this one yet") from None
+        request = (self._polls if category in ("acquire", "poll") else self._requests).start(step())
+        request.add_done_callback(lambda _: limiter.release())
         try:
-            return await answer(request, end - clock.now())
+            return await wait_for_reply(request, deadline - clock.now())
         except LockError as error:
             error.name = name
             raise

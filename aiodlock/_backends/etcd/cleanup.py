@@ -16,12 +16,12 @@ from collections.abc import Awaitable, Callable, Hashable
 from typing import Final
 
 from ..._core import clock
-from ..._core.backend import NoAnswer
+from ..._core.backend import TransientError
 from ..._core.errors import LockError
-from ..._core.tasks import stop
+from ..._core.tasks import cancel_and_wait
 
-_RETRY_MIN_S, _RETRY_MAX_S = 0.05, 2.0
-_OBSERVED_MAX: Final = 10_000
+_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S = 0.05, 2.0
+_MAX_OBSERVED_COOLDOWNS: Final = 10_000
 
 
 class CleanupTasks:
@@ -35,29 +35,31 @@ class CleanupTasks:
         self._is_closed = False
 
     def schedule(
-        self, target: Hashable, at: float, request: Callable[[], Awaitable[object]]
+        self, target: Hashable, start_at: float, request: Callable[[], Awaitable[object]]
     ) -> None:
-        """Send *request* at the time *at*, unless *target* already has a task."""
+        """Send *request* at the time *start_at*, unless *target* already has a task."""
         if not self._is_closed and target not in self._tasks:
-            task = asyncio.create_task(_retry(request, at), name="aiodlock cleanup")
+            task = asyncio.create_task(_retry(request, start_at), name="aiodlock cleanup")
             self._tasks[target] = task
             task.add_done_callback(lambda _: self._tasks.pop(target))
 
     async def aclose(self) -> None:
         """Cancel all tasks, and accept no new ones."""
         self._is_closed = True
-        await stop(*self._tasks.values())
+        await cancel_and_wait(*self._tasks.values())
 
 
-async def _retry(request: Callable[[], Awaitable[object]], at: float) -> None:
-    while (left := at - clock.now()) > 0:  # noqa: ASYNC110 - a timer may fire slightly early
-        await asyncio.sleep(left)
+async def _retry(request: Callable[[], Awaitable[object]], start_at: float) -> None:
+    while (remaining := start_at - clock.now()) > 0:  # noqa: ASYNC110 - a timer may fire slightly early
+        await asyncio.sleep(remaining)
     for failures in itertools.count(1):
-        with contextlib.suppress(NoAnswer, LockError):  # A denied login may be temporary too.
+        with contextlib.suppress(TransientError, LockError):  # A denied login may be temporary too.
             await request()
             return
-        delay = clock.growing(failures, first_s=_RETRY_MIN_S, most_s=_RETRY_MAX_S)
-        await asyncio.sleep(clock.jittered(delay, random.random()))
+        delay = clock.compute_backoff(
+            failures, initial_s=_MIN_RETRY_DELAY_S, max_s=_MAX_RETRY_DELAY_S
+        )
+        await asyncio.sleep(clock.apply_jitter(delay, random.random()))
 
 
 class ObservedCooldowns:
@@ -65,7 +67,7 @@ class ObservedCooldowns:
 
     The etcd lease of a cooldown is never renewed or reused. Every remaining TTL that etcd reports
     for it is therefore an upper bound on the cooldown, and the earliest bound holds. No wall clocks
-    are compared. At most `_OBSERVED_MAX` recently seen cooldowns are remembered.
+    are compared. At most `_MAX_OBSERVED_COOLDOWNS` recently seen cooldowns are remembered.
     """
 
     def __init__(self) -> None:
@@ -76,6 +78,6 @@ class ObservedCooldowns:
         now = clock.now()
         ends_at = min(self._ends_at.pop(lease_id, math.inf), now + ttl_left)
         self._ends_at[lease_id] = ends_at
-        if len(self._ends_at) > _OBSERVED_MAX:
+        if len(self._ends_at) > _MAX_OBSERVED_COOLDOWNS:
             self._ends_at.popitem(last=False)
         return ends_at - now

@@ -15,10 +15,10 @@ import ssl
 from collections.abc import AsyncIterator, Mapping
 from typing import Any, Final, TypeAlias
 
-from ..._core.backend import NoAnswer
+from ..._core.backend import TransientError
 from ..._core.errors import NotAllowedError
-from ..resolver import Address, AddressRotation, FixedAddress
-from ..urls import Url
+from ..resolver import AddressRotation, FixedAddress, ServerAddress
+from ..urls import ParsedUrl
 from .protocol import HTTP_ERRORS, Exchange, HttpClient, Response, describe_error
 from .versions import FIXED_VERSIONS, has_known_bugs, parse_version
 
@@ -28,20 +28,27 @@ Json: TypeAlias = Mapping[str, Any]
 """etcd writes large numbers as text, and leaves out what is 0, false or empty."""
 
 # The codes of gRPC.
-_INVALID, NOT_FOUND, _DENIED, _NOT_SET_UP, OUT_OF_RANGE, _NO_LOGIN = 3, 5, 7, 9, 11, 16
-_OLD_LOGIN: Final = ("revision of auth store is old", "user name is empty")
+(
+    _INVALID_ARGUMENT,
+    NOT_FOUND,
+    _PERMISSION_DENIED,
+    _FAILED_PRECONDITION,
+    OUT_OF_RANGE,
+    _UNAUTHENTICATED,
+) = 3, 5, 7, 9, 11, 16
+_STALE_TOKEN_MESSAGES: Final = ("revision of auth store is old", "user name is empty")
 # Makes a member without a leader reject requests at once and end its watches.
 _HEADERS: Final = {"Grpc-Metadata-hasleader": "true"}
 
 
-class Unreached(NoAnswer):
+class ConnectError(TransientError):
     """No member took a connection: nothing was sent."""
 
 
-class Gateway:
+class EtcdGateway:
     """A client for etcd's JSON gateway that logs in and fails over between members."""
 
-    def __init__(self, url: Url, tls: ssl.SSLContext | None, request_timeout: float) -> None:
+    def __init__(self, url: ParsedUrl, tls: ssl.SSLContext | None, request_timeout: float) -> None:
         self.url = url
         self.epoch = 0
         """Increases whenever a response shows a different Raft term. 0 before the first one."""
@@ -50,43 +57,47 @@ class Gateway:
         self._members = AddressRotation(url.endpoints)
         self._request_timeout = request_timeout
         self._should_check_version = True
-        self._checked_member: Address | None = None
+        self._checked_member: ServerAddress | None = None
         self._http: HttpClient | None = None  # Created on first use: aiohttp needs a running loop.
-        self._login: str | None = None if url.user else ""  # The token, or None before logging in.
-        self._logging_in = asyncio.Lock()
+        self._auth_header: str | None = (
+            None if url.user else ""
+        )  # The token, or None before logging in.
+        self._auth_mutex = asyncio.Lock()
 
-    async def ask(self, call: str, body: Json, *, bearing: int | None = None) -> Json:
-        """The answer; an empty one in place of the error whose code it is *bearing*.
+    async def request(self, method: str, body: Json, *, ignore_code: int | None = None) -> Json:
+        """The answer; an empty one in place of the error whose code it is *ignore_code*.
 
         Raises:
-            NoAnswer: It may have been done, or be done later.
+            TransientError: It may have been done, or be done later.
             NotAllowedError: It was not done. The error has no name yet.
         """
         await self._check_version()
-        login = await self._log_in()
-        member, said = await self._post(call, login, body)
-        if self.url.user and _rejects_token(said):
-            member, said = await self._post(call, await self._log_in(old=login), body)
-            if _rejects_token(said):  # The password was accepted, so this member is at fault.
-                self._leave(member)
-                raise NoAnswer(f"{member}: {said['message']}")
-        return self._checked(member, said, bearing)
+        auth_header = await self._authenticate()
+        member, response = await self._post(method, auth_header, body)
+        if self.url.user and _rejects_token(response):
+            member, response = await self._post(
+                method, await self._authenticate(stale_header=auth_header), body
+            )
+            if _rejects_token(response):  # The password was accepted, so this member is at fault.
+                self._fail_over(member)
+                raise TransientError(f"{member}: {response['message']}")
+        return self._check_response(member, response, ignore_code)
 
-    async def page(self, path: str) -> str:
+    async def fetch_page(self, path: str) -> str:
         """Return a page outside the JSON API, such as `/metrics`."""
         async with self._exchange(path) as response:
             return (await response.read()).decode(errors="replace")
 
     @contextlib.asynccontextmanager
-    async def stream(self, call: str, body: Json) -> AsyncIterator[Response]:
+    async def stream(self, method: str, body: Json) -> AsyncIterator[Response]:
         """Start a call that responds with one message per line. The caller limits the time."""
-        login = await self._log_in()
-        async with self._exchange(f"/v3/{call}", login, body, is_stream=True) as response:
+        auth_header = await self._authenticate()
+        async with self._exchange(f"/v3/{method}", auth_header, body, is_stream=True) as response:
             yield response
 
-    def only(self, member: Address, request_timeout: float) -> Gateway:
+    def for_member(self, member: ServerAddress, request_timeout: float) -> EtcdGateway:
         """Return a gateway to one member for `doctor`, which reports versions itself."""
-        gateway = Gateway(self.url, self._tls, request_timeout)
+        gateway = EtcdGateway(self.url, self._tls, request_timeout)
         gateway._members, gateway._should_check_version = FixedAddress(member), False
         return gateway
 
@@ -97,7 +108,7 @@ class Gateway:
             await http.aclose()
 
     @property
-    def _patience_s(self) -> float:
+    def _member_timeout_s(self) -> float:
         """The timeout for one member, which leaves time to try the next."""
         return self._request_timeout / min(2, len(self._members))
 
@@ -120,40 +131,44 @@ class Gateway:
                 FIXED_VERSIONS,
             )
 
-    async def _log_in(self, old: str | None = None) -> str:
+    async def _authenticate(self, stale_header: str | None = None) -> str:
         """One asks for all: to check a password costs etcd about 0.1 s."""
-        async with self._logging_in:
-            if self._login is None or self._login == old:
-                user = {"name": self.url.user, "password": self.url.password}
-                member, said = await self._post("auth/authenticate", "", user)
-                self._login = str(self._checked(member, said, _NOT_SET_UP).get("token", ""))
-            return self._login
+        async with self._auth_mutex:
+            if self._auth_header is None or self._auth_header == stale_header:
+                credentials = {"name": self.url.user, "password": self.url.password}
+                member, response = await self._post("auth/authenticate", "", credentials)
+                self._auth_header = str(
+                    self._check_response(member, response, _FAILED_PRECONDITION).get("token", "")
+                )
+            return self._auth_header
 
-    async def _post(self, call: str, login: str, body: Json) -> tuple[Address, Json]:
-        async with self._exchange(f"/v3/{call}", login, body) as response:
-            return response.member, read_answer(await response.read())
+    async def _post(self, method: str, auth_header: str, body: Json) -> tuple[ServerAddress, Json]:
+        async with self._exchange(f"/v3/{method}", auth_header, body) as response:
+            return response.member, parse_response(await response.read())
 
-    def _checked(self, member: Address, said: Json, bearing: int | None) -> Json:
-        if "code" not in said:
+    def _check_response(
+        self, member: ServerAddress, response: Json, ignore_code: int | None
+    ) -> Json:
+        if "code" not in response:
             # Not "greater": terms start again when a cluster is restored from a backup.
-            if (term := said["header"].get("raft_term", self._raft_term)) != self._raft_term:
+            if (term := response["header"].get("raft_term", self._raft_term)) != self._raft_term:
                 self._raft_term = term
                 self.epoch += 1
-            return said
-        code, words = said["code"], said["message"]
-        if code == NOT_FOUND and "lease" not in words:
+            return response
+        code, message = response["code"], response["message"]
+        if code == NOT_FOUND and "lease" not in message:
             code = None  # This address does not serve the path. Another member may.
-        elif code == bearing:
+        elif code == ignore_code:
             return {}
-        if code in (_INVALID, _DENIED, OUT_OF_RANGE, _NO_LOGIN):
+        if code in (_INVALID_ARGUMENT, _PERMISSION_DENIED, OUT_OF_RANGE, _UNAUTHENTICATED):
             if code != OUT_OF_RANGE:
-                words += "; the URL needs user and password of one who may write under the prefix"
-            raise NotAllowedError(f"etcd refuses: {words}", name="")
-        if words.endswith("space exceeded"):
-            words += "; its quota is full: compact, defragment, then disarm the alarm"
+                message += "; the URL needs user and password of one who may write under the prefix"
+            raise NotAllowedError(f"etcd refuses: {message}", name="")
+        if message.endswith("space exceeded"):
+            message += "; its quota is full: compact, defragment, then disarm the alarm"
         elif code != NOT_FOUND:
-            self._leave(member)
-        raise NoAnswer(f"{member}: {words}")
+            self._fail_over(member)
+        raise TransientError(f"{member}: {message}")
 
     @contextlib.asynccontextmanager
     async def _exchange(
@@ -169,25 +184,27 @@ class Gateway:
             try:
                 # Stay with a member that is in use, even if DNS gives a different answer each time.
                 if not http.is_connected(exchange.member):
-                    async with asyncio.timeout(self._patience_s):
+                    async with asyncio.timeout(self._member_timeout_s):
                         exchange.member = await self._members.refresh()
-                async with http.send(exchange, path, headers, body, self._patience_s) as response:
+                async with http.send(
+                    exchange, path, headers, body, self._member_timeout_s
+                ) as response:
                     yield response
                 return
             except BaseException as error:  # Includes cancellation: the caller ran out of time.
                 if not (is_stream and exchange.may_be_sent):  # A healthy member's watch ends too.
-                    self._leave(exchange.member)
+                    self._fail_over(exchange.member)
                 if not isinstance(error, HTTP_ERRORS):
                     raise
                 failures.append(f"{exchange.member}: {self._describe_failure(exchange, error)}")
                 if exchange.may_be_sent:
-                    raise NoAnswer(failures[-1]) from error
+                    raise TransientError(failures[-1]) from error
                 cause = error
         if self.url.user:
-            self._login = None  # A rebuilt cluster hangs on a token from the old one.
-        raise Unreached("; ".join(failures)) from cause
+            self._auth_header = None  # A rebuilt cluster hangs on a token from the old one.
+        raise ConnectError("; ".join(failures)) from cause
 
-    def _leave(self, member: Address) -> None:
+    def _fail_over(self, member: ServerAddress) -> None:
         """Fail over to the next member, unless another request already has."""
         if member != self._members.current:
             return
@@ -202,35 +219,36 @@ class Gateway:
         if exchange.is_aborted:
             return "the request was aborted because the client disconnected from this member"
         if isinstance(error, TimeoutError):
-            return f"no answer within {self._patience_s:.2g} s"
+            return f"no answer within {self._member_timeout_s:.2g} s"
         return describe_error(error)
 
 
 def _rejects_token(response: Json) -> bool:
     return bool(
-        response.get("code") == _NO_LOGIN or response.get("message", "").endswith(_OLD_LOGIN)
+        response.get("code") == _UNAUTHENTICATED
+        or response.get("message", "").endswith(_STALE_TOKEN_MESSAGES)
     )
 
 
-def read_answer(text: bytes | bytearray) -> Json:
+def parse_response(body: bytes | bytearray) -> Json:
     """An answer, or an error with `code` and `message`, in whichever form a version writes them.
 
     Raises:
         ValueError: It is neither.
     """
     with contextlib.suppress(ValueError):
-        match json.loads(text):
-            case {"result": {"header": _} as said} | ({"header": _} as said):
-                return dict(said)
+        match json.loads(body):
+            case {"result": {"header": _} as response} | ({"header": _} as response):
+                return dict(response)
             case (
-                {"code": int(code), "message": str(words)}
-                | {"error": {"code": int(code), "message": str(words)}}
-                | {"error": {"grpc_code": int(code), "message": str(words)}}
+                {"code": int(code), "message": str(message)}
+                | {"error": {"code": int(code), "message": str(message)}}
+                | {"error": {"grpc_code": int(code), "message": str(message)}}
             ):
-                return {"code": code, "message": words}
-    raise ValueError(f"not an answer of etcd's JSON gateway: {bytes(text[:120])!r}")
+                return {"code": code, "message": message}
+    raise ValueError(f"not an answer of etcd's JSON gateway: {bytes(body[:120])!r}")
 
 
-def revision_of(said: Json) -> int:
-    """How far etcd's history had come when it *said* that."""
-    return int(said["header"].get("revision", 0))
+def get_revision(response: Json) -> int:
+    """How far etcd's history had come when it *response* that."""
+    return int(response["header"].get("revision", 0))

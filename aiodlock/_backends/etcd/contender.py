@@ -15,249 +15,313 @@ import itertools
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from ..._core import clock
-from ..._core import tokens as names
-from ..._core.backend import Granted, NoAnswer, NotOurs, Released
-from ..inflight import answer
-from .batching import Deletions
-from .connection import Gateway, Json, revision_of
-from .keys import NEWEST_FIRST, OLDEST_FIRST, Entry, created, encoded, entries, note, under
-from .lease_pool import Life, Lives, whole
+from ..._core import clock, tokens
+from ..._core.backend import Granted, NotOwned, Released, TransientError
+from ..inflight import wait_for_reply
+from .batching import DeleteBatcher
+from .connection import EtcdGateway, Json, get_revision
+from .keys import (
+    NEWEST_FIRST,
+    OLDEST_FIRST,
+    LockEntry,
+    build_payload,
+    build_prefix_range,
+    compare_create_revision,
+    encode_base64,
+    parse_entries,
+)
+from .lease_pool import EtcdLease, EtcdLeasePool, round_up_ttl
 
 # A waiter knows so many of the keys before it; when they are gone, it looks again.
-_AHEAD_MAX: Final = 4
+_MAX_PREDECESSORS: Final = 4
 # A life that was renewed within this share of its time serves a new lock as it is.
-_FRESH_SHARE: Final = 0.003
+_FRESH_LEASE_RATIO: Final = 0.003
 
 
-class Behind(NamedTuple):
+class QueueStatus(NamedTuple):
     """Another key is the first, and so many wait."""
 
-    first: Entry
+    holder: LockEntry
     waiters: int
 
 
-class Place:
-    """One thing is done at a time, by who has `turn`.
+class EtcdContender:
+    """One thing is done at a time, by who has `mutex`.
 
     Attributes:
         revision: That at which the key was made; 0 while we know of none.
-        ahead: The keys right before ours at the revision `seen_at`, the nearest last.
-        sees_all: Whether there were no others before it.
+        predecessors: The keys right before ours at the revision `seen_revision`, the nearest last.
+        knows_all_predecessors: Whether there were no others before it.
     """
 
-    def __init__(self, etcd: Gateway, lives: Lives, path: str, token: str) -> None:
-        self._etcd = etcd
-        self._lives = lives
+    def __init__(
+        self, gateway: EtcdGateway, lease_pool: EtcdLeasePool, path: str, token: str
+    ) -> None:
+        self._gateway = gateway
+        self._lease_pool = lease_pool
         self.token = token
-        self.key = encoded(f"{path}/{token}")
-        self._all = under(f"{path}/")
-        self._first = {**self._all, **OLDEST_FIRST, "limit": 1}
-        self.turn = asyncio.Lock()
-        self.revision = self.seen_at = 0
-        self.ahead: list[Entry] = []
-        self.sees_all = False
-        self._looked_at = 0.0
-        self.life: Life | None = None  # That of the key; None after a move without an answer.
-        self._doubt: Life | None = None  # Named by a write that may yet make the key.
-        self._promised = 0.0  # Until when the holder counts on the key.
-        self._moves = itertools.count(1)
-        self._deletion: asyncio.Future[bool | None] | None = None
-        self._releases = 0
-        self.is_given_up = self._is_released = False
+        self.key = encode_base64(f"{path}/{token}")
+        self._lock_range = build_prefix_range(f"{path}/")
+        self._holder_query = {**self._lock_range, **OLDEST_FIRST, "limit": 1}
+        self.mutex = asyncio.Lock()
+        self.revision = self.seen_revision = 0
+        self.predecessors: list[LockEntry] = []
+        self.knows_all_predecessors = False
+        self._listed_at = 0.0
+        self.lease: EtcdLease | None = None  # That of the key; None after a move without an answer.
+        self._in_doubt_lease: EtcdLease | None = None  # Named by a write that may yet make the key.
+        self._valid_until = 0.0  # Until when the holder counts on the key.
+        self._move_counter = itertools.count(1)
+        self._delete_future: asyncio.Future[bool | None] | None = None
+        self._release_count = 0
+        self.is_abandoned = self._is_released = False
 
     @property
-    def may_stand(self) -> bool:
+    def needs_release(self) -> bool:
         """Whether the key is there, or may come."""
-        return bool(self.revision or self._doubt)
+        return bool(self.revision or self._in_doubt_lease)
 
-    def is_far_back(self, fresh_s: float) -> bool:
-        """Whether many are before it, by a look within the last *fresh_s* seconds."""
-        is_fresh = clock.now() < self._looked_at + fresh_s
-        return is_fresh and len(self.ahead) == _AHEAD_MAX and not self.sees_all
+    def is_far_from_head(self, max_age_s: float) -> bool:
+        """Whether many are before it, by a look within the last *max_age_s* seconds."""
+        is_fresh = clock.now() < self._listed_at + max_age_s
+        return (
+            is_fresh
+            and len(self.predecessors) == _MAX_PREDECESSORS
+            and not self.knows_all_predecessors
+        )
 
     # Getting it.
 
-    async def take(self, ttl: float) -> Granted | Behind:
+    async def try_acquire(self, ttl: float) -> Granted | QueueStatus:
         """Hold the name if nobody holds or waits."""
-        said = await self._make(ttl, unless=self._all, otherwise=[{"request_range": self._first}])
+        response = await self._create_key(
+            ttl, unless_exists=self._lock_range, on_failure=[{"request_range": self._holder_query}]
+        )
         if self.revision:
-            if not await self._replace_outdated_lease(ttl, _nearly(ttl)):
-                raise NoAnswer("the key was deleted during a leader election")
-            return self.granted(ttl)
-        found = said["responses"][0]["response_range"]
-        return Behind(entries(found)[0], int(found["count"]) - 1)
+            if not await self._replace_outdated_lease(ttl, _compute_min_expiry(ttl)):
+                raise TransientError("the key was deleted during a leader election")
+            return self.make_grant(ttl)
+        range_response = response["responses"][0]["response_range"]
+        return QueueStatus(parse_entries(range_response)[0], int(range_response["count"]) - 1)
 
-    async def stay(self, alive: float) -> bool:
+    async def keep_alive(self, waiter_ttl: float) -> bool:
         """Show that the waiter lives. False: it has no key, or was away for too long."""
-        until = clock.now() + whole(alive) - alive / 4
-        if self.revision and self.life is None:
-            await self._move(alive, until)
-        elif self.life is not None and not await self._lives.prolong(self.life, until):
-            self._forget()
-        return await self._replace_outdated_lease(alive, until)
+        valid_until = clock.now() + round_up_ttl(waiter_ttl) - waiter_ttl / 4
+        if self.revision and self.lease is None:
+            await self._move_to_new_lease(waiter_ttl, valid_until)
+        elif self.lease is not None and not await self._lease_pool.keep_alive(
+            self.lease, valid_until
+        ):
+            self._reset()
+        return await self._replace_outdated_lease(waiter_ttl, valid_until)
 
-    async def queue(self, ttl: float, alive: float) -> Granted | Behind:
+    async def acquire_or_enqueue(self, ttl: float, waiter_ttl: float) -> Granted | QueueStatus:
         """Stand in the queue, and hold the name if ours is the oldest key."""
         if not self.revision:
-            await self._make(alive, unless={"key": self.key})
+            await self._create_key(waiter_ttl, unless_exists={"key": self.key})
         # Not together with the write: etcd does those one by one, and this reads the whole queue.
-        ours = {**NEWEST_FIRST, "limit": _AHEAD_MAX + 1, "max_create_revision": self.revision}
-        look = [{"request_range": self._first}, {"request_range": {**self._all, **ours}}]
-        said = await self._etcd.ask("kv/txn", {"success": look})
-        oldest, nearest = (each["response_range"] for each in said["responses"])
-        ahead = entries(nearest)[::-1]
-        if ahead and (own := ahead.pop()).key == self.key and own.revision == self.revision:
-            (first,) = entries(oldest)
-            self.ahead, self.sees_all, self.seen_at = ahead, first in ahead, revision_of(said)
-            self._looked_at = clock.now()
-            if ahead:
-                return Behind(first, int(oldest["count"]) - 1)
-            if await self._last(ttl, _nearly(ttl)):
-                return self.granted(ttl)
-        self._forget()
-        raise NoAnswer("its place in the queue was deleted")
+        predecessor_query = {
+            **NEWEST_FIRST,
+            "limit": _MAX_PREDECESSORS + 1,
+            "max_create_revision": self.revision,
+        }
+        queries = [
+            {"request_range": self._holder_query},
+            {"request_range": {**self._lock_range, **predecessor_query}},
+        ]
+        response = await self._gateway.request("kv/txn", {"success": queries})
+        oldest, nearest = (item["response_range"] for item in response["responses"])
+        predecessors = parse_entries(nearest)[::-1]
+        if (
+            predecessors
+            and (own_entry := predecessors.pop()).key == self.key
+            and own_entry.revision == self.revision
+        ):
+            (holder,) = parse_entries(oldest)
+            self.predecessors, self.knows_all_predecessors, self.seen_revision = (
+                predecessors,
+                holder in predecessors,
+                get_revision(response),
+            )
+            self._listed_at = clock.now()
+            if predecessors:
+                return QueueStatus(holder, int(oldest["count"]) - 1)
+            if await self._renew_key(ttl, _compute_min_expiry(ttl)):
+                return self.make_grant(ttl)
+        self._reset()
+        raise TransientError("its place in the queue was deleted")
 
-    def granted(self, ttl: float) -> Granted:
+    def make_grant(self, ttl: float) -> Granted:
         """Ours is the oldest key: for *ttl*, or for what is left of its life."""
-        assert self.life is not None
-        self._promised = min(clock.now() + ttl, self.life.ends_at)
-        deadline = clock.deadline(self._promised - ttl, clock.ttl_ms(ttl))
-        return Granted(names.value_of(self.token, self.revision), self.revision, deadline)
+        assert self.lease is not None
+        self._valid_until = min(clock.now() + ttl, self.lease.expires_at)
+        deadline = clock.compute_deadline(self._valid_until - ttl, clock.to_milliseconds(ttl))
+        return Granted(tokens.format_value(self.token, self.revision), self.revision, deadline)
 
     # Keeping it.
 
-    async def extend(self, ttl_ms: int) -> float | NotOurs:
+    async def extend(self, ttl_ms: int) -> float | NotOwned:
         """The new deadline."""
-        asked_at = clock.now()
-        until = max(self._promised, asked_at + ttl_ms / 1000)
-        ttl = max(ttl_ms / 1000, self._promised - asked_at)
-        if self.revision and not self.is_given_up and await self._last(ttl, until):
-            self._promised = until
-            return clock.deadline(asked_at, ttl_ms)
-        return NotOurs(await self._another())
+        requested_at = clock.now()
+        valid_until = max(self._valid_until, requested_at + ttl_ms / 1000)
+        ttl = max(ttl_ms / 1000, self._valid_until - requested_at)
+        if self.revision and not self.is_abandoned and await self._renew_key(ttl, valid_until):
+            self._valid_until = valid_until
+            return clock.compute_deadline(requested_at, ttl_ms)
+        return NotOwned(await self._fetch_other_holder())
 
     # Giving it up.
 
-    async def release_with(self, others: Deletions, within: float) -> bool:
+    async def release_batched(self, batcher: DeleteBatcher, timeout: float) -> bool:
         """The usual release, which shares its request. False: `release` must do the rest."""
-        if self.revision and not self.is_given_up and not self.turn.locked():
-            self.is_given_up, self._deletion = True, others.delete(self.key)
-        removed = await answer(self._deletion, within) if self._deletion else None
-        if self._deletion is None:  # There was none, or another caller has taken its answer.
+        if self.revision and not self.is_abandoned and not self.mutex.locked():
+            self.is_abandoned, self._delete_future = True, batcher.delete(self.key)
+        removed = (
+            await wait_for_reply(self._delete_future, timeout) if self._delete_future else None
+        )
+        if self._delete_future is None:  # There was none, or another caller has taken its answer.
             return False
-        self._deletion = None
+        self._delete_future = None
         if removed is None:
-            self._releases += 1
+            self._release_count += 1
         elif removed:
             self._is_released = True
-            self._lives.lay_by(self.life)
-            self._forget()
+            self._lease_pool.recycle(self.lease)
+            self._reset()
         return bool(removed)
 
-    async def release(self, keep_until: float | None) -> Released:
-        """Delete the key; or leave it, as nobody's, on a life that lasts until *keep_until*."""
-        self.is_given_up = True
-        self._releases += 1
-        await self._end_doubt()
+    async def release(self, cooldown_until: float | None) -> Released:
+        """Delete the key; or leave it, as nobody's, on a life that lasts until *cooldown_until*."""
+        self.is_abandoned = True
+        self._release_count += 1
+        await self._revoke_in_doubt_lease()
         if self._is_released:
-            return Released(False, None, repeated=True)
+            return Released(False, None, was_retried=True)
         removed = False
-        if self.revision and keep_until is not None and (left := keep_until - clock.now()) > 0:
-            removed = await self._move(left, keep_until, is_kept=True)
-        elif self.revision and (removed := await self._delete(self.key)):
-            self._lives.lay_by(self.life)
-            self._forget()
-        another = await self._another() if self._promised and not removed else None
+        if (
+            self.revision
+            and cooldown_until is not None
+            and (remaining := cooldown_until - clock.now()) > 0
+        ):
+            removed = await self._move_to_new_lease(remaining, cooldown_until, is_cooldown=True)
+        elif self.revision and (removed := await self._delete_key(self.key)):
+            self._lease_pool.recycle(self.lease)
+            self._reset()
+        other_holder = (
+            await self._fetch_other_holder() if self._valid_until and not removed else None
+        )
         self._is_released = True
-        return Released(removed, another, repeated=self._releases > 1)
+        return Released(removed, other_holder, was_retried=self._release_count > 1)
 
     async def break_lock(self) -> Released:
         """Release for another, who holds or waits. A name that it has kept stays taken."""
-        first = entries(await self._etcd.ask("kv/range", self._first))
-        repeated = self._releases > 0
-        if first and self.token in (first[0].owner, first[0].value):
-            self._releases += 1
-            return Released(await self._delete(first[0].key), None, repeated)
-        if first and first[0].key != self.key:
-            await self._delete(self.key)
-        return Released(False, None, repeated)
+        oldest = parse_entries(await self._gateway.request("kv/range", self._holder_query))
+        was_retried = self._release_count > 0
+        if oldest and self.token in (oldest[0].owner, oldest[0].value):
+            self._release_count += 1
+            return Released(await self._delete_key(oldest[0].key), None, was_retried)
+        if oldest and oldest[0].key != self.key:
+            await self._delete_key(self.key)
+        return Released(False, None, was_retried)
 
     # The writes.
 
-    async def _make(self, ttl: float, *, unless: Json, otherwise: Sequence[Json] = ()) -> Json:
-        """Make the key, *unless* one of those keys is there."""
-        await self._end_doubt()
-        life = self._doubt = await self._lives.take(ttl, _nearly(ttl))
-        put = {"request_put": {"key": self.key, "lease": life.id, "value": note(0)}}
-        txn = {"compare": [created(unless, 0)], "success": [put], "failure": otherwise}
-        said = await self._etcd.ask("kv/txn", txn)
-        self._doubt = None
-        if said.get("succeeded"):
-            self.revision, self.life = revision_of(said), life
+    async def _create_key(
+        self, ttl: float, *, unless_exists: Json, on_failure: Sequence[Json] = ()
+    ) -> Json:
+        """Make the key, *unless_exists* one of those keys is there."""
+        await self._revoke_in_doubt_lease()
+        lease = self._in_doubt_lease = await self._lease_pool.acquire(ttl, _compute_min_expiry(ttl))
+        put = {"request_put": {"key": self.key, "lease": lease.id, "value": build_payload(0)}}
+        txn = {
+            "compare": [compare_create_revision(unless_exists, 0)],
+            "success": [put],
+            "failure": on_failure,
+        }
+        response = await self._gateway.request("kv/txn", txn)
+        self._in_doubt_lease = None
+        if response.get("succeeded"):
+            self.revision, self.lease = get_revision(response), lease
         else:
-            self._lives.lay_by(life)
-        return said
+            self._lease_pool.recycle(lease)
+        return response
 
-    async def _end_doubt(self) -> None:
-        if self._doubt is not None:
-            await self._lives.end(self._doubt.id)
-            self._doubt = None
+    async def _revoke_in_doubt_lease(self) -> None:
+        if self._in_doubt_lease is not None:
+            await self._lease_pool.revoke(self._in_doubt_lease.id)
+            self._in_doubt_lease = None
 
-    async def _last(self, ttl: float, until: float) -> bool:
-        """Make the key last *until* then, and not much longer: its holder may die."""
-        life = self.life
-        if life is not None and (life.ends_at >= until or life.seconds == whole(ttl)):
-            is_stored = await self._lives.prolong(life, until) and await self._exists()
+    async def _renew_key(self, ttl: float, valid_until: float) -> bool:
+        """Make the key last *valid_until* then, and not much longer: its holder may die."""
+        lease = self.lease
+        if lease is not None and (
+            lease.expires_at >= valid_until or lease.ttl_s == round_up_ttl(ttl)
+        ):
+            is_stored = (
+                await self._lease_pool.keep_alive(lease, valid_until) and await self._exists()
+            )
         else:
-            is_stored = await self._move(ttl, until)
-        return is_stored and await self._replace_outdated_lease(ttl, until)
+            is_stored = await self._move_to_new_lease(ttl, valid_until)
+        return is_stored and await self._replace_outdated_lease(ttl, valid_until)
 
     async def _exists(self) -> bool:
         """Confirm a renewal with a majority. A lease can be renewed after its key was deleted."""
-        found = entries(await self._etcd.ask("kv/range", {"key": self.key}))
-        return bool(found) and found[0].revision == self.revision
+        entries = parse_entries(await self._gateway.request("kv/range", {"key": self.key}))
+        return bool(entries) and entries[0].revision == self.revision
 
-    async def _replace_outdated_lease(self, ttl: float, until: float) -> bool:
+    async def _replace_outdated_lease(self, ttl: float, valid_until: float) -> bool:
         """Move the key off a lease that a former leader may revoke. Return False if it is gone.
 
         A holder must call this after a linearizable request, whose response has the current term.
         Repeats only if there was another election, and at most until the request times out.
         """
-        while self.life is not None and not self._lives.is_current(self.life):
-            await self._move(ttl, until)
+        while self.lease is not None and not self._lease_pool.is_current(self.lease):
+            await self._move_to_new_lease(ttl, valid_until)
         return bool(self.revision)
 
-    async def _move(self, ttl: float, until: float, *, is_kept: bool = False) -> bool:
+    async def _move_to_new_lease(
+        self, ttl: float, valid_until: float, *, is_cooldown: bool = False
+    ) -> bool:
         """Hang the key on another life. False: the key is gone."""
         # A cooldown needs a new etcd lease, because waiters rely on its remaining TTL. A former
         # leader could have missed the renewal of a reused one, and report too little.
-        life = await (self._lives.grant(ttl) if is_kept else self._lives.take(ttl, until))
-        old, self.life = self.life, None
-        noted = {"key": self.key, "value": note(next(self._moves), is_kept=is_kept)}
-        is_ours = created({"key": self.key}, self.revision)
-        is_newest = {**noted, "target": "VALUE", "result": "LESS"}
-        put = {"request_put": {**noted, "lease": life.id}}
-        said = await self._etcd.ask("kv/txn", {"compare": [is_ours, is_newest], "success": [put]})
-        if said.get("succeeded"):
-            self.life = life
-            self._lives.lay_by(old)
+        lease = await (
+            self._lease_pool.grant(ttl)
+            if is_cooldown
+            else self._lease_pool.acquire(ttl, valid_until)
+        )
+        old_lease, self.lease = self.lease, None
+        key_value = {
+            "key": self.key,
+            "value": build_payload(next(self._move_counter), is_cooldown=is_cooldown),
+        }
+        is_owned = compare_create_revision({"key": self.key}, self.revision)
+        is_newest = {**key_value, "target": "VALUE", "result": "LESS"}
+        put = {"request_put": {**key_value, "lease": lease.id}}
+        response = await self._gateway.request(
+            "kv/txn", {"compare": [is_owned, is_newest], "success": [put]}
+        )
+        if response.get("succeeded"):
+            self.lease = lease
+            self._lease_pool.recycle(old_lease)
         else:
-            self._forget()
-            self._lives.lay_by(life)
+            self._reset()
+            self._lease_pool.recycle(lease)
         return bool(self.revision)
 
-    async def _delete(self, key: str) -> bool:
+    async def _delete_key(self, key: str) -> bool:
         """Not in a transaction: etcd may refuse those when its quota is full."""
-        return int((await self._etcd.ask("kv/deleterange", {"key": key})).get("deleted", 0)) > 0
+        return (
+            int((await self._gateway.request("kv/deleterange", {"key": key})).get("deleted", 0)) > 0
+        )
 
-    async def _another(self) -> str | None:
-        first = entries(await self._etcd.ask("kv/range", self._first))
-        return first[0].value if first and first[0].key != self.key else None
+    async def _fetch_other_holder(self) -> str | None:
+        oldest = parse_entries(await self._gateway.request("kv/range", self._holder_query))
+        return oldest[0].value if oldest and oldest[0].key != self.key else None
 
-    def _forget(self) -> None:
-        self.revision, self.life, self.ahead = 0, None, []
+    def _reset(self) -> None:
+        self.revision, self.lease, self.predecessors = 0, None, []
 
 
-def _nearly(ttl: float) -> float:
-    return clock.now() + ttl * (1 - _FRESH_SHARE)
+def _compute_min_expiry(ttl: float) -> float:
+    return clock.now() + ttl * (1 - _FRESH_LEASE_RATIO)

@@ -6,19 +6,19 @@ import ssl
 from collections.abc import Mapping
 from typing import Final
 
-from ..._core.backend import Opener
-from ..urls import Url, read_url
-from .backend import EtcdStore
-from .connection import Gateway
+from ..._core.backend import BackendFactory
+from ..urls import ParsedUrl, parse_url
+from .backend import EtcdBackend
+from .connection import EtcdGateway
 
-_EXAMPLE: Final = "etcd://user:password@a:2379,b:2379,c:2379"
-_FILES: Final = ("cacert", "cert", "key")  # As etcdctl calls them.
+_EXAMPLE_URL: Final = "etcd://user:password@a:2379,b:2379,c:2379"
+_TLS_OPTIONS: Final = ("cacert", "cert", "key")  # As etcdctl calls them.
 
 
-class Etcd(Opener):
+class EtcdFactory(BackendFactory):
     """The members of one cluster."""
 
-    lacks: Mapping[str, str] = {
+    unsupported: Mapping[str, str] = {
         ability: f"on etcd there is no {what}: use lock(), all(), election() or run(), or Redis"
         for ability, what in {
             "reader": "read-write lock",
@@ -29,29 +29,33 @@ class Etcd(Opener):
         }.items()
     }
 
-    def __init__(self, url: Url) -> None:
+    def __init__(self, url: ParsedUrl) -> None:
         self._url = url
-        self._tls = _tls(url.options) if url.scheme == "etcds" else None
+        self._tls = _create_tls_context(url.options) if url.scheme == "etcds" else None
 
     @property
     def address(self) -> str:
         return self._url.address
 
-    def open(self, *, prefix: str, client_id: str, request_timeout: float) -> EtcdStore:
-        return EtcdStore(Gateway(self._url, self._tls, request_timeout), prefix, request_timeout)
+    def create_backend(self, *, prefix: str, client_id: str, request_timeout: float) -> EtcdBackend:
+        return EtcdBackend(
+            EtcdGateway(self._url, self._tls, request_timeout), prefix, request_timeout
+        )
 
 
-def of_url(url: str) -> Etcd:
+def from_url(url: str) -> EtcdFactory:
     """The cluster that *url* names; nothing is connected yet."""
-    read = read_url(url, port=2379, example=_EXAMPLE, options=_FILES)
-    if read.path:
-        raise ValueError(f"url must look like {_EXAMPLE}, without a path; keys begin with `prefix`")
-    if read.options and read.scheme != "etcds":
+    parsed = parse_url(url, default_port=2379, example=_EXAMPLE_URL, allowed_options=_TLS_OPTIONS)
+    if parsed.path:
+        raise ValueError(
+            f"url must look like {_EXAMPLE_URL}, without a path; keys begin with `prefix`"
+        )
+    if parsed.options and parsed.scheme != "etcds":
         raise ValueError("cacert, cert and key are for TLS: begin the URL with etcds://")
-    return Etcd(read)
+    return EtcdFactory(parsed)
 
 
-def _tls(files: Mapping[str, str]) -> ssl.SSLContext:
+def _create_tls_context(files: Mapping[str, str]) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cafile=files.get("cacert"))
         if files.keys() & {"cert", "key"}:

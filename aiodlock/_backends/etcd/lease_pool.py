@@ -19,95 +19,101 @@ from dataclasses import dataclass
 from typing import Final
 
 from ..._core import clock
-from ..._core.backend import NoAnswer
+from ..._core.backend import TransientError
 from ..._core.errors import LockError
-from .connection import NOT_FOUND, Gateway
+from .connection import NOT_FOUND, EtcdGateway
 
-_SPARE_MAX: Final = 1000  # More are forgotten, and end by themselves.
-_CLOSING_S: Final = 0.5
-_CLOSING_AT_ONCE: Final = 8
+_MAX_IDLE_LEASES: Final = 1000  # More are forgotten, and end by themselves.
+_CLOSE_TIMEOUT_S: Final = 0.5
+_CLOSE_CONCURRENCY: Final = 8
 
 
 @dataclass(slots=True, eq=False)
-class Life:
-    """It lasts `seconds` from each renewal; so until `ends_at` on our clock, at least."""
+class EtcdLease:
+    """It lasts `ttl_s` from each renewal; so until `expires_at` on our clock, at least."""
 
     id: str
-    seconds: int
-    ends_at: float
+    ttl_s: int
+    expires_at: float
     epoch: int
 
 
-class Lives:
-    def __init__(self, etcd: Gateway) -> None:
-        self._etcd = etcd
-        self._spare: deque[Life] = deque(maxlen=_SPARE_MAX)
+class EtcdLeasePool:
+    def __init__(self, gateway: EtcdGateway) -> None:
+        self._gateway = gateway
+        self._idle: deque[EtcdLease] = deque(maxlen=_MAX_IDLE_LEASES)
 
-    async def take(self, ttl: float, until: float) -> Life:
-        """One without a key that lasts *until* then, which is at most *ttl* from now."""
-        seconds = whole(ttl)
-        life = next((life for life in reversed(self._spare) if life.seconds == seconds), None)
-        if life is not None:
-            self._spare.remove(life)
+    async def acquire(self, ttl: float, valid_until: float) -> EtcdLease:
+        """One without a key that lasts *valid_until* then, which is at most *ttl* from now."""
+        ttl_s = round_up_ttl(ttl)
+        lease = next((lease for lease in reversed(self._idle) if lease.ttl_s == ttl_s), None)
+        if lease is not None:
+            self._idle.remove(lease)
             if (
-                life.ends_at > clock.now()
-                and self.is_current(life)
-                and await self.prolong(life, until)
+                lease.expires_at > clock.now()
+                and self.is_current(lease)
+                and await self.keep_alive(lease, valid_until)
             ):
-                return life
+                return lease
         return await self.grant(ttl)
 
-    async def grant(self, ttl: float) -> Life:
+    async def grant(self, ttl: float) -> EtcdLease:
         """Create a new etcd lease that lasts at least *ttl* seconds."""
-        if not self._etcd.epoch:  # Learn the term first. Any user may look up an unused lease ID.
-            await self.left("1")
+        if (
+            not self._gateway.epoch
+        ):  # Learn the term first. Any user may look up an unused lease ID.
+            await self.time_to_live("1")
         # Read the epoch before the request, because the response may come from a later term.
-        seconds, sent_at, epoch = whole(ttl), clock.now(), self._etcd.epoch
-        made = await self._etcd.ask("lease/grant", {"TTL": seconds})
-        return Life(made["ID"], seconds, sent_at + seconds, epoch)
+        ttl_s, sent_at, epoch = round_up_ttl(ttl), clock.now(), self._gateway.epoch
+        response = await self._gateway.request("lease/grant", {"TTL": ttl_s})
+        return EtcdLease(response["ID"], ttl_s, sent_at + ttl_s, epoch)
 
-    def is_current(self, life: Life) -> bool:
-        """Return whether no election has been observed since *life* was requested."""
-        return life.epoch == self._etcd.epoch
+    def is_current(self, lease: EtcdLease) -> bool:
+        """Return whether no election has been observed since *lease* was requested."""
+        return lease.epoch == self._gateway.epoch
 
-    async def prolong(self, life: Life, until: float) -> bool:
-        """Renew it, unless it lasts *until* then anyway. False: it has ended."""
-        if life.ends_at < until:
+    async def keep_alive(self, lease: EtcdLease, valid_until: float) -> bool:
+        """Renew it, unless it lasts *valid_until* then anyway. False: it has ended."""
+        if lease.expires_at < valid_until:
             sent_at = clock.now()
-            said = await self._etcd.ask("lease/keepalive", {"ID": life.id})
-            if int(said.get("TTL", 0)) <= 0:
+            response = await self._gateway.request("lease/keepalive", {"ID": lease.id})
+            if int(response.get("TTL", 0)) <= 0:
                 return False
-            life.ends_at = sent_at + life.seconds
+            lease.expires_at = sent_at + lease.ttl_s
         return True
 
-    def lay_by(self, life: Life | None) -> None:
+    def recycle(self, lease: EtcdLease | None) -> None:
         """No key hangs on it, and no request that is still on its way can hang one there."""
-        if life is not None:
-            self._spare.append(life)
+        if lease is not None:
+            self._idle.append(lease)
 
-    async def end(self, life_id: str) -> None:
+    async def revoke(self, lease_id: str) -> None:
         """With its key; a request that names it fails from now on."""
-        await self._etcd.ask("lease/revoke", {"ID": life_id}, bearing=NOT_FOUND)
+        await self._gateway.request("lease/revoke", {"ID": lease_id}, ignore_code=NOT_FOUND)
 
-    async def left(self, life_id: str) -> float | None:
+    async def time_to_live(self, lease_id: str) -> float | None:
         """Seconds, rounded up, of anybody's life; None for a key that has none."""
-        if life_id == "0":
+        if lease_id == "0":
             return None
-        said = await self._etcd.ask("lease/timetolive", {"ID": life_id}, bearing=NOT_FOUND)
-        return float(max(0, min(int(said.get("TTL", 0)) + 1, int(said.get("grantedTTL", 0)))))
+        response = await self._gateway.request(
+            "lease/timetolive", {"ID": lease_id}, ignore_code=NOT_FOUND
+        )
+        return float(
+            max(0, min(int(response.get("TTL", 0)) + 1, int(response.get("grantedTTL", 0))))
+        )
 
     async def aclose(self) -> None:
         """End those that were laid by, as far as that is soon done: they hold nothing."""
 
-        async def end_some() -> None:
-            with contextlib.suppress(NoAnswer, LockError, TimeoutError):
-                async with asyncio.timeout(_CLOSING_S):
-                    while self._spare:
-                        await self.end(self._spare.pop().id)
+        async def revoke_idle() -> None:
+            with contextlib.suppress(TransientError, LockError, TimeoutError):
+                async with asyncio.timeout(_CLOSE_TIMEOUT_S):
+                    while self._idle:
+                        await self.revoke(self._idle.pop().id)
 
-        await asyncio.gather(*(end_some() for _ in range(_CLOSING_AT_ONCE)))
+        await asyncio.gather(*(revoke_idle() for _ in range(_CLOSE_CONCURRENCY)))
 
 
-def whole(ttl: float) -> int:
+def round_up_ttl(ttl: float) -> int:
     """The seconds of a life for *ttl*: etcd has whole ones, and by default no fewer than 2."""
     return max(2, math.ceil(ttl))

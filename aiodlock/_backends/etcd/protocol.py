@@ -15,7 +15,7 @@ import weakref
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any, Final
 
-from ..resolver import Address
+from ..resolver import ServerAddress
 from ..urls import Endpoint
 
 try:
@@ -26,14 +26,14 @@ except ModuleNotFoundError as missing:
 HTTP_ERRORS: Final = (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError, ValueError)
 """Raised when a connection fails or the response is invalid."""
 
-_BYTES_MAX: Final = 32 << 20
-_IDLE_S: Final = 60.0  # A router may drop an idle connection silently.
+_MAX_RESPONSE_BYTES: Final = 32 << 20
+_IDLE_TIMEOUT_S: Final = 60.0  # A router may drop an idle connection silently.
 
 
 class Exchange:
     """The state of one request to a member."""
 
-    def __init__(self, member: Address, *, is_stream: bool) -> None:
+    def __init__(self, member: ServerAddress, *, is_stream: bool) -> None:
         self.member = member
         self.is_stream = is_stream
         self.may_be_sent = False
@@ -44,18 +44,18 @@ class Exchange:
 class Response:
     """The body of a member's response."""
 
-    def __init__(self, member: Address, response: aiohttp.ClientResponse) -> None:
+    def __init__(self, member: ServerAddress, response: aiohttp.ClientResponse) -> None:
         self.member = member
         self._response = response
 
     async def read(self) -> bytearray:
         """Return the whole body."""
         body = bytearray()
-        while max(len(body), self._response.content_length or 0) <= _BYTES_MAX:
+        while max(len(body), self._response.content_length or 0) <= _MAX_RESPONSE_BYTES:
             if not (chunk := await self._response.content.readany()):
                 return body
             body += chunk
-        raise ValueError(f"an answer of more than {_BYTES_MAX} bytes")
+        raise ValueError(f"an answer of more than {_MAX_RESPONSE_BYTES} bytes")
 
     async def read_line(self) -> bytes:
         """Return the next line of a stream, or `b""` at its end."""
@@ -69,7 +69,10 @@ class _TrackingConnector(aiohttp.TCPConnector):
         # No connection limit, because an extension must not queue behind waiters. The resolver
         # is never used; naming one keeps aiohttp from starting aiodns where that is installed.
         super().__init__(
-            ssl=tls or True, limit=0, keepalive_timeout=_IDLE_S, resolver=aiohttp.ThreadedResolver()
+            ssl=tls or True,
+            limit=0,
+            keepalive_timeout=_IDLE_TIMEOUT_S,
+            resolver=aiohttp.ThreadedResolver(),
         )
         self.users: dict[asyncio.Transport, Exchange] = {}
         self.on_connect: dict[object, Callable[[asyncio.Transport], None]] = {}  # By task.
@@ -116,14 +119,14 @@ class HttpClient:
             trust_env=False,  # Ignore HTTP_PROXY and .netrc.
             skip_auto_headers=["Accept-Encoding"],
             auto_decompress=False,
-            read_bufsize=_BYTES_MAX // 2,  # aiohttp limits a line to twice this size.
+            read_bufsize=_MAX_RESPONSE_BYTES // 2,  # aiohttp limits a line to twice this size.
         )
         loop = asyncio.get_running_loop()
         self._finalizer = weakref.finalize(
             self, _discard, self._session, self._connector, loop, os.getpid()
         )
 
-    def is_connected(self, member: Address) -> bool:
+    def is_connected(self, member: ServerAddress) -> bool:
         """Return whether a connection to *member* is open."""
         users = self._connector.users.items()
         return any(user.member == member and not each.is_closing() for each, user in users)

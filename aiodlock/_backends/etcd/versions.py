@@ -17,8 +17,8 @@ FIXED_VERSIONS: Final = ", ".join(
 
 def parse_version(page: str) -> str:
     """Return the server version from the `/version` page, or "" if there is none."""
-    found = re.search(r'"etcdserver": ?"(\d+\.\d+\.\d+)', page)
-    return found[1] if found else ""
+    version_match = re.search(r'"etcdserver": ?"(\d+\.\d+\.\d+)', page)
+    return version_match[1] if version_match else ""
 
 
 def has_known_bugs(version: str) -> bool:

@@ -16,113 +16,124 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
-from ..._core.backend import NoAnswer
+from ..._core.backend import TransientError
 from ..._core.errors import LockError
-from ..._core.tasks import stop
-from .connection import Gateway, Json, read_answer, revision_of
-from .contender import Place
-from .keys import Entry, under
+from ..._core.tasks import cancel_and_wait
+from .connection import EtcdGateway, Json, get_revision, parse_response
+from .contender import EtcdContender
+from .keys import LockEntry, build_prefix_range
 
-_GONE_MAX: Final = 2000
-_UNUSED_S: Final = 10.0  # Longer than any waiter pauses.
-_AGAIN_S: Final = 0.2
+_MAX_REMEMBERED_DELETIONS: Final = 2000
+_IDLE_TIMEOUT_S: Final = 10.0  # Longer than any waiter pauses.
+_RETRY_DELAY_S: Final = 0.2
 
 
-class Watch:
+class DeletionWatcher:
     """Bound: one connection while somebody waits, and an entry for each waiter."""
 
-    def __init__(self, etcd: Gateway, prefix: str, request_timeout: float) -> None:
-        self._etcd = etcd
+    def __init__(self, gateway: EtcdGateway, prefix: str, request_timeout: float) -> None:
+        self._gateway = gateway
         # From now on: a watch that begins in the past is served only every 100 ms.
-        self._request = {"create_request": {**under(prefix), "filters": ["NOPUT"]}}
+        self._request = {"create_request": {**build_prefix_range(prefix), "filters": ["NOPUT"]}}
         self._request_timeout = request_timeout
         self._task: asyncio.Task[None] | None = None
-        self._limit: asyncio.Timeout | None = None
-        self._wanted_until = 0.0  # On the loop's clock, like the next.
-        self._due_at = math.inf  # By when we must hear something.
-        self._since = math.inf  # Of what went after this revision, nothing was missed.
-        self._gone: OrderedDict[str, int] = OrderedDict()  # By key, the revision.
-        self._following: dict[str, tuple[Place, Callable[[], None]]] = {}  # By the key ahead.
+        self._timeout: asyncio.Timeout | None = None
+        self._needed_until = 0.0  # On the loop's clock, like the next.
+        self._response_due_at = math.inf  # By when we must hear something.
+        self._start_revision = math.inf  # Of what went after this revision, nothing was missed.
+        self._deleted: OrderedDict[str, int] = OrderedDict()  # By key, the revision.
+        self._watchers: dict[
+            str, tuple[EtcdContender, Callable[[], None]]
+        ] = {}  # By the key ahead.
 
     @property
-    def hears(self) -> bool:
-        return self._since < math.inf
+    def is_subscribed(self) -> bool:
+        return self._start_revision < math.inf
 
-    def want(self) -> None:
+    def ensure_running(self) -> None:
         """Somebody waits: begin, or go on. Each poll says so, and that mends a broken watch."""
-        self._wanted_until = asyncio.get_running_loop().time() + _UNUSED_S
+        self._needed_until = asyncio.get_running_loop().time() + _IDLE_TIMEOUT_S
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run(), name="aiodlock watch")
-        self._set_limit()
+        self._reschedule_timeout()
 
-    def follow(self, place: Place, wake: Callable[[], None]) -> None:
-        """Call *wake* once, when *place* should read the queue again."""
-        while place.ahead and self._is_gone(place.ahead[-1]):
-            place.ahead.pop()
-        if place.ahead and (place.seen_at >= self._since or not self.hears):
-            self._following[place.ahead[-1].key] = place, wake
+    def register(self, contender: EtcdContender, wake: Callable[[], None]) -> None:
+        """Call *wake* once, when *contender* should read the queue again."""
+        while contender.predecessors and self._is_deleted(contender.predecessors[-1]):
+            contender.predecessors.pop()
+        if contender.predecessors and (
+            contender.seen_revision >= self._start_revision or not self.is_subscribed
+        ):
+            self._watchers[contender.predecessors[-1].key] = contender, wake
         else:
-            place.ahead = []
+            contender.predecessors = []
             wake()
 
-    def unfollow(self, place: Place) -> None:
-        if place.ahead and place in self._following.get(place.ahead[-1].key, ()):
-            del self._following[place.ahead[-1].key]
+    def unregister(self, contender: EtcdContender) -> None:
+        if contender.predecessors and contender in self._watchers.get(
+            contender.predecessors[-1].key, ()
+        ):
+            del self._watchers[contender.predecessors[-1].key]
 
-    def expect(self, gone: Entry, seen_at: int) -> None:
-        """A poll missed a key that stood at *seen_at*. A watch that stays silent now is dead."""
-        if seen_at >= self._since and not self._is_gone(gone):
-            self._expect_word()
+    def expect_deletion(self, entry: LockEntry, seen_revision: int) -> None:
+        """A poll missed a key that stood at *seen_revision*. A watch that stays silent now is dead."""
+        if seen_revision >= self._start_revision and not self._is_deleted(entry):
+            self._expect_response()
 
     async def aclose(self) -> None:
-        await stop(self._task)
+        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
         try:
             # Whatever ends it: waiters poll meanwhile, and their polls tell of the trouble.
-            with contextlib.suppress(NoAnswer, LockError, TimeoutError):
-                async with asyncio.timeout(None) as self._limit:
-                    self._expect_word()
-                    await self._listen()
+            with contextlib.suppress(TransientError, LockError, TimeoutError):
+                async with asyncio.timeout(None) as self._timeout:
+                    self._expect_response()
+                    await self._read_stream()
         finally:
-            has_stood = self.hears
-            self._limit, self._since, self._due_at = None, math.inf, math.inf
-            self._gone.clear()
-        following, self._following = self._following, {}
-        for place, wake in following.values() if has_stood else ():
-            place.ahead = []
+            was_subscribed = self.is_subscribed
+            self._timeout, self._start_revision, self._response_due_at = None, math.inf, math.inf
+            self._deleted.clear()
+        watchers, self._watchers = self._watchers, {}
+        for contender, wake in watchers.values() if was_subscribed else ():
+            contender.predecessors = []
             wake()
-        await asyncio.sleep(_AGAIN_S)  # No new one begins until then.
+        await asyncio.sleep(_RETRY_DELAY_S)  # No new one begins until then.
 
-    async def _listen(self) -> None:
-        async with self._etcd.stream("watch", self._request) as response:
+    async def _read_stream(self) -> None:
+        async with self._gateway.stream("watch", self._request) as response:
             while True:
-                said = read_answer(await response.read_line())
+                said = parse_response(await response.read_line())
                 if "code" in said or said.get("canceled"):
                     return
-                self._hear(said)
+                self._on_response(said)
 
-    def _hear(self, said: Json) -> None:
-        if self._due_at < math.inf:
-            self._due_at = math.inf
-            self._set_limit()
-        gone = {e["kv"]["key"]: int(e["kv"]["mod_revision"]) for e in said.get("events", ())}
-        self._gone.update(gone)
-        while len(self._gone) > _GONE_MAX:
-            self._since = max(self._since, self._gone.popitem(last=False)[1])
-        if said.get("created"):
-            self._since = revision_of(said)
-        for key in tuple(self._following if said.get("created") else gone):
-            if key in self._following:
-                self.follow(*self._following.pop(key))
+    def _on_response(self, response: Json) -> None:
+        if self._response_due_at < math.inf:
+            self._response_due_at = math.inf
+            self._reschedule_timeout()
+        deleted = {
+            event["kv"]["key"]: int(event["kv"]["mod_revision"])
+            for event in response.get("events", ())
+        }
+        self._deleted.update(deleted)
+        while len(self._deleted) > _MAX_REMEMBERED_DELETIONS:
+            self._start_revision = max(self._start_revision, self._deleted.popitem(last=False)[1])
+        if response.get("created"):
+            self._start_revision = get_revision(response)
+        for key in tuple(self._watchers if response.get("created") else deleted):
+            if key in self._watchers:
+                self.register(*self._watchers.pop(key))
 
-    def _is_gone(self, entry: Entry) -> bool:
-        return self._gone.get(entry.key, 0) > entry.revision
+    def _is_deleted(self, entry: LockEntry) -> bool:
+        return self._deleted.get(entry.key, 0) > entry.revision
 
-    def _expect_word(self) -> None:
-        self._due_at = min(self._due_at, asyncio.get_running_loop().time() + self._request_timeout)
-        self._set_limit()
+    def _expect_response(self) -> None:
+        self._response_due_at = min(
+            self._response_due_at, asyncio.get_running_loop().time() + self._request_timeout
+        )
+        self._reschedule_timeout()
 
-    def _set_limit(self) -> None:
-        if self._limit is not None and not self._limit.expired():
-            self._limit.reschedule(min(self._due_at, self._wanted_until))
+    def _reschedule_timeout(self) -> None:
+        if self._timeout is not None and not self._timeout.expired():
+            self._timeout.reschedule(min(self._response_due_at, self._needed_until))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import resources
 
 
-def set_up_sql() -> str:
+def build_setup_sql() -> str:
     """What makes the tables and functions, however often it is run. It needs no driver.
 
     It is one statement, for many tools send no more at a time. Nothing in it may look like a

@@ -12,242 +12,306 @@ from urllib.parse import unquote
 from ..._core import clock
 from ..._core.backend import (
     Acquisition,
-    Adoption,
     Granted,
-    Granting,
-    HandOver,
-    Holding,
-    NoAnswer,
-    NotOurs,
-    Queued,
+    HandOverRequest,
+    HolderRecord,
+    LeaseRef,
+    LockSnapshot,
+    NotOwned,
+    OnceResult,
     Refused,
     Released,
-    Result,
-    Standing,
+    TicketAcquisition,
+    TransientError,
     Waiter,
-    taken,
+    WaiterRecord,
+    make_wrong_type_error,
 )
-from ..._core.errors import LeaseLostError, LockError, LostReason, NotAllowedError, ResultKept
-from ..inflight import insist
-from ..sql_adapters import gate_of
-from .batching import BATCH_MAX, Batches
-from .commands import Acquire, Call, Own, Release, key_of
-from .connection import Database
-from .diagnostics import examined
-from .wakeups import Lookout
+from ..._core.errors import (
+    CachedResultFound,
+    LeaseLostError,
+    LockError,
+    LostReason,
+    NotAllowedError,
+)
+from ..inflight import retry_request
+from ..sql_adapters import create_sql_adapter
+from .batching import MAX_BATCH_SIZE, RequestBatcher
+from .commands import AcquireCall, AcquisitionCall, ProcedureCall, ReleaseCall, build_key
+from .connection import PostgresDatabase
+from .diagnostics import diagnose
+from .wakeups import HeadWaiterPoller
 
 _log = logging.getLogger("aiodlock")
 
 
-class PostgresStore:
+class PostgresBackend:
     """Every kind of lock, over one connection; extensions that fail there move to a second."""
 
     has_queue = True
-    extends_together = BATCH_MAX
+    max_extend_batch = MAX_BATCH_SIZE
 
     def __init__(
-        self, database: Database, *, prefix: str, client_id: str, request_timeout: float
+        self, database: PostgresDatabase, *, prefix: str, client_id: str, request_timeout: float
     ) -> None:
         self._database = database
         self._prefix = prefix
-        self._ours: dict[str, Waiter] = {}  # Bound: as many as acquire.
-        self._lookout = Lookout(self._ours)
+        self._waiters: dict[str, Waiter] = {}  # Bound: as many as acquire.
+        self._poller = HeadWaiterPoller(self._waiters)
         channel = f"aiodlock_{client_id}"
-        self._batches = Batches(database, self, channel=channel, request_timeout=request_timeout)
-        self._spare = Batches(database, self, channel=channel, request_timeout=request_timeout)
-        self._for_extensions = self._batches
+        self._batcher = RequestBatcher(
+            database, self, channel=channel, request_timeout=request_timeout
+        )
+        self._spare_batcher = RequestBatcher(
+            database, self, channel=channel, request_timeout=request_timeout
+        )
+        self._extend_batcher = self._batcher
 
     async def acquire(
-        self, acquisition: Acquisition, *, ttl_ms: int, alive_ms: int, within: float
+        self, acquisition: Acquisition, *, ttl_ms: int, waiter_ttl_ms: int, timeout: float
     ) -> Granted | Refused:
-        call, stood = Acquire(self._prefix, acquisition, ttl_ms, alive_ms), acquisition.may_stand
+        call, needed_release = (
+            AcquireCall(self._prefix, acquisition, ttl_ms, waiter_ttl_ms),
+            acquisition.needs_release,
+        )
         try:
-            answer = await self._ask(call, within)
+            reply = await self._request(call, timeout)
         except NotAllowedError:
-            acquisition.may_stand = stood  # It was rolled back.
+            acquisition.needs_release = needed_release  # It was rolled back.
             raise
-        match answer:
+        match reply:
             case ["ours", value, *_]:
                 fencing_token = int(value.rpartition("/")[2])
-                return Granted(value, fencing_token, clock.deadline(call.sent_at, ttl_ms))
-            case ["refused", value, _, ttl_left, place, waiters, last_fencing_token, is_guarded]:
-                if self._batches.is_pooled and acquisition.token in self._ours:
-                    self._lookout.refused(call.name, acquisition.token, last_fencing_token)
-                return Refused(value, max(0.0, ttl_left), place, waiters, is_guarded)
-        raise _in_vain(acquisition, *answer)
+                return Granted(value, fencing_token, clock.compute_deadline(call.sent_at, ttl_ms))
+            case [
+                "refused",
+                value,
+                _,
+                ttl_left,
+                queue_position,
+                waiters,
+                last_fencing_token,
+                is_guarded,
+            ]:
+                if self._batcher.is_pooled and acquisition.token in self._waiters:
+                    self._poller.on_refused(call.name, acquisition.token, last_fencing_token)
+                return Refused(value, max(0.0, ttl_left), queue_position, waiters, is_guarded)
+        raise _make_acquire_error(acquisition, *reply)
 
     async def extend(
-        self, leases: Sequence[Granting], *, ttl_ms: int, within: float
-    ) -> list[float | NotOurs | LockError | NoAnswer]:
-        deadline = clock.deadline(clock.now(), ttl_ms)
-        calls = [self._about(lease, "extend", ttl_ms) for lease in leases]
-        batches = self._for_extensions
-        answers = await batches.ask(calls, within)
-        if any(isinstance(answer, NoAnswer) for answer in answers):
+        self, leases: Sequence[LeaseRef], *, ttl_ms: int, timeout: float
+    ) -> list[float | NotOwned | LockError | TransientError]:
+        deadline = clock.compute_deadline(clock.now(), ttl_ms)
+        calls = [self._build_lease_call(lease, "extend", ttl_ms) for lease in leases]
+        batcher = self._extend_batcher
+        replies = await batcher.execute(calls, timeout)
+        if any(isinstance(reply, TransientError) for reply in replies):
             # It may be silent, or busy with a slow request, for longer than the leases have.
-            self._for_extensions = self._spare if batches is self._batches else self._batches
+            self._extend_batcher = (
+                self._spare_batcher if batcher is self._batcher else self._batcher
+            )
         return [
-            (_not_ours(answer) or deadline) if isinstance(answer, list) else answer
-            for answer in answers
+            (_parse_not_owned(reply) or deadline) if isinstance(reply, list) else reply
+            for reply in replies
         ]
 
     async def release(
         self,
         acquisition: Acquisition,
         *,
-        within: float,
-        keep_until: float | None = None,
-        insists: bool = True,
+        timeout: float,
+        cooldown_until: float | None = None,
+        retry: bool = True,
     ) -> Released:
-        def call() -> Call:
-            return Release(self._prefix, acquisition, keep_until)
+        def make_call() -> ProcedureCall:
+            return ReleaseCall(self._prefix, acquisition, cooldown_until)
 
-        answer = await (self._insist(call, within) if insists else self._ask(call(), within))
+        reply = await (
+            self._request_with_retry(make_call, timeout)
+            if retry
+            else self._request(make_call(), timeout)
+        )
         if acquisition.handed_over is not None:  # After it: no late copy can hand it over any more.
             await self.release(
-                acquisition.handed_over, within=within, keep_until=keep_until, insists=insists
+                acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
             )
-        return Released(answer[0] == "ours", answer[1], acquisition.traces.ends > 1)
+        return Released(reply[0] == "ours", reply[1], acquisition.backend_state.release_count > 1)
 
-    async def downgrade(self, acquisition: Acquisition, *, within: float) -> NotOurs | None:
-        answer = await self._insist(lambda: Own("downgrade", self._prefix, acquisition), within)
-        return _not_ours(answer)
+    async def downgrade(self, acquisition: Acquisition, *, timeout: float) -> NotOwned | None:
+        reply = await self._request_with_retry(
+            lambda: AcquisitionCall("downgrade", self._prefix, acquisition), timeout
+        )
+        return _parse_not_owned(reply)
 
-    async def end(
-        self, granting: Granting, ending: HandOver | Result, *, within: float
-    ) -> NotOurs | None:
-        verb, (text, ms), acquisition = "hand_over", ending, granting.acquisition
-        if isinstance(ending, Result):
-            verb, text = "keep", b64encode(text.encode(errors="surrogateescape")).decode()
-        acquisition.traces.ends += 1  # Unless it is answered, a release may find that it was done.
-        answer = await self._insist(lambda: self._about(granting, verb, ms, text), within)
-        acquisition.traces.ends -= 1
+    async def end_lease(
+        self, lease: LeaseRef, request: HandOverRequest | OnceResult, *, timeout: float
+    ) -> NotOwned | None:
+        operation, (payload, duration_ms), acquisition = "hand_over", request, lease.acquisition
+        if isinstance(request, OnceResult):
+            operation, payload = (
+                "keep",
+                b64encode(payload.encode(errors="surrogateescape")).decode(),
+            )
+        acquisition.backend_state.release_count += (
+            1  # Unless it is answered, a release may find that it was done.
+        )
+        reply = await self._request_with_retry(
+            lambda: self._build_lease_call(lease, operation, duration_ms, payload), timeout
+        )
+        acquisition.backend_state.release_count -= 1
         acquisition.handed_over = None
-        if acquisition.traces.unanswered:  # A late copy of its acquire must find a tombstone.
-            with suppress(NoAnswer):
-                await self.release(acquisition, within=within)
-        return _not_ours(answer)
+        if (
+            acquisition.backend_state.pending_acquires
+        ):  # A late copy of its acquire must find a tombstone.
+            with suppress(TransientError):
+                await self.release(acquisition, timeout=timeout)
+        return _parse_not_owned(reply)
 
     async def guard(
-        self, granting: Granting, connection: object, *, within: float
-    ) -> NotOurs | None:
-        async def look() -> NotOurs | None:
-            answer = await self._insist(lambda: self._about(granting, "extend"), within)
-            return _not_ours(answer)
+        self, lease: LeaseRef, connection: object, *, timeout: float
+    ) -> NotOwned | None:
+        async def check_ownership() -> NotOwned | None:
+            reply = await self._request_with_retry(
+                lambda: self._build_lease_call(lease, "extend"), timeout
+            )
+            return _parse_not_owned(reply)
 
-        gate, name = await gate_of(connection), granting.acquisition.name
-        if "?" in gate.placeholders:
+        adapter, name = await create_sql_adapter(connection), lease.acquisition.name
+        if "?" in adapter.placeholders:
             raise TypeError("guard() takes a connection to PostgreSQL; got one of SQLite")
         schema = self._database.schema
-        escaped = schema.replace("%", "%%") if "%s" in gate.placeholders else schema
-        statement = "SELECT {}.aiodlock_v1_guard({}, {}, {})".format(escaped, *gate.placeholders)
+        escaped = schema.replace("%", "%%") if "%s" in adapter.placeholders else schema
+        statement = "SELECT {}.aiodlock_v1_guard({}, {}, {})".format(escaped, *adapter.placeholders)
         try:
-            row = await gate.fetch(statement, (schema, key_of(self._prefix, name), granting.value))
+            row = await adapter.fetch_one(
+                statement, (schema, build_key(self._prefix, name), lease.value)
+            )
         except Exception:  # A serialization error, where another got the name since the snapshot.
-            with suppress(NoAnswer, LockError):
-                if not_ours := await look():
-                    return not_ours
+            with suppress(TransientError, LockError):
+                if not_owned := await check_ownership():
+                    return not_owned
             raise
-        if row is None or not gate.in_transaction():
+        if row is None or not adapter.in_transaction():
             raise RuntimeError("guard() must be called inside a transaction, before its first read")
-        not_ours = None if row[0] else await look()
-        if row[0] is False and not_ours is None:
+        not_owned = None if row[0] else await check_ownership()
+        if row[0] is False and not_owned is None:
             raise RuntimeError(
                 f"this transaction cannot see the lease of {name!r}; begin it after the lock is "
                 "acquired, in the database that the locks are in"
             )
-        return not_ours
+        return not_owned
 
-    async def inspect(self, name: str, *, within: float, tells_queue: bool = False) -> Standing:
-        wish = "queue" if tells_queue else None
-        answer = await self._insist(lambda: Call("inspect", self._prefix, name, text=wish), within)
-        now_us, last_fencing_token, inside, waiters, holders, queue, pids = answer[3:]
-        holdings = tuple(
-            Holding.of(value, max(0.0, left), now_us, reads_only=reads_only)
-            for value, left, reads_only in holders
+    async def inspect(
+        self, name: str, *, timeout: float, include_waiters: bool = False
+    ) -> LockSnapshot:
+        detail = "queue" if include_waiters else None
+        reply = await self._request_with_retry(
+            lambda: ProcedureCall("inspect", self._prefix, name, payload=detail), timeout
         )
-        queued = tuple(Queued(*waiter) for waiter in queue)
-        return Standing(
-            holdings, inside, queued, waiters, last_fencing_token, guard_pids=tuple(pids)
+        now_us, last_fencing_token, holder_count, waiters, holders, queue, pids = reply[3:]
+        holder_records = tuple(
+            HolderRecord.from_value(value, max(0.0, remaining), now_us, is_downgraded=is_downgraded)
+            for value, remaining, is_downgraded in holders
+        )
+        waiter_records = tuple(WaiterRecord(*waiter) for waiter in queue)
+        return LockSnapshot(
+            holder_records,
+            holder_count,
+            waiter_records,
+            waiters,
+            last_fencing_token,
+            guard_pids=tuple(pids),
         )
 
-    def key_of(self, name: str) -> str:
-        return key_of(self._prefix, name)
+    def key_for(self, name: str) -> str:
+        return build_key(self._prefix, name)
 
-    async def names(self, begin: str, *, within: float) -> list[str]:
-        answer = await self._insist(lambda: Call("names", self._prefix, begin), within)
-        return [unquote(key).partition("{")[2][:-1] for key in answer[3]]
+    async def list_names(self, name_prefix: str, *, timeout: float) -> list[str]:
+        reply = await self._request_with_retry(
+            lambda: ProcedureCall("names", self._prefix, name_prefix), timeout
+        )
+        return [unquote(key).partition("{")[2][:-1] for key in reply[3]]
 
-    async def examine(self, *, ttl: float, within: float) -> list[tuple[str, str]]:
-        return await examined(self._database, within)
+    async def diagnose(self, *, ttl: float, timeout: float) -> list[tuple[str, str]]:
+        return await diagnose(self._database, timeout)
 
     async def aclose(self) -> None:
-        self._lookout.close()
+        self._poller.close()
         try:
-            await self._batches.aclose()
+            await self._batcher.aclose()
         finally:
-            await self._spare.aclose()
+            await self._spare_batcher.aclose()
 
     # Waiters, and the messages to them.
 
     @property
-    def hears(self) -> bool:
+    def is_subscribed(self) -> bool:
         # Who does not hear asks often. A crowd that did so would be in the way of its own first
         # waiter; the lookout wakes that one.
-        return self._batches.hears or (self._batches.is_pooled and len(self._ours) > BATCH_MAX)
+        return self._batcher.is_subscribed or (
+            self._batcher.is_pooled and len(self._waiters) > MAX_BATCH_SIZE
+        )
 
-    def enlist(self, token: str, waiter: Waiter) -> None:
-        self._ours[token] = waiter
+    def add_waiter(self, token: str, waiter: Waiter) -> None:
+        self._waiters[token] = waiter
 
-    def listen(self, token: str) -> None:
-        if self._batches.wants_to_hear:
+    def subscribe(self, token: str) -> None:
+        if self._batcher.wants_subscription:
             return
-        self._batches.wants_to_hear = True
-        self._ours[token].poke()  # We listen from the next request on.
-        if self._batches.is_pooled:
+        self._batcher.wants_subscription = True
+        self._waiters[token].wake()  # We listen from the next request on.
+        if self._batcher.is_pooled:
             cause = "a pooler stands before PostgreSQL"
             _log.warning("no hand-off messages, waiters poll instead: %s", cause)
 
-    def delist(self, token: str) -> None:
-        self._ours.pop(token, None)
+    def remove_waiter(self, token: str) -> None:
+        self._waiters.pop(token, None)
 
-    def wake(self, message: str) -> None:
+    def on_notification(self, message: str) -> None:
         # Never a grant: every role may notify, and a read-only one sees the waiters' owner tokens.
-        if waiter := self._ours.get(message.partition("/")[0]):
-            waiter.poke()
+        if waiter := self._waiters.get(message.partition("/")[0]):
+            waiter.wake()
 
-    def miss(self) -> None:
-        for waiter in tuple(self._ours.values()):
-            waiter.poke()
+    def on_notifications_missed(self) -> None:
+        for waiter in tuple(self._waiters.values()):
+            waiter.wake()
 
     # Asking.
 
-    def _about(self, granting: Granting, verb: str, ms: int = 0, text: str | None = None) -> Own:
-        return Own(verb, self._prefix, granting.acquisition, granting.value, ms, text)
+    def _build_lease_call(
+        self, lease: LeaseRef, operation: str, duration_ms: int = 0, payload: str | None = None
+    ) -> AcquisitionCall:
+        return AcquisitionCall(
+            operation, self._prefix, lease.acquisition, lease.value, duration_ms, payload
+        )
 
-    async def _insist(self, call: Callable[[], Call], within: float) -> list[Any]:
-        return await insist(lambda left: self._ask(call(), left), within)
+    async def _request_with_retry(
+        self, make_call: Callable[[], ProcedureCall], timeout: float
+    ) -> list[Any]:
+        return await retry_request(lambda remaining: self._request(make_call(), remaining), timeout)
 
-    async def _ask(self, call: Call, within: float) -> list[Any]:
-        (answer,) = await self._batches.ask((call,), within)
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
-
-
-def _not_ours(answer: list[Any]) -> NotOurs | None:
-    return None if answer[0] == "ours" else NotOurs(answer[1])
+    async def _request(self, call: ProcedureCall, timeout: float) -> list[Any]:
+        (reply,) = await self._batcher.execute((call,), timeout)
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
 
 
-def _in_vain(acquisition: Acquisition, word: str, value: str | None = None) -> Exception:
+def _parse_not_owned(reply: list[Any]) -> NotOwned | None:
+    return None if reply[0] == "ours" else NotOwned(reply[1])
+
+
+def _make_acquire_error(
+    acquisition: Acquisition, status: str, value: str | None = None
+) -> Exception:
     """What comes out of an acquire that was neither granted nor refused."""
-    if word == "kept":
-        return ResultKept(b64decode(value or "").decode(errors="surrogateescape"))
-    if word == "taken":
-        return taken(acquisition.name)
-    if word == "guarded":
-        return NoAnswer("a transaction that its last holder guarded is still open")
-    assert isinstance(acquisition, Adoption), f"{word}, and then asked for again"
+    if status == "kept":
+        return CachedResultFound(b64decode(value or "").decode(errors="surrogateescape"))
+    if status == "taken":
+        return make_wrong_type_error(acquisition.name)
+    if status == "guarded":
+        return TransientError("a transaction that its last holder guarded is still open")
+    assert isinstance(acquisition, TicketAcquisition), f"{status}, and then asked for again"
     ticket = acquisition.ticket
     reason = LostReason.ADOPTED if ticket.is_adopted_by(value or "") else LostReason.EXPIRED
     return LeaseLostError(name=ticket.name, fencing_token=ticket.fencing_token, reason=reason)

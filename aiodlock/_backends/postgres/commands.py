@@ -8,128 +8,134 @@ import string
 from typing import Any, Final, TypeAlias
 from urllib.parse import quote
 
-from ..._core import clock
-from ..._core import tokens as names
-from ..._core.backend import Acquisition, Adoption, NoAnswer, Run
+from ..._core import clock, tokens
+from ..._core.backend import Acquisition, OnceAcquisition, TicketAcquisition, TransientError
 from ..._core.errors import NotAllowedError
 
-Outcome: TypeAlias = list[Any] | NotAllowedError | NoAnswer
+CallResult: TypeAlias = list[Any] | NotAllowedError | TransientError
 
 _TOMBSTONE_MS: Final = 60_000
-_LARGE_BYTES: Final = 20_000  # A request has one such result at most, so it stays short.
-_READABLE: Final = string.punctuation.replace("%", " ")
+_LARGE_PAYLOAD_BYTES: Final = 20_000  # A request has one such result at most, so it stays short.
+_UNESCAPED_CHARS: Final = string.punctuation.replace("%", " ")
 
 
 @functools.lru_cache(maxsize=1024)
-def key_of(prefix: str, name: str) -> str:
+def build_key(prefix: str, name: str) -> str:
     """What stands for *name* in the tables. It is ASCII without NUL, which every database takes."""
-    return quote(f"{prefix}{{{name}}}", _READABLE, errors="surrogatepass")
+    return quote(f"{prefix}{{{name}}}", _UNESCAPED_CHARS, errors="surrogatepass")
 
 
-class Call:
-    """One call. What *ms* and *text* mean depends on the verb."""
+class ProcedureCall:
+    """One call. What *duration_ms* and *payload* mean depends on the verb."""
 
-    who = seat = ""
-    other_ms = 0
-    why_late = "no answer in time"
+    owner = holder_slot = ""
+    secondary_ms = 0
+    timeout_message = "no answer in time"
 
     def __init__(
-        self, verb: str, prefix: str, name: str, ms: int = 0, text: str | None = None
+        self,
+        operation: str,
+        prefix: str,
+        name: str,
+        duration_ms: int = 0,
+        payload: str | None = None,
     ) -> None:
-        self.verb, self.name, self.key = verb, name, key_of(prefix, name)
-        self.ms, self.text = ms, text
-        self.is_large = len(text or "") > _LARGE_BYTES
-        self.answer: asyncio.Future[Outcome] = asyncio.Future()
+        self.operation, self.name, self.key = operation, name, build_key(prefix, name)
+        self.duration_ms, self.payload = duration_ms, payload
+        self.is_large = len(payload or "") > _LARGE_PAYLOAD_BYTES
+        self.future: asyncio.Future[CallResult] = asyncio.Future()
 
-    def leave(self) -> list[str | None]:
+    def prepare_row(self) -> list[str | None]:
         """Its row in the request that is sent now; every earlier request has ended."""
-        times = str(self.ms), str(self.other_ms)
-        return [self.verb, self.key, self.who, self.seat, *times, self.text]
+        durations = str(self.duration_ms), str(self.secondary_ms)
+        return [self.operation, self.key, self.owner, self.holder_slot, *durations, self.payload]
 
-    def come_back(self) -> None:
+    def on_skipped(self) -> None:
         """The server has skipped it, so it is as if it had never left."""
-        self.why_late = "another transaction keeps its row in aiodlock_lease locked"
+        self.timeout_message = "another transaction keeps its row in aiodlock_lease locked"
 
-    def hear(self, answer: list[Any]) -> None:
+    def on_reply(self, reply: list[Any]) -> None:
         """The server has answered; its caller may have left."""
-        self.end(answer)
+        self.resolve(reply)
 
-    def end(self, outcome: Outcome) -> None:
-        if not self.answer.done():
-            self.answer.set_result(outcome)
+    def resolve(self, result: CallResult) -> None:
+        if not self.future.done():
+            self.future.set_result(result)
 
 
-class Traces:
+class AcquisitionState:
     """Of one acquisition: its acquires that got no answer, and the ends that were sent."""
 
-    unanswered = 0
-    ends = 0
+    pending_acquires = 0
+    release_count = 0
 
 
-class Own(Call):
+class AcquisitionCall(ProcedureCall):
     """A call about an acquisition; with a *value*, about exactly that grant of it."""
 
     def __init__(
         self,
-        verb: str,
+        operation: str,
         prefix: str,
         acquisition: Acquisition,
         value: str | None = None,
-        ms: int = 0,
-        text: str | None = None,
+        duration_ms: int = 0,
+        payload: str | None = None,
     ) -> None:
-        super().__init__(verb, prefix, acquisition.name, ms, text)
-        self.who = value or acquisition.token
-        self.seat = acquisition.token if acquisition.is_shared else ""
+        super().__init__(operation, prefix, acquisition.name, duration_ms, payload)
+        self.owner = value or acquisition.token
+        self.holder_slot = acquisition.token if acquisition.is_shared else ""
         self.acquisition = acquisition
-        self.traces = acquisition.traces = acquisition.traces or Traces()
+        self.state = acquisition.backend_state = acquisition.backend_state or AcquisitionState()
 
 
-class Acquire(Own):
+class AcquireCall(AcquisitionCall):
     """Without an answer it may still arrive, also after the release."""
 
     sent_at = 0.0
 
-    def __init__(self, prefix: str, acquisition: Acquisition, ttl_ms: int, alive_ms: int) -> None:
-        super().__init__("acquire", prefix, acquisition, ms=ttl_ms)
-        self.other_ms = alive_ms
-        if isinstance(acquisition, Adoption):
-            self.text = acquisition.ticket.value
-        elif isinstance(acquisition, Run):
-            self.text = "result"
+    def __init__(
+        self, prefix: str, acquisition: Acquisition, ttl_ms: int, waiter_ttl_ms: int
+    ) -> None:
+        super().__init__("acquire", prefix, acquisition, duration_ms=ttl_ms)
+        self.secondary_ms = waiter_ttl_ms
+        if isinstance(acquisition, TicketAcquisition):
+            self.payload = acquisition.ticket.value
+        elif isinstance(acquisition, OnceAcquisition):
+            self.payload = "result"
 
-    def leave(self) -> list[str | None]:
+    def prepare_row(self) -> list[str | None]:
         self.sent_at = clock.now()
-        self.acquisition.was_sent = self.acquisition.may_stand = True
-        self.traces.unanswered += 1
-        return super().leave()
+        self.acquisition.was_sent = self.acquisition.needs_release = True
+        self.state.pending_acquires += 1
+        return super().prepare_row()
 
-    def come_back(self) -> None:
-        self.traces.unanswered -= 1
-        super().come_back()
+    def on_skipped(self) -> None:
+        self.state.pending_acquires -= 1
+        super().on_skipped()
 
-    def hear(self, answer: list[Any]) -> None:
-        self.traces.unanswered -= 1
-        stands = answer[0] == "ours" or (answer[0] == "refused" and self.other_ms > 0)
-        self.acquisition.may_stand = stands or self.traces.unanswered > 0
-        super().hear(answer)
+    def on_reply(self, reply: list[Any]) -> None:
+        self.state.pending_acquires -= 1
+        is_stored = reply[0] == "ours" or (reply[0] == "refused" and self.secondary_ms > 0)
+        self.acquisition.needs_release = is_stored or self.state.pending_acquires > 0
+        super().on_reply(reply)
 
 
-class Release(Own):
+class ReleaseCall(AcquisitionCall):
     """Leaves a tombstone where an acquire may still arrive."""
 
-    def __init__(self, prefix: str, acquisition: Acquisition, keep_until: float | None) -> None:
+    def __init__(self, prefix: str, acquisition: Acquisition, cooldown_until: float | None) -> None:
         super().__init__("release", prefix, acquisition)
-        self._keep_until = keep_until
+        self._cooldown_until = cooldown_until
 
-    def leave(self) -> list[str | None]:
-        self.traces.ends += 1
-        self.other_ms = _TOMBSTONE_MS if self.traces.unanswered else 0
-        if self._keep_until is not None:
-            self.ms = max(0, clock.ttl_ms(self._keep_until - clock.now()))
-            self.text = names.retired(self.who)
-        return super().leave()
+    def prepare_row(self) -> list[str | None]:
+        self.state.release_count += 1
+        self.secondary_ms = _TOMBSTONE_MS if self.state.pending_acquires else 0
+        if self._cooldown_until is not None:
+            self.duration_ms = max(0, clock.to_milliseconds(self._cooldown_until - clock.now()))
+            self.payload = tokens.make_cooldown_token(self.owner)
+        return super().prepare_row()
 
-    def come_back(self) -> None:
-        self.traces.ends -= 1
-        super().come_back()
+    def on_skipped(self) -> None:
+        self.state.release_count -= 1
+        super().on_skipped()

@@ -12,40 +12,40 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import asyncpg
 
-from ..._core.backend import NoAnswer
+from ..._core.backend import TransientError
 from ..._core.errors import NotAllowedError
-from ..resolver import resolve
+from ..resolver import resolve_endpoint
 from ..urls import Endpoint
 from .connector import AsyncpgLoop, connect_to_any
 
-_HOST: Final = r"(?:\[[\w:.%]+\]|[\w.%~-]*)(?::([0-9]{0,5}))?"
-_URL: Final = re.compile(
-    rf"[\w+]+://(?:(?P<login>[^/?#\[\]]*)@)?(?P<hosts>{_HOST}(?:,{_HOST})*)"
+_HOST_PATTERN: Final = r"(?:\[[\w:.%]+\]|[\w.%~-]*)(?::([0-9]{0,5}))?"
+_URL_PATTERN: Final = re.compile(
+    rf"[\w+]+://(?:(?P<login>[^/?#\[\]]*)@)?(?P<hosts>{_HOST_PATTERN}(?:,{_HOST_PATTERN})*)"
     r"(?P<path>/[^?#@]*)?(?:\?(?P<query>(?:[\w.]+=[^&#]*(?:&|$))*))?"
 )
-_ALLOWED: Final = (
+_URL_USAGE: Final = (
     "the URL must be like postgresql://user:password@host:5432/database?sslmode=require, with "
     "special characters percent-encoded"
 )
 # Options for SQLAlchemy or libpq. asyncpg would send them to the server, which refuses them.
-_NOT_FOR_US: Final = re.compile(
+_IGNORED_OPTION_PATTERN: Final = re.compile(
     r"(prepared_)?statement_cache_size|prepare_threshold|async_fallback|pgbouncer"
     r"|(connect_|command_)?timeout|keepalives\w*"
 )
 _SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
 # By SQLSTATE: no such function or table. The login, the database, its schema, a right, a setting.
-_NOT_SET_UP: Final = ("42883", "42P01")
-_REFUSED: Final = ("28", "3D000", "3F000", "42501", "42704", "22023")
+_MISSING_SCHEMA_SQLSTATES: Final = ("42883", "42P01")
+_DENIED_SQLSTATES: Final = ("28", "3D000", "3F000", "42501", "42704", "22023")
 # PgBouncer has one SQLSTATE for all that goes wrong.
-_POOLER_REFUSES: Final = re.compile("authentication failed|no such|unsupported startup")
-_ALL_HOSTS_S: Final = 1.0  # Within this time each host of the URL is tried.
-_ALL_ADDRESSES_S: Final = 0.5  # The same for the addresses of one host.
+_POOLER_DENIED_PATTERN: Final = re.compile("authentication failed|no such|unsupported startup")
+_HOST_SPREAD_S: Final = 1.0  # Within this time each host of the URL is tried.
+_ADDRESS_SPREAD_S: Final = 0.5  # The same for the addresses of one host.
 _FIND_SCHEMA: Final = (
     "SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = 'aiodlock_lease'::regclass"
 )
 
 
-class Database:
+class PostgresDatabase:
     """What a URL of asyncpg or SQLAlchemy names.
 
     Raises:
@@ -60,13 +60,13 @@ class Database:
             raise TypeError(
                 "the URL must be a str; of SQLAlchemy: url.render_as_string(hide_password=False)"
             )
-        if (parts := _URL.fullmatch(url)) is None:
-            raise ValueError(_ALLOWED)
-        options, path = _options(parts["query"] or ""), parts["path"] or ""
-        self._has_session = options.pop("pooler", None) == "session"
-        self._hosts = tuple(_hosts(parts["hosts"], options))
+        if (parts := _URL_PATTERN.fullmatch(url)) is None:
+            raise ValueError(_URL_USAGE)
+        options, path = _parse_options(parts["query"] or ""), parts["path"] or ""
+        self._is_session_pooler = options.pop("pooler", None) == "session"
+        self._hosts = tuple(_parse_hosts(parts["hosts"], options))
         self.address = f"postgresql://{','.join(self._hosts)}{path}"
-        self._login = f"{parts['login'].replace('@', '%40')}@" if parts["login"] else ""
+        self._userinfo = f"{parts['login'].replace('@', '%40')}@" if parts["login"] else ""
         self._path, self._options = path, options
         self._last_ip: str | None = None
 
@@ -78,7 +78,7 @@ class Database:
         """
         hosts = self._hosts
         try:
-            host, connection = await connect_to_any(hosts, self._connect_to_host, _ALL_HOSTS_S)
+            host, connection = await connect_to_any(hosts, self._connect_to_host, _HOST_SPREAD_S)
         except ExceptionGroup as group:
             errors = group.exceptions
         else:
@@ -91,20 +91,22 @@ class Database:
         options = self._options
         if len(self._hosts) > 1 or len(ips) > 1:
             options = {"target_session_attrs": "read-write", **options}
-        url = f"postgresql://{self._login}{host}{self._path}?{urlencode(options)}"
+        url = f"postgresql://{self._userinfo}{host}{self._path}?{urlencode(options)}"
 
         async def connect(ip: str | None) -> Any:
             return await asyncpg.connect(url, statement_cache_size=0, loop=AsyncpgLoop(ip))
 
         try:
-            self._last_ip, connection = await connect_to_any(ips, connect, _ALL_ADDRESSES_S)
+            self._last_ip, connection = await connect_to_any(ips, connect, _ADDRESS_SPREAD_S)
         except ExceptionGroup as group:
             errors = group.exceptions
         else:
             return connection
         # A name often has an address that nothing listens on, such as ::1 for localhost. That must
         # not hide a wrong password.
-        raise _combine_errors([each for each in errors if not isinstance(each, OSError)] or errors)
+        raise _combine_errors(
+            [failure for failure in errors if not isinstance(failure, OSError)] or errors
+        )
 
     async def pin_schema(self, connection: Any) -> None:
         """Look the tables up on the search path once, so that later changes to it do not matter."""
@@ -112,57 +114,63 @@ class Database:
             self.schema = await connection.fetchval(_FIND_SCHEMA)
 
     @asynccontextmanager
-    async def visit(self, within: float) -> AsyncIterator[Any]:
-        """A connection for a block of so many seconds; what fails comes out as its `trouble`."""
+    async def open_connection(self, timeout: float) -> AsyncIterator[Any]:
+        """A connection for a block of so many seconds; what fails comes out as its `translate_error`."""
         connection = None
         try:
-            async with asyncio.timeout(within):
+            async with asyncio.timeout(timeout):
                 yield (connection := await self.connect())
         except Exception as error:
-            raise trouble(error, "") from error
+            raise translate_error(error, "") from error
         finally:
             if connection is not None:
                 connection.terminate()
 
-    async def keeps_session(self, connection: Any) -> bool:
+    async def has_dedicated_session(self, connection: Any) -> bool:
         """Whether one process of the server is ours alone. A pooler makes up a process id."""
         pid = connection.get_server_pid()
-        return self._has_session or pid == await connection.fetchval("SELECT pg_backend_pid()")
+        return self._is_session_pooler or pid == await connection.fetchval(
+            "SELECT pg_backend_pid()"
+        )
 
 
-def trouble(error: BaseException, name: str) -> NotAllowedError | NoAnswer:
+def translate_error(error: BaseException, name: str) -> NotAllowedError | TransientError:
     """What *error* means for a call about *name*."""
-    state = getattr(error, "sqlstate", None) or ""
-    words = str(error).partition("\n")[0] or type(error).__name__
-    meaning: NotAllowedError | NoAnswer
-    if state in _NOT_SET_UP:
-        meaning = NotAllowedError(
+    sqlstate = getattr(error, "sqlstate", None) or ""
+    message = str(error).partition("\n")[0] or type(error).__name__
+    translated: NotAllowedError | TransientError
+    if sqlstate in _MISSING_SCHEMA_SQLSTATES:
+        translated = NotAllowedError(
             "this database is not set up for locks; run `aiodlock postgres create`, or put the "
-            f"output of `aiodlock postgres sql` into a migration ({words})",
+            f"output of `aiodlock postgres sql` into a migration ({message})",
             name=name,
         )
     elif (
-        state.startswith(_REFUSED)
-        or (state == "08P01" and _POOLER_REFUSES.search(words))
+        sqlstate.startswith(_DENIED_SQLSTATES)
+        or (sqlstate == "08P01" and _POOLER_DENIED_PATTERN.search(message))
         or isinstance(error, asyncpg.ClientConfigurationError)
     ):
-        meaning = NotAllowedError(f"PostgreSQL refuses: {words}", name=name)
+        translated = NotAllowedError(f"PostgreSQL refuses: {message}", name=name)
     elif isinstance(error, asyncpg.TargetServerAttributeNotMatched):
-        meaning = NoAnswer("the server is a standby, or is read-only")
+        translated = TransientError("the server is a standby, or is read-only")
     elif isinstance(error, FileNotFoundError):  # It does not say which.
-        meaning = NoAnswer("a file is missing: sslrootcert, sslcert, sslkey or the Unix socket")
+        translated = TransientError(
+            "a file is missing: sslrootcert, sslcert, sslkey or the Unix socket"
+        )
     else:
-        meaning = NoAnswer("no answer in time" if isinstance(error, TimeoutError) else words)
-    meaning.__cause__ = error
-    return meaning
+        translated = TransientError(
+            "no answer in time" if isinstance(error, TimeoutError) else message
+        )
+    translated.__cause__ = error
+    return translated
 
 
 def _combine_errors(errors: Sequence[Exception]) -> Exception:
     """Return one error for several servers. It is permanent only if all of them denied access."""
-    meanings = [trouble(error, "") for error in errors]
-    if len(errors) == 1 or all(isinstance(each, NotAllowedError) for each in meanings):
+    translated = [translate_error(error, "") for error in errors]
+    if len(errors) == 1 or all(isinstance(failure, NotAllowedError) for failure in translated):
         return errors[0]
-    return ConnectionError("; ".join(dict.fromkeys(map(str, meanings))))
+    return ConnectionError("; ".join(dict.fromkeys(map(str, translated))))
 
 
 async def _resolve_host(host: str) -> Sequence[str | None]:
@@ -170,12 +178,16 @@ async def _resolve_host(host: str) -> Sequence[str | None]:
     name = unquote(host.partition(":")[0])
     if not name or name.startswith(("/", "[")):  # PGHOST, a Unix socket, or an IPv6 address.
         return [None]
-    return [address.ip for address in await resolve(Endpoint(name, 0))]
+    return [address.ip for address in await resolve_endpoint(Endpoint(name, 0))]
 
 
-def _options(query: str) -> dict[str, str]:
+def _parse_options(query: str) -> dict[str, str]:
     """Those of a URL, as asyncpg names them."""
-    pairs = [(key, value) for key, value in parse_qsl(query) if not _NOT_FOR_US.fullmatch(key)]
+    pairs = [
+        (key, value)
+        for key, value in parse_qsl(query)
+        if not _IGNORED_OPTION_PATTERN.fullmatch(key)
+    ]
     options = {"application_name": "aiodlock", **dict(pairs)}
     if "host" in options:
         options["host"] = ",".join(value for key, value in pairs if key == "host")
@@ -188,15 +200,15 @@ def _options(query: str) -> dict[str, str]:
     return options
 
 
-def _hosts(before_path: str, options: dict[str, str]) -> Iterator[str]:
+def _parse_hosts(netloc: str, options: dict[str, str]) -> Iterator[str]:
     """Each with its port. They may stand among the *options*, and are taken out of them."""
-    hosts = before_path or quote(options.pop("host", ""), safe=",:[]")
+    hosts = netloc or quote(options.pop("host", ""), safe=",:[]")
     ports = options.pop("port", "") if hosts else ""
     if hosts and "" in hosts.split(","):
-        raise ValueError(_ALLOWED)
+        raise ValueError(_URL_USAGE)
     for host, port in zip(hosts.split(","), itertools.cycle(ports.split(","))):
         if port and not re.search(r":\d+$", host):
             host = f"{host}:{port}"
-        if not (parts := re.fullmatch(_HOST, host)) or int(parts[1] or 0) > 65535:
-            raise ValueError(_ALLOWED)
+        if not (parts := re.fullmatch(_HOST_PATTERN, host)) or int(parts[1] or 0) > 65535:
+            raise ValueError(_URL_USAGE)
         yield host

@@ -41,10 +41,10 @@ async def connect_to_any(
     finally:
         for attempt in attempts:
             attempt.cancel()
-            attempt.add_done_callback(_discard)
+            attempt.add_done_callback(_discard_connection)
 
 
-def _discard(attempt: asyncio.Task[Any]) -> None:
+def _discard_connection(attempt: asyncio.Task[Any]) -> None:
     if not attempt.cancelled() and not attempt.exception():
         attempt.result().terminate()
 

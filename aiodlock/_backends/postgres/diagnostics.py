@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from .connection import Database
+from .connection import PostgresDatabase
 
-_LONG_S: Final = 60
-_FACTS: Final = """
+_LONG_TRANSACTION_S: Final = 60
+_FACTS_QUERY: Final = """
 SELECT current_setting('server_version') AS version,
   pg_is_in_recovery() OR current_setting('transaction_read_only')::bool AS reads_only,
   current_setting('fsync')::bool AS fsync,
@@ -28,26 +28,28 @@ SELECT current_setting('server_version') AS version,
 """
 
 
-async def examined(database: Database, within: float) -> list[tuple[str, str]]:
+async def diagnose(database: PostgresDatabase, timeout: float) -> list[tuple[str, str]]:
     """Each finding's id, and what was seen."""
-    async with database.visit(within) as connection:
+    async with database.open_connection(timeout) as connection:
         await database.pin_schema(connection)
-        facts = dict(await connection.fetchrow(_FACTS, database.schema), schema=database.schema)
-        facts["keeps_session"] = await database.keeps_session(connection)
-    return [*_of_the_server(facts), *_check_setup(facts), *_of_its_use(facts)]
+        facts = dict(
+            await connection.fetchrow(_FACTS_QUERY, database.schema), schema=database.schema
+        )
+        facts["keeps_session"] = await database.has_dedicated_session(connection)
+    return [*_check_server(facts), *_check_setup(facts), *_check_usage(facts)]
 
 
 def _check_setup(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     in_use = f"locks are in the schema {facts['schema']}"
-    if others := [schema for schema in facts["schemas"] if schema != facts["schema"]]:
-        yield "postgres-several-schemas", f"{in_use}; also installed in: {', '.join(others)}"
+    if other_schemas := [schema for schema in facts["schemas"] if schema != facts["schema"]]:
+        yield "postgres-several-schemas", f"{in_use}; also installed in: {', '.join(other_schemas)}"
     else:
         yield "server", in_use
     if facts["idle_timeout"] == "0":
         yield "postgres-no-idle-timeout", "idle_in_transaction_session_timeout is 0"
 
 
-def _of_the_server(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _check_server(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     yield (
         "postgres-read-only" if facts["reads_only"] else "server",
         f"PostgreSQL {facts['version']}",
@@ -64,7 +66,7 @@ def _of_the_server(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "failover", "no standby is connected"
 
 
-def _of_its_use(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _check_usage(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     if facts["missing"]:
         yield "postgres-rights", f"missing: {', '.join(facts['missing'])}"
     else:
@@ -73,7 +75,7 @@ def _of_its_use(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "messages", "waiters are told at once"
     else:
         yield "postgres-pooler", "a pooler stands before the server"
-    if facts["oldest_s"] > _LONG_S:
+    if facts["oldest_s"] > _LONG_TRANSACTION_S:
         yield "postgres-dead-rows", f"a transaction has been open for {facts['oldest_s']:.0f} s"
     elif not facts["autovacuum"]:
         yield "postgres-dead-rows", "autovacuum is off"

@@ -2,29 +2,29 @@
 
 from __future__ import annotations
 
-from ..._core.backend import Opener, Store
+from ..._core.backend import Backend, BackendFactory
 
 try:
-    from .backend import PostgresStore
-    from .connection import Database
+    from .backend import PostgresBackend
+    from .connection import PostgresDatabase
 except ModuleNotFoundError as missing:
     raise RuntimeError("PostgreSQL needs asyncpg: pip install 'aiodlock[postgres]'") from missing
 
 
-def of_url(url: str) -> Opener:
+def from_url(url: str) -> BackendFactory:
     """What opens the store in the database at *url*."""
-    return _Postgres(Database(url))
+    return PostgresFactory(PostgresDatabase(url))
 
 
-class _Postgres(Opener):
-    def __init__(self, database: Database) -> None:
+class PostgresFactory(BackendFactory):
+    def __init__(self, database: PostgresDatabase) -> None:
         self._database = database
 
     @property
     def address(self) -> str:
         return self._database.address
 
-    def open(self, *, prefix: str, client_id: str, request_timeout: float) -> Store:
-        return PostgresStore(
+    def create_backend(self, *, prefix: str, client_id: str, request_timeout: float) -> Backend:
+        return PostgresBackend(
             self._database, prefix=prefix, client_id=client_id, request_timeout=request_timeout
         )

@@ -13,50 +13,59 @@ from typing import Final
 from ..._core.backend import Waiter
 
 # The pause grows for as long as the holder stays the same.
-_FIRST_S: Final = 0.01
-_FACTOR: Final = 1.3
-_LONGEST_S: Final = 1.0
+_MIN_POLL_INTERVAL_S: Final = 0.01
+_BACKOFF_FACTOR: Final = 1.3
+_MAX_POLL_INTERVAL_S: Final = 1.0
 
 
 @dataclass
-class _Line:
+class _LocalWaiters:
     timer: asyncio.TimerHandle
     fencing_token: int
     tokens: dict[str, None] = field(default_factory=dict)  # In the order in which they came.
 
 
-class Lookout:
-    """Bound: a timer for each name that one of *ours* waits for."""
+class HeadWaiterPoller:
+    """Bound: a timer for each name that one of *waiters* waits for."""
 
-    def __init__(self, ours: Mapping[str, Waiter]) -> None:
-        self._ours = ours
-        self._lines: dict[str, _Line] = {}
+    def __init__(self, waiters: Mapping[str, Waiter]) -> None:
+        self._waiters = waiters
+        self._local_waiters: dict[str, _LocalWaiters] = {}
 
-    def refused(self, name: str, token: str, last_fencing_token: int) -> None:
-        line = self._lines.get(name)
-        if line is None:
-            line = self._lines[name] = _Line(self._after(_FIRST_S, name), last_fencing_token)
-        elif line.fencing_token != last_fencing_token:
-            line.timer.cancel()
-            line.timer, line.fencing_token = self._after(_FIRST_S, name), last_fencing_token
-            self._forget_gone(line)
-        line.tokens[token] = None
+    def on_refused(self, name: str, token: str, last_fencing_token: int) -> None:
+        local_waiters = self._local_waiters.get(name)
+        if local_waiters is None:
+            local_waiters = self._local_waiters[name] = _LocalWaiters(
+                self._schedule_poll(_MIN_POLL_INTERVAL_S, name), last_fencing_token
+            )
+        elif local_waiters.fencing_token != last_fencing_token:
+            local_waiters.timer.cancel()
+            local_waiters.timer, local_waiters.fencing_token = (
+                self._schedule_poll(_MIN_POLL_INTERVAL_S, name),
+                last_fencing_token,
+            )
+            self._prune_waiters(local_waiters)
+        local_waiters.tokens[token] = None
 
     def close(self) -> None:
-        for line in self._lines.values():
-            line.timer.cancel()
+        for local_waiters in self._local_waiters.values():
+            local_waiters.timer.cancel()
 
-    def _after(self, pause_s: float, name: str) -> asyncio.TimerHandle:
-        return asyncio.get_running_loop().call_later(pause_s, self._poke, pause_s, name)
+    def _schedule_poll(self, delay_s: float, name: str) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(delay_s, self._wake_head, delay_s, name)
 
-    def _poke(self, pause_s: float, name: str) -> None:
-        line = self._lines[name]
-        self._forget_gone(line)
-        if line.tokens:
-            self._ours[next(iter(line.tokens))].poke()
-            line.timer = self._after(min(_LONGEST_S, pause_s * _FACTOR), name)
+    def _wake_head(self, delay_s: float, name: str) -> None:
+        local_waiters = self._local_waiters[name]
+        self._prune_waiters(local_waiters)
+        if local_waiters.tokens:
+            self._waiters[next(iter(local_waiters.tokens))].wake()
+            local_waiters.timer = self._schedule_poll(
+                min(_MAX_POLL_INTERVAL_S, delay_s * _BACKOFF_FACTOR), name
+            )
         else:
-            del self._lines[name]
+            del self._local_waiters[name]
 
-    def _forget_gone(self, line: _Line) -> None:
-        line.tokens = {token: None for token in line.tokens if token in self._ours}
+    def _prune_waiters(self, local_waiters: _LocalWaiters) -> None:
+        local_waiters.tokens = {
+            token: None for token in local_waiters.tokens if token in self._waiters
+        }

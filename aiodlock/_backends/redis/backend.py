@@ -12,266 +12,281 @@ from ..._core.backend import (
     NOT_A_LOCK,
     Acquisition,
     Granted,
-    Granting,
-    HandOver,
-    NoAnswer,
-    NotOurs,
+    HandOverRequest,
+    LeaseRef,
+    LockSnapshot,
+    NotOwned,
+    OnceResult,
     Refused,
     Released,
-    Result,
-    Standing,
+    TransientError,
     Waiter,
 )
 from ..._core.errors import LockError, NameTakenError
-from ..._core.tasks import Background
-from .batching import Extensions
-from .commands import NOT_YET, Acquire, Us, releasing
-from .connection.executor import Caller
-from .connection.protocol import maybe_text, trouble
-from .connection.pubsub import Inbox
-from .connection.router import Router
-from .inspection import Inspect
-from .keys import inbox_of
-from .shared_calls import Downgrade
-from .special_calls import ACQUIRES, ending_call
+from ..._core.tasks import BackgroundTasks
+from .batching import ExtendBatcher
+from .commands import CLEANUP_INCOMPLETE, AcquireCall, ClientContext, select_release_call
+from .connection.executor import ScriptExecutor
+from .connection.protocol import decode_optional_text, translate_error
+from .connection.pubsub import Subscriber
+from .connection.router import ConnectionRouter
+from .inspection import InspectCall
+from .keys import build_channel
+from .shared_calls import DowngradeCall
+from .special_calls import ACQUIRE_CALLS, build_end_lease_call
 
 _log = logging.getLogger("aiodlock")
 
 # A script stops the server for everybody else: so many leases take about half a millisecond.
-_TOGETHER_MAX: Final = 100
+_MAX_EXTEND_BATCH: Final = 100
 # So many are remembered that may still be handed a lock: a minute of an outage.
-_GIVEN_UP_MAX: Final = 1000
+_MAX_UNCONFIRMED_RELEASES: Final = 1000
 
 
-class RedisStore:
+class RedisBackend:
     """Redis or Valkey, over one connection to each primary and one for messages.
 
     Args:
-        router: Makes the router, given what to call when a connection was lost.
+        router_factory: Makes the router, given what to call when a connection was lost.
     """
 
     has_queue = True
 
     def __init__(
         self,
-        router: Callable[[Callable[[], None]], Router],
+        router_factory: Callable[[Callable[[], None]], ConnectionRouter],
         *,
         prefix: str,
         client_id: str,
         request_timeout: float,
     ) -> None:
-        self._us = Us(prefix, client_id, on_standing=self._notice, on_release=self._notice_released)
+        self._context = ClientContext(
+            prefix,
+            client_id,
+            on_holder_seen=self._on_holder_seen,
+            on_release=self._on_release_reply,
+        )
         self._request_timeout = request_timeout
-        self._ours: dict[str, Waiter] = {}  # Bound: as many as acquire.
-        self._listening: set[str] = set()
-        self._notified: set[str] = set()  # Woken waiters that have not been refused since.
-        self._given_up: dict[str, Acquisition] = {}  # Their releases were not answered.
-        self._background = Background()
-        self._router = router(self._lose_link)
-        channel = inbox_of(prefix, client_id)
-        self._is_warned = False
-        self._caller = Caller(
+        self._waiters: dict[str, Waiter] = {}  # Bound: as many as acquire.
+        self._subscribed_tokens: set[str] = set()
+        self._notified_tokens: set[str] = set()  # Woken waiters that have not been refused since.
+        self._unconfirmed_releases: dict[str, Acquisition] = {}  # Their releases were not answered.
+        self._background = BackgroundTasks()
+        self._router = router_factory(self._on_connection_lost)
+        channel = build_channel(prefix, client_id)
+        self._has_warned = False
+        self._executor = ScriptExecutor(
             self._router,
             self._background,
             channel=channel,
             request_timeout=request_timeout,
-            on_mute=self._warn_of_polling,
+            on_publish_denied=self._warn_about_polling,
         )
-        together = _TOGETHER_MAX if self._router.has_one_primary else 1
-        self._extensions = Extensions(self._caller, together=together)
-        self._inbox = Inbox(
-            self._router.inbox_source,
+        max_batch = _MAX_EXTEND_BATCH if self._router.has_one_primary else 1
+        self._extend_batcher = ExtendBatcher(self._executor, max_batch=max_batch)
+        self._subscriber = Subscriber(
+            self._router.get_pubsub_source,
             channel,
             request_timeout=request_timeout,
-            on_message=self._wake,
-            on_hear=self._inbox_hears,
-            on_deaf=self._warn_of_polling,
-            is_needed=self._is_listening,
+            on_message=self._wake_waiter,
+            on_subscribed=self._on_subscribed,
+            on_failure=self._warn_about_polling,
+            is_needed=self._needs_subscription,
         )
 
     @property
-    def extends_together(self) -> int:
-        return self._extensions.together
+    def max_extend_batch(self) -> int:
+        return self._extend_batcher.max_batch
 
     @property
-    def hears(self) -> bool:
-        return self._inbox.hears
+    def is_subscribed(self) -> bool:
+        return self._subscriber.is_subscribed
 
     async def acquire(
-        self, acquisition: Acquisition, *, ttl_ms: int, alive_ms: int, within: float
+        self, acquisition: Acquisition, *, ttl_ms: int, waiter_ttl_ms: int, timeout: float
     ) -> Granted | Refused:
-        call = ACQUIRES.get(type(acquisition), Acquire)(acquisition, self._us, ttl_ms, alive_ms)
+        call = ACQUIRE_CALLS.get(type(acquisition), AcquireCall)(
+            acquisition, self._context, ttl_ms, waiter_ttl_ms
+        )
         token = acquisition.token
-        was_notified = token in self._notified
-        end = clock.now() + within
-        reply = await self._caller.reply(call, within)
+        was_notified = token in self._notified_tokens
+        deadline = clock.now() + timeout
+        reply = await self._executor.execute(call, timeout)
         # One call drops a part of the dead waiters only; each such answer tells of progress.
-        while reply[0] == 0 and reply[2] == NOT_YET and clock.now() < end:
-            reply = await self._caller.reply(call, end - clock.now())
-        answer = call.answer(reply)
+        while reply[0] == 0 and reply[2] == CLEANUP_INCOMPLETE and clock.now() < deadline:
+            reply = await self._executor.execute(call, deadline - clock.now())
+        result = call.parse_reply(reply)
         if reply[0] == 0:
             if was_notified:
-                self._notified.discard(token)
-            if alive_ms == 0:  # Nothing is left of it, unless a copy is still on its way.
-                acquisition.may_stand = bool(acquisition.traces.asked)
-        elif reply[3] and token in self._ours and token not in self._notified:
-            self._inbox.doubt()  # It held already: a message should have told it.
-        return answer
+                self._notified_tokens.discard(token)
+            if waiter_ttl_ms == 0:  # Nothing is left of it, unless a copy is still on its way.
+                acquisition.needs_release = bool(acquisition.backend_state.pending_connection_ids)
+        elif reply[3] and token in self._waiters and token not in self._notified_tokens:
+            self._subscriber.check_health()  # It held already: a message should have told it.
+        return result
 
     async def extend(
-        self, leases: Sequence[Granting], *, ttl_ms: int, within: float
-    ) -> list[float | NotOurs | LockError | NoAnswer]:
-        deadline = clock.deadline(clock.now(), ttl_ms)
-        answers = await self._extensions.ask(leases, ttl_ms, within)
+        self, leases: Sequence[LeaseRef], *, ttl_ms: int, timeout: float
+    ) -> list[float | NotOwned | LockError | TransientError]:
+        deadline = clock.compute_deadline(clock.now(), ttl_ms)
+        results = await self._extend_batcher.extend(leases, ttl_ms, timeout)
         return [
-            self._extended(lease, answer, deadline)
-            for lease, answer in zip(leases, answers, strict=True)
+            self._convert_extend_result(lease, result, deadline)
+            for lease, result in zip(leases, results, strict=True)
         ]
 
-    def _extended(
-        self, lease: Granting, answer: tuple[int, Any] | LockError | NoAnswer, deadline: float
-    ) -> float | NotOurs | LockError | NoAnswer:
-        if isinstance(answer, tuple):
-            is_ours, standing = answer
-            if is_ours:
+    def _convert_extend_result(
+        self, lease: LeaseRef, result: tuple[int, Any] | LockError | TransientError, deadline: float
+    ) -> float | NotOwned | LockError | TransientError:
+        if isinstance(result, tuple):
+            is_owned, current_value = result
+            if is_owned:
                 return deadline
-            if not isinstance(standing, Exception):
-                self._notice(standing := maybe_text(standing))
-                return NotOurs(standing)
-            answer = trouble(standing, lease.acquisition.name)
-            answer.__cause__ = standing
-        return NotOurs(NOT_A_LOCK) if isinstance(answer, NameTakenError) else answer
+            if not isinstance(current_value, Exception):
+                self._on_holder_seen(current_value := decode_optional_text(current_value))
+                return NotOwned(current_value)
+            result = translate_error(current_value, lease.acquisition.name)
+            result.__cause__ = current_value
+        return NotOwned(NOT_A_LOCK) if isinstance(result, NameTakenError) else result
 
     async def release(
         self,
         acquisition: Acquisition,
         *,
-        within: float,
-        keep_until: float | None = None,
-        insists: bool = True,
+        timeout: float,
+        cooldown_until: float | None = None,
+        retry: bool = True,
     ) -> Released:
-        kind = releasing(is_shared=acquisition.is_shared, keep_until=keep_until)
-        call = kind(acquisition, self._us)
+        make_call = select_release_call(
+            is_shared=acquisition.is_shared, cooldown_until=cooldown_until
+        )
+        call = make_call(acquisition, self._context)
         try:
-            reply = await self._caller.reply(call, within, insists=insists)
+            reply = await self._executor.execute(call, timeout, retry=retry)
         except NameTakenError:
-            return Released(False, NOT_A_LOCK, self._us.traces(acquisition).releases > 1)
-        except NoAnswer:
+            return Released(
+                False, NOT_A_LOCK, self._context.get_state(acquisition).release_count > 1
+            )
+        except TransientError:
             # For a message it is released again: not if that frees a name that stays taken, or the
             # lock of another, which `break_lock` did not reach.
-            if keep_until is None and acquisition.was_sent:
-                self._remember(acquisition)
+            if cooldown_until is None and acquisition.was_sent:
+                self._track_unconfirmed_release(acquisition)
             raise
-        self._given_up.pop(acquisition.token, None)
+        self._unconfirmed_releases.pop(acquisition.token, None)
         if acquisition.handed_over is not None:  # After it: no late copy can hand it over any more.
             await self.release(
-                acquisition.handed_over, within=within, keep_until=keep_until, insists=insists
+                acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
             )
-        return call.answer(reply)
+        return call.parse_reply(reply)
 
-    async def downgrade(self, acquisition: Acquisition, *, within: float) -> NotOurs | None:
-        call = Downgrade(acquisition, self._us)
+    async def downgrade(self, acquisition: Acquisition, *, timeout: float) -> NotOwned | None:
+        call = DowngradeCall(acquisition, self._context)
         try:
-            reply = await self._caller.reply(call, within, insists=True)
+            reply = await self._executor.execute(call, timeout, retry=True)
         except NameTakenError:
-            return NotOurs(NOT_A_LOCK)
-        return None if reply[0] else NotOurs(None)
+            return NotOwned(NOT_A_LOCK)
+        return None if reply[0] else NotOwned(None)
 
-    async def end(
-        self, granting: Granting, ending: HandOver | Result, *, within: float
-    ) -> NotOurs | None:
-        call = ending_call(granting, ending, self._us)
-        traces = self._us.traces(granting.acquisition)
-        traces.releases += 1  # Unless it is answered, a release may find that it was done.
+    async def end_lease(
+        self, lease: LeaseRef, request: HandOverRequest | OnceResult, *, timeout: float
+    ) -> NotOwned | None:
+        call = build_end_lease_call(lease, request, self._context)
+        state = self._context.get_state(lease.acquisition)
+        state.release_count += 1  # Unless it is answered, a release may find that it was done.
         try:
-            is_ours, standing = await self._caller.reply(call, within, insists=True)
+            is_owned, current_value = await self._executor.execute(call, timeout, retry=True)
         except NameTakenError:
-            return NotOurs(NOT_A_LOCK)
-        traces.releases -= 1
-        granting.acquisition.handed_over = None
-        if is_ours and traces.asked:  # A late copy of its acquire must find a tombstone.
-            with suppress(NoAnswer):
-                await self.release(granting.acquisition, within=within)
-        return None if is_ours else NotOurs(maybe_text(standing))
+            return NotOwned(NOT_A_LOCK)
+        state.release_count -= 1
+        lease.acquisition.handed_over = None
+        if (
+            is_owned and state.pending_connection_ids
+        ):  # A late copy of its acquire must find a tombstone.
+            with suppress(TransientError):
+                await self.release(lease.acquisition, timeout=timeout)
+        return None if is_owned else NotOwned(decode_optional_text(current_value))
 
-    async def inspect(self, name: str, *, within: float, tells_queue: bool = False) -> Standing:
-        call = Inspect(name, self._us.keys(name), tells_queue=tells_queue)
-        return call.answer(await self._caller.reply(call, within, insists=True))
+    async def inspect(
+        self, name: str, *, timeout: float, include_waiters: bool = False
+    ) -> LockSnapshot:
+        call = InspectCall(name, self._context.get_keys(name), include_waiters=include_waiters)
+        return call.parse_reply(await self._executor.execute(call, timeout, retry=True))
 
-    def enlist(self, token: str, waiter: Waiter) -> None:
-        self._ours[token] = waiter
+    def add_waiter(self, token: str, waiter: Waiter) -> None:
+        self._waiters[token] = waiter
 
-    def listen(self, token: str) -> None:
-        self._listening.add(token)
-        self._inbox.start()
+    def subscribe(self, token: str) -> None:
+        self._subscribed_tokens.add(token)
+        self._subscriber.start()
 
-    def delist(self, token: str) -> None:
-        self._ours.pop(token, None)
-        self._listening.discard(token)
-        self._notified.discard(token)
+    def remove_waiter(self, token: str) -> None:
+        self._waiters.pop(token, None)
+        self._subscribed_tokens.discard(token)
+        self._notified_tokens.discard(token)
 
     async def aclose(self) -> None:
-        await self._inbox.aclose()  # A message may start something in the background.
+        await self._subscriber.aclose()  # A message may start something in the background.
         await self._background.drain()
         await self._router.aclose()
 
-    def _remember(self, acquisition: Acquisition) -> None:
+    def _track_unconfirmed_release(self, acquisition: Acquisition) -> None:
         """It may be handed the lock after this, and is to be released again then."""
-        self._given_up[acquisition.token] = acquisition
-        if len(self._given_up) > _GIVEN_UP_MAX:
-            del self._given_up[next(iter(self._given_up))]
+        self._unconfirmed_releases[acquisition.token] = acquisition
+        if len(self._unconfirmed_releases) > _MAX_UNCONFIRMED_RELEASES:
+            del self._unconfirmed_releases[next(iter(self._unconfirmed_releases))]
 
     # What replies and messages say about our own waiters; called where they are read, so that a
     # cancelled caller cannot keep the news from the one whom it concerns.
 
-    def _notice_released(self, answer: int, standing: str) -> None:
-        if answer == 0:
-            self._notice(standing)
+    def _on_release_reply(self, status: int, current_value: str) -> None:
+        if status == 0:
+            self._on_holder_seen(current_value)
         else:
-            self._wake(standing.partition("/")[0])
+            self._wake_waiter(current_value.partition("/")[0])
 
-    def _notice(self, standing: str | None) -> None:
+    def _on_holder_seen(self, current_value: str | None) -> None:
         """Wake the holder that a reply names, if it is one of our waiters.
 
         This does not count as a notification, so a missing message is still detected.
         """
-        if waiter := self._ours.get((standing or "").rpartition("/")[0]):
-            waiter.poke()
+        if waiter := self._waiters.get((current_value or "").rpartition("/")[0]):
+            waiter.wake()
 
-    def _wake(self, token: str) -> None:
+    def _wake_waiter(self, token: str) -> None:
         """Make a waiter poll. Any client may publish *token*, so it never proves a grant."""
-        if waiter := self._ours.get(token):
-            self._notified.add(token)
-            waiter.poke()
-        elif (stray := self._given_up.pop(token, None)) is not None:
+        if waiter := self._waiters.get(token):
+            self._notified_tokens.add(token)
+            waiter.wake()
+        elif (abandoned := self._unconfirmed_releases.pop(token, None)) is not None:
             self._background.start(
-                self.release(stray, within=self._request_timeout),
+                self.release(abandoned, timeout=self._request_timeout),
                 "giving back a stray hand-off",
-                stray.name,
+                abandoned.name,
             )
 
-    def _wake_all(self) -> None:
-        for token in tuple(self._ours):
-            self._wake(token)
+    def _wake_all_waiters(self) -> None:
+        for token in tuple(self._waiters):
+            self._wake_waiter(token)
 
-    def _lose_link(self) -> None:
+    def _on_connection_lost(self) -> None:
         """Another server may stand behind the next one: the inbox has to be there, too.
 
         (The nodes of a cluster pass messages on to each other.)
         """
-        if self._inbox.is_current and self._router.has_one_primary:
-            self._background.start(self._inbox.cut(), "subscribing again")
-        self._wake_all()
+        if self._subscriber.is_current and self._router.has_one_primary:
+            self._background.start(self._subscriber.resubscribe(), "subscribing again")
+        self._wake_all_waiters()
 
-    def _inbox_hears(self) -> None:
-        self._is_warned = False
-        self._wake_all()  # Messages published before the subscription are lost.
+    def _on_subscribed(self) -> None:
+        self._has_warned = False
+        self._wake_all_waiters()  # Messages published before the subscription are lost.
 
-    def _warn_of_polling(self, cause: str) -> None:
+    def _warn_about_polling(self, cause: str) -> None:
         """Once for each outage, whether it is about hearing or about telling."""
-        if not self._is_warned:
-            self._is_warned = True
+        if not self._has_warned:
+            self._has_warned = True
             _log.warning("no hand-off messages, waiters poll instead: %s", cause)
 
-    def _is_listening(self) -> bool:
-        return bool(self._listening)
+    def _needs_subscription(self) -> bool:
+        return bool(self._subscribed_tokens)

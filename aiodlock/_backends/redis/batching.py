@@ -9,110 +9,112 @@ from typing import Any, Final
 from redis.exceptions import ClusterCrossSlotError, ResponseError
 
 from ..._core import clock
-from ..._core.backend import Granting, NoAnswer
+from ..._core.backend import LeaseRef, TransientError
 from ..._core.errors import LockError
-from .connection.executor import Caller
-from .connection.protocol import Call, Script, pack
-from .shared_calls import ShareExtend
+from .connection.executor import ScriptExecutor
+from .connection.protocol import LuaScript, ScriptCall, pack_args
+from .shared_calls import SharedExtendCall
 
-EXTEND: Final = Script("extend")
+EXTEND: Final = LuaScript("extend")
 
-_RELEASED: Final = NoAnswer("it was released meanwhile")
+_RELEASED_ERROR: Final = TransientError("it was released meanwhile")
 
 
-class Extend(Call):
+class ExtendCall(ScriptCall):
     """Each copy is for those leases that have no answer, and were not released, when it leaves."""
 
     script = EXTEND
 
-    def __init__(self, leases: Sequence[Granting], ttl_ms: int) -> None:
+    def __init__(self, leases: Sequence[LeaseRef], ttl_ms: int) -> None:
         acquisition = leases[0].acquisition
-        self.name, self.key = acquisition.name, acquisition.traces.keys.lock
+        self.name, self.key = acquisition.name, acquisition.backend_state.keys.lock
         self._leases = leases
         self._ttl_ms = ttl_ms
-        self._asked: dict[int, list[int]] = {}  # By connection.
-        self.answers: dict[int, tuple[int, Any]] = {}
+        self._sent_indexes: dict[int, list[int]] = {}  # By connection.
+        self.results: dict[int, tuple[int, Any]] = {}
         """By place among the leases: 1 with the ms left, or 0 with what stands in the key."""
 
     @property
-    def unanswered(self) -> list[int]:
+    def pending_indexes(self) -> list[int]:
         """Of which leases nothing is known, and something is to be."""
         return [
-            place
-            for place, lease in enumerate(self._leases)
-            if place not in self.answers and not lease.acquisition.traces.releases
+            index
+            for index, lease in enumerate(self._leases)
+            if index not in self.results and not lease.acquisition.backend_state.release_count
         ]
 
-    def parts(self, number: int) -> tuple[int, bytes]:
-        asked = self._asked[number] = self.unanswered
-        leases = [self._leases[place] for place in asked]
-        keys = [lease.acquisition.traces.keys.lock for lease in leases]
-        parts = (str(len(keys)), *keys, str(self._ttl_ms), *(lease.value for lease in leases))
-        return len(parts), pack(*parts)
+    def encode_args(self, connection_id: int) -> tuple[int, bytes]:
+        indexes = self._sent_indexes[connection_id] = self.pending_indexes
+        leases = [self._leases[index] for index in indexes]
+        keys = [lease.acquisition.backend_state.keys.lock for lease in leases]
+        args = (str(len(keys)), *keys, str(self._ttl_ms), *(lease.value for lease in leases))
+        return len(args), pack_args(*args)
 
-    def fits(self, reply: list[Any]) -> bool:
-        return len(reply) in [2 * len(asked) for asked in self._asked.values()]
+    def is_valid_reply(self, reply: list[Any]) -> bool:
+        return len(reply) in [2 * len(indexes) for indexes in self._sent_indexes.values()]
 
-    def heard(self, number: int, reply: Any) -> None:
+    def on_reply(self, connection_id: int, reply: Any) -> None:
         if not isinstance(reply, list):
             return
-        for n, place in enumerate(self._asked[number]):
-            is_ours, answer = reply[2 * n : 2 * n + 2]
+        for position, index in enumerate(self._sent_indexes[connection_id]):
+            is_owned, result = reply[2 * position : 2 * position + 2]
             # A proxy may send a call to the server of its first key: "not ours" is asked alone.
-            if is_ours or len(self._leases) == 1:
-                self.answers[place] = is_ours, answer
+            if is_owned or len(self._leases) == 1:
+                self.results[index] = is_owned, result
 
 
-class Extensions:
+class ExtendBatcher:
     """Asks for extensions.
 
     Args:
-        together: How many leases a call may have, at most.
+        max_batch: How many leases a call may have, at most.
     """
 
-    def __init__(self, caller: Caller, *, together: int) -> None:
-        self._caller = caller
-        self.together = together
+    def __init__(self, executor: ScriptExecutor, *, max_batch: int) -> None:
+        self._executor = executor
+        self.max_batch = max_batch
 
-    async def ask(
-        self, leases: Sequence[Granting], ttl_ms: int, within: float
-    ) -> list[tuple[int, Any] | LockError | NoAnswer]:
+    async def extend(
+        self, leases: Sequence[LeaseRef], ttl_ms: int, timeout: float
+    ) -> list[tuple[int, Any] | LockError | TransientError]:
         """For each 1 with the ms left, 0 with what stands in the key, or why that is not known."""
         is_shared = any(lease.acquisition.is_shared for lease in leases)
         if len(leases) > 1 and is_shared:
-            return await self._ask_each(leases, ttl_ms, within)
+            return await self._extend_each(leases, ttl_ms, timeout)
         if is_shared:
-            return [await self._ask_shared(leases[0], ttl_ms, within)]
-        ends_at = clock.now() + within
-        call = Extend(leases, ttl_ms)
-        error: LockError | NoAnswer | None = None
+            return [await self._extend_shared(leases[0], ttl_ms, timeout)]
+        deadline = clock.now() + timeout
+        call = ExtendCall(leases, ttl_ms)
+        error: LockError | TransientError | None = None
         try:
-            await self._caller.reply(call, within)
-        except (LockError, NoAnswer) as failure:
+            await self._executor.execute(call, timeout)
+        except (LockError, TransientError) as failure:
             error = failure
-        answers: dict[int, tuple[int, Any] | LockError | NoAnswer] = {**call.answers}
+        results: dict[int, tuple[int, Any] | LockError | TransientError] = {**call.results}
         # What the server says about one key must not end the leases of the others.
         cause = None if error is None else error.__cause__
         if len(leases) > 1 and (error is None or isinstance(cause, ResponseError)):
             if isinstance(cause, ClusterCrossSlotError):
-                self.together = 1  # A cluster behind a client that knows only one server.
-            places = call.unanswered
-            others = [leases[place] for place in places]
-            found = await self._ask_each(others, ttl_ms, ends_at - clock.now())
-            answers |= zip(places, found, strict=True)
-        return [answers.get(place, error or _RELEASED) for place in range(len(leases))]
+                self.max_batch = 1  # A cluster behind a client that knows only one server.
+            indexes = call.pending_indexes
+            pending_leases = [leases[index] for index in indexes]
+            retried_results = await self._extend_each(
+                pending_leases, ttl_ms, deadline - clock.now()
+            )
+            results |= zip(indexes, retried_results, strict=True)
+        return [results.get(index, error or _RELEASED_ERROR) for index in range(len(leases))]
 
-    async def _ask_each(
-        self, leases: Sequence[Granting], ttl_ms: int, within: float
-    ) -> list[tuple[int, Any] | LockError | NoAnswer]:
-        answers = await asyncio.gather(*(self.ask([lease], ttl_ms, within) for lease in leases))
-        return [answer for (answer,) in answers]
+    async def _extend_each(
+        self, leases: Sequence[LeaseRef], ttl_ms: int, timeout: float
+    ) -> list[tuple[int, Any] | LockError | TransientError]:
+        results = await asyncio.gather(*(self.extend([lease], ttl_ms, timeout) for lease in leases))
+        return [result for (result,) in results]
 
-    async def _ask_shared(
-        self, lease: Granting, ttl_ms: int, within: float
-    ) -> tuple[int, Any] | LockError | NoAnswer:
-        call = ShareExtend(lease.acquisition, lease.value, ttl_ms=ttl_ms)
+    async def _extend_shared(
+        self, lease: LeaseRef, ttl_ms: int, timeout: float
+    ) -> tuple[int, Any] | LockError | TransientError:
+        call = SharedExtendCall(lease.acquisition, lease.value, ttl_ms=ttl_ms)
         try:
-            return call.answer(await self._caller.reply(call, within))
-        except (LockError, NoAnswer) as error:
+            return call.parse_reply(await self._executor.execute(call, timeout))
+        except (LockError, TransientError) as error:
             return error

@@ -7,66 +7,65 @@ from collections.abc import Callable
 from types import NoneType
 from typing import Any, Final
 
-from ..._core import clock
-from ..._core import tokens as names
+from ..._core import clock, tokens
 from ..._core.backend import Acquisition, Granted, Refused, Released
 from .connection.protocol import (
-    Call,
-    Script,
-    SimpleCall,
-    bulk,
-    maybe_text,
-    pack,
-    seconds_left,
-    text,
+    LuaScript,
+    ScriptCall,
+    SimpleScriptCall,
+    decode_optional_text,
+    decode_text,
+    pack_args,
+    pack_bulk,
+    parse_pttl,
 )
-from .keys import Keys, inbox_prefix, keys_of
+from .keys import LockKeys, build_channel_prefix, build_keys
 
-ACQUIRE: Final = Script("acquire")
-RELEASE: Final = Script("release")
-RETIRE: Final = Script("release_with_cooldown")
-DISCARD: Final = Script("discard", items=2)
-CONFIRM: Final = Script("confirm", items=2)
-SHARE_ACQUIRE: Final = Script("shared_acquire")
-SHARE_RELEASE: Final = Script("shared_release")
-SHARE_DISCARD: Final = Script("shared_discard")
+ACQUIRE: Final = LuaScript("acquire")
+RELEASE: Final = LuaScript("release")
+RELEASE_WITH_COOLDOWN: Final = LuaScript("release_with_cooldown")
+DISCARD: Final = LuaScript("discard", min_reply_length=2)
+CONFIRM: Final = LuaScript("confirm", min_reply_length=2)
+SHARED_ACQUIRE: Final = LuaScript("shared_acquire")
+SHARED_RELEASE: Final = LuaScript("shared_release")
+SHARED_DISCARD: Final = LuaScript("shared_discard")
 
 # In place of the ms left in a refusal: there was more to do than one call does, so ask again.
-NOT_YET: Final = -2
+CLEANUP_INCOMPLETE: Final = -2
 
 # Of an acquire, and of a release: how many keys, four keys, four arguments. Where several may hold
 # there is a key more.
-_PARTS: Final = 1 + 4 + 4
-_REFUSAL: Final = (int, bytes, int, int, int)
-_FLAG: Final = {False: bulk("0"), True: bulk("1")}
-READ: Final = bulk("r")
+_BASE_ARG_COUNT: Final = 1 + 4 + 4
+_REFUSAL_TYPES: Final = (int, bytes, int, int, int)
+_PACKED_FLAGS: Final = {False: pack_bulk("0"), True: pack_bulk("1")}
+READ_FLAG: Final = pack_bulk("r")
 
 
-class Traces:
+class AcquisitionState:
     """What is known of an acquisition on one server.
 
-    `packed`: the keys and the owner token, with which its calls begin. `asked` has the connections
+    `packed_args`: the keys and the owner token, with which its calls begin. `pending_connection_ids` has the connections
     of the acquires that were not answered: a late copy may still arrive there, after a release that
-    went over another one. `releases` counts the releases that were sent.
+    went over another one. `release_count` counts the releases that were sent.
     """
 
-    releases = 0
+    release_count = 0
 
-    def __init__(self, keys: Keys, packed: bytes) -> None:
+    def __init__(self, keys: LockKeys, packed_args: bytes) -> None:
         self.keys = keys
-        self.packed = packed
-        self.asked: list[int] = []
+        self.packed_args = packed_args
+        self.pending_connection_ids: list[int] = []
 
 
-def ignore(*_: object) -> None:
+def noop(*_: object) -> None:
     """Nobody waits here."""
 
 
-class Us:
+class ClientContext:
     """What is said of this client in every call, packed; and where its names stand.
 
     Args:
-        on_standing: Hears who holds, as a refusal says it.
+        on_holder_seen: Hears who holds, as a refusal says it.
         on_release: Hears whether a release left another holder (0) or made one (1), and which.
     """
 
@@ -75,209 +74,227 @@ class Us:
         prefix: str,
         client_id: str,
         *,
-        on_standing: Callable[[str], None] = ignore,
-        on_release: Callable[[int, str], None] = ignore,
+        on_holder_seen: Callable[[str], None] = noop,
+        on_release: Callable[[int, str], None] = noop,
     ) -> None:
-        self.on_standing = on_standing
+        self.on_holder_seen = on_holder_seen
         self.on_release = on_release
-        self.inbox_prefix = bulk(inbox_prefix(prefix))
-        self.all = self.inbox_prefix + bulk(client_id)
+        self.packed_channel_prefix = pack_bulk(build_channel_prefix(prefix))
+        self.packed_identity = self.packed_channel_prefix + pack_bulk(client_id)
         self._prefix = prefix
 
-    def keys(self, name: str) -> Keys:
-        return _addressed(self._prefix, name, is_shared=False)[0]
+    def get_keys(self, name: str) -> LockKeys:
+        return _pack_keys(self._prefix, name, is_shared=False)[0]
 
-    def traces(self, acquisition: Acquisition) -> Traces:
+    def get_state(self, acquisition: Acquisition) -> AcquisitionState:
         """That of *acquisition*, made by its first call."""
-        traces: Traces | None = acquisition.traces
-        if traces is None:
-            keys, packed = _addressed(self._prefix, acquisition.name, acquisition.is_shared)
-            traces = acquisition.traces = Traces(keys, packed + bulk(acquisition.token))
-        return traces
+        state: AcquisitionState | None = acquisition.backend_state
+        if state is None:
+            keys, packed = _pack_keys(self._prefix, acquisition.name, acquisition.is_shared)
+            state = acquisition.backend_state = AcquisitionState(
+                keys, packed + pack_bulk(acquisition.token)
+            )
+        return state
 
 
-class Acquire(Call):
+class AcquireCall(ScriptCall):
     """Idempotent, but a late copy is a ghost: it notes where each one went, unanswered."""
 
-    takes = True
+    acquires_lock = True
 
-    def __init__(self, acquisition: Acquisition, us: Us, ttl_ms: int, alive_ms: int) -> None:
-        self._traces = traces = us.traces(acquisition)
-        self.script = SHARE_ACQUIRE if acquisition.is_shared else ACQUIRE
-        self.name, self.key = acquisition.name, traces.keys.lock
-        self._packed = traces.packed + _packed_ms(ttl_ms, alive_ms) + us.inbox_prefix
+    def __init__(
+        self, acquisition: Acquisition, context: ClientContext, ttl_ms: int, waiter_ttl_ms: int
+    ) -> None:
+        self._state = state = context.get_state(acquisition)
+        self.script = SHARED_ACQUIRE if acquisition.is_shared else ACQUIRE
+        self.name, self.key = acquisition.name, state.keys.lock
+        self._packed_args = (
+            state.packed_args + _pack_ttls(ttl_ms, waiter_ttl_ms) + context.packed_channel_prefix
+        )
         # A waiter keeps to one connection, in order; it polls again by itself.
-        self.may_repeat = alive_ms == 0
+        self.can_hedge = waiter_ttl_ms == 0
         self.sent_at = 0.0
         self._ttl_ms = ttl_ms
         self._acquisition = acquisition
-        self._us = us
+        self._context = context
 
-    def parts(self, number: int) -> tuple[int, bytes]:
-        count = _PARTS + self._acquisition.is_shared
+    def encode_args(self, connection_id: int) -> tuple[int, bytes]:
+        count = _BASE_ARG_COUNT + self._acquisition.is_shared
         # On a quorum, the writer can downgrade before this call is sent to a slow node.
-        if self._acquisition.reads_only:
-            return count + 1, self._packed + READ
-        return count, self._packed
+        if self._acquisition.is_downgraded:
+            return count + 1, self._packed_args + READ_FLAG
+        return count, self._packed_args
 
-    def fits(self, reply: list[Any]) -> bool:
+    def is_valid_reply(self, reply: list[Any]) -> bool:
         match reply:
-            case [1, fencing_token, left_ms, held]:
-                return type(fencing_token) is type(left_ms) is type(held) is int
+            case [1, fencing_token, remaining_ms, already_held]:
+                return type(fencing_token) is type(remaining_ms) is type(already_held) is int
             case [0, *_]:
-                return tuple(map(type, reply)) == _REFUSAL
+                return tuple(map(type, reply)) == _REFUSAL_TYPES
         return reply == [-1]
 
-    def sent(self, number: int) -> None:
-        self._traces.asked.append(number)
-        self._acquisition.was_sent = self._acquisition.may_stand = True
+    def on_sent(self, connection_id: int) -> None:
+        self._state.pending_connection_ids.append(connection_id)
+        self._acquisition.was_sent = self._acquisition.needs_release = True
         if not self.sent_at:  # What a later copy finds, the first one may have done.
             self.sent_at = clock.now()
 
-    def heard(self, number: int, reply: Any) -> None:
-        self._traces.asked.remove(number)
+    def on_reply(self, connection_id: int, reply: Any) -> None:
+        self._state.pending_connection_ids.remove(connection_id)
         if isinstance(reply, list) and reply[0] == 0:
-            self._us.on_standing(text(reply[1]))
+            self._context.on_holder_seen(decode_text(reply[1]))
 
-    def answer(self, reply: list[Any]) -> Granted | Refused:
+    def parse_reply(self, reply: list[Any]) -> Granted | Refused:
         if reply[0] == 1:
-            value = names.value_of(self._acquisition.token, reply[1])
-            return Granted(value, reply[1], clock.deadline(self.sent_at, self._ttl_ms))
+            value = tokens.format_value(self._acquisition.token, reply[1])
+            return Granted(value, reply[1], clock.compute_deadline(self.sent_at, self._ttl_ms))
         if reply[0] == -1:
             raise AssertionError(f"given up, and then asked for again: {self.name!r}")
-        _, standing, left_ms, place, waiters = reply
-        ttl_left = 0.0 if left_ms == NOT_YET else seconds_left(left_ms)
-        return Refused(text(standing), ttl_left, place, waiters)
+        _, current_value, remaining_ms, queue_position, waiters = reply
+        ttl_left = 0.0 if remaining_ms == CLEANUP_INCOMPLETE else parse_pttl(remaining_ms)
+        return Refused(decode_text(current_value), ttl_left, queue_position, waiters)
 
 
-class Release(Call):
+class ReleaseCall(ScriptCall):
     """Leaves a tombstone where a copy of an acquire may still come by another connection."""
 
     script = RELEASE
 
-    def __init__(self, acquisition: Acquisition, us: Us) -> None:
-        self._traces = acquisition.traces or us.traces(acquisition)
-        self.name, self.key = acquisition.name, self._traces.keys.lock
+    def __init__(self, acquisition: Acquisition, context: ClientContext) -> None:
+        self._state = acquisition.backend_state or context.get_state(acquisition)
+        self.name, self.key = acquisition.name, self._state.keys.lock
         self.acquisition = acquisition
-        self._us = us
+        self._context = context
 
-    def parts(self, number: int) -> tuple[int, bytes]:
-        asked = self._traces.asked
-        leaves_tombstone = bool(asked) and any(other != number for other in asked)
-        packed = self._traces.packed + _FLAG[leaves_tombstone] + self._us.all
-        return _PARTS + self.acquisition.is_shared, packed
+    def encode_args(self, connection_id: int) -> tuple[int, bytes]:
+        pending_ids = self._state.pending_connection_ids
+        leaves_tombstone = bool(pending_ids) and any(
+            pending_id != connection_id for pending_id in pending_ids
+        )
+        packed = (
+            self._state.packed_args
+            + _PACKED_FLAGS[leaves_tombstone]
+            + self._context.packed_identity
+        )
+        return _BASE_ARG_COUNT + self.acquisition.is_shared, packed
 
-    def fits(self, reply: list[Any]) -> bool:
+    def is_valid_reply(self, reply: list[Any]) -> bool:
         return len(reply) == 2 and type(reply[0]) is int and type(reply[1]) in (NoneType, bytes)
 
-    def with_one_key(self) -> Call | None:
-        return SimpleCall(DISCARD, self.name, [self.key], self.acquisition.token)
+    def to_single_key_call(self) -> ScriptCall | None:
+        return SimpleScriptCall(DISCARD, self.name, [self.key], self.acquisition.token)
 
-    def is_certain(self, reply: Any) -> bool:
+    def is_conclusive(self, reply: Any) -> bool:
         return bool(reply[0] == 1)  # Else it may have been the first copy that removed it.
 
-    def sent(self, number: int) -> None:
-        self._traces.releases += 1
+    def on_sent(self, connection_id: int) -> None:
+        self._state.release_count += 1
 
-    def heard(self, number: int, reply: Any) -> None:
+    def on_reply(self, connection_id: int, reply: Any) -> None:
         if isinstance(reply, list) and reply[1] is not None:
-            self._us.on_release(reply[0], text(reply[1]))
+            self._context.on_release(reply[0], decode_text(reply[1]))
 
-    def answer(self, reply: list[Any]) -> Released:
-        standing = None if reply[0] == 2 else maybe_text(reply[1])
-        return Released(reply[0] == 1, standing, self._traces.releases > 1)
+    def parse_reply(self, reply: list[Any]) -> Released:
+        current_value = None if reply[0] == 2 else decode_optional_text(reply[1])
+        return Released(reply[0] == 1, current_value, self._state.release_count > 1)
 
 
-class ShareRelease(Release):
+class SharedReleaseCall(ReleaseCall):
     """Lets in whoever may enter then, several of ours perhaps."""
 
-    script = SHARE_RELEASE
+    script = SHARED_RELEASE
 
-    def fits(self, reply: list[Any]) -> bool:
-        return says_who_entered(reply)
+    def is_valid_reply(self, reply: list[Any]) -> bool:
+        return is_admission_reply(reply)
 
-    def with_one_key(self) -> Call:
-        return SimpleCall(SHARE_DISCARD, self.name, [self.key], self.acquisition.token)
+    def to_single_key_call(self) -> ScriptCall:
+        return SimpleScriptCall(SHARED_DISCARD, self.name, [self.key], self.acquisition.token)
 
-    def heard(self, number: int, reply: Any) -> None:
-        tell_entered(self._us, reply)
+    def on_reply(self, connection_id: int, reply: Any) -> None:
+        notify_admitted(self._context, reply)
 
-    def answer(self, reply: list[Any]) -> Released:
+    def parse_reply(self, reply: list[Any]) -> Released:
         """What *reply* says: others that hold are no sign that ours was stolen."""
-        return Released(reply[0] == 1, None, self._traces.releases > 1)
+        return Released(reply[0] == 1, None, self._state.release_count > 1)
 
 
-class Retire(Release):
+class ReleaseWithCooldownCall(ReleaseCall):
     """A release after which the name stays taken until an instant on our clock.
 
     Each copy says how long that is from when it is sent; the first one counts.
     """
 
-    script = RETIRE
+    script = RELEASE_WITH_COOLDOWN
 
-    def __init__(self, acquisition: Acquisition, us: Us, *, keep_until: float) -> None:
-        super().__init__(acquisition, us)
-        self._keep_until = keep_until
+    def __init__(
+        self, acquisition: Acquisition, context: ClientContext, *, cooldown_until: float
+    ) -> None:
+        super().__init__(acquisition, context)
+        self._cooldown_until = cooldown_until
         self._leaves_tombstone = True
 
-    def parts(self, number: int) -> tuple[int, bytes]:
-        asked, keys = self._traces.asked, [self.key]
-        if self._leaves_tombstone and any(other != number for other in asked):
-            keys.append(self._traces.keys.alive)
-        left_ms = max(1, clock.ttl_ms(self._keep_until - clock.now()))
+    def encode_args(self, connection_id: int) -> tuple[int, bytes]:
+        pending_ids, keys = self._state.pending_connection_ids, [self.key]
+        if self._leaves_tombstone and any(
+            pending_id != connection_id for pending_id in pending_ids
+        ):
+            keys.append(self._state.keys.alive)
+        remaining_ms = max(1, clock.to_milliseconds(self._cooldown_until - clock.now()))
         token = self.acquisition.token
-        parts = (str(len(keys)), *keys, token, names.retired(token), str(left_ms))
-        return len(parts), pack(*parts)
+        args = (str(len(keys)), *keys, token, tokens.make_cooldown_token(token), str(remaining_ms))
+        return len(args), pack_args(*args)
 
-    def with_one_key(self) -> Call | None:
+    def to_single_key_call(self) -> ScriptCall | None:
         if not self._leaves_tombstone:
             return None
         self._leaves_tombstone = False
         return self
 
 
-def releasing(*, is_shared: bool, keep_until: float | None) -> Callable[..., Release]:
+def select_release_call(
+    *, is_shared: bool, cooldown_until: float | None
+) -> Callable[..., ReleaseCall]:
     """What makes the release of a name, which is to stay taken until then, if that is to come."""
     if is_shared:
-        return ShareRelease
-    if keep_until is None or keep_until <= clock.now():
-        return Release
-    return functools.partial(Retire, keep_until=keep_until)
+        return SharedReleaseCall
+    if cooldown_until is None or cooldown_until <= clock.now():
+        return ReleaseCall
+    return functools.partial(ReleaseWithCooldownCall, cooldown_until=cooldown_until)
 
 
-def says_who_entered(reply: list[Any]) -> bool:
+def is_admission_reply(reply: list[Any]) -> bool:
     """Whether *reply* is 0 or 1, followed by the owner tokens of the waiters to wake."""
     return bool(reply) and reply[0] in (0, 1) and all(type(value) is bytes for value in reply[1:])
 
 
-def tell_entered(us: Us, reply: Any) -> None:
+def notify_admitted(context: ClientContext, reply: Any) -> None:
     """Of those of our waiters who entered, as *reply* says."""
     if isinstance(reply, list):
         for value in reply[1:]:
-            us.on_release(1, text(value))
+            context.on_release(1, decode_text(value))
 
 
-class Confirm(SimpleCall):
+class ConfirmCall(SimpleScriptCall):
     """On a node of a quorum: does it stand there, and with which fencing token from now on?"""
 
-    may_repeat = False
+    can_hedge = False
 
     def __init__(self, acquisition: Acquisition, *, ttl_ms: int, fencing_token: int) -> None:
-        keys = acquisition.traces.keys
+        keys = acquisition.backend_state.keys
         args = acquisition.token, str(ttl_ms), str(fencing_token)
         super().__init__(CONFIRM, acquisition.name, [keys.lock, keys.fence], *args)
 
 
 # Kept: a name is often locked again.
 @functools.lru_cache(maxsize=1024)
-def _addressed(prefix: str, name: str, is_shared: bool) -> tuple[Keys, bytes]:
+def _pack_keys(prefix: str, name: str, is_shared: bool) -> tuple[LockKeys, bytes]:
     """The keys of *name*; and packed, behind their number."""
-    keys = keys_of(prefix, name)
-    ours = (*keys, keys.grants) if is_shared else keys
-    return keys, pack(str(len(ours)), *ours)
+    keys = build_keys(prefix, name)
+    script_keys = (*keys, keys.grants) if is_shared else keys
+    return keys, pack_args(str(len(script_keys)), *script_keys)
 
 
 # Kept: a process has few ttls.
 @functools.lru_cache(maxsize=64)
-def _packed_ms(ttl_ms: int, alive_ms: int) -> bytes:
-    return pack(str(ttl_ms), str(alive_ms))
+def _pack_ttls(ttl_ms: int, waiter_ttl_ms: int) -> bytes:
+    return pack_args(str(ttl_ms), str(waiter_ttl_ms))

@@ -9,12 +9,12 @@ from typing import Any, Final
 import redis
 from redis.asyncio import Redis, RedisCluster
 
-_OPTIONS: Final = inspect.signature(Redis).parameters
+_CLIENT_PARAMETERS: Final = inspect.signature(Redis).parameters
 
 # Options of a client that does not tell servers which library it is: one request fewer.
-NAMELESS: Final[dict[str, Any]] = (
+NO_DRIVER_INFO_OPTIONS: Final[dict[str, Any]] = (
     {"driver_info": None}
-    if "driver_info" in _OPTIONS
+    if "driver_info" in _CLIENT_PARAMETERS
     else {"lib_name": None, "lib_version": None}  # before 7.2
 )
 
@@ -52,7 +52,7 @@ def check_internals(names: tuple[str, ...] = INTERNALS, oldest: str = "5.3") -> 
             ) from None
 
 
-def check_clusters() -> None:
+def check_cluster_support() -> None:
     """Check that the installed redis-py supports locks on a cluster.
 
     Raises:
@@ -67,7 +67,7 @@ def check_clusters() -> None:
     check_internals(INTERNALS + CLUSTER_INTERNALS, oldest="8")
 
 
-def check_replies(client: Redis | RedisCluster) -> None:
+def check_resp3_support(client: Redis | RedisCluster) -> None:
     """Whether what *client* itself reads are the replies to its requests.
 
     In RESP3 another user can have something pushed to it, by CLIENT TRACKING. To look at the shape

@@ -15,31 +15,31 @@ from redis.asyncio.client import Pipeline
 from redis.asyncio.sentinel import SentinelConnectionPool
 from redis.exceptions import RedisError
 
-from .compat import check_clusters, check_internals
-from .connection.cluster import Cluster
-from .connection.router import Primary, Router
-from .connection.sentinel import SentinelPrimary, uses_sentinel
+from .compat import check_cluster_support, check_internals
+from .connection.cluster import ClusterRouter
+from .connection.router import ConnectionRouter, PrimaryRouter
+from .connection.sentinel import SentinelRouter, uses_sentinel
 
-_ALLOWED: Final = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... or unix://PATH"
+_URL_FORMATS: Final = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... or unix://PATH"
 # Options of redis-py that are objects: a text in their place fails later, in its midst.
-_OBJECTS: Final = re.compile(
+_OBJECT_OPTION_PATTERN: Final = re.compile(
     r"[?&](credential_provider|retry|redis_connect_func|event_dispatcher|\w+_class"
     r"|maint_\w+|maintenance_\w+|driver_info|himport_registry|socket_keepalive_options)="
 )
 
 
-def of_url(url: str) -> Redis:
+def create_client(url: str) -> Redis:
     if not isinstance(url, str):
         raise TypeError(
             "url must be a str such as redis://localhost:6379/0, rediss://, unix:// or memory://; "
             f"got a {type(url).__qualname__}"
         )
     if url.startswith("memory://"):
-        return _memory(url.removeprefix("memory://"))
-    return of_server(url)
+        return _create_memory_client(url.removeprefix("memory://"))
+    return create_server_client(url)
 
 
-def of_server(url: str) -> Redis:
+def create_server_client(url: str) -> Redis:
     """A new client for the server at *url*.
 
     Raises:
@@ -49,7 +49,7 @@ def of_server(url: str) -> Redis:
     """
     check_internals()
     try:
-        _check_parts(url)
+        _validate_url_parts(url)
         redis = Redis.from_url(url)
         options = redis.connection_pool.connection_kwargs
         # Only a connection knows which options there are.
@@ -57,45 +57,47 @@ def of_server(url: str) -> Redis:
         codecs.lookup(options.get("encoding", "utf-8"))
     except (AttributeError, LookupError, TypeError, ValueError, RedisError):
         raise ValueError(
-            f"not the URL of a server. Allowed is {_ALLOWED}; special characters in a password are "
+            f"not the URL of a server. Allowed is {_URL_FORMATS}; special characters in a password are "
             "percent-encoded, options after ? are those of redis-py. Outside a quorum there are "
             "also postgresql://, etcd:// and zookeeper://"
         ) from None
     return redis
 
 
-def _check_parts(url: str) -> None:
+def _validate_url_parts(url: str) -> None:
     """Refuse what redis-py leaves out, silently: it may be the rest of a password."""
     parts = urlsplit(url)
     if parts.scheme == "unix":
-        is_whole = not parts.netloc.rpartition("@")[2]  # A socket has no host before its path.
+        is_well_formed = not parts.netloc.rpartition("@")[
+            2
+        ]  # A socket has no host before its path.
     else:
         database = unquote(parts.path).replace("/", "")
-        is_whole = not database or database.isdecimal()
+        is_well_formed = not database or database.isdecimal()
     options = [option for option in parts.query.split("&") if option]
     if (
-        not is_whole
+        not is_well_formed
         or parts.fragment
         or not all("=" in option for option in options)
-        or _OBJECTS.search(url)
+        or _OBJECT_OPTION_PATTERN.search(url)
     ):
         raise ValueError
 
 
-def _memory(word: str) -> Redis:
+def _create_memory_client(server_name: str) -> Redis:
     try:
         from fakeredis import FakeAsyncRedis, FakeServer
     except ImportError:
         raise RuntimeError("memory:// needs fakeredis: pip install 'aiodlock[testing]'") from None
-    server = _memories.get(word) if word else None
+    server = _memory_servers.get(server_name) if server_name else None
     if server is None:
         server = FakeServer()
-        if word:
-            _memories[word] = server
+        if server_name:
+            _memory_servers[server_name] = server
     return FakeAsyncRedis(server=server)
 
 
-def checked(redis: object) -> Redis | RedisCluster:
+def validate_client(redis: object) -> Redis | RedisCluster:
     """*redis* if locks can be kept there."""
     if not isinstance(redis, Redis | RedisCluster) or isinstance(redis, Pipeline):
         # By its type: the thing itself may be a URL with a password.
@@ -104,12 +106,12 @@ def checked(redis: object) -> Redis | RedisCluster:
             f"URL); got a {type(redis).__module__}.{type(redis).__qualname__}"
         )
     if isinstance(redis, RedisCluster):
-        check_clusters()
-        most = redis.get_connection_kwargs().get("max_connections")
+        check_cluster_support()
+        max_connections = redis.get_connection_kwargs().get("max_connections")
     else:
         check_internals()
-        most = redis.connection_pool.max_connections
-    if most is not None and most < 2:
+        max_connections = redis.connection_pool.max_connections
+    if max_connections is not None and max_connections < 2:
         raise ValueError(
             "LockClient needs a pool of at least 2 connections, one for requests and one for "
             "messages; got max_connections=1"
@@ -117,17 +119,17 @@ def checked(redis: object) -> Redis | RedisCluster:
     return redis
 
 
-def router(
+def make_router_factory(
     redis: Redis | RedisCluster, *, request_timeout: float
-) -> Callable[[Callable[[], None]], Router]:
+) -> Callable[[Callable[[], None]], ConnectionRouter]:
     """Makes the router, given what to call when a connection was lost."""
     if isinstance(redis, RedisCluster):
-        return functools.partial(Cluster, redis, request_timeout=request_timeout)
-    kind: type[Primary] = SentinelPrimary if uses_sentinel(redis) else Primary
-    return functools.partial(kind, redis.connection_pool, request_timeout=request_timeout)
+        return functools.partial(ClusterRouter, redis, request_timeout=request_timeout)
+    router_class: type[PrimaryRouter] = SentinelRouter if uses_sentinel(redis) else PrimaryRouter
+    return functools.partial(router_class, redis.connection_pool, request_timeout=request_timeout)
 
 
-def with_new_pool(redis: Redis | RedisCluster) -> Redis:
+def copy_with_new_pool(redis: Redis | RedisCluster) -> Redis:
     """The same server and options, with none of the connections.
 
     Raises:
@@ -148,4 +150,4 @@ def with_new_pool(redis: Redis | RedisCluster) -> Redis:
     )
 
 
-_memories: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+_memory_servers: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()

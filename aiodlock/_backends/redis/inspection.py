@@ -7,102 +7,129 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final
 
-from ..._core import tokens as names
-from ..._core.backend import Holding, NoMajority, Queued, Standing
-from .connection.protocol import Script, SimpleCall, maybe_text, seconds_left, text
-from .keys import Keys
+from ..._core import tokens
+from ..._core.backend import HolderRecord, LockSnapshot, NoMajorityError, WaiterRecord
+from .connection.protocol import (
+    LuaScript,
+    SimpleScriptCall,
+    decode_optional_text,
+    decode_text,
+    parse_pttl,
+)
+from .keys import LockKeys
 
-INSPECT: Final = Script("inspect")
+INSPECT: Final = LuaScript("inspect")
 
-_HEAD: Final = 6  # What stands in a reply before the holders.
-_ALIVE_S: Final = 6.0  # A waiter without an entry counts as alive until a poll gives it one.
+_HEADER_LENGTH: Final = 6  # What stands in a reply before the holders.
+_DEFAULT_WAITER_TTL_S: Final = (
+    6.0  # A waiter without an entry counts as alive until a poll gives it one.
+)
 
 
-class Inspect(SimpleCall):
+class InspectCall(SimpleScriptCall):
     """Who holds, and who waits; the waiters one by one if they are asked for."""
 
-    def __init__(self, name: str, keys: Keys, *, tells_queue: bool = False) -> None:
-        super().__init__(INSPECT, name, [*keys, keys.grants], str(int(tells_queue)))
+    def __init__(self, name: str, keys: LockKeys, *, include_waiters: bool = False) -> None:
+        super().__init__(INSPECT, name, [*keys, keys.grants], str(int(include_waiters)))
 
-    def fits(self, reply: list[Any]) -> bool:
+    def is_valid_reply(self, reply: list[Any]) -> bool:
         # A refused acquire has as many items, but no text where the type of the key is.
-        return len(reply) >= _HEAD and len(reply) % 3 == 0 and type(reply[2]) is bytes
+        return len(reply) >= _HEADER_LENGTH and len(reply) % 3 == 0 and type(reply[2]) is bytes
 
-    def answer(self, reply: list[Any]) -> Standing:
-        now_us, last, other, inside, waiters, told, *rest = reply
+    def parse_reply(self, reply: list[Any]) -> LockSnapshot:
+        now_us, raw_fence, foreign_type, holder_count, waiters, listed_holders, *rest = reply
         items = iter(rest)
-        threes = list(zip(items, items, items, strict=True))
-        fence = maybe_text(last) or ""
-        return Standing(
-            holders=tuple(_holding(now_us, *three) for three in threes[:told]),
-            inside=inside,
-            queue=tuple(_queued(now_us, *three) for three in threes[told:]),
+        triples = list(zip(items, items, items, strict=True))
+        fence = decode_optional_text(raw_fence) or ""
+        return LockSnapshot(
+            holders=tuple(_parse_holder(now_us, *triple) for triple in triples[:listed_holders]),
+            holder_count=holder_count,
+            queue=tuple(_parse_waiter(now_us, *triple) for triple in triples[listed_holders:]),
             waiters=waiters,
             last_fencing_token=int(fence) if fence.isascii() and fence.isdecimal() else None,
-            not_a_lock=text(other) or None,
+            foreign_type=decode_text(foreign_type) or None,
         )
 
 
-def _holding(now_us: int, value: bytes, left_ms: int, reads_only: int) -> Holding:
-    return Holding.of(text(value), seconds_left(left_ms), now_us, reads_only=bool(reads_only))
+def _parse_holder(now_us: int, value: bytes, remaining_ms: int, is_downgraded: int) -> HolderRecord:
+    return HolderRecord.from_value(
+        decode_text(value), parse_pttl(remaining_ms), now_us, is_downgraded=bool(is_downgraded)
+    )
 
 
-def _queued(now_us: int, token: bytes, came_us: int, until_ms: bytes | None) -> Queued:
-    alive_for = _ALIVE_S if until_ms is None else float(until_ms) / 1e3 - now_us / 1e6
-    return Queued(text(token), max(0.0, (now_us - came_us) / 1e6), alive_for)
+def _parse_waiter(
+    now_us: int, token: bytes, enqueued_us: int, expires_at_ms: bytes | None
+) -> WaiterRecord:
+    alive_for = (
+        _DEFAULT_WAITER_TTL_S
+        if expires_at_ms is None
+        else float(expires_at_ms) / 1e3 - now_us / 1e6
+    )
+    return WaiterRecord(decode_text(token), max(0.0, (now_us - enqueued_us) / 1e6), alive_for)
 
 
-def agreed(votes: Mapping[str, Standing | Exception], *, fencing: bool) -> Standing:
+def merge_snapshots(
+    votes: Mapping[str, LockSnapshot | Exception], *, fencing: bool
+) -> LockSnapshot:
     """What a majority of nodes has, by what each of them says."""
-    known = [vote for vote in votes.values() if isinstance(vote, Standing)]
-    majority, silent = len(votes) // 2 + 1, len(votes) - len(known)
-    found: dict[str, list[Holding]] = {}
-    for holding in (holding for standing in known for holding in standing.holders):
-        found.setdefault(holding.owner, []).append(holding)
+    snapshots = [vote for vote in votes.values() if isinstance(vote, LockSnapshot)]
+    majority, failed_count = len(votes) // 2 + 1, len(votes) - len(snapshots)
+    records_by_owner: dict[str, list[HolderRecord]] = {}
+    for record in (record for snapshot in snapshots for record in snapshot.holders):
+        records_by_owner.setdefault(record.owner_token, []).append(record)
     holders = [
-        _agreed(theirs, majority, fencing=fencing)
-        for theirs in found.values()
-        if len(theirs) >= majority
+        _merge_holder_records(records, majority, fencing=fencing)
+        for records in records_by_owner.values()
+        if len(records) >= majority
     ]
-    others = [standing.not_a_lock for standing in known if standing.not_a_lock]
-    most = max([len(others), *map(len, found.values())])
-    return Standing(
-        holders=tuple(sorted(holders, key=_life)),
-        inside=len(holders),
-        last_fencing_token=max((each.last_fencing_token or 0 for each in known), default=0) or None,
-        not_a_lock=others[0] if len(others) >= majority else None,
+    foreign_types = [snapshot.foreign_type for snapshot in snapshots if snapshot.foreign_type]
+    max_votes = max([len(foreign_types), *map(len, records_by_owner.values())])
+    return LockSnapshot(
+        holders=tuple(sorted(holders, key=_ttl_sort_key)),
+        holder_count=len(holders),
+        last_fencing_token=max(
+            (vote_snapshot.last_fencing_token or 0 for vote_snapshot in snapshots), default=0
+        )
+        or None,
+        foreign_type=foreign_types[0] if len(foreign_types) >= majority else None,
         votes=votes,
-        undecided=NoMajority("undecided", {node: said(vote) for node, vote in votes.items()})
-        if most < majority <= most + silent
+        undecided=NoMajorityError(
+            "undecided", {node: describe_vote(vote) for node, vote in votes.items()}
+        )
+        if max_votes < majority <= max_votes + failed_count
         else None,
     )
 
 
-def _agreed(theirs: list[Holding], majority: int, *, fencing: bool) -> Holding:
+def _merge_holder_records(
+    records: list[HolderRecord], majority: int, *, fencing: bool
+) -> HolderRecord:
     """One holder: the majority is over when so many have run out that too few are left."""
     # A node that was just healed may still have a number of its own.
-    number, nodes = Counter(holding.fencing_token for holding in theirs).most_common(1)[0]
-    last = sorted(theirs, key=_life, reverse=True)[majority - 1]
-    reads = any(holding.access == "reading" for holding in theirs)
-    return next(holding for holding in theirs if holding.fencing_token == number)._replace(
-        ttl_left=last.ttl_left,
-        fencing_token=number if fencing and nodes >= majority else None,
-        access="reading" if reads else last.access,
+    fencing_token, node_count = Counter(record.fencing_token for record in records).most_common(1)[
+        0
+    ]
+    deciding_record = sorted(records, key=_ttl_sort_key, reverse=True)[majority - 1]
+    is_reader = any(record.access == "reading" for record in records)
+    return next(record for record in records if record.fencing_token == fencing_token)._replace(
+        ttl_left=deciding_record.ttl_left,
+        fencing_token=fencing_token if fencing and node_count >= majority else None,
+        access="reading" if is_reader else deciding_record.access,
     )
 
 
-def _life(holding: Holding) -> float:
+def _ttl_sort_key(record: HolderRecord) -> float:
     """For how long; a key without a TTL stands for ever."""
-    return math.inf if holding.ttl_left is None else holding.ttl_left
+    return math.inf if record.ttl_left is None else record.ttl_left
 
 
-def said(vote: Standing | Exception) -> str:
+def describe_vote(vote: LockSnapshot | Exception) -> str:
     """The vote of a node, in words for people."""
     if isinstance(vote, Exception):
         return str(vote)
-    if vote.not_a_lock:
+    if vote.foreign_type:
         return "a key that is not a lock"
     if not vote.holders:
         return "nothing stands there"
-    more = f" and {vote.inside - 1} more" if vote.inside > 1 else ""
-    return f"{names.holder(vote.holders[0].value)}{more} holds it"
+    suffix = f" and {vote.holder_count - 1} more" if vote.holder_count > 1 else ""
+    return f"{tokens.describe_holder(vote.holders[0].value)}{suffix} holds it"

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 _ESCAPES: Final = str.maketrans({"{": "%7B", "}": "%7D", "%": "%25"})
 
 
-class Keys(NamedTuple):
+class LockKeys(NamedTuple):
     """The keys of one name; all of them in one hash slot."""
 
     lock: str
@@ -27,17 +27,17 @@ class Keys(NamedTuple):
         return f"{self.lock}:result"
 
 
-def keys_of(prefix: str, name: str) -> Keys:
+def build_keys(prefix: str, name: str) -> LockKeys:
     """The keys of *name*; `{`, `}` and `%` in it are percent-encoded."""
     lock = f"{prefix}{{{name.translate(_ESCAPES)}}}"
-    return Keys(lock, f"{lock}:fence", f"{lock}:queue", f"{lock}:alive")
+    return LockKeys(lock, f"{lock}:fence", f"{lock}:queue", f"{lock}:alive")
 
 
-def inbox_of(prefix: str, client_id: str) -> str:
+def build_channel(prefix: str, client_id: str) -> str:
     """The channel on which a client hears of hand-offs."""
-    return f"{inbox_prefix(prefix)}{client_id}"
+    return f"{build_channel_prefix(prefix)}{client_id}"
 
 
-def inbox_prefix(prefix: str) -> str:
+def build_channel_prefix(prefix: str) -> str:
     """What every inbox channel under *prefix* begins with."""
     return f"{prefix}inbox:"

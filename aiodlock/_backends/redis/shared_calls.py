@@ -5,68 +5,68 @@ from __future__ import annotations
 from typing import Any, Final
 
 from ..._core.backend import Acquisition
-from .commands import READ, SHARE_RELEASE, Us, says_who_entered, tell_entered
-from .connection.protocol import Call, Script, SimpleCall
-from .keys import Keys
+from .commands import READ_FLAG, SHARED_RELEASE, ClientContext, is_admission_reply, notify_admitted
+from .connection.protocol import LuaScript, ScriptCall, SimpleScriptCall
+from .keys import LockKeys
 
-SHARE_EXTEND: Final = Script("shared_extend")
-SHARE_CONFIRM: Final = Script("shared_confirm")
+SHARED_EXTEND: Final = LuaScript("shared_extend")
+SHARED_CONFIRM: Final = LuaScript("shared_confirm")
 
 # How many keys, five keys, four arguments.
-_PARTS: Final = 1 + 5 + 4
+_DOWNGRADE_ARG_COUNT: Final = 1 + 5 + 4
 
 
-class Downgrade(Call):
+class DowngradeCall(ScriptCall):
     """A writer gives up the right to write, and goes on as a reader."""
 
-    script = SHARE_RELEASE
+    script = SHARED_RELEASE
 
-    def __init__(self, acquisition: Acquisition, us: Us) -> None:
-        traces = us.traces(acquisition)
-        self.name, self.key = acquisition.name, traces.keys.lock
-        self._packed = traces.packed + READ + us.all
-        self._us = us
+    def __init__(self, acquisition: Acquisition, context: ClientContext) -> None:
+        state = context.get_state(acquisition)
+        self.name, self.key = acquisition.name, state.keys.lock
+        self._packed_args = state.packed_args + READ_FLAG + context.packed_identity
+        self._context = context
 
-    def fits(self, reply: list[Any]) -> bool:
-        return says_who_entered(reply)
+    def is_valid_reply(self, reply: list[Any]) -> bool:
+        return is_admission_reply(reply)
 
-    def parts(self, number: int) -> tuple[int, bytes]:
-        return _PARTS, self._packed
+    def encode_args(self, connection_id: int) -> tuple[int, bytes]:
+        return _DOWNGRADE_ARG_COUNT, self._packed_args
 
-    def heard(self, number: int, reply: Any) -> None:
-        tell_entered(self._us, reply)
+    def on_reply(self, connection_id: int, reply: Any) -> None:
+        notify_admitted(self._context, reply)
 
 
-class _OfOneHolder(SimpleCall):
+class _SharedHolderCall(SimpleScriptCall):
     """Its reply is 1 with the ms left, or 0."""
 
-    def fits(self, reply: list[Any]) -> bool:
+    def is_valid_reply(self, reply: list[Any]) -> bool:
         return reply == [0] or (len(reply) == 2 and reply[0] == 1 and type(reply[1]) is int)
 
 
-class ShareExtend(_OfOneHolder):
+class SharedExtendCall(_SharedHolderCall):
     """For one holder: they seldom fall due together."""
 
     def __init__(self, acquisition: Acquisition, value: str, *, ttl_ms: int) -> None:
         fencing_token = value.rpartition("/")[2]
-        keys: Keys = acquisition.traces.keys
+        keys: LockKeys = acquisition.backend_state.keys
         args = acquisition.token, str(ttl_ms), fencing_token
-        super().__init__(SHARE_EXTEND, acquisition.name, [keys.lock, keys.grants], *args)
+        super().__init__(SHARED_EXTEND, acquisition.name, [keys.lock, keys.grants], *args)
 
-    def answer(self, reply: list[Any]) -> tuple[int, Any]:
+    def parse_reply(self, reply: list[Any]) -> tuple[int, Any]:
         """1 with the ms left, or 0: others that hold are no sign that ours was stolen."""
         return reply[0], reply[1] if reply[0] else None
 
 
-class ShareConfirm(_OfOneHolder):
+class SharedConfirmCall(_SharedHolderCall):
     """On a node of a quorum, as `Confirm` for a lock; a writer that has downgraded only reads."""
 
-    may_repeat = False
+    can_hedge = False
 
     def __init__(self, acquisition: Acquisition, *, ttl_ms: int, fencing_token: int) -> None:
-        keys: Keys = acquisition.traces.keys
-        reads = str(int(acquisition.reads_only))
-        args = acquisition.token, str(ttl_ms), str(fencing_token), reads
+        keys: LockKeys = acquisition.backend_state.keys
+        read_flag = str(int(acquisition.is_downgraded))
+        args = acquisition.token, str(ttl_ms), str(fencing_token), read_flag
         super().__init__(
-            SHARE_CONFIRM, acquisition.name, [keys.lock, keys.fence, keys.grants], *args
+            SHARED_CONFIRM, acquisition.name, [keys.lock, keys.fence, keys.grants], *args
         )

@@ -18,88 +18,94 @@ from ..._core import clock
 from ..._core.backend import (
     Acquisition,
     Granted,
-    Granting,
-    NoAnswer,
-    NotOurs,
+    LeaseRef,
+    LockSnapshot,
+    NotOwned,
     Refused,
     Released,
-    Standing,
+    TransientError,
     Waiter,
 )
 from ..._core.errors import LockError, NotAllowedError
-from ..inflight import Requests, answer, insist
-from ..urls import Url
-from . import protocol as wire
-from .connection import Session
-from .contender import Place
-from .diagnostics import findings
-from .lock_queue import Line
+from ..inflight import InflightRequests, retry_request, wait_for_reply
+from ..urls import ParsedUrl
+from . import protocol
+from .connection import ZooKeeperSession
+from .contender import ZooKeeperContender
+from .diagnostics import diagnose
+from .lock_queue import LockQueue
 
 _T = TypeVar("_T")
 
-_NEW_AT_ONCE: Final = 100
-_SWEEP_S: Final = 2.0
-_IDLE_S: Final = 10.0
+_MAX_CONCURRENT_CREATES: Final = 100
+_SWEEP_INTERVAL_S: Final = 2.0
+_IDLE_TIMEOUT_S: Final = 10.0
 # Who only looks takes any session; if there is none, that of a lock with the default ttl.
-_USUAL_TTL_MS: Final = 30_000
+_DEFAULT_TTL_MS: Final = 30_000
 
 
-class ZooKeeperStore:
+class ZooKeeperBackend:
     has_queue = True
-    hears = True  # Events come with the answers; the end of a connection wakes all who watch.
-    extends_together = 100
+    is_subscribed = (
+        True  # Events come with the answers; the end of a connection wakes all who watch.
+    )
+    max_extend_batch = 100
 
     def __init__(
-        self, url: Url, tls: ssl.SSLContext | None, *, prefix: str, request_timeout: float
+        self, url: ParsedUrl, tls: ssl.SSLContext | None, *, prefix: str, request_timeout: float
     ) -> None:
         self._url = url
         self._tls = tls
-        self._begin = f"{_escaped(prefix)}{{"
+        self._container_prefix = f"{_escape(prefix)}{{"
         self._request_timeout = request_timeout
-        self._requests = Requests(request_timeout)
-        self._door = asyncio.Semaphore(_NEW_AT_ONCE)
-        self._sessions: dict[int, Session] = {}  # By ttl.
-        self._lines: dict[tuple[Session, str], Line] = {}
+        self._requests = InflightRequests(request_timeout)
+        self._create_limiter = asyncio.Semaphore(_MAX_CONCURRENT_CREATES)
+        self._sessions: dict[int, ZooKeeperSession] = {}  # By ttl.
+        self._queues: dict[tuple[ZooKeeperSession, str], LockQueue] = {}
         self._waiters: dict[str, Waiter] = {}  # By owner token.
-        self._sweeping: asyncio.TimerHandle | None = None
+        self._sweep_timer: asyncio.TimerHandle | None = None
         self._is_closed = False
 
     async def acquire(
-        self, acquisition: Acquisition, *, ttl_ms: int, alive_ms: int, within: float
+        self, acquisition: Acquisition, *, ttl_ms: int, waiter_ttl_ms: int, timeout: float
     ) -> Granted | Refused:
-        place: Place = acquisition.traces or Place(acquisition, self._requests, self._poke)
-        acquisition.traces = place
-        acquisition.was_sent = acquisition.may_stand = True
-        if refused := place.poll(alive_ms):
+        contender: ZooKeeperContender = acquisition.backend_state or ZooKeeperContender(
+            acquisition, self._requests, self._wake_waiter
+        )
+        acquisition.backend_state = contender
+        acquisition.was_sent = acquisition.needs_release = True
+        if refused := contender.poll_locally(waiter_ttl_ms):
             return refused
-        end, is_new = clock.now() + within, not place.has_node
+        deadline, is_new = clock.now() + timeout, not contender.has_znode
         if is_new:
-            await self._be_admitted(within)
+            await self._acquire_create_slot(timeout)
         request = self._requests.start(
-            place.acquire(lambda: self._line(acquisition.name, ttl_ms), ttl_ms, alive_ms)
+            contender.acquire(
+                lambda: self._get_queue(acquisition.name, ttl_ms), ttl_ms, waiter_ttl_ms
+            )
         )
         if is_new:
-            request.add_done_callback(lambda _: self._door.release())
-        outcome = await _answer_about(acquisition.name, request, end - clock.now())
-        acquisition.may_stand = place.line is not None
-        return outcome
+            request.add_done_callback(lambda _: self._create_limiter.release())
+        result = await _wait_for_lock_reply(acquisition.name, request, deadline - clock.now())
+        acquisition.needs_release = contender.queue is not None
+        return result
 
-    async def _be_admitted(self, within: float) -> None:
+    async def _acquire_create_slot(self, timeout: float) -> None:
         """Of thousands at once none would be through in time, and extensions would wait for all."""
         try:
-            async with asyncio.timeout(within if self._door.locked() else None):
-                await self._door.acquire()
+            async with asyncio.timeout(timeout if self._create_limiter.locked() else None):
+                await self._create_limiter.acquire()
         except TimeoutError:
-            raise NoAnswer("earlier requests are not answered yet") from None
+            raise TransientError("earlier requests are not answered yet") from None
 
     async def extend(
-        self, leases: Sequence[Granting], *, ttl_ms: int, within: float
-    ) -> Sequence[float | NotOurs | LockError | NoAnswer]:
-        async def extend(acquisition: Acquisition) -> float | NotOurs | LockError | NoAnswer:
-            place: Place = acquisition.traces
+        self, leases: Sequence[LeaseRef], *, ttl_ms: int, timeout: float
+    ) -> Sequence[float | NotOwned | LockError | TransientError]:
+        async def extend(acquisition: Acquisition) -> float | NotOwned | LockError | TransientError:
+            contender: ZooKeeperContender = acquisition.backend_state
             try:
-                return await self._answer(acquisition.name, place.extend(ttl_ms), within)
-            except (LockError, NoAnswer) as error:
+                return await self._request(acquisition.name, contender.extend(ttl_ms), timeout)
+            except (LockError, TransientError) as error:
                 return error
 
         return await asyncio.gather(*(extend(lease.acquisition) for lease in leases))
@@ -108,169 +114,209 @@ class ZooKeeperStore:
         self,
         acquisition: Acquisition,
         *,
-        within: float,
-        keep_until: float | None = None,
-        insists: bool = True,
+        timeout: float,
+        cooldown_until: float | None = None,
+        retry: bool = True,
     ) -> Released:
-        if acquisition.traces is None:
-            return await self._break(acquisition, within)
-        place: Place = acquisition.traces
-        place.is_given_up = True
-        if keep_until is not None and keep_until > clock.now() and place.line is not None:
-            place.end_at(keep_until)  # The pause of `run` after a failure: our node stays.
+        if acquisition.backend_state is None:
+            return await self._break_lock(acquisition, timeout)
+        contender: ZooKeeperContender = acquisition.backend_state
+        contender.is_abandoned = True
+        if (
+            cooldown_until is not None
+            and cooldown_until > clock.now()
+            and contender.queue is not None
+        ):
+            contender.expire_at(
+                cooldown_until
+            )  # The pause of `run` after a failure: our node stays.
             return Released(True, None, False)
-        place.end_at(clock.now() + within)  # From then on it asks by itself.
-        if insists:
-            return await self._insist(acquisition.name, place.release, within)
-        return await self._answer(acquisition.name, place.release(), within)
+        contender.expire_at(clock.now() + timeout)  # From then on it asks by itself.
+        if retry:
+            return await self._request_with_retry(acquisition.name, contender.release, timeout)
+        return await self._request(acquisition.name, contender.release(), timeout)
 
-    async def _break(self, acquisition: Acquisition, within: float) -> Released:
+    async def _break_lock(self, acquisition: Acquisition, timeout: float) -> Released:
         """Delete the node of another client, which is found as one of ours that is in doubt."""
-        place = Place(acquisition, self._requests, self._poke)
+        contender = ZooKeeperContender(acquisition, self._requests, self._wake_waiter)
 
         async def release() -> Released:
-            place.join(Line(self._any_session(), self.key_of(acquisition.name)))
-            place.is_in_doubt = True
-            return await place.release()
+            contender.attach(LockQueue(self._get_any_session(), self.key_for(acquisition.name)))
+            contender.is_in_doubt = True
+            return await contender.release()
 
-        return await self._insist(acquisition.name, release, within)
+        return await self._request_with_retry(acquisition.name, release, timeout)
 
-    async def inspect(self, name: str, *, within: float, tells_queue: bool = False) -> Standing:
-        path = self.key_of(name)
-        return await self._insist(
-            name, lambda: Line(self._any_session(), path).standing(tells_queue=tells_queue), within
+    async def inspect(
+        self, name: str, *, timeout: float, include_waiters: bool = False
+    ) -> LockSnapshot:
+        path = self.key_for(name)
+        return await self._request_with_retry(
+            name,
+            lambda: LockQueue(self._get_any_session(), path).read_snapshot(
+                include_waiters=include_waiters
+            ),
+            timeout,
         )
 
-    def key_of(self, name: str) -> str:
-        return f"{self._url.path}/{self._begin}{_escaped(name)}}}"
+    def key_for(self, name: str) -> str:
+        return f"{self._url.path}/{self._container_prefix}{_escape(name)}}}"
 
-    async def names(self, begin: str, *, within: float) -> Collection[str]:
-        reply = await self._read(begin, wire.children(self._url.path or "/"), within)
+    async def list_names(self, name_prefix: str, *, timeout: float) -> Collection[str]:
+        reply = await self._read(
+            name_prefix, protocol.pack_get_children(self._url.path or "/"), timeout
+        )
         return [
-            unquote(child[len(self._begin) : -1])
-            for child in (reply.texts() if reply else ())
-            if child.startswith(self._begin + _escaped(begin)) and child.endswith("}")
+            unquote(child[len(self._container_prefix) : -1])
+            for child in (reply.read_strings() if reply else ())
+            if child.startswith(self._container_prefix + _escape(name_prefix))
+            and child.endswith("}")
         ]
 
-    async def examine(self, *, ttl: float, within: float) -> Sequence[tuple[str, str]]:
-        session = await self._answer("doctor", self._session_for(clock.ttl_ms(ttl)), within)
+    async def diagnose(self, *, ttl: float, timeout: float) -> Sequence[tuple[str, str]]:
+        session = await self._request(
+            "doctor", self._connect_session(clock.to_milliseconds(ttl)), timeout
+        )
         try:
-            config = await self._read("doctor", wire.CONFIG, within)
+            config = await self._read("doctor", protocol.GET_CONFIG, timeout)
         except NotAllowedError:
             config = None
-        return await findings(session, config)
+        return await diagnose(session, config)
 
-    def enlist(self, token: str, waiter: Waiter) -> None:
+    def add_waiter(self, token: str, waiter: Waiter) -> None:
         self._waiters[token] = waiter
 
-    def listen(self, token: str) -> None:
+    def subscribe(self, token: str) -> None:
         """Each poll sets the watch."""
 
-    def delist(self, token: str) -> None:
+    def remove_waiter(self, token: str) -> None:
         self._waiters.pop(token, None)
 
     async def aclose(self) -> None:
         self._is_closed = True
-        if self._sweeping is not None:
-            self._sweeping.cancel()
-        self._drop_lines(listed_before=math.inf)
+        if self._sweep_timer is not None:
+            self._sweep_timer.cancel()
+        self._drop_idle_queues(listed_before=math.inf)
         # A body that has not left keeps its name until the session expires.
-        lines = self._lines.values()
-        held = {line.session for line in lines if not all(p.is_given_up for p in line.places)}
-        await asyncio.gather(*(s.aclose(keeps_nodes=s in held) for s in self._sessions.values()))
+        queues = self._queues.values()
+        holding_sessions = {
+            queue.session for queue in queues if not all(p.is_abandoned for p in queue.contenders)
+        }
+        await asyncio.gather(
+            *(
+                session.aclose(keep_znodes=session in holding_sessions)
+                for session in self._sessions.values()
+            )
+        )
         await self._requests.drain()
-        for line in lines:
-            for place in tuple(line.places):
-                place.leave()
+        for queue in queues:
+            for contender in tuple(queue.contenders):
+                contender.detach()
 
-    def _poke(self, token: str) -> None:
+    def _wake_waiter(self, token: str) -> None:
         if waiter := self._waiters.get(token):
-            waiter.poke()
+            waiter.wake()
 
-    async def _answer(self, name: str, request: Coroutine[Any, Any, _T], within: float) -> _T:
-        return await _answer_about(name, self._requests.start(request), within)
+    async def _request(self, name: str, request: Coroutine[Any, Any, _T], timeout: float) -> _T:
+        return await _wait_for_lock_reply(name, self._requests.start(request), timeout)
 
-    async def _insist(
-        self, name: str, request: Callable[[], Coroutine[Any, Any, _T]], within: float
+    async def _request_with_retry(
+        self, name: str, make_request: Callable[[], Coroutine[Any, Any, _T]], timeout: float
     ) -> _T:
-        return await insist(lambda left: self._answer(name, request(), left), within)
+        return await retry_request(
+            lambda remaining: self._request(name, make_request(), remaining), timeout
+        )
 
-    async def _read(self, name: str, request: bytes, within: float) -> wire.Reply | None:
-        async def read() -> wire.Reply | None:
-            return await (await self._any_session().connection()).ask(request)
+    async def _read(self, name: str, request: bytes, timeout: float) -> protocol.ReplyReader | None:
+        async def read() -> protocol.ReplyReader | None:
+            return await (await self._get_any_session().get_connection()).request(request)
 
-        return await self._insist(name, read, within)
+        return await self._request_with_retry(name, read, timeout)
 
-    async def _line(self, name: str, ttl_ms: int) -> Line:
-        session = await self._session_for(ttl_ms)
-        if (session, name) not in self._lines:
-            self._lines[session, name] = Line(session, self.key_of(name))
-        return self._lines[session, name]
+    async def _get_queue(self, name: str, ttl_ms: int) -> LockQueue:
+        session = await self._connect_session(ttl_ms)
+        if (session, name) not in self._queues:
+            self._queues[session, name] = LockQueue(session, self.key_for(name))
+        return self._queues[session, name]
 
-    async def _session_for(self, ttl_ms: int) -> Session:
+    async def _connect_session(self, ttl_ms: int) -> ZooKeeperSession:
         """One that is connected, and long enough."""
-        longest = (each for each in self._live() if each.is_longest and ttl_ms >= each.ttl_max_ms)
-        session = next(longest, None) or self._session(ttl_ms)
-        await session.connection()
-        if ttl_ms > session.ttl_max_ms:
-            raise wire.Forbidden(
-                f"the longest ttl that it grants is {session.ttl_max_ms / 1000:g} s (3/4 of its "
+        capped_sessions = (
+            candidate
+            for candidate in self._iter_live_sessions()
+            if candidate.is_timeout_capped and ttl_ms >= candidate.max_ttl_ms
+        )
+        session = next(capped_sessions, None) or self._get_session(ttl_ms)
+        await session.get_connection()
+        if ttl_ms > session.max_ttl_ms:
+            raise protocol.RequestDeniedError(
+                f"the longest ttl that it grants is {session.max_ttl_ms / 1000:g} s (3/4 of its "
                 f"maxSessionTimeout of {session.timeout_ms / 1000:g} s); got ttl={ttl_ms / 1000:g}"
             )
         return session
 
-    def _any_session(self) -> Session:
-        return next(self._live(), None) or self._session(_USUAL_TTL_MS)
+    def _get_any_session(self) -> ZooKeeperSession:
+        return next(self._iter_live_sessions(), None) or self._get_session(_DEFAULT_TTL_MS)
 
-    def _live(self) -> Iterator[Session]:
-        return (session for session in self._sessions.values() if not session.is_over)
+    def _iter_live_sessions(self) -> Iterator[ZooKeeperSession]:
+        return (session for session in self._sessions.values() if not session.has_ended)
 
-    def _session(self, ttl_ms: int) -> Session:
+    def _get_session(self, ttl_ms: int) -> ZooKeeperSession:
         if self._is_closed:
-            raise NoAnswer("the client was closed")
+            raise TransientError("the client was closed")
         ttl_s = math.ceil(ttl_ms / 1000)
-        if ttl_s not in self._sessions or self._sessions[ttl_s].is_over:
-            self._sessions[ttl_s] = Session(self._url, self._tls, ttl_s, self._request_timeout)
-        if self._sweeping is None:
+        if ttl_s not in self._sessions or self._sessions[ttl_s].has_ended:
+            self._sessions[ttl_s] = ZooKeeperSession(
+                self._url, self._tls, ttl_s, self._request_timeout
+            )
+        if self._sweep_timer is None:
             self._sweep()
         return self._sessions[ttl_s]
 
     def _sweep(self) -> None:
         now = clock.now()
-        self._drop_lines(listed_before=now - _SWEEP_S)
-        used = {session for session, _ in self._lines}
+        self._drop_idle_queues(listed_before=now - _SWEEP_INTERVAL_S)
+        used_sessions = {session for session, _ in self._queues}
         for ttl_s, session in tuple(self._sessions.items()):
-            if session not in used and session.used_at < now - _IDLE_S:
+            if session not in used_sessions and session.last_used_at < now - _IDLE_TIMEOUT_S:
                 self._requests.start(self._sessions.pop(ttl_s).aclose())
-            elif session.may_have_strays:
-                self._requests.start(self._delete_strays(session))
+            elif session.may_have_orphans:
+                self._requests.start(self._delete_orphans(session))
         loop = asyncio.get_running_loop()
-        self._sweeping = loop.call_later(_SWEEP_S, self._sweep) if self._sessions else None
+        self._sweep_timer = (
+            loop.call_later(_SWEEP_INTERVAL_S, self._sweep) if self._sessions else None
+        )
 
-    async def _delete_strays(self, session: Session) -> None:
+    async def _delete_orphans(self, session: ZooKeeperSession) -> None:
         """It does not count as a use of *session*: the end of an idle one deletes them too."""
-        if (asked := session.tell(wire.OUR_NODES)) and (reply := await asked):
-            stems = {place.stem for line in self._lines.values() for place in line.places}
-            for path in reply.texts():
-                if path.rpartition("/")[2].rstrip("-0123456789") not in stems:
-                    session.tell(wire.delete(path))
+        if (future := session.send_if_connected(protocol.GET_EPHEMERALS)) and (
+            reply := await future
+        ):
+            znode_prefixes = {
+                contender.znode_prefix
+                for queue in self._queues.values()
+                for contender in queue.contenders
+            }
+            for path in reply.read_strings():
+                if path.rpartition("/")[2].rstrip("-0123456789") not in znode_prefixes:
+                    session.send_if_connected(protocol.pack_delete(path))
 
-    def _drop_lines(self, *, listed_before: float) -> None:
-        for key, line in tuple(self._lines.items()):
-            if not line.places and line.listed_at < listed_before:
-                del self._lines[key]
+    def _drop_idle_queues(self, *, listed_before: float) -> None:
+        for key, queue in tuple(self._queues.items()):
+            if not queue.contenders and queue.listed_at < listed_before:
+                del self._queues[key]
                 # The server removes empty containers too, but only 10,000 in a minute.
-                if line.is_made or not line.nodes:
-                    line.session.tell(wire.delete(line.path))
+                if queue.container_exists or not queue.znodes:
+                    queue.session.send_if_connected(protocol.pack_delete(queue.path))
 
 
-async def _answer_about(name: str, request: asyncio.Task[_T], within: float) -> _T:
+async def _wait_for_lock_reply(name: str, request: asyncio.Task[_T], timeout: float) -> _T:
     try:
-        return await answer(request, within)
-    except wire.Forbidden as error:
+        return await wait_for_reply(request, timeout)
+    except protocol.RequestDeniedError as error:
         raise NotAllowedError(f"ZooKeeper refuses {name!r}: {error}", name=name) from None
 
 
-def _escaped(text: str) -> str:
+def _escape(text: str) -> str:
     """A path has no NUL and no emoji; and a slash or a brace is not to mean anything."""
     return quote(text, safe=":")

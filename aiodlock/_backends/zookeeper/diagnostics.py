@@ -6,35 +6,41 @@ import contextlib
 from functools import partial
 from typing import Final
 
-from ..._core.backend import NoAnswer
-from ..resolver import Address, FixedAddress, probe_servers
-from .connection import Session
-from .protocol import Forbidden, Reply
+from ..._core.backend import TransientError
+from ..resolver import FixedAddress, ServerAddress, probe_servers
+from .connection import ZooKeeperSession
+from .protocol import ReplyReader, RequestDeniedError
 
-_PROBE_S: Final = 2.0
+_PROBE_TIMEOUT_S: Final = 2.0
 
 
-async def findings(session: Session, config: Reply | None) -> list[tuple[str, str]]:
+async def diagnose(session: ZooKeeperSession, config: ReplyReader | None) -> list[tuple[str, str]]:
     """*session* is that of a lock; *config* lists the servers, if we may read it."""
-    seen = [("server", f"ZooKeeper; a dead holder keeps its name {session.timeout_ms / 1000:g} s")]
-    troubles = await probe_servers(session.url.endpoints, partial(_probe, session), _PROBE_S)
-    seen += [("zookeeper-server-down", str(trouble)) for trouble in troubles if trouble]
+    findings = [
+        ("server", f"ZooKeeper; a dead holder keeps its name {session.timeout_ms / 1000:g} s")
+    ]
+    errors = await probe_servers(
+        session.url.endpoints, partial(_probe_server, session), _PROBE_TIMEOUT_S
+    )
+    findings += [("zookeeper-server-down", str(error)) for error in errors if error]
     if config is None:
-        seen.append(("could-not-see", "how many servers there are (/zookeeper/config)"))
+        findings.append(("could-not-see", "how many servers there are (/zookeeper/config)"))
     else:
-        voters = config.text().count(":participant") or 1
-        kind = "failover" if voters >= 3 else "zookeeper-few-servers"
-        seen.append((kind, f"servers that vote: {voters}"))
+        voters = config.read_string().count(":participant") or 1
+        finding_id = "failover" if voters >= 3 else "zookeeper-few-servers"
+        findings.append((finding_id, f"servers that vote: {voters}"))
     if not session.url.user:
-        seen.append(("zookeeper-no-user", "the URL has no user"))
-    return seen
+        findings.append(("zookeeper-no-user", "the URL has no user"))
+    return findings
 
 
-async def _probe(like: Session, server: Address) -> None:
-    """Raise `NoAnswer` unless *server* grants a session."""
-    async with contextlib.aclosing(Session(like.url, like.tls, 10, _PROBE_S)) as session:
+async def _probe_server(template: ZooKeeperSession, server: ServerAddress) -> None:
+    """Raise `TransientError` unless *server* grants a session."""
+    async with contextlib.aclosing(
+        ZooKeeperSession(template.url, template.tls, 10, _PROBE_TIMEOUT_S)
+    ) as session:
         session.servers = FixedAddress(server)
         try:
-            await session.connection()
-        except Forbidden as error:
-            raise NoAnswer(f"{server}: {error}") from error
+            await session.get_connection()
+        except RequestDeniedError as error:
+            raise TransientError(f"{server}: {error}") from error

@@ -14,101 +14,113 @@ import re
 import time
 from typing import Any, Final, NamedTuple
 
-from ..._core import clock
-from ..._core import tokens as names
-from ..._core.backend import Holding, Queued, Standing
-from . import protocol as wire
-from .connection import Session
-from .protocol import Connection, Reply
+from ..._core import clock, tokens
+from ..._core.backend import HolderRecord, LockSnapshot, WaiterRecord
+from . import protocol
+from .connection import ZooKeeperSession
+from .protocol import ReplyReader, ZooKeeperConnection
 
-_NODE: Final = re.compile(r"(.+)\|([0-9]{1,10})\|[0-9]+\|(-?[0-9]{1,10})")
+_ZNODE_PATTERN: Final = re.compile(r"(.+)\|([0-9]{1,10})\|[0-9]+\|(-?[0-9]{1,10})")
 # For each node in it a list is good for so long: the work of listing does not grow with the queue.
-_FRESH_S: Final = 0.001
-_WAITERS_TOLD: Final = 1000
-_LOOKS: Final = 5
+_MAX_AGE_PER_ZNODE_S: Final = 0.001
+_MAX_LISTED_WAITERS: Final = 1000
+_MAX_INSPECT_ATTEMPTS: Final = 5
 
 
-class Node(NamedTuple):
+class LockZnode(NamedTuple):
     """Who holds or waits. The server does not tell how much of `ttl_s` is left."""
 
-    number: int
+    sequence: int
     name: str
     token: str
     ttl_s: float
 
-    def value(self, fencing_token: int = 0) -> str:
+    def build_value(self, fencing_token: int = 0) -> str:
         """What stands for it; of a stranger's node, what he wrote."""
-        value = names.value_of(self.token, fencing_token)
-        return value if names.read_value(value) else self.token
+        value = tokens.format_value(self.token, fencing_token)
+        return value if tokens.parse_value(value) else self.token
 
 
-def node_of(name: str) -> Node | None:
+def parse_znode(name: str) -> LockZnode | None:
     """None if it is no node of a lock."""
-    found = _NODE.fullmatch(name)
+    name_match = _ZNODE_PATTERN.fullmatch(name)
     # A counter that has run over gives negative numbers: they come last.
-    return Node(int(found[3]) % 2**32, name, found[1], int(found[2]) / 1000) if found else None
+    return (
+        LockZnode(int(name_match[3]) % 2**32, name, name_match[1], int(name_match[2]) / 1000)
+        if name_match
+        else None
+    )
 
 
-class Line:
-    """`nodes` begins with the holder; `places` are those of our acquisitions in it."""
+class LockQueue:
+    """`znodes` begins with the holder; `contenders` are those of our acquisitions in it."""
 
-    def __init__(self, session: Session, path: str) -> None:
+    def __init__(self, session: ZooKeeperSession, path: str) -> None:
         self.session = session
         self.path = path
-        self.nodes: list[Node] = []
-        self.places: set[Any] = set()
-        self.is_made = False  # Whether its container is there, as far as we know.
+        self.znodes: list[LockZnode] = []
+        self.contenders: set[Any] = set()
+        self.container_exists = False  # Whether its container is there, as far as we know.
         self.listed_at = 0.0
-        self._reply: Reply | None = None
+        self._last_reply: ReplyReader | None = None
 
     @property
-    def is_old(self) -> bool:
-        return clock.now() > self.listed_at + len(self.nodes) * _FRESH_S
+    def is_stale(self) -> bool:
+        return clock.now() > self.listed_at + len(self.znodes) * _MAX_AGE_PER_ZNODE_S
 
-    def path_of(self, node: Node) -> str:
-        return f"{self.path}/{node.name}"
+    def build_path(self, znode: LockZnode) -> str:
+        return f"{self.path}/{znode.name}"
 
-    def index(self, node: Node) -> int | None:
-        index = bisect.bisect_left(self.nodes, node)
-        return index if self.nodes[index : index + 1] == [node] else None
+    def find_index(self, znode: LockZnode) -> int | None:
+        index = bisect.bisect_left(self.znodes, znode)
+        return index if self.znodes[index : index + 1] == [znode] else None
 
-    def drop(self, node: Node) -> None:
+    def discard(self, znode: LockZnode) -> None:
         """The server has said that it is gone."""
-        if (index := self.index(node)) is not None:
-            del self.nodes[index]
+        if (index := self.find_index(znode)) is not None:
+            del self.znodes[index]
 
-    async def read(self, connection: Connection) -> None:
+    async def refresh(self, connection: ZooKeeperConnection) -> None:
         """List it anew, behind all that was asked until now."""
-        reply = await connection.ask_last(wire.children(self.path))
+        reply = await connection.request_coalesced(protocol.pack_get_children(self.path))
         if reply is None:
-            self.nodes = []
-        elif reply is not self._reply:  # Of those who share it, the first reads it.
-            known = {node.name: node for node in self.nodes}
-            found = (known.get(name) or node_of(name) for name in copy.copy(reply).texts())
-            self.nodes = sorted(filter(None, found))
-        self._reply, self.listed_at = reply, clock.now()
+            self.znodes = []
+        elif reply is not self._last_reply:  # Of those who share it, the first reads it.
+            known = {znode.name: znode for znode in self.znodes}
+            parsed = (
+                known.get(name) or parse_znode(name) for name in copy.copy(reply).read_strings()
+            )
+            self.znodes = sorted(filter(None, parsed))
+        self._last_reply, self.listed_at = reply, clock.now()
 
-    async def standing(self, *, tells_queue: bool) -> Standing:
+    async def read_snapshot(self, *, include_waiters: bool) -> LockSnapshot:
         """Where each holder is gone before we can ask for its fencing token, without one."""
-        connection = await self.session.connection()
-        connection.ask(wire.SYNC)
-        queue: list[Queued] = []
-        birth = None
-        for _ in range(_LOOKS):
-            await self.read(connection)
-            if not self.nodes:
-                return Standing()
-            if reply := await connection.ask(wire.exists(self.path_of(self.nodes[0]))):
-                birth = reply.birth()
+        connection = await self.session.get_connection()
+        connection.request(protocol.SYNC)
+        queue: list[WaiterRecord] = []
+        stat = None
+        for _ in range(_MAX_INSPECT_ATTEMPTS):
+            await self.refresh(connection)
+            if not self.znodes:
+                return LockSnapshot()
+            if reply := await connection.request(
+                protocol.pack_exists(self.build_path(self.znodes[0]))
+            ):
+                stat = reply.read_stat()
                 break
-        first, *waiting = self.nodes
-        told = waiting[:_WAITERS_TOLD] if tells_queue else []
-        for node, asked in [
-            (node, connection.ask(wire.exists(self.path_of(node)))) for node in told
+        holder_znode, *waiter_znodes = self.znodes
+        listed = waiter_znodes[:_MAX_LISTED_WAITERS] if include_waiters else []
+        for znode, future in [
+            (znode, connection.request(protocol.pack_exists(self.build_path(znode))))
+            for znode in listed
         ]:
-            if reply := await asked:
-                waited = max(0.0, time.time() - reply.birth().ctime_ms / 1000)
-                queue.append(Queued(node.token, waited, node.ttl_s))
-        fencing_token = birth.czxid if birth and first.value() != first.token else None
-        holding = Holding(first.value(fencing_token or 0), first.ttl_s, fencing_token, None)
-        return Standing((holding,), 1, tuple(queue), len(waiting), fencing_token)
+            if reply := await future:
+                waited = max(0.0, time.time() - reply.read_stat().ctime_ms / 1000)
+                queue.append(WaiterRecord(znode.token, waited, znode.ttl_s))
+        fencing_token = (
+            stat.czxid if stat and holder_znode.build_value() != holder_znode.token else None
+        )
+        holder = HolderRecord(
+            holder_znode.build_value(fencing_token or 0), holder_znode.ttl_s, fencing_token, None
+        )
+        return LockSnapshot((holder,), 1, tuple(queue), len(waiter_znodes), fencing_token)

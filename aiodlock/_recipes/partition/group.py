@@ -5,68 +5,72 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from ..._core import tokens as names
-from ..._core.backend import Acquisition, Holding, Standing
+from ..._core import tokens
+from ..._core.backend import Acquisition, HolderRecord, LockSnapshot
 from ..._core.lock import Lock
-from ..._core.options import Options
-from ..._core.runtime import Session
-from ..shared_lock import READER, SharedKind
+from ..._core.options import ResolvedOptions
+from ..._core.runtime import ClientRuntime
+from ..shared_lock import READ_POLICY, SharedLockPolicy
 
 # Added to the number in a member's owner token, for `aiodlock ls`; those of readers are smaller.
-_MARK: Final = 5 * 10**19
+_MEMBER_TOKEN_OFFSET: Final = 5 * 10**19
 
 
-class Group:
+class PartitionGroup:
     """The locks of a share: that of its members, its bell, and one for each name."""
 
-    def __init__(self, session: Callable[[], Session], name: str, options: Options) -> None:
-        self._session = session
+    def __init__(
+        self, get_runtime: Callable[[], ClientRuntime], name: str, options: ResolvedOptions
+    ) -> None:
+        self._get_runtime = get_runtime
         self._options = options
-        self.name = names.shared_name(name)
-        self.joining = Lock(session, name, options, _MEMBER)
-        patient = options._replace(wait_timeout=None, stands_by=True)
-        self.joining_again = Lock(session, name, patient, _MEMBER)
-        self.bell = Lock(session, f"{name}:", options, READER)  # No name of a list is empty.
+        self.name = tokens.validate_stable_name(name)
+        self.join_lock = Lock(get_runtime, name, options, _MEMBERSHIP_POLICY)
+        standby_options = options._replace(wait_timeout=None, is_standby=True)
+        self.rejoin_lock = Lock(get_runtime, name, standby_options, _MEMBERSHIP_POLICY)
+        self.change_signal = Lock(
+            get_runtime, f"{name}:", options, READ_POLICY
+        )  # No name of a list is empty.
 
-    async def standing(self) -> Standing:
-        return await self.joining._inspect()  # noqa: SLF001 - users get no owner tokens
+    async def inspect_members(self) -> LockSnapshot:
+        return await self.join_lock._inspect()  # noqa: SLF001 - users get no owner tokens
 
-    async def rings(self) -> set[str]:
+    async def fetch_change_announcers(self) -> set[str]:
         """The owner tokens of those who ring the bell now."""
-        return {each.owner for each in (await self.bell._inspect()).holders}  # noqa: SLF001
+        return {record.owner_token for record in (await self.change_signal._inspect()).holders}  # noqa: SLF001
 
-    def lock(self, name: str) -> Lock:
+    def make_item_lock(self, name: str) -> Lock:
         """That of one of its names."""
-        whole = names.shared_name(":".join((self.name, names.checked_name(name))))
-        return Lock(self._session, whole, self._options)
+        lock_name = tokens.validate_stable_name(":".join((self.name, tokens.validate_name(name))))
+        return Lock(self._get_runtime, lock_name, self._options)
 
-    def locks(self, listed: object) -> dict[str, Lock]:
+    def make_item_locks(self, items: object) -> dict[str, Lock]:
         """Those of a user's list, by name."""
-        if isinstance(listed, str | bytes) or not isinstance(listed, Iterable):
-            raise TypeError(f"the names of a share must be a collection of str; got {listed!r:.60}")
-        return {name: self.lock(name) for name in listed}
+        if isinstance(items, str | bytes) or not isinstance(items, Iterable):
+            raise TypeError(f"the names of a share must be a collection of str; got {items!r:.60}")
+        return {name: self.make_item_lock(name) for name in items}
 
 
-def quota(count: int, members: int, place: int) -> int:
-    """How many of *count* names the member at *place* (from 0) has: the first have one more."""
-    return count // members + (place < count % members)
+def compute_quota(item_count: int, member_count: int, member_index: int) -> int:
+    """How many of *item_count* names the member at *member_index* (from 0) has: the first have one more."""
+    return item_count // member_count + (member_index < item_count % member_count)
 
 
-def by_age(standing: Standing) -> list[Holding]:
+def list_members_by_age(snapshot: LockSnapshot) -> list[HolderRecord]:
     """The members, the oldest first: so no quota grows by a join, and none shrinks by a leave."""
-    members = filter(is_member, standing.holders)
-    return sorted(members, key=lambda each: (each.fencing_token or 0, each.owner))
+    members = filter(is_member, snapshot.holders)
+    return sorted(members, key=lambda record: (record.fencing_token or 0, record.owner_token))
 
 
-def is_member(holding: Holding) -> bool:
+def is_member(record: HolderRecord) -> bool:
     """Whether it is a member of a share, and no other reader."""
-    number = holding.owner.rpartition(":")[2].removesuffix("r")
-    return holding.access == "reading" and number.isdecimal() and int(number) > _MARK
+    number = record.owner_token.rpartition(":")[2].removesuffix("r")
+    return record.access == "reading" and number.isdecimal() and int(number) > _MEMBER_TOKEN_OFFSET
 
 
-class _Membership(SharedKind):
-    def acquisition(self, name: str, holder: str, number: int) -> Acquisition:
-        return super().acquisition(name, holder, _MARK + number)
+class _MembershipPolicy(SharedLockPolicy):
+    def create_acquisition(self, name: str, holder: str, number: int) -> Acquisition:
+        return super().create_acquisition(name, holder, _MEMBER_TOKEN_OFFSET + number)
 
 
-_MEMBER: Final = _Membership("r")
+_MEMBERSHIP_POLICY: Final = _MembershipPolicy("r")

@@ -1,7 +1,7 @@
 """The user's list of names, as one member knows it.
 
 How to think about it: the shares add up only if all members divide the same list. So a member that
-finds a change rings a bell: for a moment it is a reader of `Group.bell`. The others look at the
+finds a change rings a bell: for a moment it is a reader of `PartitionGroup.change_signal`. The others look at the
 bell each second, and then read their own list. The names themselves never go through the store.
 """
 
@@ -16,58 +16,71 @@ from typing import Final, TypeAlias
 
 from ..._core.errors import LockError
 from ..._core.lock import Lock
-from ..._core.tasks import outlast
-from .group import Group
+from ..._core.tasks import wait_shielded
+from .group import PartitionGroup
 
 _log = logging.getLogger("aiodlock")
 
-Names: TypeAlias = Callable[[], Awaitable[Iterable[str]]] | Collection[str]
+ItemProvider: TypeAlias = Callable[[], Awaitable[Iterable[str]]] | Collection[str]
 
 # Between two looks at the bell.
-_LISTEN_S: Final = 1.0
-# How long a later list may take, unless `refresh` is longer.
-_LIST_S: Final = 30.0
+_CHANGE_POLL_INTERVAL_S: Final = 1.0
+# How long a later list may take, unless `refresh_interval` is longer.
+_LOAD_TIMEOUT_S: Final = 30.0
 
 
-class Listing:
+class ItemSource:
     """Keeps `locks` up to date; calls *on_change* when this list has changed, or another's."""
 
     def __init__(
-        self, group: Group, source: Names, refresh: float, on_change: Callable[[], None]
+        self,
+        group: PartitionGroup,
+        provider: ItemProvider,
+        refresh_interval: float,
+        on_change: Callable[[], None],
     ) -> None:
         self._group = group
-        self._source = source
-        self.refresh = refresh
+        self._provider = provider
+        self.refresh_interval = refresh_interval
         self._on_change = on_change
         self.locks: dict[str, Lock] = {}
-        self.read_now = asyncio.Event()
-        self._ring_now = asyncio.Event()
+        self.reload_requested = asyncio.Event()
+        self._announcement_requested = asyncio.Event()
 
-    async def read(self) -> None:
+    async def load(self) -> None:
         """In a task of its own: the user's function may swallow a cancel, or make one."""
-        reading = asyncio.create_task(self._ask(), name=f"aiodlock listing {self._group.name!r}")
+        load_task = asyncio.create_task(
+            self._fetch_items(), name=f"aiodlock listing {self._group.name!r}"
+        )
         try:
-            await asyncio.shield(reading)
+            await asyncio.shield(load_task)
         finally:
-            if reading.cancel() and (cancelled := await outlast(reading, within=math.inf)):
+            if load_task.cancel() and (
+                cancelled := await wait_shielded(load_task, timeout=math.inf)
+            ):
                 raise cancelled
-        if reading.result().keys() != self.locks.keys():
-            self.locks = reading.result()
+        if load_task.result().keys() != self.locks.keys():
+            self.locks = load_task.result()
             self._on_change()
 
-    async def _ask(self) -> dict[str, Lock]:
-        source = self._source
-        return self._group.locks(source if isinstance(source, Collection) else await source())
+    async def _fetch_items(self) -> dict[str, Lock]:
+        provider = self._provider
+        return self._group.make_item_locks(
+            provider if isinstance(provider, Collection) else await provider()
+        )
 
-    async def keep_reading(self) -> None:
-        """After each `refresh`, and at `read_now`."""
+    async def reload_periodically(self) -> None:
+        """After each `refresh_interval`, and at `reload_requested`."""
         name, task = self._group.name, asyncio.current_task()
         assert task is not None
         while True:
-            before, all_read = self.locks, await wait(self.read_now, self.refresh)
+            previous_locks, was_requested = (
+                self.locks,
+                await wait_and_clear(self.reload_requested, self.refresh_interval),
+            )
             try:
-                async with asyncio.timeout(max(_LIST_S, self.refresh)):
-                    await self.read()
+                async with asyncio.timeout(max(_LOAD_TIMEOUT_S, self.refresh_interval)):
+                    await self.load()
             except (Exception, asyncio.CancelledError) as error:
                 if task.cancelling():
                     raise asyncio.CancelledError from error
@@ -80,34 +93,39 @@ class Listing:
                 )
             # If each ring led to the next, a busy list would be read each second. But a shorter one
             # cannot wait: who has the longer one has no room for the names that we give up.
-            if self.locks is not before and (not all_read or len(self.locks) < len(before)):
-                self._ring_now.set()
+            if self.locks is not previous_locks and (
+                not was_requested or len(self.locks) < len(previous_locks)
+            ):
+                self._announcement_requested.set()
 
-    async def keep_ringing(self) -> None:
-        """Each time for so long that all have looked. If it fails, they read after `refresh`."""
-        while await self._ring_now.wait():
-            self._ring_now.clear()
+    async def announce_changes(self) -> None:
+        """Each time for so long that all have looked. If it fails, they read after `refresh_interval`."""
+        while await self._announcement_requested.wait():
+            self._announcement_requested.clear()
             with contextlib.suppress(LockError):
-                async with self._group.bell:
-                    await asyncio.sleep(2 * _LISTEN_S)
+                async with self._group.change_signal:
+                    await asyncio.sleep(2 * _CHANGE_POLL_INTERVAL_S)
 
-    async def keep_listening(self) -> None:
+    async def poll_for_changes(self) -> None:
         """Each ring counts once."""
-        heard: set[str] = set()
+        announcers: set[str] = set()
         while True:
-            await asyncio.sleep(_LISTEN_S)
+            await asyncio.sleep(_CHANGE_POLL_INTERVAL_S)
             with contextlib.suppress(LockError):
-                before, heard = heard, await self._group.rings()
-                if heard - before:
-                    self.read_now.set()
+                previous_announcers, announcers = (
+                    announcers,
+                    await self._group.fetch_change_announcers(),
+                )
+                if announcers - previous_announcers:
+                    self.reload_requested.set()
                     self._on_change()
 
 
-async def wait(event: asyncio.Event, seconds: float) -> bool:
+async def wait_and_clear(event: asyncio.Event, timeout: float) -> bool:
     """Whether *event* came within that time; it is cleared."""
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
+        async with asyncio.timeout(timeout):
             await event.wait()
-    has_come = event.is_set()
+    was_set = event.is_set()
     event.clear()
-    return has_come
+    return was_set

@@ -1,6 +1,6 @@
 """Names shared out over the live instances, as the user sees it: a block, and whom to ask.
 
-How to think about it: all the work is one task, `Member.run`. The block starts it, and ends it. If
+How to think about it: all the work is one task, `PartitionMember.run`. The block starts it, and ends it. If
 it fails, it ends the block.
 """
 
@@ -12,10 +12,10 @@ import types
 from collections.abc import Callable
 from typing import Self
 
-from ..._core.scope import Block
-from ..._core.tasks import may_await, outlast
-from .group import Group
-from .member import Member
+from ..._core.scope import LeaseScope
+from ..._core.tasks import can_await, wait_shielded
+from .group import PartitionGroup
+from .member import PartitionMember
 
 
 class Share:
@@ -24,11 +24,13 @@ class Share:
     Inside `async with share` this instance is a member. `owner` works anywhere.
     """
 
-    def __init__(self, group: Group, new_member: Callable[[], Member] | None) -> None:
+    def __init__(
+        self, group: PartitionGroup, make_member: Callable[[], PartitionMember] | None
+    ) -> None:
         self._group = group
-        self._new_member = new_member
-        self._member: Member | None = None
-        self._block: Block | None = None
+        self._make_member = make_member
+        self._member: PartitionMember | None = None
+        self._scope: LeaseScope | None = None
 
     @property
     def name(self) -> str:
@@ -55,27 +57,27 @@ class Share:
 
         Cancellation: changes nothing.
         """
-        return (await self._group.lock(name).inspect()).holder
+        return (await self._group.make_item_lock(name).inspect()).holder
 
     async def __aenter__(self) -> Self:
-        if self._new_member is None:
+        if self._make_member is None:
             raise TypeError(
                 "a member needs share(name, names, serve); share(name) is only for owner()"
             )
         if self._member is not None:
             raise RuntimeError(f"this share of {self.name!r} is entered already")
-        member = self._member = self._new_member()
+        member = self._member = self._make_member()
         self._task = asyncio.create_task(member.run(), name=f"aiodlock share {self.name!r}")
-        self._task.add_done_callback(self._tell_block)
+        self._task.add_done_callback(self._on_member_done)
         try:
             await asyncio.wait((member.joined, self._task), return_when=asyncio.FIRST_COMPLETED)
             if self._task.done():
                 self._task.result()
         except BaseException as error:
-            if may_await(error):
-                await self._leave()
+            if can_await(error):
+                await self._stop_member()
             raise
-        self._block = Block()
+        self._scope = LeaseScope()
         return self
 
     async def __aexit__(
@@ -84,37 +86,37 @@ class Share:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        block, self._block, task = self._block, None, self._task
-        assert block is not None
-        if not may_await(error):
+        scope, self._scope, task = self._scope, None, self._task
+        assert scope is not None
+        if not can_await(error):
             if not task.get_loop().is_closed():
                 task.get_loop().call_soon_threadsafe(task.cancel)
             return
-        if await block.take_back(error):
+        if await scope.uncancel(error):
             error = None
-        cancelled = await self._leave()
+        cancelled = await self._stop_member()
         failure = None if task.cancelled() else task.exception()
         # In the order of any block: the body's own error, a cancel, ours.
         if error is None:
-            if (instead := cancelled or failure) is not None:
-                raise instead
+            if (pending_error := cancelled or failure) is not None:
+                raise pending_error
             return
         if failure is not None:
             error.add_note(f"aiodlock: {failure}")
         if cancelled is not None and not isinstance(error, asyncio.CancelledError):
-            block.cancel_again(cancelled)
+            scope.redeliver_cancel(cancelled)
 
     def __repr__(self) -> str:
         return f"<Share {self.name!r} owned={len(self.owned)}>"
 
-    def _tell_block(self, ended: asyncio.Task[None]) -> None:
+    def _on_member_done(self, task: asyncio.Task[None]) -> None:
         """A service must not go on as if it were a member."""
-        if not ended.cancelled() and ended.exception() and self._block is not None:
-            self._block.cancel()
+        if not task.cancelled() and task.exception() and self._scope is not None:
+            self._scope.cancel()
 
-    async def _leave(self) -> asyncio.CancelledError | None:
+    async def _stop_member(self) -> asyncio.CancelledError | None:
         """End every `serve`, and wait for it; the cancel that came meanwhile."""
         self._task.cancel()
-        cancelled = await outlast(self._task, within=math.inf)
+        cancelled = await wait_shielded(self._task, timeout=math.inf)
         self._member = None
         return cancelled

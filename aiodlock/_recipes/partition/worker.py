@@ -12,83 +12,87 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeAlias
 
 from ..._core import clock
-from ..._core.controller import Hold
+from ..._core.controller import LeaseController
 from ..._core.errors import LeaseLostError, LockError
 from ..._core.lease import Lease
 from ..._core.lock import Lock
 from ..._core.options import Backoff
-from ..job import Job, tell_cut_off
+from ..job import JobRunner, log_job_interrupted
 
 _log = logging.getLogger("aiodlock")
 
-Serve: TypeAlias = Callable[[str, Lease], Coroutine[Any, Any, object]]
+ServeFunction: TypeAlias = Callable[[str, Lease], Coroutine[Any, Any, object]]
 
 # After how long a `serve` that was cancelled, and goes on, is told of.
-_STUCK_S: Final = 3.0
+_STUCK_WARNING_DELAY_S: Final = 3.0
 
 
-class Serving(Job):
+class ItemWorker(JobRunner):
     """Runs `serve` for one name, again and again, until the name is given up or lost."""
 
     lease: Lease | None = None
-    trouble: LockError | None = None
+    acquire_error: LockError | None = None
     """Why its last try failed, unless another has the name."""
-    is_ending = False
+    is_stopping = False
     """Whether it counts no more, however long its `serve` takes to end."""
-    _next_at = 0.0
+    _next_run_at = 0.0
 
-    def __init__(self, lock: Lock, name: str, serve: Serve, retry: Backoff) -> None:
+    def __init__(self, lock: Lock, name: str, serve: ServeFunction, retry: Backoff) -> None:
         async def work(lease: Lease) -> None:
             await serve(name, lease)
-            if not self.is_ending and lease.state != "lost":
+            if not self.is_stopping and lease.state != "lost":
                 raise RuntimeError("serve returned; it must go on until it is cancelled")
 
         super().__init__(lambda _: lock, work, every=None, retry=retry, max_hold=None)
-        self.has_tried = asyncio.Event()
+        self.attempt_finished = asyncio.Event()
 
     async def run(self) -> None:
         """Each run has a new lease: a fence lets a fencing token claim only once."""
         try:
-            while lease := await self._try():
+            while lease := await self._try_acquire():
                 async with lease:
                     await self._run_once(lease)
                     if lease.state != "lost":
-                        await asyncio.sleep(self._next_at - clock.now())
-        except LeaseLostError as lost:
-            tell_cut_off(lost)
+                        await asyncio.sleep(self._next_run_at - clock.now())
+        except LeaseLostError as lost_error:
+            log_job_interrupted(lost_error)
 
-    async def _try(self) -> Lease | None:
+    async def _try_acquire(self) -> Lease | None:
         self.lease = None
         try:
             self.lease = await self._lock.try_acquire()
         except LockError as error:
-            self.trouble = error
-        self.is_ending = self.lease is None
-        self.has_tried.set()
+            self.acquire_error = error
+        self.is_stopping = self.lease is None
+        self.attempt_finished.set()
         return self.lease
 
-    def _hold_back(self, hold: Hold, next_at: float) -> None:
+    def _delay_next_run(self, controller: LeaseController, next_run_at: float) -> None:
         """Under the lease: a name that was kept could not move, or be freed, during the pause."""
-        self._next_at = next_at
+        self._next_run_at = next_run_at
 
-    async def _wait_for_end(self, working: asyncio.Task[object]) -> asyncio.CancelledError | None:
+    async def _wait_for_cancelled_work(
+        self, work_task: asyncio.Task[object]
+    ) -> asyncio.CancelledError | None:
         """If the lease is lost meanwhile, `serve` is cancelled again: another may begin now."""
         assert self.lease is not None
-        self.is_ending, was_held, cancelled = True, self.lease.is_held, None
-        patience_s = min(_STUCK_S, self._lock.ttl)
-        warning = asyncio.get_running_loop().call_later(patience_s, self._tell_stuck, patience_s)
-        while not working.done():
+        self.is_stopping, was_held, cancelled = True, self.lease.is_held, None
+        warning_delay_s = min(_STUCK_WARNING_DELAY_S, self._lock.ttl)
+        warning_timer = asyncio.get_running_loop().call_later(
+            warning_delay_s, self._warn_stuck, warning_delay_s
+        )
+        while not work_task.done():
             try:
-                await asyncio.wait((working,))
-            except asyncio.CancelledError as cancel:
-                cancelled = cancel
+                await asyncio.wait((work_task,))
+            except asyncio.CancelledError as cancel_error:
+                cancelled = cancel_error
                 if was_held and not self.lease.is_held:
                     was_held = False
-                    working.cancel()
-        warning.cancel()
+                    work_task.cancel()
+        warning_timer.cancel()
         return cancelled
 
-    def _tell_stuck(self, seconds: float) -> None:
+    def _warn_stuck(self, seconds: float) -> None:
         _log.warning(
             "serve of %r was cancelled %g s ago, and has not ended; its name waits for it",
             self._lock.name,

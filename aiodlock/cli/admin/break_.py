@@ -7,31 +7,31 @@ import asyncio
 import sys
 from typing import TYPE_CHECKING, Final
 
-from aiodlock._core.backend import Holding
+from aiodlock._core.backend import HolderRecord
 from aiodlock.cli.admin.formatting import (
-    Look,
-    all_as_json,
-    check_is_lock,
-    check_name,
-    holder_of,
-    in_words,
-    lines,
+    LockReport,
+    format_holder,
+    format_report,
+    full_report_to_json,
     print_json,
-    say,
+    print_status,
+    require_lock_key,
+    require_valid_name,
+    summarize_report,
 )
-from aiodlock.cli.options import ExitCode, Failure, add_connection_options, speak
-from aiodlock.cli.terminal import quoted
+from aiodlock.cli.options import CommandError, ExitCode, add_connection_options, configure_logging
+from aiodlock.cli.terminal import quote_name
 
 if TYPE_CHECKING:
-    from aiodlock.cli.admin.queries import Site
+    from aiodlock.cli.admin.queries import AdminClient
 
-_DECLINED: Final = 1
-_NOT_HELD: Final = 3
-_ANOTHER: Final = 4
-_WAITERS_SHOWN: Final = 5
+_EXIT_DECLINED: Final = 1
+_EXIT_NOT_HELD: Final = 3
+_EXIT_OTHER_HOLDER: Final = 4
+_MAX_WAITERS_SHOWN: Final = 5
 
 
-def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add `break` to the command line."""
     parser = subparsers.add_parser(
         "break",
@@ -40,8 +40,8 @@ def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
         " the grants that it showed are broken: if another one stands by then, it is left alone."
         " The holder learns of it at its next extension, after a third of its ttl at the latest;"
         " until then it works on, beside the next one, unless fencing tokens keep it out.",
-        epilog=f"Exit code: 0 broken; {_DECLINED} the answer was no; {_NOT_HELD} nobody held it;"
-        f" {_ANOTHER} another grant stands now, and was left alone; 64 usage, 69 no answer, 70 its"
+        epilog=f"Exit code: 0 broken; {_EXIT_DECLINED} the answer was no; {_EXIT_NOT_HELD} nobody held it;"
+        f" {_EXIT_OTHER_HOLDER} another grant stands now, and was left alone; 64 usage, 69 no answer, 70 its"
         " key is no lock, 77 the server forbids it.",
     )
     parser.add_argument("name", metavar="NAME", help="what is locked")
@@ -59,100 +59,110 @@ def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
 
 
 def _run(args: argparse.Namespace) -> int:
-    speak(args)
+    configure_logging(args)
     # Two loops: in one that runs, Ctrl-C would not end the question.
-    look = asyncio.run(_seen(args))
-    check_is_lock(look)
-    grants = _meant(look, args)
+    report = asyncio.run(_fetch_report(args))
+    require_lock_key(report)
+    grants = _select_grants(report, args)
     if not grants:
-        return _nothing(look, args)
-    if not _may(look, args):
-        say(args, "nothing was broken")
+        return _report_no_match(report, args)
+    if not _confirm(report, args):
+        print_status(args, "nothing was broken")
         if args.json:
-            _print_json([], look)
-        return _DECLINED
-    return asyncio.run(_break(args, grants))
+            _print_json_result([], report)
+        return _EXIT_DECLINED
+    return asyncio.run(_break_grants(args, grants))
 
 
-def _meant(look: Look, args: argparse.Namespace) -> tuple[Holding, ...]:
+def _select_grants(report: LockReport, args: argparse.Namespace) -> tuple[HolderRecord, ...]:
     """The grants that are to be broken."""
     if args.fencing_token is None:
-        return look.standing.holders
+        return report.snapshot.holders
     return tuple(
-        grant for grant in look.standing.holders if grant.fencing_token == args.fencing_token
+        grant for grant in report.snapshot.holders if grant.fencing_token == args.fencing_token
     )
 
 
-def _nothing(look: Look, args: argparse.Namespace) -> int:
+def _report_no_match(report: LockReport, args: argparse.Namespace) -> int:
     if args.json:
-        _print_json([], look)
-    name = quoted(args.name)
-    if not look.standing.holders:
-        say(args, f"nothing to break: {name} is {in_words(look)}")
-        return _NOT_HELD
-    over = f"no grant has the fencing token {args.fencing_token} (any more)"
-    now = ", ".join(
-        str(grant.fencing_token or "none") for grant in look.standing.holders[:_WAITERS_SHOWN]
+        _print_json_result([], report)
+    name = quote_name(args.name)
+    if not report.snapshot.holders:
+        print_status(args, f"nothing to break: {name} is {summarize_report(report)}")
+        return _EXIT_NOT_HELD
+    reason = f"no grant has the fencing token {args.fencing_token} (any more)"
+    current_tokens = ", ".join(
+        str(grant.fencing_token or "none") for grant in report.snapshot.holders[:_MAX_WAITERS_SHOWN]
     )
-    say(args, f"not broken: {over}; {name} is {in_words(look)}, fencing token: {now}")
-    return _ANOTHER
+    print_status(
+        args,
+        f"not broken: {reason}; {name} is {summarize_report(report)}, fencing token: {current_tokens}",
+    )
+    return _EXIT_OTHER_HOLDER
 
 
-def _may(look: Look, args: argparse.Namespace) -> bool:
+def _confirm(report: LockReport, args: argparse.Namespace) -> bool:
     """Whether the person at the terminal agrees, or has done so before."""
     if not args.yes and not sys.stdin.isatty():
-        raise Failure("break asks before it breaks: without a terminal give --yes", ExitCode.USAGE)
+        raise CommandError(
+            "break asks before it breaks: without a terminal give --yes", ExitCode.USAGE
+        )
     if not args.quiet or not args.yes:
-        print("\n".join(lines(look, waiters=_WAITERS_SHOWN)), file=sys.stderr)
+        print("\n".join(format_report(report, max_waiters=_MAX_WAITERS_SHOWN)), file=sys.stderr)
     if args.yes:
         return True
-    count = len(_meant(look, args))
-    which = f"all {count} of them (one alone: --fencing-token N)" if count > 1 else "it"
+    count = len(_select_grants(report, args))
+    subject = f"all {count} of them (one alone: --fencing-token N)" if count > 1 else "it"
     # On stderr, so that stdout stays the result's.
-    print(f"\nBreak {which}? [y/N] ", end="", file=sys.stderr, flush=True)
+    print(f"\nBreak {subject}? [y/N] ", end="", file=sys.stderr, flush=True)
     answer = sys.stdin.readline()
     if not answer.endswith("\n"):  # Ctrl-D leaves the cursor behind the question.
         print(file=sys.stderr)
     return answer.strip().lower() in ("y", "yes")
 
 
-async def _seen(args: argparse.Namespace) -> Look:
+async def _fetch_report(args: argparse.Namespace) -> LockReport:
     # Here: it loads redis-py, which `--help` can do without.
-    from aiodlock.cli.admin.queries import site_of
+    from aiodlock.cli.admin.queries import open_admin_client
 
-    check_name(args.name)
-    async with site_of(args) as site:
-        return await site.look(args.name)
+    require_valid_name(args.name)
+    async with open_admin_client(args) as admin:
+        return await admin.fetch_report(args.name)
 
 
-async def _break(args: argparse.Namespace, grants: tuple[Holding, ...]) -> int:
-    from aiodlock.cli.admin.queries import site_of
+async def _break_grants(args: argparse.Namespace, grants: tuple[HolderRecord, ...]) -> int:
+    from aiodlock.cli.admin.queries import open_admin_client
 
-    async with site_of(args) as site:
-        broken = [grant for grant in grants if await _is_broken(site, args.name, grant)]
-        now = await site.look(args.name)
+    async with open_admin_client(args) as admin:
+        broken = [grant for grant in grants if await _break_grant(admin, args.name, grant)]
+        report = await admin.fetch_report(args.name)
     if args.json:
-        _print_json(broken, now)
-    name = quoted(args.name)
+        _print_json_result(broken, report)
+    name = quote_name(args.name)
     if broken:
-        which = f"{len(broken)} of {len(grants)} grants are" if len(grants) > 1 else "the grant is"
-        say(args, f"{which} broken; {name} is now {in_words(now)}")
+        subject = (
+            f"{len(broken)} of {len(grants)} grants are" if len(grants) > 1 else "the grant is"
+        )
+        print_status(args, f"{subject} broken; {name} is now {summarize_report(report)}")
         return 0
-    say(args, f"nothing was broken: what was shown had ended; {name} is now {in_words(now)}")
-    return _ANOTHER if now.standing.holders else _NOT_HELD
+    print_status(
+        args,
+        f"nothing was broken: what was shown had ended; {name} is now {summarize_report(report)}",
+    )
+    return _EXIT_OTHER_HOLDER if report.snapshot.holders else _EXIT_NOT_HELD
 
 
-def _print_json(broken: list[Holding], now: Look) -> None:
-    tokens = [
-        {"holder": holder_of(grant), "fencing_token": grant.fencing_token} for grant in broken
+def _print_json_result(broken: list[HolderRecord], report: LockReport) -> None:
+    entries = [
+        {"holder": format_holder(grant), "fencing_token": grant.fencing_token} for grant in broken
     ]
-    print_json({"broken": tokens, "now": all_as_json(now)})
+    print_json({"broken": entries, "now": full_report_to_json(report)})
 
 
-async def _is_broken(site: Site, name: str, grant: Holding) -> bool:
+async def _break_grant(admin: AdminClient, name: str, grant: HolderRecord) -> bool:
     """Break *grant* and no other; whether it stood."""
-    lock = site.locks.lock(name) if grant.access is None else site.locks.reader(name)
+    lock = admin.locks.lock(name) if grant.access is None else admin.locks.reader(name)
     if grant.fencing_token is not None:
         return await lock.break_lock(fencing_token=grant.fencing_token)
     # What another library wrote has no number; its own value tells it from the next one.
-    return await lock._break(grant.value)  # noqa: SLF001
+    return await lock._break_lease(grant.value)  # noqa: SLF001

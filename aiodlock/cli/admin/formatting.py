@@ -8,22 +8,22 @@ import sys
 from dataclasses import dataclass
 from typing import Any, Final
 
-from aiodlock._core import tokens as names
-from aiodlock._core.backend import Holding, Standing
+from aiodlock._core import tokens
+from aiodlock._core.backend import HolderRecord, LockSnapshot
 from aiodlock._core.ticket import is_ticket
 from aiodlock._core.tokens import Access
 from aiodlock._recipes.partition.group import is_member
-from aiodlock.cli.options import ExitCode, Failure
-from aiodlock.cli.table import Cell, table
-from aiodlock.cli.terminal import harmless, span
+from aiodlock.cli.options import CommandError, ExitCode
+from aiodlock.cli.table import TableCell, format_table
+from aiodlock.cli.terminal import escape_control_chars, format_duration
 
-HEAD: Final = ("name", "held as", "holder", "ttl", "queue", "wait", "fencing token")
-MAY_CUT: Final = (HEAD.index("name"), HEAD.index("holder"))
+LOCK_TABLE_HEADER: Final = ("name", "held as", "holder", "ttl", "queue", "wait", "fencing token")
+TRUNCATABLE_COLUMNS: Final = (LOCK_TABLE_HEADER.index("name"), LOCK_TABLE_HEADER.index("holder"))
 """Where there is little room: a part of a number would be another one."""
 # Of the 32 digits of a client id: enough to tell clients apart, and to find one in a log.
-_DIGITS: Final = 8
-_UNKNOWN: Final = "unknown type"  # what the script says
-_KINDS: Final[dict[Access | None, str]] = {
+_SHORT_ID_LENGTH: Final = 8
+_UNKNOWN_TYPE: Final = "unknown type"  # what the script says
+_KIND_BY_ACCESS: Final[dict[Access | None, str]] = {
     None: "lock",
     "reading": "readers",
     "writing": "writer",
@@ -32,66 +32,70 @@ _KINDS: Final[dict[Access | None, str]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class LockReport:
     """What stands under *name*, whose lock has the key *key*."""
 
     name: str
     key: str
-    standing: Standing
+    snapshot: LockSnapshot
 
     @property
     def is_free(self) -> bool:
         """Whether who asks now gets it: nobody holds, nobody alive waits."""
-        standing = self.standing
-        is_taken = standing.holders or standing.not_a_lock or standing.undecided
-        return not (is_taken or standing.guard_pids) and self.longest_wait is None
+        snapshot = self.snapshot
+        is_taken = snapshot.holders or snapshot.foreign_type or snapshot.undecided
+        return not (is_taken or snapshot.guard_pids) and self.longest_wait is None
 
     @property
     def is_idle(self) -> bool:
         """Whether there is nothing to tell, of any node."""
-        votes = (vote for vote in self.standing.votes.values() if isinstance(vote, Standing))
+        votes = (vote for vote in self.snapshot.votes.values() if isinstance(vote, LockSnapshot))
         return not any(
-            each.holders or each.not_a_lock or each.waiters or each.guard_pids
-            for each in (self.standing, *votes)
+            snapshot.holders or snapshot.foreign_type or snapshot.waiters or snapshot.guard_pids
+            for snapshot in (self.snapshot, *votes)
         )
 
     @property
-    def is_share(self) -> bool:
+    def is_partition_group(self) -> bool:
         """Whether it is the name of a group, held by its members."""
-        return any(map(is_member, self.standing.holders))
+        return any(map(is_member, self.snapshot.holders))
 
     @property
     def longest_wait(self) -> float | None:
         """Seconds, of the first who is alive."""
-        return next((each.waited for each in self.standing.queue if each.alive_for > 0), None)
+        return next((waiter.waited for waiter in self.snapshot.queue if waiter.ttl_left > 0), None)
 
     @property
     def permits(self) -> int | None:
         """How many may hold, as far as those who do, or else those who wait, allow."""
-        tokens = [holding.owner for holding in self.standing.holders]
-        tokens = tokens or [waiter.token for waiter in self.standing.queue]
-        limits = [names.limit_of(each) for each in tokens if names.access_of(each) == "permit"]
+        fencing_tokens = [record.owner_token for record in self.snapshot.holders]
+        fencing_tokens = fencing_tokens or [waiter.token for waiter in self.snapshot.queue]
+        limits = [
+            tokens.parse_limit(token)
+            for token in fencing_tokens
+            if tokens.parse_access(token) == "permit"
+        ]
         return int(min(limits)) if limits else None
 
     @property
     def kind(self) -> str:
         """What the name is locked as, in a word or two; "free" where nobody holds it, or waits."""
-        if self.standing.not_a_lock:
+        if self.snapshot.foreign_type:
             return "not a lock"
-        for first in self.standing.holders:
-            if names.read_value(first.value) is None:
+        for first in self.snapshot.holders:
+            if tokens.parse_value(first.value) is None:
                 return "foreign"
             if is_ticket(first.value):
                 return "ticket"
-            return "kept" if _is_kept(first) else _KINDS[first.access]
-        if self.standing.guard_pids:
+            return "kept" if _is_cooldown(first) else _KIND_BY_ACCESS[first.access]
+        if self.snapshot.guard_pids:
             return "guarded"
-        for waiter in self.standing.queue:
-            return _KINDS[names.access_of(waiter.token)]
+        for waiter in self.snapshot.queue:
+            return _KIND_BY_ACCESS[tokens.parse_access(waiter.token)]
         return "free"
 
 
-def say(args: argparse.Namespace, text: str) -> None:
+def print_status(args: argparse.Namespace, text: str) -> None:
     """News on stderr, unless `-q` forbids them."""
     if not args.quiet:
         print(f"aiodlock: {text}", file=sys.stderr, flush=True)
@@ -103,132 +107,151 @@ def print_json(value: dict[str, Any], *, indent: int | None = 2) -> None:
     print(json.dumps(value, indent=indent), flush=True)
 
 
-def check_name(name: str) -> None:
+def require_valid_name(name: str) -> None:
     """Go on only if *name* may be locked.
 
     Raises:
-        Failure: It may not.
+        CommandError: It may not.
     """
     try:
-        names.checked_name(name)
+        tokens.validate_name(name)
     except ValueError as error:
-        raise Failure(str(error), ExitCode.USAGE) from None
+        raise CommandError(str(error), ExitCode.USAGE) from None
 
 
-def check_is_lock(look: Look) -> None:
+def require_lock_key(report: LockReport) -> None:
     """Go on only if no key of another type is in the place of the lock.
 
     Raises:
-        Failure: One is.
+        CommandError: One is.
     """
-    if look.standing.not_a_lock:
-        raise Failure(
-            f"the key {harmless(look.key)} is no lock but {something(look.standing.not_a_lock)}:"
+    if report.snapshot.foreign_type:
+        raise CommandError(
+            f"the key {escape_control_chars(report.key)} is no lock but {describe_key_type(report.snapshot.foreign_type)}:"
             " whose it is, only its writer knows; delete it with DEL if it is in the way",
-            ExitCode.FAULT,
+            ExitCode.SOFTWARE,
         )
 
 
-def row(look: Look) -> list[Cell]:
+def build_lock_row(report: LockReport) -> list[TableCell]:
     """One line of `ls`."""
-    first = next(iter(look.standing.holders), None)
-    wait = look.longest_wait
+    first = next(iter(report.snapshot.holders), None)
+    wait = report.longest_wait
     cells = (
-        harmless(look.name),
-        held_as(look),
-        _holders(look),
-        _ttl(first) if first else "-",
-        str(look.standing.waiters),
-        "-" if wait is None else span(wait),
+        escape_control_chars(report.name),
+        describe_kind(report),
+        _format_holder_column(report),
+        _format_ttl(first) if first else "-",
+        str(report.snapshot.waiters),
+        "-" if wait is None else format_duration(wait),
         str(first.fencing_token or "-") if first else "-",
     )
-    return [Cell(cell) for cell in cells]
+    return [TableCell(cell) for cell in cells]
 
 
-def held_as(look: Look) -> str:
+def describe_kind(report: LockReport) -> str:
     """The kind, with how many hold."""
-    inside = look.standing.inside
-    if look.kind == "readers" and look.standing.holders:
-        return f"{inside} {'member' if look.is_share else 'reader'}" + "s" * (inside > 1)
-    if look.kind == "semaphore":
-        return f"{inside} of {look.permits} permits"
-    return look.kind
+    holder_count = report.snapshot.holder_count
+    if report.kind == "readers" and report.snapshot.holders:
+        return f"{holder_count} {'member' if report.is_partition_group else 'reader'}" + "s" * (
+            holder_count > 1
+        )
+    if report.kind == "semaphore":
+        return f"{holder_count} of {report.permits} permits"
+    return report.kind
 
 
-def lines(look: Look, *, waiters: int | None = None) -> list[str]:
+def format_report(report: LockReport, *, max_waiters: int | None = None) -> list[str]:
     """All of it, for `show` and for `break`, with so many of the waiters."""
-    standing = look.standing
-    is_held = standing.holders or standing.not_a_lock or standing.guard_pids
-    facts = [("name", harmless(look.name)), ("key", harmless(look.key))]
-    facts.append(("held as", held_as(look) if is_held else _free(look)))
-    if standing.not_a_lock:
-        facts.append(("what it is", f"a key of another type ({something(standing.not_a_lock)})"))
-    for holding in standing.holders:
-        facts += _of_holding(holding)
-    if standing.inside > len(standing.holders):
-        facts.append(("", f"and {standing.inside - len(standing.holders)} more holders"))
-    facts += [("guarded by", _describe_guard(pid)) for pid in standing.guard_pids]
-    if not standing.holders and standing.last_fencing_token:
-        facts.append(("last fencing token", str(standing.last_fencing_token)))
-    facts.append(("waiters", str(standing.waiters)))
-    told = [f"{what:18}  {said}".rstrip() for what, said in facts]
-    return told + _queue(standing, waiters) + _nodes(standing)
+    snapshot = report.snapshot
+    is_held = snapshot.holders or snapshot.foreign_type or snapshot.guard_pids
+    fields = [
+        ("name", escape_control_chars(report.name)),
+        ("key", escape_control_chars(report.key)),
+    ]
+    fields.append(("held as", describe_kind(report) if is_held else _describe_free_state(report)))
+    if snapshot.foreign_type:
+        fields.append(
+            ("what it is", f"a key of another type ({describe_key_type(snapshot.foreign_type)})")
+        )
+    for record in snapshot.holders:
+        fields += _build_holder_fields(record)
+    if snapshot.holder_count > len(snapshot.holders):
+        fields.append(("", f"and {snapshot.holder_count - len(snapshot.holders)} more holders"))
+    fields += [("guarded by", _describe_guard(pid)) for pid in snapshot.guard_pids]
+    if not snapshot.holders and snapshot.last_fencing_token:
+        fields.append(("last fencing token", str(snapshot.last_fencing_token)))
+    fields.append(("waiters", str(snapshot.waiters)))
+    output = [f"{field_name:18}  {value}".rstrip() for field_name, value in fields]
+    return output + _format_queue(snapshot, max_waiters) + _format_nodes(snapshot)
 
 
-def something(type_: str) -> str:
+def describe_key_type(key_type: str) -> str:
     """A key of that type, or of one that the server did not tell."""
-    return f"something of {type_}" if type_ == _UNKNOWN else f"a {harmless(type_)}"
+    return (
+        f"something of {key_type}"
+        if key_type == _UNKNOWN_TYPE
+        else f"a {escape_control_chars(key_type)}"
+    )
 
 
-def in_words(look: Look) -> str:
+def summarize_report(report: LockReport) -> str:
     """Who keeps it from being free, in one line."""
-    standing = look.standing
-    if standing.not_a_lock:
-        return f"its key is no lock but {something(standing.not_a_lock)}"
-    if standing.holders:
-        first = standing.holders[0]
-        ttl = "without a ttl" if first.ttl_left is None else f"ttl left {span(first.ttl_left)}"
-        who = harmless(holder_of(first)) + _and_more(standing)
-        return f"held by {who}, {ttl}, waiters: {standing.waiters}"
-    if standing.guard_pids:
-        return f"guarded by {_describe_guard(standing.guard_pids[0])}"
-    if standing.undecided:
+    snapshot = report.snapshot
+    if snapshot.foreign_type:
+        return f"its key is no lock but {describe_key_type(snapshot.foreign_type)}"
+    if snapshot.holders:
+        first = snapshot.holders[0]
+        ttl = (
+            "without a ttl"
+            if first.ttl_left is None
+            else f"ttl left {format_duration(first.ttl_left)}"
+        )
+        holder = escape_control_chars(format_holder(first)) + _format_extra_holders(snapshot)
+        return f"held by {holder}, {ttl}, waiters: {snapshot.waiters}"
+    if snapshot.guard_pids:
+        return f"guarded by {_describe_guard(snapshot.guard_pids[0])}"
+    if snapshot.undecided:
         return "the nodes that answer do not tell who holds it"
-    return "free" if look.is_free else f"free, but waited for, waiters: {standing.waiters}"
+    return "free" if report.is_free else f"free, but waited for, waiters: {snapshot.waiters}"
 
 
 def _describe_guard(pid: int) -> str:
     return f"an open transaction; to roll it back, run SELECT pg_terminate_backend({pid})"
 
 
-def as_json(look: Look) -> dict[str, Any]:
+def report_to_json(report: LockReport) -> dict[str, Any]:
     """What `ls --json` says about one name."""
-    standing = look.standing
-    first = _holding_as_json(standing.holders[0]) if standing.holders else {}
+    snapshot = report.snapshot
+    first = _holder_to_json(snapshot.holders[0]) if snapshot.holders else {}
     return {
-        "name": look.name,
-        "key": look.key,
-        "kind": look.kind,
-        "held": None if standing.undecided else bool(standing.holders),
+        "name": report.name,
+        "key": report.key,
+        "kind": report.kind,
+        "held": None if snapshot.undecided else bool(snapshot.holders),
         "holder": first.get("holder"),
         "ttl_left": first.get("ttl_left"),
         "fencing_token": first.get("fencing_token"),
-        "holders": [_holding_as_json(holding) for holding in standing.holders],
-        "inside": standing.inside,
-        "permits": look.permits,
-        "waiters": standing.waiters,
-        "longest_wait": look.longest_wait,
-        "last_fencing_token": standing.last_fencing_token,
-        "not_a_lock": standing.not_a_lock,
-        "guard_pids": standing.guard_pids,
+        "holders": [_holder_to_json(record) for record in snapshot.holders],
+        "inside": snapshot.holder_count,
+        "permits": report.permits,
+        "waiters": snapshot.waiters,
+        "longest_wait": report.longest_wait,
+        "last_fencing_token": snapshot.last_fencing_token,
+        "not_a_lock": snapshot.foreign_type,
+        "guard_pids": snapshot.guard_pids,
     }
 
 
-def all_as_json(look: Look) -> dict[str, Any]:
+def full_report_to_json(report: LockReport) -> dict[str, Any]:
     """What `show --json` says: the queue and the nodes, too."""
     queue = [
-        {"holder": _waiter(each.token), "waited": each.waited, "alive_for": each.alive_for}
-        for each in look.standing.queue
+        {
+            "holder": _format_waiter(waiter.token),
+            "waited": waiter.waited,
+            "alive_for": waiter.ttl_left,
+        }
+        for waiter in report.snapshot.queue
     ]
     nodes = [
         {
@@ -236,131 +259,156 @@ def all_as_json(look: Look) -> dict[str, Any]:
             "trouble": str(vote) if isinstance(vote, Exception) else None,
             "holders": []
             if isinstance(vote, Exception)
-            else [_holding_as_json(holding) for holding in vote.holders],
+            else [_holder_to_json(record) for record in vote.holders],
         }
-        for node, vote in look.standing.votes.items()
+        for node, vote in report.snapshot.votes.items()
     ]
-    return as_json(look) | {"queue": queue, "nodes": nodes}
+    return report_to_json(report) | {"queue": queue, "nodes": nodes}
 
 
-def holder_of(holding: Holding) -> str:
+def format_holder(record: HolderRecord) -> str:
     """Who holds, as shown to people."""
-    if names.read_value(holding.value):
-        return names.holder_in(holding.owner)
+    if tokens.parse_value(record.value):
+        return tokens.parse_holder(record.owner_token)
     # What another library wrote proves its ownership, too: the beginning is enough to know it.
-    length = len(holding.value.encode(errors="surrogateescape"))
-    return f"{holding.value[:8]}... ({length} bytes)" if length > 8 else holding.value
+    length = len(record.value.encode(errors="surrogateescape"))
+    return f"{record.value[:8]}... ({length} bytes)" if length > 8 else record.value
 
 
-def _is_kept(holding: Holding) -> bool:
+def _is_cooldown(record: HolderRecord) -> bool:
     """Whether it was released, but stays taken until its time is over."""
-    return holding.owner == names.retired(holding.owner)
+    return record.owner_token == tokens.make_cooldown_token(record.owner_token)
 
 
-def _waiter(token: str) -> str:
-    read = names.read_value(names.value_of(token, 0))
-    return read.holder if read else "(unknown)"
+def _format_waiter(token: str) -> str:
+    parsed = tokens.parse_value(tokens.format_value(token, 0))
+    return parsed.holder if parsed else "(unknown)"
 
 
-def _holders(look: Look) -> str:
-    if look.standing.not_a_lock:
-        return something(look.standing.not_a_lock)
-    if not look.standing.holders:
-        return "unknown" if look.standing.undecided else "nobody" + _minority(look.standing)
-    return _short(look.standing)
+def _format_holder_column(report: LockReport) -> str:
+    if report.snapshot.foreign_type:
+        return describe_key_type(report.snapshot.foreign_type)
+    if not report.snapshot.holders:
+        return (
+            "unknown"
+            if report.snapshot.undecided
+            else "nobody" + _format_minority_note(report.snapshot)
+        )
+    return _format_short_holders(report.snapshot)
 
 
-def _short(standing: Standing) -> str:
+def _format_short_holders(snapshot: LockSnapshot) -> str:
     """Who holds, where there is little room."""
-    return short_holder(holder_of(standing.holders[0])) + _and_more(standing)
+    return shorten_holder(format_holder(snapshot.holders[0])) + _format_extra_holders(snapshot)
 
 
-def short_holder(holder: str) -> str:
+def shorten_holder(holder: str) -> str:
     """With the first digits of its client id."""
     label, colon, client_id = holder.partition(":")
-    return harmless(f"{label}{colon}{client_id[:_DIGITS]}")
+    return escape_control_chars(f"{label}{colon}{client_id[:_SHORT_ID_LENGTH]}")
 
 
-def _and_more(standing: Standing) -> str:
-    return f" and {standing.inside - 1} more" if standing.inside > 1 else ""
+def _format_extra_holders(snapshot: LockSnapshot) -> str:
+    return f" and {snapshot.holder_count - 1} more" if snapshot.holder_count > 1 else ""
 
 
-def _free(look: Look) -> str:
-    if look.standing.undecided:
+def _describe_free_state(report: LockReport) -> str:
+    if report.snapshot.undecided:
         return "not known: nodes that do not answer may have it"
-    if look.is_free:
-        return "nothing: it is free" + _minority(look.standing)
-    return f"nothing: it goes to the first waiter ({look.kind})"
+    if report.is_free:
+        return "nothing: it is free" + _format_minority_note(report.snapshot)
+    return f"nothing: it goes to the first waiter ({report.kind})"
 
 
-def _minority(standing: Standing) -> str:
-    votes = standing.votes.values()
-    has = sum(isinstance(vote, Standing) and bool(vote.holders) for vote in votes)
-    return f" (a minority of nodes has something: {has} of {len(votes)})" if has else ""
+def _format_minority_note(snapshot: LockSnapshot) -> str:
+    votes = snapshot.votes.values()
+    holding_nodes = sum(isinstance(vote, LockSnapshot) and bool(vote.holders) for vote in votes)
+    return (
+        f" (a minority of nodes has something: {holding_nodes} of {len(votes)})"
+        if holding_nodes
+        else ""
+    )
 
 
-def _of_holding(holding: Holding) -> list[tuple[str, str]]:
-    ago = f" (granted {span(holding.held_for)} ago)" if holding.held_for is not None else ""
-    doing = f", {holding.access}" if holding.access in ("reading", "writing") else ""
-    kept = ", who has released it; it is kept until the next run" if _is_kept(holding) else ""
-    if is_ticket(holding.value):
-        kept = ", who has handed it over; its ticket waits to be adopted"
+def _build_holder_fields(record: HolderRecord) -> list[tuple[str, str]]:
+    age_note = (
+        f" (granted {format_duration(record.held_for)} ago)" if record.held_for is not None else ""
+    )
+    access_note = f", {record.access}" if record.access in ("reading", "writing") else ""
+    state_note = (
+        ", who has released it; it is kept until the next run" if _is_cooldown(record) else ""
+    )
+    if is_ticket(record.value):
+        state_note = ", who has handed it over; its ticket waits to be adopted"
     return [
-        ("holder", harmless(holder_of(holding)) + doing + kept),
-        ("  ttl left", _ttl(holding) + (": no end of its own" if holding.ttl_left is None else "")),
-        ("  fencing token", f"{holding.fencing_token or 'none'}{ago}"),
+        ("holder", escape_control_chars(format_holder(record)) + access_note + state_note),
+        (
+            "  ttl left",
+            _format_ttl(record) + (": no end of its own" if record.ttl_left is None else ""),
+        ),
+        ("  fencing token", f"{record.fencing_token or 'none'}{age_note}"),
     ]
 
 
-def _ttl(holding: Holding) -> str:
-    return "none" if holding.ttl_left is None else span(holding.ttl_left)
+def _format_ttl(record: HolderRecord) -> str:
+    return "none" if record.ttl_left is None else format_duration(record.ttl_left)
 
 
-def _queue(standing: Standing, most: int | None) -> list[str]:
-    if not standing.queue:
+def _format_queue(snapshot: LockSnapshot, max_waiters: int | None) -> list[str]:
+    if not snapshot.queue:
         return []
     rows = []
-    for place, each in enumerate(standing.queue[:most], 1):
-        access = names.access_of(each.token)
-        who = harmless(_waiter(each.token)) + (f", {access}" if access else "")
-        cells = (str(place), who, span(each.waited), _life(each.alive_for))
-        rows.append([Cell(cell) for cell in cells])
-    told = ["", *table(("place", "waiter", "has waited", "sign of life"), rows, coloured=False)]
-    more = standing.waiters - len(rows)
-    return told + ([f"and {more} more"] if more > 0 else [])
+    for position, waiter in enumerate(snapshot.queue[:max_waiters], 1):
+        access = tokens.parse_access(waiter.token)
+        label = escape_control_chars(_format_waiter(waiter.token)) + (
+            f", {access}" if access else ""
+        )
+        cells = (
+            str(position),
+            label,
+            format_duration(waiter.waited),
+            _format_heartbeat(waiter.ttl_left),
+        )
+        rows.append([TableCell(cell) for cell in cells])
+    output = [
+        "",
+        *format_table(("place", "waiter", "has waited", "sign of life"), rows, use_color=False),
+    ]
+    hidden_count = snapshot.waiters - len(rows)
+    return output + ([f"and {hidden_count} more"] if hidden_count > 0 else [])
 
 
-def _life(alive_for: float) -> str:
-    if alive_for > 0:
-        return f"alive, the next one is due within {span(alive_for)}"
-    return f"overdue by {span(-alive_for)}: its turn will be skipped"
+def _format_heartbeat(ttl_left: float) -> str:
+    if ttl_left > 0:
+        return f"alive, the next one is due within {format_duration(ttl_left)}"
+    return f"overdue by {format_duration(-ttl_left)}: its turn will be skipped"
 
 
-def _nodes(standing: Standing) -> list[str]:
-    if not standing.votes:
+def _format_nodes(snapshot: LockSnapshot) -> list[str]:
+    if not snapshot.votes:
         return []
-    head = ("node", "holder", "ttl left", "fencing token")
-    rows = [[Cell(node), *_vote(vote)] for node, vote in standing.votes.items()]
-    return ["", *table(head, rows, coloured=False)]
+    header = ("node", "holder", "ttl left", "fencing token")
+    rows = [[TableCell(node), *_build_vote_cells(vote)] for node, vote in snapshot.votes.items()]
+    return ["", *format_table(header, rows, use_color=False)]
 
 
-def _vote(vote: Standing | Exception) -> list[Cell]:
+def _build_vote_cells(vote: LockSnapshot | Exception) -> list[TableCell]:
     cells = ("nobody", "-", "-")
     if isinstance(vote, Exception):
-        cells = (f"no answer: {harmless(str(vote))}", "-", "-")
-    elif vote.not_a_lock:
-        cells = (something(vote.not_a_lock), "-", "-")
+        cells = (f"no answer: {escape_control_chars(str(vote))}", "-", "-")
+    elif vote.foreign_type:
+        cells = (describe_key_type(vote.foreign_type), "-", "-")
     elif vote.holders:
         first = vote.holders[0]
-        cells = (_short(vote), _ttl(first), str(first.fencing_token or "-"))
-    return [Cell(cell) for cell in cells]
+        cells = (_format_short_holders(vote), _format_ttl(first), str(first.fencing_token or "-"))
+    return [TableCell(cell) for cell in cells]
 
 
-def _holding_as_json(holding: Holding) -> dict[str, Any]:
+def _holder_to_json(record: HolderRecord) -> dict[str, Any]:
     return {
-        "holder": holder_of(holding),
-        "ttl_left": holding.ttl_left,
-        "fencing_token": holding.fencing_token,
-        "held_for": holding.held_for,
-        "access": holding.access,
+        "holder": format_holder(record),
+        "ttl_left": record.ttl_left,
+        "fencing_token": record.fencing_token,
+        "held_for": record.held_for,
+        "access": record.access,
     }

@@ -13,24 +13,37 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from aiodlock import ServerUnreachable
-from aiodlock.cli.admin.formatting import HEAD, MAY_CUT, as_json, print_json, row, say
-from aiodlock.cli.admin.shares import table_of
-from aiodlock.cli.options import add_connection_options, seconds, shown, speak, urls_of
-from aiodlock.cli.table import table
-from aiodlock.cli.terminal import harmless
+from aiodlock.cli.admin.formatting import (
+    LOCK_TABLE_HEADER,
+    TRUNCATABLE_COLUMNS,
+    build_lock_row,
+    print_json,
+    print_status,
+    report_to_json,
+)
+from aiodlock.cli.admin.shares import format_assignments
+from aiodlock.cli.options import (
+    add_connection_options,
+    configure_logging,
+    get_urls,
+    parse_seconds,
+    redact_url,
+)
+from aiodlock.cli.table import format_table
+from aiodlock.cli.terminal import escape_control_chars
 
 if TYPE_CHECKING:
     from rich.console import ConsoleDimensions
 
-    from aiodlock.cli.admin.queries import Site
-    from aiodlock.cli.admin.search import Listing
+    from aiodlock.cli.admin.queries import AdminClient
+    from aiodlock.cli.admin.search import LockListing
 
-_EVERY_S: Final = 2.0
-_LIMIT: Final = 1000
-_LIMIT_MOST: Final = 100_000
+_DEFAULT_WATCH_INTERVAL_S: Final = 2.0
+_DEFAULT_LIMIT: Final = 1000
+_MAX_LIMIT: Final = 100_000
 
 
-def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add `ls` to the command line."""
     parser = subparsers.add_parser(
         "ls",
@@ -55,20 +68,20 @@ def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
     )
     parser.add_argument(
         "--limit",
-        type=_limit,
-        default=_LIMIT,
+        type=_parse_limit,
+        default=_DEFAULT_LIMIT,
         metavar="N",
-        help=f"stop searching when more than N names were found, 1 to {_LIMIT_MOST}; default:"
+        help=f"stop searching when more than N names were found, 1 to {_MAX_LIMIT}; default:"
         " %(default)s",
     )
     parser.add_argument(
         "--watch",
-        type=_interval,
+        type=_parse_interval,
         nargs="?",
-        const=_EVERY_S,
+        const=_DEFAULT_WATCH_INTERVAL_S,
         metavar="SECONDS",
         help="tell it again and again, with a pause of so many seconds (at least 0.1, and at least"
-        f" as long as the search took; alone: {_EVERY_S:g}), until Ctrl-C. With --json, a line each"
+        f" as long as the search took; alone: {_DEFAULT_WATCH_INTERVAL_S:g}), until Ctrl-C. With --json, a line each"
         " time",
     )
     parser.add_argument("--json", action="store_true", help="say it as JSON, on stdout")
@@ -76,16 +89,16 @@ def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
     parser.set_defaults(run=_run)
 
 
-def _limit(text: str) -> int:
+def _parse_limit(text: str) -> int:
     value = int(text)
-    if not 1 <= value <= _LIMIT_MOST:
-        raise argparse.ArgumentTypeError(f"must be from 1 to {_LIMIT_MOST}; got {text}")
+    if not 1 <= value <= _MAX_LIMIT:
+        raise argparse.ArgumentTypeError(f"must be from 1 to {_MAX_LIMIT}; got {text}")
     return value
 
 
-def _interval(text: str) -> float:
+def _parse_interval(text: str) -> float:
     try:
-        return max(0.1, seconds(text))
+        return max(0.1, parse_seconds(text))
     except ValueError:
         raise argparse.ArgumentTypeError(
             f"must be seconds; got {text!r} (a pattern goes before --watch)"
@@ -93,76 +106,79 @@ def _interval(text: str) -> float:
 
 
 def _run(args: argparse.Namespace) -> int:
-    speak(args)
-    return asyncio.run(_list(args))
+    configure_logging(args)
+    return asyncio.run(_run_async(args))
 
 
-async def _list(args: argparse.Namespace) -> int:
+async def _run_async(args: argparse.Namespace) -> int:
     # Here: they load redis-py, which `--help` can do without.
-    from aiodlock.cli.admin.queries import site_of
-    from aiodlock.cli.admin.search import listing_of
+    from aiodlock.cli.admin.queries import open_admin_client
+    from aiodlock.cli.admin.search import list_locks
 
-    async with site_of(args) as site:
+    async with open_admin_client(args) as admin:
         if args.watch is not None:
-            with _until_signal() as ended, _open_display(args) as show:
-                await _watch(site, args, ended, show)
+            with _stop_on_signal() as stopped, _open_display(args) as show:
+                await _watch(admin, args, stopped, show)
             return 0
-        listing = await listing_of(site, args.pattern, limit=args.limit)
+        listing = await list_locks(admin, args.pattern, limit=args.limit)
     if args.json:
-        print_json(_as_json(listing, args))
+        print_json(_listing_to_json(listing, args))
     else:
-        print("\n".join(_table(listing)))
-        for text in _missing(listing, args):
-            say(args, text)
+        print("\n".join(_format_listing(listing)))
+        for text in _format_notes(listing, args):
+            print_status(args, text)
     return 0
 
 
 async def _watch(
-    site: Site, args: argparse.Namespace, ended: asyncio.Event, show: Callable[[Listing, str], None]
+    admin: AdminClient,
+    args: argparse.Namespace,
+    stopped: asyncio.Event,
+    show: Callable[[LockListing, str], None],
 ) -> None:
-    """Show listings until `ended` is set. Only the first query fails if the server is down."""
-    from aiodlock.cli.admin.search import listing_of
+    """Show listings until `stopped` is set. Only the first query fails if the server is down."""
+    from aiodlock.cli.admin.search import list_locks
 
-    listing, trouble = await listing_of(site, args.pattern, limit=args.limit), ""
-    took = 0.0
-    while not ended.is_set():
-        show(listing, trouble)
+    listing, error_message = await list_locks(admin, args.pattern, limit=args.limit), ""
+    elapsed = 0.0
+    while not stopped.is_set():
+        show(listing, error_message)
         # A large keyspace is searched for half of the time at most.
-        await asyncio.sleep(max(args.watch, took))
-        started = time.monotonic()
+        await asyncio.sleep(max(args.watch, elapsed))
+        started_at = time.monotonic()
         try:
-            listing, trouble = await listing_of(site, args.pattern, limit=args.limit), ""
+            listing, error_message = await list_locks(admin, args.pattern, limit=args.limit), ""
         except ServerUnreachable as error:
-            trouble = str(error)
-        took = time.monotonic() - started
+            error_message = str(error)
+        elapsed = time.monotonic() - started_at
 
 
 @contextlib.contextmanager
-def _until_signal() -> Iterator[asyncio.Event]:
+def _stop_on_signal() -> Iterator[asyncio.Event]:
     """End the block, without an error, when Ctrl-C or SIGTERM comes.
 
     The event says so, too: on Python 3.11 redis-py swallows a cancel now and then.
     """
-    loop, task, ended = asyncio.get_running_loop(), asyncio.current_task(), asyncio.Event()
+    loop, task, stopped = asyncio.get_running_loop(), asyncio.current_task(), asyncio.Event()
     assert task is not None
 
-    def end() -> None:
-        ended.set()
+    def on_signal() -> None:
+        stopped.set()
         task.cancel()
 
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, end)
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(signum, on_signal)
     try:
-        yield ended
+        yield stopped
     except asyncio.CancelledError:
         task.uncancel()
     finally:
-        for number in (signal.SIGINT, signal.SIGTERM):
-            loop.remove_signal_handler(number)
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            loop.remove_signal_handler(signum)
 
 
 @contextlib.contextmanager
-def _open_display(args: argparse.Namespace) -> Iterator[Callable[[Listing, str], None]]:
+def _open_display(args: argparse.Namespace) -> Iterator[Callable[[LockListing, str], None]]:
     """Yield a function that shows a listing: full screen in a terminal, otherwise appended."""
     from rich.console import Console
     from rich.live import Live
@@ -171,13 +187,19 @@ def _open_display(args: argparse.Namespace) -> Iterator[Callable[[Listing, str],
     console = Console()
     live = Live(console=console, screen=True, auto_refresh=False)
 
-    def append(listing: Listing, trouble: str) -> None:
+    def append(listing: LockListing, trouble: str) -> None:
         if args.json:
-            print_json(_as_json(listing, args) | {"trouble": trouble or None}, indent=None)
+            print_json(_listing_to_json(listing, args) | {"trouble": trouble or None}, indent=None)
         else:
-            print(*_heading(listing, trouble, args), *_table(listing), "", sep="\n", flush=True)
+            print(
+                *_heading(listing, trouble, args),
+                *_format_listing(listing),
+                "",
+                sep="\n",
+                flush=True,
+            )
 
-    def redraw(listing: Listing, trouble: str) -> None:
+    def redraw(listing: LockListing, trouble: str) -> None:
         lines = _fit_to_screen(_heading(listing, trouble, args), listing, console.size)
         live.update(Text("\n".join(lines), no_wrap=True, overflow="ellipsis"), refresh=True)
 
@@ -192,48 +214,55 @@ def _open_display(args: argparse.Namespace) -> Iterator[Callable[[Listing, str],
         yield redraw
 
 
-def _fit_to_screen(heading: list[str], listing: Listing, size: ConsoleDimensions) -> list[str]:
+def _fit_to_screen(heading: list[str], listing: LockListing, size: ConsoleDimensions) -> list[str]:
     """Return the lines that fit on the screen, without rendering the rows that cannot."""
-    lines = heading + _table(listing, size.width, size.height)
+    lines = heading + _format_listing(listing, size.width, size.height)
     if len(lines) <= size.height:
         return lines
-    skipped = len(listing.shares[size.height :]) + len(listing.looks[size.height :])
+    skipped = len(listing.assignments[size.height :]) + len(listing.reports[size.height :])
     visible = lines[: size.height - 1]
     hidden = len(lines) - len(visible) + skipped
     return [*visible, f"... and {hidden} more: the terminal is too small"]
 
 
-def _table(listing: Listing, columns: int | None = None, max_rows: int | None = None) -> list[str]:
-    rows = [row(look) for look in listing.looks[:max_rows]]
-    names = table(HEAD, rows, coloured=False, columns=columns, may_cut=MAY_CUT)
-    return table_of(listing.shares[:max_rows], columns) + names
+def _format_listing(
+    listing: LockListing, columns: int | None = None, max_rows: int | None = None
+) -> list[str]:
+    rows = [build_lock_row(report) for report in listing.reports[:max_rows]]
+    lock_lines = format_table(
+        LOCK_TABLE_HEADER, rows, use_color=False, columns=columns, truncatable=TRUNCATABLE_COLUMNS
+    )
+    return format_assignments(listing.assignments[:max_rows], columns) + lock_lines
 
 
-def _heading(listing: Listing, trouble: str, args: argparse.Namespace) -> list[str]:
-    servers = ", ".join(map(shown, urls_of(args)))
-    title = f"{time.strftime('%H:%M:%S')}  {servers}  {harmless(args.prefix + args.pattern)}"
+def _heading(listing: LockListing, trouble: str, args: argparse.Namespace) -> list[str]:
+    servers = ", ".join(map(redact_url, get_urls(args)))
+    title = f"{time.strftime('%H:%M:%S')}  {servers}  {escape_control_chars(args.prefix + args.pattern)}"
     if trouble:
-        return [title, f"no answer now; what follows is old: {harmless(trouble)}"]
-    return [title, *_missing(listing, args)]
+        return [title, f"no answer now; what follows is old: {escape_control_chars(trouble)}"]
+    return [title, *_format_notes(listing, args)]
 
 
-def _missing(listing: Listing, args: argparse.Namespace) -> list[str]:
+def _format_notes(listing: LockListing, args: argparse.Namespace) -> list[str]:
     """What the table does not tell by itself."""
-    told = [f"{node} does not answer: {harmless(why)}" for node, why in listing.silent.items()]
+    notes = [
+        f"{node} does not answer: {escape_control_chars(reason)}"
+        for node, reason in listing.unreachable.items()
+    ]
     if not listing.is_complete:
-        told.append(f"there are more than {args.limit} names: give a PATTERN, or a larger --limit")
-    if not listing.looks:
-        told.append(f"no name like {harmless(args.pattern)} is held or waited for")
-    return told
+        notes.append(f"there are more than {args.limit} names: give a PATTERN, or a larger --limit")
+    if not listing.reports:
+        notes.append(f"no name like {escape_control_chars(args.pattern)} is held or waited for")
+    return notes
 
 
-def _as_json(listing: Listing, args: argparse.Namespace) -> dict[str, Any]:
+def _listing_to_json(listing: LockListing, args: argparse.Namespace) -> dict[str, Any]:
     return {
         "at": time.time(),
         "prefix": args.prefix,
         "pattern": args.pattern,
         "is_complete": listing.is_complete,
-        "silent": listing.silent,
-        "names": [as_json(look) for look in listing.looks],
-        "shares": listing.shares,
+        "silent": listing.unreachable,
+        "names": [report_to_json(report) for report in listing.reports],
+        "shares": listing.assignments,
     }

@@ -5,11 +5,16 @@ from __future__ import annotations
 import argparse
 import asyncio
 
-from aiodlock.cli.admin.formatting import all_as_json, check_name, lines, print_json
-from aiodlock.cli.options import add_connection_options, speak
+from aiodlock.cli.admin.formatting import (
+    format_report,
+    full_report_to_json,
+    print_json,
+    require_valid_name,
+)
+from aiodlock.cli.options import add_connection_options, configure_logging
 
 
-def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add `show` to the command line."""
     parser = subparsers.add_parser(
         "show",
@@ -28,19 +33,19 @@ def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
 
 
 def _run(args: argparse.Namespace) -> int:
-    speak(args)
-    return asyncio.run(_show(args))
+    configure_logging(args)
+    return asyncio.run(_run_async(args))
 
 
-async def _show(args: argparse.Namespace) -> int:
+async def _run_async(args: argparse.Namespace) -> int:
     # Here: it loads redis-py, which `--help` can do without.
-    from aiodlock.cli.admin.queries import site_of
+    from aiodlock.cli.admin.queries import open_admin_client
 
-    check_name(args.name)
-    async with site_of(args) as site:
-        look = await site.look(args.name)
+    require_valid_name(args.name)
+    async with open_admin_client(args) as admin:
+        report = await admin.fetch_report(args.name)
     if args.json:
-        print_json(all_as_json(look))
+        print_json(full_report_to_json(report))
     else:
-        print("\n".join(lines(look)))
+        print("\n".join(format_report(report)))
     return 0

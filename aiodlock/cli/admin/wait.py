@@ -10,36 +10,36 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Final
 
 from aiodlock import ServerUnreachable
-from aiodlock._core.acquire import SILENCE_S
+from aiodlock._core.acquire import OUTAGE_LOG_DELAY_S
 from aiodlock.cli.admin.formatting import (
-    Look,
-    as_json,
-    check_is_lock,
-    check_name,
-    holder_of,
-    in_words,
+    LockReport,
+    format_holder,
     print_json,
-    say,
+    print_status,
+    report_to_json,
+    require_lock_key,
+    require_valid_name,
+    summarize_report,
 )
 from aiodlock.cli.options import (
+    CommandError,
     ExitCode,
-    Failure,
     add_connection_options,
-    check_not_around_us,
+    check_not_nested,
+    configure_logging,
     log,
-    seconds,
-    speak,
+    parse_seconds,
 )
-from aiodlock.cli.terminal import quoted, span
+from aiodlock.cli.terminal import format_duration, quote_name
 
 if TYPE_CHECKING:
-    from aiodlock.cli.admin.queries import Site
+    from aiodlock.cli.admin.queries import AdminClient
 
-_PATIENCE_S: Final = 30.0
+_MAX_OUTAGE_S: Final = 30.0
 """How long a server may be silent; a failover takes less."""
 
 
-def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add `wait` to the command line."""
     parser = subparsers.add_parser(
         "wait",
@@ -54,7 +54,7 @@ def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
     parser.add_argument(
         "-w",
         "--wait",
-        type=seconds,
+        type=parse_seconds,
         metavar="SECONDS",
         help="wait so long at most; 0: ask once. Default: for ever",
     )
@@ -63,98 +63,108 @@ def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
     parser.set_defaults(run=_run)
 
 
-def pause_s(look: Look | None) -> float:
+def compute_poll_delay(report: LockReport | None) -> float:
     """How long to wait before asking again: a release may come at any time, the end at its own.
 
     None: the server is silent.
     """
-    if look is None:
+    if report is None:
         return 0.5
-    if not look.standing.holders:
+    if not report.snapshot.holders:
         return 0.1  # Soon the first waiter has it.
-    left = look.standing.holders[0].ttl_left
-    return 2.0 if left is None else min(left + 0.005, max(0.1, min(2.0, left / 15)))
+    remaining = report.snapshot.holders[0].ttl_left
+    return 2.0 if remaining is None else min(remaining + 0.005, max(0.1, min(2.0, remaining / 15)))
 
 
 def _run(args: argparse.Namespace) -> int:
-    speak(args)
-    return asyncio.run(_wait(args))
+    configure_logging(args)
+    return asyncio.run(_run_async(args))
 
 
-async def _wait(args: argparse.Namespace) -> int:
-    check_name(args.name)
-    started = time.monotonic()
+async def _run_async(args: argparse.Namespace) -> int:
+    require_valid_name(args.name)
+    started_at = time.monotonic()
     async with AsyncExitStack() as stack:
-        look = await _Waiting(stack, args, started).until_free()
-    waited = time.monotonic() - started
+        report = await _LockPoller(stack, args, started_at).wait_until_free()
+    waited = time.monotonic() - started_at
     if args.json:
-        found: dict[str, Any] = {"free": look.is_free, "waited": waited}
-        print_json(found | as_json(look))
-    return _ended(args, look, waited)
+        result: dict[str, Any] = {"free": report.is_free, "waited": waited}
+        print_json(result | report_to_json(report))
+    return _report_result(args, report, waited)
 
 
-class _Waiting:
-    def __init__(self, stack: AsyncExitStack, args: argparse.Namespace, started: float) -> None:
+class _LockPoller:
+    def __init__(self, stack: AsyncExitStack, args: argparse.Namespace, started_at: float) -> None:
         self._stack = stack
-        self._site: Site | None = None
+        self._admin: AdminClient | None = None
         self._args = args
-        self._end = float("inf") if args.wait is None else started + args.wait
-        self._heard_at = started
-        self._told: str | None = None  # Of which owner.
-        self._told_of_silence = False
+        self._deadline = float("inf") if args.wait is None else started_at + args.wait
+        self._last_reply_at = started_at
+        self._reported_owner: str | None = None  # Of which owner.
+        self._has_warned = False
 
-    async def until_free(self) -> Look:
+    async def wait_until_free(self) -> LockReport:
         """What stood there last: nothing, or what does when the time is over.
 
         Raises:
-            Failure: It is no lock, or one that ends after us, so that it cannot become free.
+            CommandError: It is no lock, or one that ends after us, so that it cannot become free.
         """
         # Bound: until it is free, or the time is over, or nobody has answered for 30 s.
         while True:
-            look = await self._asked()
+            report = await self._poll()
             now = time.monotonic()
-            if look is not None:
-                check_is_lock(look)
-                if look.is_free or now >= self._end:
-                    return look
-                check_not_around_us(look.name, (holder_of(each) for each in look.standing.holders))
-                self._tell(look)
-            await asyncio.sleep(min(pause_s(look), max(0.0, self._end - now)))
+            if report is not None:
+                require_lock_key(report)
+                if report.is_free or now >= self._deadline:
+                    return report
+                check_not_nested(
+                    report.name, (format_holder(record) for record in report.snapshot.holders)
+                )
+                self._report_progress(report)
+            await asyncio.sleep(min(compute_poll_delay(report), max(0.0, self._deadline - now)))
 
-    async def _asked(self) -> Look | None:
+    async def _poll(self) -> LockReport | None:
         """What stands there; None: nobody answered, and there is time to ask again."""
-        from aiodlock.cli.admin.queries import site_of
+        from aiodlock.cli.admin.queries import open_admin_client
 
         try:
-            if self._site is None:
-                self._site = await self._stack.enter_async_context(site_of(self._args))
-            look = await self._site.look(self._args.name)
-        except (ServerUnreachable, Failure) as error:
-            is_other = isinstance(error, Failure) and error.exit_code != ExitCode.UNREACHABLE
-            if is_other or time.monotonic() >= min(self._end, self._heard_at + _PATIENCE_S):
+            if self._admin is None:
+                self._admin = await self._stack.enter_async_context(open_admin_client(self._args))
+            report = await self._admin.fetch_report(self._args.name)
+        except (ServerUnreachable, CommandError) as error:
+            is_permanent = (
+                isinstance(error, CommandError) and error.exit_code != ExitCode.UNREACHABLE
+            )
+            if is_permanent or time.monotonic() >= min(
+                self._deadline, self._last_reply_at + _MAX_OUTAGE_S
+            ):
                 raise
-            is_long = time.monotonic() >= self._heard_at + SILENCE_S
-            level = logging.WARNING if is_long and not self._told_of_silence else logging.INFO
-            self._told_of_silence = self._told_of_silence or is_long
+            is_long_outage = time.monotonic() >= self._last_reply_at + OUTAGE_LOG_DELAY_S
+            level = logging.WARNING if is_long_outage and not self._has_warned else logging.INFO
+            self._has_warned = self._has_warned or is_long_outage
             log.log(level, "%s; asking again", error)
             return None
-        self._heard_at = time.monotonic()
-        return look
+        self._last_reply_at = time.monotonic()
+        return report
 
-    def _tell(self, look: Look) -> None:
+    def _report_progress(self, report: LockReport) -> None:
         """Once; of each further holder if more is to be said."""
-        owner = look.standing.holders[0].owner if look.standing.holders else ""
-        if self._told is None:
-            say(self._args, f"waiting for {quoted(look.name)}: {in_words(look)}")
-        elif owner != self._told:
-            log.info("%s is now %s", quoted(look.name), in_words(look))
-        self._told = owner
+        owner = report.snapshot.holders[0].owner_token if report.snapshot.holders else ""
+        if self._reported_owner is None:
+            print_status(
+                self._args, f"waiting for {quote_name(report.name)}: {summarize_report(report)}"
+            )
+        elif owner != self._reported_owner:
+            log.info("%s is now %s", quote_name(report.name), summarize_report(report))
+        self._reported_owner = owner
 
 
-def _ended(args: argparse.Namespace, look: Look, waited: float) -> int:
-    name = quoted(args.name)
-    if look.is_free:
-        say(args, f"{name} is free, after {span(waited)}")
+def _report_result(args: argparse.Namespace, report: LockReport, waited: float) -> int:
+    name = quote_name(args.name)
+    if report.is_free:
+        print_status(args, f"{name} is free, after {format_duration(waited)}")
         return 0
-    say(args, f"{name} is not free after {span(waited)}: {in_words(look)}")
+    print_status(
+        args, f"{name} is not free after {format_duration(waited)}: {summarize_report(report)}"
+    )
     return ExitCode.CONFLICT

@@ -7,11 +7,11 @@ import signal
 import sys
 from contextlib import ExitStack
 
-from aiodlock._backends import is_redis
-from aiodlock.cli.options import ExitCode, Failure, urls_of
+from aiodlock._backends import is_redis_url
+from aiodlock.cli.options import CommandError, ExitCode, get_urls
 
 
-def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add `demo` to the command line."""
     parser = subparsers.add_parser(
         "demo",
@@ -46,18 +46,18 @@ def _run(args: argparse.Namespace) -> int:
     if not 10 <= args.seconds <= 600:  # Also refuses nan.
         args.parser.error("--seconds must be from 10 to 600")
     # Here and not above: they load half of redis-py, which other commands can do without.
-    from aiodlock.cli.demo.scenario import tell
+    from aiodlock.cli.demo.scenario import run_demo
     from aiodlock.testing import lock_server, postgres_server
 
-    embedded = postgres_server if args.store == "postgres" else lock_server
+    start_server = postgres_server if args.store == "postgres" else lock_server
     with ExitStack() as stack:
         # As Ctrl-C, by an exception: else the server's files, and keys on yours, would stay.
-        before = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-        stack.callback(signal.signal, signal.SIGTERM, before)
+        previous_handler = signal.signal(signal.SIGTERM, lambda signum, _: sys.exit(128 + signum))
+        stack.callback(signal.signal, signal.SIGTERM, previous_handler)
         try:
-            url = urls_of(args)[0] if args.url else stack.enter_context(embedded()).url
+            url = get_urls(args)[0] if args.url else stack.enter_context(start_server()).url
         except RuntimeError as error:
-            raise Failure(str(error), ExitCode.UNREACHABLE) from None
-        if not (is_redis(url) or url.startswith("postgres")):
-            raise Failure("the demo runs on Redis, Valkey and PostgreSQL", ExitCode.USAGE)
-        return 0 if tell(url, args.seconds) else 1
+            raise CommandError(str(error), ExitCode.UNREACHABLE) from None
+        if not (is_redis_url(url) or url.startswith("postgres")):
+            raise CommandError("the demo runs on Redis, Valkey and PostgreSQL", ExitCode.USAGE)
+        return 0 if run_demo(url, args.seconds) else 1

@@ -10,10 +10,10 @@ from typing import Final
 from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient
-from aiodlock._backends.redis.keys import keys_of
+from aiodlock._backends.redis.keys import build_keys
 
 TTL_S: Final = 1.0
-LOCKS: Final = {
+LOCK_DESCRIPTIONS: Final = {
     "SETNX, no expiry": "One killed holder stops everybody, for ever.",
     "SET NX PX, plain DEL": "A job that outlasts the expiry loses the lock while it works on, then"
     " deletes the lock of the next, who loses it too.",
@@ -21,26 +21,26 @@ LOCKS: Final = {
     " the grants are numbered in order.",
 }
 """What is to be seen of each."""
-IN_SQL: Final = ("INSERT, no expiry", "expiry, plain DELETE", "aiodlock")
+SQL_LOCK_NAMES: Final = ("INSERT, no expiry", "expiry, plain DELETE", "aiodlock")
 """What they are called on PostgreSQL."""
 
 
-def lock_of(
+def create_lock(
     name: str, url: str, prefix: str
 ) -> Callable[[], AbstractAsyncContextManager[Lease | None]]:
-    """One of `LOCKS` or `IN_SQL`, to be held in `async with lock():`."""
+    """One of `LOCK_DESCRIPTIONS` or `SQL_LOCK_NAMES`, to be held in `async with lock():`."""
     if name == "aiodlock":
         return partial(LockClient.from_url(url, prefix=prefix).lock, name, ttl=TTL_S)
     ttl_ms = None if name.endswith("no expiry") else round(TTL_S * 1000)
-    if name in IN_SQL:
-        from aiodlock.cli.demo.postgres import ByHand
+    if name in SQL_LOCK_NAMES:
+        from aiodlock.cli.demo.postgres import NaiveSqlLock
 
-        return ByHand(url, prefix, name, ttl_ms)
-    return partial(_by_hand, Redis.from_url(url), keys_of(prefix, name).lock, ttl_ms)
+        return NaiveSqlLock(url, prefix, name, ttl_ms)
+    return partial(_hold_naive_lock, Redis.from_url(url), build_keys(prefix, name).lock, ttl_ms)
 
 
 @asynccontextmanager
-async def _by_hand(redis: Redis, key: str, ttl_ms: int | None) -> AsyncIterator[None]:
+async def _hold_naive_lock(redis: Redis, key: str, ttl_ms: int | None) -> AsyncIterator[None]:
     while not await redis.set(key, "locked", nx=True, px=ttl_ms):  # noqa: ASYNC110
         await asyncio.sleep(random.uniform(0.01, 0.02))
     try:

@@ -8,15 +8,15 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
 
-from aiodlock._backends.postgres.connection import Database
-from aiodlock.cli.options import Failure
-from aiodlock.cli.postgres import execute
+from aiodlock._backends.postgres.connection import PostgresDatabase
+from aiodlock.cli.options import CommandError
+from aiodlock.cli.postgres import execute_sql
 
 
 @contextmanager
-def stage(url: str, prefix: str) -> Iterator[str]:
+def prepare_database(url: str, prefix: str) -> Iterator[str]:
     """What the server is called. For this block it has a table named *prefix*."""
-    version = execute(
+    version = execute_sql(
         url,
         "SELECT FROM aiodlock_lease LIMIT 0;"  # Says what to do where it is not set up.
         f'CREATE TABLE "{prefix}" (name text PRIMARY KEY, ends timestamptz)',
@@ -24,13 +24,15 @@ def stage(url: str, prefix: str) -> Iterator[str]:
     try:
         yield f"PostgreSQL {version}"
     finally:
-        ours = f"WHERE starts_with(name, '{prefix}')"
-        rows = f"DELETE FROM aiodlock_lease {ours}; DELETE FROM aiodlock_waiter {ours}"
-        with suppress(Failure):  # Ctrl-C reaches an embedded server too.
-            execute(url, f'DROP TABLE "{prefix}"; {rows}')
+        condition = f"WHERE starts_with(name, '{prefix}')"
+        delete_statements = (
+            f"DELETE FROM aiodlock_lease {condition}; DELETE FROM aiodlock_waiter {condition}"
+        )
+        with suppress(CommandError):  # Ctrl-C reaches an embedded server too.
+            execute_sql(url, f'DROP TABLE "{prefix}"; {delete_statements}')
 
 
-class ByHand:
+class NaiveSqlLock:
     """Whoever inserts the row holds the lock."""
 
     _connection: Any = None
@@ -40,13 +42,15 @@ class ByHand:
 
     @asynccontextmanager
     async def __call__(self) -> AsyncIterator[None]:
-        self._connection = connection = self._connection or await Database(self._url).connect()
-        take = (
+        self._connection = connection = (
+            self._connection or await PostgresDatabase(self._url).connect()
+        )
+        acquire_statement = (
             f"""INSERT INTO "{self._table}" AS held VALUES ($1, now() + $2 * interval '1 ms')"""
             " ON CONFLICT (name) DO UPDATE SET ends = excluded.ends WHERE held.ends < now()"
             " RETURNING true"
         )
-        while not await connection.fetchval(take, self._name, self._ttl_ms):  # noqa: ASYNC110
+        while not await connection.fetchval(acquire_statement, self._name, self._ttl_ms):  # noqa: ASYNC110
             await asyncio.sleep(random.uniform(0.01, 0.02))
         try:
             yield

@@ -14,51 +14,53 @@ from multiprocessing import parent_process
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aiodlock import Lease, LeaseLostError
-from aiodlock.cli.demo.locks import lock_of
+from aiodlock.cli.demo.locks import create_lock
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
-QUICK_S: Final = 0.01
-_PAUSE_S: Final = 0.005  # Between two jobs, so that our own next try is not always the first.
+SHORT_JOB_S: Final = 0.01
+_JOB_INTERVAL_S: Final = (
+    0.005  # Between two jobs, so that our own next try is not always the first.
+)
 _STEP_S: Final = 0.05
 
 
-class Job(NamedTuple):
+class DemoJob(NamedTuple):
     """Work to do under the lock. After a fatal job the worker is killed, still holding the lock."""
 
     seconds: float
     is_fatal: bool = False
 
 
-def work(lock: str, url: str, prefix: str, demo: Connection) -> None:
-    """Work until killed; *demo* hears of each entry, leave and crash, and may order a long job."""
+def run_worker(lock: str, url: str, prefix: str, pipe: Connection) -> None:
+    """Work until killed; *pipe* hears of each entry, leave and crash, and may order a long job."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the demo, which ends us.
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     logging.getLogger("aiodlock").setLevel(logging.ERROR)  # The demo reports lost leases itself.
-    threading.Thread(target=_end_with_the_demo, daemon=True).start()
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
     try:
-        asyncio.run(_work(lock, url, prefix, demo))
+        asyncio.run(_run_jobs(lock, url, prefix, pipe))
     except Exception as error:
         with suppress(OSError):
-            demo.send(f"{type(error).__name__}: {error}")
+            pipe.send(f"{type(error).__name__}: {error}")
 
 
-async def _work(name: str, url: str, prefix: str, demo: Connection) -> None:
-    lock = lock_of(name, url, prefix)
-    job: Job | None = None
+async def _run_jobs(name: str, url: str, prefix: str, pipe: Connection) -> None:
+    lock = create_lock(name, url, prefix)
+    job: DemoJob | None = None
     while True:
-        job = job or (demo.recv() if demo.poll() else Job(QUICK_S))
+        job = job or (pipe.recv() if pipe.poll() else DemoJob(SHORT_JOB_S))
         try:
             async with lock() as lease:
-                await _run_job(job, lease, demo)
+                await _run_job(job, lease, pipe)
                 job = None
         except LeaseLostError as error:  # For example, the machine paused for longer than the TTL.
-            demo.send(error.reason)
-        await asyncio.sleep(_PAUSE_S)
+            pipe.send(error.reason)
+        await asyncio.sleep(_JOB_INTERVAL_S)
 
 
-async def _run_job(job: Job, lease: Lease | None, demo: Connection) -> None:
+async def _run_job(job: DemoJob, lease: Lease | None, pipe: Connection) -> None:
     """Work in short steps, and report the times of the first and the last step.
 
     The lease is checked for each step, as the guides recommend, so a worker that was paused past
@@ -72,22 +74,22 @@ async def _run_job(job: Job, lease: Lease | None, demo: Connection) -> None:
         return now_ns
 
     last_ns = take_step()
-    demo.send((last_ns, lease.fencing_token if lease else None))
+    pipe.send((last_ns, lease.fencing_token if lease else None))
     try:
         for _ in range(math.ceil(job.seconds / _STEP_S)):
             await asyncio.sleep(min(job.seconds, _STEP_S))
             last_ns = take_step()
         if job.is_fatal:
             # A signal from the parent process could arrive after the lock has been released.
-            demo.send(("killed", last_ns))
+            pipe.send(("killed", last_ns))
             # Windows has no SIGKILL, but there SIGTERM ends a process just as abruptly.
             os.kill(os.getpid(), getattr(signal, "SIGKILL", signal.SIGTERM))
     finally:
-        demo.send(last_ns)
+        pipe.send(last_ns)
 
 
-def _end_with_the_demo() -> None:
-    demo = parent_process()
-    assert demo is not None
-    demo.join()
+def _exit_with_parent() -> None:
+    parent = parent_process()
+    assert parent is not None
+    parent.join()
     os._exit(1)

@@ -25,7 +25,7 @@ class Severity(enum.StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class FindingKind:
     """One thing that may be found.
 
     Attributes:
@@ -46,12 +46,12 @@ class Kind:
 class Finding:
     """What was seen that makes it one of its kind; *address* is "" for what concerns all nodes."""
 
-    kind: Kind
+    kind: FindingKind
     text: str
     address: str = ""
 
 
-def worst(findings: Iterable[Finding]) -> Severity:
+def get_worst_severity(findings: Iterable[Finding]) -> Severity:
     """How bad the worst of them is."""
     severities = [finding.kind.severity for finding in findings]
     return max(severities, key=lambda severity: severity.rank, default=Severity.OK)
@@ -63,16 +63,18 @@ CHECKS: Final = (
 )
 
 
-def _read() -> dict[str, Kind]:
+def _load_catalog() -> dict[str, FindingKind]:
     """By id; for each check there is one besides that says all is well."""
     folders = (resources.files(__package__), *resources.files("aiodlock._backends").iterdir())
     files = [folder / "diagnostics.toml" for folder in folders]
     text = "".join(file.read_text("utf-8") for file in files if file.is_file())
-    kinds = {check: Kind(check, check, Severity.OK) for check in CHECKS}
-    for id_, told in tomllib.loads(text).items():
-        why, remedy = (" ".join(told[words].split()) for words in ("why", "remedy"))
-        kinds[id_] = Kind(id_, told["check"], Severity(told["severity"]), why, remedy)
+    kinds = {check: FindingKind(check, check, Severity.OK) for check in CHECKS}
+    for finding_id, entry in tomllib.loads(text).items():
+        why, remedy = (" ".join(entry[key].split()) for key in ("why", "remedy"))
+        kinds[finding_id] = FindingKind(
+            finding_id, entry["check"], Severity(entry["severity"]), why, remedy
+        )
     return kinds
 
 
-KINDS: Final = _read()
+FINDING_KINDS: Final = _load_catalog()

@@ -7,21 +7,21 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from aiodlock.cli.doctor import words
-from aiodlock.cli.doctor.catalog import KINDS, Finding
-from aiodlock.cli.doctor.facts import Facts, Leftovers, Plan
+from aiodlock.cli.doctor.catalog import FINDING_KINDS, Finding
+from aiodlock.cli.doctor.facts import DiagnosticsConfig, KeyScanResult, ServerFacts
 
-CLOCK_OFF_S: Final = 1.0
+MAX_CLOCK_OFFSET_S: Final = 1.0
 """Beyond this a difference between two clocks is told."""
 
-_STEP_S: Final = 0.1  # more than slewing moves a clock while we look
-_LAG_S: Final = 5.0  # replicas report every second
-_NEARLY: Final = 0.9
-_LATELY_S: Final = 3600.0
-_SMALL_BUFFER: Final = 1 << 20
-_SLOTS: Final = 16384
+_CLOCK_STEP_THRESHOLD_S: Final = 0.1  # more than slewing moves a clock while we look
+_MAX_REPLICA_LAG_S: Final = 5.0  # replicas report every second
+_WARNING_RATIO: Final = 0.9
+_SLOWLOG_WINDOW_S: Final = 3600.0
+_MIN_PUBSUB_BUFFER_BYTES: Final = 1 << 20
+_CLUSTER_SLOTS: Final = 16384
 
 # What each question would have told.
-_ASKED_FOR: Final = {
+_PROBE_PURPOSES: Final = {
     "INFO": "memory, persistence, replicas, connections",
     "CONFIG GET": "how often it writes to disk, min-replicas-to-write, limits and timeouts",
     "CLUSTER INFO": "the state of the cluster, and which slots are served",
@@ -38,234 +38,281 @@ _ASKED_FOR: Final = {
 }
 
 
-def findings(facts: Facts, plan: Plan, *, is_node: bool = False) -> list[Finding]:
+def run_checks(
+    facts: ServerFacts, config: DiagnosticsConfig, *, is_quorum_node: bool = False
+) -> list[Finding]:
     """What endangers a lock on this server, and what it promises.
 
     Args:
         facts: What was seen.
-        plan: What the locks are to be.
-        is_node: Whether it is one node of a quorum, where nobody queues or fails over.
+        config: What the locks are to be.
+        is_quorum_node: Whether it is one node of a quorum, where nobody queues or fails over.
     """
-    parts = [_server(facts), _cluster(facts), _memory(facts), _restart(facts, is_node=is_node)]
-    parts += [_failover(facts, is_node=is_node), _clock(facts), _permissions(facts)]
-    if not is_node:
-        parts.append(_messages(facts))
-    parts += [_latency(facts, plan), _leftovers(facts), _connections(facts), _unseen(facts)]
-    found = [(kind, text) for part in parts for kind, text in part]
-    return [Finding(KINDS[kind], text, facts.address) for kind, text in found]
+    checks = [
+        _check_server(facts),
+        _check_cluster(facts),
+        _check_memory(facts),
+        _check_persistence(facts, is_quorum_node=is_quorum_node),
+    ]
+    checks += [
+        _check_failover(facts, is_quorum_node=is_quorum_node),
+        _check_clock(facts),
+        _check_permissions(facts),
+    ]
+    if not is_quorum_node:
+        checks.append(_check_messages(facts))
+    checks += [
+        _check_latency(facts, config),
+        _check_keys(facts),
+        _check_connections(facts),
+        _report_unavailable(facts),
+    ]
+    results = [(finding_id, text) for check in checks for finding_id, text in check]
+    return [Finding(FINDING_KINDS[finding_id], text, facts.address) for finding_id, text in results]
 
 
 # Each yields the ids of kinds with what was seen; that of its check, where all is well.
-_Part = Iterator[tuple[str, str]]
+_CheckResults = Iterator[tuple[str, str]]
 
 
-def _server(facts: Facts) -> _Part:
-    if facts.trouble is not None:
-        yield facts.trouble
+def _check_server(facts: ServerFacts) -> _CheckResults:
+    if facts.failure is not None:
+        yield facts.failure
     if not facts.info:
         return
     if facts.mode == "sentinel":
         yield "sentinel", "a Sentinel, not a server that keeps locks"
         return
-    product, version = words.product(facts.info)
-    told = " ".join(filter(None, (product, version, facts.mode)))
-    if product.lower() in words.OTHERS:
-        yield "untested-server", told
+    product, version = words.detect_product(facts.info)
+    detail = " ".join(filter(None, (product, version, facts.mode)))
+    if product.lower() in words.UNTESTED_SERVERS:
+        yield "untested-server", detail
     elif product == "Redis" and words.is_older(version, (6, 2)):
-        yield "old-server", told
-    elif facts.trouble is None:
-        yield "server", told
-    if facts.sentinels:
-        yield "sentinels", f"{words.count(facts.sentinels, 'Sentinel')} listening to its channel"
+        yield "old-server", detail
+    elif facts.failure is None:
+        yield "server", detail
+    if facts.sentinel_count:
+        yield (
+            "sentinels",
+            f"{words.pluralize(facts.sentinel_count, 'Sentinel')} listening to its channel",
+        )
 
 
-def _cluster(facts: Facts) -> _Part:
+def _check_cluster(facts: ServerFacts) -> _CheckResults:
     if not facts.is_clustered:
         return
-    served, state = facts.number("cluster_slots_ok"), facts.cluster.get("cluster_state")
+    served, state = facts.get_number("cluster_slots_ok"), facts.cluster.get("cluster_state")
     if served is not None:
-        told = f"state {state}, {served:.0f} of {_SLOTS} slots served"
-        is_well = state == "ok" and served == _SLOTS
-        yield ("cluster" if is_well else "slots-uncovered"), told
-    if (facts.number("cluster_known_nodes") or 0) > 1:
-        yield "one-node-of-many", f"one of {facts.number('cluster_known_nodes'):.0f} nodes"
+        detail = f"state {state}, {served:.0f} of {_CLUSTER_SLOTS} slots served"
+        is_healthy = state == "ok" and served == _CLUSTER_SLOTS
+        yield ("cluster" if is_healthy else "slots-uncovered"), detail
+    if (facts.get_number("cluster_known_nodes") or 0) > 1:
+        yield "one-node-of-many", f"one of {facts.get_number('cluster_known_nodes'):.0f} nodes"
 
 
-def _memory(facts: Facts) -> _Part:
-    policy, limit = facts.info.get("maxmemory_policy"), facts.number("maxmemory")
-    used = facts.number("used_memory")
+def _check_memory(facts: ServerFacts) -> _CheckResults:
+    policy, limit = facts.info.get("maxmemory_policy"), facts.get_number("maxmemory")
+    used = facts.get_number("used_memory")
     if policy is None or limit is None or used is None:
         return
-    amount = words.size(used) + (f" of {words.size(limit)} used" if limit else ", no limit")
+    amount = words.format_size(used) + (
+        f" of {words.format_size(limit)} used" if limit else ", no limit"
+    )
     if policy != "noeviction":
-        thrown = facts.number("evicted_keys") or 0
-        lost = f"; {words.count(thrown, 'key')} thrown out" if thrown else ""
-        yield ("evicts" if limit else "may-evict"), f"{policy}; {amount}{lost}"
+        evicted = facts.get_number("evicted_keys") or 0
+        eviction_note = f"; {words.pluralize(evicted, 'key')} thrown out" if evicted else ""
+        yield ("evicts" if limit else "may-evict"), f"{policy}; {amount}{eviction_note}"
     elif limit and used >= limit:
         yield "full", f"noeviction; {amount}"
-    elif limit and used >= _NEARLY * limit:
+    elif limit and used >= _WARNING_RATIO * limit:
         yield "nearly-full", f"noeviction; {amount}"
     else:
         yield "memory", f"noeviction; {amount}"
 
 
-def _restart(facts: Facts, *, is_node: bool) -> _Part:
-    appends = facts.number("aof_enabled")
-    if appends is None:
+def _check_persistence(facts: ServerFacts, *, is_quorum_node: bool) -> _CheckResults:
+    aof_enabled = facts.get_number("aof_enabled")
+    if aof_enabled is None:
         return
-    for what in ("rdb_last_bgsave_status", "aof_last_write_status"):
-        if facts.info.get(what, "ok") != "ok":
-            yield "disk", f"{what} is {facts.info[what]}"
-    kind, told = _keeps(facts.config) if appends else ("forgets", _snapshots(facts.config))
-    if kind:
-        yield ("restart-delay" if is_node and kind != "restart" else kind), told
+    for status_key in ("rdb_last_bgsave_status", "aof_last_write_status"):
+        if facts.info.get(status_key, "ok") != "ok":
+            yield "disk", f"{status_key} is {facts.info[status_key]}"
+    finding_id, detail = (
+        _classify_appendfsync(facts.config)
+        if aof_enabled
+        else ("forgets", _describe_snapshots(facts.config))
+    )
+    if finding_id:
+        yield (
+            ("restart-delay" if is_quorum_node and finding_id != "restart" else finding_id),
+            detail,
+        )
 
 
-def _keeps(config: dict[str, str]) -> tuple[str, str]:
-    sync = config.get("appendfsync", "")
-    kind = {"always": "restart", "everysec": "loses-seconds", "no": "fsync-no"}.get(sync, "")
-    return kind, f"append-only file, written to disk: {sync}"
+def _classify_appendfsync(config: dict[str, str]) -> tuple[str, str]:
+    appendfsync = config.get("appendfsync", "")
+    finding_id = {"always": "restart", "everysec": "loses-seconds", "no": "fsync-no"}.get(
+        appendfsync, ""
+    )
+    return finding_id, f"append-only file, written to disk: {appendfsync}"
 
 
-def _snapshots(config: dict[str, str]) -> str:
+def _describe_snapshots(config: dict[str, str]) -> str:
     if "save" not in config:
         return "no append-only file; snapshots could not be seen"
     return f"snapshots only: {config['save']}" if config["save"] else "nothing on disk"
 
 
-def _failover(facts: Facts, *, is_node: bool) -> _Part:
+def _check_failover(facts: ServerFacts, *, is_quorum_node: bool) -> _CheckResults:
     if "connected_slaves" not in facts.info:
         return
     if facts.is_replica:
-        link = facts.info.get("master_link_status", "unknown")
-        yield "replica", f"a replica, its link to the primary is {link}"
-    elif not is_node:
-        yield from _followed(facts)
+        link_status = facts.info.get("master_link_status", "unknown")
+        yield "replica", f"a replica, its link to the primary is {link_status}"
+    elif not is_quorum_node:
+        yield from _check_replicas(facts)
 
 
-def _followed(facts: Facts) -> _Part:
-    least, good = facts.number("min-replicas-to-write"), facts.number("min_slaves_good_slaves")
-    count = words.count(len(facts.replicas), "replica")
-    if least and good is not None and good < least:
-        yield "too-few-replicas", f"{good:.0f} keep up, min-replicas-to-write is {least:.0f}"
+def _check_replicas(facts: ServerFacts) -> _CheckResults:
+    min_replicas, good_replicas = (
+        facts.get_number("min-replicas-to-write"),
+        facts.get_number("min_slaves_good_slaves"),
+    )
+    count = words.pluralize(len(facts.replicas), "replica")
+    if min_replicas and good_replicas is not None and good_replicas < min_replicas:
+        yield (
+            "too-few-replicas",
+            f"{good_replicas:.0f} keep up, min-replicas-to-write is {min_replicas:.0f}",
+        )
     for replica in facts.replicas:
-        if replica.state != "online" or replica.lag_s > _LAG_S:
+        if replica.state != "online" or replica.lag_s > _MAX_REPLICA_LAG_S:
             yield "replica-lags", f"{replica.address}: {replica.state}, {replica.lag_s:.0f} s ago"
     if not facts.replicas:
-        if not least:
+        if not min_replicas:
             yield "failover", "no replicas: while it is down, nobody locks"
         return
     yield "failover-loses", count
-    if least is not None and not (least and facts.number("min-replicas-max-lag")):
+    if min_replicas is not None and not (min_replicas and facts.get_number("min-replicas-max-lag")):
         yield "cut-off-primary", f"{count}, min-replicas-to-write is not in force"
 
 
-def _clock(facts: Facts) -> _Part:
+def _check_clock(facts: ServerFacts) -> _CheckResults:
     if facts.clock is None:
         return
-    ahead_s, within_s = facts.clock.ahead_s, facts.clock.within_s
+    offset_s, uncertainty_s = facts.clock.offset_s, facts.clock.uncertainty_s
     later = facts.clock_later or facts.clock
-    moved_s = abs(later.ahead_s - ahead_s)
-    if moved_s > _STEP_S + within_s + later.within_s:
-        yield "clock-steps", f"set by {moved_s:.1f} s while we watched"
-    elif abs(ahead_s) > CLOCK_OFF_S + within_s:
-        side = "ahead of" if ahead_s > 0 else "behind"
-        yield "clock-off", f"{abs(ahead_s):.1f} s {side} ours"
+    step_s = abs(later.offset_s - offset_s)
+    if step_s > _CLOCK_STEP_THRESHOLD_S + uncertainty_s + later.uncertainty_s:
+        yield "clock-steps", f"set by {step_s:.1f} s while we watched"
+    elif abs(offset_s) > MAX_CLOCK_OFFSET_S + uncertainty_s:
+        direction = "ahead of" if offset_s > 0 else "behind"
+        yield "clock-off", f"{abs(offset_s):.1f} s {direction} ours"
     else:
         # Below its own uncertainty the figure would be noise.
-        yield "clock", f"within {words.seconds(max(abs(ahead_s), within_s))} of ours"
+        yield "clock", f"within {words.format_seconds(max(abs(offset_s), uncertainty_s))} of ours"
 
 
-def _permissions(facts: Facts) -> _Part:
-    if facts.refused is None:
+def _check_permissions(facts: ServerFacts) -> _CheckResults:
+    if facts.denied is None:
         return
-    asking = facts.refused.get("asking")
-    refused = [rule for rule in facts.refused if rule != "asking"]
-    if refused:
-        yield "not-allowed", "missing: " + " ".join(refused)
-    if asking is not None:
+    asking_error = facts.denied.get("asking")
+    missing_rules = [rule for rule in facts.denied if rule != "asking"]
+    if missing_rules:
+        yield "not-allowed", "missing: " + " ".join(missing_rules)
+    if asking_error is not None:
         yield "no-asking", "missing: +asking"
-    if facts.write_trouble:
-        yield "writes-refused", facts.write_trouble
+    if facts.write_error:
+        yield "writes-refused", facts.write_error
     for commands, reason in facts.failed.items():
         yield "commands-fail", f"{commands}: {reason}"
-    if not refused and not facts.failed and facts.write_trouble == "":
+    if not missing_rules and not facts.failed and facts.write_error == "":
         yield "permissions", "all that a lock needs, and a key was written"
 
 
-def _messages(facts: Facts) -> _Part:
-    if facts.message_trouble:
-        yield "no-messages", facts.message_trouble
+def _check_messages(facts: ServerFacts) -> _CheckResults:
+    if facts.message_error:
+        yield "no-messages", facts.message_error
     elif facts.message_delays_s:
-        yield "messages", f"heard after {words.seconds(statistics.median(facts.message_delays_s))}"
+        yield (
+            "messages",
+            f"heard after {words.format_seconds(statistics.median(facts.message_delays_s))}",
+        )
 
 
-def speed(latencies_s: Sequence[float], plan: Plan) -> tuple[str, str]:
+def classify_latency(latencies_s: Sequence[float], config: DiagnosticsConfig) -> tuple[str, str]:
     """Whether answers come soon enough: the id of a kind, with what was seen."""
     worst_s = max(latencies_s)
-    told = (
-        f"median {words.seconds(statistics.median(latencies_s))};"
-        f" worst of {len(latencies_s)}: {words.seconds(worst_s)}"
+    detail = (
+        f"median {words.format_seconds(statistics.median(latencies_s))};"
+        f" worst of {len(latencies_s)}: {words.format_seconds(worst_s)}"
     )
-    if worst_s >= min(plan.ttl / 3, plan.request_timeout):
-        return "too-slow", told
-    return "slow" if worst_s >= _slow_s(plan) else "latency", told
+    if worst_s >= min(config.ttl / 3, config.request_timeout):
+        return "too-slow", detail
+    return "slow" if worst_s >= _compute_slow_threshold(config) else "latency", detail
 
 
-def _slow_s(plan: Plan) -> float:
-    return min(plan.ttl / 10, plan.request_timeout / 2)
+def _compute_slow_threshold(config: DiagnosticsConfig) -> float:
+    return min(config.ttl / 10, config.request_timeout / 2)
 
 
-def _latency(facts: Facts, plan: Plan) -> _Part:
+def _check_latency(facts: ServerFacts, config: DiagnosticsConfig) -> _CheckResults:
     if facts.latencies_s:
-        yield speed(facts.latencies_s, plan)
+        yield classify_latency(facts.latencies_s, config)
     limits = ("busy-reply-threshold", "lua-time-limit")
     if any(facts.config.get(limit) == "0" for limit in limits):
         yield "script-limit", "no limit after which a script counts as stuck"
-    slow = [one for one in facts.slow_commands if one.seconds >= _slow_s(plan)]
-    if lately := [one for one in slow if one.age_s <= _LATELY_S]:
-        longest = max(lately, key=lambda one: one.seconds)
-        told = f"the longest {longest.command} with {words.seconds(longest.seconds)}"
-        yield "slow-commands", f"{len(lately)} in the last hour, {told}"
+    slow = [
+        entry for entry in facts.slow_commands if entry.seconds >= _compute_slow_threshold(config)
+    ]
+    if recent := [entry for entry in slow if entry.age_s <= _SLOWLOG_WINDOW_S]:
+        longest = max(recent, key=lambda entry: entry.seconds)
+        detail = f"the longest {longest.command} with {words.format_seconds(longest.seconds)}"
+        yield "slow-commands", f"{len(recent)} in the last hour, {detail}"
 
 
-def _leftovers(facts: Facts) -> _Part:
-    left = facts.leftovers
-    if left is None:
+def _check_keys(facts: ServerFacts) -> _CheckResults:
+    key_scan = facts.key_scan
+    if key_scan is None:
         return
-    odd = list(_odd_keys(left))
-    yield from odd
-    if not left.is_whole:
-        yield "not-all-keys", f"{words.count(left.seen, 'key')} looked at; not all keys were seen"
-    elif not odd:
-        yield "leftovers", f"{words.count(left.seen, 'key')} under the prefix, none left over"
+    suspect = list(_report_suspect_keys(key_scan))
+    yield from suspect
+    if not key_scan.is_complete:
+        yield (
+            "not-all-keys",
+            f"{words.pluralize(key_scan.key_count, 'key')} looked at; not all keys were seen",
+        )
+    elif not suspect:
+        yield (
+            "leftovers",
+            f"{words.pluralize(key_scan.key_count, 'key')} under the prefix, none left over",
+        )
 
 
-def _odd_keys(left: Leftovers) -> _Part:
-    for kind, what, keys in (
-        ("no-ttl", "without a ttl", left.no_ttl),
-        ("not-a-lock", "of another type", left.wrong_type),
-        ("foreign-values", "of another library", left.foreign),
-        ("dead-queues", "queued for by the dead", left.dead_queues),
-        ("strangers", "of no lock", left.strangers),
+def _report_suspect_keys(key_scan: KeyScanResult) -> _CheckResults:
+    for finding_id, description, keys in (
+        ("no-ttl", "without a ttl", key_scan.no_ttl),
+        ("not-a-lock", "of another type", key_scan.wrong_type),
+        ("foreign-values", "of another library", key_scan.foreign),
+        ("dead-queues", "queued for by the dead", key_scan.dead_queues),
+        ("strangers", "of no lock", key_scan.unrecognized),
     ):
         if keys:
-            yield kind, f"{len(keys)} {what}: {words.some(keys)}"
+            yield finding_id, f"{len(keys)} {description}: {words.format_key_sample(keys)}"
 
 
-def _connections(facts: Facts) -> _Part:
-    used, most = facts.number("connected_clients"), facts.number("maxclients")
-    if used is not None and most:
-        is_near = used >= _NEARLY * most
-        told = f"{used:.0f} of {most:.0f} in use"
-        yield ("connections-near-limit" if is_near else "connections"), told
-    if idle_s := facts.number("timeout"):
+def _check_connections(facts: ServerFacts) -> _CheckResults:
+    used, max_clients = facts.get_number("connected_clients"), facts.get_number("maxclients")
+    if used is not None and max_clients:
+        is_near_limit = used >= _WARNING_RATIO * max_clients
+        detail = f"{used:.0f} of {max_clients:.0f} in use"
+        yield ("connections-near-limit" if is_near_limit else "connections"), detail
+    if idle_s := facts.get_number("timeout"):
         yield "idle-timeout", f"timeout {idle_s:.0f} s"
-    hard = words.message_buffer(facts.config.get("client-output-buffer-limit", ""))
-    if 0 < hard < _SMALL_BUFFER:
-        yield "message-buffer", f"at most {words.size(hard)} for a subscriber"
+    hard_limit = words.parse_pubsub_buffer_limit(facts.config.get("client-output-buffer-limit", ""))
+    if 0 < hard_limit < _MIN_PUBSUB_BUFFER_BYTES:
+        yield "message-buffer", f"at most {words.format_size(hard_limit)} for a subscriber"
 
 
-def _unseen(facts: Facts) -> _Part:
-    for question, reason in facts.unseen.items():
-        yield "could-not-see", f"{_ASKED_FOR.get(question, question)} ({question}: {reason})"
+def _report_unavailable(facts: ServerFacts) -> _CheckResults:
+    for label, reason in facts.unavailable.items():
+        yield "could-not-see", f"{_PROBE_PURPOSES.get(label, label)} ({label}: {reason})"

@@ -16,160 +16,170 @@ from redis.exceptions import (
     ResponseError,
 )
 
-from aiodlock.cli.doctor import measure
-from aiodlock.cli.doctor import orphaned_keys as keys
-from aiodlock.cli.doctor import permissions as rights
-from aiodlock.cli.doctor.connection import LIMIT_S, Asker, OutOfTimeError
-from aiodlock.cli.doctor.facts import Facts, Plan, SlowCommand, Trouble, lines_of, replicas_of, said
-from aiodlock.cli.options import shown
+from aiodlock.cli.doctor import measure, orphaned_keys, permissions
+from aiodlock.cli.doctor.connection import PROBE_TIMEOUT_S, ProbeConnection, ProbeTimeoutError
+from aiodlock.cli.doctor.facts import (
+    DiagnosticsConfig,
+    FailureReason,
+    ServerFacts,
+    SlowCommand,
+    format_server_error,
+    parse_info,
+    parse_replicas,
+)
+from aiodlock.cli.options import redact_url
 
-_SLOW_ENTRIES = 64
+_SLOWLOG_ENTRIES = 64
 
 # One by one: Redis 6.2 takes no more, and the whole of it has passwords in it.
-_SETTINGS: Final = (
+_CONFIG_PARAMETERS: Final = (
     *("maxmemory", "maxmemory-policy", "appendfsync", "save", "maxclients", "timeout"),
     *("min-replicas-to-write", "min-replicas-max-lag", "client-output-buffer-limit"),
     *("busy-reply-threshold", "lua-time-limit"),
 )
 
 
-async def facts_of(url: str, plan: Plan) -> Facts:
+async def collect_facts(url: str, config: DiagnosticsConfig) -> ServerFacts:
     """What can be seen of the server at *url*, however little; raises nothing of the server's.
 
-    Bounded by `LIMIT_S` and one request more.
+    Bounded by `PROBE_TIMEOUT_S` and one request more.
     """
-    facts = Facts(shown(url))
-    asker = Asker(url, plan, facts)
+    facts = ServerFacts(redact_url(url))
+    probe = ProbeConnection(url, config, facts)
     try:
         # Twice: a server may drip, and on 3.11 redis-py swallows a cancel now and then.
-        async with asyncio.timeout(LIMIT_S + plan.request_timeout):
-            await _ask(asker)
-    except (OutOfTimeError, TimeoutError):
-        facts.unseen["out of time"] = f"so slow that {LIMIT_S:.0f} s were not enough"
+        async with asyncio.timeout(PROBE_TIMEOUT_S + config.request_timeout):
+            await _run_probes(probe)
+    except (ProbeTimeoutError, TimeoutError):
+        facts.unavailable["out of time"] = f"so slow that {PROBE_TIMEOUT_S:.0f} s were not enough"
     except (RedisError, OSError) as error:
-        facts.trouble = trouble_of(error, has_answered=asker.has_answered)
+        facts.failure = classify_error(error, has_responded=probe.has_responded)
     except (AttributeError, LookupError, TypeError, ValueError) as error:
-        facts.trouble = "not-redis", f"an answer that no Redis gives: {error}"
+        facts.failure = "not-redis", f"an answer that no Redis gives: {error}"
     finally:
-        await asker.aclose()
+        await probe.aclose()
     return facts
 
 
-async def _ask(asker: Asker) -> None:
-    facts = asker.facts
-    await _is_there(asker)
-    with asker.noting("INFO"):
-        await _information(asker)
+async def _run_probes(probe: ProbeConnection) -> None:
+    facts = probe.facts
+    await _ping(probe)
+    with probe.record_parse_errors("INFO"):
+        await _collect_info(probe)
     if facts.mode == "sentinel":
         return
     steps = (
-        ("TIME", _clock),
-        ("CONFIG GET", _settings),
-        ("CLUSTER INFO", _cluster),
-        ("EVALSHA", _rights),
-        ("PUBLISH", measure.messages),
-        ("SLOWLOG GET", _slow_commands),
-        ("PUBSUB NUMSUB", _sentinels),
-        ("SCAN", keys.look),
-        ("TIME", _clock_later),
+        ("TIME", _collect_clock),
+        ("CONFIG GET", _collect_config),
+        ("CLUSTER INFO", _collect_cluster_info),
+        ("EVALSHA", _collect_permissions),
+        ("PUBLISH", measure.measure_messages),
+        ("SLOWLOG GET", _collect_slowlog),
+        ("PUBSUB NUMSUB", _collect_sentinel_count),
+        ("SCAN", orphaned_keys.find_orphaned_keys),
+        ("TIME", _collect_clock_again),
     )
-    for question, step in steps:
-        with asker.noting(question):
-            await step(asker)
+    for label, step in steps:
+        with probe.record_parse_errors(label):
+            await step(probe)
 
 
-async def _clock(asker: Asker) -> None:
-    asker.facts.clock = await measure.clock(asker)
+async def _collect_clock(probe: ProbeConnection) -> None:
+    probe.facts.clock = await measure.measure_clock(probe)
 
 
-async def _clock_later(asker: Asker) -> None:
-    if asker.facts.clock is not None:
-        asker.facts.clock_later = await measure.clock(asker)
+async def _collect_clock_again(probe: ProbeConnection) -> None:
+    if probe.facts.clock is not None:
+        probe.facts.clock_later = await measure.measure_clock(probe)
 
 
-async def _cluster(asker: Asker) -> None:
-    if asker.facts.is_clustered:
-        told = await asker.ask("CLUSTER INFO", "CLUSTER", "INFO")
-        asker.facts.cluster = lines_of(told or "")
+async def _collect_cluster_info(probe: ProbeConnection) -> None:
+    if probe.facts.is_clustered:
+        reply = await probe.execute("CLUSTER INFO", "CLUSTER", "INFO")
+        probe.facts.cluster = parse_info(reply or "")
 
 
-async def _rights(asker: Asker) -> None:
-    await measure.latency(asker, await rights.try_all(asker))
+async def _collect_permissions(probe: ProbeConnection) -> None:
+    await measure.measure_latency(probe, await permissions.probe_permissions(probe))
 
 
-def trouble_of(error: BaseException, *, has_answered: bool) -> tuple[Trouble, str]:
+def classify_error(error: BaseException, *, has_responded: bool) -> tuple[FailureReason, str]:
     """Why a server cannot be asked, or no longer, by what redis-py raised; with its words."""
-    words = said(error)
+    message = format_server_error(error)
     if isinstance(error, BusyLoadingError):
-        return "loading", words
-    if words.startswith("BUSY "):
-        return "busy", words
-    if "max number of clients" in words:
-        return "connections-full", words
-    if isinstance(error, ResponseError) and "HELLO" in words:
-        return "resp2-only", words
+        return "loading", message
+    if message.startswith("BUSY "):
+        return "busy", message
+    if "max number of clients" in message:
+        return "connections-full", message
+    if isinstance(error, ResponseError) and "HELLO" in message:
+        return "resp2-only", message
     if isinstance(error, AuthenticationError | ResponseError):
-        return "login", words
-    if "CERTIFICATE_VERIFY_FAILED" in words:
-        return "certificate", words
+        return "login", message
+    if "CERTIFICATE_VERIFY_FAILED" in message:
+        return "certificate", message
     # A server that closes at once may want TLS; one that speaks HTTP answers with an H.
-    is_strange = isinstance(error, InvalidResponse) or "closed by server" in words or "SSL" in words
-    if is_strange and not has_answered:
-        return "not-redis", words
-    return "unreachable", words
+    is_protocol_error = (
+        isinstance(error, InvalidResponse) or "closed by server" in message or "SSL" in message
+    )
+    if is_protocol_error and not has_responded:
+        return "not-redis", message
+    return "unreachable", message
 
 
-async def _is_there(asker: Asker) -> None:
+async def _ping(probe: ProbeConnection) -> None:
     """Raises for whatever would be said to every further question."""
-    await asker.log_in()
+    await probe.log_in()
     try:
-        await asker.redis.execute_command("PING")  # type: ignore[no-untyped-call]
+        await probe.redis.execute_command("PING")  # type: ignore[no-untyped-call]
     except ResponseError as error:
         if str(error).startswith("BUSY "):
             raise
         # PING is forbidden to this user, which is no matter.
-    asker.has_answered = True
+    probe.has_responded = True
 
 
-async def _information(asker: Asker) -> None:
-    facts = asker.facts
-    told = await asker.ask("INFO", "INFO")
-    if told is not None:
-        facts.info = lines_of(told)
-        facts.replicas = replicas_of(facts.info)
-    elif greeting := await asker.ask("HELLO", "HELLO"):
+async def _collect_info(probe: ProbeConnection) -> None:
+    facts = probe.facts
+    reply = await probe.execute("INFO", "INFO")
+    if reply is not None:
+        facts.info = parse_info(reply)
+        facts.replicas = parse_replicas(facts.info)
+    elif hello_reply := await probe.execute("HELLO", "HELLO"):
         # It is never forbidden, and tells the little that stands in place of the rest.
-        facts.info = _greeted(greeting)
-    facts.unseen.pop("HELLO", None)
+        facts.info = _parse_hello(hello_reply)
+    facts.unavailable.pop("HELLO", None)
 
 
-def _greeted(greeting: list[Any]) -> dict[str, str]:
-    told = dict(zip(greeting[::2], greeting[1::2], strict=True))
+def _parse_hello(hello_reply: list[Any]) -> dict[str, str]:
+    fields = dict(zip(hello_reply[::2], hello_reply[1::2], strict=True))
     return {
-        f"{told['server']}_version": str(told["version"]),
-        "server_mode": str(told["mode"]),
-        "role": str(told["role"]),
+        f"{fields['server']}_version": str(fields["version"]),
+        "server_mode": str(fields["mode"]),
+        "role": str(fields["role"]),
     }
 
 
-async def _settings(asker: Asker) -> None:
-    replies = await asker.ask_all(*(("CONFIG", "GET", name) for name in _SETTINGS))
-    for name, reply in zip(_SETTINGS, replies, strict=True):
+async def _collect_config(probe: ProbeConnection) -> None:
+    replies = await probe.execute_many(*(("CONFIG", "GET", name) for name in _CONFIG_PARAMETERS))
+    for name, reply in zip(_CONFIG_PARAMETERS, replies, strict=True):
         if isinstance(reply, Exception):
-            asker.facts.unseen["CONFIG GET"] = said(reply)
+            probe.facts.unavailable["CONFIG GET"] = format_server_error(reply)
         elif reply:  # [name, value]; nothing where the server has no such setting
-            asker.facts.config[name] = str(reply[1])
+            probe.facts.config[name] = str(reply[1])
 
 
-async def _slow_commands(asker: Asker) -> None:
-    entries = await asker.ask("SLOWLOG GET", "SLOWLOG", "GET", _SLOW_ENTRIES)
-    now = measure.wall_clock() + (asker.facts.clock.ahead_s if asker.facts.clock else 0.0)
-    for _, started_at, microseconds, words, *_ in entries or ():
-        slow = SlowCommand(str(words[0]).upper(), microseconds / 1e6, now - started_at)
-        asker.facts.slow_commands.append(slow)
+async def _collect_slowlog(probe: ProbeConnection) -> None:
+    entries = await probe.execute("SLOWLOG GET", "SLOWLOG", "GET", _SLOWLOG_ENTRIES)
+    now = measure.wall_clock() + (probe.facts.clock.offset_s if probe.facts.clock else 0.0)
+    for _, started_at, microseconds, command_args, *_ in entries or ():
+        slow_command = SlowCommand(
+            str(command_args[0]).upper(), microseconds / 1e6, now - started_at
+        )
+        probe.facts.slow_commands.append(slow_command)
 
 
-async def _sentinels(asker: Asker) -> None:
-    told = await asker.ask("PUBSUB NUMSUB", "PUBSUB", "NUMSUB", "__sentinel__:hello")
-    if told:
-        asker.facts.sentinels = int(told[1])
+async def _collect_sentinel_count(probe: ProbeConnection) -> None:
+    reply = await probe.execute("PUBSUB NUMSUB", "PUBSUB", "NUMSUB", "__sentinel__:hello")
+    if reply:
+        probe.facts.sentinel_count = int(reply[1])

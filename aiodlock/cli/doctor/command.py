@@ -11,20 +11,20 @@ import math
 import sys
 from typing import TYPE_CHECKING
 
-from aiodlock._backends import is_redis
-from aiodlock._core import tokens as names
-from aiodlock._core.clock import TTL_MAX_S, TTL_MIN_S
-from aiodlock.cli import options as connecting
-from aiodlock.cli.table import can_colour
+from aiodlock._backends import is_redis_url
+from aiodlock._core import tokens
+from aiodlock._core.clock import MAX_TTL_S, MIN_TTL_S
+from aiodlock.cli import options
+from aiodlock.cli.table import supports_color
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from aiodlock.cli.doctor.catalog import Finding
-    from aiodlock.cli.doctor.facts import Facts, Plan
+    from aiodlock.cli.doctor.facts import DiagnosticsConfig, ServerFacts
 
 
-def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add `doctor` to the command line."""
     parser = subparsers.add_parser(
         "doctor",
@@ -35,10 +35,10 @@ def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
         epilog="Exit code: 0 nothing worse than a note, 1 a warning, 2 a danger, 69 no server"
         " answers, 64 wrong options.",
     )
-    connecting.add_connection_options(parser)
+    options.add_connection_options(parser)
     parser.add_argument(
         "--ttl",
-        type=_ttl,
+        type=_parse_ttl,
         default=30.0,
         metavar="SECONDS",
         help="of the locks that will be here; default: %(default)g",
@@ -51,61 +51,73 @@ def _run(args: argparse.Namespace) -> int:
     # Here and not above: `--help` can do without redis-py.
     from aiodlock.cli.doctor import report as show
     from aiodlock.cli.doctor.catalog import Severity
-    from aiodlock.cli.doctor.facts import Plan
+    from aiodlock.cli.doctor.facts import DiagnosticsConfig
 
-    connecting.speak(args)
-    urls = connecting.urls_of(args)
+    options.configure_logging(args)
+    urls = options.get_urls(args)
     try:
-        plan = Plan(args.ttl, names.checked_prefix(args.prefix))
+        config = DiagnosticsConfig(args.ttl, tokens.validate_prefix(args.prefix))
     except ValueError as error:
-        raise connecting.Failure(str(error), connecting.ExitCode.USAGE) from None
-    found, code = asyncio.run(examined(urls, plan))
+        raise options.CommandError(str(error), options.ExitCode.USAGE) from None
+    results, code = asyncio.run(run_diagnostics(urls, config))
     if args.json:
-        print(show.as_json(found, plan, code))
+        print(show.format_json(results, config, code))
         return code
-    told = [one for one in found if not args.quiet or one.kind.severity is not Severity.OK]
-    if told:
-        print(show.as_text(told, plan, coloured=can_colour(sys.stdout)))
+    visible = [
+        finding for finding in results if not args.quiet or finding.kind.severity is not Severity.OK
+    ]
+    if visible:
+        print(show.format_text(visible, config, use_color=supports_color(sys.stdout)))
     return code
 
 
-async def examined(urls: Sequence[str], plan: Plan) -> tuple[list[Finding], int]:
+async def run_diagnostics(
+    urls: Sequence[str], config: DiagnosticsConfig
+) -> tuple[list[Finding], int]:
     """What is found at *urls*, all of them asked at once, with the exit code for that."""
-    from aiodlock.cli.doctor.checks import findings
-    from aiodlock.cli.doctor.collect import facts_of
-    from aiodlock.cli.doctor.quorum_checks import between
-    from aiodlock.cli.doctor.store import findings_at
+    from aiodlock.cli.doctor.checks import run_checks
+    from aiodlock.cli.doctor.collect import collect_facts
+    from aiodlock.cli.doctor.quorum_checks import run_quorum_checks
+    from aiodlock.cli.doctor.store import diagnose_backend
 
-    if not is_redis(urls[0]):
-        found = await findings_at(urls[0], plan)
-        is_silent = found[0].kind.id in _SILENT
-        return found, connecting.ExitCode.UNREACHABLE if is_silent else exit_code((), found)
-    nodes = await asyncio.gather(*(facts_of(url, plan) for url in urls))
-    are_many = len(nodes) > 1
-    found = [one for node in nodes for one in findings(node, plan, is_node=are_many)]
-    if are_many:
-        found += between(nodes)
-    return found, exit_code(nodes, found)
+    if not is_redis_url(urls[0]):
+        results = await diagnose_backend(urls[0], config)
+        is_unreachable = results[0].kind.id in _UNREACHABLE_FINDING_IDS
+        return results, options.ExitCode.UNREACHABLE if is_unreachable else compute_exit_code(
+            (), results
+        )
+    nodes = await asyncio.gather(*(collect_facts(url, config) for url in urls))
+    is_quorum = len(nodes) > 1
+    results = [
+        finding for node in nodes for finding in run_checks(node, config, is_quorum_node=is_quorum)
+    ]
+    if is_quorum:
+        results += run_quorum_checks(nodes)
+    return results, compute_exit_code(nodes, results)
 
 
-_SILENT = ("unreachable", "not-redis", "certificate")
+_UNREACHABLE_FINDING_IDS = ("unreachable", "not-redis", "certificate")
 
 
-def exit_code(nodes: Sequence[Facts], found: Sequence[Finding]) -> int:
+def compute_exit_code(nodes: Sequence[ServerFacts], results: Sequence[Finding]) -> int:
     """1 and 2 are what monitoring takes for a warning and for worse; no lock at all is 69."""
-    from aiodlock.cli.doctor.catalog import Severity, worst
+    from aiodlock.cli.doctor.catalog import Severity, get_worst_severity
 
-    silent = [node for node in nodes if node.trouble is not None and node.trouble[0] in _SILENT]
-    if silent and len(nodes) - len(silent) < len(nodes) // 2 + 1:
-        return connecting.ExitCode.UNREACHABLE
-    return {Severity.WARNING: 1, Severity.DANGER: 2}.get(worst(found), 0)
+    unreachable_nodes = [
+        node
+        for node in nodes
+        if node.failure is not None and node.failure[0] in _UNREACHABLE_FINDING_IDS
+    ]
+    if unreachable_nodes and len(nodes) - len(unreachable_nodes) < len(nodes) // 2 + 1:
+        return options.ExitCode.UNREACHABLE
+    return {Severity.WARNING: 1, Severity.DANGER: 2}.get(get_worst_severity(results), 0)
 
 
-def _ttl(text: str) -> float:
+def _parse_ttl(text: str) -> float:
     try:
         seconds = float(text)
     except ValueError:
         seconds = math.nan
-    if not TTL_MIN_S <= seconds <= TTL_MAX_S:  # also refuses nan
-        raise argparse.ArgumentTypeError(f"must be from {TTL_MIN_S:g} to {TTL_MAX_S:g}")
+    if not MIN_TTL_S <= seconds <= MAX_TTL_S:  # also refuses nan
+        raise argparse.ArgumentTypeError(f"must be from {MIN_TTL_S:g} to {MAX_TTL_S:g}")
     return seconds

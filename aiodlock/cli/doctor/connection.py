@@ -11,38 +11,40 @@ from redis.asyncio import Redis
 from redis.asyncio.client import Pipeline
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
-from aiodlock._backends.redis.compat import NAMELESS
-from aiodlock.cli.doctor.facts import Facts, Plan, said
+from aiodlock._backends.redis.compat import NO_DRIVER_INFO_OPTIONS
+from aiodlock.cli.doctor.facts import DiagnosticsConfig, ServerFacts, format_server_error
 
-LIMIT_S: Final = 15.0
+PROBE_TIMEOUT_S: Final = 15.0
 """No question is asked after so long; the last one may take a request's time more."""
 
 
-class Asker:
+class ProbeConnection:
     """A connection to one server; refusals are noted in the facts, an end of it is raised.
 
     Raises:
         RedisError, OSError: The server does not answer, or no longer.
-        OutOfTimeError: The time for this server is over.
+        ProbeTimeoutError: The time for this server is over.
     """
 
-    def __init__(self, url: str, plan: Plan, facts: Facts) -> None:
+    def __init__(self, url: str, config: DiagnosticsConfig, facts: ServerFacts) -> None:
         self._url = url
-        self.plan = plan
+        self.config = config
         self.facts = facts
         # One that subscribes is another's connection, as with a lock.
-        self.redis, self.listener = self._clients()
-        self.has_answered = False
-        self._end = time.monotonic() + LIMIT_S
+        self.redis, self.subscriber = self._create_clients()
+        self.has_responded = False
+        self._deadline = time.monotonic() + PROBE_TIMEOUT_S
 
-    def check_time(self) -> None:
+    def check_deadline(self) -> None:
         """Go on only while there is time."""
-        if time.monotonic() > self._end:
-            raise OutOfTimeError
+        if time.monotonic() > self._deadline:
+            raise ProbeTimeoutError
 
-    def _clients(self, **login: None) -> tuple[Redis, Redis]:
-        limit_s = self.plan.request_timeout
-        return _client(self._url, limit_s, **login), _client(self._url, limit_s, **login)
+    def _create_clients(self, **credentials: None) -> tuple[Redis, Redis]:
+        timeout_s = self.config.request_timeout
+        return _create_probe_client(self._url, timeout_s, **credentials), _create_probe_client(
+            self._url, timeout_s, **credentials
+        )
 
     async def log_in(self) -> None:
         """Connect as a lock does, by a handshake of its own; raises what is refused.
@@ -50,72 +52,72 @@ class Asker:
         Where that is well, but the other handshake is not, no password is set: the one is borne
         with a password all the same, the other is not.
         """
-        as_locks = Redis.from_url(self._url)
-        _bound(as_locks, self.plan.request_timeout)
-        async with as_locks:
-            await _connect(as_locks)
+        lock_redis = Redis.from_url(self._url)
+        _set_timeouts(lock_redis, self.config.request_timeout)
+        async with lock_redis:
+            await _connect(lock_redis)
         try:
             await _connect(self.redis)
         except AuthenticationError:
             await self.aclose()
-            self.redis, self.listener = self._clients(username=None, password=None)
+            self.redis, self.subscriber = self._create_clients(username=None, password=None)
             await _connect(self.redis)
 
     @contextlib.contextmanager
-    def noting(self, question: str) -> Iterator[None]:
-        """Note under *question* an answer of a shape that no Redis gives."""
+    def record_parse_errors(self, label: str) -> Iterator[None]:
+        """Note under *label* an answer of a shape that no Redis gives."""
         try:
             yield
         except (AttributeError, LookupError, TypeError, ValueError) as error:
-            self.facts.unseen[question] = f"an answer that no Redis gives: {error}"
+            self.facts.unavailable[label] = f"an answer that no Redis gives: {error}"
 
-    async def ask(self, question: str, *command: str | int) -> Any:
-        """The reply to *command*; None where it is refused, which is noted under *question*."""
-        self.check_time()
+    async def execute(self, label: str, *command: str | int) -> Any:
+        """The reply to *command*; None where it is refused, which is noted under *label*."""
+        self.check_deadline()
         try:
             return await self.redis.execute_command(*command)  # type: ignore[no-untyped-call]
         except ResponseError as error:
-            self.facts.unseen[question] = said(error)
+            self.facts.unavailable[label] = format_server_error(error)
             return None
 
-    async def ask_all(self, *commands: tuple[str | int, ...]) -> list[Any]:
+    async def execute_many(self, *commands: tuple[str | int, ...]) -> list[Any]:
         """The reply to each, or the error that it is, in one round trip."""
-        self.check_time()
+        self.check_deadline()
         async with self.redis.pipeline(transaction=False) as pipe:
             for command in commands:
-                _put(pipe, command)
+                _queue_command(pipe, command)
             replies: list[Any] = await pipe.execute(raise_on_error=False)
         return replies
 
     async def aclose(self) -> None:
         """End both connections, whatever state they are in."""
-        for redis in (self.redis, self.listener):
+        for redis in (self.redis, self.subscriber):
             with contextlib.suppress(RedisError, OSError):
                 await redis.aclose()
 
 
-class OutOfTimeError(Exception):
+class ProbeTimeoutError(Exception):
     """The server answers, but so slowly that there was no time for all."""
 
 
-def _client(url: str, request_timeout: float, **login: None) -> Redis:
+def _create_probe_client(url: str, request_timeout: float, **credentials: None) -> Redis:
     redis = Redis.from_url(url)
-    _bound(redis, request_timeout)
+    _set_timeouts(redis, request_timeout)
     # Whatever the URL says: text that turns back into the same bytes.
     redis.connection_pool.connection_kwargs.update(
         decode_responses=True,
         encoding="utf-8",
         encoding_errors="surrogateescape",
         protocol=2,
-        **NAMELESS,
-        **login,
+        **NO_DRIVER_INFO_OPTIONS,
+        **credentials,
     )
     # As the server says it: redis-py would make numbers of ids.
     redis.response_callbacks.clear()
     return redis
 
 
-def _bound(redis: Redis, request_timeout: float) -> None:
+def _set_timeouts(redis: Redis, request_timeout: float) -> None:
     # Whatever the URL says.
     redis.connection_pool.connection_kwargs.update(
         socket_timeout=request_timeout, socket_connect_timeout=request_timeout
@@ -128,5 +130,5 @@ async def _connect(redis: Redis) -> None:
     await pool.release(await pool.get_connection())  # type: ignore[no-untyped-call]
 
 
-def _put(pipe: Pipeline, command: tuple[str | int, ...]) -> None:
+def _queue_command(pipe: Pipeline, command: tuple[str | int, ...]) -> None:
     pipe.execute_command(*command)

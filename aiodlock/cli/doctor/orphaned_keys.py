@@ -5,25 +5,25 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from aiodlock._core import tokens as names
-from aiodlock.cli.admin.search import literal, name_of
-from aiodlock.cli.doctor.facts import Leftovers, said
+from aiodlock._core import tokens
+from aiodlock.cli.admin.search import escape_glob, parse_lock_name
+from aiodlock.cli.doctor.facts import KeyScanResult, format_server_error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from aiodlock.cli.doctor.connection import Asker
+    from aiodlock.cli.doctor.connection import ProbeConnection
 
-_COUNT: Final = 500  # keys in one step of SCAN: a tenth of a millisecond of the server's
-_STEPS: Final = 2000
-_SCAN_S: Final = 3.0
-_KEYS_MAX: Final = 2000
-_VALUE_BYTES: Final = 255  # of a lock's value; ours is shorter
-_QUEUES_MAX: Final = 50
-_WAITERS_MAX: Final = 100
+_SCAN_COUNT: Final = 500  # keys in one step of SCAN: a tenth of a millisecond of the server's
+_MAX_SCAN_CALLS: Final = 2000
+_SCAN_TIMEOUT_S: Final = 3.0
+_MAX_KEYS: Final = 2000
+_MAX_VALUE_BYTES: Final = 255  # of a lock's value; ours is shorter
+_MAX_QUEUES: Final = 50
+_MAX_WAITERS: Final = 100
 
 # By what stands behind the name: the types that are right there.
-_TYPES: Final = {
+_TYPES_BY_SUFFIX: Final = {
     "": ("string", "zset"),  # one holder, or several
     ":fence": ("string",),
     ":queue": ("zset",),
@@ -33,87 +33,101 @@ _TYPES: Final = {
 }
 
 
-async def look(asker: Asker) -> None:
+async def find_orphaned_keys(probe: ProbeConnection) -> None:
     """Note what is odd, unless this user may not look."""
-    found = await _scan(asker)
-    if found is None:
+    scanned = await _scan_keys(probe)
+    if scanned is None:
         return
-    keys, is_whole = found
-    left = Leftovers(len(keys), is_whole)
-    for start in range(0, len(keys), _COUNT):
-        if not await _judge(asker, keys[start : start + _COUNT], left):
+    keys, is_complete = scanned
+    result = KeyScanResult(len(keys), is_complete)
+    for start in range(0, len(keys), _SCAN_COUNT):
+        if not await _classify_keys(probe, keys[start : start + _SCAN_COUNT], result):
             return
-    queues = [key for key in keys if key.endswith(":queue") and key not in left.wrong_type]
-    for queue in queues[:_QUEUES_MAX]:
-        if await _is_dead(asker, queue):
-            left.dead_queues.append(queue)
-    asker.facts.leftovers = left
+    queues = [key for key in keys if key.endswith(":queue") and key not in result.wrong_type]
+    for queue in queues[:_MAX_QUEUES]:
+        if await _is_dead_queue(probe, queue):
+            result.dead_queues.append(queue)
+    probe.facts.key_scan = result
 
 
-async def _scan(asker: Asker) -> tuple[list[str], bool] | None:
+async def _scan_keys(probe: ProbeConnection) -> tuple[list[str], bool] | None:
     """Keys under the prefix, with whether these are all."""
-    pattern = literal(asker.plan.prefix) + "*"
+    pattern = escape_glob(probe.config.prefix) + "*"
     keys: set[str] = set()  # SCAN may name one twice.
-    cursor, end = "0", time.monotonic() + _SCAN_S
-    for _ in range(_STEPS):
-        reply = await asker.ask("SCAN", "SCAN", cursor, "MATCH", pattern, "COUNT", _COUNT)
+    cursor, deadline = "0", time.monotonic() + _SCAN_TIMEOUT_S
+    for _ in range(_MAX_SCAN_CALLS):
+        reply = await probe.execute("SCAN", "SCAN", cursor, "MATCH", pattern, "COUNT", _SCAN_COUNT)
         if reply is None:
             return None
         cursor = str(reply[0])
         keys.update(reply[1])
-        if cursor == "0" or len(keys) > _KEYS_MAX or time.monotonic() > end:
+        if cursor == "0" or len(keys) > _MAX_KEYS or time.monotonic() > deadline:
             break
-    return sorted(keys)[:_KEYS_MAX], cursor == "0" and len(keys) <= _KEYS_MAX
+    return sorted(keys)[:_MAX_KEYS], cursor == "0" and len(keys) <= _MAX_KEYS
 
 
-async def _judge(asker: Asker, keys: Sequence[str], left: Leftovers) -> bool:
-    """Sort the odd ones of *keys* into *left*; False where this user may not ask."""
-    replies = await asker.ask_all(
+async def _classify_keys(
+    probe: ProbeConnection, keys: Sequence[str], result: KeyScanResult
+) -> bool:
+    """Sort the odd ones of *keys* into *result*; False where this user may not ask."""
+    replies = await probe.execute_many(
         *(("TYPE", key) for key in keys), *(("PTTL", key) for key in keys)
     )
-    refusals = [said(reply) for reply in replies if isinstance(reply, Exception)]
-    if refusals:
-        asker.facts.unseen["TYPE"] = refusals[0]
+    errors = [format_server_error(reply) for reply in replies if isinstance(reply, Exception)]
+    if errors:
+        probe.facts.unavailable["TYPE"] = errors[0]
         return False
-    locks = []
-    for key, type_, ttl_ms in zip(keys, replies, replies[len(keys) :], strict=False):
+    lock_keys = []
+    for key, key_type, ttl_ms in zip(keys, replies, replies[len(keys) :], strict=False):
         if ttl_ms == -2:
             continue  # It has gone meanwhile.
         suffix = key[key.rfind("}") + 1 :]
-        if suffix not in _TYPES or name_of(key.removesuffix(suffix), asker.plan.prefix) is None:
-            left.strangers.append(key)
+        if (
+            suffix not in _TYPES_BY_SUFFIX
+            or parse_lock_name(key.removesuffix(suffix), probe.config.prefix) is None
+        ):
+            result.unrecognized.append(key)
             continue
         if ttl_ms == -1:
-            left.no_ttl.append(key)
-        if type_ not in _TYPES[suffix]:
-            left.wrong_type.append(key)
-        elif not suffix and type_ == "string":
-            locks.append(key)
-    await _find_foreign(asker, locks, left)
+            result.no_ttl.append(key)
+        if key_type not in _TYPES_BY_SUFFIX[suffix]:
+            result.wrong_type.append(key)
+        elif not suffix and key_type == "string":
+            lock_keys.append(key)
+    await _find_foreign_locks(probe, lock_keys, result)
     return True
 
 
-async def _find_foreign(asker: Asker, locks: Sequence[str], left: Leftovers) -> None:
+async def _find_foreign_locks(
+    probe: ProbeConnection, lock_keys: Sequence[str], result: KeyScanResult
+) -> None:
     # Not GET: what another library wrote may be of any length.
     values: list[Any] = []
-    if locks:
-        values = await asker.ask_all(*(("GETRANGE", key, 0, _VALUE_BYTES) for key in locks))
-    for key, value in zip(locks, values, strict=True):
+    if lock_keys:
+        values = await probe.execute_many(
+            *(("GETRANGE", key, 0, _MAX_VALUE_BYTES) for key in lock_keys)
+        )
+    for key, value in zip(lock_keys, values, strict=True):
         if isinstance(value, Exception):
-            asker.facts.unseen["GETRANGE"] = said(value)
-        elif value and names.read_value(value) is None:
-            left.foreign.append(key)
+            probe.facts.unavailable["GETRANGE"] = format_server_error(value)
+        elif value and tokens.parse_value(value) is None:
+            result.foreign.append(key)
 
 
-async def _is_dead(asker: Asker, queue: str) -> bool:
+async def _is_dead_queue(probe: ProbeConnection, queue: str) -> bool:
     """Whether nobody in *queue* is alive, nor holds: then nobody will empty it."""
     lock = queue.removesuffix(":queue")
-    exists, waiters, time_ = await asker.ask_all(
-        ("EXISTS", lock), ("ZRANGE", queue, 0, _WAITERS_MAX - 1), ("TIME",)
+    exists, waiters, server_time = await probe.execute_many(
+        ("EXISTS", lock), ("ZRANGE", queue, 0, _MAX_WAITERS - 1), ("TIME",)
     )
-    if isinstance(waiters, Exception) or isinstance(time_, Exception) or exists or not waiters:
+    if (
+        isinstance(waiters, Exception)
+        or isinstance(server_time, Exception)
+        or exists
+        or not waiters
+    ):
         return False
-    now_ms = int(time_[0]) * 1000 + int(time_[1]) // 1000
-    scores = await asker.ask_all(*(("ZSCORE", f"{lock}:alive", waiter) for waiter in waiters))
+    now_ms = int(server_time[0]) * 1000 + int(server_time[1]) // 1000
+    scores = await probe.execute_many(*(("ZSCORE", f"{lock}:alive", waiter) for waiter in waiters))
     # One without a liveness gets one with the next poll of anybody: it may live.
     return all(isinstance(score, str) and float(score) < now_ms for score in scores)

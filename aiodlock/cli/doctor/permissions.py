@@ -12,24 +12,26 @@ from typing import TYPE_CHECKING, Any, Final
 from redis.exceptions import MovedError, RedisError, ResponseError
 
 from aiodlock import NotAllowedError
-from aiodlock._backends.redis.connection.protocol import Script, digest, trouble
-from aiodlock._backends.redis.keys import keys_of
-from aiodlock._core import tokens as names
-from aiodlock.cli.doctor.facts import said
+from aiodlock._backends.redis.connection.protocol import LuaScript, compute_sha1, translate_error
+from aiodlock._backends.redis.keys import build_keys
+from aiodlock._core import tokens
+from aiodlock.cli.doctor.facts import format_server_error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from aiodlock.cli.doctor.connection import Asker
+    from aiodlock.cli.doctor.connection import ProbeConnection
 
-_INSPECT: Final = Script("inspect")
-_SHA: Final = digest(_INSPECT.text)
-_LOOK: Final = ("5", *["key"] * 5, "0")
-_NAMES: Final = 256  # of which one is in a slot of this node's, in clusters of a usual size
-_LIFE_MS: Final = 5000  # of the key that is written, should we end before we can delete it
+_INSPECT_SCRIPT: Final = LuaScript("inspect")
+_INSPECT_SHA: Final = compute_sha1(_INSPECT_SCRIPT.source)
+_INSPECT_ARGS: Final = ("5", *["key"] * 5, "0")
+_CANDIDATE_KEY_COUNT: Final = (
+    256  # of which one is in a slot of this node's, in clusters of a usual size
+)
+_PROBE_KEY_TTL_MS: Final = 5000  # of the key that is written, should we end before we can delete it
 
 # On a key that is not there, and without effect: XX writes to what exists only.
-_TRIES: Final[tuple[tuple[str, ...], ...]] = (
+_REQUIRED_COMMANDS: Final[tuple[tuple[str, ...], ...]] = (
     ("EXISTS", "key"),
     ("GET", "key"),
     ("SET", "key", "", "XX", "GET"),
@@ -45,77 +47,83 @@ _TRIES: Final[tuple[tuple[str, ...], ...]] = (
     ("ZRANGEBYSCORE", "key", "0", "0"),
     ("ZCARD", "key"),
     ("TIME",),
-    ("EVAL", _INSPECT.text, *_LOOK),
-    ("EVALSHA", _SHA, *_LOOK),
+    ("EVAL", _INSPECT_SCRIPT.source, *_INSPECT_ARGS),
+    ("EVALSHA", _INSPECT_SHA, *_INSPECT_ARGS),
 )
 # The last one says something about the command behind it, so none may follow that minds.
-_IN_A_CLUSTER: Final = (("CLUSTER", "SLOTS"), ("COMMAND", "COUNT"), ("ASKING",))
+_CLUSTER_COMMANDS: Final = (("CLUSTER", "SLOTS"), ("COMMAND", "COUNT"), ("ASKING",))
 
 
-async def try_all(asker: Asker) -> Sequence[str]:
+async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
     """Note what is refused, and whether a key can be written.
 
     Returns:
         The call by which to measure: a script of ours that only reads, where that is possible.
     """
-    facts = asker.facts
-    key, is_here = await _key(asker)
-    tries = _TRIES + (_IN_A_CLUSTER if facts.is_clustered else ())
-    commands = [tuple(key if word == "key" else word for word in one) for one in tries]
-    replies = await asker.ask_all(*commands)
-    facts.refused = _refused(commands, replies, asker.plan.prefix)
-    rules = facts.refused.keys()
-    if is_here and not {"+set", "+del", f"~{asker.plan.prefix}*"} & rules:
-        await _write(asker, key)
-    if is_here and not facts.write_trouble:
-        _note_failures(asker, commands, replies)
-    by_script = {f"+{name}" for name in ("evalsha", "eval", "time", "get", "exists", "zcard")}
-    if is_here and not {*by_script, f"~{asker.plan.prefix}*"} & rules:
-        return commands[_TRIES.index(("EVALSHA", _SHA, *_LOOK))]
+    facts = probe.facts
+    key, is_local = await _pick_probe_key(probe)
+    templates = _REQUIRED_COMMANDS + (_CLUSTER_COMMANDS if facts.is_clustered else ())
+    commands = [tuple(key if arg == "key" else arg for arg in template) for template in templates]
+    replies = await probe.execute_many(*commands)
+    facts.denied = _find_denied_rules(commands, replies, probe.config.prefix)
+    rules = facts.denied.keys()
+    if is_local and not {"+set", "+del", f"~{probe.config.prefix}*"} & rules:
+        await _probe_write(probe, key)
+    if is_local and not facts.write_error:
+        _record_failures(probe, commands, replies)
+    script_rules = {f"+{name}" for name in ("evalsha", "eval", "time", "get", "exists", "zcard")}
+    if is_local and not {*script_rules, f"~{probe.config.prefix}*"} & rules:
+        return commands[_REQUIRED_COMMANDS.index(("EVALSHA", _INSPECT_SHA, *_INSPECT_ARGS))]
     return ("PING",)
 
 
-async def _key(asker: Asker) -> tuple[str, bool]:
+async def _pick_probe_key(probe: ProbeConnection) -> tuple[str, bool]:
     """A key that nobody has, in a slot of this node's; with whether there is one."""
-    ours = [f"doctor:{names.new_client_id()}" for _ in range(_NAMES)]
-    keys = [keys_of(asker.plan.prefix, name).lock for name in ours]
-    if not asker.facts.is_clustered:
+    candidate_names = [f"doctor:{tokens.generate_client_id()}" for _ in range(_CANDIDATE_KEY_COUNT)]
+    keys = [build_keys(probe.config.prefix, name).lock for name in candidate_names]
+    if not probe.facts.is_clustered:
         return keys[0], True
-    replies = await asker.ask_all(*(("EXISTS", key) for key in keys))
+    replies = await probe.execute_many(*(("EXISTS", key) for key in keys))
     for key, reply in zip(keys, replies, strict=True):
         if not isinstance(reply, MovedError):
             return key, True
     return keys[0], False
 
 
-def _refused(commands: list[tuple[str, ...]], replies: list[Any], prefix: str) -> dict[str, str]:
+def _find_denied_rules(
+    commands: list[tuple[str, ...]], replies: list[Any], prefix: str
+) -> dict[str, str]:
     """By the rule that is missing, the server's words."""
-    refused = {}
+    denied = {}
     for command, reply in zip(commands, replies, strict=True):
         if not isinstance(reply, Exception):
             continue
-        if not isinstance(trouble(reply, ""), NotAllowedError):
+        if not isinstance(translate_error(reply, ""), NotAllowedError):
             continue
-        words = str(reply)
+        message = str(reply)
         # A refusal inside the script is not of the script: its own command is refused by itself.
-        if command[0].startswith("EVAL") and command[0].lower() not in words.lower():
+        if command[0].startswith("EVAL") and command[0].lower() not in message.lower():
             continue
-        refused[_rule(command, words, prefix)] = words
-    return refused
+        denied[_get_acl_rule(command, message, prefix)] = message
+    return denied
 
 
-def _note_failures(asker: Asker, commands: list[tuple[str, ...]], replies: list[Any]) -> None:
+def _record_failures(
+    probe: ProbeConnection, commands: list[tuple[str, ...]], replies: list[Any]
+) -> None:
     """Note what failed although it is not forbidden: some proxies know few commands."""
     failed: dict[str, list[str]] = {}
     for command, reply in zip(commands, replies, strict=True):
-        if isinstance(reply, Exception) and not isinstance(trouble(reply, ""), NotAllowedError):
-            failed.setdefault(said(reply), []).append(command[0])
-    for words, commands_of in failed.items():
-        asker.facts.failed[", ".join(commands_of)] = words
+        if isinstance(reply, Exception) and not isinstance(
+            translate_error(reply, ""), NotAllowedError
+        ):
+            failed.setdefault(format_server_error(reply), []).append(command[0])
+    for message, command_names in failed.items():
+        probe.facts.failed[", ".join(command_names)] = message
 
 
-def _rule(command: tuple[str, ...], words: str, prefix: str) -> str:
-    if "access a key" in words or "of the keys" in words:
+def _get_acl_rule(command: tuple[str, ...], message: str, prefix: str) -> str:
+    if "access a key" in message or "of the keys" in message:
         return f"~{prefix}*"
     name = command[0].lower()
     if name == "asking":
@@ -123,14 +131,14 @@ def _rule(command: tuple[str, ...], words: str, prefix: str) -> str:
     return f"+{name}|{command[1].lower()}" if name == "cluster" else f"+{name}"
 
 
-async def _write(asker: Asker, key: str) -> None:
+async def _probe_write(probe: ProbeConnection, key: str) -> None:
     """Write the key, with a ttl from the same command, and delete it."""
-    asker.check_time()
+    probe.check_deadline()
     try:
-        await asker.redis.set(key, "", px=_LIFE_MS)
-        asker.facts.write_trouble = ""
+        await probe.redis.set(key, "", px=_PROBE_KEY_TTL_MS)
+        probe.facts.write_error = ""
     except ResponseError as error:
-        asker.facts.write_trouble = said(error)
+        probe.facts.write_error = format_server_error(error)
     finally:
         with contextlib.suppress(RedisError, OSError):
-            await asker.redis.delete(key)
+            await probe.redis.delete(key)

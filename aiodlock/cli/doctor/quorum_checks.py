@@ -5,66 +5,70 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import combinations
 
-from aiodlock.cli.doctor.catalog import KINDS, Finding
-from aiodlock.cli.doctor.checks import CLOCK_OFF_S
-from aiodlock.cli.doctor.facts import Facts
+from aiodlock.cli.doctor.catalog import FINDING_KINDS, Finding
+from aiodlock.cli.doctor.checks import MAX_CLOCK_OFFSET_S
+from aiodlock.cli.doctor.facts import ServerFacts
 
 
-def between(nodes: Sequence[Facts]) -> list[Finding]:
+def run_quorum_checks(nodes: Sequence[ServerFacts]) -> list[Finding]:
     """What keeps *nodes* from being a quorum of independent servers."""
-    parts = (_answering, _number, _pairs, _each)
-    found = [Finding(KINDS[kind], text) for part in parts for kind, text in part(nodes)]
-    if found:
-        return found
-    bears = (len(nodes) - 1) // 2
-    return [Finding(KINDS["quorum"], f"{len(nodes)} nodes, bears the loss of {bears}")]
+    checks = (_check_availability, _check_node_count, _check_independence, _check_topology)
+    findings = [
+        Finding(FINDING_KINDS[finding_id], text)
+        for check in checks
+        for finding_id, text in check(nodes)
+    ]
+    if findings:
+        return findings
+    tolerated = (len(nodes) - 1) // 2
+    return [Finding(FINDING_KINDS["quorum"], f"{len(nodes)} nodes, bears the loss of {tolerated}")]
 
 
-def _answering(nodes: Sequence[Facts]) -> Iterator[tuple[str, str]]:
-    answering = sum(not node.trouble for node in nodes)
+def _check_availability(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
+    healthy = sum(not node.failure for node in nodes)
     majority = len(nodes) // 2 + 1
-    told = f"{answering} of {len(nodes)} nodes are well"
-    if answering < majority:
-        yield "no-majority", f"{told}, and a majority is {majority}"
-    elif answering < len(nodes):
-        yield "nodes-missing", f"{told}: bears the loss of {answering - majority} more"
+    detail = f"{healthy} of {len(nodes)} nodes are well"
+    if healthy < majority:
+        yield "no-majority", f"{detail}, and a majority is {majority}"
+    elif healthy < len(nodes):
+        yield "nodes-missing", f"{detail}: bears the loss of {healthy - majority} more"
 
 
-def _number(nodes: Sequence[Facts]) -> Iterator[tuple[str, str]]:
+def _check_node_count(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
     if len(nodes) == 2:
         yield "too-few-nodes", "2 nodes"
     elif len(nodes) % 2 == 0:
-        bears = (len(nodes) - 1) // 2
-        yield "even-nodes", f"{len(nodes)} nodes bear the loss of {bears}"
+        tolerated = (len(nodes) - 1) // 2
+        yield "even-nodes", f"{len(nodes)} nodes bear the loss of {tolerated}"
 
 
-def _pairs(nodes: Sequence[Facts]) -> Iterator[tuple[str, str]]:
-    for one, other in combinations(nodes, 2):
-        both = f"{one.address} and {other.address}"
-        if _shares(one, other, "run_id"):
-            yield "same-server", f"{both} are one server"
+def _check_independence(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
+    for first, second in combinations(nodes, 2):
+        pair = f"{first.address} and {second.address}"
+        if _has_same_value(first, second, "run_id"):
+            yield "same-server", f"{pair} are one server"
         # A primary and its replicas have the same id of their history.
-        elif _shares(one, other, "master_replid"):
-            yield "nodes-replicate", f"{both} have one history"
-        elif (apart_s := _apart_s(one, other)) > CLOCK_OFF_S:
-            yield "clocks-differ", f"{both} differ by {apart_s:.1f} s"
+        elif _has_same_value(first, second, "master_replid"):
+            yield "nodes-replicate", f"{pair} have one history"
+        elif (skew_s := _compute_clock_skew(first, second)) > MAX_CLOCK_OFFSET_S:
+            yield "clocks-differ", f"{pair} differ by {skew_s:.1f} s"
 
 
-def _each(nodes: Sequence[Facts]) -> Iterator[tuple[str, str]]:
+def _check_topology(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
     for node in nodes:
-        if node.replicas or node.sentinels:
+        if node.replicas or node.sentinel_count:
             yield "node-with-replicas", f"{node.address} has replicas or Sentinels"
         if node.is_clustered:
             yield "node-in-cluster", f"{node.address} is in a cluster"
 
 
-def _shares(one: Facts, other: Facts, key: str) -> bool:
-    return key in one.info and one.info[key] == other.info.get(key)
+def _has_same_value(first: ServerFacts, second: ServerFacts, key: str) -> bool:
+    return key in first.info and first.info[key] == second.info.get(key)
 
 
-def _apart_s(one: Facts, other: Facts) -> float:
+def _compute_clock_skew(first: ServerFacts, second: ServerFacts) -> float:
     """How far their clocks are apart at least."""
-    if one.clock is None or other.clock is None:
+    if first.clock is None or second.clock is None:
         return 0.0
-    apart_s = abs(one.clock.ahead_s - other.clock.ahead_s)
-    return apart_s - one.clock.within_s - other.clock.within_s
+    skew_s = abs(first.clock.offset_s - second.clock.offset_s)
+    return skew_s - first.clock.uncertainty_s - second.clock.uncertainty_s

@@ -8,51 +8,55 @@ import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, TypeVar
 
-from aiodlock.cli.doctor.catalog import Finding, Kind, Severity, worst
-from aiodlock.cli.doctor.facts import Plan
-from aiodlock.cli.table import Cell, Tone, table
+from aiodlock.cli.doctor.catalog import Finding, FindingKind, Severity, get_worst_severity
+from aiodlock.cli.doctor.facts import DiagnosticsConfig
+from aiodlock.cli.table import CellStyle, TableCell, format_table
 
 _T = TypeVar("_T")
 
-_HEAD: Final = ("", "check", "what was seen")
-_WIDEST: Final = 100  # beyond this lines are hard to read
-_NARROWEST: Final = 60
-_TONES: Final = {
-    Severity.OK: Tone.GOOD,
-    Severity.NOTE: Tone.PLAIN,
-    Severity.WARNING: Tone.BAD,
-    Severity.DANGER: Tone.BAD,
+_HEADER: Final = ("", "check", "what was seen")
+_MAX_WIDTH: Final = 100  # beyond this lines are hard to read
+_MIN_WIDTH: Final = 60
+_STYLES: Final = {
+    Severity.OK: CellStyle.GOOD,
+    Severity.NOTE: CellStyle.PLAIN,
+    Severity.WARNING: CellStyle.BAD,
+    Severity.DANGER: CellStyle.BAD,
 }
 
 
-def as_text(findings: Sequence[Finding], plan: Plan, *, coloured: bool) -> str:
+def format_text(findings: Sequence[Finding], config: DiagnosticsConfig, *, use_color: bool) -> str:
     """A table for each server, then each kind that is not ok, with its why and remedy."""
-    width = max(_NARROWEST, min(shutil.get_terminal_size((80, 24)).columns - 1, _WIDEST))
+    width = max(_MIN_WIDTH, min(shutil.get_terminal_size((80, 24)).columns - 1, _MAX_WIDTH))
     lines: list[str] = []
-    addresses = _in_order(finding.address for finding in findings)
-    are_many = len(addresses) > 1
+    addresses = _deduplicate(finding.address for finding in findings)
+    has_multiple_servers = len(addresses) > 1
     for address in addresses:
-        here = [finding for finding in findings if finding.address == address]
+        server_findings = [finding for finding in findings if finding.address == address]
         lines += [address or "all of them, as a quorum", ""]
-        lines += table(_HEAD, list(_rows(here, width)), coloured=coloured)
+        lines += format_table(
+            _HEADER, list(_build_rows(server_findings, width)), use_color=use_color
+        )
         lines.append("")
-    kinds = _in_order(finding.kind for finding in findings)
+    kinds = _deduplicate(finding.kind for finding in findings)
     for kind in sorted(kinds, key=lambda kind: kind.severity.rank, reverse=True):
         if kind.severity is not Severity.OK:
-            places = [one.address for one in findings if one.kind is kind and one.address]
-            lines += _explained(kind, _in_order(places) if are_many else (), width)
-    lines.append(_verdict(findings, plan))
+            affected = [item.address for item in findings if item.kind is kind and item.address]
+            lines += _format_explanation(
+                kind, _deduplicate(affected) if has_multiple_servers else (), width
+            )
+    lines.append(_format_summary(findings, config))
     return "\n".join(lines)
 
 
-def as_json(findings: Sequence[Finding], plan: Plan, exit_code: int) -> str:
+def format_json(findings: Sequence[Finding], config: DiagnosticsConfig, exit_code: int) -> str:
     """Format the report as JSON."""
     return json.dumps(
         {
-            "worst": worst(findings),
+            "worst": get_worst_severity(findings),
             "exit_code": exit_code,
-            "ttl": plan.ttl,
-            "prefix": plan.prefix,
+            "ttl": config.ttl,
+            "prefix": config.prefix,
             "findings": [
                 {
                     "server": finding.address or None,
@@ -70,53 +74,61 @@ def as_json(findings: Sequence[Finding], plan: Plan, exit_code: int) -> str:
     )
 
 
-def _rows(findings: Sequence[Finding], width: int) -> Iterator[list[Cell]]:
-    severities = max(len(finding.kind.severity) for finding in findings)
-    checks = max(len(_HEAD[1]), *(len(finding.kind.check) for finding in findings))
-    room = width - severities - checks - 4
+def _build_rows(findings: Sequence[Finding], width: int) -> Iterator[list[TableCell]]:
+    severity_width = max(len(finding.kind.severity) for finding in findings)
+    check_width = max(len(_HEADER[1]), *(len(finding.kind.check) for finding in findings))
+    text_width = width - severity_width - check_width - 4
     for finding in findings:
         kind = finding.kind
-        first, *rest = textwrap.wrap(_printable(finding.text), room, break_on_hyphens=False) or [""]
-        yield [Cell(kind.severity, _TONES[kind.severity]), Cell(kind.check), Cell(first)]
+        first, *rest = textwrap.wrap(
+            _escape_unprintable(finding.text), text_width, break_on_hyphens=False
+        ) or [""]
+        yield [
+            TableCell(kind.severity, _STYLES[kind.severity]),
+            TableCell(kind.check),
+            TableCell(first),
+        ]
         for line in rest:
-            yield [Cell(""), Cell(""), Cell(line)]
+            yield [TableCell(""), TableCell(""), TableCell(line)]
 
 
-def _printable(text: str) -> str:
+def _escape_unprintable(text: str) -> str:
     """What a key or a server's words must not do: move the cursor, or change colours."""
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 
-def _explained(kind: Kind, places: Sequence[str], width: int) -> list[str]:
+def _format_explanation(kind: FindingKind, affected: Sequence[str], width: int) -> list[str]:
     return [
         f"{kind.severity}: {kind.id} ({kind.check})",
-        *(_wrapped("at", ", ".join(places), width) if places else ()),
-        *_wrapped("why", kind.why, width),
-        *_wrapped("do", kind.remedy, width),
+        *(_wrap_labeled("at", ", ".join(affected), width) if affected else ()),
+        *_wrap_labeled("why", kind.why, width),
+        *_wrap_labeled("do", kind.remedy, width),
         "",
     ]
 
 
-def _wrapped(word: str, text: str, width: int) -> list[str]:
+def _wrap_labeled(label: str, text: str, width: int) -> list[str]:
     return textwrap.wrap(
         text,
         width,
-        initial_indent=f"  {word:<3}  ",
+        initial_indent=f"  {label:<3}  ",
         subsequent_indent=" " * 7,
         break_on_hyphens=False,
     )
 
 
-def _verdict(findings: Sequence[Finding], plan: Plan) -> str:
+def _format_summary(findings: Sequence[Finding], config: DiagnosticsConfig) -> str:
     counts = {
         severity: sum(finding.kind.severity is severity for finding in findings)
         for severity in reversed(Severity)
         if severity is not Severity.OK
     }
-    told = [f"{count} {severity}{'s'[: count != 1]}" for severity, count in counts.items() if count]
-    for_whom = f"For locks with a ttl of {plan.ttl:g} s under {plan.prefix!r}: "
-    return for_whom + (", ".join(told) or "all is well")
+    parts = [
+        f"{count} {severity}{'s'[: count != 1]}" for severity, count in counts.items() if count
+    ]
+    heading = f"For locks with a ttl of {config.ttl:g} s under {config.prefix!r}: "
+    return heading + (", ".join(parts) or "all is well")
 
 
-def _in_order(items: Iterable[_T]) -> list[_T]:
+def _deduplicate(items: Iterable[_T]) -> list[_T]:
     return list(dict.fromkeys(items))

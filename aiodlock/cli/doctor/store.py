@@ -8,41 +8,48 @@ from typing import Final
 
 from aiodlock import LockClient, LockError, NotAllowedError
 from aiodlock._core import clock
-from aiodlock._core.backend import NoAnswer
-from aiodlock.cli.doctor.catalog import KINDS, Finding
-from aiodlock.cli.doctor.checks import speed
-from aiodlock.cli.doctor.facts import Plan
-from aiodlock.cli.options import shown, telling
+from aiodlock._core.backend import TransientError
+from aiodlock.cli.doctor.catalog import FINDING_KINDS, Finding
+from aiodlock.cli.doctor.checks import classify_latency
+from aiodlock.cli.doctor.facts import DiagnosticsConfig
+from aiodlock.cli.options import get_backend, redact_url
 
-_EXAMINE_S: Final = 8.0
+_DIAGNOSE_TIMEOUT_S: Final = 8.0
 # So many locks are tried, for so long at most.
-_TRIES: Final = 20
-_TRIES_S: Final = 2.0
+_MAX_LATENCY_SAMPLES: Final = 20
+_SAMPLING_TIMEOUT_S: Final = 2.0
 
 
-async def findings_at(url: str, plan: Plan) -> list[Finding]:
+async def diagnose_backend(url: str, config: DiagnosticsConfig) -> list[Finding]:
     """What endangers a lock at *url*, and what it promises."""
-    async with LockClient.from_url(url, prefix=plan.prefix, ttl=plan.ttl) as locks:
-        return [Finding(KINDS[kind], text, shown(url)) async for kind, text in _seen(locks, plan)]
+    async with LockClient.from_url(url, prefix=config.prefix, ttl=config.ttl) as locks:
+        return [
+            Finding(FINDING_KINDS[finding_id], text, redact_url(url))
+            async for finding_id, text in _iter_backend_findings(locks, config)
+        ]
 
 
-async def _seen(locks: LockClient, plan: Plan) -> AsyncIterator[tuple[str, str]]:
+async def _iter_backend_findings(
+    locks: LockClient, config: DiagnosticsConfig
+) -> AsyncIterator[tuple[str, str]]:
     try:
-        for seen in await telling(locks).examine(ttl=plan.ttl, within=_EXAMINE_S):
-            yield seen
-        yield speed(await _latencies_s(locks), plan)
+        for finding in await get_backend(locks).diagnose(
+            ttl=config.ttl, timeout=_DIAGNOSE_TIMEOUT_S
+        ):
+            yield finding
+        yield classify_latency(await _measure_acquire_latencies(locks), config)
     except NotAllowedError as error:
         yield "refused", str(error)
-    except (NoAnswer, LockError) as error:
+    except (TransientError, LockError) as error:
         yield "unreachable", str(error)
 
 
-async def _latencies_s(locks: LockClient) -> list[float]:
+async def _measure_acquire_latencies(locks: LockClient) -> list[float]:
     """How long it takes to get a lock that nobody else knows."""
     lock = locks.lock(f"doctor:{secrets.token_hex(8)}", wait_timeout=0)
     latencies_s: list[float] = []
-    end = clock.now() + _TRIES_S
-    while len(latencies_s) < _TRIES and (asked_at := clock.now()) < end:
+    deadline = clock.now() + _SAMPLING_TIMEOUT_S
+    while len(latencies_s) < _MAX_LATENCY_SAMPLES and (started_at := clock.now()) < deadline:
         async with lock:
-            latencies_s.append(clock.now() - asked_at)
+            latencies_s.append(clock.now() - started_at)
     return latencies_s

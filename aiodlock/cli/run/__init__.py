@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from aiodlock import LockClient, LockError, LockTimeout, ServerUnreachable
 from aiodlock.cli.help import HelpFormatter
 from aiodlock.cli.options import (
+    CommandError,
     ExitCode,
-    Failure,
     add_connection_options,
-    client_of,
-    failure_of,
+    build_client,
+    configure_logging,
+    get_urls,
     log,
-    speak,
-    urls_of,
+    to_command_error,
 )
 
 if TYPE_CHECKING:
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from aiodlock import Lease, Lock
 
 # Not on Windows, which has no such signals and no process groups that they reach.
-_IS_POSSIBLE: Final = hasattr(signal.Signals, "SIGHUP")
-_INTERRUPTED = 130  # 128 + SIGINT
+_IS_SUPPORTED: Final = hasattr(signal.Signals, "SIGHUP")
+_EXIT_INTERRUPTED = 130  # 128 + SIGINT
 _USAGE = "aiodlock run [OPTION ...] NAME -- COMMAND [ARGUMENT ...]"
 
 _DESCRIPTION = """\
@@ -63,12 +63,12 @@ examples:
   aiodlock run --every 60 clean-up -- ./clean.sh  on one of all machines, each minute"""
 
 
-def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add `run` to the command line; to the list of commands only where it is possible."""
-    listed: dict[str, Any] = {"help": "run a command under a lock"} if _IS_POSSIBLE else {}
+    help_options: dict[str, Any] = {"help": "run a command under a lock"} if _IS_SUPPORTED else {}
     parser = subparsers.add_parser(
         "run",
-        **listed,
+        **help_options,
         usage=_USAGE,
         description=_DESCRIPTION,
         epilog=_EPILOG,
@@ -86,17 +86,17 @@ def add_to(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
         " seconds, at least 0.1; sooner if it failed. Start this on each machine, as a service: it"
         " goes on until a signal ends it",
     )
-    _add_waiting(parser)
-    _add_holding(parser)
-    _add_kinds(parser)
+    _add_wait_options(parser)
+    _add_hold_options(parser)
+    _add_shared_lock_options(parser)
     add_connection_options(parser)
     parser.set_defaults(run=_run)
 
 
-def _add_waiting(parser: argparse.ArgumentParser) -> None:
+def _add_wait_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("waiting, as long as it takes unless told otherwise")
-    one_of = group.add_mutually_exclusive_group()
-    one_of.add_argument(
+    exclusive = group.add_mutually_exclusive_group()
+    exclusive.add_argument(
         "-n",
         "--no-wait",
         dest="wait",
@@ -104,18 +104,20 @@ def _add_waiting(parser: argparse.ArgumentParser) -> None:
         const=0.0,
         help="do not wait: if the lock is not free, end with exit code 75",
     )
-    one_of.add_argument("-w", "--wait", type=float, metavar="SECONDS", help="wait so long at most")
+    exclusive.add_argument(
+        "-w", "--wait", type=float, metavar="SECONDS", help="wait so long at most"
+    )
     group.add_argument(
         "-E",
         "--conflict-exit-code",
-        type=_exit_code,
+        type=_parse_exit_code,
         default=int(ExitCode.CONFLICT),
         metavar="N",
         help="end with N instead of 75, from 0 to 255",
     )
 
 
-def _add_holding(parser: argparse.ArgumentParser) -> None:
+def _add_hold_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("holding")
     group.add_argument(
         "--ttl",
@@ -140,95 +142,101 @@ def _add_holding(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_kinds(parser: argparse.ArgumentParser) -> None:
+def _add_shared_lock_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group(
         "locks that several may hold; all who use NAME must use the same kind"
     )
-    one_of = group.add_mutually_exclusive_group()
-    one_of.add_argument(
+    exclusive = group.add_mutually_exclusive_group()
+    exclusive.add_argument(
         "--permits", type=int, metavar="N", help="at most N at once; on one server only"
     )
-    one_of.add_argument("--reader", action="store_true", help="share the lock with other readers")
-    one_of.add_argument(
+    exclusive.add_argument(
+        "--reader", action="store_true", help="share the lock with other readers"
+    )
+    exclusive.add_argument(
         "--writer", action="store_true", help="have the lock alone, without readers"
     )
 
 
 def _run(args: argparse.Namespace) -> int:
-    if not _IS_POSSIBLE:
-        _refuse("`aiodlock run` needs Linux or macOS; the other commands work here")
-    speak(args)
-    command = _command(args)
-    client = client_of(args, ttl=args.ttl)
+    if not _IS_SUPPORTED:
+        _raise_usage_error("`aiodlock run` needs Linux or macOS; the other commands work here")
+    configure_logging(args)
+    command = _parse_command(args)
+    client = build_client(args, ttl=args.ttl)
     try:
         if args.every is None:
-            _lock(client, args)
+            _build_lock(client, args)
         else:
-            _job(client, args)
+            _build_job(client, args)
     except (TypeError, ValueError) as error:
-        _refuse(str(error))
-    from aiodlock.cli.run.signals import interrupt_our_group
+        _raise_usage_error(str(error))
+    from aiodlock.cli.run.signals import interrupt_process_group
 
-    code = asyncio.run(_ran(command, client, args))
-    if code == _INTERRUPTED:
-        interrupt_our_group()
+    code = asyncio.run(_run_async(command, client, args))
+    if code == _EXIT_INTERRUPTED:
+        interrupt_process_group()
     return code
 
 
-async def _ran(command: list[str], client: LockClient, args: argparse.Namespace) -> int:
+async def _run_async(command: list[str], client: LockClient, args: argparse.Namespace) -> int:
     """The exit code; on a cluster, if the server is a node of one."""
-    from aiodlock.cli.cluster import REQUEST_S, cluster_at
-    from aiodlock.cli.run.supervisor import run_again, run_under
+    from aiodlock.cli.cluster import REQUEST_TIMEOUT_S, detect_cluster
+    from aiodlock.cli.run.supervisor import run_locked, run_periodically
 
-    urls = urls_of(args)
+    urls = get_urls(args)
     # Who waits for the lock waits for the server too.
-    is_patient = args.wait is None or args.wait > REQUEST_S
+    should_wait_for_server = args.wait is None or args.wait > REQUEST_TIMEOUT_S
     try:
         async with AsyncExitStack() as stack:
             if len(urls) == 1:
-                with suppress(*[ServerUnreachable] * is_patient):
-                    if cluster := await stack.enter_async_context(cluster_at(urls[0])):
+                with suppress(*[ServerUnreachable] * should_wait_for_server):
+                    if cluster := await stack.enter_async_context(detect_cluster(urls[0])):
                         client = LockClient(cluster, prefix=args.prefix, ttl=args.ttl)
             if args.every is not None:
-                return await run_again(client, _job(client, args), command)
-            return await run_under(client, _lock(client, args), command)
+                return await run_periodically(client, _build_job(client, args), command)
+            return await run_locked(client, _build_lock(client, args), command)
     except LockTimeout as error:
         log.warning("%s", error)
         return int(args.conflict_exit_code)
     except LockError as error:
-        raise failure_of(error, urls) from None
+        raise to_command_error(error, urls) from None
 
 
-def _command(args: argparse.Namespace) -> list[str]:
+def _parse_command(args: argparse.Namespace) -> list[str]:
     command: list[str] = args.command
     # Whether argparse leaves it there depends on the version of Python.
     if command[:1] == ["--"]:
         command = command[1:]
     if not command or not command[0]:  # "": the variable that it was to come from is not set.
-        _refuse("no COMMAND: give it after --, as in `aiodlock run nightly -- ./report.sh`")
+        _raise_usage_error(
+            "no COMMAND: give it after --, as in `aiodlock run nightly -- ./report.sh`"
+        )
     if command == args.command and command[0].startswith("-"):
-        _refuse(f"{command[0]} stands behind NAME, where COMMAND begins: options come before it")
+        _raise_usage_error(
+            f"{command[0]} stands behind NAME, where COMMAND begins: options come before it"
+        )
     return command
 
 
-def _job(
+def _build_job(
     client: LockClient, args: argparse.Namespace
 ) -> functools.partial[Coroutine[Any, Any, None]]:
     """`client.run`, which takes nothing more than the work."""
-    others = (args.wait, args.hold_at_least, args.permits)
-    if any(other is not None for other in others) or args.reader or args.writer:
+    incompatible = (args.wait, args.hold_at_least, args.permits)
+    if any(option is not None for option in incompatible) or args.reader or args.writer:
         raise ValueError(
             "--every is not for -n, -w, --hold-at-least, --permits, --reader or --writer"
         )
 
-    async def nothing(lease: Lease) -> None: ...
+    async def noop(lease: Lease) -> None: ...
 
     run = functools.partial(client.run, args.name, every=args.every, max_hold=args.max_hold)
-    run(nothing).close()  # It checks the arguments.
+    run(noop).close()  # It checks the arguments.
     return run
 
 
-def _lock(client: LockClient, args: argparse.Namespace) -> Lock:
+def _build_lock(client: LockClient, args: argparse.Namespace) -> Lock:
     options = {"wait_timeout": args.wait, "max_hold": args.max_hold, "on_lost": "raise"}
     if args.hold_at_least is not None and (args.permits is not None or args.reader or args.writer):
         raise ValueError(
@@ -244,12 +252,12 @@ def _lock(client: LockClient, args: argparse.Namespace) -> Lock:
     return client.lock(args.name, hold_at_least=args.hold_at_least, **options)
 
 
-def _exit_code(text: str) -> int:
+def _parse_exit_code(text: str) -> int:
     code = int(text)
     if not 0 <= code <= 255:
         raise argparse.ArgumentTypeError("must be from 0 to 255")
     return code
 
 
-def _refuse(message: str) -> NoReturn:
-    raise Failure(message, ExitCode.USAGE)
+def _raise_usage_error(message: str) -> NoReturn:
+    raise CommandError(message, ExitCode.USAGE)

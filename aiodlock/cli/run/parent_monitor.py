@@ -14,18 +14,18 @@ import signal
 
 def main() -> None:
     """Wait for the end of stdin, then kill the command and the group."""
-    command = os.read(0, 32)
+    pid = os.read(0, 32)
     os.read(0, 1)
-    if command:
+    if pid:
         with contextlib.suppress(OSError):
-            kill_all(int(command))
+            kill_command(int(pid))
     os.kill(0, signal.SIGKILL)
 
 
-def kill_all(command: int) -> None:
-    """SIGKILL *command*, which is no member of our group any more if it leads one of its own."""
-    kill = os.killpg if os.getpgid(command) == command else os.kill
-    kill(command, signal.SIGKILL)
+def kill_command(pid: int) -> None:
+    """SIGKILL *pid*, which is no member of our group any more if it leads one of its own."""
+    kill = os.killpg if os.getpgid(pid) == pid else os.kill
+    kill(pid, signal.SIGKILL)
 
 
 if __name__ == "__main__":

@@ -14,62 +14,64 @@ from pathlib import Path
 from signal import Signals
 from typing import Final, Self
 
-from aiodlock.cli.options import ExitCode, Failure, log
-from aiodlock.cli.run.parent_monitor import kill_all
+from aiodlock.cli.options import CommandError, ExitCode, log
+from aiodlock.cli.run.parent_monitor import kill_command
 from aiodlock.cli.run.signals import (
-    OF_COMMANDS,
-    PERSONAL,
-    Inbox,
-    Terminal,
-    stop_with,
-    talks_to_people,
+    CHILD_STATE_SIGNALS,
+    PROCESS_ONLY_SIGNALS,
+    ControllingTerminal,
+    SignalHandler,
+    is_interactive,
+    suspend_process,
 )
 
 _SHELL: Final = "/bin/sh"
-_GUARD: Final = str(Path(__file__).with_name("parent_monitor.py"))
+_MONITOR_SCRIPT: Final = str(Path(__file__).with_name("parent_monitor.py"))
 # Which Python ignores, and a command is not to.
-_PYTHONS: Final = (Signals.SIGPIPE, Signals.SIGXFSZ)
-_HEARD: Final = (*OF_COMMANDS, Signals.SIGTSTP, Signals.SIGWINCH)
-_END: Final = (Signals.SIGHUP, Signals.SIGTERM)
-_WANT_TERMINAL: Final = (Signals.SIGTTIN, Signals.SIGTTOU)
+_SIGNALS_TO_RESET: Final = (Signals.SIGPIPE, Signals.SIGXFSZ)
+_HANDLED_SIGNALS: Final = (*CHILD_STATE_SIGNALS, Signals.SIGTSTP, Signals.SIGWINCH)
+_TERMINATING_SIGNALS: Final = (Signals.SIGHUP, Signals.SIGTERM)
+_TTY_ACCESS_SIGNALS: Final = (Signals.SIGTTIN, Signals.SIGTTOU)
 
 
 @contextlib.asynccontextmanager
-async def running(
+async def spawn_child(
     command: Sequence[str],
     environment: Mapping[str, str],
-    inbox: Inbox,
-    may_run: Callable[[], bool],
-) -> AsyncIterator[Child]:
+    signal_handler: SignalHandler,
+    can_resume: Callable[[], bool],
+) -> AsyncIterator[ChildProcess]:
     """*command* in a process group of its own; it has ended when the block has.
 
     It is killed at the end of the block if it runs still, and with us however we end. Signals that
-    *inbox* hears go to it. One that was stopped goes on only if it *may_run*.
+    *signal_handler* hears go to it. One that was stopped goes on only if it *can_resume*.
 
     Raises:
-        Failure: It cannot be started.
+        CommandError: It cannot be started.
     """
-    inbox.hear(_HEARD)
-    with Guard() as guard, Terminal(guard.pid) as terminal:
-        if talks_to_people():
+    signal_handler.add_signals(_HANDLED_SIGNALS)
+    with ParentMonitor() as monitor, ControllingTerminal(monitor.pid) as terminal:
+        if is_interactive():
             terminal.lend()
         try:
-            child = Child(command, environment, guard, terminal, inbox, may_run)
+            child = ChildProcess(
+                command, environment, monitor, terminal, signal_handler, can_resume
+            )
         except OSError as error:
             # As shells have it; a script whose interpreter is missing counts as not found, too.
             is_missing = isinstance(error, FileNotFoundError)
             exit_code = ExitCode.NOT_FOUND if is_missing else ExitCode.NOT_EXECUTABLE
-            raise Failure(f"{command[0]}: {error.strerror}", exit_code) from None
-        with inbox.told_to(child.hear):
+            raise CommandError(f"{command[0]}: {error.strerror}", exit_code) from None
+        with signal_handler.forward_to(child.handle_signal):
             try:
                 yield child
             finally:
-                if not child.ended.done():
+                if not child.exit_status.done():
                     child.kill()
-                await asyncio.wait({child.ended})
+                await asyncio.wait({child.exit_status})
 
 
-class Guard:
+class ParentMonitor:
     """A process that kills its group as soon as we are gone; the group has its number."""
 
     def __enter__(self) -> Self:
@@ -77,8 +79,8 @@ class Guard:
         try:
             self.pid = os.posix_spawn(
                 sys.executable,
-                [sys.executable, "-I", "-S", _GUARD],
-                {key: text for key, text in os.environ.items() if key != "AIODLOCK_URL"},
+                [sys.executable, "-I", "-S", _MONITOR_SCRIPT],
+                {key: value for key, value in os.environ.items() if key != "AIODLOCK_URL"},
                 # Not our stdout: who reads it waits for the last one that has it.
                 file_actions=[
                     (os.POSIX_SPAWN_DUP2, read_end, 0),
@@ -106,114 +108,116 @@ class Guard:
             os.write(self._pipe, b"%d" % pid)
 
 
-class Child:
-    """The command's process; `ended` is its status as a shell counts: 128 + n for signal n."""
+class ChildProcess:
+    """The command's process; `exit_status` is its status as a shell counts: 128 + n for signal n."""
 
     def __init__(
         self,
         command: Sequence[str],
         environment: Mapping[str, str],
-        guard: Guard,
-        terminal: Terminal,
-        inbox: Inbox,
-        may_run: Callable[[], bool],
+        monitor: ParentMonitor,
+        terminal: ControllingTerminal,
+        signal_handler: SignalHandler,
+        can_resume: Callable[[], bool],
     ) -> None:
-        self._group = guard.pid
-        self._is_guarded = True
+        self._pgid = monitor.pid
+        self._is_monitored = True
         self._terminal = terminal
-        self._inbox = inbox
-        self._may_run = may_run
-        self.ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._pid = self._begun(command, environment)
-        guard.watch(self._pid)
+        self._signal_handler = signal_handler
+        self._can_resume = can_resume
+        self.exit_status: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._pid = self._spawn(command, environment)
+        monitor.watch(self._pid)
 
-    def _begun(self, command: Sequence[str], environment: Mapping[str, str]) -> int:
+    def _spawn(self, command: Sequence[str], environment: Mapping[str, str]) -> int:
         try:
             return os.posix_spawnp(
                 command[0],
                 list(command),
                 environment,
-                setpgroup=self._group,
-                setsigdef=_PYTHONS,
-                setsigmask=self._inbox.mask,
+                setpgroup=self._pgid,
+                setsigdef=_SIGNALS_TO_RESET,
+                setsigmask=self._signal_handler.original_mask,
             )
         except OSError as error:
             if error.errno != errno.ENOEXEC or command[0] == _SHELL:
                 raise
             # A script without `#!`: for the shell, as execvp and so `flock` have it.
             script = shutil.which(command[0]) or command[0]
-            return self._begun([_SHELL, script, *command[1:]], environment)
+            return self._spawn([_SHELL, script, *command[1:]], environment)
 
-    def hear(self, number: Signals) -> None:
-        """Do what *number*, sent to us, means to the command."""
-        if number is Signals.SIGCHLD:
-            self._look()
-        elif number is Signals.SIGCONT:
-            self._go_on()
+    def handle_signal(self, signum: Signals) -> None:
+        """Do what *signum*, sent to us, means to the command."""
+        if signum is Signals.SIGCHLD:
+            self._poll_status()
+        elif signum is Signals.SIGCONT:
+            self._resume()
         else:
-            self._send(number)
+            self._send_signal(signum)
 
-    def end(self) -> None:
+    def terminate(self) -> None:
         """SIGTERM."""
-        self._send(Signals.SIGTERM)
+        self._send_signal(Signals.SIGTERM)
 
     def kill(self) -> None:
         """SIGKILL, to the command and to all that are left of its group, the guard among them."""
-        self._is_guarded = False
-        if not self.ended.done():
+        self._is_monitored = False
+        if not self.exit_status.done():
             with contextlib.suppress(OSError):  # Of another user, by way of sudo.
-                kill_all(self._pid)
-        os.killpg(self._group, signal.SIGKILL)
+                kill_command(self._pid)
+        os.killpg(self._pgid, signal.SIGKILL)
 
-    def _send(self, number: Signals) -> None:
+    def _send_signal(self, signum: Signals) -> None:
         """Send it to the command, wherever it is; and to its group, unless it is personal."""
         # One that is stopped hears of its end no sooner; shells and init systems do the same.
-        for each in (number, Signals.SIGCONT) if number in _END else (number,):
+        for current_signal in (
+            (signum, Signals.SIGCONT) if signum in _TERMINATING_SIGNALS else (signum,)
+        ):
             with contextlib.suppress(OSError):
-                if each not in PERSONAL:
-                    os.killpg(self._group, each)
-                if self.ended.done():
+                if current_signal not in PROCESS_ONLY_SIGNALS:
+                    os.killpg(self._pgid, current_signal)
+                if self.exit_status.done():
                     continue
                 if os.getpgid(self._pid) == self._pid:
-                    os.killpg(self._pid, each)
-                elif each in PERSONAL:
-                    os.kill(self._pid, each)
+                    os.killpg(self._pid, current_signal)
+                elif current_signal in PROCESS_ONLY_SIGNALS:
+                    os.kill(self._pid, current_signal)
 
-    def _look(self) -> None:
+    def _poll_status(self) -> None:
         """Something became of it, or of its guard."""
-        if self.ended.done():
+        if self.exit_status.done():
             return
         pid, status = os.waitpid(self._pid, os.WNOHANG | os.WUNTRACED)
         if pid and os.WIFSTOPPED(status):
-            self._stopped(Signals(os.WSTOPSIG(status)))
+            self._on_stopped(Signals(os.WSTOPSIG(status)))
         elif pid:
             code = os.waitstatus_to_exitcode(status)
-            self.ended.set_result(code if code >= 0 else 128 - code)
-        elif self._is_guarded:
-            unseen = os.WEXITED | os.WNOHANG | os.WNOWAIT  # Its number stays taken.
-            if os.waitid(os.P_PID, self._group, unseen):
-                self._is_guarded = False
+            self.exit_status.set_result(code if code >= 0 else 128 - code)
+        elif self._is_monitored:
+            wait_flags = os.WEXITED | os.WNOHANG | os.WNOWAIT  # Its number stays taken.
+            if os.waitid(os.P_PID, self._pgid, wait_flags):
+                self._is_monitored = False
                 log.warning("the command's guard was killed: if we are too, the command runs on")
 
-    def _stopped(self, by: Signals) -> None:
+    def _on_stopped(self, signum: Signals) -> None:
         """As a shell expects it of its jobs; somebody's SIGSTOP is left to that somebody."""
-        if by in _WANT_TERMINAL and self._terminal.lend():
-            self._send(Signals.SIGCONT)
-        elif by in _WANT_TERMINAL or by is Signals.SIGTSTP:
-            self._stop_too(by)
+        if signum in _TTY_ACCESS_SIGNALS and self._terminal.lend():
+            self._send_signal(Signals.SIGCONT)
+        elif signum in _TTY_ACCESS_SIGNALS or signum is Signals.SIGTSTP:
+            self._suspend_self(signum)
 
-    def _stop_too(self, by: Signals) -> None:
-        group = os.getpgrp() if self._terminal.take_back() else 0
-        if stop_with(group):
+    def _suspend_self(self, signum: Signals) -> None:
+        pgid = os.getpgrp() if self._terminal.reclaim() else 0
+        if suspend_process(pgid):
             return  # We go on, and what made us go on is to be heard yet.
         # Nobody looks after us who could make both go on, so the command does at once; one that
         # wants a terminal which it can never have is told what the kernel would tell it.
-        if by in _WANT_TERMINAL:
-            self._send(Signals.SIGHUP)
-        self._go_on()
+        if signum in _TTY_ACCESS_SIGNALS:
+            self._send_signal(Signals.SIGHUP)
+        self._resume()
 
-    def _go_on(self) -> None:
-        if self._terminal.is_wanted:
+    def _resume(self) -> None:
+        if self._terminal.was_requested:
             self._terminal.lend()
-        if self._may_run():
-            self._send(Signals.SIGCONT)
+        if self._can_resume():
+            self._send_signal(Signals.SIGCONT)

@@ -18,23 +18,23 @@ from aiodlock import (
     LostReason,
     ServerUnreachable,
 )
-from aiodlock._core.lease import hold_of
-from aiodlock._recipes.job import Work
-from aiodlock.cli.options import HOLDERS, ExitCode, Failure, check_not_around_us, log
-from aiodlock.cli.run.process import Child, running
-from aiodlock.cli.run.signals import ENDING, Inbox
+from aiodlock._core.lease import get_controller
+from aiodlock._recipes.job import JobFunction
+from aiodlock.cli.options import HOLDERS_ENV_VAR, CommandError, ExitCode, check_not_nested, log
+from aiodlock.cli.run.process import ChildProcess, spawn_child
+from aiodlock.cli.run.signals import FATAL_SIGNALS, SignalHandler
 
 # The end of a lease, in which a command that is told to end can do so while it is still ours: a
 # third of the ttl at most, which leaves the watchdog another third to try in again.
-_GRACE_MAX_S: Final = 5.0
-_GRACE_SHARE: Final = 1 / 3
+_MAX_GRACE_S: Final = 5.0
+_GRACE_RATIO: Final = 1 / 3
 # The end of that grace, in which SIGKILL has its effect.
-_RESERVE_SHARE: Final = 0.1
+_KILL_RESERVE_RATIO: Final = 0.1
 # What a command gets to end in where the lease may be another's already.
-_HASTE_S: Final = 1.0
+_LOST_GRACE_S: Final = 1.0
 
 
-async def run_under(client: LockClient, lock: Lock, command: Sequence[str]) -> int:
+async def run_locked(client: LockClient, lock: Lock, command: Sequence[str]) -> int:
     """The exit code of one `aiodlock run`.
 
     Args:
@@ -45,24 +45,26 @@ async def run_under(client: LockClient, lock: Lock, command: Sequence[str]) -> i
     Raises:
         Failure, LockError: The command was not run.
     """
-    with Inbox() as inbox:
+    with SignalHandler() as signal_handler:
         async with client:
             log.info("waiting for %r", lock.name)
-            began = time.monotonic()
-            acquiring = asyncio.ensure_future(_acquired(lock))
+            started_at = time.monotonic()
+            acquire_task = asyncio.ensure_future(_acquire(lock))
             try:
-                with inbox.told_to(lambda _: acquiring.cancel()):
-                    lease = await acquiring
+                with signal_handler.forward_to(lambda _: acquire_task.cancel()):
+                    lease = await acquire_task
             except asyncio.CancelledError:
-                assert inbox.first is not None
-                return 128 + inbox.first
-            told = (lease.name, time.monotonic() - began, lease.fencing_token, lease.ttl)
-            log.info("got %r after %.1f s, fencing token %d, ttl %g s", *told)
-            return await _run_with(lease, command, inbox)
+                assert signal_handler.first_signal is not None
+                return 128 + signal_handler.first_signal
+            log_args = (lease.name, time.monotonic() - started_at, lease.fencing_token, lease.ttl)
+            log.info("got %r after %.1f s, fencing token %d, ttl %g s", *log_args)
+            return await _run_with_lease(lease, command, signal_handler)
 
 
-async def run_again(
-    client: LockClient, job: Callable[[Work], Coroutine[Any, Any, None]], command: Sequence[str]
+async def run_periodically(
+    client: LockClient,
+    job: Callable[[JobFunction], Coroutine[Any, Any, None]],
+    command: Sequence[str],
 ) -> int:
     """The exit code of `aiodlock run --every`, which only a signal ends.
 
@@ -74,49 +76,51 @@ async def run_again(
     Raises:
         LockError: Waiting is no use.
     """
-    with Inbox() as inbox:
+    with SignalHandler() as signal_handler:
         stopped_by: list[Signals] = []
 
-        def stop(number: Signals) -> None:
-            if number in ENDING:
-                stopped_by.append(number)
-                running_job.cancel()
+        def stop(signum: Signals) -> None:
+            if signum in FATAL_SIGNALS:
+                stopped_by.append(signum)
+                job_task.cancel()
 
         async def work(lease: Lease) -> None:
-            status = await _status_of(command, lease, inbox)
-            if inbox.end is not None:
-                stop(inbox.end)
+            status = await _run_command(command, lease, signal_handler)
+            if signal_handler.shutdown_signal is not None:
+                stop(signal_handler.shutdown_signal)
                 if status != 0:  # It is not done: wait for our own cancel.
                     await asyncio.get_running_loop().create_future()
             elif status != 0:
-                ended = "was ended" if status is None else f"ended with {status}"
-                raise Failure(f"the command {ended}", ExitCode.FAULT)
+                outcome = "was ended" if status is None else f"ended with {status}"
+                raise CommandError(f"the command {outcome}", ExitCode.SOFTWARE)
 
         async with client:
-            running_job = asyncio.ensure_future(job(work))
-            with inbox.told_to(stop):
-                await asyncio.wait({running_job})
-        if not running_job.cancelled():
-            running_job.result()
+            job_task = asyncio.ensure_future(job(work))
+            with signal_handler.forward_to(stop):
+                await asyncio.wait({job_task})
+        if not job_task.cancelled():
+            job_task.result()
         return 128 + stopped_by[0]
 
 
-async def _acquired(lock: Lock) -> Lease:
-    if os.environ.get(HOLDERS):
+async def _acquire(lock: Lock) -> Lease:
+    if os.environ.get(HOLDERS_ENV_VAR):
         with contextlib.suppress(ServerUnreachable):  # Who waits for the lock waits for it too.
             info = await lock.inspect()
-            inside = (one.holder for one in getattr(info, "holders", ()))
-            check_not_around_us(lock.name, (info.holder, *inside))
+            shared_holders = (entry.holder for entry in getattr(info, "holders", ()))
+            check_not_nested(lock.name, (info.holder, *shared_holders))
     return await lock.acquire()
 
 
-async def _run_with(lease: Lease, command: Sequence[str], inbox: Inbox) -> int:
+async def _run_with_lease(
+    lease: Lease, command: Sequence[str], signal_handler: SignalHandler
+) -> int:
     status: int | None = None
     try:
         async with lease:
-            if inbox.first is not None:
-                return 128 + inbox.first
-            status = await _status_of(command, lease, inbox)
+            if signal_handler.first_signal is not None:
+                return 128 + signal_handler.first_signal
+            status = await _run_command(command, lease, signal_handler)
     except LeaseLostError as error:
         if status is not None:
             log.error("%s; the command had ended with %d by then", error, status)
@@ -127,70 +131,82 @@ async def _run_with(lease: Lease, command: Sequence[str], inbox: Inbox) -> int:
     return status
 
 
-async def _status_of(command: Sequence[str], lease: Lease, inbox: Inbox) -> int | None:
-    """Run *command*; as `_status`. Cancelled, it is told to end, and waited for a moment."""
+async def _run_command(
+    command: Sequence[str], lease: Lease, signal_handler: SignalHandler
+) -> int | None:
+    """Run *command*; as `_supervise`. Cancelled, it is told to end, and waited for a moment."""
     # What the command learns of the lease; of its owner token only the part for people.
     environment = os.environ | {
         "AIODLOCK_NAME": lease.name,
         "AIODLOCK_FENCING_TOKEN": str(lease.fencing_token),
         "AIODLOCK_HOLDER": lease.holder,
-        HOLDERS: f"{os.environ.get(HOLDERS, '')} {lease.holder}".strip(),
+        HOLDERS_ENV_VAR: f"{os.environ.get(HOLDERS_ENV_VAR, '')} {lease.holder}".strip(),
     }
-    async with running(command, environment, inbox, lambda: lease.is_held) as child:
+    async with spawn_child(command, environment, signal_handler, lambda: lease.is_held) as child:
         try:
-            return await _status(child, lease)
+            return await _supervise(child, lease)
         except asyncio.CancelledError:
-            child.end()
-            await asyncio.wait({child.ended}, timeout=min(_HASTE_S, lease.ttl * _GRACE_SHARE))
+            child.terminate()
+            await asyncio.wait(
+                {child.exit_status}, timeout=min(_LOST_GRACE_S, lease.ttl * _GRACE_RATIO)
+            )
             raise
 
 
-async def _status(child: Child, lease: Lease) -> int | None:
+async def _supervise(child: ChildProcess, lease: Lease) -> int | None:
     """That of *child*; None if it was ended, because the lease did not last as long."""
-    grace = min(_GRACE_MAX_S, lease.ttl * _GRACE_SHARE)
-    lost = asyncio.create_task(lease.wait_lost())
+    grace = min(_MAX_GRACE_S, lease.ttl * _GRACE_RATIO)
+    lost_task = asyncio.create_task(lease.wait_lost())
     try:
         # Once a ttl or so, and once more whenever an extension was late.
-        while not lost.done() and lease.remaining > grace:
-            await _either(child, lost, within=lease.remaining - grace)
-            if child.ended.done():
-                return child.ended.result()
-        await _end_in_time(child, lease, lost, grace)
+        while not lost_task.done() and lease.remaining > grace:
+            await _wait_for_exit_or_loss(child, lost_task, timeout=lease.remaining - grace)
+            if child.exit_status.done():
+                return child.exit_status.result()
+        await _stop_child(child, lease, lost_task, grace)
         return None
     finally:
-        lost.cancel()
+        lost_task.cancel()
 
 
-async def _end_in_time(
-    child: Child, lease: Lease, lost: asyncio.Task[LostReason | None], grace: float
+async def _stop_child(
+    child: ChildProcess, lease: Lease, lost_task: asyncio.Task[LostReason | None], grace: float
 ) -> None:
     """SIGTERM; then SIGKILL before the lease is over, or soon if it is another's already.
 
     SIGKILL also where the command has ended: it may have left some of its group behind.
     """
-    left = max(0.0, lease.remaining - grace * _RESERVE_SHARE)
-    if lost.done():
-        left = min(_HASTE_S, grace)
-    log.error("%s; the command gets SIGTERM, and SIGKILL in %.1f s", _loss(lease, lost), left)
-    child.end()
-    if lost.done():
-        await asyncio.wait({child.ended}, timeout=left)
+    remaining = max(0.0, lease.remaining - grace * _KILL_RESERVE_RATIO)
+    if lost_task.done():
+        remaining = min(_LOST_GRACE_S, grace)
+    log.error(
+        "%s; the command gets SIGTERM, and SIGKILL in %.1f s",
+        _describe_loss(lease, lost_task),
+        remaining,
+    )
+    child.terminate()
+    if lost_task.done():
+        await asyncio.wait({child.exit_status}, timeout=remaining)
     else:  # If it turns out to be another's, SIGTERM was long enough ago.
-        await _either(child, lost, within=left)
+        await _wait_for_exit_or_loss(child, lost_task, timeout=remaining)
     child.kill()
 
 
-async def _either(child: Child, lost: asyncio.Task[LostReason | None], *, within: float) -> None:
-    both: set[asyncio.Future[Any]] = {child.ended, lost}
-    await asyncio.wait(both, timeout=within, return_when=asyncio.FIRST_COMPLETED)
+async def _wait_for_exit_or_loss(
+    child: ChildProcess, lost_task: asyncio.Task[LostReason | None], *, timeout: float
+) -> None:
+    futures: set[asyncio.Future[Any]] = {child.exit_status, lost_task}
+    await asyncio.wait(futures, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
 
 
-def _loss(lease: Lease, lost: asyncio.Task[LostReason | None]) -> str:
-    reason = lost.result() if lost.done() else None
+def _describe_loss(lease: Lease, lost_task: asyncio.Task[LostReason | None]) -> str:
+    reason = lost_task.result() if lost_task.done() else None
     if reason is not None:
         token = lease.fencing_token
         return str(LeaseLostError(name=lease.name, fencing_token=token, reason=reason))
-    why = (
-        "no server extends it" if hold_of(lease).wants_extension() else "it was held for --max-hold"
+    explanation = (
+        "no server extends it"
+        if get_controller(lease).needs_extension()
+        else "it was held for --max-hold"
     )
-    return f"the lease of {lease.name!r} is over in {lease.remaining:.1f} s, for {why}"
+    return f"the lease of {lease.name!r} is over in {lease.remaining:.1f} s, for {explanation}"

@@ -9,44 +9,44 @@ import pytest
 import trustme
 
 from aiodlock import LockClient, NotAllowedError, ServerUnreachable
-from tests.contract.cases import waiters
-from tests.support.cli_runner import PROGRAM, Operator
-from tests.support.dns import fake_dns, frozen_server
-from tests.support.holders import begin_to_hear
-from tests.support.internals import Acquisition, NoAnswer, _etcd_operators, _free_port
-from tests.support.polling import until
-from tests.support.servers.etcd import EtcdServer, EtcdWorld, b64, kinds_at
+from tests.contract.cases import has_waiters
+from tests.support.cli_runner import PROGRAM, CliRunner
+from tests.support.dns import fake_dns, listen_without_responding
+from tests.support.holders import ensure_subscribed
+from tests.support.internals import Acquisition, TransientError, _etcd_diagnostics, _find_free_port
+from tests.support.polling import wait_until
+from tests.support.servers.etcd import EtcdHarness, EtcdServer, b64, diagnose_finding_ids
 
 pytestmark = pytest.mark.deep
 
 
-async def use(url: str, prefix: str = "aiodlock:") -> None:
+async def exercise_lock(url: str, prefix: str = "aiodlock:") -> None:
     """Hold, wait, hear and release."""
     async with (
         LockClient.from_url(url, prefix=prefix, request_timeout=30) as locks,
         locks.lock("tried", wait_timeout=0),
     ):
-        await begin_to_hear(locks)
+        await ensure_subscribed(locks)
 
 
 async def test_tls_checks_both_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     authority, ca, pem = trustme.CA(), tmp_path / "ca.pem", tmp_path / "both.pem"
     authority.cert_pem.write_to_path(ca)
     authority.issue_cert("127.0.0.1", "etcd.test").private_key_and_cert_chain_pem.write_to_path(pem)
-    at = f"127.0.0.1:{_free_port()}"
+    at = f"127.0.0.1:{_find_free_port()}"
     async with EtcdServer(
         *(f"--listen-client-urls=https://{at}", f"--cert-file={pem}", f"--key-file={pem}"),
         *("--client-cert-auth", f"--trusted-ca-file={ca}"),
     ):
-        await use(f"etcds://{at}?cacert={ca}&cert={pem}&key={pem}")
+        await exercise_lock(f"etcds://{at}?cacert={ca}&cert={pem}&key={pem}")
         with pytest.raises(ServerUnreachable, match="certificate verify failed"):
-            await use(f"etcds://{at}?cert={pem}")
+            await exercise_lock(f"etcds://{at}?cert={pem}")
         monkeypatch.setenv("SSL_CERT_FILE", str(ca))
-        await use(f"etcds://{at}?cert={pem}")
+        await exercise_lock(f"etcds://{at}?cert={pem}")
         fake_dns(monkeypatch, {"etcd.test": ["127.0.0.1"], "other.test": ["127.0.0.1"]})
-        await use(f"etcds://{at.replace('127.0.0.1', 'etcd.test')}?cert={pem}")
+        await exercise_lock(f"etcds://{at.replace('127.0.0.1', 'etcd.test')}?cert={pem}")
         with pytest.raises(ServerUnreachable, match="mismatch"):
-            await use(f"etcds://{at.replace('127.0.0.1', 'other.test')}?cert={pem}")
+            await exercise_lock(f"etcds://{at.replace('127.0.0.1', 'other.test')}?cert={pem}")
 
 
 async def test_each_address_of_a_host_name_is_a_member(
@@ -54,10 +54,10 @@ async def test_each_address_of_a_host_name_is_a_member(
 ) -> None:
     fake_dns(monkeypatch, {"etcd.test": ["127.0.0.2", "127.0.0.1"]})
     url = f"etcd://etcd.test:{etcd.port}"
-    with frozen_server(etcd.port):
+    with listen_without_responding(etcd.port):
         async with LockClient.from_url(url) as locks, locks.lock("a", wait_timeout=30):
             warnings = caplog.text.count("has known bugs")
-    kinds = await kinds_at(url)
+    kinds = await diagnose_finding_ids(url)
     assert "etcd-member-away" in kinds
     assert warnings == int("etcd-old-version" in kinds)
 
@@ -66,30 +66,30 @@ async def test_user_needs_the_prefix_alone_and_logs_in_again() -> None:
     """When logins are switched on, when its token has ended, and after a restart."""
     async with EtcdServer() as etcd:
         for name in ("root", "app"):
-            await etcd.ask("auth/user/add", name=name, password="se/cret")
-            await etcd.ask("auth/role/add", name=name)
-            await etcd.ask("auth/user/grant", user=name, role=name)
+            await etcd.request("auth/user/add", name=name, password="se/cret")
+            await etcd.request("auth/role/add", name=name)
+            await etcd.request("auth/user/grant", user=name, role=name)
         right = {"permType": "READWRITE", "key": b64("aiodlock:"), "range_end": b64("aiodlock;")}
-        await etcd.ask("auth/role/grant", name="app", perm=right)
+        await etcd.request("auth/role/grant", name="app", perm=right)
         url = etcd.url.replace("//", "//app:se%2Fcret@")
         async with LockClient.from_url(url, request_timeout=30) as locks, locks.lock("a") as lease:
-            await etcd.ask("auth/enable")
+            await etcd.request("auth/enable")
             assert await lease.extend() > 20
-            root = await etcd.ask("auth/authenticate", name="root", password="se/cret")
-            await etcd.ask("auth/user/changepw", root["token"], name="app", password="se/cret")
+            root = await etcd.request("auth/authenticate", name="root", password="se/cret")
+            await etcd.request("auth/user/changepw", root["token"], name="app", password="se/cret")
             assert await lease.extend() > 20
             etcd.restart()
             assert await lease.extend() > 20
-        await use(url)
-        assert "refused" not in await kinds_at(url)
-        assert await kinds_at(etcd.url) == {"refused"}
+        await exercise_lock(url)
+        assert "refused" not in await diagnose_finding_ids(url)
+        assert await diagnose_finding_ids(etcd.url) == {"refused"}
         for bad, words in [
             (etcd.url, "user name is empty"),
             (url.replace("%2F", ""), "authentication failed"),
             (url, "permission denied"),
         ]:
             with pytest.raises(NotAllowedError, match=words) as error:
-                await use(bad, "other:")
+                await exercise_lock(bad, "other:")
             assert error.value.name == "tried"
             assert "cret" not in str(error.value)
 
@@ -101,40 +101,47 @@ async def test_full_quota_is_named_and_a_holder_goes_on() -> None:
     ):
         async with locks.lock("a") as lease:
             with pytest.raises(AssertionError, match="space exceeded"):
-                await etcd.ask("kv/put", key=b64("large"), value=b64("x" * 600_000))
-            with pytest.raises(NoAnswer, match="quota is full"):
-                await locks._bound().store.acquire(
-                    Acquisition("b", "token"), ttl_ms=30_000, alive_ms=0, within=30
+                await etcd.request("kv/put", key=b64("large"), value=b64("x" * 600_000))
+            with pytest.raises(TransientError, match="quota is full"):
+                await locks._get_runtime().backend.acquire(
+                    Acquisition("b", "token"), ttl_ms=30_000, waiter_ttl_ms=0, timeout=30
                 )
             assert await lease.extend() > 20
         assert (await locks.lock("a").inspect()).holder is None
-        assert "etcd-quota-full" in await kinds_at(etcd.url)
+        assert "etcd-quota-full" in await diagnose_finding_ids(etcd.url)
 
 
 async def test_doctor_sees_a_lone_member_and_its_history(
-    etcd: EtcdServer, world: EtcdWorld
+    etcd: EtcdServer, harness: EtcdHarness
 ) -> None:
     passing = {"etcd-no-compaction", "etcd-whole-seconds"}
-    assert await kinds_at(etcd.url, ttl=20.5) >= {"memory", "etcd-few-members", *passing}
-    await world.lose_counter("a")
-    assert not await kinds_at(etcd.url) & {"could-not-see", *passing}
-    assert await world.left() == []
-    assert await kinds_at(world.url_at(_free_port())) == {"unreachable"}
+    assert await diagnose_finding_ids(etcd.url, ttl=20.5) >= {
+        "memory",
+        "etcd-few-members",
+        *passing,
+    }
+    await harness.delete_fencing_counter("a")
+    assert not await diagnose_finding_ids(etcd.url) & {"could-not-see", *passing}
+    assert await harness.leftovers() == []
+    assert await diagnose_finding_ids(harness.url_for_port(_find_free_port())) == {"unreachable"}
 
 
 async def test_commands_list_show_break_wait_and_run(
     etcd: EtcdServer,
-    world: EtcdWorld,
+    harness: EtcdHarness,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(_etcd_operators, "_PAGE", 2)
-    operator, locks = Operator(capsys, monkeypatch, etcd.url), await world.new(label="web")
+    monkeypatch.setattr(_etcd_diagnostics, "_PAGE_SIZE", 2)
+    operator, locks = (
+        CliRunner(capsys, monkeypatch, etcd.url),
+        await harness.new_client(label="web"),
+    )
     leases = [await locks.lock(name).acquire() for name in ("a", "a/%2F", "🔒")]
     running = await asyncio.create_subprocess_exec(
         *PROGRAM, "run", "--wait", "30", "a", "--", "sh", "-c", "exit 7"
     )
-    await until(lambda: waiters(locks, 1), 30)
+    await wait_until(lambda: has_waiters(locks, 1), 30)
     listed = (await operator("ls")).out
     assert all(name in listed for name in ("a/%2F", "🔒", "web"))
     assert "🔒" not in (await operator("ls", "a/*")).out

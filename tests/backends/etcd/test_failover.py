@@ -8,10 +8,16 @@ from collections.abc import AsyncIterator
 import pytest
 
 from aiodlock import LockClient
-from tests.contract.cases import waiters
-from tests.support.holders import hears
-from tests.support.polling import until
-from tests.support.servers.etcd import EtcdServer, EtcdWorld, cluster, kinds_at, url_of
+from tests.contract.cases import has_waiters
+from tests.support.holders import has_subscription
+from tests.support.polling import wait_until
+from tests.support.servers.etcd import (
+    EtcdHarness,
+    EtcdServer,
+    cluster_url,
+    diagnose_finding_ids,
+    start_cluster,
+)
 
 pytestmark = pytest.mark.deep
 
@@ -19,37 +25,37 @@ pytestmark = pytest.mark.deep
 @pytest.fixture
 async def members() -> AsyncIterator[list[EtcdServer]]:
     """The leader is the first."""
-    with cluster() as made:
+    with start_cluster() as made:
 
         async def find_leader() -> bool:
             made.append(made.pop(0))
             return await made[0].is_leader()
 
-        await until(find_leader)
+        await wait_until(find_leader)
         yield made
 
 
 async def test_lock_and_queue_outlive_the_leader(members: list[EtcdServer]) -> None:
-    url = url_of(*members)
-    assert "failover" in await kinds_at(url)
-    assert "etcd-one-address" in await kinds_at(members[0].url)
+    url = cluster_url(*members)
+    assert "failover" in await diagnose_finding_ids(url)
+    assert "etcd-one-address" in await diagnose_finding_ids(members[0].url)
     async with (
         LockClient.from_url(url, request_timeout=30) as ours,
         LockClient.from_url(url, request_timeout=30) as others,
     ):
         async with ours.lock("a", ttl=120) as lease:
             waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=90))
-            await until(lambda: waiters(ours, 1))
-            world = EtcdWorld(members[1])
-            before, _ = await world.keys("a")
+            await wait_until(lambda: has_waiters(ours, 1))
+            world = EtcdHarness(members[1])
+            before, _ = await world.list_keys("a")
             members[0].kill()
             # A frozen leader could come back and revoke the etcd lease that it knew.
             await lease.extend()
-            assert (await world.keys("a"))[0]["lease"] != before["lease"]
-            await until(lambda: hears(others))
+            assert (await world.list_keys("a"))[0]["lease"] != before["lease"]
+            await wait_until(lambda: has_subscription(others))
             assert not waiting.done()
         assert (await waiting).fencing_token == lease.fencing_token + 1  # It kept its place.
-    assert "etcd-member-away" in await kinds_at(url)
+    assert "etcd-member-away" in await diagnose_finding_ids(url)
 
 
 async def test_holder_at_a_member_without_a_majority_is_told_in_time(

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests.support.dns import route_by_address
-from tests.support.internals import Gateway, NoAnswer, Unreached, read_url
+from tests.support.internals import ConnectError, EtcdGateway, TransientError, parse_url
 from tests.support.servers.etcd import EtcdServer
 from tests.support.virtual.etcd import connect_without_sockets
 
@@ -54,49 +54,55 @@ async def member(monkeypatch: pytest.MonkeyPatch) -> Member:
     return member
 
 
-def new_gateway(hosts: str = "10.0.0.1") -> Gateway:
-    gateway = Gateway(read_url(f"etcd://{hosts}", port=2379, example=""), None, request_timeout=2)
+def new_gateway(hosts: str = "10.0.0.1") -> EtcdGateway:
+    gateway = EtcdGateway(
+        parse_url(f"etcd://{hosts}", default_port=2379, example=""), None, request_timeout=2
+    )
     gateway._should_check_version = False
     return gateway
 
 
 @pytest.fixture
-async def gateway(member: Member) -> AsyncIterator[Gateway]:
+async def gateway(member: Member) -> AsyncIterator[EtcdGateway]:
     async with aclosing(new_gateway()) as gateway:
         yield gateway
 
 
 async def test_proxy_variables_are_ignored(
-    gateway: Gateway, member: Member, monkeypatch: pytest.MonkeyPatch
+    gateway: EtcdGateway, member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("HTTP_PROXY", "http_proxy"):
         monkeypatch.setenv(name, "http://10.0.0.2:3128")
-    await gateway.ask("kv/put", {})
+    await gateway.request("kv/put", {})
     assert member.requests[0].startswith(b"POST /v3/kv/put ")
 
 
-async def test_connection_is_reused_without_cookies(member: Member, gateway: Gateway) -> None:
+async def test_connection_is_reused_without_cookies(member: Member, gateway: EtcdGateway) -> None:
     for _ in range(2):
-        await gateway.ask("kv/put", {})
+        await gateway.request("kv/put", {})
     assert len(member.transports) == 1
     assert b"cookie" not in member.requests[1].lower()
 
 
-async def test_redirect_is_not_followed(gateway: Gateway, member: Member) -> None:
+async def test_redirect_is_not_followed(gateway: EtcdGateway, member: Member) -> None:
     member.response = b"HTTP/1.1 307 x\r\nLocation: http://10.0.0.2/\r\nContent-Length: 0\r\n\r\n"
-    with pytest.raises(NoAnswer, match="not an answer of etcd"):
-        await gateway.ask("kv/put", {})
+    with pytest.raises(TransientError, match="not an answer of etcd"):
+        await gateway.request("kv/put", {})
 
 
-async def test_requests_do_not_queue_for_a_connection(gateway: Gateway, member: Member) -> None:
+async def test_requests_do_not_queue_for_a_connection(gateway: EtcdGateway, member: Member) -> None:
     member.response = b""
-    calls = asyncio.gather(*(gateway.ask("kv/put", {}) for _ in range(120)), return_exceptions=True)
+    calls = asyncio.gather(
+        *(gateway.request("kv/put", {}) for _ in range(120)), return_exceptions=True
+    )
     await asyncio.sleep(1)
     assert len(member.requests) == 120
     await calls
 
 
-async def test_stream_allows_long_silence_and_long_lines(gateway: Gateway, member: Member) -> None:
+async def test_stream_allows_long_silence_and_long_lines(
+    gateway: EtcdGateway, member: Member
+) -> None:
     member.response = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
     line = b"x" * (2 << 20) + b"\n"
     async with gateway.stream("watch", {}) as response:
@@ -106,29 +112,29 @@ async def test_stream_allows_long_silence_and_long_lines(gateway: Gateway, membe
 
 
 async def test_request_on_a_broken_connection_is_not_resent(
-    gateway: Gateway, member: Member
+    gateway: EtcdGateway, member: Member
 ) -> None:
-    await gateway.ask("kv/range", {})
+    await gateway.request("kv/range", {})
     member.response = None
-    with pytest.raises(NoAnswer, match="the connection was closed") as error:
-        await gateway.ask("kv/put", {})
-    assert not isinstance(error.value, Unreached)
+    with pytest.raises(TransientError, match="the connection was closed") as error:
+        await gateway.request("kv/put", {})
+    assert not isinstance(error.value, ConnectError)
     assert len(member.requests) == 2
 
 
 async def test_connect_timeout_means_that_nothing_was_sent(
-    gateway: Gateway, monkeypatch: pytest.MonkeyPatch
+    gateway: EtcdGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("aiohappyeyeballs.start_connection", lambda **_: asyncio.sleep(60))
-    with pytest.raises(Unreached, match="no answer within 2 s"):
-        await gateway.ask("kv/put", {})
+    with pytest.raises(ConnectError, match="no answer within 2 s"):
+        await gateway.request("kv/put", {})
 
 
-async def test_timeout_drops_idle_connections(gateway: Gateway, member: Member) -> None:
-    await asyncio.gather(*(gateway.ask("kv/range", {}) for _ in range(3)))
+async def test_timeout_drops_idle_connections(gateway: EtcdGateway, member: Member) -> None:
+    await asyncio.gather(*(gateway.request("kv/range", {}) for _ in range(3)))
     member.response = b""
-    with pytest.raises(NoAnswer, match="no answer within 2 s"):
-        await gateway.ask("kv/put", {})
+    with pytest.raises(TransientError, match="no answer within 2 s"):
+        await gateway.request("kv/put", {})
     await asyncio.sleep(0.01)
     assert [transport.is_closing() for transport in member.transports] == [True] * 3
 
@@ -136,19 +142,19 @@ async def test_timeout_drops_idle_connections(gateway: Gateway, member: Member) 
 async def test_request_aborted_by_a_failover_is_not_reported_as_a_timeout(member: Member) -> None:
     member.response = b""
     async with aclosing(new_gateway("10.0.0.1,10.0.0.2")) as gateway:
-        first = asyncio.create_task(gateway.ask("kv/put", {}))
+        first = asyncio.create_task(gateway.request("kv/put", {}))
         await asyncio.sleep(0.9)
-        with pytest.raises(NoAnswer, match="the request was aborted") as error:
-            await gateway.ask("kv/put", {})
-        assert not isinstance(error.value, Unreached)
-        with pytest.raises(NoAnswer, match="no answer within 1 s"):
+        with pytest.raises(TransientError, match="the request was aborted") as error:
+            await gateway.request("kv/put", {})
+        assert not isinstance(error.value, ConnectError)
+        with pytest.raises(TransientError, match="no answer within 1 s"):
             await first
 
 
 async def test_garbage_collection_closes_connections_silently(
     member: Member, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await new_gateway().ask("kv/put", {})
+    await new_gateway().request("kv/put", {})
     gc.collect()
     await asyncio.sleep(0.01)
     assert member.transports[0].is_closing()

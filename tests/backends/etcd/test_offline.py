@@ -8,7 +8,12 @@ from typing import Any
 import pytest
 
 from aiodlock import LockClient, ServerUnreachable
-from tests.support.internals import KINDS, _etcd_operators, _free_port, read_answer
+from tests.support.internals import (
+    FINDING_KINDS,
+    _etcd_diagnostics,
+    _find_free_port,
+    parse_response,
+)
 from tests.support.virtual.etcd import connect_without_sockets
 from tests.support.virtual.loop import VirtualLoop
 
@@ -46,7 +51,7 @@ def test_other_kinds_are_refused_with_a_sentence() -> None:
 async def test_closed_ports_are_named_and_leave_nothing_to_release(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    one, other = (f"127.0.0.1:{_free_port()}" for _ in range(2))
+    one, other = (f"127.0.0.1:{_find_free_port()}" for _ in range(2))
     async with LockClient.from_url(f"etcd://me:secret@{one},{other}", request_timeout=60) as locks:
         with pytest.raises(ServerUnreachable, match=f"{one}.*{other}"):
             await locks.lock("a").try_acquire()
@@ -90,7 +95,7 @@ async def test_another_service_grants_nothing(
 )
 def test_errors_of_calls_and_streams_are_read_in_both_forms(text: bytes) -> None:
     """3.6 has another version of the gateway than 3.4 and 3.5."""
-    assert read_answer(bytearray(text)) == {"code": 14, "message": "no leader"}
+    assert parse_response(bytearray(text)) == {"code": 14, "message": "no leader"}
 
 
 @pytest.mark.parametrize(
@@ -108,6 +113,6 @@ def test_errors_of_calls_and_streams_are_read_in_both_forms(text: bytes) -> None
     ],
 )
 def test_doctor_finds_what_is_wrong_with_one_member(change: Any, kind: str | None) -> None:
-    well = _etcd_operators.Member("1", 3, "3.5.28", 79, 100, False, 5, True)
-    found = _etcd_operators.findings([well._replace(**change), well], [], ttl=30)
-    assert [id_ for id_, _ in found if KINDS[id_].why] == ([kind] if kind else [])
+    well = _etcd_diagnostics.MemberStatus("1", 3, "3.5.28", 79, 100, False, 5, True)
+    found = _etcd_diagnostics.build_findings([well._replace(**change), well], [], ttl=30)
+    assert [id_ for id_, _ in found if FINDING_KINDS[id_].why] == ([kind] if kind else [])

@@ -25,11 +25,11 @@ async def fake(monkeypatch: pytest.MonkeyPatch) -> FakeEtcd:
     return cluster
 
 
-def client(hosts: str = IPS[0], **options: Any) -> LockClient:
+def create_client(hosts: str = IPS[0], **options: Any) -> LockClient:
     return LockClient.from_url(f"etcd://{hosts}", **options)
 
 
-async def cycle(locks: LockClient, **options: Any) -> None:
+async def acquire_and_release(locks: LockClient, **options: Any) -> None:
     assert await (await locks.lock("a", **options).acquire(wait_timeout=0)).release()
 
 
@@ -39,14 +39,14 @@ async def cycle(locks: LockClient, **options: Any) -> None:
 @pytest.mark.parametrize("hosts", ["all", "unknown,all", ",".join(IPS)])
 async def test_frozen_member_costs_half_a_request_timeout(fake: FakeEtcd, hosts: str) -> None:
     fake.members[0].is_frozen = True
-    async with client(hosts) as locks:
+    async with create_client(hosts) as locks:
         started = time.monotonic()
-        await cycle(locks)
+        await acquire_and_release(locks)
         assert 1 < time.monotonic() - started < 1.1
 
 
 async def test_frozen_member_is_left_before_a_short_lease_ends(fake: FakeEtcd) -> None:
-    async with client("all", request_timeout=30) as locks, locks.lock("a", ttl=3) as lease:
+    async with create_client("all", request_timeout=30) as locks, locks.lock("a", ttl=3) as lease:
         fake.members[0].is_frozen = True
         await asyncio.sleep(6)
         assert lease.state == "held"
@@ -57,7 +57,7 @@ async def test_host_name_is_resolved_again_on_reconnect(
     fake: FakeEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hosts = fake_dns(monkeypatch, {"moving": IPS[:1]})
-    async with client("moving") as locks, locks.lock("a") as lease:
+    async with create_client("moving") as locks, locks.lock("a") as lease:
         fake.members[0].is_frozen, hosts["moving"] = True, IPS[2:]
         await asyncio.sleep(40)
         assert lease.state == "held"
@@ -77,8 +77,8 @@ async def test_error_of_one_member_does_not_hide_the_others(
     fake: FakeEtcd, path: str, code: int, message: str
 ) -> None:
     fake.members[0].overrides[path] = {"code": code, "message": message}
-    async with client("me:secret@" + ",".join(IPS)) as locks:
-        await cycle(locks)
+    async with create_client("me:secret@" + ",".join(IPS)) as locks:
+        await acquire_and_release(locks)
 
 
 @pytest.mark.parametrize(
@@ -94,17 +94,17 @@ async def test_old_version_is_logged_once(
 ) -> None:
     first, second, _ = fake.members
     first.version, second.version = versions
-    async with client(",".join(IPS)) as locks:
+    async with create_client(",".join(IPS)) as locks:
         await asyncio.gather(*(locks.lock(name).inspect() for name in "abc"))
         first.is_frozen = True
-        await cycle(locks)
+        await acquire_and_release(locks)
     assert [message.split()[1] for message in caplog.messages] == reported
     assert all("3.4.42+, 3.5.28+, 3.6.9+" in message for message in caplog.messages)
     assert second.count("/version") <= 1
 
 
 async def test_former_leader_cannot_revoke_a_holder_or_a_waiter(fake: FakeEtcd) -> None:
-    async with client(ttl=6) as ours, client() as others:
+    async with create_client(ttl=6) as ours, create_client() as others:
         async with ours.lock("a"):
             waiting = asyncio.create_task(others.lock("a").acquire())
             await asyncio.sleep(1)
@@ -114,8 +114,8 @@ async def test_former_leader_cannot_revoke_a_holder_or_a_waiter(fake: FakeEtcd) 
 
 
 async def test_former_leader_cannot_revoke_a_lock_through_a_reused_lease(fake: FakeEtcd) -> None:
-    async with client() as locks:
-        await cycle(locks)
+    async with create_client() as locks:
+        await acquire_and_release(locks)
         await asyncio.sleep(28)
         freeze = asyncio.create_task(fake.freeze_leader(3))
         async with locks.lock("a"):
@@ -124,8 +124,8 @@ async def test_former_leader_cannot_revoke_a_lock_through_a_reused_lease(fake: F
 
 
 async def test_without_an_election_one_etcd_lease_is_enough(fake: FakeEtcd) -> None:
-    async with client() as locks:
-        await cycle(locks)
+    async with create_client() as locks:
+        await acquire_and_release(locks)
         async with locks.lock("a"):
             await asyncio.sleep(60)
     assert fake.members[0].count("lease/grant") == 1
@@ -135,7 +135,7 @@ async def test_without_an_election_one_etcd_lease_is_enough(fake: FakeEtcd) -> N
 
 
 async def test_request_timeout_applies_to_each_call_of_a_poll(fake: FakeEtcd) -> None:
-    async with client() as others, client(IPS[1], request_timeout=0.5) as locks:
+    async with create_client() as others, create_client(IPS[1], request_timeout=0.5) as locks:
         async with others.lock("a"):
             fake.members[1].delays["request_put"] = 0.3
             waiting = asyncio.create_task(locks.lock("a").acquire())
@@ -145,7 +145,11 @@ async def test_request_timeout_applies_to_each_call_of_a_poll(fake: FakeEtcd) ->
 
 
 async def test_wait_too_short_to_join_the_queue_raises_lock_timeout(fake: FakeEtcd) -> None:
-    async with client() as others, client(request_timeout=5) as locks, others.lock("a"):
+    async with (
+        create_client() as others,
+        create_client(request_timeout=5) as locks,
+        others.lock("a"),
+    ):
         fake.members[0].delays["DESCEND"] = 1.5
         with pytest.raises(LockTimeout):
             await locks.lock("a").acquire(wait_timeout=1)
@@ -154,8 +158,8 @@ async def test_wait_too_short_to_join_the_queue_raises_lock_timeout(fake: FakeEt
 async def test_close_sends_releases_that_timed_out_in_the_batch_queue(
     fake: FakeEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aiodlock._backends.etcd.batching._BATCH_MAX", 2)
-    async with client(request_timeout=1) as locks:
+    monkeypatch.setattr("aiodlock._backends.etcd.batching._MAX_BATCH_SIZE", 2)
+    async with create_client(request_timeout=1) as locks:
         leases = [await locks.lock(str(number)).acquire() for number in range(30)]
         fake.members[0].delays["request_delete_range"] = 0.2
     assert (fake.members[0].count("request_delete_range"), fake.keys) == (len(leases) / 2, {})
@@ -165,8 +169,8 @@ async def test_close_sends_releases_that_timed_out_in_the_batch_queue(
 
 
 async def test_releasing_client_ends_the_cooldown_on_time(fake: FakeEtcd) -> None:
-    async with client() as locks:
-        await cycle(locks, hold_at_least=2.05)
+    async with create_client() as locks:
+        await acquire_and_release(locks, hold_at_least=2.05)
         await asyncio.sleep(2.045)
         assert fake.keys
         await asyncio.sleep(0.01)
@@ -174,8 +178,8 @@ async def test_releasing_client_ends_the_cooldown_on_time(fake: FakeEtcd) -> Non
 
 
 async def test_overdue_cooldown_is_removed_after_a_long_outage(fake: FakeEtcd) -> None:
-    async with client() as locks:
-        await cycle(locks, hold_at_least=3600)
+    async with create_client() as locks:
+        await acquire_and_release(locks, hold_at_least=3600)
         await fake.outage(3700)
         await asyncio.sleep(2.001)
         assert not fake.keys
@@ -188,7 +192,7 @@ async def test_overdue_job_runs_when_the_outage_ends(fake: FakeEtcd) -> None:
     async def work(lease: Lease) -> None:
         runs.append(lease)
 
-    async with client() as locks:
+    async with create_client() as locks:
         job = asyncio.create_task(locks.run("job", work, every=20))
         await asyncio.sleep(18)
         await fake.outage(14)
@@ -201,7 +205,7 @@ async def test_overdue_job_runs_when_the_outage_ends(fake: FakeEtcd) -> None:
 async def test_failed_release_is_completed_after_an_outage_longer_than_the_ttl(
     fake: FakeEtcd,
 ) -> None:
-    async with client() as locks:
+    async with create_client() as locks:
         lease = await locks.lock("a").acquire()
         outage = asyncio.create_task(fake.outage(60))
         with pytest.raises(ServerUnreachable):
@@ -212,8 +216,8 @@ async def test_failed_release_is_completed_after_an_outage_longer_than_the_ttl(
 
 
 async def test_close_stops_retrying_the_cleanup(fake: FakeEtcd) -> None:
-    async with client() as locks:
-        await cycle(locks, hold_at_least=5)
+    async with create_client() as locks:
+        await acquire_and_release(locks, hold_at_least=5)
         outage = asyncio.create_task(fake.outage(60))
         await asyncio.sleep(30)
         started = time.monotonic()
@@ -226,11 +230,11 @@ async def test_elections_do_not_prolong_the_cooldown_of_a_closed_client(
     fake: FakeEtcd, wait_timeout: float
 ) -> None:
     started = time.monotonic()
-    async with client() as locks:
-        await cycle(locks, hold_at_least=20)
+    async with create_client() as locks:
+        await acquire_and_release(locks, hold_at_least=20)
     for delay in (7, 14, 19):
         asyncio.get_running_loop().call_later(delay, fake.elect_leader)
-    async with client() as locks:
+    async with create_client() as locks:
         while not (lease := await locks.lock("a").try_acquire(wait_timeout=wait_timeout)):  # noqa: ASYNC110
             await asyncio.sleep(0.5)
         assert 20 <= time.monotonic() - started < 20.6
@@ -238,15 +242,15 @@ async def test_elections_do_not_prolong_the_cooldown_of_a_closed_client(
 
 
 async def test_waiter_never_revokes_the_lease_of_a_live_holder(fake: FakeEtcd) -> None:
-    async with client() as ours, client() as others, ours.lock("a", ttl=3):
+    async with create_client() as ours, create_client() as others, ours.lock("a", ttl=3):
         assert await others.lock("a").try_acquire(wait_timeout=10) is None
 
 
 async def test_lagging_member_cannot_end_a_cooldown_early(fake: FakeEtcd) -> None:
-    async with client() as locks:
-        await cycle(locks, ttl=20)
+    async with create_client() as locks:
+        await acquire_and_release(locks, ttl=20)
         reusable = set(fake.leases)
-        await cycle(locks, hold_at_least=20)
+        await acquire_and_release(locks, hold_at_least=20)
         (key,) = fake.keys.values()
         assert key["lease"] not in reusable  # A former leader may have missed its renewal.
         fake.members[0].overrides["timetolive"] = {"header": {}, "TTL": -1}  # Not applied yet.

@@ -13,39 +13,41 @@ import asyncpg
 
 from aiodlock import Lock, LockClient
 from aiodlock.testing import LockServer
-from tests.contract.harness import UrlWorld, Way
-from tests.contract.test_shared_locks import OfKind
-from tests.support.internals import postgres_key_of
+from tests.contract.harness import ProxyFaults, UrlHarness
+from tests.contract.test_shared_locks import SharedLockClient
+from tests.support.internals import postgres_key_for
 
-_HELD = "name = $1 AND ends > clock_timestamp()"
-_LEFT = """
+_HELD_CONDITION = "name = $1 AND ends > clock_timestamp()"
+_LEFTOVERS_QUERY = """
 SELECT value FROM aiodlock_lease WHERE ends > now() OR seat > '' OR waiters <> 0
 UNION ALL SELECT token FROM aiodlock_waiter
 UNION ALL SELECT about FROM aiodlock_note WHERE result IS NOT NULL OR NOT $1"""
-_LIVES = """
+_TTLS_QUERY = """
 SELECT aiodlock_v1_left_s(greatest(ends, purge_at)) FROM aiodlock_lease
 UNION ALL SELECT aiodlock_v1_left_s(ends) FROM aiodlock_waiter"""
 
 
-class PostgresWorld(UrlWorld):
+class PostgresHarness(UrlHarness):
     label = "PostgreSQL"
-    calls = {call: call.encode() for call in ("acquire", "extend", "release")}  # noqa: RUF012
+    request_patterns = {call: call.encode() for call in ("acquire", "extend", "release")}  # noqa: RUF012
     admin: Any
-    kind: Callable[..., Lock] | None = None
+    lock_factory: Callable[..., Lock] | None = None
     """What the `lock` of its clients makes, if not a plain lock."""
 
     @property
     def url(self) -> str:
-        return self.url_at(self.port)
+        return self.url_for_port(self.port)
 
-    def url_at(self, port: int) -> str:
+    def url_for_port(self, port: int) -> str:
         return f"postgresql://postgres@127.0.0.1:{port}/postgres?sslmode=disable"
 
-    async def behind_proxies(self, **options: Any) -> tuple[LockClient, Way]:
-        locks, way = await super().behind_proxies(**options)
-        return cast(LockClient, OfKind(locks, self.kind) if self.kind else locks), way
+    async def new_proxied_client(self, **options: Any) -> tuple[LockClient, ProxyFaults]:
+        locks, network = await super().new_proxied_client(**options)
+        return cast(
+            LockClient, SharedLockClient(locks, self.lock_factory) if self.lock_factory else locks
+        ), network
 
-    async def at(self, url: str, **options: Any) -> LockClient:
+    async def new_client_from_url(self, url: str, **options: Any) -> LockClient:
         options = {**self.client_defaults, **options}
         return await self.enter_async_context(LockClient.from_url(url, **options))
 
@@ -55,46 +57,52 @@ class PostgresWorld(UrlWorld):
         self.callback(connection.terminate)
         return connection
 
-    async def value(self, name: str) -> Any:
-        return await self._about(name, f"SELECT value FROM aiodlock_lease WHERE {_HELD}")
+    async def get_value(self, name: str) -> Any:
+        return await self._query_lock(
+            name, f"SELECT value FROM aiodlock_lease WHERE {_HELD_CONDITION}"
+        )
 
-    async def life_s(self, name: str) -> Any:
-        query = f"SELECT aiodlock_v1_left_s(ends) FROM aiodlock_lease WHERE {_HELD}"
-        return await self._about(name, query)
+    async def get_ttl_s(self, name: str) -> Any:
+        query = f"SELECT aiodlock_v1_left_s(ends) FROM aiodlock_lease WHERE {_HELD_CONDITION}"
+        return await self._query_lock(name, query)
 
-    async def lives_s(self) -> list[float]:
-        return [row[0] for row in await self.admin.fetch(_LIVES)]
+    async def get_all_ttls_s(self) -> list[float]:
+        return [row[0] for row in await self.admin.fetch(_TTLS_QUERY)]
 
-    async def left(self, *, ignoring_tombstones: bool = False) -> list[str]:
-        return [row[0] for row in await self.admin.fetch(_LEFT, ignoring_tombstones)]
+    async def leftovers(self, *, ignore_tombstones: bool = False) -> list[str]:
+        return [row[0] for row in await self.admin.fetch(_LEFTOVERS_QUERY, ignore_tombstones)]
 
-    async def put(self, name: str, value: str) -> None:
+    async def set_value(self, name: str, value: str) -> None:
         query = """INSERT INTO aiodlock_lease VALUES ($1, '', $2, now() + '30 s')
             ON CONFLICT (name, seat) DO UPDATE SET value = $2, ends = excluded.ends"""
-        await self._about(name, query, value)
+        await self._query_lock(name, query, value)
 
     async def delete(self, name: str) -> None:
-        await self._about(name, f"UPDATE aiodlock_lease SET ends = 'epoch' WHERE {_HELD}")
+        await self._query_lock(
+            name, f"UPDATE aiodlock_lease SET ends = 'epoch' WHERE {_HELD_CONDITION}"
+        )
 
-    async def lose_counter(self, name: str) -> None:
-        await self._about(name, "DELETE FROM aiodlock_lease WHERE name = $1")
+    async def delete_fencing_counter(self, name: str) -> None:
+        await self._query_lock(name, "DELETE FROM aiodlock_lease WHERE name = $1")
 
     async def set_clock_back(self, name: str) -> None:
-        await self._about(name, f"UPDATE aiodlock_lease SET ends = ends + '1 h' WHERE {_HELD}")
+        await self._query_lock(
+            name, f"UPDATE aiodlock_lease SET ends = ends + '1 h' WHERE {_HELD_CONDITION}"
+        )
 
-    async def _about(self, name: str, query: str, *more: object) -> Any:
-        return await self.admin.fetchval(query, postgres_key_of("aiodlock:", name), *more)
+    async def _query_lock(self, name: str, query: str, *args: object) -> Any:
+        return await self.admin.fetchval(query, postgres_key_for("aiodlock:", name), *args)
 
 
 @asynccontextmanager
-async def on_postgres(server: LockServer) -> AsyncIterator[PostgresWorld]:
+async def postgres_harness(server: LockServer) -> AsyncIterator[PostgresHarness]:
     """With empty tables."""
-    async with PostgresWorld(server.port) as world:
-        world.admin = await asyncpg.connect(world.url)
-        world.push_async_callback(world.admin.close)
+    async with PostgresHarness(server.port) as harness:
+        harness.admin = await asyncpg.connect(harness.url)
+        harness.push_async_callback(harness.admin.close)
         for table in ("lease", "waiter", "note"):
-            await world.admin.execute(f"DELETE FROM aiodlock_{table}")
-        yield world
+            await harness.admin.execute(f"DELETE FROM aiodlock_{table}")
+        yield harness
 
 
 class PgBouncer(LockServer):
@@ -111,7 +119,7 @@ class PgBouncer(LockServer):
     def url(self) -> str:
         return f"postgresql://app:se%2Fcret@127.0.0.1:{self.port}/postgres"
 
-    def _command(self, working_dir: Path) -> list[str]:
+    def _build_command(self, working_dir: Path) -> list[str]:
         program = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
         assert program, "these tests need PgBouncer: apt-get install pgbouncer"
         lines = (
@@ -127,4 +135,4 @@ class PgBouncer(LockServer):
         return [program, str(working_dir / "ini")]
 
     def _is_ready(self) -> bool:
-        return "process up" in self._log_tail()
+        return "process up" in self._read_log_tail()

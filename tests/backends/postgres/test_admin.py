@@ -9,45 +9,49 @@ import pytest
 
 from aiodlock import NotAllowedError
 from aiodlock.testing import LockServer
-from tests.backends.postgres.harness import PgBouncer, PostgresWorld
-from tests.contract.cases import waiters
-from tests.support.cli_runner import PROGRAM, Operator
-from tests.support.polling import until
-from tests.support.servers.sql import POSTGRES_KINDS, over_asyncpg
+from tests.backends.postgres.harness import PgBouncer, PostgresHarness
+from tests.contract.cases import has_waiters
+from tests.support.cli_runner import PROGRAM, CliRunner
+from tests.support.polling import wait_until
+from tests.support.servers.sql import POSTGRES_CONNECTIONS, connect_asyncpg
 
 pytestmark = pytest.mark.deep
 
 
 @pytest.fixture
-def operator(
-    pg: PostgresWorld, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> Operator:
-    return Operator(capsys, monkeypatch, pg.url)
+def cli(
+    pg: PostgresHarness, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> CliRunner:
+    return CliRunner(capsys, monkeypatch, pg.url)
 
 
 async def test_set_up_is_asked_for_and_the_documented_rights_are_enough(
-    pg: PostgresWorld, operator: Operator, caplog: pytest.LogCaptureFixture
+    pg: PostgresHarness, cli: CliRunner, caplog: pytest.LogCaptureFixture
 ) -> None:
     await pg.admin.execute("CREATE SCHEMA s; CREATE USER app; GRANT USAGE ON SCHEMA s TO app")
     pg.push_async_callback(pg.admin.execute, "DROP SCHEMA s CASCADE; DROP USER app")
     owner = f"{pg.url}&search_path=s"
     app = owner.replace("postgres@", "app:secret@")
-    lock = (await pg.at(app)).lock("a")
+    lock = (await pg.new_client_from_url(app)).lock("a")
     with pytest.raises(NotAllowedError, match="aiodlock postgres create"):
         await lock.acquire()
-    assert "aiodlock postgres create" in " ".join(
-        (await operator("doctor", "--url", app)).out.split()
-    )
-    for url, code in ((app, 77), (pg.url_at(1), 69), ("redis://h", 64), (owner, 0), (owner, 0)):
-        told = await operator("postgres", "create", "--url", url)
+    assert "aiodlock postgres create" in " ".join((await cli("doctor", "--url", app)).out.split())
+    for url, code in (
+        (app, 77),
+        (pg.url_for_port(1), 69),
+        ("redis://h", 64),
+        (owner, 0),
+        (owner, 0),
+    ):
+        told = await cli("postgres", "create", "--url", url)
         assert (told.code, "secret" in told.err) == (code, False)
     with pytest.raises(NotAllowedError, match="permission denied for table aiodlock_lease"):
         await lock.acquire()
-    report = (await operator("doctor", "--json", "--url", app)).out
+    report = (await cli("doctor", "--json", "--url", app)).out
     assert "postgres-rights" in report
     assert "locks are in the schema s; also installed in: public" in report
     await pg.admin.execute("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA s TO app")
-    async with lock as lease, over_asyncpg(app) as desk, desk.transaction():
+    async with lock as lease, connect_asyncpg(app) as desk, desk.transaction():
         await lease.guard(desk.connection)
         assert await lock.try_acquire(wait_timeout=0.2) is None
     made = await pg.admin.fetch(
@@ -59,69 +63,69 @@ async def test_set_up_is_asked_for_and_the_documented_rights_are_enough(
 
 
 async def test_printed_sql_runs_on_every_driver_at_once_beside_a_writer(
-    pg: PostgresWorld, postgres: LockServer, operator: Operator
+    pg: PostgresHarness, postgres: LockServer, cli: CliRunner
 ) -> None:
-    sql = (await operator("postgres", "sql")).out
+    sql = (await cli("postgres", "sql")).out
 
     async def migrate(kind: str) -> None:
-        async with POSTGRES_KINDS[kind](postgres.url) as desk, desk.transaction():
-            await desk.rows(sql)
+        async with POSTGRES_CONNECTIONS[kind](postgres.url) as desk, desk.transaction():
+            await desk.fetch_all(sql)
 
     async with pg.admin.transaction():
         await pg.admin.execute("DELETE FROM aiodlock_lease")
-        await asyncio.wait_for(asyncio.gather(*map(migrate, POSTGRES_KINDS)), 20)
+        await asyncio.wait_for(asyncio.gather(*map(migrate, POSTGRES_CONNECTIONS)), 20)
     assert "%" not in sql
 
 
-async def test_operator_sees_and_breaks_a_lock(pg: PostgresWorld, operator: Operator) -> None:
-    locks, name = await pg.new(), "鍵{%41}"
+async def test_operator_sees_and_breaks_a_lock(pg: PostgresHarness, cli: CliRunner) -> None:
+    locks, name = await pg.new_client(), "鍵{%41}"
     lease = await locks.lock(name).acquire()
     waiting = asyncio.create_task(locks.lock(name).acquire())
-    await until(lambda: waiters(locks, 1, name=name))
-    async with locks.reader("read"), (await pg.new(prefix="aiodlock:x")).lock("foreign"):
-        listed = (await operator("ls")).out
+    await wait_until(lambda: has_waiters(locks, 1, name=name))
+    async with locks.reader("read"), (await pg.new_client(prefix="aiodlock:x")).lock("foreign"):
+        listed = (await cli("ls")).out
         assert [each in listed for each in (name, "read", "foreign")] == [True, True, False]
-        assert name in (await operator("ls", "鍵{*")).out
-    shown = (await operator("show", name, "--json")).json
+        assert name in (await cli("ls", "鍵{*")).out
+    shown = (await cli("show", name, "--json")).json
     fence = await pg.admin.fetchval(
         "SELECT fence FROM aiodlock_lease WHERE name = $1", shown["key"]
     )
     assert shown["fencing_token"] == fence == lease.fencing_token
-    assert (await operator("break", "--yes", name)).code == 0
+    assert (await cli("break", "--yes", name)).code == 0
     assert not await lease.release()
     assert await (await waiting).release()
-    assert (await operator("wait", name)).code == 0
+    assert (await cli("wait", name)).code == 0
 
 
 @pytest.mark.parametrize("kind", ["lock", "writer"])
 async def test_guard_that_outlives_its_lease_is_reported(
-    pg: PostgresWorld,
-    operator: Operator,
+    pg: PostgresHarness,
+    cli: CliRunner,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
     kind: str,
 ) -> None:
-    lock, connection = getattr(await pg.new(), kind)("a"), await pg.connect()
+    lock, connection = getattr(await pg.new_client(), kind)("a"), await pg.connect()
     await connection.execute("BEGIN")
     async with lock as lease:
         await lease.guard(connection)
-        assert (await operator("show", "a", "--json")).json["guard_pids"] == []
+        assert (await cli("show", "a", "--json")).json["guard_pids"] == []
     remedy = f"SELECT pg_terminate_backend({connection.get_server_pid()})"
-    assert "guarded" in (await operator("ls")).out
-    assert remedy in (await operator("show", "a")).out
-    assert remedy in (await operator("break", "--yes", "a")).err
-    monkeypatch.setattr("aiodlock._core.acquire.PATIENCE_S", 0)
+    assert "guarded" in (await cli("ls")).out
+    assert remedy in (await cli("show", "a")).out
+    assert remedy in (await cli("break", "--yes", "a")).err
+    monkeypatch.setattr("aiodlock._core.acquire.MAX_OUTAGE_S", 0)
     waiting = asyncio.create_task(lock.acquire(wait_timeout=30))
-    await until(lambda: "until its guarded transaction ends" in caplog.text)
+    await wait_until(lambda: "until its guarded transaction ends" in caplog.text)
     await pg.admin.execute(remedy)
     assert await (await waiting).release()
 
 
 async def test_doctor_tells_of_each_danger_only_where_it_is(
-    pg: PostgresWorld, operator: Operator, monkeypatch: pytest.MonkeyPatch
+    pg: PostgresHarness, cli: CliRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def found(url: str) -> set[str]:
-        words = (await operator("doctor", "--json", "--url", url)).out.split('"')
+        words = (await cli("doctor", "--json", "--url", url)).out.split('"')
         return {word.removeprefix("postgres-") for word in words if word.startswith("postgres-")}
 
     assert await found(pg.url) == {"no-fsync", "no-idle-timeout"}
@@ -131,7 +135,7 @@ async def test_doctor_tells_of_each_danger_only_where_it_is(
     assert await found(f"{pg.url}&default_transaction_read_only=on") == {"no-fsync", "read-only"}
     standby = await asyncpg.connect(f"{pg.url}&replication=database")
     pg.push_async_callback(standby.close)
-    monkeypatch.setattr("aiodlock._backends.postgres.diagnostics._LONG_S", 0)
+    monkeypatch.setattr("aiodlock._backends.postgres.diagnostics._LONG_TRANSACTION_S", 0)
     async with PgBouncer(pg.port) as pooler, pg.admin.transaction(isolation="repeatable_read"):
         await pg.admin.execute("SELECT 1")
         assert await found(pooler.url) == {"no-fsync", "pooler", "standby-lags", "dead-rows"}

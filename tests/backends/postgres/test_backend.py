@@ -20,17 +20,17 @@ from aiodlock import (
     ServerUnreachable,
 )
 from aiodlock.testing import LockServer
-from tests.backends.postgres.harness import PgBouncer, PostgresWorld
-from tests.contract.cases import dying_waiter, hears, two, waiters
-from tests.support.holders import begin_to_hear
-from tests.support.internals import TTL_MAX_S
-from tests.support.polling import HANG_LIMIT_S, until
-from tests.support.processes.base import output_of
+from tests.backends.postgres.harness import PgBouncer, PostgresHarness
+from tests.contract.cases import add_dead_waiter, has_waiters, new_client_pair, receives_wakeups
+from tests.support.holders import ensure_subscribed
+from tests.support.internals import MAX_TTL_S
+from tests.support.polling import HANG_TIMEOUT_S, wait_until
+from tests.support.processes.base import check_output
 
 pytestmark = pytest.mark.deep
 
 
-async def most_inside(locks: Sequence[Lock]) -> int:
+async def measure_peak_holders(locks: Sequence[Lock]) -> int:
     """Each is held once, for a moment; how many were inside together."""
     inside = most = 0
 
@@ -46,42 +46,42 @@ async def most_inside(locks: Sequence[Lock]) -> int:
     return most
 
 
-async def test_downgrade_lets_in_more_readers_than_one_call_does(pg: PostgresWorld) -> None:
-    ours, others = await two(pg)
+async def test_downgrade_lets_in_more_readers_than_one_call_does(pg: PostgresHarness) -> None:
+    ours, others = await new_client_pair(pg)
     async with ours.writer("a") as lease:
         readers = asyncio.gather(*(others.reader("a").acquire() for _ in range(120)))
-        await until(lambda: pg.admin.fetchval("SELECT count(*) = 120 FROM aiodlock_waiter"))
+        await wait_until(lambda: pg.admin.fetchval("SELECT count(*) = 120 FROM aiodlock_waiter"))
         await lease.downgrade()
         leases = await readers
         told = await ours.reader("a").inspect()
         assert [holder.access for holder in told.holders] == ["reading"] * 121
     assert await ours.writer("a").try_acquire() is None
     await asyncio.gather(*(lease.release() for lease in leases))
-    assert await pg.left() == []
+    assert await pg.leftovers() == []
 
 
-async def test_smallest_number_of_permits_counts_and_kinds_do_not_mix(pg: PostgresWorld) -> None:
-    locks = await pg.new()
+async def test_smallest_number_of_permits_counts_and_kinds_do_not_mix(pg: PostgresHarness) -> None:
+    locks = await pg.new_client()
     async with locks.semaphore("a", permits=2), locks.semaphore("a", permits=9):
         assert await locks.semaphore("a", permits=9).try_acquire() is None
         for other in (locks.lock("a"), locks.reader("a")):
             with pytest.raises(NameTakenError):
                 await other.try_acquire()
-    async with locks.lock("a", ttl=TTL_MAX_S):
+    async with locks.lock("a", ttl=MAX_TTL_S):
         with pytest.raises(NameTakenError):
             await locks.reader("a").try_acquire()
 
 
-async def test_crowd_shares_one_connection_and_does_not_deadlock(pg: PostgresWorld) -> None:
-    (one, way), other = await pg.behind_proxies(), await pg.new()
+async def test_crowd_shares_one_connection_and_does_not_deadlock(pg: PostgresHarness) -> None:
+    (one, way), other = await pg.new_proxied_client(), await pg.new_client()
     names = [str(number) for number in range(300)]
-    await most_inside([*map(one.lock, names), *map(other.lock, reversed(names))])
+    await measure_peak_holders([*map(one.lock, names), *map(other.lock, reversed(names))])
     assert way.proxy.connections == 1
-    assert await pg.left(ignoring_tombstones=True) == []
+    assert await pg.leftovers(ignore_tombstones=True) == []
 
 
-async def test_row_that_is_locked_by_hand_stops_only_its_own_name(pg: PostgresWorld) -> None:
-    locks, way = await pg.behind_proxies()
+async def test_row_that_is_locked_by_hand_stops_only_its_own_name(pg: PostgresHarness) -> None:
+    locks, way = await pg.new_proxied_client()
     block = AsyncExitStack()
     await block.enter_async_context(await locks.lock("a").acquire())
     async with pg.admin.transaction():
@@ -94,11 +94,11 @@ async def test_row_that_is_locked_by_hand_stops_only_its_own_name(pg: PostgresWo
     with pytest.raises(LeaseLostError):  # A release that was skipped has not removed it.
         await releasing
     assert await (await waiting).release()
-    assert (await pg.left(), way.proxy.connections) == ([], 1)
+    assert (await pg.leftovers(), way.proxy.connections) == ([], 1)
 
 
-async def test_extension_overtakes_large_results(pg: PostgresWorld) -> None:
-    locks, all_run = await pg.new(), asyncio.Barrier(21)
+async def test_extension_overtakes_large_results(pg: PostgresHarness) -> None:
+    locks, all_run = await pg.new_client(), asyncio.Barrier(21)
 
     async def work() -> str:
         await all_run.wait()
@@ -112,42 +112,44 @@ async def test_extension_overtakes_large_results(pg: PostgresWorld) -> None:
         assert not all(run.done() for run in runs)
 
 
-async def test_largest_result_of_any_bytes_comes_back(pg: PostgresWorld) -> None:
+async def test_largest_result_of_any_bytes_comes_back(pg: PostgresHarness) -> None:
     result = bytes(range(250)) * 4000
-    run = (await pg.new()).once("a", keep=20, dumps=bytes, loads=bytes)(asyncio.sleep)
+    run = (await pg.new_client()).once("a", keep=20, dumps=bytes, loads=bytes)(asyncio.sleep)
     assert await run(0, result) == await run(0, b"not run") == result
 
 
-async def test_acquire_that_arrives_after_its_release_takes_nothing(pg: PostgresWorld) -> None:
-    locks, way = await pg.behind_proxies()
+async def test_acquire_that_arrives_after_its_release_takes_nothing(pg: PostgresHarness) -> None:
+    locks, way = await pg.new_proxied_client()
     await locks.lock("a").inspect()
     late = way.proxy.delay_requests(1.5, b"acquire")
     acquiring = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
-    await late.used.wait()
+    await late.exhausted.wait()
     way.proxy.kill_connections()
     await (await acquiring).release()
-    await until(lambda: len(way.proxy._links) == 1)  # The old one has delivered all it had.
+    await wait_until(
+        lambda: len(way.proxy._connections) == 1
+    )  # The old one has delivered all it had.
     await locks.lock("a").inspect()
-    assert await pg.left(ignoring_tombstones=True) == []
-    assert len(await pg.left()) == 1
+    assert await pg.leftovers(ignore_tombstones=True) == []
+    assert len(await pg.leftovers()) == 1
 
 
-async def test_deadline_is_measured_from_before_the_request(pg: PostgresWorld) -> None:
-    locks, way = await pg.behind_proxies(request_timeout=HANG_LIMIT_S)
+async def test_deadline_is_measured_from_before_the_request(pg: PostgresHarness) -> None:
+    locks, way = await pg.new_proxied_client(request_timeout=HANG_TIMEOUT_S)
     await (await locks.lock("a").acquire()).release()
-    way.proxy.delay_replies(1, pg.calls["acquire"], n=1)
+    way.proxy.delay_replies(1, pg.request_patterns["acquire"], n=1)
     async with locks.lock("a", ttl=30, auto_extend=False) as lease:
         assert lease.remaining <= 29
-        way.proxy.delay_replies(1, pg.calls["extend"], n=1)
+        way.proxy.delay_replies(1, pg.request_patterns["extend"], n=1)
         await lease.extend()
         assert lease.remaining <= 29
 
 
 @pytest.mark.parametrize("kind", ["lock", "writer"])
 async def test_fencing_token_increases_after_the_clock_is_set_back(
-    pg: PostgresWorld, kind: str
+    pg: PostgresHarness, kind: str
 ) -> None:
-    lock = getattr(await pg.new(), kind)("a")
+    lock = getattr(await pg.new_client(), kind)("a")
     await (await lock.acquire()).release()
     # Tokens are timestamps in microseconds, so this is like setting the clock back an hour.
     last_token = await pg.admin.fetchval(
@@ -157,36 +159,41 @@ async def test_fencing_token_increases_after_the_clock_is_set_back(
         assert lease.fencing_token > last_token
 
 
-async def test_silent_connection_is_replaced(pg: PostgresWorld) -> None:
-    locks, way = await pg.behind_proxies(request_timeout=0.5)
+async def test_silent_connection_is_replaced(pg: PostgresHarness) -> None:
+    locks, way = await pg.new_proxied_client(request_timeout=0.5)
     way.proxy.drop_replies(matching=b"acquire")
     async with locks.lock("a", wait_timeout=20):
         assert way.proxy.connections > 1
 
 
-async def test_lease_shorter_than_a_request_outlives_a_silent_connection(pg: PostgresWorld) -> None:
-    locks, way = await pg.behind_proxies()
+async def test_lease_shorter_than_a_request_outlives_a_silent_connection(
+    pg: PostgresHarness,
+) -> None:
+    locks, way = await pg.new_proxied_client()
     way.proxy.drop_replies(matching=b"extend")
     async with locks.lock("a", ttl=3) as lease:
-        await until(lambda: way.proxy.connections > 1 and lease.state == "held")
+        await wait_until(lambda: way.proxy.connections > 1 and lease.state == "held")
         way.proxy.kill_connections()  # Otherwise the release waits for the silent one.
 
 
-async def test_stranger_who_reads_the_tables_cannot_forge_a_grant(pg: PostgresWorld) -> None:
-    ours, others = await two(pg)
-    await begin_to_hear(others)
+async def test_stranger_who_reads_the_tables_cannot_forge_a_grant(pg: PostgresHarness) -> None:
+    ours, others = await new_client_pair(pg)
+    await ensure_subscribed(others)
     async with ours.lock("a") as lease:
         waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
-        await until(lambda: waiters(ours, 1))
+        await wait_until(lambda: has_waiters(ours, 1))
         for end in (f"/{lease.fencing_token + 1}", "/0", "/nonsense"):
             await pg.admin.execute("SELECT aiodlock_v1_tell(token || $1) FROM aiodlock_waiter", end)
             assert not (await asyncio.wait([waiting], timeout=0.1))[0]
     await (await waiting).release()
 
 
-async def test_lease_outlives_a_stop_and_a_crash(pg: PostgresWorld, postgres: LockServer) -> None:
+async def test_lease_outlives_a_stop_and_a_crash(pg: PostgresHarness, postgres: LockServer) -> None:
     """Also where the default is not to wait for the disk."""
-    ours, others = await pg.at(f"{pg.url}&synchronous_commit=off"), await pg.new()
+    ours, others = (
+        await pg.new_client_from_url(f"{pg.url}&synchronous_commit=off"),
+        await pg.new_client(),
+    )
     await others.lock("a").inspect()
     async with ours.lock("a") as lease:
         postgres.pause()
@@ -197,29 +204,29 @@ async def test_lease_outlives_a_stop_and_a_crash(pg: PostgresWorld, postgres: Lo
             postgres.restart()
         waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
         assert await lease.extend(600) > 300
-        await until(lambda: hears(others))
+        await wait_until(lambda: receives_wakeups(others))
         assert not waiting.done()
     async with await waiting as later:
         assert later.fencing_token > lease.fencing_token
 
 
-async def test_rows_that_were_deleted_by_hand_keep_nobody_waiting(pg: PostgresWorld) -> None:
-    ours, others = await two(pg)
+async def test_rows_that_were_deleted_by_hand_keep_nobody_waiting(pg: PostgresHarness) -> None:
+    ours, others = await new_client_pair(pg)
     lease = await ours.lock("a").acquire()
     waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
-    await until(lambda: waiters(ours, 1))
-    await pg.lose_counter("a")
+    await wait_until(lambda: has_waiters(ours, 1))
+    await pg.delete_fencing_counter("a")
     assert await (await waiting).release()
     assert not await lease.release()
-    assert await pg.left() == []
+    assert await pg.leftovers() == []
 
 
-async def test_old_rows_are_purged_unless_they_are_in_use(pg: PostgresWorld) -> None:
-    locks = await pg.new()
+async def test_old_rows_are_purged_unless_they_are_in_use(pg: PostgresHarness) -> None:
+    locks = await pg.new_client()
     async with locks.lock("a") as old:
-        await dying_waiter(locks, alive_s=20)
+        await add_dead_waiter(locks, waiter_ttl_s=20)
     await locks.once("result", keep=20)(asyncio.sleep)(0)
-    await dying_waiter(locks, alive_s=20)
+    await add_dead_waiter(locks, waiter_ttl_s=20)
     for table in ("lease", "waiter", "note"):
         await pg.admin.execute(f"UPDATE aiodlock_{table} SET ends = 'epoch'")
     async with locks.lock("held"), locks.reader("read"):
@@ -227,58 +234,64 @@ async def test_old_rows_are_purged_unless_they_are_in_use(pg: PostgresWorld) -> 
         async with locks.lock("new"):
             rows = await pg.admin.fetch("SELECT name FROM aiodlock_lease")
     assert {row[0] for row in rows} == {f"aiodlock:{{{name}}}" for name in ("held", "read", "new")}
-    assert await pg.left() == []
+    assert await pg.leftovers() == []
     async with locks.lock("a") as new:
         assert new.fencing_token > old.fencing_token
 
 
 @pytest.mark.parametrize("is_pooled", [False, True])
 async def test_serializable_default_beside_a_long_transaction_fails_no_call(
-    pg: PostgresWorld, is_pooled: bool, caplog: pytest.LogCaptureFixture
+    pg: PostgresHarness, is_pooled: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A call that failed would leave a tombstone."""
     await pg.admin.execute("ALTER ROLE postgres SET default_transaction_isolation = serializable")
     pg.push_async_callback(pg.admin.execute, "ALTER ROLE postgres RESET ALL")
     place = await pg.enter_async_context(PgBouncer(pg.port)) if is_pooled else pg
-    clients = [await pg.at(place.url) for _ in range(3)]
+    clients = [await pg.new_client_from_url(place.url) for _ in range(3)]
     async with pg.admin.transaction(isolation="repeatable_read"):
         await pg.admin.execute("SELECT FROM aiodlock_lease")
-        assert await most_inside([locks.lock("a") for locks in clients] * 8) == 1
-        assert await most_inside([locks.semaphore("b", permits=3) for locks in clients] * 8) <= 3
-    assert await pg.left() == []
+        assert await measure_peak_holders([locks.lock("a") for locks in clients] * 8) == 1
+        assert (
+            await measure_peak_holders([locks.semaphore("b", permits=3) for locks in clients] * 8)
+            <= 3
+        )
+    assert await pg.leftovers() == []
     assert caplog.text.count("waiters poll instead") == 3 * is_pooled
 
 
 @pytest.mark.usefixtures("no_periodic_polls")
-async def test_first_waiter_behind_a_pooler_asks_before_its_own_time(pg: PostgresWorld) -> None:
+async def test_first_waiter_behind_a_pooler_asks_before_its_own_time(pg: PostgresHarness) -> None:
     pooler = await pg.enter_async_context(PgBouncer(pg.port))
-    ours, others = await pg.new(), await pg.at(pooler.url)
+    ours, others = await pg.new_client(), await pg.new_client_from_url(pooler.url)
     async with ours.lock("a", ttl=600):
         seldom = Backoff(initial=600, maximum=600)
         waiting = asyncio.create_task(others.lock("a", retry=seldom).acquire())
-        await until(lambda: waiters(ours, 1))
-    await (await asyncio.wait_for(waiting, HANG_LIMIT_S)).release()
+        await wait_until(lambda: has_waiters(ours, 1))
+    await (await asyncio.wait_for(waiting, HANG_TIMEOUT_S)).release()
 
 
-async def test_crowd_behind_a_pooler_asks_as_seldom_as_one_that_hears(pg: PostgresWorld) -> None:
-    locks = await pg.at((await pg.enter_async_context(PgBouncer(pg.port))).url)
+async def test_crowd_behind_a_pooler_asks_as_seldom_as_one_that_hears(pg: PostgresHarness) -> None:
+    locks = await pg.new_client_from_url((await pg.enter_async_context(PgBouncer(pg.port))).url)
     async with locks.lock("a"):
-        waiting = asyncio.gather(most_inside([locks.lock("a") for _ in range(110)]))
-        await until(lambda: hears(locks))
+        waiting = asyncio.gather(measure_peak_holders([locks.lock("a") for _ in range(110)]))
+        await wait_until(lambda: receives_wakeups(locks))
     assert list(await waiting) == [1]
 
 
 @pytest.mark.usefixtures("no_periodic_polls")
-async def test_pooler_in_session_mode_passes_messages_on(pg: PostgresWorld) -> None:
+async def test_pooler_in_session_mode_passes_messages_on(pg: PostgresHarness) -> None:
     pooler = await pg.enter_async_context(PgBouncer(pg.port, "pool_mode = session"))
-    ours, others = await pg.new(), await pg.at(f"{pooler.url}?pooler=session")
+    ours, others = (
+        await pg.new_client(),
+        await pg.new_client_from_url(f"{pooler.url}?pooler=session"),
+    )
     async with ours.lock("a", ttl=600):
         waiting = asyncio.create_task(others.lock("a").acquire())
-        await until(lambda: hears(others))
-    await (await asyncio.wait_for(waiting, HANG_LIMIT_S)).release()
+        await wait_until(lambda: receives_wakeups(others))
+    await (await asyncio.wait_for(waiting, HANG_TIMEOUT_S)).release()
 
 
-async def test_tls_and_password_are_checked(pg: PostgresWorld) -> None:
+async def test_tls_and_password_are_checked(pg: PostgresHarness) -> None:
     """By way of PgBouncer: the server of the wheel has no TLS."""
     files, authority = Path(pg.enter_context(tempfile.TemporaryDirectory())), trustme.CA()
     await asyncio.to_thread(files.chmod, 0o755)
@@ -288,14 +301,20 @@ async def test_tls_and_password_are_checked(pg: PostgresWorld) -> None:
     own = (f"client_tls_{what}_file = {files}/own" for what in ("key", "cert"))
     pooler = await pg.enter_async_context(PgBouncer(pg.port, "client_tls_sslmode = require", *own))
     url = f"{pooler.url}?ssl=verify-full&sslrootcert={files}".replace("127.0.0.1", "localhost")
-    assert await most_inside([(await pg.at(f"{url}/good")).lock("a")]) == 1
+    assert (
+        await measure_peak_holders([(await pg.new_client_from_url(f"{url}/good")).lock("a")]) == 1
+    )
     with pytest.raises(ServerUnreachable, match="certificate"):
-        await (await pg.at(f"{url}/bad")).lock("a").try_acquire()
+        await (await pg.new_client_from_url(f"{url}/bad")).lock("a").try_acquire()
     with pytest.raises(ServerUnreachable, match="sslrootcert"):
-        await (await pg.at(f"{url}/missing")).lock("a").try_acquire()
+        await (await pg.new_client_from_url(f"{url}/missing")).lock("a").try_acquire()
     for wrong in (":wrong", ""):
         with pytest.raises(NotAllowedError, match="password"):
-            await (await pg.at(f"{url}/good".replace(":se%2Fcret", wrong))).lock("a").try_acquire()
+            await (
+                (await pg.new_client_from_url(f"{url}/good".replace(":se%2Fcret", wrong)))
+                .lock("a")
+                .try_acquire()
+            )
 
 
 @pytest.mark.parametrize(
@@ -309,15 +328,15 @@ async def test_tls_and_password_are_checked(pg: PostgresWorld) -> None:
         "postgresql://postgres@/postgres?host=127.0.0.1,127.0.0.1&port={silent},{port}",
     ],
 )
-async def test_url_of_asyncpg_or_sqlalchemy_is_taken(pg: PostgresWorld, url: str) -> None:
-    _, way = await pg.behind_proxies()
+async def test_url_of_asyncpg_or_sqlalchemy_is_taken(pg: PostgresHarness, url: str) -> None:
+    _, way = await pg.new_proxied_client()
     way.black_hole()
-    locks = await pg.at(url.format(port=pg.port, silent=way.proxy.port))
+    locks = await pg.new_client_from_url(url.format(port=pg.port, silent=way.proxy.port))
     async with locks.lock("a", wait_timeout=0):  # One try gets past a silent host.
-        assert await pg.value("a")
+        assert await pg.get_value("a")
 
 
-FORKS = """
+FORK_SCRIPT = """
 import asyncio, os, sys, aiodlock
 locks, loop = aiodlock.LockClient.from_url(sys.argv[1]), asyncio.new_event_loop()
 lease = loop.run_until_complete(locks.lock("a").acquire())
@@ -329,8 +348,8 @@ loop.run_until_complete(locks.aclose())
 """
 
 
-async def test_forked_child_leaves_the_parents_connection_alone(pg: PostgresWorld) -> None:
-    _, way = await pg.behind_proxies()
-    url = pg.url_at(way.proxy.port)
-    await output_of("-c", FORKS, url)
+async def test_forked_child_leaves_the_parents_connection_alone(pg: PostgresHarness) -> None:
+    _, way = await pg.new_proxied_client()
+    url = pg.url_for_port(way.proxy.port)
+    await check_output("-c", FORK_SCRIPT, url)
     assert way.proxy.connections == 2

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from aiodlock import NotAllowedError, ServerUnreachable
-from aiodlock._backends.postgres.connection import Database
-from tests.backends.postgres.harness import PostgresWorld
+from aiodlock._backends.postgres.connection import PostgresDatabase
+from tests.backends.postgres.harness import PostgresHarness
 from tests.support import leaks
 
 pytestmark = pytest.mark.deep
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.deep
 TOO_MANY_CONNECTIONS, ACCESS_DENIED = "53300", "28000"
 
 
-async def start_rejecting_host(pg: PostgresWorld, sqlstate: str) -> str:
+async def start_rejecting_host(pg: PostgresHarness, sqlstate: str) -> str:
     async def reject(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1000)
         error = f"SFATAL\0C{sqlstate}\0Mrejected with {sqlstate}\0\0".encode()
@@ -31,10 +31,12 @@ async def start_rejecting_host(pg: PostgresWorld, sqlstate: str) -> str:
     return f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
 
-async def acquire_at(pg: PostgresWorld, *hosts: str, user: str = "postgres") -> None:
-    locks = await pg.at(f"postgresql://{user}@{','.join(hosts)}/postgres?sslmode=disable")
+async def acquire_at(pg: PostgresHarness, *hosts: str, user: str = "postgres") -> None:
+    locks = await pg.new_client_from_url(
+        f"postgresql://{user}@{','.join(hosts)}/postgres?sslmode=disable"
+    )
     async with locks.lock("a", wait_timeout=0):
-        assert await pg.value("a")
+        assert await pg.get_value("a")
 
 
 @pytest.fixture
@@ -50,18 +52,18 @@ def two_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("sqlstate", [TOO_MANY_CONNECTIONS, ACCESS_DENIED])
-async def test_rejecting_host_does_not_hide_primary(pg: PostgresWorld, sqlstate: str) -> None:
+async def test_rejecting_host_does_not_hide_primary(pg: PostgresHarness, sqlstate: str) -> None:
     await acquire_at(pg, await start_rejecting_host(pg, sqlstate), f"127.0.0.1:{pg.port}")
 
 
-async def test_rejecting_host_does_not_beat_slow_primary(pg: PostgresWorld) -> None:
-    _, way = await pg.behind_proxies()
+async def test_rejecting_host_does_not_beat_slow_primary(pg: PostgresHarness) -> None:
+    _, way = await pg.new_proxied_client()
     way.proxy.delay_replies(1, n=1)
     standby = await start_rejecting_host(pg, ACCESS_DENIED)
     await acquire_at(pg, f"127.0.0.1:{way.proxy.port}", standby)
 
 
-async def test_denial_is_permanent_only_if_all_hosts_agree(pg: PostgresWorld) -> None:
+async def test_denial_is_permanent_only_if_all_hosts_agree(pg: PostgresHarness) -> None:
     denying = await start_rejecting_host(pg, ACCESS_DENIED)
     with pytest.raises(ServerUnreachable, match=f"{ACCESS_DENIED}.*{TOO_MANY_CONNECTIONS}"):
         await acquire_at(pg, denying, await start_rejecting_host(pg, TOO_MANY_CONNECTIONS))
@@ -72,18 +74,18 @@ async def test_denial_is_permanent_only_if_all_hosts_agree(pg: PostgresWorld) ->
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
 @pytest.mark.usefixtures("two_addresses")
 class TestSeveralAddresses:
-    async def test_frozen_address_is_skipped(self, pg: PostgresWorld) -> None:
+    async def test_frozen_address_is_skipped(self, pg: PostgresHarness) -> None:
         with socket.create_server(("127.0.0.2", pg.port)):
             await acquire_at(pg, f"db.test:{pg.port}")
 
-    async def test_unused_address_does_not_hide_login_error(self, pg: PostgresWorld) -> None:
+    async def test_unused_address_does_not_hide_login_error(self, pg: PostgresHarness) -> None:
         with pytest.raises(NotAllowedError, match="nobody"):
             await acquire_at(pg, f"db.test:{pg.port}", user="nobody")
 
 
 async def test_cancelled_connect_logs_nothing() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as frozen, leaks.loop_errors() as errors:
-        database = Database(f"postgresql://app@127.0.0.1:{frozen.getsockname()[1]}/db")
+    with socket.create_server(("127.0.0.1", 0)) as frozen, leaks.capture_loop_errors() as errors:
+        database = PostgresDatabase(f"postgresql://app@127.0.0.1:{frozen.getsockname()[1]}/db")
         for steps in range(20):
             connecting = asyncio.create_task(database.connect())
             for _ in range(steps):

@@ -16,29 +16,34 @@ from aiodlock import (
     NameTakenError,
     ServerUnreachable,
 )
-from tests.backends.postgres.harness import PostgresWorld
-from tests.contract.cases import two, waiters
+from tests.backends.postgres.harness import PostgresHarness
+from tests.contract.cases import has_waiters, new_client_pair
 from tests.support.cancellation import cancel_at_every_step
-from tests.support.polling import HANG_LIMIT_S, until
-from tests.support.servers.sql import POSTGRES_KINDS, Desk, over_asyncpg, over_sqlite3
+from tests.support.polling import HANG_TIMEOUT_S, wait_until
+from tests.support.servers.sql import (
+    POSTGRES_CONNECTIONS,
+    SqlConnection,
+    connect_asyncpg,
+    connect_sqlite3,
+)
 
 pytestmark = pytest.mark.deep
 
 
 @pytest.fixture
-async def desk(pg: PostgresWorld, request: pytest.FixtureRequest) -> Desk:
-    over = POSTGRES_KINDS[getattr(request, "param", "asyncpg")]
+async def desk(pg: PostgresHarness, request: pytest.FixtureRequest) -> SqlConnection:
+    over = POSTGRES_CONNECTIONS[getattr(request, "param", "asyncpg")]
     return await pg.enter_async_context(over(pg.url.partition("?")[0]))
 
 
-@pytest.mark.parametrize("desk", POSTGRES_KINDS, indirect=True)
+@pytest.mark.parametrize("desk", POSTGRES_CONNECTIONS, indirect=True)
 @pytest.mark.parametrize("kind", ["lock", "writer"])
 @pytest.mark.usefixtures("no_periodic_polls")
 async def test_next_holder_begins_when_the_transaction_ends(
-    pg: PostgresWorld, desk: Desk, kind: str
+    pg: PostgresHarness, desk: SqlConnection, kind: str
 ) -> None:
     """Not before, though the lock was broken; the old one then gets into no other."""
-    lock = getattr(await pg.new(), kind)("100% \0 :a")
+    lock = getattr(await pg.new_client(), kind)("100% \0 :a")
     lease = await lock.acquire()
     async with desk.transaction():
         await lease.guard(desk.connection)
@@ -47,9 +52,9 @@ async def test_next_holder_begins_when_the_transaction_ends(
             await lock.acquire(wait_timeout=0)
         assert refused.value.ttl_left == 0.05  # The first waiter retries after this time.
         waiting = asyncio.create_task(lock.acquire())
-        await until(lambda: pg.admin.fetchval("SELECT count(*) FROM aiodlock_waiter"))
+        await wait_until(lambda: pg.admin.fetchval("SELECT count(*) FROM aiodlock_waiter"))
         assert not (await asyncio.wait([waiting], timeout=0.1))[0]
-    async with await asyncio.wait_for(waiting, HANG_LIMIT_S):
+    async with await asyncio.wait_for(waiting, HANG_TIMEOUT_S):
         with pytest.raises(LeaseLostError):
             async with desk.transaction():
                 await lease.guard(desk.connection)
@@ -57,21 +62,23 @@ async def test_next_holder_begins_when_the_transaction_ends(
 
 
 @pytest.mark.usefixtures("no_periodic_polls")
-async def test_release_under_a_guard_wakes_the_waiter(pg: PostgresWorld, desk: Desk) -> None:
-    ours, others = await two(pg)
+async def test_release_under_a_guard_wakes_the_waiter(
+    pg: PostgresHarness, desk: SqlConnection
+) -> None:
+    ours, others = await new_client_pair(pg)
     async with desk.transaction(), ours.lock("a", ttl=600) as lease:
         await lease.guard(desk.connection)
         waiting = asyncio.create_task(others.lock("a").acquire())
-        await until(lambda: waiters(ours, 1))
+        await wait_until(lambda: has_waiters(ours, 1))
         assert not (await asyncio.wait([waiting], timeout=0.2))[0]
-    await (await asyncio.wait_for(waiting, HANG_LIMIT_S)).release()
+    await (await asyncio.wait_for(waiting, HANG_TIMEOUT_S)).release()
 
 
 @pytest.mark.parametrize("isolation", ["read_committed", "repeatable_read"])
 async def test_guard_does_not_block_extension(
-    pg: PostgresWorld, desk: Desk, isolation: str
+    pg: PostgresHarness, desk: SqlConnection, isolation: str
 ) -> None:
-    locks, connection = await pg.new(), desk.connection
+    locks, connection = await pg.new_client(), desk.connection
     async with locks.lock("a") as lease, connection.transaction(isolation=isolation):
         await lease.guard(connection)
         assert await lease.extend(600) > 300
@@ -82,16 +89,16 @@ async def test_guard_does_not_block_extension(
 @pytest.mark.parametrize("desk", ["asyncpg", "psycopg", "sqlalchemy-session"], indirect=True)
 @pytest.mark.parametrize("isolation", ["REPEATABLE READ", "SERIALIZABLE"])
 async def test_old_snapshot_does_not_let_a_late_holder_in(
-    pg: PostgresWorld, desk: Desk, isolation: str
+    pg: PostgresHarness, desk: SqlConnection, isolation: str
 ) -> None:
     """Whether the next one was granted the name, or took it by an update that no row lock sees."""
-    ours, others = await two(pg)
+    ours, others = await new_client_pair(pg)
     for name in ("granted", "updated"):
         with pytest.raises(LeaseLostError) as lost:
             async with ours.lock(name) as lease, desk.transaction():
-                await desk.rows(f"SET TRANSACTION ISOLATION LEVEL {isolation}")
-                await desk.rows("SELECT 1")
-                await (pg.delete(name) if name == "granted" else pg.put(name, "another's"))
+                await desk.fetch_all(f"SET TRANSACTION ISOLATION LEVEL {isolation}")
+                await desk.fetch_all("SELECT 1")
+                await (pg.delete(name) if name == "granted" else pg.set_value(name, "another's"))
                 if later := await others.lock(name).try_acquire():
                     pg.push_async_callback(later.release)
                 await lease.guard(desk.connection)
@@ -99,12 +106,12 @@ async def test_old_snapshot_does_not_let_a_late_holder_in(
         assert lost.value.reason is LostReason.STOLEN
 
 
-async def test_no_write_is_lost_under_leases_that_run_out(pg: PostgresWorld) -> None:
+async def test_no_write_is_lost_under_leases_that_run_out(pg: PostgresHarness) -> None:
     await pg.admin.execute("CREATE TABLE total AS SELECT 0 AS n")
-    locks, commits = await pg.new(), list[int]()
+    locks, commits = await pg.new_client(), list[int]()
 
     async def work() -> None:
-        async with over_asyncpg(pg.url) as desk:
+        async with connect_asyncpg(pg.url) as desk:
             while len(commits) < 8:
                 # Not from the queue: a lease that is handed over stands for a second.
                 if not (lease := await locks.lock("a", ttl=0.1, auto_extend=False).try_acquire()):
@@ -113,9 +120,9 @@ async def test_no_write_is_lost_under_leases_that_run_out(pg: PostgresWorld) -> 
                 with suppress(LeaseLostError):
                     async with desk.transaction():
                         await lease.guard(desk.connection)
-                        n = await desk.value("SELECT n FROM total")
+                        n = await desk.fetch_value("SELECT n FROM total")
                         await asyncio.sleep(0.2)
-                        await desk.rows(f"UPDATE total SET n = {n + 1}")
+                        await desk.fetch_all(f"UPDATE total SET n = {n + 1}")
                     commits.append(n)
 
     await asyncio.wait_for(asyncio.gather(work(), work(), work()), 30)
@@ -123,9 +130,9 @@ async def test_no_write_is_lost_under_leases_that_run_out(pg: PostgresWorld) -> 
 
 
 async def test_term_and_reader_are_guarded_also_against_the_purge(
-    pg: PostgresWorld, desk: Desk
+    pg: PostgresHarness, desk: SqlConnection
 ) -> None:
-    locks = await pg.new()
+    locks = await pg.new_client()
     async with desk.transaction():
         async with locks.election("a") as term, locks.reader("b") as lease:
             await term.guard(desk.connection)
@@ -138,8 +145,10 @@ async def test_term_and_reader_are_guarded_also_against_the_purge(
         pass
 
 
-async def test_no_adopter_and_no_other_kind_gets_past(pg: PostgresWorld, desk: Desk) -> None:
-    locks = await pg.new()
+async def test_no_adopter_and_no_other_kind_gets_past(
+    pg: PostgresHarness, desk: SqlConnection
+) -> None:
+    locks = await pg.new_client()
     async with desk.transaction():
         async with locks.all("a", "b") as leases:
             await leases.guard(desk.connection)
@@ -154,9 +163,11 @@ async def test_no_adopter_and_no_other_kind_gets_past(pg: PostgresWorld, desk: D
 
 
 @pytest.mark.parametrize("desk", ["asyncpg", "psycopg-autocommit"], indirect=True)
-async def test_guard_that_would_protect_nothing_is_refused(pg: PostgresWorld, desk: Desk) -> None:
-    lock = (await pg.new()).lock("a")
-    async with lock as lease, over_sqlite3(":memory:") as sqlite:
+async def test_guard_that_would_protect_nothing_is_refused(
+    pg: PostgresHarness, desk: SqlConnection
+) -> None:
+    lock = (await pg.new_client()).lock("a")
+    async with lock as lease, connect_sqlite3(":memory:") as sqlite:
         with pytest.raises(RuntimeError, match="inside a transaction"):
             await lease.guard(desk.connection)
         for wrong in (None, sqlite.connection):
@@ -165,16 +176,18 @@ async def test_guard_that_would_protect_nothing_is_refused(pg: PostgresWorld, de
     async with desk.transaction():
         with pytest.raises(RuntimeError, match="was released"):
             await lease.guard(desk.connection)
-        await desk.rows("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-        await desk.rows("SELECT 1")
+        await desk.fetch_all("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        await desk.fetch_all("SELECT 1")
         async with lock as lease:
             with pytest.raises(RuntimeError, match="begin it after the lock"):
                 await lease.guard(desk.connection)
 
 
-async def test_holder_cancelled_anywhere_leaves_nothing(pg: PostgresWorld, desk: Desk) -> None:
+async def test_holder_cancelled_anywhere_leaves_nothing(
+    pg: PostgresHarness, desk: SqlConnection
+) -> None:
     """With a guard, an extension, a ticket, a downgrade and a kept result."""
-    locks, tickets = await pg.new(), list[str]()
+    locks, tickets = await pg.new_client(), list[str]()
 
     async def use() -> None:
         async with locks.lock("a") as lease:
@@ -186,20 +199,20 @@ async def test_holder_cancelled_anywhere_leaves_nothing(pg: PostgresWorld, desk:
         await locks.once("d", keep=20)(asyncio.sleep)(0)
 
     async def after() -> None:
-        await desk.rows("ROLLBACK")
+        await desk.fetch_all("ROLLBACK")
         with suppress(IndexError, LeaseLostError):
             await (await locks.adopt(tickets.pop())).release()
         await pg.admin.execute("DELETE FROM aiodlock_note WHERE result IS NOT NULL")
-        assert await pg.left() == []
+        assert await pg.leftovers() == []
 
-    await cancel_at_every_step(use, after, before=lambda: desk.rows("BEGIN"))
+    await cancel_at_every_step(use, after, before=lambda: desk.fetch_all("BEGIN"))
 
 
-async def test_guard_tightens_keepalives_until_transaction_ends(pg: PostgresWorld) -> None:
+async def test_guard_tightens_keepalives_until_transaction_ends(pg: PostgresHarness) -> None:
     query = "SELECT name, setting::int FROM pg_settings WHERE name LIKE 'tcp%'"
     await pg.admin.execute("SET tcp_keepalives_count = 2; SET tcp_user_timeout = '5min'")
     before = await pg.admin.fetch(query)
-    async with (await pg.new()).lock("a") as lease, pg.admin.transaction():
+    async with (await pg.new_client()).lock("a") as lease, pg.admin.transaction():
         await lease.guard(pg.admin)
         assert dict(await pg.admin.fetch(query)) == {
             "tcp_keepalives_idle": 10,

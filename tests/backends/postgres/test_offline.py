@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from aiodlock import LockClient
-from tests.support.processes.base import run
+from tests.support.processes.base import run_script
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ def test_only_a_url_of_postgres_needs_the_driver() -> None:
         "import sys; sys.modules['asyncpg'] = None; from aiodlock.cli import main;"
         "main(['postgres', 'sql']); main(['postgres', 'create', '--url', 'postgresql://'])"
     )
-    code, stdout, stderr = run(program)
+    code, stdout, stderr = run_script(program)
     assert code == 0, stderr
     assert "CREATE TABLE" in stdout
     assert "pip install 'aiodlock[postgres]'" in stderr

@@ -8,31 +8,31 @@ import pytest
 
 from aiodlock import Lease, LeaseLostError, ServerUnreachable
 from aiodlock.testing import lose_lease, paused, server_away
-from tests.backends.postgres.harness import PostgresWorld
-from tests.contract.cases import two
-from tests.support.polling import until
+from tests.backends.postgres.harness import PostgresHarness
+from tests.contract.cases import new_client_pair
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.deep
 
 
-async def test_names_are_shared_out_and_come_back(pg: PostgresWorld) -> None:
+async def test_names_are_shared_out_and_come_back(pg: PostgresHarness) -> None:
     async def serve(name: str, lease: Lease) -> None:
         await asyncio.Future()
 
-    (ours, others), names = await two(pg), set("abcdef")
+    (ours, others), names = await new_client_pair(pg), set("abcdef")
     async with ours.share("bots", names, serve) as first:
-        await until(lambda: set(first.owned) == names)
+        await wait_until(lambda: set(first.owned) == names)
         async with others.share("bots", names, serve) as second:
-            await until(lambda: len(first.owned) == len(second.owned) == 3)
+            await wait_until(lambda: len(first.owned) == len(second.owned) == 3)
             assert {*first.owned, *second.owned} == names
             assert len({await first.owner(name) for name in names}) == 2
-        await until(lambda: set(first.owned) == names)
-    assert await pg.left(ignoring_tombstones=True) == []
+        await wait_until(lambda: set(first.owned) == names)
+    assert await pg.leftovers(ignore_tombstones=True) == []
 
 
 @pytest.mark.parametrize("kind", ["lock", "writer"])
-async def test_pause_lets_another_in_only_before_the_guard(pg: PostgresWorld, kind: str) -> None:
-    locks = await pg.new()
+async def test_pause_lets_another_in_only_before_the_guard(pg: PostgresHarness, kind: str) -> None:
+    locks = await pg.new_client()
     lease = await getattr(locks, kind)("a").acquire()
     async with paused(locks) as other, getattr(other, kind)("a", wait_timeout=0):
         pass
@@ -45,12 +45,12 @@ async def test_pause_lets_another_in_only_before_the_guard(pg: PostgresWorld, ki
             assert await getattr(other, kind)("a").try_acquire() is None
 
 
-async def test_lease_outlives_a_short_absence_and_can_be_taken_away(pg: PostgresWorld) -> None:
-    locks = await pg.new()
+async def test_lease_outlives_a_short_absence_and_can_be_taken_away(pg: PostgresHarness) -> None:
+    locks = await pg.new_client()
     lease = await locks.lock("a").acquire()
     async with server_away(locks, 20):
         with pytest.raises(ServerUnreachable):
             await locks.lock("b").try_acquire()
     assert lease.remaining > 10  # Extended: the absence took 20 s of its 30 s.
     await lose_lease(locks, "a")
-    assert (lease.state, await pg.left()) == ("lost", [])
+    assert (lease.state, await pg.leftovers()) == ("lost", [])

@@ -10,28 +10,28 @@ from typing import TypeVar
 import pytest
 
 from aiodlock import ServerUnreachable
-from tests.backends.postgres.harness import PgBouncer, PostgresWorld
-from tests.support.polling import until
+from tests.backends.postgres.harness import PgBouncer, PostgresHarness
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.deep
 
 T = TypeVar("T")
 
-WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-WRITE = "SELECT pg_logical_emit_message(true, 'test', '')"
+SYNC_REP_WAITERS_SQL = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+WAL_WRITE_SQL = "SELECT pg_logical_emit_message(true, 'test', '')"
 
 
-async def waiting_pids(pg: PostgresWorld) -> set[int]:
-    return {row[0] for row in await pg.admin.fetch(f"SELECT pid {WAITING}")}
+async def get_waiting_pids(pg: PostgresHarness) -> set[int]:
+    return {row[0] for row in await pg.admin.fetch(f"SELECT pid {SYNC_REP_WAITERS_SQL}")}
 
 
 @asynccontextmanager
-async def standby_away(pg: PostgresWorld) -> AsyncIterator[None]:
+async def standby_unavailable(pg: PostgresHarness) -> AsyncIterator[None]:
     """Require a standby that does not exist."""
 
     async def commits_wait() -> bool:
-        write = asyncio.create_task(probe.execute(WRITE))
-        cancel = f"SELECT pg_cancel_backend(pid) {WAITING} AND pid = {probe.get_server_pid()}"
+        write = asyncio.create_task(probe.execute(WAL_WRITE_SQL))
+        cancel = f"SELECT pg_cancel_backend(pid) {SYNC_REP_WAITERS_SQL} AND pid = {probe.get_server_pid()}"
         has_waited = False
         while not (has_waited or write.done()):
             has_waited = await pg.admin.fetchval(cancel)
@@ -42,7 +42,7 @@ async def standby_away(pg: PostgresWorld) -> AsyncIterator[None]:
     await pg.admin.execute("ALTER SYSTEM SET synchronous_standby_names = 'away'")
     try:
         await pg.admin.execute("SELECT pg_reload_conf()")
-        await until(commits_wait)
+        await wait_until(commits_wait)
         yield
     finally:
         await pg.admin.execute("ALTER SYSTEM RESET synchronous_standby_names")
@@ -50,18 +50,18 @@ async def standby_away(pg: PostgresWorld) -> AsyncIterator[None]:
 
 
 async def interrupt_commits(
-    pg: PostgresWorld, operation: Awaitable[T], signal: str = "cancel"
+    pg: PostgresHarness, operation: Awaitable[T], signal: str = "cancel"
 ) -> asyncio.Future[T]:
     """Interrupt the commits of `operation` and of two retries; assert that it is still pending."""
     task, pids = asyncio.ensure_future(operation), set[int]()
 
     async def has_retried() -> bool:
-        rows = await pg.admin.fetch(f"SELECT pid, pg_{signal}_backend(pid) {WAITING}")
+        rows = await pg.admin.fetch(f"SELECT pid, pg_{signal}_backend(pid) {SYNC_REP_WAITERS_SQL}")
         pids.update(row[0] for row in rows)
         assert not task.done()
         return len(pids) >= 3
 
-    await until(has_retried)
+    await wait_until(has_retried)
     return task
 
 
@@ -75,45 +75,45 @@ async def interrupt_commits(
         ("default_transaction_isolation=serializable", "cancel"),
     ],
 )
-async def test_acquire_waits_for_standby(pg: PostgresWorld, setting: str, signal: str) -> None:
-    locks = await pg.at(f"{pg.url}&{setting}")
-    async with standby_away(pg):
+async def test_acquire_waits_for_standby(pg: PostgresHarness, setting: str, signal: str) -> None:
+    locks = await pg.new_client_from_url(f"{pg.url}&{setting}")
+    async with standby_unavailable(pg):
         acquiring = await interrupt_commits(pg, locks.lock("a").acquire(), signal)
     assert await (await acquiring).release()
 
 
-async def test_role_statement_timeout_grants_nothing_behind_pooler(pg: PostgresWorld) -> None:
+async def test_role_statement_timeout_grants_nothing_behind_pooler(pg: PostgresHarness) -> None:
     timeout = "ALTER ROLE postgres SET statement_timeout = 300"
     pooler = await pg.enter_async_context(PgBouncer(pg.port))
-    locks = await pg.at(pooler.url)
+    locks = await pg.new_client_from_url(pooler.url)
     pg.push_async_callback(pg.admin.execute, "ALTER ROLE postgres RESET ALL")
-    async with standby_away(pg):
+    async with standby_unavailable(pg):
         await pg.admin.execute(f"SET LOCAL synchronous_commit = local; {timeout}")
         with pytest.raises(ServerUnreachable):
             await locks.lock("a").acquire(wait_timeout=1)
 
 
-async def test_extend_hand_over_and_adopt_wait_for_standby(pg: PostgresWorld) -> None:
-    locks = await pg.new(ttl=300)
+async def test_extend_hand_over_and_adopt_wait_for_standby(pg: PostgresHarness) -> None:
+    locks = await pg.new_client(ttl=300)
     lease = await locks.lock("a").acquire()
-    async with standby_away(pg):
+    async with standby_unavailable(pg):
         extending = await interrupt_commits(pg, lease.extend(600))
         assert lease.remaining <= 300
     await extending
-    async with standby_away(pg):
+    async with standby_unavailable(pg):
         handing_over = await interrupt_commits(pg, lease.hand_over(within=300))
     ticket = await handing_over
-    async with standby_away(pg):
+    async with standby_unavailable(pg):
         adopting = await interrupt_commits(pg, locks.adopt(ticket))
     assert await (await adopting).release()
 
 
-async def test_unreplicated_hand_off_is_not_a_grant(pg: PostgresWorld) -> None:
-    locks = await pg.new()
-    await pg.put("a", "other")
+async def test_unreplicated_hand_off_is_not_a_grant(pg: PostgresHarness) -> None:
+    locks = await pg.new_client()
+    await pg.set_value("a", "other")
     acquiring = asyncio.create_task(locks.lock("a").acquire())
-    await until(lambda: pg.admin.fetchval("SELECT count(*) FROM aiodlock_waiter"))
-    async with standby_away(pg):
+    await wait_until(lambda: pg.admin.fetchval("SELECT count(*) FROM aiodlock_waiter"))
+    async with standby_unavailable(pg):
         await pg.admin.execute(
             "SET LOCAL synchronous_commit = local; UPDATE aiodlock_lease SET ends = 'epoch';"
             "SELECT aiodlock_v1_let_in('aiodlock:{a}')"
@@ -122,37 +122,42 @@ async def test_unreplicated_hand_off_is_not_a_grant(pg: PostgresWorld) -> None:
     assert await (await acquiring).release()
 
 
-async def test_once_does_not_return_unreplicated_result(pg: PostgresWorld) -> None:
-    run = (await pg.new()).once("a", keep=300)(asyncio.sleep)
+async def test_once_does_not_return_unreplicated_result(pg: PostgresHarness) -> None:
+    run = (await pg.new_client()).once("a", keep=300)(asyncio.sleep)
     await run(0, "first")
-    async with standby_away(pg):  # The server cannot tell whether the standby has the result.
+    async with standby_unavailable(
+        pg
+    ):  # The server cannot tell whether the standby has the result.
         reading = await interrupt_commits(pg, run(0, "second"))
     assert await reading == "first"
 
 
 @pytest.mark.parametrize("is_pooled", [False, True])
-async def test_timed_out_calls_end_on_the_server(pg: PostgresWorld, is_pooled: bool) -> None:
+async def test_timed_out_calls_end_on_the_server(pg: PostgresHarness, is_pooled: bool) -> None:
     """Other commits of the same role, including those of a more patient client, keep waiting."""
     url = (await pg.enter_async_context(PgBouncer(pg.port))).url if is_pooled else pg.url
-    locks, patient = await pg.at(url, request_timeout=0.3), await pg.at(url, request_timeout=60)
+    locks, patient = (
+        await pg.new_client_from_url(url, request_timeout=0.3),
+        await pg.new_client_from_url(url, request_timeout=60),
+    )
     application = await pg.connect(url)
     seen, names = set[int](), map(str, range(1000))
-    started = f"SELECT pid, query_start {WAITING}"
+    started = f"SELECT pid, query_start {SYNC_REP_WAITERS_SQL}"
 
     async def two_have_ended() -> bool:
         attempt = asyncio.create_task(locks.lock(next(names)).try_acquire())
         while not (await asyncio.wait([attempt], timeout=0.05))[0]:
-            seen.update(await waiting_pids(pg))
+            seen.update(await get_waiting_pids(pg))
         assert isinstance(attempt.exception(), ServerUnreachable)
-        waiting = await waiting_pids(pg)
+        waiting = await get_waiting_pids(pg)
         assert len(waiting) <= len(bystanders) + 3
         return len(seen - waiting) >= 2
 
-    async with standby_away(pg):
-        others = asyncio.gather(application.execute(WRITE), patient.lock("a").acquire())
-        await until(lambda: pg.admin.fetchval(f"SELECT count(*) = 2 {WAITING}"))
+    async with standby_unavailable(pg):
+        others = asyncio.gather(application.execute(WAL_WRITE_SQL), patient.lock("a").acquire())
+        await wait_until(lambda: pg.admin.fetchval(f"SELECT count(*) = 2 {SYNC_REP_WAITERS_SQL}"))
         bystanders = set(await pg.admin.fetch(started))
-        await until(two_have_ended)
+        await wait_until(two_have_ended)
         assert bystanders <= set(await pg.admin.fetch(started))
     _, lease = await others
     assert await lease.release()

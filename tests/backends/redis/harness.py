@@ -19,21 +19,20 @@ from redis.backoff import ConstantBackoff
 
 from aiodlock import LockClient, NameTakenError
 from aiodlock.testing import LockServer
-from tests.contract.cases import two, waiters
-from tests.support.internals import _keys, _source
-from tests.support.polling import until
+from tests.contract.cases import has_waiters, new_client_pair
+from tests.support.internals import _keys, _redis_factory
+from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
-from tests.support.redis import keys
-from tests.support.redis import traffic as wire
+from tests.support.redis import keys, traffic
 from tests.support.servers import redis as topologies
 from tests.support.timing import assert_elapsed, is_virtual
 
 PREFIX = "aiodlock:"
 
-AGREED_S = 3.0
+CONVERGENCE_TIMEOUT_S = 3.0
 """More than the slowest copy takes until it has what most have."""
 
-NO_CONNECTION: Final = dict.fromkeys(
+IN_MEMORY_EXCLUSIONS: Final = dict.fromkeys(
     [
         "a_lost_connection_is_made_again",
         "a_lost_reply_is_no_loss",
@@ -43,7 +42,7 @@ NO_CONNECTION: Final = dict.fromkeys(
 )
 """Why rules do not apply in memory."""
 
-NO_QUEUE: Final = dict.fromkeys(
+QUORUM_EXCLUSIONS: Final = dict.fromkeys(
     [
         "a_single_try_does_not_overtake_a_waiter",
         "a_waiter_who_leaves_is_passed_over",
@@ -64,122 +63,122 @@ AnyRedis: TypeAlias = Redis | RedisCluster
 
 
 @dataclass
-class RedisWorld:
+class RedisHarness:
     """A `World`, looked at through one admin for each copy of the data.
 
     Attributes:
-        make: A client of the kind in question with those options, entered; closed at the end. Its
+        client_factory: A client of the kind in question with those options, entered; closed at the end. Its
             way to each server is remapped, where there is a way.
         servers: Those that clients are connected to; none where there is no connection.
-        users_own: What the user made, and is to close.
-        scripts: Those that have other names here than the calls.
+        user_clients: What the user made, and is to close.
+        script_names: Those that have other names here than the calls.
     """
 
     label: str
-    make: Callable[..., Awaitable[LockClient]]
+    client_factory: Callable[..., Awaitable[LockClient]]
     admins: Sequence[AnyRedis]
     stack: AsyncExitStack
     servers: Sequence[LockServer] = ()
-    users_own: list[AnyRedis] = field(default_factory=list)
-    scripts: dict[str, str] = field(default_factory=dict)
-    grain_s = 0.0
+    user_clients: list[AnyRedis] = field(default_factory=list)
+    script_names: dict[str, str] = field(default_factory=dict)
+    expiry_granularity_s = 0.0
 
-    async def new(self, **options: Any) -> LockClient:
-        return await self.make(None, **options)
+    async def new_client(self, **options: Any) -> LockClient:
+        return await self.client_factory(None, **options)
 
-    async def behind_proxies(self) -> tuple[LockClient, Network]:
-        ways = {
+    async def new_proxied_client(self) -> tuple[LockClient, RedisProxyFaults]:
+        proxies = {
             server.port: await self.stack.enter_async_context(ChaosProxy(server.port))
             for server in self.servers
         }
-        client = await self.make(lambda address: (address[0], ways[address[1]].port))
-        return client, Network([*ways.values()], self.scripts)
+        client = await self.client_factory(lambda address: (address[0], proxies[address[1]].port))
+        return client, RedisProxyFaults([*proxies.values()], self.script_names)
 
-    async def cut_connections(self) -> None:
+    async def drop_connections(self) -> None:
         for server in self.servers:
-            for kind in ("normal", "pubsub"):
-                await topologies.ask(server, "CLIENT", "KILL", "TYPE", kind)
+            for client_type in ("normal", "pubsub"):
+                await topologies.execute_command(server, "CLIENT", "KILL", "TYPE", client_type)
 
-    async def value(self, name: str) -> str | None:
+    async def get_value(self, name: str) -> str | None:
         """At most of the copies."""
-        found = [await admin.get(key_of(name)) for admin in self.admins]
-        most = max(found, key=found.count)
-        return None if most is None else str(most)
+        values = [await admin.get(lock_key(name)) for admin in self.admins]
+        majority = max(values, key=values.count)
+        return None if majority is None else str(majority)
 
-    async def life_s(self, name: str) -> float:
+    async def get_ttl_s(self, name: str) -> float:
         """On most of the copies."""
-        left_ms = [int(await admin.pttl(key_of(name))) for admin in self.admins]
-        return sorted(left_ms, reverse=True)[len(left_ms) // 2] / 1000
+        remaining_ms = [int(await admin.pttl(lock_key(name))) for admin in self.admins]
+        return sorted(remaining_ms, reverse=True)[len(remaining_ms) // 2] / 1000
 
-    async def lives_s(self) -> list[float]:
-        await self._agreed()
-        found = [await keys.ttls(_as_redis(admin), PREFIX) for admin in self.admins]
-        return [ttl_ms / 1000 for ttls in found for ttl_ms in ttls.values()]
+    async def get_all_ttls_s(self) -> list[float]:
+        await self._wait_for_convergence()
+        ttls_by_node = [await keys.get_ttls(_as_redis(admin), PREFIX) for admin in self.admins]
+        return [ttl_ms / 1000 for ttls in ttls_by_node for ttl_ms in ttls.values()]
 
-    async def left(self, *, ignoring_tombstones: bool = False) -> list[str]:
-        await self._agreed()
+    async def leftovers(self, *, ignore_tombstones: bool = False) -> list[str]:
+        await self._wait_for_convergence()
         # A quorum gives up on a slow node, and the release then leaves a tombstone there.
-        ignoring_tombstones |= len(self.admins) > 1 and not is_virtual()
-        found: set[str] = set()
+        ignore_tombstones |= len(self.admins) > 1 and not is_virtual()
+        leftovers: set[str] = set()
         for admin in self.admins:
-            found.update(
-                await keys.leftovers(_as_redis(admin), ignoring_tombstones=ignoring_tombstones)
+            leftovers.update(
+                await keys.leftover_keys(_as_redis(admin), ignore_tombstones=ignore_tombstones)
             )
-        return sorted(found)
+        return sorted(leftovers)
 
-    async def put(self, name: str, value: str) -> None:
+    async def set_value(self, name: str, value: str) -> None:
         for admin in self.admins:
-            await admin.set(key_of(name), value, px=30_000)
+            await admin.set(lock_key(name), value, px=30_000)
 
     async def delete(self, name: str) -> None:
-        await self._delete(key_of(name))
+        await self._delete(lock_key(name))
 
-    async def lose_counter(self, name: str) -> None:
-        await self._delete(_keys.keys_of(PREFIX, name).fence)
+    async def delete_fencing_counter(self, name: str) -> None:
+        await self._delete(_keys.build_keys(PREFIX, name).fence)
 
     async def set_clock_back(self, name: str) -> None:
         for admin in self.admins:
-            assert await admin.pexpire(key_of(name), 3_600_000)
+            assert await admin.pexpire(lock_key(name), 3_600_000)
 
     async def flush(self) -> None:
         """Drop every key."""
         for admin in self.admins:
             await admin.flushall()
 
-    async def forget_scripts(self) -> None:
+    async def flush_scripts(self) -> None:
         """As after a restart or a failover."""
         for server in self.servers:
-            await topologies.ask(server, "SCRIPT", "FLUSH")
+            await topologies.execute_command(server, "SCRIPT", "FLUSH")
         if not self.servers:
             for admin in self.admins:
                 await admin.script_flush()
 
     async def _delete(self, key: str) -> None:
-        await self._agreed()
+        await self._wait_for_convergence()
         assert [await admin.delete(key) for admin in self.admins] == [1] * len(self.admins)
 
-    async def _agreed(self) -> None:
+    async def _wait_for_convergence(self) -> None:
         """Let the slower copies catch up: a quorum does not wait for them."""
 
-        async def agree() -> bool:
-            found = [set(await keys.ttls(_as_redis(admin), "")) for admin in self.admins]
-            return all(each == found[0] for each in found)
+        async def has_converged() -> bool:
+            key_sets = [set(await keys.get_ttls(_as_redis(admin), "")) for admin in self.admins]
+            return all(key_set == key_sets[0] for key_set in key_sets)
 
         with contextlib.suppress(TimeoutError):
             if len(self.admins) > 1:
-                await until(agree, AGREED_S)
+                await wait_until(has_converged, CONVERGENCE_TIMEOUT_S)
 
 
 @dataclass
-class Network:
+class RedisProxyFaults:
     """The ways from one client to all of its servers, disturbed together."""
 
     proxies: list[ChaosProxy]
-    scripts: dict[str, str]
+    script_names: dict[str, str]
 
-    def lose_replies(self, call: str) -> Callable[[], int]:
-        script = self.scripts.get(call, call)
-        faults = [wire.lose(proxy, script) for proxy in self.proxies]
+    def drop_replies(self, call: str) -> Callable[[], int]:
+        script = self.script_names.get(call, call)
+        faults = [traffic.drop_script_replies(proxy, script) for proxy in self.proxies]
         return lambda: sum(fault.hits for fault in faults)
 
     def black_hole(self) -> None:
@@ -191,9 +190,9 @@ class Network:
             proxy.heal()
 
 
-def key_of(name: str) -> str:
+def lock_key(name: str) -> str:
     """The key of *name* itself."""
-    return _keys.keys_of(PREFIX, name).lock
+    return _keys.build_keys(PREFIX, name).lock
 
 
 def _as_redis(admin: AnyRedis) -> Redis:
@@ -204,30 +203,30 @@ def _as_redis(admin: AnyRedis) -> Redis:
 # The rules of Redis alone.
 
 
-async def scripts_that_the_server_forgot_are_sent_again(world: RedisWorld) -> None:
+async def scripts_that_the_server_forgot_are_sent_again(harness: RedisHarness) -> None:
     """`SCRIPT FLUSH` before each step (case 073), as after a restart or a failover."""
-    ours, others = await two(world)
-    await world.forget_scripts()
-    lease = await ours.lock("a").acquire(wait_timeout=5)
-    await world.forget_scripts()
-    waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
-    await until(lambda: waiters(ours, 1))
-    await world.forget_scripts()
+    client, other_client = await new_client_pair(harness)
+    await harness.flush_scripts()
+    lease = await client.lock("a").acquire(wait_timeout=5)
+    await harness.flush_scripts()
+    waiting = asyncio.create_task(other_client.lock("a").acquire(wait_timeout=20))
+    await wait_until(lambda: has_waiters(client, 1))
+    await harness.flush_scripts()
     assert await lease.extend() > 20
-    await world.forget_scripts()
+    await harness.flush_scripts()
     assert await lease.release() is True
     next_lease = await waiting
-    await world.forget_scripts()
-    assert await others.lock("a").break_lock() is True
+    await harness.flush_scripts()
+    assert await other_client.lock("a").break_lock() is True
     assert await next_lease.release() is False
-    assert await world.left() == []
+    assert await harness.leftovers() == []
 
 
-async def a_key_that_is_no_lock_is_left_alone(world: RedisWorld) -> None:
+async def a_key_that_is_no_lock_is_left_alone(harness: RedisHarness) -> None:
     """`NameTakenError` from every call, at once; what stands there stays."""
-    locks = await world.new()
-    for admin in world.admins:
-        assert await admin.rpush(key_of("a"), "not a lock") == 1
+    locks = await harness.new_client()
+    for admin in harness.admins:
+        assert await admin.rpush(lock_key("a"), "not a lock") == 1
     lock = locks.lock("a")
     started_at = time.monotonic()
     calls = (functools.partial(lock.acquire, wait_timeout=20), lock.try_acquire, lock.inspect)
@@ -236,26 +235,26 @@ async def a_key_that_is_no_lock_is_left_alone(world: RedisWorld) -> None:
             await call()
         assert error.value.name == "a"
     assert_elapsed(started_at)
-    assert await world.left() == [key_of("a")]
+    assert await harness.leftovers() == [lock_key("a")]
 
 
-async def a_closed_client_leaves_the_users_own_alone(world: RedisWorld) -> None:
+async def a_closed_client_leaves_the_users_own_alone(harness: RedisHarness) -> None:
     """Leases are given back, waiters are told, and what the user made still works."""
-    ours, others = await two(world)
-    lease = await ours.lock("a").acquire(wait_timeout=5)
-    waiting = asyncio.create_task(others.lock("a").acquire())
-    await until(lambda: waiters(ours, 1))
-    await others.aclose()
+    client, other_client = await new_client_pair(harness)
+    lease = await client.lock("a").acquire(wait_timeout=5)
+    waiting = asyncio.create_task(other_client.lock("a").acquire())
+    await wait_until(lambda: has_waiters(client, 1))
+    await other_client.aclose()
     with pytest.raises(RuntimeError, match="closed"):
         await waiting
-    await ours.aclose()
+    await client.aclose()
     assert lease.state == "released"
-    assert await world.left() == []
-    for users in world.users_own:
-        assert await users.ping()
+    assert await harness.leftovers() == []
+    for user_client in harness.user_clients:
+        assert await user_client.ping()
 
 
-REDIS_RULES: Final = (
+REDIS_CASES: Final = (
     scripts_that_the_server_forgot_are_sent_again,
     a_key_that_is_no_lock_is_left_alone,
     a_closed_client_leaves_the_users_own_alone,
@@ -266,108 +265,114 @@ REDIS_RULES: Final = (
 
 
 @asynccontextmanager
-async def world_of(
+async def redis_harness(
     new_redis: Callable[[Remap | None], Awaitable[AnyRedis]],
     admin: AnyRedis,
     *servers: LockServer,
     label: str = "one server",
-) -> AsyncIterator[RedisWorld]:
+) -> AsyncIterator[RedisHarness]:
     """Of clients that users make themselves, and close."""
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(admin)
-        users_own: list[AnyRedis] = []
+        user_clients: list[AnyRedis] = []
 
-        async def make(remap: Remap | None, **options: Any) -> LockClient:
-            users_own.append(await stack.enter_async_context(await new_redis(remap)))
-            return await stack.enter_async_context(LockClient(users_own[-1], **options))
+        async def create_client(remap: Remap | None, **options: Any) -> LockClient:
+            user_clients.append(await stack.enter_async_context(await new_redis(remap)))
+            return await stack.enter_async_context(LockClient(user_clients[-1], **options))
 
-        world = RedisWorld(label, make, [admin], stack, servers, users_own)
-        await world.flush()
-        yield world
+        harness = RedisHarness(label, create_client, [admin], stack, servers, user_clients)
+        await harness.flush()
+        yield harness
 
 
-def admin_of(server: LockServer, db: int = 0) -> Redis:
+def retrying_admin_client(server: LockServer, db: int = 0) -> Redis:
     """Looks at *server* from outside; its own connection may be dropped like all others."""
     retry = Retry(ConstantBackoff(0.01), 3)
     return Redis.from_url(server.url, db=db, decode_responses=True, retry=retry)
 
 
-def _remapped(remap: Remap | None, address: Address) -> Address:
+def _apply_remap(remap: Remap | None, address: Address) -> Address:
     return remap(address) if remap else address
 
 
-def on_server(server: LockServer) -> AbstractAsyncContextManager[RedisWorld]:
+def standalone_harness(server: LockServer) -> AbstractAsyncContextManager[RedisHarness]:
     """`Redis(host=..., port=...)` of the user's."""
 
-    async def new(remap: Remap | None) -> Redis:
-        host, port = _remapped(remap, (topologies.HOST, server.port))
+    async def create_redis(remap: Remap | None) -> Redis:
+        host, port = _apply_remap(remap, (topologies.HOST, server.port))
         return Redis(host=host, port=port)
 
-    return world_of(new, admin_of(server), server)
+    return redis_harness(create_redis, retrying_admin_client(server), server)
 
 
-def on_cluster(cluster: topologies.Cluster) -> AbstractAsyncContextManager[RedisWorld]:
+def cluster_harness(cluster: topologies.LocalCluster) -> AbstractAsyncContextManager[RedisHarness]:
     """`RedisCluster` of three nodes."""
 
-    async def new(remap: Remap | None) -> RedisCluster:
+    async def create_redis(remap: Remap | None) -> RedisCluster:
         return cluster.client(address_remap=remap)
 
     admin = cluster.client(decode_responses=True)
-    return world_of(new, admin, *cluster.nodes, label="a cluster")
+    return redis_harness(create_redis, admin, *cluster.nodes, label="a cluster")
 
 
 @asynccontextmanager
-async def on_sentinels(watched: topologies.Watched) -> AsyncIterator[RedisWorld]:
+async def sentinel_harness(
+    deployment: topologies.SentinelDeployment,
+) -> AsyncIterator[RedisHarness]:
     """`Sentinel(...).master_for(...)`."""
     async with AsyncExitStack() as stack:
 
-        async def new(remap: Remap | None) -> Redis:
-            client = await stack.enter_async_context(watched.client())
+        async def create_redis(remap: Remap | None) -> Redis:
+            client = await stack.enter_async_context(deployment.client())
             sentinels: Sentinel = client.connection_pool.sentinel_manager  # type: ignore[attr-defined]
             discover = sentinels.discover_master
 
             async def discover_master(service: str) -> Address:
-                return _remapped(remap, await discover(service))
+                return _apply_remap(remap, await discover(service))
 
             sentinels.discover_master = discover_master  # type: ignore[assignment]
             return client
 
-        master = await watched.master()
+        master = await deployment.get_master()
         yield await stack.enter_async_context(
-            world_of(new, admin_of(master), master, label="Sentinel")
+            redis_harness(create_redis, retrying_admin_client(master), master, label="Sentinel")
         )
 
 
 @asynccontextmanager
-async def on_quorum(servers: Sequence[LockServer]) -> AsyncIterator[RedisWorld]:
+async def quorum_harness(servers: Sequence[LockServer]) -> AsyncIterator[RedisHarness]:
     """`LockClient.quorum([Redis(...), ...])`."""
     async with AsyncExitStack() as stack:
-        admins = [await stack.enter_async_context(admin_of(server)) for server in servers]
-        users_own: list[AnyRedis] = []
+        admins = [
+            await stack.enter_async_context(retrying_admin_client(server)) for server in servers
+        ]
+        user_clients: list[AnyRedis] = []
 
-        async def make(remap: Remap | None, **options: Any) -> LockClient:
-            addresses = [_remapped(remap, (topologies.HOST, server.port)) for server in servers]
+        async def create_client(remap: Remap | None, **options: Any) -> LockClient:
+            addresses = [_apply_remap(remap, (topologies.HOST, server.port)) for server in servers]
             nodes = [
                 await stack.enter_async_context(Redis(host=host, port=port))
                 for host, port in addresses
             ]
-            users_own.extend(nodes)
+            user_clients.extend(nodes)
             return await stack.enter_async_context(LockClient.quorum(nodes, **options))
 
-        scripts = {"extend": "confirm"}
+        script_names = {"extend": "confirm"}
         label = f"a quorum of {len(servers)}"
-        world = RedisWorld(label, make, admins, stack, servers, users_own, scripts)
-        await world.flush()
-        yield world
+        harness = RedisHarness(
+            label, create_client, admins, stack, servers, user_clients, script_names
+        )
+        await harness.flush()
+        yield harness
 
 
 @asynccontextmanager
-async def in_memory(nodes: int = 1) -> AsyncIterator[RedisWorld]:
+async def memory_harness(nodes: int = 1) -> AsyncIterator[RedisHarness]:
     """`memory://<word>`, whose clients share one memory; or a quorum of so many."""
     urls = [f"memory://world {number}" for number in range(nodes)]
     async with AsyncExitStack() as stack:
 
-        async def make(_: None, **options: Any) -> LockClient:
+        async def create_client(_: None, **options: Any) -> LockClient:
             locks = (
                 LockClient.from_url(urls[0], **options)
                 if nodes == 1
@@ -375,17 +380,19 @@ async def in_memory(nodes: int = 1) -> AsyncIterator[RedisWorld]:
             )
             return await stack.enter_async_context(locks)
 
-        admins = [await _admin_of_memory(url, stack) for url in urls]
-        world = RedisWorld("memory" if nodes == 1 else "a quorum in memory", make, admins, stack)
-        await world.flush()
-        yield world
+        admins = [await _open_memory_admin(url, stack) for url in urls]
+        harness = RedisHarness(
+            "memory" if nodes == 1 else "a quorum in memory", create_client, admins, stack
+        )
+        await harness.flush()
+        yield harness
 
 
-async def _admin_of_memory(url: str, stack: AsyncExitStack) -> AnyRedis:
+async def _open_memory_admin(url: str, stack: AsyncExitStack) -> AnyRedis:
     """Keeps the memory alive, and looks at it from outside."""
-    keeper: Any = await stack.enter_async_context(_source.of_url(url))
-    server = keeper.connection_pool.connection_kwargs["server"]
+    memory_client: Any = await stack.enter_async_context(_redis_factory.create_client(url))
+    server = memory_client.connection_pool.connection_kwargs["server"]
     admin: AnyRedis = await stack.enter_async_context(
-        type(keeper)(server=server, decode_responses=True)
+        type(memory_client)(server=server, decode_responses=True)
     )
     return admin

@@ -16,70 +16,70 @@ from redis.cluster import LoadBalancingStrategy
 
 from aiodlock import Lease, LockClient, NotAllowedError, ServerUnreachable
 from aiodlock.testing import LockServer, lock_server
-from tests.support.compat import ON_CLUSTERS
-from tests.support.holders import hears
-from tests.support.internals import Inbox, _free_port, _keys
-from tests.support.leaks import tasks
-from tests.support.polling import HANG_LIMIT_S, until
-from tests.support.processes import forking as fork_of
+from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
+from tests.support.holders import has_subscription
+from tests.support.internals import Subscriber, _find_free_port, _keys
+from tests.support.leaks import count_tasks
+from tests.support.polling import HANG_TIMEOUT_S, wait_until
+from tests.support.processes import forking
 from tests.support.servers import redis as topologies
-from tests.support.servers.permissions import CLUSTER_PERMISSIONS, LEAST_PERMISSIONS
+from tests.support.servers.permissions import CLUSTER_PERMISSIONS, MINIMAL_PERMISSIONS
 from tests.support.servers.redis import (
-    Cluster,
-    ask,
-    copied,
-    extended,
+    LocalCluster,
+    execute_command,
+    extend_with_retry,
+    lock_slot,
     module_fixture,
-    queued,
-    slot_of,
+    wait_for_replication,
+    wait_for_waiters,
 )
 
-pytestmark = [ON_CLUSTERS, pytest.mark.deep]
+pytestmark = [REQUIRES_CLUSTER_SUPPORT, pytest.mark.deep]
 
 
 @module_fixture
-async def servers() -> AsyncIterator[Cluster]:
-    async with topologies.cluster(replicas=True) as made:
+async def servers() -> AsyncIterator[LocalCluster]:
+    async with topologies.start_cluster(replicas=True) as made:
         yield made
 
 
 @pytest.fixture
-async def cluster(servers: Cluster) -> Cluster:
+async def cluster(servers: LocalCluster) -> LocalCluster:
     """The same, well and empty, however the test before left it."""
-    topologies.make_run(servers.nodes)
+    topologies.ensure_running(servers.nodes)
     await set_node_timeout(servers, topologies.NODE_TIMEOUT_S)
-    await servers.healed()
+    await servers.wait_healthy()
     await set_node_timeout(servers, 15)  # Load on the machine must not start a failover.
     await servers.flush()
     return servers
 
 
-async def set_node_timeout(cluster: Cluster, seconds: float) -> None:
+async def set_node_timeout(cluster: LocalCluster, seconds: float) -> None:
     for node in cluster.nodes:
-        await ask(node, "CONFIG", "SET", "cluster-node-timeout", int(seconds * 1000))
+        await execute_command(node, "CONFIG", "SET", "cluster-node-timeout", int(seconds * 1000))
 
 
 @pytest.fixture
 def messages(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The hand-off messages that clients have received."""
     received: list[str] = []
-    read = Inbox._read
+    read = Subscriber._handle_reply
 
-    def record(inbox: Inbox, reply: object) -> None:
+    def record(inbox: Subscriber, reply: object) -> None:
         received.append(str(reply))
         read(inbox, reply)
 
-    monkeypatch.setattr(Inbox, "_read", record)
+    monkeypatch.setattr(Subscriber, "_handle_reply", record)
     return received
 
 
 async def wait_for_message(messages: list[str], lease: Lease) -> None:
-    await until(lambda: any(lease.owner_token in message for message in messages))
+    await wait_until(lambda: any(lease.owner_token in message for message in messages))
 
 
 @asynccontextmanager
-async def client(
-    cluster: Cluster, who: str = "ours", *, balancing: Any = None, **options: Any
+async def open_client(
+    cluster: LocalCluster, who: str = "ours", *, balancing: Any = None, **options: Any
 ) -> AsyncIterator[LockClient]:
     """A client on a `RedisCluster` of its own, which the servers know by the name *who*."""
     redis = cluster.client(client_name=who, load_balancing_strategy=balancing)
@@ -87,49 +87,51 @@ async def client(
         yield locks
 
 
-async def homes(cluster: Cluster) -> dict[LockServer, str]:
+async def pick_name_per_primary(cluster: LocalCluster) -> dict[LockServer, str]:
     """A name on each primary, in the order of their ports."""
-    owners = await cluster.owners()
+    owners = await cluster.get_slot_owners()
     primaries = sorted(set(owners.values()), key=lambda node: node.port)
-    return {node: cluster.name_on(node, owners) for node in primaries}
+    return {node: cluster.find_name_on_node(node, owners) for node in primaries}
 
 
-async def connections(cluster: Cluster, who: str = "ours") -> list[tuple[LockServer, str]]:
+async def list_connections(
+    cluster: LocalCluster, who: str = "ours"
+) -> list[tuple[LockServer, str]]:
     """What each node tells about the connections of *who*."""
     found = []
     for node in cluster.nodes:
-        clients = str(await ask(node, "CLIENT", "LIST")).splitlines()
+        clients = str(await execute_command(node, "CLIENT", "LIST")).splitlines()
         found += [(node, line) for line in clients if f" name={who} " in line]
     return found
 
 
-async def gone(node: LockServer, name: str) -> bool:
+async def has_no_keys(node: LockServer, name: str) -> bool:
     """Whether *node* has no key of the lock *name*; asked of that node, wherever the slot is."""
-    keys = await ask(node, "CLUSTER", "GETKEYSINSLOT", slot_of(name), 100)
-    return _keys.keys_of("aiodlock:", name).lock not in keys
+    keys = await execute_command(node, "CLUSTER", "GETKEYSINSLOT", lock_slot(name), 100)
+    return _keys.build_keys("aiodlock:", name).lock not in keys
 
 
 # Connections and messages.
 
 
 async def test_message_crosses_from_any_node_to_the_inbox(
-    cluster: Cluster, messages: list[str]
+    cluster: LocalCluster, messages: list[str]
 ) -> None:
     """Three names on three nodes, one inbox: two of the three messages come from elsewhere.
 
     Then the node of the inbox is killed: the messages come over another one from then on.
     """
-    async with client(cluster) as ours, client(cluster, "others") as others:
-        by_node = await homes(cluster)
-        await hand_over(ours, others, messages, *by_node.values())
+    async with open_client(cluster) as ours, open_client(cluster, "others") as others:
+        by_node = await pick_name_per_primary(cluster)
+        await hand_off_leases(ours, others, messages, *by_node.values())
         (inbox,) = [
-            node for node, line in await connections(cluster, "others") if " sub=1 " in line
+            node for node, line in await list_connections(cluster, "others") if " sub=1 " in line
         ]
         names = [name for node, name in by_node.items() if node is not inbox]
-        await hand_over(ours, others, messages, *names, dies=inbox)
+        await hand_off_leases(ours, others, messages, *names, dies=inbox)
 
 
-async def hand_over(
+async def hand_off_leases(
     ours: LockClient,
     others: LockClient,
     messages: list[str],
@@ -140,18 +142,18 @@ async def hand_over(
     leases = [await ours.lock(name).acquire(wait_timeout=10) for name in names]
     waiting = [asyncio.create_task(others.lock(name).acquire()) for name in names]
     for name in names:
-        await queued(ours, name, 1)
+        await wait_for_waiters(ours, name, 1)
     if dies is not None:
         dies.kill()
-        await until(lambda: not hears(others))
-    await until(lambda: hears(others))
+        await wait_until(lambda: not has_subscription(others))
+    await wait_until(lambda: has_subscription(others))
     for lease, waiter in zip(leases, waiting, strict=True):
         assert await lease.release() is True
         assert await (await waiter).release() is True
         await wait_for_message(messages, waiter.result())
 
 
-async def test_client_has_one_connection_for_each_node_and_one_inbox(cluster: Cluster) -> None:
+async def test_client_has_one_connection_for_each_node_and_one_inbox(cluster: LocalCluster) -> None:
     """Sixty names and sixty waiters: four connections that lock, and none when it is closed.
 
     redis-py keeps one or two more of its own, which last asked for something else. Case 071: the
@@ -160,28 +162,28 @@ async def test_client_has_one_connection_for_each_node_and_one_inbox(cluster: Cl
 
     async def lines(*words: str) -> list[str]:
         """Of what a node tells about a connection, with one of *words* in it."""
-        told = [line for _, line in await connections(cluster)]
+        told = [line for _, line in await list_connections(cluster)]
         return [line for line in told if any(word in line for word in words)]
 
     redis = cluster.client(client_name="ours")
-    async with aclosing(redis), client(cluster, "others") as others:
+    async with aclosing(redis), open_client(cluster, "others") as others:
         letters = "{}%:/ aé鍵\n"
         names = ["".join(random.Random(n).choices(letters, k=n // 6 + 3)) for n in range(60)]
         assert len(set(names)) == 60
         leases = [await others.lock(name).acquire(wait_timeout=10) for name in names]
-        before = tasks()
+        before = count_tasks()
         async with LockClient(redis) as locks:
             waiting = [asyncio.create_task(locks.lock(name).acquire()) for name in names]
             for name in names:
-                await queued(others, name, 1)
-            await until(lambda: hears(locks))
+                await wait_for_waiters(others, name, 1)
+            await wait_until(lambda: has_subscription(locks))
             assert len(await lines(" cmd=evalsha ")) == 3
             assert len(await lines(" sub=1 ")) == 1
             for lease in leases:
                 await lease.release()
             for waiter in waiting:
                 await (await waiter).release()
-        assert tasks() - before == {}
+        assert count_tasks() - before == {}
         assert await lines(" cmd=eval", " sub=1 ") == []
         # It is the user's, and still open.
         assert await redis.set("mine", "1") is True
@@ -190,7 +192,7 @@ async def test_client_has_one_connection_for_each_node_and_one_inbox(cluster: Cl
 
 async def test_client_of_a_cluster_that_is_not_there_says_so() -> None:
     """No node answers: the wait is waited out, and the cause is told."""
-    redis = RedisCluster(host=topologies.HOST, port=_free_port())
+    redis = RedisCluster(host=topologies.HOST, port=_find_free_port())
     async with aclosing(redis), LockClient(redis) as locks:
         started_at = time.monotonic()
         with pytest.raises(ServerUnreachable, match=r"(?i)connect") as error:
@@ -199,9 +201,11 @@ async def test_client_of_a_cluster_that_is_not_there_says_so() -> None:
         assert error.value.__cause__ is not None
 
 
-async def test_client_of_the_wrong_kind_is_told_so(cluster: Cluster, server: LockServer) -> None:
+async def test_client_of_the_wrong_kind_is_told_so(
+    cluster: LocalCluster, server: LockServer
+) -> None:
     """A plain `Redis` knows one node of a cluster; a `RedisCluster` needs more than one server."""
-    (node, name), (_, elsewhere), _ = (await homes(cluster)).items()
+    (node, name), (_, elsewhere), _ = (await pick_name_per_primary(cluster)).items()
     async with LockClient.from_url(node.url, request_timeout=0.5) as locks:
         async with locks.lock(name).acquire(wait_timeout=5):
             pass
@@ -213,9 +217,11 @@ async def test_client_of_the_wrong_kind_is_told_so(cluster: Cluster, server: Loc
             await locks.lock("a").acquire(wait_timeout=0.3)
 
 
-async def test_child_forked_from_a_cluster_client_is_told_to_make_one(cluster: Cluster) -> None:
+async def test_child_forked_from_a_cluster_client_is_told_to_make_one(
+    cluster: LocalCluster,
+) -> None:
     """redis-py cannot copy it without its connections, which are the parent's: said, not tried."""
-    child, parent = await fork_of.outcome("cluster", cluster.nodes)
+    child, parent = await forking.run_fork_program("cluster", cluster.nodes)
     assert child.startswith("child: RuntimeError: ")
     assert "does not outlive a fork" in child
     assert parent == "parent: held"
@@ -225,37 +231,39 @@ async def test_child_forked_from_a_cluster_client_is_told_to_make_one(cluster: C
 
 
 @asynccontextmanager
-async def client_of_a_user(
-    cluster: Cluster, *rules: str, password: str = "secret"
+async def open_acl_client(
+    cluster: LocalCluster, *rules: str, password: str = "secret"
 ) -> AsyncIterator[LockClient]:
     for node in cluster.nodes:
-        await ask(node, "ACL", "SETUSER", "somebody", "reset", "on", ">secret", *rules)
+        await execute_command(node, "ACL", "SETUSER", "somebody", "reset", "on", ">secret", *rules)
     redis = cluster.client(username="somebody", password=password)
     async with aclosing(redis), LockClient(redis) as locks:
         yield locks
     for node in cluster.nodes:
-        await ask(node, "ACL", "DELUSER", "somebody")
+        await execute_command(node, "ACL", "DELUSER", "somebody")
 
 
-async def test_user_with_the_least_permissions_locks_on_a_cluster(cluster: Cluster) -> None:
+async def test_user_with_the_least_permissions_locks_on_a_cluster(cluster: LocalCluster) -> None:
     """What one server asks for, and what redis-py needs to find its way: no more."""
-    async with client_of_a_user(cluster, *LEAST_PERMISSIONS, *CLUSTER_PERMISSIONS) as locks:
-        for name in (await homes(cluster)).values():
+    async with open_acl_client(cluster, *MINIMAL_PERMISSIONS, *CLUSTER_PERMISSIONS) as locks:
+        for name in (await pick_name_per_primary(cluster)).values():
             lease = await locks.lock(name).acquire(wait_timeout=10)
             waiting = asyncio.create_task(locks.lock(name).acquire(wait_timeout=10))
-            await queued(locks, name, 1)
+            await wait_for_waiters(locks, name, 1)
             await lease.release()
             async with await waiting:
                 pass
-        await until(lambda: locks._session is not None and not locks._session._waits)
+        await wait_until(lambda: locks._runtime is not None and not locks._runtime._acquire_loops)
 
 
 @pytest.mark.parametrize("missing", [*CLUSTER_PERMISSIONS, "password"])
-async def test_user_who_cannot_see_the_cluster_is_refused(cluster: Cluster, missing: str) -> None:
+async def test_user_who_cannot_see_the_cluster_is_refused(
+    cluster: LocalCluster, missing: str
+) -> None:
     """Without any one of these redis-py finds no node: refused at once, the word is named."""
-    rules = [rule for rule in (*LEAST_PERMISSIONS, *CLUSTER_PERMISSIONS) if rule != missing]
+    rules = [rule for rule in (*MINIMAL_PERMISSIONS, *CLUSTER_PERMISSIONS) if rule != missing]
     password = "wrong" if missing == "password" else "secret"
-    async with client_of_a_user(cluster, *rules, password=password) as locks:
+    async with open_acl_client(cluster, *rules, password=password) as locks:
         with pytest.raises(NotAllowedError, match=missing.lstrip("+")):
             await locks.lock("a").acquire()
 
@@ -263,85 +271,89 @@ async def test_user_who_cannot_see_the_cluster_is_refused(cluster: Cluster, miss
 # Slots that move.
 
 
-async def a_move(cluster: Cluster) -> tuple[str, int, LockServer, LockServer]:
+async def plan_slot_migration(cluster: LocalCluster) -> tuple[str, int, LockServer, LockServer]:
     """A name, its slot, where that is, and where it will go."""
-    (source, name), (target, _), _ = (await homes(cluster)).items()
-    return name, slot_of(name), source, target
+    (source, name), (target, _), _ = (await pick_name_per_primary(cluster)).items()
+    return name, lock_slot(name), source, target
 
 
-async def test_lease_and_waiter_follow_a_slot_that_moves(cluster: Cluster) -> None:
+async def test_lease_and_waiter_follow_a_slot_that_moves(cluster: LocalCluster) -> None:
     """The slot goes to another node, with its keys: the lease is kept, and then handed over."""
-    name, slot, source, target = await a_move(cluster)
-    async with client(cluster) as ours, client(cluster, "others") as others:
+    name, slot, source, target = await plan_slot_migration(cluster)
+    async with open_client(cluster) as ours, open_client(cluster, "others") as others:
         lease = await ours.lock(name, ttl=60).acquire(wait_timeout=10)
         waiting = asyncio.create_task(others.lock(name, ttl=60).acquire(wait_timeout=20))
-        await queued(ours, name, 1)
+        await wait_for_waiters(ours, name, 1)
         await cluster.begin_move(slot, source, target)
         assert len(await cluster.move_keys(slot, source, target)) == 4
         await cluster.end_move(slot, source, target)
         assert await lease.extend() > 30
-        assert await gone(source, name)
+        assert await has_no_keys(source, name)
         assert await lease.release() is True
         async with await waiting as next_lease:
             assert next_lease.fencing_token > lease.fencing_token
-            assert not await gone(target, name)
-        assert await gone(target, name)
+            assert not await has_no_keys(target, name)
+        assert await has_no_keys(target, name)
 
 
-async def test_first_lock_on_a_node_whose_slot_has_moved_is_got(cluster: Cluster) -> None:
+async def test_first_lock_on_a_node_whose_slot_has_moved_is_got(cluster: LocalCluster) -> None:
     """The client knows the map, has no connection there yet, and the map is old."""
-    name, slot, source, target = await a_move(cluster)
-    async with client(cluster) as locks:
-        async with locks.lock((await homes(cluster))[target]).acquire(wait_timeout=10):
+    name, slot, source, target = await plan_slot_migration(cluster)
+    async with open_client(cluster) as locks:
+        async with locks.lock((await pick_name_per_primary(cluster))[target]).acquire(
+            wait_timeout=10
+        ):
             pass
         await cluster.begin_move(slot, source, target)
         await cluster.end_move(slot, source, target)
-        async with locks.lock(name).acquire(wait_timeout=HANG_LIMIT_S):
-            assert not await gone(target, name)
+        async with locks.lock(name).acquire(wait_timeout=HANG_TIMEOUT_S):
+            assert not await has_no_keys(target, name)
 
 
 @pytest.mark.parametrize("kind", ["lock", "reader"])
 @pytest.mark.parametrize("keys_are", ["here", "there"])
-async def test_half_moved_slot_is_waited_out(cluster: Cluster, keys_are: str, kind: str) -> None:
+async def test_half_moved_slot_is_waited_out(
+    cluster: LocalCluster, keys_are: str, kind: str
+) -> None:
     """Between two nodes: extended, released by its one key, and got when it is whole.
 
     Of a reader the entry and the grant go over one after the other.
     """
-    name, slot, source, target = await a_move(cluster)
-    keys = _keys.keys_of("aiodlock:", name)
-    async with client(cluster) as ours, client(cluster, "others") as others:
+    name, slot, source, target = await plan_slot_migration(cluster)
+    keys = _keys.build_keys("aiodlock:", name)
+    async with open_client(cluster) as ours, open_client(cluster, "others") as others:
         lease = await getattr(ours, kind)(name, ttl=30).acquire(wait_timeout=10)
         await cluster.begin_move(slot, source, target)
         if keys_are == "there":
             moved = [keys.lock, keys.grants] if kind == "reader" else [keys.lock]
             there = (topologies.HOST, target.port, "", 0, 5000)
-            await ask(source, "MIGRATE", *there, "KEYS", *moved)
+            await execute_command(source, "MIGRATE", *there, "KEYS", *moved)
         other = (others.writer if kind == "reader" else others.lock)(name)
         waiting = asyncio.create_task(other.acquire(wait_timeout=20))
         for ttl in (60, 120):
             assert await lease.extend(ttl) > ttl / 2
-        await until(lambda: any(wait._trouble for wait in others._session._waits))  # type: ignore[union-attr]
+        await wait_until(lambda: any(wait._last_error for wait in others._runtime._acquire_loops))  # type: ignore[union-attr]
         assert not waiting.done()
         assert await lease.release() is True
-        assert [await gone(node, name) for node in (source, target)] == [True, True]
+        assert [await has_no_keys(node, name) for node in (source, target)] == [True, True]
         assert not waiting.done()
         await cluster.end_move(slot, source, target)
         async with await waiting as next_lease:
             assert next_lease.fencing_token > lease.fencing_token
             assert next_lease.is_held
-    assert [await gone(node, name) for node in (source, target)] == [True, True]
+    assert [await has_no_keys(node, name) for node in (source, target)] == [True, True]
 
 
 async def test_waiter_in_a_slot_that_begins_to_move_is_served_next(
-    cluster: Cluster, messages: list[str]
+    cluster: LocalCluster, messages: list[str]
 ) -> None:
     """All four keys are there, so nothing is refused: the hand-off works as ever."""
-    name, slot, source, target = await a_move(cluster)
-    async with client(cluster) as ours, client(cluster, "others") as others:
+    name, slot, source, target = await plan_slot_migration(cluster)
+    async with open_client(cluster) as ours, open_client(cluster, "others") as others:
         lease = await ours.lock(name).acquire(wait_timeout=10)
         waiting = [asyncio.create_task(others.lock(name).acquire()) for _ in range(2)]
-        await queued(ours, name, 2)
-        await until(lambda: hears(others))
+        await wait_for_waiters(ours, name, 2)
+        await wait_until(lambda: has_subscription(others))
         await cluster.begin_move(slot, source, target)
         assert await lease.release() is True
         done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -350,7 +362,7 @@ async def test_waiter_in_a_slot_that_begins_to_move_is_served_next(
         assert await done.pop().result().release() is True
         await cluster.end_move(slot, source, target)
         assert await (await asyncio.gather(*waiting))[1].release() in (True, False)
-    assert await gone(target, name)
+    assert await has_no_keys(target, name)
 
 
 # Nodes that fail.
@@ -366,15 +378,17 @@ async def test_waiter_in_a_slot_that_begins_to_move_is_served_next(
         ("SIGSTOP", None),
     ],
 )
-async def test_lease_and_queue_survive_failover(cluster: Cluster, how: str, balancing: Any) -> None:
+async def test_lease_and_queue_survive_failover(
+    cluster: LocalCluster, how: str, balancing: Any
+) -> None:
     """The replica takes over: held all the time, waiters in order, others never disturbed.
 
     All had been copied to the replica. A node that stands still, or is gone, must not keep a
     lease on another node from being extended, nor a new one from being got.
     """
-    owners = await cluster.owners()
-    (primary, name), (other, _), _ = (await homes(cluster)).items()
-    on_other = [cluster.name_on(other, owners, nth=nth) for nth in range(2)]
+    owners = await cluster.get_slot_owners()
+    (primary, name), (other, _), _ = (await pick_name_per_primary(cluster)).items()
+    on_other = [cluster.find_name_on_node(other, owners, nth=nth) for nth in range(2)]
     order: list[int] = []
 
     async def queue(locks: LockClient, place: int) -> None:
@@ -382,43 +396,46 @@ async def test_lease_and_queue_survive_failover(cluster: Cluster, how: str, bala
             order.append(place)
 
     quick: dict[str, Any] = {"request_timeout": 1.0, "balancing": balancing}
-    async with client(cluster, **quick) as ours, client(cluster, "others", **quick) as others:
+    async with (
+        open_client(cluster, **quick) as ours,
+        open_client(cluster, "others", **quick) as others,
+    ):
         lease = await ours.lock(name, ttl=60).acquire(wait_timeout=10)
         bystander = await ours.lock(on_other[0]).acquire(wait_timeout=10)
         waiting = []
         for place, locks in enumerate([others, ours, others]):
             waiting.append(asyncio.create_task(queue(locks, place)))
-            await queued(ours, name, place + 1)
-        replica = await cluster.replica(slot_of(name))
-        await copied(primary, replica)
+            await wait_for_waiters(ours, name, place + 1)
+        replica = await cluster.get_replica(lock_slot(name))
+        await wait_for_replication(primary, replica)
         if how == "CLUSTER FAILOVER":
-            await ask(replica, "CLUSTER", "FAILOVER")
+            await execute_command(replica, "CLUSTER", "FAILOVER")
         else:
             await set_node_timeout(cluster, topologies.NODE_TIMEOUT_S)
-            topologies.strike(primary, how)
-        taking_over = asyncio.create_task(taken_over(cluster, slot_of(name), primary))
+            topologies.kill_or_pause(primary, how)
+        taking_over = asyncio.create_task(wait_for_slot_takeover(cluster, lock_slot(name), primary))
         while not taking_over.done():
             await bystander.extend()
-            async with others.lock(on_other[1]).acquire(wait_timeout=HANG_LIMIT_S):
+            async with others.lock(on_other[1]).acquire(wait_timeout=HANG_TIMEOUT_S):
                 await asyncio.sleep(0.05)
         await taking_over
-        await extended(lease)
+        await extend_with_retry(lease)
         assert bystander.is_held
         assert await bystander.release() is True
         assert await lease.release() is True
-        async with asyncio.timeout(HANG_LIMIT_S):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             await asyncio.gather(*waiting)
         assert order == [0, 1, 2]
 
 
-async def taken_over(cluster: Cluster, slot: int, primary: LockServer) -> None:
-    await until(lambda: cluster.has_moved(slot, primary))
+async def wait_for_slot_takeover(cluster: LocalCluster, slot: int, primary: LockServer) -> None:
+    await wait_until(lambda: cluster.has_moved(slot, primary))
 
 
-async def test_client_leaves_primary_that_reports_cluster_down(cluster: Cluster) -> None:
+async def test_client_leaves_primary_that_reports_cluster_down(cluster: LocalCluster) -> None:
     """A partitioned primary keeps its connections open and never responds with MOVED."""
-    primary, name = next(iter((await homes(cluster)).items()))
-    replica = await cluster.replica(slot_of(name))
+    primary, name = next(iter((await pick_name_per_primary(cluster)).items()))
+    replica = await cluster.get_replica(lock_slot(name))
     # A node without slots responds with CLUSTERDOWN too, and so stands in for the partition.
     async with lock_server("--cluster-enabled", "yes") as isolated:
 
@@ -426,67 +443,71 @@ async def test_client_leaves_primary_that_reports_cluster_down(cluster: Cluster)
             return (address[0], isolated.port) if address[1] == primary.port else address
 
         async def has_refused() -> bool:
-            return "errorstat_CLUSTERDOWN" in await topologies.info(isolated, "errorstats")
+            return "errorstat_CLUSTERDOWN" in await topologies.get_info(isolated, "errorstats")
 
         redis = cluster.client(address_remap=remap)
         async with aclosing(redis), LockClient(redis) as locks:
-            waiting = asyncio.create_task(locks.lock(name).acquire(wait_timeout=HANG_LIMIT_S))
-            await until(has_refused)
-            await ask(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
+            waiting = asyncio.create_task(locks.lock(name).acquire(wait_timeout=HANG_TIMEOUT_S))
+            await wait_until(has_refused)
+            await execute_command(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
             async with await waiting:
-                assert not await gone(replica, name)
+                assert not await has_no_keys(replica, name)
 
 
-async def test_lost_node_is_asked_last(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lost_node_is_asked_last(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It stands still, and redis-py's shuffle would have it asked first, each time.
 
     A lock on another node, to which there is no connection yet, must not wait for it.
     """
-    (victim, name), (_, elsewhere), _ = (await homes(cluster)).items()
+    (victim, name), (_, elsewhere), _ = (await pick_name_per_primary(cluster)).items()
 
     def victim_first(nodes: list[ClusterNode]) -> None:
         nodes.sort(key=lambda node: node.port != victim.port)
 
-    async with client(cluster, request_timeout=1.0) as locks:
+    async with open_client(cluster, request_timeout=1.0) as locks:
         lease = await locks.lock(name).acquire(wait_timeout=10)
-        store: Any = locks._session.store  # type: ignore[union-attr]
+        store: Any = locks._runtime.backend  # type: ignore[union-attr]
         victim.pause()
         with pytest.raises(ServerUnreachable):
             await lease.extend()
-        key = _keys.keys_of("aiodlock:", name).lock
-        await until(lambda: store._router.link(key) is None)
+        key = _keys.build_keys("aiodlock:", name).lock
+        await wait_until(lambda: store._router.get_multiplexer(key) is None)
         monkeypatch.setattr(random, "shuffle", victim_first)
-        await until(store._router._drawing.done)
-        store._router._is_doubtful = True
-        async with locks.lock(elsewhere).acquire(wait_timeout=HANG_LIMIT_S):
+        await wait_until(store._router._refresh_task.done)
+        store._router._needs_refresh = True
+        async with locks.lock(elsewhere).acquire(wait_timeout=HANG_TIMEOUT_S):
             # Asking the frozen node first would use up every attempt to refresh the slot map.
-            assert not store._router._is_doubtful
+            assert not store._router._needs_refresh
         victim.resume()
 
 
-async def test_lock_of_a_primary_that_stands_still_is_got_elsewhere(cluster: Cluster) -> None:
+async def test_lock_of_a_primary_that_stands_still_is_got_elsewhere(cluster: LocalCluster) -> None:
     """The client knows the map and has no connection there; it is got once the replica is primary.
 
     Connecting to what stands still does not fail: the kernel answers for it.
     """
-    (victim, name), (_, elsewhere), _ = (await homes(cluster)).items()
+    (victim, name), (_, elsewhere), _ = (await pick_name_per_primary(cluster)).items()
     async with (
-        client(cluster, request_timeout=1.0) as locks,
+        open_client(cluster, request_timeout=1.0) as locks,
         locks.lock(elsewhere).acquire(wait_timeout=10),
     ):
         await set_node_timeout(cluster, topologies.NODE_TIMEOUT_S)
         victim.pause()
-        async with locks.lock(name).acquire(wait_timeout=HANG_LIMIT_S):
-            assert await cluster.has_moved(slot_of(name), victim)
+        async with locks.lock(name).acquire(wait_timeout=HANG_TIMEOUT_S):
+            assert await cluster.has_moved(lock_slot(name), victim)
 
 
-async def test_node_that_pauses_for_less_than_a_failover_is_ridden_out(cluster: Cluster) -> None:
+async def test_node_that_pauses_for_less_than_a_failover_is_ridden_out(
+    cluster: LocalCluster,
+) -> None:
     """Half a second without any answer: no lease is lost, no waiter fails."""
-    victim, name = next(iter((await homes(cluster)).items()))
-    async with client(cluster) as ours, client(cluster, "others") as others:
+    victim, name = next(iter((await pick_name_per_primary(cluster)).items()))
+    async with open_client(cluster) as ours, open_client(cluster, "others") as others:
         lease = await ours.lock(name, ttl=60).acquire(wait_timeout=10)
         waiting = asyncio.create_task(others.lock(name, ttl=60).acquire(wait_timeout=20))
-        await queued(ours, name, 1)
+        await wait_for_waiters(ours, name, 1)
         victim.pause()
         await asyncio.sleep(topologies.NODE_TIMEOUT_S / 2)
         victim.resume()
@@ -496,12 +517,12 @@ async def test_node_that_pauses_for_less_than_a_failover_is_ridden_out(cluster: 
             assert next_lease.fencing_token > lease.fencing_token
 
 
-async def test_workers_through_failovers_and_moves_never_overlap(cluster: Cluster) -> None:
+async def test_workers_through_failovers_and_moves_never_overlap(cluster: LocalCluster) -> None:
     """Two orderly failovers and a slot moved there and back, under load: nobody loses, no overlap.
 
     (A failover on command hands over all that was written; one after a crash need not.)
     """
-    name, slot, source, target = await a_move(cluster)
+    name, slot, source, target = await plan_slot_migration(cluster)
     inside = 0
     tokens: list[int] = []
     is_over = False
@@ -518,9 +539,9 @@ async def test_workers_through_failovers_and_moves_never_overlap(cluster: Cluste
 
     async def go_on() -> None:
         enough = len(tokens) + 20
-        await until(lambda: len(tokens) > enough)
+        await wait_until(lambda: len(tokens) > enough)
 
-    async with client(cluster) as ours, client(cluster, "others") as others:
+    async with open_client(cluster) as ours, open_client(cluster, "others") as others:
         workers = [asyncio.create_task(work(locks)) for locks in (ours, others) * 3]
         for there, back in ((source, target), (target, source)):
             await go_on()
@@ -529,12 +550,12 @@ async def test_workers_through_failovers_and_moves_never_overlap(cluster: Cluste
             await cluster.end_move(slot, there, back)
         for _ in range(2):
             await go_on()
-            primary = await cluster.owner(slot)
-            await ask(await cluster.replica(slot), "CLUSTER", "FAILOVER")
-            await taken_over(cluster, slot, primary)
-            await cluster.healed()
+            primary = await cluster.get_primary(slot)
+            await execute_command(await cluster.get_replica(slot), "CLUSTER", "FAILOVER")
+            await wait_for_slot_takeover(cluster, slot, primary)
+            await cluster.wait_healthy()
         await go_on()
         is_over = True
-        async with asyncio.timeout(HANG_LIMIT_S):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             await asyncio.gather(*workers)
     assert tokens == sorted(set(tokens))

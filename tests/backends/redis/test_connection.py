@@ -27,49 +27,51 @@ import aiodlock
 from aiodlock import Backoff, Lease, LockClient, NotAllowedError, ServerUnreachable
 from aiodlock.testing import LockServer, lock_server
 from tests.conftest import MakeClient
-from tests.support.compat import SINCE_8
-from tests.support.holders import hears
-from tests.support.internals import _mux, pack
-from tests.support.polling import until
+from tests.support.compat import REQUIRES_REDIS_PY_8
+from tests.support.holders import has_subscription
+from tests.support.internals import _multiplexer, pack_args
+from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
-from tests.support.redis import traffic as wire
-from tests.support.redis.keys import leftovers
+from tests.support.redis import traffic
+from tests.support.redis.keys import leftover_keys
 from tests.support.servers import redis as topologies
-from tests.support.servers.permissions import naming
+from tests.support.servers.permissions import denial_pattern
 from tests.support.timing import approx_s
 
 
-async def warm(locks: LockClient) -> None:
+async def warm_up(locks: LockClient) -> None:
     """Connect both connections, and have every script in the server's cache."""
     lock = locks.lock("warm")
     async with lock as lease:
         await lease.extend()
         await lock.inspect()
         waiting = asyncio.create_task(lock.acquire())
-        await until(lambda: hears(locks))
+        await wait_until(lambda: has_subscription(locks))
     await (await waiting).release()
 
 
-async def acquired(locks: LockClient, n: int, prefix: str = "own", **options: Any) -> list[Lease]:
+async def acquire_many(
+    locks: LockClient, n: int, prefix: str = "own", **options: Any
+) -> list[Lease]:
     """Leases of *n* names, all asked for in the same turn of the loop."""
     return await asyncio.gather(
         *(locks.lock(f"{prefix} {i}", **options).acquire() for i in range(n))
     )
 
 
-async def released(leases: list[Lease]) -> list[bool]:
+async def release_many(leases: list[Lease]) -> list[bool]:
     """What each release says, all sent in the same turn of the loop."""
     return await asyncio.gather(*(lease.release() for lease in leases))
 
 
-async def stand(redis: Redis, *leases: Lease) -> bool:
+async def are_stored(redis: Redis, *leases: Lease) -> bool:
     """Whether the server has what each of them was told."""
     values = await redis.mget([f"aiodlock:{{{lease.name}}}" for lease in leases])
     return values == [f"{lease.owner_token}/{lease.fencing_token}" for lease in leases]
 
 
-async def connected(redis: Redis, name: str, n: int) -> bool:
-    return len(await wire.connections(redis, name)) == n
+async def has_connections(redis: Redis, name: str, n: int) -> bool:
+    return len(await traffic.find_connections(redis, name)) == n
 
 
 # One write, one reader, two connections.
@@ -88,7 +90,7 @@ async def test_link_has_a_reader_task_only_where_the_connection_is_tapped(
 
     async with Redis.from_url(server.url, protocol=protocol) as plain:
         assert not await has_reader(plain)
-    async with wire.tapped(server.url, wire.Tap()) as tapped:
+    async with traffic.create_spied_client(server.url, traffic.ConnectionSpy()) as tapped:
         assert await has_reader(tapped)
 
 
@@ -99,25 +101,25 @@ async def test_link_callers_of_one_tick_are_few_writes(server: LockServer, redis
     async def reads() -> int:
         return int((await redis.info("stats"))["total_reads_processed"])
 
-    writes = 1 + math.ceil(99 / _mux._BATCH)
-    tap = wire.Tap()
-    async with wire.tapped(server.url, tap) as client, LockClient(client) as locks:
-        await warm(locks)
+    writes = 1 + math.ceil(99 / _multiplexer._WRITE_BATCH_SIZE)
+    tap = traffic.ConnectionSpy()
+    async with traffic.create_spied_client(server.url, tap) as client, LockClient(client) as locks:
+        await warm_up(locks)
         before, reads_before = len(tap.writes), await reads()
-        leases = await acquired(locks, 100)
+        leases = await acquire_many(locks, 100)
         assert b"".join(tap.writes[before:]).count(b"\r\nEVALSHA\r\n") == 100
         assert len(tap.writes) - before == writes
         assert await reads() - reads_before <= 10 + writes  # of 16 KiB each, and the question
-        assert await released(leases) == [True] * 100
+        assert await release_many(leases) == [True] * 100
         assert len(tap.writes) - before == 2 * writes
 
 
 @pytest.mark.realtime
 async def test_link_gives_each_caller_its_own_reply(locks: LockClient, redis: Redis) -> None:
-    leases = await acquired(locks, 200)
-    assert await stand(redis, *leases)
-    assert await released(leases) == [True] * 200
-    assert await leftovers(redis) == []
+    leases = await acquire_many(locks, 200)
+    assert await are_stored(redis, *leases)
+    assert await release_many(leases) == [True] * 200
+    assert await leftover_keys(redis) == []
 
 
 async def test_link_cancelled_callers_leave_the_others_their_own_replies(
@@ -125,79 +127,83 @@ async def test_link_cancelled_callers_leave_the_others_their_own_replies(
 ) -> None:
     """Every second caller leaves while its reply is on the way: no reconnect, no mix-up."""
     async with make_client(proxy.url) as locks:
-        await warm(locks)
+        await warm_up(locks)
         before = proxy.connections
-        delay = proxy.delay_replies(0.1, wire.sha("acquire"))
+        delay = proxy.delay_replies(0.1, traffic.original_script_sha("acquire"))
         tasks = [asyncio.create_task(locks.lock(f"own {i}").acquire()) for i in range(60)]
-        await until(lambda: delay.hits == 60)
+        await wait_until(lambda: delay.hits == 60)
         for task in tasks[::2]:
             task.cancel()
         results = await asyncio.gather(*tasks, return_exceptions=True)
         assert [type(result) for result in results] == [asyncio.CancelledError, Lease] * 30
         leases = [result for result in results if isinstance(result, Lease)]
-        assert await stand(redis, *leases)
+        assert await are_stored(redis, *leases)
         assert proxy.connections == before
-        assert await released(leases) == [True] * 30
-        assert await leftovers(redis) == []
+        assert await release_many(leases) == [True] * 30
+        assert await leftover_keys(redis) == []
 
 
 async def test_link_gives_late_replies_to_nobody_else(proxy: ChaosProxy, redis: Redis) -> None:
     """Thirty callers give up in a black hole; what they asked for is answered, to nobody."""
-    tap = wire.Tap()
-    async with wire.tapped(proxy.url, tap) as client, LockClient(client) as locks:
-        await warm(locks)
+    tap = traffic.ConnectionSpy()
+    async with traffic.create_spied_client(proxy.url, tap) as client, LockClient(client) as locks:
+        await warm_up(locks)
         proxy.black_hole()
         tried = await asyncio.gather(
             *(locks.lock(f"own {i}").acquire(wait_timeout=0.2) for i in range(30)),
             return_exceptions=True,
         )
         assert [type(result) for result in tried] == [ServerUnreachable] * 30
-        asked = asyncio.create_task(acquired(locks, 60))
+        asked = asyncio.create_task(acquire_many(locks, 60))
         await asyncio.sleep(0.05)
         proxy.heal()
         leases = await asked
-        assert await stand(redis, *leases)
-        assert await released(leases) == [True] * 60
-        assert tap.most_open <= 3
-    assert await leftovers(redis, ignoring_tombstones=True) == []
+        assert await are_stored(redis, *leases)
+        assert await release_many(leases) == [True] * 60
+        assert tap.max_open <= 3
+    assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
 async def test_client_on_the_slow_path_has_three_connections(
     proxy: ChaosProxy, redis: Redis
 ) -> None:
     """Ten leases are kept over one borrowed connection at a time while the link is silent."""
-    tap = wire.Tap()
-    async with wire.tapped(proxy.url, tap) as client, LockClient(client) as locks:
-        await warm(locks)
-        leases = await acquired(locks, 10, ttl=0.9)
-        assert tap.most_open == 2
-        silent = wire.stall(proxy, "extend")
-        await until(lambda: silent.hits == 1)
+    tap = traffic.ConnectionSpy()
+    async with traffic.create_spied_client(proxy.url, tap) as client, LockClient(client) as locks:
+        await warm_up(locks)
+        leases = await acquire_many(locks, 10, ttl=0.9)
+        assert tap.max_open == 2
+        silent = traffic.stall_replies(proxy, "extend")
+        await wait_until(lambda: silent.hits == 1)
         end = time.monotonic() + 1.0
         while time.monotonic() < end:
-            assert await stand(redis, *leases)
+            assert await are_stored(redis, *leases)
             await asyncio.sleep(0.05)
-        assert tap.most_open == 3
+        assert tap.max_open == 3
         assert [lease.is_held for lease in leases] == [True] * 10
-        assert await released(leases) == [True] * 10
+        assert await release_many(leases) == [True] * 10
 
 
 # Deadlines, and when the connection is given up.
 
 
-async def wait_in_vain(locks: LockClient, wait_timeout: float, within_s: float = 0.006) -> None:
+async def assert_acquire_gives_up(
+    locks: LockClient, wait_timeout: float, within_s: float = 0.006
+) -> None:
     """Acquiring gives up after its timeout, a last try of 0.1 s, and *within_s* for timers."""
-    with wire.Watch() as watch, pytest.raises(ServerUnreachable):
+    with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
         await locks.lock(f"in vain {wait_timeout}").acquire(wait_timeout=wait_timeout)
-    assert wait_timeout <= watch.s < wait_timeout + 0.1 + within_s
+    assert wait_timeout <= watch.elapsed_s < wait_timeout + 0.1 + within_s
 
 
 async def test_request_has_its_own_deadline(make_client: MakeClient, proxy: ChaosProxy) -> None:
     """Two that go out together into a black hole end each at its own time."""
     async with make_client(proxy.url) as locks:
-        await warm(locks)
+        await warm_up(locks)
         proxy.black_hole()
-        await asyncio.gather(wait_in_vain(locks, 0.2), wait_in_vain(locks, 0.7))
+        await asyncio.gather(
+            assert_acquire_gives_up(locks, 0.2), assert_acquire_gives_up(locks, 0.7)
+        )
         proxy.heal()
 
 
@@ -206,16 +212,16 @@ async def test_link_silent_for_request_timeout_is_given_up(
 ) -> None:
     """Not before, and then the next one serves whoever still waits."""
     async with make_client(proxy.url, request_timeout=0.4) as locks:
-        await warm(locks)
+        await warm_up(locks)
         before = proxy.connections
-        wire.stall(proxy, "acquire")
+        traffic.stall_replies(proxy, "acquire")
         task = asyncio.create_task(locks.lock("a").acquire(wait_timeout=5))
-        with wire.Watch() as watch:
-            await until(lambda: proxy.connections > before)
-        assert 0.4 <= watch.s <= 0.4 + Backoff().initial + 0.003  # The waiter pauses once.
+        with traffic.Stopwatch() as watch:
+            await wait_until(lambda: proxy.connections > before)
+        assert 0.4 <= watch.elapsed_s <= 0.4 + Backoff().initial + 0.003  # The waiter pauses once.
         lease = await task
-        assert await stand(redis, lease)
-        await until(lambda: proxy.open_connections <= 2)  # An inbox is there if it is needed.
+        assert await are_stored(redis, lease)
+        await wait_until(lambda: proxy.open_connections <= 2)  # An inbox is there if it is needed.
         assert await lease.release()
 
 
@@ -224,10 +230,10 @@ async def test_request_out_of_time_drops_no_other(
 ) -> None:
     """A short wait ends on a slow server; the one behind it is answered over the same link."""
     async with make_client(proxy.url, request_timeout=2) as locks:
-        await warm(locks)
-        late = proxy.delay_replies(0.6, wire.sha("acquire"))
+        await warm_up(locks)
+        late = proxy.delay_replies(0.6, traffic.original_script_sha("acquire"))
         long = asyncio.create_task(locks.lock("long").acquire(wait_timeout=5))
-        await wait_in_vain(locks, 0.1)
+        await assert_acquire_gives_up(locks, 0.1)
         assert late.hits == 3  # both, and the last try of the short one
         lease = await long
         assert late.hits == 3  # none was sent again
@@ -247,9 +253,9 @@ async def test_loop_that_stalls_does_not_drop_the_link(
 ) -> None:
     """The loop stood still for longer than `request_timeout`, not the server."""
     async with make_client(proxy.url, request_timeout=0.4) as locks:
-        await warm(locks)
+        await warm_up(locks)
         before = proxy.connections
-        proxy.delay_replies(delay_s, wire.sha("acquire"))
+        proxy.delay_replies(delay_s, traffic.original_script_sha("acquire"))
         task = asyncio.create_task(locks.lock("a").acquire(wait_timeout=wait_timeout))
         await asyncio.sleep(0)  # it has handed its request over
         time.sleep(0.6)  # noqa: ASYNC251 - the fault
@@ -266,12 +272,12 @@ async def test_wait_ends_in_a_loop_that_stalls(make_client: MakeClient, proxy: C
             await asyncio.sleep(0)
 
     async with make_client(proxy.url) as locks:
-        await warm(locks)
+        await warm_up(locks)
         proxy.black_hole()
         stalling = asyncio.create_task(stall())
         try:
             async with asyncio.timeout(4):
-                await wait_in_vain(locks, 0.3, 7 * 0.13)
+                await assert_acquire_gives_up(locks, 0.3, 7 * 0.13)
         finally:
             stalling.cancel()
             proxy.heal()
@@ -295,9 +301,9 @@ async def test_short_waits_spoil_no_long_one(make_client: MakeClient, proxy: Cha
     hasty = asyncio.create_task(hurry())
     try:
         await asyncio.sleep(0.05)
-        with wire.Watch() as watch:
+        with traffic.Stopwatch() as watch:
             lease = await locks.lock("long").acquire(wait_timeout=5)
-        assert watch.s < 2
+        assert watch.elapsed_s < 2
         assert lease.is_held
     finally:
         hasty.cancel()
@@ -322,7 +328,7 @@ async def test_first_acquire_cancelled_in_a_black_hole_spoils_no_later_one(
             await cancelled
         await asyncio.sleep(0.5)
         proxy.heal(deliver=False)
-        await until(lambda: proxy.open_connections == 0)
+        await wait_until(lambda: proxy.open_connections == 0)
         lease = await getattr(locks.lock("a"), call)()
         assert await lease.release()
 
@@ -334,9 +340,9 @@ async def test_link_killed_while_idle_is_replaced_unnoticed(
     make_client: MakeClient, server: LockServer, redis: Redis
 ) -> None:
     async with make_client(f"{server.url}?client_name=idle") as locks:
-        await warm(locks)
+        await warm_up(locks)
         lease = await locks.lock("kept", ttl=5).acquire()
-        for client in await wire.connections(redis, "idle"):
+        for client in await traffic.find_connections(redis, "idle"):
             await redis.client_kill_filter(_id=client["id"])
         async with locks.lock("a").acquire(wait_timeout=0.5):
             pass
@@ -360,28 +366,28 @@ async def test_link_killed_with_requests_outstanding_is_replaced_for_all(
 ) -> None:
     """Forty acquires lose their replies together, three times: each is granted, once."""
     async with make_client(proxy.url) as locks:
-        await warm(locks)
-        log = wire.logged(proxy)
-        proxy.delay_replies(0.3, wire.sha("acquire"), 120)
-        task = asyncio.create_task(acquired(locks, 40, ttl=5))
+        await warm_up(locks)
+        log = traffic.log_requests(proxy)
+        proxy.delay_replies(0.3, traffic.original_script_sha("acquire"), 120)
+        task = asyncio.create_task(acquire_many(locks, 40, ttl=5))
         for sent in (40, 80, 120):
-            await until(lambda sent=sent: log["EVALSHA"] >= sent)  # type: ignore[misc]
+            await wait_until(lambda sent=sent: log["EVALSHA"] >= sent)  # type: ignore[misc]
             assert proxy.kill_connections("commands") == 1
         leases = await task
-        assert await stand(redis, *leases)
-        assert await released(leases) == [True] * 40
-        assert await leftovers(redis, ignoring_tombstones=True) == []
+        assert await are_stored(redis, *leases)
+        assert await release_many(leases) == [True] * 40
+        assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
 async def test_server_may_restart(server: LockServer, locks: LockClient, redis: Redis) -> None:
     """Connections, scripts and data are gone: it connects and loads them anew."""
-    await warm(locks)
+    await warm_up(locks)
     server.restart()
-    with wire.Watch() as watch:
-        leases = await acquired(locks, 20)
-    assert watch.s <= Backoff().initial + 0.003
-    assert await stand(redis, *leases)
-    assert await released(leases) == [True] * 20
+    with traffic.Stopwatch() as watch:
+        leases = await acquire_many(locks, 20)
+    assert watch.elapsed_s <= Backoff().initial + 0.003
+    assert await are_stored(redis, *leases)
+    assert await release_many(leases) == [True] * 20
 
 
 async def test_scripts_forgotten_are_sent_once_each_however_many_call(
@@ -389,20 +395,20 @@ async def test_scripts_forgotten_are_sent_once_each_however_many_call(
 ) -> None:
     """One `EVAL` per script; the rest go by digest behind it."""
     async with make_client(proxy.url) as locks:
-        await warm(locks)
-        held = await acquired(locks, 50, "held")
+        await warm_up(locks)
+        held = await acquire_many(locks, 50, "held")
         await redis.script_flush()
-        log = wire.logged(proxy)
+        log = traffic.log_requests(proxy)
         leases, was_released, infos = await asyncio.gather(
-            acquired(locks, 50),
-            released(held),
+            acquire_many(locks, 50),
+            release_many(held),
             asyncio.gather(*(locks.lock("free").inspect() for _ in range(50))),
         )
-        assert await stand(redis, *leases)
+        assert await are_stored(redis, *leases)
         assert was_released == [True] * 50
         assert [info.held for info in infos] == [False] * 50
         assert (log["EVAL"], log["EVALSHA"], log["SCRIPT"]) == (3, 150 + 147, 0)
-        assert await released(leases) == [True] * 50
+        assert await release_many(leases) == [True] * 50
 
 
 async def test_acquire_given_up_before_noscript_is_not_sent_again(
@@ -410,25 +416,25 @@ async def test_acquire_given_up_before_noscript_is_not_sent_again(
 ) -> None:
     """It would come after its own release; that one is sent with its text, and runs."""
     async with make_client(proxy.url) as locks:
-        await warm(locks)
+        await warm_up(locks)
         await redis.script_flush()
-        log = wire.logged(proxy)
-        proxy.delay_replies(0.2, wire.sha("acquire"), 1)
+        log = traffic.log_requests(proxy)
+        proxy.delay_replies(0.2, traffic.original_script_sha("acquire"), 1)
         task = asyncio.create_task(locks.lock("given up").acquire())
-        await until(lambda: log["EVALSHA"] == 1)
+        await wait_until(lambda: log["EVALSHA"] == 1)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
         assert log["EVAL"] == 1  # the release
         assert await redis.exists("aiodlock:{given up}:fence") == 0  # no acquire ever ran
-        assert await leftovers(redis) == []
+        assert await leftover_keys(redis) == []
 
 
 # Servers that cannot now.
 
 
 @asynccontextmanager
-async def a_replica(redis: Redis) -> AsyncIterator[None]:
+async def demoted_to_replica(redis: Redis) -> AsyncIterator[None]:
     """As a primary that was demoted."""
     await redis.replicaof("127.0.0.1", 1)
     yield
@@ -444,7 +450,7 @@ async def out_of_memory(redis: Redis) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def a_disk_that_fails(redis: Redis) -> AsyncIterator[None]:
+async def failing_disk(redis: Redis) -> AsyncIterator[None]:
     """The directory for snapshots is gone."""
 
     async def has_failed() -> bool:
@@ -454,13 +460,13 @@ async def a_disk_that_fails(redis: Redis) -> AsyncIterator[None]:
     await redis.config_set("save", "3600 1")
     with suppress(ResponseError):
         await redis.bgsave()
-    await until(has_failed)
+    await wait_until(has_failed)
     yield
     await redis.config_set("stop-writes-on-bgsave-error", "no")
 
 
 @asynccontextmanager
-async def a_busy_script(redis: Redis) -> AsyncIterator[None]:
+async def busy_script(redis: Redis) -> AsyncIterator[None]:
     """Somebody's script does not end."""
 
     async def is_busy() -> bool:
@@ -473,7 +479,7 @@ async def a_busy_script(redis: Redis) -> AsyncIterator[None]:
     async with Redis(port=redis.connection_pool.connection_kwargs["port"]) as other:
         script: Any = other.eval("while true do end", 0)
         running = asyncio.create_task(script)
-        await until(is_busy)
+        await wait_until(is_busy)
         try:
             yield
         finally:
@@ -491,7 +497,7 @@ async def test_temporary_server_error_is_the_cause_of_a_failed_wait(
     """A new client reports it too, although its permission check outlasts the wait."""
     locks = make_client(request_timeout=1.0 if is_new else 0.3)
     if not is_new:
-        await warm(locks)
+        await warm_up(locks)
     server.script_error = f"{code} try again later"
     with pytest.raises(ServerUnreachable) as caught:
         await locks.lock("b").acquire(wait_timeout=wait_timeout)
@@ -502,17 +508,17 @@ async def test_temporary_server_error_is_the_cause_of_a_failed_wait(
 
 def was_refused(locks: LockClient, words: str) -> bool:
     """Return whether a waiter's last request failed with a server error that contains *words*."""
-    assert locks._session is not None
-    return any(words in str(wait._trouble) for wait in locks._session._waits)
+    assert locks._runtime is not None
+    return any(words in str(wait._last_error) for wait in locks._runtime._acquire_loops)
 
 
 @pytest.mark.parametrize(
     ("trouble", "words"),
     [
-        pytest.param(a_replica, "read only", id="READONLY"),
+        pytest.param(demoted_to_replica, "read only", id="READONLY"),
         pytest.param(out_of_memory, "maxmemory", id="OOM"),
-        pytest.param(a_disk_that_fails, "MISCONF", id="MISCONF"),
-        pytest.param(a_busy_script, "BUSY", id="BUSY"),
+        pytest.param(failing_disk, "MISCONF", id="MISCONF"),
+        pytest.param(busy_script, "BUSY", id="BUSY"),
     ],
 )
 @pytest.mark.realtime
@@ -525,17 +531,17 @@ async def test_server_that_cannot_now_is_ridden_out(
             Redis.from_url(server.url, decode_responses=True) as redis,
             LockClient.from_url(server.url, request_timeout=30) as locks,
         ):
-            await warm(locks)
+            await warm_up(locks)
             lease = await locks.lock("kept", ttl=60).acquire()
             async with trouble(redis):
                 waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=30))
-                await until(lambda: was_refused(locks, words))
+                await wait_until(lambda: was_refused(locks, words))
                 assert not waiting.done()
             granted = await waiting
             assert lease.is_held
-            assert await stand(redis, lease, granted)
-            assert await released([lease, granted]) == [True, True]
-            assert await leftovers(redis, ignoring_tombstones=True) == []
+            assert await are_stored(redis, lease, granted)
+            assert await release_many([lease, granted]) == [True, True]
+            assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
 @pytest.mark.deep
@@ -546,25 +552,25 @@ async def test_server_that_refuses_each_connection_gets_20_a_second_at_most(refu
     with lock_server() as server:
         redis = Redis(port=server.port, **login)
         async with redis, LockClient(redis) as locks, Redis(port=server.port) as admin:
-            leases = await acquired(locks, 100)
+            leases = await acquire_many(locks, 100)
             waits = [asyncio.create_task(locks.lock(lease.name).acquire()) for lease in leases]
-            await until(lambda: hears(locks))
+            await wait_until(lambda: has_subscription(locks))
             if refusal == "READONLY":
                 await admin.replicaof("127.0.0.1", 1)
             else:
                 await admin.config_set("requirepass", "secret")
                 await admin.client_kill_filter(_type="normal", skipme=True)
             await asyncio.sleep(1)
-            began_at, before = time.monotonic(), await wire.received(admin)
+            began_at, before = time.monotonic(), await traffic.count_accepted_connections(admin)
             await asyncio.sleep(2)
-            made = await wire.received(admin) - before
+            made = await traffic.count_accepted_connections(admin) - before
             assert 2 <= made <= 20 * (time.monotonic() - began_at) + 1
             for wait in waits:
                 wait.cancel()
             await asyncio.wait(waits)
             await admin.replicaof("NO", "ONE")
             await admin.config_set("requirepass", "")
-            await released(leases)
+            await release_many(leases)
 
 
 @pytest.mark.realtime
@@ -586,12 +592,12 @@ async def test_server_that_loads_is_ridden_out(tmp_path: Path, redis: Redis) -> 
         ):
             # Large enough that the server looks up from each, to say that it is loading.
             await redis.eval("for i = 1, 2000 do redis.call('SET', i, string.rep('x', 500)) end", 0)
-            await warm(locks)
+            await warm_up(locks)
             await redis.save()
             server.restart()
-            await until(loads)
+            await wait_until(loads)
             waiting = asyncio.create_task(locks.lock("a").acquire())
-            await until(lambda: was_refused(locks, "loading"))
+            await wait_until(lambda: was_refused(locks, "loading"))
             await redis.config_set("key-load-delay", 0)
             async with await waiting:
                 assert not await loads()
@@ -635,7 +641,7 @@ async def test_user_who_may_not_is_told_about_the_lock_it_asked_for(
 ) -> None:
     """Five names at once, one question to the server about all: each error has its own name."""
     async with (
-        topologies.user(server, "+@all", "~*", "&*", rule) as user,
+        topologies.create_acl_user(server, "+@all", "~*", "&*", rule) as user,
         LockClient.from_url(user.url(server)) as locks,
     ):
         names = [f"a{i}" for i in range(5)]
@@ -644,38 +650,40 @@ async def test_user_who_may_not_is_told_about_the_lock_it_asked_for(
         )
         assert [type(result) for result in results] == [NotAllowedError] * 5
         assert [getattr(result, "name", None) for result in results] == names
-        assert re.search(naming(rule[1:]), str(results[0]))
-    assert await leftovers(redis) == []
+        assert re.search(denial_pattern(rule[1:]), str(results[0]))
+    assert await leftover_keys(redis) == []
 
 
 async def test_refused_port_is_told_within_the_wait_of_a_client_with_retries() -> None:
     """Its ten retries would take four seconds."""
     async with Redis(port=1) as client, LockClient(client) as locks:
         for wait in (0.0, 0.3):
-            await wait_in_vain(locks, wait)
+            await assert_acquire_gives_up(locks, wait)
 
 
 async def test_waiter_waits_on_while_no_token_can_be_had(server: LockServer) -> None:
     # Unlike Redis, fakeredis rejects AUTH for a user without a password.
-    async with topologies.user(server, "~*", "&*", "+@all") as user:
-        cloud = topologies.Cloud(user)
-        cloud.is_away = True
+    async with topologies.create_acl_user(server, "~*", "&*", "+@all") as user:
+        cloud = topologies.FlakyCredentialProvider(user)
+        cloud.is_unavailable = True
         redis = Redis(port=server.port, credential_provider=cloud)
         async with redis, LockClient(redis) as locks:
             waiting = asyncio.create_task(locks.lock("a").acquire())
             await asyncio.sleep(0.3)
             assert not waiting.done()
-            cloud.is_away = False
+            cloud.is_unavailable = False
             await (await waiting).release()
 
 
-def returning(reply: str) -> bytes:
+def make_request_returning(reply: str) -> bytes:
     """A request to which the server answers with this Lua value, and does nothing else."""
-    return b"*3\r\n" + pack("EVAL", f"return {reply}", "0")
+    return b"*3\r\n" + pack_args("EVAL", f"return {reply}", "0")
 
 
 @asynccontextmanager
-async def garbled(server: LockServer | ChaosProxy) -> AsyncIterator[tuple[str, list[bytes]]]:
+async def rewriting_proxy(
+    server: LockServer | ChaosProxy,
+) -> AsyncIterator[tuple[str, list[bytes]]]:
     """A way to *server* on which the last of the list is asked in place of the next request."""
     instead: list[bytes] = []
 
@@ -707,13 +715,13 @@ async def test_credentials_that_the_server_dropped_are_given_again(
         async with locks.lock("a"):
             return True
 
-    async with garbled(proxy) as (url, instead), make_client(url) as locks:
-        refusal = returning("redis.error_reply('NOAUTH Authentication required.')")
-        await warm(locks)
+    async with rewriting_proxy(proxy) as (url, instead), make_client(url) as locks:
+        refusal = make_request_returning("redis.error_reply('NOAUTH Authentication required.')")
+        await warm_up(locks)
         lease = await locks.lock("kept", ttl=1.2).acquire()
         before = proxy.connections
         instead.append(refusal)
-        await until(lambda: not instead)  # the watchdog is the first to meet it
+        await wait_until(lambda: not instead)  # the watchdog is the first to meet it
         await asyncio.sleep(0.3)
         assert lease.state == "held"
         assert proxy.connections > before
@@ -738,12 +746,12 @@ async def test_reply_of_another_shape_is_no_answer(
     make_client: MakeClient, server: LockServer, reply: str, act: str
 ) -> None:
     """A broken proxy sent it: the caller neither waits for ever nor gets an error of ours."""
-    async with garbled(server) as (url, instead):
+    async with rewriting_proxy(server) as (url, instead):
         locks = make_client(url, ttl=5, request_timeout=0.3)
         lock = locks.lock("garbled")
         await (await lock.acquire()).release()
         lease = await lock.acquire() if act in ("extend", "release") else None
-        instead += [returning(reply)] * 10_000
+        instead += [make_request_returning(reply)] * 10_000
         async with asyncio.timeout(10):
             with pytest.raises(ServerUnreachable):
                 await getattr(lease or lock, act)()
@@ -774,30 +782,30 @@ async def test_connection_with_an_error_left_of_its_login_is_not_used(
 # The user's pool.
 
 
-@SINCE_8
+@REQUIRES_REDIS_PY_8
 async def test_users_pool_is_handed_back_as_it_was(server: LockServer, redis: Redis) -> None:
     """Settings, counts and use: after `aclose()` nothing says that we were there."""
 
     class Mine(Retry):
         """Older versions of redis-py give each connection a copy."""
 
-    tap = wire.Tap()
+    tap = traffic.ConnectionSpy()
     retry = Mine(ConstantBackoff(0.01), 4)
     options: dict[str, Any] = {"socket_timeout": 7, "retry": retry, "client_name": "mine"}
-    async with wire.tapped(server.url, tap, **options) as client:
+    async with traffic.create_spied_client(server.url, tap, **options) as client:
         assert await client.ping()
         async with LockClient(client) as locks:
-            await warm(locks)
-            for ours in await wire.connections(redis, "mine"):
+            await warm_up(locks)
+            for ours in await traffic.find_connections(redis, "mine"):
                 await redis.client_kill_filter(_id=ours["id"])
-            await warm(locks)
+            await warm_up(locks)
             assert await client.ping()
-            assert await connected(redis, "mine", 3)
-        await until(lambda: connected(redis, "mine", 1))
-        assert {connection.socket_timeout for connection in tap.made} == {7}
-        assert {type(connection.retry) for connection in tap.made} == {Mine}
+            assert await has_connections(redis, "mine", 3)
+        await wait_until(lambda: has_connections(redis, "mine", 1))
+        assert {connection.socket_timeout for connection in tap.connections} == {7}
+        assert {type(connection.retry) for connection in tap.connections} == {Mine}
         idle, used = (n for n, _ in client.connection_pool.get_connection_count())
-        assert (idle, used) == (len(tap.made), 0)
+        assert (idle, used) == (len(tap.connections), 0)
         assert await client.ping()
 
 
@@ -818,9 +826,9 @@ async def test_users_client_stays_open_and_ours_is_closed(server: LockServer, re
         await client.connection_pool.release(theirs)
         assert await client.ping()
     async with LockClient.from_url(f"{server.url}?client_name=ours") as locks:
-        await warm(locks)
-        assert await connected(redis, "ours", 2)
-    await until(lambda: connected(redis, "ours", 0))
+        await warm_up(locks)
+        assert await has_connections(redis, "ours", 2)
+    await wait_until(lambda: has_connections(redis, "ours", 0))
 
 
 async def test_users_client_closed_too_early_leaves_a_working_lock_and_no_connection(
@@ -831,14 +839,14 @@ async def test_users_client_closed_too_early_leaves_a_working_lock_and_no_connec
     locks = LockClient(client)
     lease = await locks.lock("a", ttl=5).acquire()
     waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=5))
-    await until(lambda: hears(locks))
+    await wait_until(lambda: has_subscription(locks))
     await client.aclose()
     assert await lease.extend() > 0
     assert await lease.release()
     assert await (await waiting).release()
     await locks.aclose()
-    await until(lambda: connected(redis, "early", 0))
-    assert await leftovers(redis, ignoring_tombstones=True) == []
+    await wait_until(lambda: has_connections(redis, "early", 0))
+    assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
 class _FailingPool(ConnectionPool):
@@ -855,14 +863,14 @@ async def test_users_pool_that_fails_to_take_a_connection_back_stops_nobody(
     async with LockClient(Redis(connection_pool=pool)) as locks:
         lease = await locks.lock("a").acquire()
         waiting = asyncio.create_task(locks.lock("a").acquire())
-        await until(lambda: hears(locks))
-        for connection in await wire.connections(redis, "failing"):
+        await wait_until(lambda: has_subscription(locks))
+        for connection in await traffic.find_connections(redis, "failing"):
             await redis.client_kill_filter(_id=connection["id"])
-        await until(lambda: wire.warnings_of(caplog))
-        await until(lambda: hears(locks))
+        await wait_until(lambda: traffic.logged_warnings(caplog))
+        await wait_until(lambda: has_subscription(locks))
         assert await lease.release()
         assert await (await waiting).release()
-    assert set(wire.warnings_of(caplog)) == {
+    assert set(traffic.logged_warnings(caplog)) == {
         "the pool did not take a connection back: ValueError: mine"
     }
     await pool.disconnect()
@@ -874,15 +882,15 @@ async def test_clients_on_one_pool_hinder_nobody(server: LockServer, redis: Redi
         async with LockClient(client) as one, LockClient(client) as two:
             lease = await one.lock("a").acquire()
             waiting = asyncio.create_task(two.lock("a").acquire(wait_timeout=5))
-            await until(lambda: hears(two))
-            assert await connected(redis, "shared", 3)  # nobody waits in the first one
+            await wait_until(lambda: has_subscription(two))
+            assert await has_connections(redis, "shared", 3)  # nobody waits in the first one
             await lease.release()
             theirs = await waiting
             await one.aclose()
-            await until(lambda: connected(redis, "shared", 2))
+            await wait_until(lambda: has_connections(redis, "shared", 2))
             assert await theirs.extend() > 0
             assert await theirs.release()
-        await until(lambda: connected(redis, "shared", 0))
+        await wait_until(lambda: has_connections(redis, "shared", 0))
 
 
 @pytest.mark.parametrize("door", ["from_url", "quorum"])
@@ -930,24 +938,24 @@ async def test_pool_of_two_connections_is_enough(
         make_client(f"{proxy.url}?max_connections=2", request_timeout=0.4) as locks,
         make_client() as others,
     ):
-        await warm(locks)
+        await warm_up(locks)
         theirs = await others.lock("a").acquire()
         waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=5))
-        await topologies.queued(others, "a", 1)
-        with wire.Watch() as watch:
+        await topologies.wait_for_waiters(others, "a", 1)
+        with traffic.Stopwatch() as watch:
             await theirs.release()
             lease = await waiting
-        assert watch.s == approx_s(0)
+        assert watch.elapsed_s == approx_s(0)
         proxy.kill_connections()
         assert await lease.extend() > 0
-        silent = wire.stall(proxy, "extend")
+        silent = traffic.stall_replies(proxy, "extend")
         with suppress(ServerUnreachable):
             await lease.extend()
         assert silent.hits == 1
         assert lease.is_held
         assert await lease.extend() > 0
         assert await lease.release()
-        assert await leftovers(redis, ignoring_tombstones=True) == []
+        assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
 async def test_pool_without_room_for_the_inbox_means_polling_with_one_warning(
@@ -967,16 +975,16 @@ async def test_pool_without_room_for_the_inbox_means_polling_with_one_warning(
                 waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=10))
                 await asyncio.sleep(0.15)  # it tries to subscribe, some times
                 await theirs.release()
-                with wire.Watch() as watch:
+                with traffic.Stopwatch() as watch:
                     assert await (await waiting).release()
-                assert watch.s <= Backoff().maximum  # as with `retry=Backoff()`
-                await until(lambda: not subscribes())  # it tries only while somebody waits
-            assert not hears(locks)
-            assert len(wire.warnings_of(caplog)) == 1, wire.warnings_of(caplog)
+                assert watch.elapsed_s <= Backoff().maximum  # as with `retry=Backoff()`
+                await wait_until(lambda: not subscribes())  # it tries only while somebody waits
+            assert not has_subscription(locks)
+            assert len(traffic.logged_warnings(caplog)) == 1, traffic.logged_warnings(caplog)
             await pool.release(taken)
             async with locks.lock("a"):
                 waiting = asyncio.create_task(locks.lock("a").acquire())
-                await until(lambda: hears(locks), 8)
+                await wait_until(lambda: has_subscription(locks), 8)
             assert await (await waiting).release()
 
 
@@ -990,9 +998,9 @@ async def test_blocking_pool_is_not_waited_for(make_client: MakeClient, server: 
         waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=5))
         await asyncio.sleep(0.1)
         await theirs.release()
-        with wire.Watch() as watch:
+        with traffic.Stopwatch() as watch:
             assert await (await waiting).release()
-        assert watch.s <= Backoff().maximum  # as with `retry=Backoff()`
+        assert watch.elapsed_s <= Backoff().maximum  # as with `retry=Backoff()`
         ping: Any = client.ping()
         pinging = asyncio.create_task(ping)
         await asyncio.sleep(0.05)
@@ -1008,13 +1016,13 @@ async def test_client_of_one_connection_lends_us_others(server: LockServer, redi
     async with client:
         assert await client.ping()
         async with LockClient(client) as locks:
-            await warm(locks)
-            leases = await acquired(locks, 5)
+            await warm_up(locks)
+            leases = await acquire_many(locks, 5)
             assert await asyncio.gather(*(client.ping() for _ in range(5))) == [True] * 5
-            assert await connected(redis, "single", 3)
-            assert await released(leases) == [True] * 5
+            assert await has_connections(redis, "single", 3)
+            assert await release_many(leases) == [True] * 5
         assert await client.ping()
-        await until(lambda: connected(redis, "single", 1))
+        await wait_until(lambda: has_connections(redis, "single", 1))
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
@@ -1041,12 +1049,12 @@ async def test_client_however_it_decodes_locks_the_same(
         theirs = await others.lock(name).acquire()
         assert await redis.get(key) == f"{theirs.owner_token}/{theirs.fencing_token}"
         waiting = asyncio.create_task(locks.lock(name).acquire(wait_timeout=5))
-        await until(lambda: redis.zcard(f"{key}:queue"))
-        await until(lambda: hears(locks))
-        with wire.Watch() as watch:
+        await wait_until(lambda: redis.zcard(f"{key}:queue"))
+        await wait_until(lambda: has_subscription(locks))
+        with traffic.Stopwatch() as watch:
             await theirs.release()
             lease = await waiting
-        assert watch.s == approx_s(0)  # by message: the next poll is 2 s away
+        assert watch.elapsed_s == approx_s(0)  # by message: the next poll is 2 s away
         info = await locks.lock(name).inspect()
         assert info.holder is not None
         assert (info.holder[:4], info.fencing_token) == ("one:", lease.fencing_token)
@@ -1078,7 +1086,7 @@ async def test_case_031_053_body_that_uses_up_the_pool_keeps_its_lock_before_fif
 
         async with lock as lease:
             waiters = [asyncio.create_task(wait_for_it(number)) for number in range(50)]
-            await until(all_wait)
+            await wait_until(all_wait)
             ends_at = time.monotonic() + 1.2
             while time.monotonic() < ends_at:
                 await asyncio.gather(*(shared.incr("work") for _ in range(10)))
@@ -1095,15 +1103,15 @@ def test_store_uses_only_public_names_of_redis_py() -> None:
     """No attribute with an underscore of anything but our own objects, save the transport."""
     rooms = sorted((Path(aiodlock.__file__).parent / "_backends" / "redis").rglob("*.py"))
     assert len(rooms) >= 5
-    assert {room.name: names for room in rooms if (names := private_names(room.read_text()))} == {
-        "stream.py": ["_writer"]
-    }
+    assert {
+        room.name: names for room in rooms if (names := find_private_names(room.read_text()))
+    } == {"transport.py": ["_writer"]}
     # The check is no use unless it sees one.
-    assert private_names("held.connection._writer.write(b'')\nself._mine = 1") == ["_writer"]
-    assert private_names("from redis.asyncio.connection import _x") == ["_x"]
+    assert find_private_names("held.connection._writer.write(b'')\nself._mine = 1") == ["_writer"]
+    assert find_private_names("from redis.asyncio.connection import _x") == ["_x"]
 
 
-def private_names(source: str) -> list[str]:
+def find_private_names(source: str) -> list[str]:
     """The names with an underscore that are taken from anything but `self` and our own rooms."""
     found = []
     for node in ast.walk(ast.parse(source)):

@@ -29,24 +29,32 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from aiodlock.testing import LockServer
-from tests.mutation.mutant import texts
-from tests.support.internals import _keys, _names, digest
+from tests.mutation.mutant import script_sources
+from tests.support.internals import _keys, _tokens, compute_sha1
 from tests.support.redis import model as model_module
-from tests.support.redis.model import Kept, Model, ServerError
-from tests.support.redis.script_driver import ONE, OTHER, PREFIX, A, B, C, client_id
+from tests.support.redis.model import KeyDump, RedisModel, ServerError
+from tests.support.redis.script_driver import (
+    CLIENT_1,
+    CLIENT_2,
+    PREFIX,
+    TOKEN_A,
+    TOKEN_B,
+    TOKEN_C,
+    parse_client_id,
+)
 
 pytestmark = pytest.mark.deep
 
 EXAMPLES: Final = int(os.environ.get("AIODLOCK_EXAMPLES", "150"))
 
-NAMES: Final = [_keys.keys_of(PREFIX, name) for name in ("one", "other")]
-KINDS: Final = ("lock", "fence", "queue", "alive")
-TOKENS: Final = [A, B, C, f"{ONE}:2", f"{OTHER}:2"]
-INBOXES: Final = _keys.inbox_prefix(PREFIX).encode()
-AHEAD: Final = str(2**52).encode()
+NAMES: Final = [_keys.build_keys(PREFIX, name) for name in ("one", "other")]
+KEY_TYPES: Final = ("lock", "fence", "queue", "alive")
+TOKENS: Final = [TOKEN_A, TOKEN_B, TOKEN_C, f"{CLIENT_1}:2", f"{CLIENT_2}:2"]
+CHANNEL_PREFIX: Final = _keys.build_channel_prefix(PREFIX).encode()
+FUTURE_FENCING_TOKEN: Final = str(2**52).encode()
 
 # One picture of all keys: ends of lives first, then the time, then what may take longer to tell.
-DUMP: Final = b"""
+DUMP_SCRIPT: Final = b"""
 local keys, lives, found = redis.call('KEYS', '*'), {}, {}
 for n, key in ipairs(keys) do
   lives[n] = redis.call('PTTL', key)
@@ -66,15 +74,15 @@ for n, key in ipairs(keys) do
 end
 return {time, found}
 """
-TIME: Final = (b"TIME",)
+TIME_COMMAND: Final = (b"TIME",)
 CALLER: Final = b"caller"
 
-Dump: TypeAlias = Mapping[bytes, Kept]
+KeyspaceDump: TypeAlias = Mapping[bytes, KeyDump]
 Message: TypeAlias = tuple[bytes, bytes]
-Call: TypeAlias = tuple[str, list[bytes], list[bytes]]
+ScriptCall: TypeAlias = tuple[str, list[bytes], list[bytes]]
 
 
-class Difference(AssertionError):
+class ModelMismatchError(AssertionError):
     """Model and server do not agree."""
 
 
@@ -90,91 +98,95 @@ class Step:
     def key(self, kind: str) -> bytes:
         return bytes(getattr(NAMES[self.name], kind), "ascii")
 
-    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
         """What the server is sent; the last reply counts."""
         raise NotImplementedError
 
-    def apply(self, model: Model, world: World) -> object:
+    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
         """What the model answers; ...: it does not matter."""
         raise NotImplementedError
 
 
 @dataclass(frozen=True)
-class Script(Step):
+class ScriptStep(Step):
     """A call of a script of ours; some items of its reply count the rest of a life."""
 
     ms_left_at: ClassVar[tuple[int, ...]] = ()
 
-    def call(self, world: World) -> Call:
+    def call(self, world: DifferentialHarness) -> ScriptCall:
         """The script's name, the keys, the arguments."""
         raise NotImplementedError
 
-    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
         script, keys, args = self.call(world)
-        sha = digest(world.texts[script]).encode()
+        sha = compute_sha1(world.texts[script]).encode()
         return [(b"EVALSHA", sha, b"%d" % len(keys), *keys, *args)]
 
-    def apply(self, model: Model, world: World) -> object:
+    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
         return model.run(*self.call(world))
 
     def keys(self) -> list[bytes]:
-        return [self.key(kind) for kind in KINDS]
+        return [self.key(kind) for kind in KEY_TYPES]
 
-    def value_of(self, world: World, token: str) -> bytes:
+    def value_of(self, world: DifferentialHarness, token: str) -> bytes:
         """What stands in the lock if it is the token's; else the token."""
         value = world.value(self.key("lock")) or b""
         return value if value.startswith(token.encode() + b"/") else token.encode()
 
 
 @dataclass(frozen=True)
-class Acquire(Script):
+class Acquire(ScriptStep):
     ms_left_at = (2,)
     token: str
     ttl_ms: int = 30_000
     alive_ms: int = 6_000
 
-    def call(self, world: World) -> Call:
-        args = [self.token.encode(), b"%d" % self.ttl_ms, b"%d" % self.alive_ms, INBOXES]
+    def call(self, world: DifferentialHarness) -> ScriptCall:
+        args = [self.token.encode(), b"%d" % self.ttl_ms, b"%d" % self.alive_ms, CHANNEL_PREFIX]
         return "acquire", self.keys(), args
 
 
 @dataclass(frozen=True)
-class Release(Script):
+class Release(ScriptStep):
     token: str
     tombstone: bool = False
     by_other_client: bool = False
 
-    def call(self, world: World) -> Call:
-        client = client_id(A if self.by_other_client else self.token)
+    def call(self, world: DifferentialHarness) -> ScriptCall:
+        client = parse_client_id(TOKEN_A if self.by_other_client else self.token)
         tombstone = b"1" if self.tombstone else b"0"
-        return "release", self.keys(), [self.token.encode(), tombstone, INBOXES, client.encode()]
+        return (
+            "release",
+            self.keys(),
+            [self.token.encode(), tombstone, CHANNEL_PREFIX, client.encode()],
+        )
 
 
 @dataclass(frozen=True)
-class Retire(Script):
+class ReleaseWithCooldown(ScriptStep):
     """A release after which the name stays taken."""
 
     token: str
     life_ms: int = 10_000
     tombstone: bool = False
 
-    def call(self, world: World) -> Call:
+    def call(self, world: DifferentialHarness) -> ScriptCall:
         keys = [self.key("lock"), self.key("alive")][: 1 + self.tombstone]
-        nobody = _names.retired(self.token).encode()
+        nobody = _tokens.make_cooldown_token(self.token).encode()
         return "release_with_cooldown", keys, [self.token.encode(), nobody, b"%d" % self.life_ms]
 
 
 @dataclass(frozen=True)
-class BreakLock(Script):
+class BreakLock(ScriptStep):
     """What breaks a lock that is not ours: its whole value stands for the token."""
 
-    def call(self, world: World) -> Call:
+    def call(self, world: DifferentialHarness) -> ScriptCall:
         whole = world.value(self.key("lock")) or b"nothing"
-        return "release", self.keys(), [whole, b"0", INBOXES, b"nobody"]
+        return "release", self.keys(), [whole, b"0", CHANNEL_PREFIX, b"nobody"]
 
 
 @dataclass(frozen=True)
-class Extend(Script):
+class Extend(ScriptStep):
     """Of both names at once: for the one by the token's own value, if it has one."""
 
     ms_left_at = (1, 3)
@@ -182,7 +194,7 @@ class Extend(Script):
     ttl_ms: int = 30_000
     stale: bool = False
 
-    def call(self, world: World) -> Call:
+    def call(self, world: DifferentialHarness) -> ScriptCall:
         values = []
         locks = [bytes(keys.lock, "ascii") for keys in (NAMES[self.name], NAMES[1 - self.name])]
         for lock in locks:
@@ -193,7 +205,7 @@ class Extend(Script):
 
 
 @dataclass(frozen=True)
-class Confirm(Script):
+class Confirm(ScriptStep):
     """On a node of a quorum: with a fencing token so far *above* its counter; None: with none."""
 
     ms_left_at = (1,)
@@ -201,7 +213,7 @@ class Confirm(Script):
     ttl_ms: int = 30_000
     above: int | None = 0
 
-    def call(self, world: World) -> Call:
+    def call(self, world: DifferentialHarness) -> ScriptCall:
         last = world.value(self.key("fence")) or b""
         counter = int(last) if last.isdigit() else 10
         fencing_token = b"0" if self.above is None else b"%d" % max(1, counter + self.above)
@@ -210,21 +222,21 @@ class Confirm(Script):
 
 
 @dataclass(frozen=True)
-class Discard(Script):
+class Discard(ScriptStep):
     token: str
 
-    def call(self, world: World) -> Call:
+    def call(self, world: DifferentialHarness) -> ScriptCall:
         return "discard", [self.key("lock")], [self.token.encode()]
 
 
 @dataclass(frozen=True)
-class HandOver(Script):
+class HandOver(ScriptStep):
     """By the token's own value, if it has one."""
 
     token: str
     within_ms: int = 10_000
 
-    def call(self, world: World) -> Call:
+    def call(self, world: DifferentialHarness) -> ScriptCall:
         value = self.value_of(world, self.token)
         args = [value, value.replace(b"/", b"/0"), b"%d" % self.within_ms]
         return "hand_over", [self.key("lock")], args
@@ -236,7 +248,7 @@ class Adopt(Acquire):
 
     alive_ms: int = 0
 
-    def call(self, world: World) -> Call:
+    def call(self, world: DifferentialHarness) -> ScriptCall:
         _, keys, args = super().call(world)
         value = world.value(self.key("lock")) or b""
         return "adopt", keys, [*args, value if b"/0" in value else b"another"]
@@ -244,92 +256,92 @@ class Adopt(Acquire):
 
 @dataclass(frozen=True)
 class RunOnce(Acquire):
-    def call(self, world: World) -> Call:
+    def call(self, world: DifferentialHarness) -> ScriptCall:
         _, keys, args = super().call(world)
         return "run_once", [*keys, self.key("result")], args
 
 
 @dataclass(frozen=True)
-class Keep(Script):
+class StoreResult(ScriptStep):
     """The end of the token's run, if it has the lock."""
 
     token: str
     keep_ms: int = 10_000
 
-    def call(self, world: World) -> Call:
+    def call(self, world: DifferentialHarness) -> ScriptCall:
         value = self.value_of(world, self.token)
-        args = [value, f"of {self.token}".encode(), b"%d" % self.keep_ms, INBOXES]
+        args = [value, f"of {self.token}".encode(), b"%d" % self.keep_ms, CHANNEL_PREFIX]
         return "store_result", [self.key("lock"), self.key("queue"), self.key("result")], args
 
 
 @dataclass(frozen=True)
-class Inspect(Script):
+class Inspect(ScriptStep):
     tells_queue: bool = True
     ms_left_at = (7,)  # That of a string; a sorted set tells them with the time.
 
-    def call(self, world: World) -> Call:
+    def call(self, world: DifferentialHarness) -> ScriptCall:
         return "inspect", [*self.keys(), self.key("grants")], [b"%d" % self.tells_queue]
 
 
 @dataclass(frozen=True)
-class Probe(Script):
+class Probe(ScriptStep):
     """On the lock's key, where a probe of ours never goes, too: it says what it does there."""
 
     kind: str = "probe"
 
-    def call(self, world: World) -> Call:
+    def call(self, world: DifferentialHarness) -> ScriptCall:
         key = self.key("lock") + b":probe" if self.kind == "probe" else self.key(self.kind)
-        return "probe", [key], [INBOXES + b"me"]
+        return "probe", [key], [CHANNEL_PREFIX + b"me"]
 
 
 @dataclass(frozen=True)
-class Set(Step):
+class ForeignSet(Step):
     """Somebody else's SET, with a TTL or without one."""
 
     kind: str
     value: bytes
     px: int | None = None
 
-    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
         life = () if self.px is None else (b"PX", b"%d" % self.px)
         return [(b"SET", self.key(self.kind), self.value, *life)]
 
-    def apply(self, model: Model, world: World) -> object:
+    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
         model.set(self.key(self.kind), self.value, px=self.px)
         return b"OK"
 
 
 @dataclass(frozen=True)
-class Delete(Step):
+class DeleteKey(Step):
     """DEL by an operator, or an eviction."""
 
     kind: str
 
-    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
         return [(b"DEL", self.key(self.kind))]
 
-    def apply(self, model: Model, world: World) -> object:
+    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
         return model.delete(self.key(self.kind))
 
 
 @dataclass(frozen=True)
-class WrongType(Step):
+class SetWrongType(Step):
     """A list where one of ours should be."""
 
     kind: str
 
-    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
         key = self.key(self.kind)
         return [(b"DEL", key), (b"RPUSH", key, b"item")]
 
-    def apply(self, model: Model, world: World) -> object:
+    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
         model.delete(self.key(self.kind))
-        model.push(self.key(self.kind), b"item")
+        model.set_list(self.key(self.kind), b"item")
         return 1
 
 
 @dataclass(frozen=True)
-class Add(Step):
+class AddMembers(Step):
     """Members that are there as if the clock had been stepped, or their time had passed.
 
     Args:
@@ -343,7 +355,7 @@ class Add(Step):
     place: int | None = None
     count: int = 0
 
-    def scores(self, world: World) -> list[tuple[bytes, dict[bytes, float]]]:
+    def scores(self, world: DifferentialHarness) -> list[tuple[bytes, dict[bytes, float]]]:
         names = [f"{self.member}{n}" for n in range(10_000, 10_000 + self.count)]
         members = [name.encode() for name in names or [self.member]]
         scores: list[tuple[bytes, dict[bytes, float]]] = []
@@ -354,14 +366,14 @@ class Add(Step):
             scores.append((self.key("queue"), dict.fromkeys(members, self.place)))
         return scores
 
-    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
         commands: list[tuple[bytes, ...]] = [(b"PING",)]
         for key, scores in self.scores(world):
             pairs = [part for member, score in scores.items() for part in (b"%d" % score, member)]
             commands.append((b"ZADD", key, *pairs))
         return commands
 
-    def apply(self, model: Model, world: World) -> object:
+    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
         for key, scores in self.scores(world):
             with suppress(ServerError):
                 model.zadd(key, scores)
@@ -369,41 +381,41 @@ class Add(Step):
 
 
 @dataclass(frozen=True)
-class Expire(Step):
+class SetExpiry(Step):
     """Another life for a key: a longer one, or one that is soon over."""
 
     kind: str
     life_ms: int
 
-    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
         return [(b"PEXPIRE", self.key(self.kind), b"%d" % self.life_ms)]
 
-    def apply(self, model: Model, world: World) -> object:
+    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
         model.pexpire(self.key(self.kind), self.life_ms)
         return ...
 
 
 @dataclass(frozen=True)
 class Flush(Step):
-    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
         return [(b"FLUSHALL",)]
 
-    def apply(self, model: Model, world: World) -> object:
+    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
         model.flushall()
         return b"OK"
 
 
 @dataclass(frozen=True)
-class Mute(Step):
+class TogglePublish(Step):
     """Nobody may publish any more; or everybody may again."""
 
     muted: bool
 
-    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
         rule = b"resetchannels" if self.muted else b"allchannels"
         return [(b"ACL", b"SETUSER", CALLER, rule)]
 
-    def apply(self, model: Model, world: World) -> object:
+    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
         world.is_muted = self.muted
         return b"OK"
 
@@ -412,25 +424,25 @@ class Mute(Step):
 class Sleep(Step):
     """So long that whatever was short is over."""
 
-    def commands(self, world: World) -> list[tuple[bytes, ...]]:
+    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
         # The server sleeps for us, and tells when it is over.
         return [(b"BLPOP", b"nobody pushes here", b"0.2")]
 
-    def apply(self, model: Model, world: World) -> object:
+    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
         return None
 
 
 # The two sides, and how they are compared.
 
 
-class Seen(NamedTuple):
+class ServerObservation(NamedTuple):
     """What a step did on the server, between which times, us."""
 
     before_us: int
     after_us: int
     reply: object
     messages: list[Message]
-    keys: Dump
+    keys: KeyspaceDump
     keys_us: int
 
     @property
@@ -439,7 +451,7 @@ class Seen(NamedTuple):
 
     def instants(self) -> Iterator[int]:
         """When the script may have looked at the clock: where it tells, that comes first."""
-        for number in _numbers(self.reply, self.keys):
+        for number in _extract_numbers(self.reply, self.keys):
             if self.before_us <= number <= self.after_us:
                 yield int(number)
         yield self.before_us
@@ -447,26 +459,26 @@ class Seen(NamedTuple):
         yield self.after_us
 
 
-class World:
+class DifferentialHarness:
     """A server and a model that are given the same steps."""
 
     module: ClassVar[ModuleType] = model_module
     model: ClassVar[str] = "Model"
 
     def __init__(self, server: LockServer) -> None:
-        self.texts = texts()
+        self.texts = script_sources()
         self.now_us = 0
         self.is_muted = False
         self.runs = 0
         self.steps = 0
-        self.branches = Branches(self.module)
-        self._keys: Dump = {}
+        self.branches = BranchCoverage(self.module)
+        self._keys: KeyspaceDump = {}
         self._said: list[Message] = []
         self._model_us = 0
         make = getattr(self.branches.twin, self.model)
-        self._model: Model = make(lambda: self._model_us, self._publish)
-        self._ear = Line(server.port)
-        self._line = Line(server.port)
+        self._model: RedisModel = make(lambda: self._model_us, self._publish)
+        self._ear = RawConnection(server.port)
+        self._line = RawConnection(server.port)
 
     def __enter__(self) -> Self:
         self._ear.ask((b"PSUBSCRIBE", b"*"))
@@ -484,10 +496,10 @@ class World:
         """From empty.
 
         Raises:
-            Difference: After one of the steps.
+            ModelMismatchError: After one of the steps.
         """
         self.runs += 1
-        for step in (Flush(0), Mute(0, muted=False), *sequence):
+        for step in (Flush(0), TogglePublish(0, muted=False), *sequence):
             self._take(step)
 
     def value(self, lock: bytes) -> bytes | None:
@@ -504,15 +516,22 @@ class World:
                 break
             told.append(problem)
         else:
-            raise Difference(f"{step}\n{told[0]}")
+            raise ModelMismatchError(f"{step}\n{told[0]}")
         self.branches.confirm()
         self.steps += 1
         self._keys, self.now_us = seen.keys, seen.keys_us
 
-    def _on_server(self, step: Step) -> Seen:
-        before, *replies, after = self._line.ask(TIME, *step.commands(self), TIME)
+    def _on_server(self, step: Step) -> ServerObservation:
+        before, *replies, after = self._line.ask(TIME_COMMAND, *step.commands(self), TIME_COMMAND)
         keys, keys_us = self._picture()
-        return Seen(_us(before), _us(after), replies[-1], self._heard(), keys, keys_us)
+        return ServerObservation(
+            _to_microseconds(before),
+            _to_microseconds(after),
+            replies[-1],
+            self._heard(),
+            keys,
+            keys_us,
+        )
 
     def _heard(self) -> list[Message]:
         """Whatever was published before is heard before the answer to our PING."""
@@ -522,16 +541,16 @@ class World:
             heard.append((said[2], said[3]))
         return heard
 
-    def _picture(self) -> tuple[Dump, int]:
+    def _picture(self) -> tuple[KeyspaceDump, int]:
         """All keys, with the very ends of their lives: read within one millisecond."""
         for _ in range(1000):
-            before, (time, found) = self._line.ask(TIME, (b"EVAL", DUMP, b"0"))
-            now_us = _us(time)
-            if now_us // 1000 == _us(before) // 1000:
-                return _dump(found, now_us // 1000), now_us
+            before, (time, found) = self._line.ask(TIME_COMMAND, (b"EVAL", DUMP_SCRIPT, b"0"))
+            now_us = _to_microseconds(time)
+            if now_us // 1000 == _to_microseconds(before) // 1000:
+                return _parse_dump(found, now_us // 1000), now_us
         raise AssertionError("the server never answers within a millisecond")
 
-    def _problem(self, step: Step, now_us: int, seen: Seen) -> str | None:
+    def _problem(self, step: Step, now_us: int, seen: ServerObservation) -> str | None:
         """What the step at *now_us* does not explain."""
         self._said.clear()
         self.branches.forget()
@@ -543,12 +562,12 @@ class World:
             reply = error
         self._model_us = seen.keys_us
         keys = self._model.dump()
-        if not _alike(step, reply, seen):
+        if not _replies_match(step, reply, seen):
             return f"the model answers {reply}, the server {seen.reply!r}"
         if self._said != seen.messages:
             return f"the model publishes {self._said}, the server {seen.messages}"
         for key in {*keys, *seen.keys}:
-            if not _agree(keys.get(key), seen.keys.get(key), seen):
+            if not _keys_match(keys.get(key), seen.keys.get(key), seen):
                 return f"{key!r}: model {keys.get(key)}, server {seen.keys.get(key)}"
         return None
 
@@ -558,24 +577,24 @@ class World:
         self._said.append((channel, text))
 
 
-def _alike(step: Step, expected: object, seen: Seen) -> bool:
+def _replies_match(step: Step, expected: object, seen: ServerObservation) -> bool:
     """Whether the model's reply is the server's; of ms left within what the times allow."""
     if expected is ...:
         return True
     if not isinstance(expected, list):
-        return _same(expected, seen.reply)
+        return _values_match(expected, seen.reply)
     if not isinstance(seen.reply, list) or len(expected) != len(seen.reply):
         return False
     if isinstance(step, Probe):
         return bool(expected[0]) == bool(seen.reply[0])  # The words are each server's own.
-    left = step.ms_left_at if isinstance(step, Script) else ()
+    left = step.ms_left_at if isinstance(step, ScriptStep) else ()
     return all(
-        _same(ours, theirs) or (at in left and _is_near(ours, theirs, seen.slack_ms))
+        _values_match(ours, theirs) or (at in left and _is_near(ours, theirs, seen.slack_ms))
         for at, (ours, theirs) in enumerate(zip(expected, seen.reply, strict=True))
     )
 
 
-def _same(ours: object, theirs: object) -> bool:
+def _values_match(ours: object, theirs: object) -> bool:
     if isinstance(ours, ServerError):  # Redis 6.2 and 7 put words of their own around it.
         return isinstance(theirs, hiredis.ReplyError) and str(ours) in str(theirs)
     return ours == theirs
@@ -587,22 +606,23 @@ def _is_near(ours: object, theirs: object, slack_ms: int) -> bool:
     return min(ours, theirs) >= 0 and abs(ours - theirs) <= slack_ms
 
 
-def _agree(ours: Kept | None, theirs: Kept | None, seen: Seen) -> bool:
+def _keys_match(ours: KeyDump | None, theirs: KeyDump | None, seen: ServerObservation) -> bool:
     """Whether one key is the same on both sides; it may have died just now on one of them."""
     if ours is None or theirs is None:
         kept = ours or theirs
         assert kept is not None
         return (
-            kept.ends_at_ms is not None and kept.ends_at_ms - seen.slack_ms <= seen.keys_us // 1000
+            kept.expires_at_ms is not None
+            and kept.expires_at_ms - seen.slack_ms <= seen.keys_us // 1000
         )
-    if ours.value != theirs.value or (ours.ends_at_ms is None) != (theirs.ends_at_ms is None):
+    if ours.value != theirs.value or (ours.expires_at_ms is None) != (theirs.expires_at_ms is None):
         return False
-    if ours.ends_at_ms is None or theirs.ends_at_ms is None:
+    if ours.expires_at_ms is None or theirs.expires_at_ms is None:
         return True
-    return abs(ours.ends_at_ms - theirs.ends_at_ms) <= seen.slack_ms
+    return abs(ours.expires_at_ms - theirs.expires_at_ms) <= seen.slack_ms
 
 
-class Line:
+class RawConnection:
     """A connection of our own: what redis-py reads between the lines must not be in the way."""
 
     def __init__(self, port: int) -> None:
@@ -630,18 +650,18 @@ class Line:
         self._socket.close()
 
 
-def _us(time: Sequence[bytes]) -> int:
+def _to_microseconds(time: Sequence[bytes]) -> int:
     return int(time[0]) * 1_000_000 + int(time[1])
 
 
-def _dump(found: Sequence[Any], now_ms: int) -> Dump:
+def _parse_dump(found: Sequence[Any], now_ms: int) -> KeyspaceDump:
     return {
-        key: Kept(_value(kind, value), None if ttl_ms == -1 else now_ms + ttl_ms)
+        key: KeyDump(_parse_value(kind, value), None if ttl_ms == -1 else now_ms + ttl_ms)
         for key, kind, ttl_ms, value in found
     }
 
 
-def _value(kind: bytes, value: Any) -> Any:
+def _parse_value(kind: bytes, value: Any) -> Any:
     if kind == b"string":
         return value
     if kind == b"list":
@@ -649,7 +669,7 @@ def _value(kind: bytes, value: Any) -> Any:
     return tuple(zip(value[::2], map(float, value[1::2]), strict=True))
 
 
-def _numbers(reply: object, keys: Dump) -> Iterator[float]:
+def _extract_numbers(reply: object, keys: KeyspaceDump) -> Iterator[float]:
     """Whatever may have been made from the time of the call."""
     for item in reply if isinstance(reply, list) else ():
         if isinstance(item, int):
@@ -662,13 +682,13 @@ def _numbers(reply: object, keys: Dump) -> Iterator[float]:
             yield from (entry[1] for entry in kept.value if isinstance(entry, tuple))
 
 
-class Branches:
+class BranchCoverage:
     """Which way each condition and loop of a module went: its *twin*, which is marked, tells."""
 
     def __init__(self, module: ModuleType) -> None:
         file = str(module.__file__)
         source = Path(file).read_text()
-        marker = _Marker(source)
+        marker = _BranchInstrumenter(source)
         tree = ast.fix_missing_locations(marker.visit(ast.parse(source)))
         self._places = marker.places
         self._new: set[tuple[int, bool]] = set()
@@ -707,7 +727,7 @@ class Branches:
         self._note(number, False)
 
 
-class _Marker(ast.NodeTransformer):
+class _BranchInstrumenter(ast.NodeTransformer):
     """Lets each condition and loop tell its number, but for assertions."""
 
     def __init__(self, source: str) -> None:
@@ -738,19 +758,19 @@ class _Marker(ast.NodeTransformer):
 
 # The sequences.
 
-name = st.sampled_from([0, 0, 0, 1])
-token = st.sampled_from(TOKENS)
-kind = st.sampled_from(KINDS)
-ttl_ms = st.sampled_from([30_000, 10_000, 150])
-lives = st.sampled_from([-1_000, 0, 3_000, 3_600_000, None])
-life_ms = st.sampled_from([None, 10_000, 150])
+name_indexes = st.sampled_from([0, 0, 0, 1])
+owner_tokens = st.sampled_from(TOKENS)
+key_types = st.sampled_from(KEY_TYPES)
+lock_ttls_ms = st.sampled_from([30_000, 10_000, 150])
+member_offsets_ms = st.sampled_from([-1_000, 0, 3_000, 3_600_000, None])
+key_ttls_ms = st.sampled_from([None, 10_000, 150])
 LOCK_VALUES: Final = [
     b"foreign",
     b"",
     b"/7",
-    *(t.encode() + end for t in (A, C) for end in (b"", b"/", b"/x", b"/8")),
+    *(t.encode() + end for t in (TOKEN_A, TOKEN_C) for end in (b"", b"/", b"/x", b"/8")),
 ]
-FENCES: Final = [b"abc", b"", b"0", b"-5", b"12.5", b"7", AHEAD]
+FENCE_VALUES: Final = [b"abc", b"", b"0", b"-5", b"12.5", b"7", FUTURE_FENCING_TOKEN]
 
 
 def weighted(*choices: tuple[int, st.SearchStrategy[Step]]) -> st.SearchStrategy[Step]:
@@ -760,144 +780,502 @@ def weighted(*choices: tuple[int, st.SearchStrategy[Step]]) -> st.SearchStrategy
 
 
 steps = weighted(
-    (30, st.builds(Acquire, name, token, ttl_ms, st.sampled_from([6_000, 6_000, 1_000, 150, 0]))),
-    (15, st.builds(Release, name, token, st.sampled_from([False, False, True]), st.booleans())),
-    (6, st.builds(Extend, name, token, ttl_ms, st.sampled_from([False, False, True]))),
-    (5, st.builds(Retire, name, token, ttl_ms, st.sampled_from([False, False, True]))),
-    (6, st.builds(Confirm, name, token, ttl_ms, st.sampled_from([-7, -1, 0, 1, 7, None]))),
-    (3, st.builds(HandOver, name, token, ttl_ms)),
-    (3, st.builds(Adopt, name, token, ttl_ms)),
-    (3, st.builds(RunOnce, name, token, ttl_ms)),
-    (3, st.builds(Keep, name, token, ttl_ms)),
-    (2, st.builds(BreakLock, name)),
-    (2, st.builds(Discard, name, token)),
-    (1, st.builds(Inspect, name, st.booleans())),
-    (1, st.builds(Probe, name, st.sampled_from(["probe", "probe", "lock", "queue"]))),
+    (
+        30,
+        st.builds(
+            Acquire,
+            name_indexes,
+            owner_tokens,
+            lock_ttls_ms,
+            st.sampled_from([6_000, 6_000, 1_000, 150, 0]),
+        ),
+    ),
+    (
+        15,
+        st.builds(
+            Release,
+            name_indexes,
+            owner_tokens,
+            st.sampled_from([False, False, True]),
+            st.booleans(),
+        ),
+    ),
+    (
+        6,
+        st.builds(
+            Extend, name_indexes, owner_tokens, lock_ttls_ms, st.sampled_from([False, False, True])
+        ),
+    ),
+    (
+        5,
+        st.builds(
+            ReleaseWithCooldown,
+            name_indexes,
+            owner_tokens,
+            lock_ttls_ms,
+            st.sampled_from([False, False, True]),
+        ),
+    ),
+    (
+        6,
+        st.builds(
+            Confirm,
+            name_indexes,
+            owner_tokens,
+            lock_ttls_ms,
+            st.sampled_from([-7, -1, 0, 1, 7, None]),
+        ),
+    ),
+    (3, st.builds(HandOver, name_indexes, owner_tokens, lock_ttls_ms)),
+    (3, st.builds(Adopt, name_indexes, owner_tokens, lock_ttls_ms)),
+    (3, st.builds(RunOnce, name_indexes, owner_tokens, lock_ttls_ms)),
+    (3, st.builds(StoreResult, name_indexes, owner_tokens, lock_ttls_ms)),
+    (2, st.builds(BreakLock, name_indexes)),
+    (2, st.builds(Discard, name_indexes, owner_tokens)),
+    (1, st.builds(Inspect, name_indexes, st.booleans())),
+    (1, st.builds(Probe, name_indexes, st.sampled_from(["probe", "probe", "lock", "queue"]))),
     # What strangers and the world do.
-    (1, st.builds(Mute, name, st.booleans())),
-    (2, st.builds(Set, name, st.just("lock"), st.sampled_from(LOCK_VALUES), life_ms)),
-    (2, st.builds(Set, name, st.just("fence"), st.sampled_from(FENCES), life_ms)),
-    (5, st.builds(Delete, name, kind)),
-    (2, st.builds(WrongType, name, kind)),
-    (2, st.builds(Add, name, token, lives, st.sampled_from([None, 5, 2**52]))),
-    (1, st.builds(Add, name, token.map("!{}".format), lives)),
-    (2, st.builds(Expire, name, kind, st.sampled_from([60_000, 100]))),
+    (1, st.builds(TogglePublish, name_indexes, st.booleans())),
+    (
+        2,
+        st.builds(
+            ForeignSet, name_indexes, st.just("lock"), st.sampled_from(LOCK_VALUES), key_ttls_ms
+        ),
+    ),
+    (
+        2,
+        st.builds(
+            ForeignSet, name_indexes, st.just("fence"), st.sampled_from(FENCE_VALUES), key_ttls_ms
+        ),
+    ),
+    (5, st.builds(DeleteKey, name_indexes, key_types)),
+    (2, st.builds(SetWrongType, name_indexes, key_types)),
+    (
+        2,
+        st.builds(
+            AddMembers,
+            name_indexes,
+            owner_tokens,
+            member_offsets_ms,
+            st.sampled_from([None, 5, 2**52]),
+        ),
+    ),
+    (1, st.builds(AddMembers, name_indexes, owner_tokens.map("!{}".format), member_offsets_ms)),
+    (2, st.builds(SetExpiry, name_indexes, key_types, st.sampled_from([60_000, 100]))),
 )
-rarities = weighted(
-    (1, st.builds(Sleep, name)),
-    (1, st.builds(Flush, name)),
-    (1, st.sampled_from([Add(0, f"{OTHER}:", -1, 1, count) for count in (49, 50, 51)])),
+rare_steps = weighted(
+    (1, st.builds(Sleep, name_indexes)),
+    (1, st.builds(Flush, name_indexes)),
+    (1, st.sampled_from([AddMembers(0, f"{CLIENT_2}:", -1, 1, count) for count in (49, 50, 51)])),
     (6, steps),
 )
-halves = st.lists(steps, min_size=10, max_size=30)
-sequences = st.builds(lambda *parts: [*parts[0], parts[1], *parts[2]], halves, rarities, halves)
+half_sequences = st.lists(steps, min_size=10, max_size=30)
+sequences = st.builds(
+    lambda *parts: [*parts[0], parts[1], *parts[2]], half_sequences, rare_steps, half_sequences
+)
 
 
 # Where chance seldom leads.
-DEAD: Final = f"{OTHER}:"
-BY_HAND: Final[list[list[Step]]] = [
+DEAD_WAITER_PREFIX: Final = f"{CLIENT_2}:"
+HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
     # Fifty dead waiters and one more: a release leaves the lock free, a poll is told to go on.
-    [Acquire(0, A), Add(0, DEAD, -1, 1, 51), Release(0, A), Inspect(0), Acquire(0, A)],
-    [Acquire(0, A), Add(0, DEAD, -1, 1, 51), Delete(0, "lock"), Acquire(0, C)],
-    [Acquire(0, A), Add(0, DEAD, -1, 1, 51), Delete(0, "lock"), Acquire(0, C, alive_ms=0)],
+    [
+        Acquire(0, TOKEN_A),
+        AddMembers(0, DEAD_WAITER_PREFIX, -1, 1, 51),
+        Release(0, TOKEN_A),
+        Inspect(0),
+        Acquire(0, TOKEN_A),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        AddMembers(0, DEAD_WAITER_PREFIX, -1, 1, 51),
+        DeleteKey(0, "lock"),
+        Acquire(0, TOKEN_C),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        AddMembers(0, DEAD_WAITER_PREFIX, -1, 1, 51),
+        DeleteKey(0, "lock"),
+        Acquire(0, TOKEN_C, alive_ms=0),
+    ],
     # Fifty, and a live one.
-    [Acquire(0, A), Acquire(0, B), Add(0, DEAD, -1, 1, 50), Delete(0, "lock"), Acquire(0, C)],
-    [Acquire(0, A), Acquire(0, B), Add(0, DEAD, -1, 1, 50), Release(0, A), Inspect(0)],
-    [Acquire(0, A), Acquire(0, B), Add(0, DEAD, -1, 1, 49), Release(0, A), Inspect(0)],
-    [Add(0, "!x:y:", -1, None, 51), Acquire(0, A), Acquire(0, B), Acquire(0, B)],
+    [
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_B),
+        AddMembers(0, DEAD_WAITER_PREFIX, -1, 1, 50),
+        DeleteKey(0, "lock"),
+        Acquire(0, TOKEN_C),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_B),
+        AddMembers(0, DEAD_WAITER_PREFIX, -1, 1, 50),
+        Release(0, TOKEN_A),
+        Inspect(0),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_B),
+        AddMembers(0, DEAD_WAITER_PREFIX, -1, 1, 49),
+        Release(0, TOKEN_A),
+        Inspect(0),
+    ],
+    [
+        AddMembers(0, "!x:y:", -1, None, 51),
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_B),
+        Acquire(0, TOKEN_B),
+    ],
     # Waiting for another, of the same client and of another, heard and unheard.
-    [Acquire(0, A), Acquire(0, C), Acquire(0, B), Release(0, A), Mute(0, True), Release(0, C)],
-    [Mute(0, True), Probe(0), Acquire(0, A), Acquire(0, B), Delete(0, "lock"), Acquire(0, C)],
-    [Acquire(0, A), Acquire(0, B), Acquire(0, C), Delete(0, "lock"), Release(0, B)],
+    [
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_C),
+        Acquire(0, TOKEN_B),
+        Release(0, TOKEN_A),
+        TogglePublish(0, True),
+        Release(0, TOKEN_C),
+    ],
+    [
+        TogglePublish(0, True),
+        Probe(0),
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_B),
+        DeleteKey(0, "lock"),
+        Acquire(0, TOKEN_C),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_B),
+        Acquire(0, TOKEN_C),
+        DeleteKey(0, "lock"),
+        Release(0, TOKEN_B),
+    ],
     # Another's, by a token that begins alike; one's own again, for a shorter time and a longer.
-    [Acquire(0, C), Acquire(0, A), Release(0, A), Discard(0, A), Extend(0, A), Inspect(0)],
-    [Acquire(0, A), Acquire(0, A, 10_000), Acquire(0, A, 60_000), Extend(0, A, 10_000)],
-    [Acquire(0, A, 10_000), Extend(0, A), Extend(1, A), Extend(0, A, stale=True)],
-    [Acquire(0, A), Acquire(0, B), Set(0, "lock", f"{B}/7".encode()), Acquire(0, B)],
-    [Acquire(0, A), Discard(0, B), Discard(0, A), Discard(0, A), Release(0, A)],
-    [Set(0, "lock", b"foreign"), Acquire(0, A), Inspect(0), BreakLock(0), BreakLock(0)],
+    [
+        Acquire(0, TOKEN_C),
+        Acquire(0, TOKEN_A),
+        Release(0, TOKEN_A),
+        Discard(0, TOKEN_A),
+        Extend(0, TOKEN_A),
+        Inspect(0),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_A, 10_000),
+        Acquire(0, TOKEN_A, 60_000),
+        Extend(0, TOKEN_A, 10_000),
+    ],
+    [
+        Acquire(0, TOKEN_A, 10_000),
+        Extend(0, TOKEN_A),
+        Extend(1, TOKEN_A),
+        Extend(0, TOKEN_A, stale=True),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_B),
+        ForeignSet(0, "lock", f"{TOKEN_B}/7".encode()),
+        Acquire(0, TOKEN_B),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        Discard(0, TOKEN_B),
+        Discard(0, TOKEN_A),
+        Discard(0, TOKEN_A),
+        Release(0, TOKEN_A),
+    ],
+    [
+        ForeignSet(0, "lock", b"foreign"),
+        Acquire(0, TOKEN_A),
+        Inspect(0),
+        BreakLock(0),
+        BreakLock(0),
+    ],
     # Confirmed with a token that is larger, smaller, equal, none; of another, of nobody.
     *(
-        [Acquire(0, A), Confirm(0, A, ttl_ms, above), Delete(0, "lock")]
+        [Acquire(0, TOKEN_A), Confirm(0, TOKEN_A, ttl_ms, above), DeleteKey(0, "lock")]
         for ttl_ms in (60_000, 10_000)
         for above in (5, -5, 0, None)
     ),
-    [Acquire(0, C), Confirm(0, A), Confirm(0, C, above=5), Confirm(1, C), Confirm(0, C, above=-9)],
-    [Acquire(0, A), Delete(0, "fence"), Confirm(0, A), Delete(0, "lock"), Confirm(0, A)],
-    [Acquire(0, A), Set(0, "lock", f"{A}/7".encode()), Confirm(0, A), Confirm(0, A, above=None)],
-    *([Acquire(0, A), Set(0, "fence", last), Confirm(0, A), Acquire(0, B)] for last in FENCES),
-    *([Acquire(0, A), WrongType(0, kind), Confirm(0, A), Confirm(0, A, 1, None)] for kind in KINDS),
+    [
+        Acquire(0, TOKEN_C),
+        Confirm(0, TOKEN_A),
+        Confirm(0, TOKEN_C, above=5),
+        Confirm(1, TOKEN_C),
+        Confirm(0, TOKEN_C, above=-9),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        DeleteKey(0, "fence"),
+        Confirm(0, TOKEN_A),
+        DeleteKey(0, "lock"),
+        Confirm(0, TOKEN_A),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        ForeignSet(0, "lock", f"{TOKEN_A}/7".encode()),
+        Confirm(0, TOKEN_A),
+        Confirm(0, TOKEN_A, above=None),
+    ],
+    *(
+        [
+            Acquire(0, TOKEN_A),
+            ForeignSet(0, "fence", last),
+            Confirm(0, TOKEN_A),
+            Acquire(0, TOKEN_B),
+        ]
+        for last in FENCE_VALUES
+    ),
+    *(
+        [
+            Acquire(0, TOKEN_A),
+            SetWrongType(0, kind),
+            Confirm(0, TOKEN_A),
+            Confirm(0, TOKEN_A, 1, None),
+        ]
+        for kind in KEY_TYPES
+    ),
     # A tombstone, its refusal, and its end.
-    [Release(0, A, tombstone=True), Acquire(0, A), Release(0, A, tombstone=True)],
-    [Acquire(0, A), Release(0, C, tombstone=True), Acquire(0, B), Acquire(0, C)],
-    [Release(0, A, tombstone=True), Add(0, f"!{A}", -1), Acquire(0, B), Acquire(0, A)],
+    [Release(0, TOKEN_A, tombstone=True), Acquire(0, TOKEN_A), Release(0, TOKEN_A, tombstone=True)],
+    [
+        Acquire(0, TOKEN_A),
+        Release(0, TOKEN_C, tombstone=True),
+        Acquire(0, TOKEN_B),
+        Acquire(0, TOKEN_C),
+    ],
+    [
+        Release(0, TOKEN_A, tombstone=True),
+        AddMembers(0, f"!{TOKEN_A}", -1),
+        Acquire(0, TOKEN_B),
+        Acquire(0, TOKEN_A),
+    ],
     # A name that stays taken: for longer or shorter, by nobody who could prolong or release it.
-    [Acquire(0, A), Retire(0, A), Retire(0, A, 60_000), Extend(0, A), Release(0, A), Inspect(0)],
-    [Acquire(0, A, 150), Retire(0, A, 60_000), Acquire(0, A), Acquire(0, B), BreakLock(0)],
-    [Acquire(0, C), Retire(0, A), Retire(0, B), Retire(0, C, tombstone=True), Acquire(0, C)],
-    [Acquire(0, A), Acquire(0, B), Retire(0, B), Retire(0, A, 150), Sleep(0), Acquire(0, B)],
-    [Retire(0, A), Retire(0, A, tombstone=True), Acquire(0, B), Acquire(0, A)],
+    [
+        Acquire(0, TOKEN_A),
+        ReleaseWithCooldown(0, TOKEN_A),
+        ReleaseWithCooldown(0, TOKEN_A, 60_000),
+        Extend(0, TOKEN_A),
+        Release(0, TOKEN_A),
+        Inspect(0),
+    ],
+    [
+        Acquire(0, TOKEN_A, 150),
+        ReleaseWithCooldown(0, TOKEN_A, 60_000),
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_B),
+        BreakLock(0),
+    ],
+    [
+        Acquire(0, TOKEN_C),
+        ReleaseWithCooldown(0, TOKEN_A),
+        ReleaseWithCooldown(0, TOKEN_B),
+        ReleaseWithCooldown(0, TOKEN_C, tombstone=True),
+        Acquire(0, TOKEN_C),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_B),
+        ReleaseWithCooldown(0, TOKEN_B),
+        ReleaseWithCooldown(0, TOKEN_A, 150),
+        Sleep(0),
+        Acquire(0, TOKEN_B),
+    ],
+    [
+        ReleaseWithCooldown(0, TOKEN_A),
+        ReleaseWithCooldown(0, TOKEN_A, tombstone=True),
+        Acquire(0, TOKEN_B),
+        Acquire(0, TOKEN_A),
+    ],
     # Handed over and adopted, once; and what else is tried with a ticket.
-    [Acquire(0, A), HandOver(0, A), HandOver(0, A), Extend(0, A), Adopt(0, B), Adopt(0, B)],
-    [Adopt(0, A), Acquire(0, A), Adopt(0, B), HandOver(0, B), HandOver(0, A), Release(0, A)],
-    [Acquire(0, A), HandOver(0, A), Release(0, B, tombstone=True), Adopt(0, B), Adopt(0, C)],
+    [
+        Acquire(0, TOKEN_A),
+        HandOver(0, TOKEN_A),
+        HandOver(0, TOKEN_A),
+        Extend(0, TOKEN_A),
+        Adopt(0, TOKEN_B),
+        Adopt(0, TOKEN_B),
+    ],
+    [
+        Adopt(0, TOKEN_A),
+        Acquire(0, TOKEN_A),
+        Adopt(0, TOKEN_B),
+        HandOver(0, TOKEN_B),
+        HandOver(0, TOKEN_A),
+        Release(0, TOKEN_A),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        HandOver(0, TOKEN_A),
+        Release(0, TOKEN_B, tombstone=True),
+        Adopt(0, TOKEN_B),
+        Adopt(0, TOKEN_C),
+    ],
     # One runs, two wait; each asks again. A late end of the run, and one that has no lease.
-    [RunOnce(0, A), RunOnce(0, B), RunOnce(0, C), Keep(0, A), Keep(0, A), RunOnce(0, B)],
-    [RunOnce(0, A), Keep(0, B), Add(0, DEAD, 6_000, 1, 501), Keep(0, A), RunOnce(0, C)],
+    [
+        RunOnce(0, TOKEN_A),
+        RunOnce(0, TOKEN_B),
+        RunOnce(0, TOKEN_C),
+        StoreResult(0, TOKEN_A),
+        StoreResult(0, TOKEN_A),
+        RunOnce(0, TOKEN_B),
+    ],
+    [
+        RunOnce(0, TOKEN_A),
+        StoreResult(0, TOKEN_B),
+        AddMembers(0, DEAD_WAITER_PREFIX, 6_000, 1, 501),
+        StoreResult(0, TOKEN_A),
+        RunOnce(0, TOKEN_C),
+    ],
     # Free, but somebody waits for it who would share it.
     *(
-        [Add(0, f"{C}{tail}", 6_000, 1), Acquire(0, A, alive_ms=alive_ms), Acquire(0, B)]
+        [
+            AddMembers(0, f"{TOKEN_C}{tail}", 6_000, 1),
+            Acquire(0, TOKEN_A, alive_ms=alive_ms),
+            Acquire(0, TOKEN_B),
+        ]
         for tail in ("r", "w", "s3", "x")
         for alive_ms in (6_000, 0)
     ),
-    [Add(0, f"{C}r", None, 1), Acquire(0, A), Acquire(0, A, alive_ms=0)],
-    [Acquire(0, A), Add(0, f"{C}r", None, 1), Release(0, A), Release(0, B), Inspect(0)],
-    [Acquire(0, A), Add(0, f"{C}r", -1, 1), Acquire(0, B), Release(0, A), Release(0, B)],
+    [AddMembers(0, f"{TOKEN_C}r", None, 1), Acquire(0, TOKEN_A), Acquire(0, TOKEN_A, alive_ms=0)],
+    [
+        Acquire(0, TOKEN_A),
+        AddMembers(0, f"{TOKEN_C}r", None, 1),
+        Release(0, TOKEN_A),
+        Release(0, TOKEN_B),
+        Inspect(0),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        AddMembers(0, f"{TOKEN_C}r", -1, 1),
+        Acquire(0, TOKEN_B),
+        Release(0, TOKEN_A),
+        Release(0, TOKEN_B),
+    ],
     *(
-        [*first, Add(0, f"{C}{tail}", 6_000, 1), Release(0, A), Acquire(0, B)]
+        [
+            *first,
+            AddMembers(0, f"{TOKEN_C}{tail}", 6_000, 1),
+            Release(0, TOKEN_A),
+            Acquire(0, TOKEN_B),
+        ]
         for tail in ("r", "w", "s3", "x")
-        for first in ([], [Acquire(0, A)])
+        for first in ([], [Acquire(0, TOKEN_A)])
     ),
     # What stood before the clock stepped back, or was evicted.
-    [Acquire(0, A), Acquire(0, B), Add(0, B, 3_600_000, 2**52), Acquire(0, C), Release(0, A)],
-    [Acquire(0, A), Acquire(0, B), Add(0, B, 3_600_000), Delete(0, "lock"), Acquire(0, C)],
-    [Acquire(0, A), Acquire(0, B), Delete(0, "alive"), Acquire(0, C, alive_ms=0), Release(0, A)],
-    [Acquire(0, A), Acquire(0, B), Acquire(0, C), Delete(0, "queue"), Add(0, B, -1), Acquire(0, C)],
-    [Acquire(0, A), Acquire(0, B), Delete(0, "alive"), Release(0, A)],
-    [Acquire(0, A), Acquire(0, B), Delete(0, "fence"), Acquire(0, B)],
+    [
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_B),
+        AddMembers(0, TOKEN_B, 3_600_000, 2**52),
+        Acquire(0, TOKEN_C),
+        Release(0, TOKEN_A),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_B),
+        AddMembers(0, TOKEN_B, 3_600_000),
+        DeleteKey(0, "lock"),
+        Acquire(0, TOKEN_C),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_B),
+        DeleteKey(0, "alive"),
+        Acquire(0, TOKEN_C, alive_ms=0),
+        Release(0, TOKEN_A),
+    ],
+    [
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_B),
+        Acquire(0, TOKEN_C),
+        DeleteKey(0, "queue"),
+        AddMembers(0, TOKEN_B, -1),
+        Acquire(0, TOKEN_C),
+    ],
+    [Acquire(0, TOKEN_A), Acquire(0, TOKEN_B), DeleteKey(0, "alive"), Release(0, TOKEN_A)],
+    [Acquire(0, TOKEN_A), Acquire(0, TOKEN_B), DeleteKey(0, "fence"), Acquire(0, TOKEN_B)],
     # Dead ones before a live one; one further back that is only slow.
-    [*(Acquire(0, t) for t in TOKENS), Add(0, B, -1), Add(0, TOKENS[4], -1), Acquire(0, C)],
-    [*(Acquire(0, t) for t in (A, B, C)), Add(0, B, -1), Acquire(0, B), Release(0, A)],
-    [*(Acquire(0, t) for t in (A, B, C)), Add(0, B, -1), Release(0, A, by_other_client=True)],
+    [
+        *(Acquire(0, t) for t in TOKENS),
+        AddMembers(0, TOKEN_B, -1),
+        AddMembers(0, TOKENS[4], -1),
+        Acquire(0, TOKEN_C),
+    ],
+    [
+        *(Acquire(0, t) for t in (TOKEN_A, TOKEN_B, TOKEN_C)),
+        AddMembers(0, TOKEN_B, -1),
+        Acquire(0, TOKEN_B),
+        Release(0, TOKEN_A),
+    ],
+    [
+        *(Acquire(0, t) for t in (TOKEN_A, TOKEN_B, TOKEN_C)),
+        AddMembers(0, TOKEN_B, -1),
+        Release(0, TOKEN_A, by_other_client=True),
+    ],
     # Fencing tokens that are none, or ahead of the clock; a grant that says nothing of its own.
-    *([Set(0, "fence", last), Acquire(0, A), Acquire(0, B), Release(0, A)] for last in FENCES),
-    [Set(0, "fence", AHEAD), Acquire(0, A), Acquire(0, B), Delete(0, "lock"), Acquire(0, C)],
-    [Set(0, "lock", f"{A}/x".encode()), Acquire(0, A), Extend(0, A), Release(0, A)],
+    *(
+        [
+            ForeignSet(0, "fence", last),
+            Acquire(0, TOKEN_A),
+            Acquire(0, TOKEN_B),
+            Release(0, TOKEN_A),
+        ]
+        for last in FENCE_VALUES
+    ),
+    [
+        ForeignSet(0, "fence", FUTURE_FENCING_TOKEN),
+        Acquire(0, TOKEN_A),
+        Acquire(0, TOKEN_B),
+        DeleteKey(0, "lock"),
+        Acquire(0, TOKEN_C),
+    ],
+    [
+        ForeignSet(0, "lock", f"{TOKEN_A}/x".encode()),
+        Acquire(0, TOKEN_A),
+        Extend(0, TOKEN_A),
+        Release(0, TOKEN_A),
+    ],
     # Keys of another type.
     *(
-        [Acquire(0, A), Acquire(0, B), WrongType(0, kind), *calls]
-        for kind in KINDS
+        [Acquire(0, TOKEN_A), Acquire(0, TOKEN_B), SetWrongType(0, kind), *calls]
+        for kind in KEY_TYPES
         for calls in (
-            [Release(0, A)],
-            [Retire(0, A, tombstone=True)],
-            [Acquire(0, B), Release(0, B, True)],
+            [Release(0, TOKEN_A)],
+            [ReleaseWithCooldown(0, TOKEN_A, tombstone=True)],
+            [Acquire(0, TOKEN_B), Release(0, TOKEN_B, True)],
         )
     ),
-    *([WrongType(0, kind), Acquire(0, B), Release(0, B), Extend(0, B)] for kind in KINDS),
-    *([WrongType(0, kind), Inspect(0)] for kind in KINDS),
-    [Acquire(0, A), Probe(0, "lock"), Acquire(0, B)],
-    [WrongType(0, "lock"), Discard(0, A), Probe(0, "lock"), Probe(0, "queue"), Probe(0)],
+    *(
+        [SetWrongType(0, kind), Acquire(0, TOKEN_B), Release(0, TOKEN_B), Extend(0, TOKEN_B)]
+        for kind in KEY_TYPES
+    ),
+    *([SetWrongType(0, kind), Inspect(0)] for kind in KEY_TYPES),
+    [Acquire(0, TOKEN_A), Probe(0, "lock"), Acquire(0, TOKEN_B)],
+    [SetWrongType(0, "lock"), Discard(0, TOKEN_A), Probe(0, "lock"), Probe(0, "queue"), Probe(0)],
     # Last, since they take their time: what is over by itself.
-    [Acquire(0, A, 150), Acquire(0, B, alive_ms=150), Acquire(0, C), Sleep(0), Acquire(0, C)],
-    [Release(0, A, tombstone=True), Acquire(0, B), Expire(0, "alive", 100), Sleep(0), Inspect(0)],
+    [
+        Acquire(0, TOKEN_A, 150),
+        Acquire(0, TOKEN_B, alive_ms=150),
+        Acquire(0, TOKEN_C),
+        Sleep(0),
+        Acquire(0, TOKEN_C),
+    ],
+    [
+        Release(0, TOKEN_A, tombstone=True),
+        Acquire(0, TOKEN_B),
+        SetExpiry(0, "alive", 100),
+        Sleep(0),
+        Inspect(0),
+    ],
 ]
 
 
-def agree_by_chance(world: World, sequences: st.SearchStrategy[list[Step]]) -> None:
+def check_random_sequences(
+    world: DifferentialHarness, sequences: st.SearchStrategy[list[Step]]
+) -> None:
     """So many sequences.
 
     Raises:
-        Difference: The smallest sequence that there was time to find.
+        ModelMismatchError: The smallest sequence that there was time to find.
     """
 
     @settings(
@@ -918,16 +1296,16 @@ def agree_by_chance(world: World, sequences: st.SearchStrategy[list[Step]]) -> N
 
 def test_model_and_server_after_calls_made_by_hand_agree(server: LockServer) -> None:
     """Answers, messages and keys; and there is no branch of the model that was not compared."""
-    with World(server) as world:
-        world.run([Acquire(0, A), Release(0, A)])
+    with DifferentialHarness(server) as world:
+        world.run([Acquire(0, TOKEN_A), Release(0, TOKEN_A)])
         missed = world.branches.missed  # The negative control of the count.
         assert any("name.is_free_and_alone() is never False" in place for place in missed)
         assert not any("name.is_free_and_alone() is never True" in place for place in missed)
-        for sequence in BY_HAND:
+        for sequence in HANDWRITTEN_SEQUENCES:
             world.run(sequence)
         assert world.branches.missed == []
 
 
 def test_model_and_server_after_any_calls_agree(server: LockServer) -> None:
-    with World(server) as world:
-        agree_by_chance(world, sequences)
+    with DifferentialHarness(server) as world:
+        check_random_sequences(world, sequences)

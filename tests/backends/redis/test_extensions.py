@@ -13,17 +13,19 @@ from redis.asyncio import Redis
 from aiodlock import Lease, LeaseLostError, LockClient, LostReason, NotAllowedError
 from aiodlock.testing import LockServer, lock_server
 from tests.conftest import MakeClient
-from tests.support.holders import watchdogs
-from tests.support.internals import NOT_A_LOCK, NotOurs, _clock, _extensions, hold_of
-from tests.support.polling import forever, until
+from tests.support.holders import watchdog_task_names
+from tests.support.internals import NOT_A_LOCK, NotOwned, _clock, _redis_batching, get_controller
+from tests.support.polling import wait_for_cancellation, wait_until
 from tests.support.proxy import ChaosProxy
-from tests.support.redis import traffic as wire
+from tests.support.redis import traffic
 from tests.support.servers import redis as topologies
 from tests.support.timing import approx_s
 
 
 @asynccontextmanager
-async def held(locks: LockClient, count: int, *, ttl: float = 30) -> AsyncIterator[list[Lease]]:
+async def hold_leases(
+    locks: LockClient, count: int, *, ttl: float = 30
+) -> AsyncIterator[list[Lease]]:
     """As many leases, each of its own name, with every script known to the server."""
     leases = await asyncio.gather(*(locks.lock(f"n{i}", ttl=ttl).acquire() for i in range(count)))
     await leases[0].extend()
@@ -31,25 +33,25 @@ async def held(locks: LockClient, count: int, *, ttl: float = 30) -> AsyncIterat
     await asyncio.gather(*(lease.release() for lease in leases))
 
 
-async def ttls_ms(redis: Redis, leases: list[Lease]) -> list[int]:
+async def read_ttls_ms(redis: Redis, leases: list[Lease]) -> list[int]:
     async with redis.pipeline() as pipe:
         for lease in leases:
             pipe.pttl(f"aiodlock:{{{lease.name}}}")
         return list(await pipe.execute())
 
 
-async def together(leases: list[Lease], ttl: float = 60.0) -> Sequence[Any]:
+async def extend_in_batch(leases: list[Lease], ttl: float = 60.0) -> Sequence[Any]:
     """Extend them by one call, as their watchdogs do."""
-    store = hold_of(leases[0])._keeper.store
-    grants = [hold_of(lease) for lease in leases]
-    return await store.extend(grants, ttl_ms=_clock.ttl_ms(ttl), within=30.0)
+    store = get_controller(leases[0])._context.backend
+    grants = [get_controller(lease) for lease in leases]
+    return await store.extend(grants, ttl_ms=_clock.to_milliseconds(ttl), timeout=30.0)
 
 
-def fall_due(locks: LockClient, leases: list[Lease]) -> None:
+def make_extensions_due(locks: LockClient, leases: list[Lease]) -> None:
     """Make all of the leases due now."""
-    assert locks._session is not None
-    watchdog = locks._session._watchdog
-    for hold in map(hold_of, leases):
+    assert locks._runtime is not None
+    watchdog = locks._runtime._watchdog
+    for hold in map(get_controller, leases):
         watchdog.stop(hold)
         watchdog._schedule(hold, 0)
 
@@ -59,15 +61,15 @@ async def test_hundred_leases_at_most_share_a_call(
 ) -> None:
     """Each gets its own answer."""
     locks = make_client(proxy.url)
-    async with held(locks, 201) as leases:
+    async with hold_leases(locks, 201) as leases:
         await asyncio.sleep(0.1)
         for lease in leases:
             await redis.pexpire(f"aiodlock:{{{lease.name}}}", 10_000)
         calls = proxy.requests["EVALSHA"]
-        fall_due(locks, leases)
-        await until(lambda: all(hold_of(lease).due_step or 0 for lease in leases))
+        make_extensions_due(locks, leases)
+        await wait_until(lambda: all(get_controller(lease).due_step or 0 for lease in leases))
         assert proxy.requests["EVALSHA"] - calls == 3
-        assert min(await ttls_ms(redis, leases)) > 10_000
+        assert min(await read_ttls_ms(redis, leases)) > 10_000
 
 
 async def test_watchdogs_that_fall_due_at_once_share_calls(
@@ -75,7 +77,7 @@ async def test_watchdogs_that_fall_due_at_once_share_calls(
 ) -> None:
     """100 leases through three extensions each need far fewer than 300 calls."""
     locks = make_client(proxy.url)
-    async with held(locks, 100, ttl=1.5) as leases:
+    async with hold_leases(locks, 100, ttl=1.5) as leases:
         before = proxy.requests["EVALSHA"]
         await asyncio.sleep(1.6)
         assert proxy.requests["EVALSHA"] - before <= 30
@@ -85,14 +87,14 @@ async def test_watchdogs_that_fall_due_at_once_share_calls(
 @pytest.mark.realtime
 async def test_lease_that_is_gone_costs_others_nothing(locks: LockClient, redis: Redis) -> None:
     """Deleted, stolen, or a list: the others of the call live on."""
-    async with held(locks, 5) as leases:
+    async with hold_leases(locks, 5) as leases:
         await redis.delete("aiodlock:{n0}", "aiodlock:{n2}")
         await redis.set("aiodlock:{n1}", "theirs", px=30_000)
         await redis.rpush("aiodlock:{n2}", "an item")
-        *gone, first, second = await together(leases)
-        assert gone == [NotOurs(None), NotOurs("theirs"), NotOurs(NOT_A_LOCK)]
+        *gone, first, second = await extend_in_batch(leases)
+        assert gone == [NotOwned(None), NotOwned("theirs"), NotOwned(NOT_A_LOCK)]
         assert min(first, second) - _clock.now() > 30
-        assert all(ms > 30_000 for ms in await ttls_ms(redis, leases[3:]))
+        assert all(ms > 30_000 for ms in await read_ttls_ms(redis, leases[3:]))
         assert await redis.pttl("aiodlock:{n1}") <= 30_000
         await redis.delete("aiodlock:{n2}")
 
@@ -101,9 +103,9 @@ async def test_leases_that_are_all_gone_are_told_of_by_one_try(
     locks: LockClient, redis: Redis
 ) -> None:
     """As after a FLUSHALL: no answer is ours, and that is an answer."""
-    async with held(locks, 3) as leases:
+    async with hold_leases(locks, 3) as leases:
         await redis.flushall()
-        assert await together(leases) == [NotOurs(None)] * 3
+        assert await extend_in_batch(leases) == [NotOwned(None)] * 3
 
 
 async def test_leases_whose_extension_is_cancelled_are_extended_all_the_same(
@@ -113,17 +115,23 @@ async def test_leases_whose_extension_is_cancelled_are_extended_all_the_same(
 
     They rest again, and are asked for a third of what is left later.
     """
-    async with held(locks, 3, ttl=1.5) as leases:
-        ends = [hold_of(lease).deadline for lease in leases]
+    async with hold_leases(locks, 3, ttl=1.5) as leases:
+        ends = [get_controller(lease).deadline for lease in leases]
         with monkeypatch.context() as patch:
-            patch.setattr(hold_of(leases[0])._keeper.store, "extend", lambda *_, **__: forever())
-            fall_due(locks, leases)
-            await until(lambda: "aiodlock watchdog batch" in watchdogs())
+            patch.setattr(
+                get_controller(leases[0])._context.backend,
+                "extend",
+                lambda *_, **__: wait_for_cancellation(),
+            )
+            make_extensions_due(locks, leases)
+            await wait_until(lambda: "aiodlock watchdog batch" in watchdog_task_names())
             tasks = [task for task in asyncio.all_tasks() if "batch" in task.get_name()]
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
-        await until(lambda: min(hold_of(lease).deadline for lease in leases) > max(ends))
+        await wait_until(
+            lambda: min(get_controller(lease).deadline for lease in leases) > max(ends)
+        )
         assert [lease.state for lease in leases] == ["held"] * 3
 
 
@@ -131,22 +139,22 @@ async def test_released_lease_of_a_closing_client_is_not_extended(locks: LockCli
     """Its block counts until the release is answered."""
     with pytest.raises(LeaseLostError):
         async with locks.lock("n") as lease:
-            hold = hold_of(lease)
-            hold.lose(LostReason.CLOSED, tell_blocks=False)
-            assert hold.wants_extension()
-            hold.retire()
-            assert not hold.wants_extension()
+            hold = get_controller(lease)
+            hold.mark_lost(LostReason.CLOSED, cancel_scopes=False)
+            assert hold.needs_extension()
+            hold.mark_released()
+            assert not hold.needs_extension()
 
 
 async def test_released_lease_is_not_extended(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """Two share a call, which is sent again, for the server lost its scripts: for one of them."""
-    async with held(make_client(proxy.url), 2) as leases:
+    async with hold_leases(make_client(proxy.url), 2) as leases:
         values = [f"{lease.owner_token}/{lease.fencing_token}" for lease in leases]
         sent = [proxy.delay_replies(0.0, value.encode()) for value in values]
         await redis.script_flush()
-        extending = asyncio.create_task(together(leases))
+        extending = asyncio.create_task(extend_in_batch(leases))
         await asyncio.sleep(0)
         assert await leases[0].release() is True
         assert (await extending)[1] - _clock.now() > 58
@@ -159,13 +167,15 @@ async def test_call_that_fails_is_asked_again_by_each(
 ) -> None:
     """A trouble of the shared call is nobody's loss."""
     locks = make_client(proxy.url)
-    async with held(locks, 20, ttl=3) as leases:
-        rule = wire.lose(proxy, "extend") if fault == "the reply is lost" else None
-        before = hold_of(leases[0]).deadline
-        fall_due(locks, leases)
+    async with hold_leases(locks, 20, ttl=3) as leases:
+        rule = (
+            traffic.drop_script_replies(proxy, "extend") if fault == "the reply is lost" else None
+        )
+        before = get_controller(leases[0]).deadline
+        make_extensions_due(locks, leases)
         if rule is None:
             assert proxy.kill_connections() > 0
-        await until(lambda: all(hold_of(lease).deadline > before for lease in leases))
+        await wait_until(lambda: all(get_controller(lease).deadline > before for lease in leases))
         assert rule is None or rule.hits == 1
         assert [lease.state for lease in leases] == ["held"] * 20
 
@@ -173,10 +183,10 @@ async def test_call_that_fails_is_asked_again_by_each(
 async def test_silent_server_loses_all_in_time(make_client: MakeClient, proxy: ChaosProxy) -> None:
     """Twenty of them: each is told by its own deadline, not by the shared call's end."""
     locks = make_client(proxy.url)
-    async with held(locks, 20, ttl=0.6) as leases:
+    async with hold_leases(locks, 20, ttl=0.6) as leases:
         waits = [asyncio.ensure_future(lease.wait_lost()) for lease in leases]
         proxy.black_hole()
-        last_deadline = max(hold_of(lease).deadline for lease in leases)
+        last_deadline = max(get_controller(lease).deadline for lease in leases)
         assert set(await asyncio.gather(*waits)) == {LostReason.UNREACHABLE}
         assert _clock.now() == approx_s(last_deadline)
         with pytest.raises(LeaseLostError):
@@ -189,16 +199,16 @@ async def test_silent_server_loses_all_in_time(make_client: MakeClient, proxy: C
 async def test_lease_that_is_forbidden_for_now_is_held(server: LockServer, command: str) -> None:
     """An extension that is forbidden is a trouble that may end: nothing else stands in the key."""
     async with (
-        topologies.user(server, "~*", "&*", "+@all") as user,
+        topologies.create_acl_user(server, "~*", "&*", "+@all") as user,
         LockClient.from_url(user.url(server)) as locks,
-        held(locks, 2) as leases,
+        hold_leases(locks, 2) as leases,
     ):
-        await topologies.ask(server, "ACL", "SETUSER", user.name, f"-{command}")
+        await topologies.execute_command(server, "ACL", "SETUSER", user.name, f"-{command}")
         for lease in leases:
             with pytest.raises(NotAllowedError):
                 await lease.extend(60)
         assert [lease.state for lease in leases] == ["held", "held"]
-        await topologies.ask(server, "ACL", "SETUSER", user.name, f"+{command}")
+        await topologies.execute_command(server, "ACL", "SETUSER", user.name, f"+{command}")
         assert min(await asyncio.gather(*(lease.extend(60) for lease in leases))) > 30
 
 
@@ -206,36 +216,36 @@ async def test_lease_that_is_forbidden_for_now_is_held(server: LockServer, comma
 async def test_leases_beside_a_forbidden_one_live_on(server: LockServer) -> None:
     """They fall due with it and share its calls: each of them is asked alone then."""
     async with (
-        topologies.user(server, "~*", "&*", "+@all") as user,
+        topologies.create_acl_user(server, "~*", "&*", "+@all") as user,
         LockClient.from_url(user.url(server)) as locks,
-        held(locks, 4) as leases,
+        hold_leases(locks, 4) as leases,
     ):
         rules = ("resetkeys", *(f"~aiodlock:{{{lease.name}}}*" for lease in leases[1:]))
-        await topologies.ask(server, "ACL", "SETUSER", user.name, *rules)
-        forbidden, *deadlines = await together(leases)
+        await topologies.execute_command(server, "ACL", "SETUSER", user.name, *rules)
+        forbidden, *deadlines = await extend_in_batch(leases)
         assert isinstance(forbidden, NotAllowedError)
         assert min(deadlines) - _clock.now() > 30
         assert [lease.state for lease in leases[1:]] == ["held"] * 3
-        await topologies.ask(server, "ACL", "SETUSER", user.name, "~*")
+        await topologies.execute_command(server, "ACL", "SETUSER", user.name, "~*")
 
 
 async def test_lease_with_little_time_hurries_nobody(
     locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It shares no call with those that may wait longer."""
-    async with held(locks, 3) as leases:
-        hasty = hold_of(leases[1])
-        hasty.validity.deadline = _clock.now() + 1
-        store, times = hasty._keeper.store, []
+    async with hold_leases(locks, 3) as leases:
+        hasty = get_controller(leases[1])
+        hasty.state_machine.deadline = _clock.now() + 1
+        store, times = hasty._context.backend, []
         extend = store.extend
 
-        async def seen(grants: Any, *, ttl_ms: int, within: float) -> Any:
-            times.append((len(grants), round(within, 1)))
-            return await extend(grants, ttl_ms=ttl_ms, within=within)
+        async def seen(grants: Any, *, ttl_ms: int, timeout: float) -> Any:
+            times.append((len(grants), round(timeout, 1)))
+            return await extend(grants, ttl_ms=ttl_ms, timeout=timeout)
 
         monkeypatch.setattr(store, "extend", seen)
-        fall_due(locks, leases)
-        await until(lambda: len(times) == 2)
+        make_extensions_due(locks, leases)
+        await wait_until(lambda: len(times) == 2)
         (of_two, longer), (of_one, shorter) = times
         assert (of_two, of_one, shorter) == (2, 1, 0.5)
         assert longer > 14
@@ -245,15 +255,17 @@ async def test_lease_with_little_time_hurries_nobody(
 async def test_leases_on_a_cluster_of_one_shard_behind_a_plain_client_live_on() -> None:
     """CROSSSLOT says that calls cannot be shared there: each is asked alone from then on."""
     async with lock_server("--cluster-enabled", "yes") as server:
-        await topologies.ask(server, "CLUSTER", "ADDSLOTS", *range(16384))
+        await topologies.execute_command(server, "CLUSTER", "ADDSLOTS", *range(16384))
 
         async def is_well() -> bool:
-            return "cluster_state:ok" in str(await topologies.ask(server, "CLUSTER", "INFO"))
+            return "cluster_state:ok" in str(
+                await topologies.execute_command(server, "CLUSTER", "INFO")
+            )
 
-        await until(is_well)
-        async with LockClient.from_url(server.url) as locks, held(locks, 20) as leases:
-            assert min(await together(leases)) - _clock.now() > 30
-            assert hold_of(leases[0])._keeper.store.extends_together == 1
+        await wait_until(is_well)
+        async with LockClient.from_url(server.url) as locks, hold_leases(locks, 20) as leases:
+            assert min(await extend_in_batch(leases)) - _clock.now() > 30
+            assert get_controller(leases[0])._context.backend.max_extend_batch == 1
             assert [lease.state for lease in leases] == ["held"] * 20
             assert min(await asyncio.gather(*(lease.extend(60) for lease in leases))) > 30
 
@@ -263,16 +275,16 @@ async def test_not_ours_in_a_shared_answer_is_asked_alone(
 ) -> None:
     """A proxy may have sent the call to the server of its first key; the lease stands elsewhere."""
     locks = make_client(proxy.url)
-    async with held(locks, 3) as leases:
-        heard = _extensions.Extend.heard
+    async with hold_leases(locks, 3) as leases:
+        heard = _redis_batching.ExtendCall.on_reply
 
-        def of_another_server(call: _extensions.Extend, number: int, reply: Any) -> None:
+        def of_another_server(call: _redis_batching.ExtendCall, number: int, reply: Any) -> None:
             heard(call, number, reply if len(reply) == 2 else [*reply[:2], 0, None, 0, None])
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(_extensions.Extend, "heard", of_another_server)
+            patch.setattr(_redis_batching.ExtendCall, "on_reply", of_another_server)
             before = proxy.requests["EVALSHA"]
-            assert min(await together(leases)) - _clock.now() > 58
+            assert min(await extend_in_batch(leases)) - _clock.now() > 58
             # One for all, and one for each that was not there.
             assert proxy.requests["EVALSHA"] - before == 3
 
@@ -280,7 +292,7 @@ async def test_not_ours_in_a_shared_answer_is_asked_alone(
 @pytest.mark.parametrize("turns", range(5))
 async def test_extension_under_way_when_a_client_closes_ends(locks: LockClient, turns: int) -> None:
     """Whichever step it has come to: nobody waits for ever."""
-    async with held(locks, 2) as leases:
+    async with hold_leases(locks, 2) as leases:
         extending = [asyncio.ensure_future(lease.extend(60)) for lease in leases]
         for _ in range(turns):
             await asyncio.sleep(0)

@@ -13,53 +13,53 @@ from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient, LockTimeout, ServerUnreachable
 from aiodlock.testing import LockServer
-from tests.support.polling import until
-from tests.support.proxy import ChaosProxy, Fault
-from tests.support.redis import traffic as wire
-from tests.support.redis.keys import leftovers
+from tests.support.polling import wait_until
+from tests.support.proxy import ChaosProxy, FaultRule
+from tests.support.redis import traffic
+from tests.support.redis.keys import leftover_keys
 from tests.support.timing import RESOLUTION_S
 
 REQUEST_TIMEOUT_S = 0.6
 
-Damage = Callable[[ChaosProxy, str], Fault]
+FaultInjector = Callable[[ChaosProxy, str], FaultRule]
 
 
-def reset(proxy: ChaosProxy, script: str) -> Fault:
+def reset_instead_of_reply(proxy: ChaosProxy, script: str) -> FaultRule:
     """The server did it; instead of its reply comes a reset."""
-    return wire.lose(proxy, script)
+    return traffic.drop_script_replies(proxy, script)
 
 
-def silent(proxy: ChaosProxy, script: str) -> Fault:
+def drop_reply(proxy: ChaosProxy, script: str) -> FaultRule:
     """The server did it; the connection brings nothing any more."""
-    return wire.stall(proxy, script)
+    return traffic.stall_replies(proxy, script)
 
 
-def late(proxy: ChaosProxy, script: str) -> Fault:
+def delay_reply(proxy: ChaosProxy, script: str) -> FaultRule:
     """The reply comes after half a `request_timeout`, when a copy may be sent elsewhere."""
-    return proxy.delay_replies(0.33, wire.sha(script), 1)
+    return proxy.delay_replies(0.33, traffic.original_script_sha(script), 1)
 
 
-def unsent(proxy: ChaosProxy, script: str) -> Fault:
+def drop_request(proxy: ChaosProxy, script: str) -> FaultRule:
     """The request never arrives, nor what is behind it."""
-    return proxy.delay_requests(wire.FOR_EVER_S, wire.sha(script), 1)
+    return proxy.delay_requests(traffic.INDEFINITE_DELAY_S, traffic.original_script_sha(script), 1)
 
 
 @dataclass
-class Case:
+class ProxiedClient:
     """One client behind a proxy of its own, with keys of its own."""
 
     proxy: ChaosProxy
     locks: LockClient
     redis: Redis
     prefix: str
-    damage: Damage
+    damage: FaultInjector
 
     @property
     def key(self) -> str:
         """Of the name "a"."""
         return f"{self.prefix}{{a}}"
 
-    def strike(self, script: str) -> Fault:
+    def strike(self, script: str) -> FaultRule:
         """Damage the next call of *script*."""
         return self.damage(self.proxy, script)
 
@@ -75,16 +75,19 @@ class Case:
 
     async def left(self) -> list[str]:
         """The keys that nobody should need any more."""
-        return await leftovers(self.redis, self.prefix, ignoring_tombstones=True)
+        return await leftover_keys(self.redis, self.prefix, ignore_tombstones=True)
 
     async def is_free(self) -> bool:
         return not await self.redis.exists(self.key)
 
 
 @asynccontextmanager
-async def case(
-    server: LockServer, prefix: str = "", damage: Damage = reset, **options: Any
-) -> AsyncIterator[Case]:
+async def open_proxied_client(
+    server: LockServer,
+    prefix: str = "",
+    damage: FaultInjector = reset_instead_of_reply,
+    **options: Any,
+) -> AsyncIterator[ProxiedClient]:
     """A connected client that has used every script."""
     options = {"request_timeout": REQUEST_TIMEOUT_S, "prefix": f"{prefix}:", **options}
     async with (
@@ -96,24 +99,31 @@ async def case(
             await lease.extend()
             await locks.lock("warm").inspect()
         try:
-            yield Case(proxy, locks, redis, f"{prefix}:", damage)
+            yield ProxiedClient(proxy, locks, redis, f"{prefix}:", damage)
         finally:
             proxy.heal()
 
 
-async def for_each(
+async def run_under_each_fault(
     server: LockServer,
-    scenario: Callable[[Case], Awaitable[object]],
-    damages: Iterable[Damage] = (reset, silent, late, unsent),
+    scenario: Callable[[ProxiedClient], Awaitable[object]],
+    damages: Iterable[FaultInjector] = (
+        reset_instead_of_reply,
+        drop_reply,
+        delay_reply,
+        drop_request,
+    ),
     **options: Any,
 ) -> None:
     """Run *scenario* under each damage, all at the same time."""
 
-    async def run(damage: Damage) -> None:
-        async with case(server, getattr(damage, "__name__", ""), damage, **options) as prepared:
+    async def run(damage: FaultInjector) -> None:
+        async with open_proxied_client(
+            server, getattr(damage, "__name__", ""), damage, **options
+        ) as prepared:
             await scenario(prepared)
 
-    await wire.at_once({repr(damage): run(damage) for damage in damages})
+    await traffic.run_concurrently({repr(damage): run(damage) for damage in damages})
 
 
 # Acquire.
@@ -125,7 +135,7 @@ async def test_acquire_whose_reply_is_lost_is_granted(
 ) -> None:
     """Case 003: Asked again, the server says that it is ours; after the release nothing is left."""
 
-    async def scenario(case: Case) -> None:
+    async def scenario(case: ProxiedClient) -> None:
         fault = case.strike("acquire")
         lease = await case.locks.lock("a", ttl=5).acquire(wait_timeout=wait_timeout)
         assert fault.hits == 1
@@ -133,19 +143,23 @@ async def test_acquire_whose_reply_is_lost_is_granted(
         assert await lease.release()
         assert await case.left() == []
 
-    await for_each(server, scenario)
+    await run_under_each_fault(server, scenario)
 
 
 async def test_second_copy_is_not_sent_once_the_first_was_answered(server: LockServer) -> None:
     """The reply comes while a connection for the copy is made; the lease is over before that is."""
-    async with case(server, request_timeout=0.8) as slow:
-        slow.proxy.delay_replies(0.5, wire.sha("acquire"), 1)  # the copy is thought of at 0.4
+    async with open_proxied_client(server, request_timeout=0.8) as slow:
+        slow.proxy.delay_replies(
+            0.5, traffic.original_script_sha("acquire"), 1
+        )  # the copy is thought of at 0.4
         slow.proxy.delay_replies(0.3, b"HELLO")
         before = slow.proxy.connections
         lease = await slow.locks.lock("a", ttl=20).acquire(wait_timeout=0)
         assert slow.proxy.connections == before + 1
         assert await lease.release()
-        await until(lambda: slow.proxy.open_connections == 1, limit_s=0.51)  # The spare is closed.
+        await wait_until(
+            lambda: slow.proxy.open_connections == 1, timeout_s=0.51
+        )  # The spare is closed.
         assert await slow.left() == []
 
 
@@ -155,7 +169,7 @@ async def test_first_acquire_of_a_client_whose_first_reply_is_lost_is_granted(
 ) -> None:
     """Whatever it asks first, losing the reply to that is like losing any other."""
 
-    async def scenario(case: Case) -> None:
+    async def scenario(case: ProxiedClient) -> None:
         async with LockClient.from_url(
             case.proxy.url, prefix=case.prefix, request_timeout=REQUEST_TIMEOUT_S
         ) as locks:
@@ -165,7 +179,7 @@ async def test_first_acquire_of_a_client_whose_first_reply_is_lost_is_granted(
             assert await case.stands(lease)
             assert await lease.release()
 
-    await for_each(server, scenario, (reset, silent))
+    await run_under_each_fault(server, scenario, (reset_instead_of_reply, drop_reply))
 
 
 @pytest.mark.parametrize("wait_timeout", [0.0, 3.0])
@@ -173,8 +187,8 @@ async def test_grant_that_arrives_after_its_ttl_is_not_believed(
     server: LockServer, wait_timeout: float
 ) -> None:
     """It is over when its reply comes; asked again, the lock is granted anew."""
-    async with case(server, request_timeout=2) as slow:
-        fault = slow.proxy.delay_replies(0.4, wire.sha("acquire"), 1)
+    async with open_proxied_client(server, request_timeout=2) as slow:
+        fault = slow.proxy.delay_replies(0.4, traffic.original_script_sha("acquire"), 1)
         lease = await slow.locks.lock("a", ttl=0.3).acquire(wait_timeout=wait_timeout)
         assert fault.hits == 1
         assert lease.is_held
@@ -184,11 +198,11 @@ async def test_grant_that_arrives_after_its_ttl_is_not_believed(
 
 async def test_grants_that_all_arrive_after_their_ttl_are_given_up(server: LockServer) -> None:
     """On a server slower than the ttl there is no lease, and nothing is left of the tries."""
-    async with case(server, request_timeout=2) as slow:
-        slow.proxy.delay_replies(0.3, wire.sha("acquire"))
-        with wire.Watch() as watch, pytest.raises(ServerUnreachable):
+    async with open_proxied_client(server, request_timeout=2) as slow:
+        slow.proxy.delay_replies(0.3, traffic.original_script_sha("acquire"))
+        with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
             await slow.locks.lock("a", ttl=0.15).acquire(wait_timeout=0.8)
-        assert watch.s == pytest.approx(0.8 + 0.1, abs=RESOLUTION_S)
+        assert watch.elapsed_s == pytest.approx(0.8 + 0.1, abs=RESOLUTION_S)
         await slow.locks.aclose()
         assert await slow.left() == []
 
@@ -196,13 +210,13 @@ async def test_grants_that_all_arrive_after_their_ttl_are_given_up(server: LockS
 async def test_waiter_whose_grant_is_lost_is_granted(server: LockServer) -> None:
     """No message comes either: the poll that found the lock free has to be repeated."""
 
-    async def scenario(case: Case) -> None:
+    async def scenario(case: ProxiedClient) -> None:
         async with case.others() as others:
             theirs = await others.lock("a").acquire()
             case.proxy.drop_messages()
             waiting = asyncio.create_task(case.locks.lock("a").acquire())
-            await until(lambda: case.redis.zcard(f"{case.key}:queue"))
-            await until(lambda: case.proxy.requests["SUBSCRIBE"])
+            await wait_until(lambda: case.redis.zcard(f"{case.key}:queue"))
+            await wait_until(lambda: case.proxy.requests["SUBSCRIBE"])
             releasing = asyncio.create_task(theirs.release())
             fault = case.strike("acquire")
             assert await releasing
@@ -213,7 +227,7 @@ async def test_waiter_whose_grant_is_lost_is_granted(server: LockServer) -> None
             assert await lease.release()
             assert await case.left() == []
 
-    await for_each(server, scenario, ttl=1)
+    await run_under_each_fault(server, scenario, ttl=1)
 
 
 async def test_try_acquire_whose_reply_is_lost_says_none_only_of_a_lock_that_another_has(
@@ -221,30 +235,30 @@ async def test_try_acquire_whose_reply_is_lost_says_none_only_of_a_lock_that_ano
 ) -> None:
     """A refusal that was lost is asked for again, and comes out as it was."""
 
-    async def scenario(case: Case) -> None:
+    async def scenario(case: ProxiedClient) -> None:
         async with case.others() as others, others.lock("a"):
             fault = case.strike("acquire")
             assert await case.locks.lock("a").try_acquire() is None
             assert fault.hits == 1
 
-    await for_each(server, scenario)
+    await run_under_each_fault(server, scenario)
 
 
 async def test_try_acquire_without_any_answer_raises_and_leaves_nothing(
     server: LockServer,
 ) -> None:
     """It may have been granted: that is no `None`, and it is given back."""
-    async with case(server, damage=silent) as hole:
+    async with open_proxied_client(server, damage=drop_reply) as hole:
         fault = hole.strike("acquire")
         trying = asyncio.create_task(hole.locks.lock("a").try_acquire())
-        await until(lambda: fault.hits == 1)
+        await wait_until(lambda: fault.hits == 1)
         hole.proxy.black_hole()
-        with wire.Watch() as watch, pytest.raises(ServerUnreachable):
+        with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
             await trying
-        assert watch.s == pytest.approx(REQUEST_TIMEOUT_S, abs=RESOLUTION_S)
+        assert watch.elapsed_s == pytest.approx(REQUEST_TIMEOUT_S, abs=RESOLUTION_S)
         assert not await hole.is_free()
         hole.proxy.heal(deliver=False)
-        await until(hole.is_free, limit_s=REQUEST_TIMEOUT_S)
+        await wait_until(hole.is_free, timeout_s=REQUEST_TIMEOUT_S)
         await hole.locks.aclose()
         assert await hole.left() == []
 
@@ -257,7 +271,7 @@ async def test_release_whose_reply_is_lost_frees_the_lock_without_an_exception(
 ) -> None:
     """Case 005: By hand or at the end of a block, whose body succeeded under the lock."""
 
-    async def scenario(case: Case) -> None:
+    async def scenario(case: ProxiedClient) -> None:
         async with case.locks.lock("a") as lease:
             fault = case.strike("release")
         assert fault.hits == 1
@@ -265,28 +279,28 @@ async def test_release_whose_reply_is_lost_frees_the_lock_without_an_exception(
         assert await case.left() == []
         lease = await case.locks.lock("a").acquire()
         fault = case.strike("release")
-        with wire.Watch() as watch:
+        with traffic.Stopwatch() as watch:
             was_removed = await lease.release()
         assert fault.hits == 1
-        assert watch.s < REQUEST_TIMEOUT_S + RESOLUTION_S
+        assert watch.elapsed_s < REQUEST_TIMEOUT_S + RESOLUTION_S
         # Of two copies that arrive, either may be the one that is heard.
-        assert was_removed or case.damage is not unsent
+        assert was_removed or case.damage is not drop_request
         assert lease.state == "released"
         assert await case.left() == []
         assert await lease.release() is False
 
-    await for_each(server, scenario)
-    assert wire.warnings_of(caplog) == []
+    await run_under_each_fault(server, scenario)
+    assert traffic.logged_warnings(caplog) == []
 
 
 async def test_release_whose_reply_is_lost_has_handed_over_once(server: LockServer) -> None:
     """The second copy must not take the lock from the waiter who got it by the first."""
 
-    async def scenario(case: Case) -> None:
+    async def scenario(case: ProxiedClient) -> None:
         lease = await case.locks.lock("a").acquire()
         async with case.others() as others:
             waiting = asyncio.create_task(others.lock("a").acquire())
-            await until(lambda: case.redis.zcard(f"{case.key}:queue"))
+            await wait_until(lambda: case.redis.zcard(f"{case.key}:queue"))
             fault = case.strike("release")
             assert await lease.release() is False
             assert fault.hits == 1
@@ -295,11 +309,11 @@ async def test_release_whose_reply_is_lost_has_handed_over_once(server: LockServ
             assert await theirs.extend() > 0
             assert await theirs.release()
 
-    await for_each(server, scenario, (reset, silent))
+    await run_under_each_fault(server, scenario, (reset_instead_of_reply, drop_reply))
 
 
 async def test_extend_and_inspect_whose_replies_are_lost_answer(server: LockServer) -> None:
-    async def scenario(case: Case) -> None:
+    async def scenario(case: ProxiedClient) -> None:
         async with case.locks.lock("a", ttl=5) as lease:
             fault = case.strike("extend")
             assert await lease.extend(20) > 18
@@ -311,13 +325,13 @@ async def test_extend_and_inspect_whose_replies_are_lost_answer(server: LockServ
             assert fault.hits == 1
             assert (info.held, info.fencing_token) == (True, lease.fencing_token)
 
-    await for_each(server, scenario, request_timeout=2)
+    await run_under_each_fault(server, scenario, request_timeout=2)
 
 
 async def test_watchdog_whose_reply_is_lost_keeps_the_lease(server: LockServer) -> None:
     """A body of twice the ttl ends with its lock."""
 
-    async def scenario(case: Case) -> None:
+    async def scenario(case: ProxiedClient) -> None:
         async with case.locks.lock("a", ttl=1.0) as lease:
             fault = case.strike("extend")
             await asyncio.sleep(2.0)
@@ -326,22 +340,24 @@ async def test_watchdog_whose_reply_is_lost_keeps_the_lease(server: LockServer) 
             assert fault.hits == 1
         assert await case.left() == []
 
-    await for_each(server, scenario, request_timeout=2)
+    await run_under_each_fault(server, scenario, request_timeout=2)
 
 
 # Many.
 
 
-class EveryNth(Fault):
+class EveryNthFault(FaultRule):
     """Strikes one of *n* acquires, extensions and releases."""
 
     def __init__(self, n: int) -> None:
         super().__init__(b"", None, close=True)
         self._n = n
         self._seen = 0
-        self._scripts = [wire.sha(script) for script in ("acquire", "extend", "release")]
+        self._scripts = [
+            traffic.original_script_sha(script) for script in ("acquire", "extend", "release")
+        ]
 
-    def strikes(self, frame: bytes) -> bool:
+    def consume(self, frame: bytes) -> bool:
         is_ours = any(script in frame for script in self._scripts)
         self._seen += is_ours
         is_hit = is_ours and self._seen % self._n == 0
@@ -353,8 +369,8 @@ async def test_cycles_that_lose_every_nth_reply_all_succeed(server: LockServer) 
     """Acquire, extend and release are hit in turn; tokens grow, nothing is left, none is lost."""
 
     async def cycles(n: int) -> None:
-        async with case(server, f"every {n}", request_timeout=5) as lossy:
-            fault = EveryNth(n)
+        async with open_proxied_client(server, f"every {n}", request_timeout=5) as lossy:
+            fault = EveryNthFault(n)
             lossy.proxy.reply_drops.append(fault)
             tokens = []
             for _ in range(7):
@@ -366,23 +382,23 @@ async def test_cycles_that_lose_every_nth_reply_all_succeed(server: LockServer) 
             assert tokens == sorted(set(tokens))
             assert fault.hits >= 3
 
-    await wire.at_once({f"every {n}": cycles(n) for n in (2, 3, 4, 5, 7)})
+    await traffic.run_concurrently({f"every {n}": cycles(n) for n in (2, 3, 4, 5, 7)})
 
 
 # Requests of which a first copy was held back, its connection cut, and a second did the work.
 
 
-class Copy:
+class DelayedRequest:
     """A request that is held back by the proxy, for so long."""
 
-    def __init__(self, case: Case, script: str, seconds: float) -> None:
-        self._fault = case.proxy.delay_requests(seconds, wire.sha(script))
+    def __init__(self, case: ProxiedClient, script: str, seconds: float) -> None:
+        self._fault = case.proxy.delay_requests(seconds, traffic.original_script_sha(script))
         self._seconds = seconds
         self._now = asyncio.get_running_loop().time
 
     async def is_sent(self) -> None:
         """Until the client has sent it, and believes that it is under way."""
-        await until(lambda: self._fault.hits == 1)
+        await wait_until(lambda: self._fault.hits == 1)
         self._due = self._now() + self._seconds
 
     async def has_come(self) -> None:
@@ -395,10 +411,13 @@ async def test_copy_that_arrives_late_leaves_the_holder_alone(server: LockServer
     """Of an acquire: its own lease; of a release or an extension: the next one's."""
 
     async def scenario(script: str) -> None:
-        async with case(server, script, request_timeout=2) as late, late.others() as others:
+        async with (
+            open_proxied_client(server, script, request_timeout=2) as late,
+            late.others() as others,
+        ):
             lock = late.locks.lock("a", ttl=5)
             lease = None if script == "acquire" else await lock.acquire()
-            copy = Copy(late, script, 0.6)
+            copy = DelayedRequest(late, script, 0.6)
             call: Any = getattr(lease or lock, script)
             calling = asyncio.create_task(call())
             await copy.is_sent()
@@ -417,21 +436,23 @@ async def test_copy_that_arrives_late_leaves_the_holder_alone(server: LockServer
             assert await answer.release()
             assert await late.left() == []
 
-    await wire.at_once({script: scenario(script) for script in ("acquire", "release", "extend")})
+    await traffic.run_concurrently(
+        {script: scenario(script) for script in ("acquire", "release", "extend")}
+    )
 
 
 async def test_try_acquire_whose_first_copy_is_late_does_not_take_the_lock_it_was_refused(
     server: LockServer,
 ) -> None:
     """Told `None`, the caller is gone; the copy comes when the lock is free again."""
-    async with case(server, request_timeout=2) as late, late.others() as others:
-        copy = Copy(late, "acquire", 0.7)
+    async with open_proxied_client(server, request_timeout=2) as late, late.others() as others:
+        copy = DelayedRequest(late, "acquire", 0.7)
         trying = asyncio.create_task(late.locks.lock("a").try_acquire())
         await copy.is_sent()
         async with others.lock("a"):
             late.proxy.kill_connections("commands")
             assert await trying is None
-            await until(lambda: late.redis.zcard(f"{late.key}:alive"))  # it told of itself
+            await wait_until(lambda: late.redis.zcard(f"{late.key}:alive"))  # it told of itself
         await copy.has_come()
         assert await late.left() == []
 
@@ -439,8 +460,8 @@ async def test_try_acquire_whose_first_copy_is_late_does_not_take_the_lock_it_wa
 @pytest.mark.realtime
 async def test_requests_that_arrive_twice_are_done_once(server: LockServer, redis: Redis) -> None:
     """Each script is run again, by somebody else, right behind: nothing differs."""
-    tap = wire.Tap()
-    async with wire.tapped(server.url, tap) as client, LockClient(client) as locks:
+    tap = traffic.ConnectionSpy()
+    async with traffic.create_spied_client(server.url, tap) as client, LockClient(client) as locks:
         async with locks.lock("warm") as lease:
             await lease.extend()
 
@@ -452,33 +473,35 @@ async def test_requests_that_arrive_twice_are_done_once(server: LockServer, redi
             return parts[2::2]
 
         async def stands_after_a_copy(lease: Lease) -> bool:
-            await wire.command(redis, *last_script())
+            await traffic.run_command(redis, *last_script())
             value = await redis.get(f"aiodlock:{{{lease.name}}}")
             return bool(value == f"{lease.owner_token}/{lease.fencing_token}")
 
         lease = await locks.lock("a").acquire()
         assert await stands_after_a_copy(lease)
-        assert await leftovers(redis) == ["aiodlock:{a}"]
+        assert await leftover_keys(redis) == ["aiodlock:{a}"]
         await lease.extend()
         assert await stands_after_a_copy(lease)
         assert await lease.release()
         releasing = last_script()
         theirs = await locks.lock("a").acquire()
-        await wire.command(redis, *releasing)
+        await traffic.run_command(redis, *releasing)
         assert await stands_after_a_copy(theirs)
         with pytest.raises(LockTimeout):
             await locks.lock("a").acquire(wait_timeout=0)
         assert await theirs.release()
-        assert await leftovers(redis) == []
+        assert await leftover_keys(redis) == []
 
 
 # A server that is away for longer than a request may take.
 
 
-async def acquired_in_vain(case: Case) -> None:
+async def acquire_without_reply(case: ProxiedClient) -> None:
     """Granted without an answer, and given up the same way."""
-    case.proxy.drop_replies(1000, wire.sha("acquire"))
-    case.proxy.delay_requests(wire.FOR_EVER_S, wire.sha("release"), None)
+    case.proxy.drop_replies(1000, traffic.original_script_sha("acquire"))
+    case.proxy.delay_requests(
+        traffic.INDEFINITE_DELAY_S, traffic.original_script_sha("release"), None
+    )
     with pytest.raises(ServerUnreachable):
         await case.locks.lock("a", ttl=600).acquire(wait_timeout=0.2)
 
@@ -488,23 +511,23 @@ async def test_release_goes_on_in_the_background_until_it_is_answered(
     server: LockServer, what: str
 ) -> None:
     """Else a pause of some seconds takes the name for the rest of a long ttl."""
-    async with case(server, request_timeout=0.3) as away:
+    async with open_proxied_client(server, request_timeout=0.3) as away:
         if what == "block":
             async with away.locks.lock("a", ttl=600):
                 away.proxy.black_hole()
         else:
-            await acquired_in_vain(away)
+            await acquire_without_reply(away)
             await asyncio.sleep(0.5)  # It is given up in the background, for 0.3 s.
         assert not await away.is_free()
         away.proxy.heal(deliver=False)
-        await until(away.is_free, limit_s=1 + RESOLUTION_S)  # One attempt per second.
+        await wait_until(away.is_free, timeout_s=1 + RESOLUTION_S)  # One attempt per second.
 
 
 async def test_client_that_closes_does_not_wait_for_a_release_that_goes_on(
     server: LockServer,
 ) -> None:
     """It tries once more itself, for as long as a request may take."""
-    async with case(server, request_timeout=0.3) as away:
+    async with open_proxied_client(server, request_timeout=0.3) as away:
         async with away.locks.lock("a", ttl=600):
             away.proxy.black_hole()
         async with asyncio.timeout(0.3 + RESOLUTION_S):
@@ -515,9 +538,9 @@ async def test_client_that_closes_tries_once_more_to_release_what_it_gave_up(
     server: LockServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It has no lease of it. Now the server is back."""
-    async with case(server, request_timeout=0.3) as away:
-        await acquired_in_vain(away)
-        await until(lambda: "giving up 'a' failed" in caplog.text)
+    async with open_proxied_client(server, request_timeout=0.3) as away:
+        await acquire_without_reply(away)
+        await wait_until(lambda: "giving up 'a' failed" in caplog.text)
         assert not await away.is_free()
         away.proxy.heal(deliver=False)
         await away.locks.aclose()

@@ -8,46 +8,56 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from tests.mutation.mutant import Mutant
+from tests.mutation.mutant import SourceMutation
 from tests.support.internals import _keys
-from tests.support.redis import script_driver as by_hand
-from tests.support.redis.model import Kept, Model, Reply
+from tests.support.redis import script_driver
+from tests.support.redis.model import KeyDump, RedisModel, Reply
 
-KEYS: Final = [key.encode() for key in _keys.keys_of(by_hand.PREFIX, "name")]
+KEYS: Final = [key.encode() for key in _keys.build_keys(script_driver.PREFIX, "name")]
 LOCK, FENCE, QUEUE, ALIVE = KEYS
-INBOXES: Final = _keys.inbox_prefix(by_hand.PREFIX).encode()
-TOKENS: Final = [token.encode() for token in (by_hand.A, by_hand.B, by_hand.C, by_hand.D)]
+CHANNEL_PREFIX: Final = _keys.build_channel_prefix(script_driver.PREFIX).encode()
+TOKENS: Final = [
+    token.encode()
+    for token in (
+        script_driver.TOKEN_A,
+        script_driver.TOKEN_B,
+        script_driver.TOKEN_C,
+        script_driver.TOKEN_D,
+    )
+]
 A, B, _, _ = TOKENS
-BEGAN_AT_US: Final = 1_700_000_000_000_000
+START_TIME_US: Final = 1_700_000_000_000_000
 HOUR_MS: Final = 3_600_000
 
 
-class Hand:
+class ModelDriver:
     """A model whose clock we turn."""
 
     def __init__(self) -> None:
-        self.now_us = BEGAN_AT_US
-        self.model = Model(lambda: self.now_us)
+        self.now_us = START_TIME_US
+        self.model = RedisModel(lambda: self.now_us)
 
     def step(self, ms: int) -> None:
         """Time passes; less than 0: somebody sets the clock back."""
         self.now_us += ms * 1000
 
     def acquire(self, token: bytes, ttl_ms: int = 30_000, alive_ms: int = 6_000) -> Reply:
-        args = [token, b"%d" % ttl_ms, b"%d" % alive_ms, INBOXES]
+        args = [token, b"%d" % ttl_ms, b"%d" % alive_ms, CHANNEL_PREFIX]
         return self.model.run("acquire", KEYS, args)
 
     def release(self, token: bytes, *, tombstone: bool = False) -> Reply:
-        return self.model.run("release", KEYS, [token, b"%d" % tombstone, INBOXES, b"nobody"])
+        return self.model.run(
+            "release", KEYS, [token, b"%d" % tombstone, CHANNEL_PREFIX, b"nobody"]
+        )
 
     def inspect(self) -> Reply:
         return self.model.run("inspect", [*KEYS, LOCK + b":grants"], [b"0"])
 
 
-class Picture(NamedTuple):
+class ModelSnapshot(NamedTuple):
     """What stands in the model at some instant."""
 
-    keys: dict[bytes, Kept]
+    keys: dict[bytes, KeyDump]
     value: bytes | None
     queue: list[bytes]
     alive: dict[bytes, float]
@@ -58,21 +68,23 @@ class Picture(NamedTuple):
 
     @property
     def ends_at_ms(self) -> int:
-        return self.keys[LOCK].ends_at_ms or 0
+        return self.keys[LOCK].expires_at_ms or 0
 
 
-def picture(hand: Hand) -> Picture:
+def take_snapshot(hand: ModelDriver) -> ModelSnapshot:
     keys = hand.model.dump()
     value, queue, alive = (keys[key].value if key in keys else () for key in (LOCK, QUEUE, ALIVE))
     members = [
         dict(entry for entry in found if isinstance(entry, tuple)) for found in (queue, alive)
     ]
-    return Picture(keys, value if isinstance(value, bytes) else None, list(members[0]), members[1])
+    return ModelSnapshot(
+        keys, value if isinstance(value, bytes) else None, list(members[0]), members[1]
+    )
 
 
 def test_key_at_the_end_of_its_life_is_gone_a_millisecond_later() -> None:
     """As on a real server: at the very millisecond it is still there, with 0 ms left."""
-    hand = Hand()
+    hand = ModelDriver()
     hand.acquire(A, ttl_ms=100)
     hand.step(100)
     assert hand.inspect()[7] == 0
@@ -89,13 +101,13 @@ def test_largest_counter_of_a_majority_grows_only_if_it_is_written_back(
     The next majority has not got that node; nothing has failed.
     """
     ahead_us = 5_000_000
-    nodes = [Hand() for _ in range(5)]
+    nodes = [ModelDriver() for _ in range(5)]
     nodes[0].now_us += ahead_us
     largest = []
     for token, majority in ((A, nodes[:3]), (B, nodes[2:])):
         counters = [reply[1] for reply in (node.acquire(token) for node in majority)]
         fencing_token = max(counter for counter in counters if isinstance(counter, int))
-        largest.append(fencing_token - BEGAN_AT_US)
+        largest.append(fencing_token - START_TIME_US)
         for node in majority:
             args = [token, b"30000", b"%d" % fencing_token]
             if writes_back:
@@ -109,7 +121,7 @@ def test_largest_counter_of_a_majority_grows_only_if_it_is_written_back(
 # Any calls, while the clock does what it likes.
 
 
-class Move(NamedTuple):
+class ModelStep(NamedTuple):
     """A call, and how far the clock goes before it."""
 
     call: str
@@ -119,8 +131,8 @@ class Move(NamedTuple):
     alive_ms: int
 
 
-moves = st.builds(
-    Move,
+model_steps = st.builds(
+    ModelStep,
     st.sampled_from([*["acquire"] * 6, "release", "release", "bury", "extend", "extend", "evict"]),
     st.sampled_from(TOKENS),
     st.sampled_from([0, 0, 1, 500, 2_000, 7_000, -1, -2_000, -HOUR_MS, HOUR_MS]),
@@ -128,20 +140,20 @@ moves = st.builds(
     st.sampled_from([0, 1_000, 6_000, 6_000]),
 )
 # The fence key lives for a day: no sequence may last that long.
-sequences = st.lists(moves, min_size=5, max_size=20)
+sequences = st.lists(model_steps, min_size=5, max_size=20)
 
 
-def keeps_the_rules(sequence: list[Move]) -> None:
+def check_invariants(sequence: list[ModelStep]) -> None:
     """Whatever holds without trust in the clock, after each call."""
-    hand = Hand()
+    hand = ModelDriver()
     largest = 0
     for move in sequence:
         hand.step(move.ms)
-        before = picture(hand)
-        holds = make(hand, move, before)
-        after = picture(hand)
+        before = take_snapshot(hand)
+        holds = apply_step(hand, move, before)
+        after = take_snapshot(hand)
         told = f"{move}\n  before {before}\n  after  {after}"
-        assert all(kept.ends_at_ms is not None for kept in after.keys.values()), told
+        assert all(kept.expires_at_ms is not None for kept in after.keys.values()), told
         assert after.holder == expected_holder(move, before, hand.now_us // 1000), told
         assert after.holder not in {*after.queue, *after.alive}, told
         assert not holds or after.holder == move.token, told
@@ -155,7 +167,7 @@ def keeps_the_rules(sequence: list[Move]) -> None:
         assert after.queue[: len(stay)] == stay, told
 
 
-def make(hand: Hand, move: Move, before: Picture) -> bool:
+def apply_step(hand: ModelDriver, move: ModelStep, before: ModelSnapshot) -> bool:
     """Whether the call says that its token holds."""
     match move.call:
         case "acquire":
@@ -171,7 +183,7 @@ def make(hand: Hand, move: Move, before: Picture) -> bool:
     return False
 
 
-def expected_holder(move: Move, before: Picture, now_ms: int) -> bytes | None:
+def expected_holder(move: ModelStep, before: ModelSnapshot, now_ms: int) -> bytes | None:
     """Who holds after *move*, if there is justice: the live waiters go by arrival."""
     alive, newcomer = dict(before.alive), None
     if move.call == "acquire":
@@ -192,23 +204,26 @@ def expected_holder(move: Move, before: Picture, now_ms: int) -> bytes | None:
 @pytest.mark.deep
 @settings(max_examples=500, deadline=None)
 @given(sequences)
-def test_model_whose_clock_steps_keeps_the_rules(sequence: list[Move]) -> None:
+def test_model_whose_clock_steps_keeps_the_rules(sequence: list[ModelStep]) -> None:
     """TTLs, grants in the order of arrival, tokens that grow, lives that are not cut.
 
     They hold on the server too, for `test_differential` finds no difference.
     """
-    keeps_the_rules(sequence)
+    check_invariants(sequence)
 
 
 @pytest.mark.parametrize(
     ("old", "new"),
     [
         ("self.last_fencing_token() + 1", "0"),
-        ("_next_fencing_token()\n        self.leave(token)", "_next_fencing_token()\n        pass"),
+        (
+            "_next_fencing_token()\n        self.remove_waiter(token)",
+            "_next_fencing_token()\n        pass",
+        ),
         ("highest + 1", "0"),
-        ("self._server.live_at_least(self.alive, life_ms)", "pass"),
-        ("if left_ms >= life_ms:", "if False:"),
-        ("name.purge()\n        if value is None:", "name.purge()\n        if True:"),
+        ("self._server.extend_ttl(self.alive, ttl_ms)", "pass"),
+        ("if remaining_ms >= ttl_ms:", "if False:"),
+        ("state.purge()\n        if value is None:", "state.purge()\n        if True:"),
         ("if head in (None, token):", "if True:"),
     ],
 )
@@ -217,8 +232,11 @@ def test_model_with_a_spoilt_line_breaks_a_rule(old: str, new: str) -> None:
 
     @settings(max_examples=2000, deadline=None, derandomize=True, phases=[Phase.generate])
     @given(sequences)
-    def check(sequence: list[Move]) -> None:
-        keeps_the_rules(sequence)
+    def check(sequence: list[ModelStep]) -> None:
+        check_invariants(sequence)
 
-    with Mutant("tests/support/redis/model.py", old, new).applied(), pytest.raises(AssertionError):
+    with (
+        SourceMutation("tests/support/redis/model.py", old, new).apply(),
+        pytest.raises(AssertionError),
+    ):
         check()

@@ -13,30 +13,30 @@ from redis.asyncio import Redis
 
 from aiodlock import Backoff, Lease, Lock, LockClient, NotAllowedError
 from aiodlock.testing import LockServer
-from tests.support.internals import _store, hold_of
-from tests.support.polling import until
-from tests.support.redis import traffic as wire
-from tests.support.redis.keys import leftovers
+from tests.support.internals import _redis_package, get_controller
+from tests.support.polling import wait_until
+from tests.support.redis import traffic
+from tests.support.redis.keys import leftover_keys
 from tests.support.servers import redis as topologies
-from tests.support.servers.permissions import LEAST_PERMISSIONS, naming
-from tests.support.servers.redis import ask
+from tests.support.servers.permissions import MINIMAL_PERMISSIONS, denial_pattern
+from tests.support.servers.redis import execute_command
 
 pytestmark = pytest.mark.realtime
 
 TTL_S = 60.0
 
 
-MESSAGES = ("&aiodlock:*", "+publish", "+subscribe")
+PUBSUB_PERMISSIONS = ("&aiodlock:*", "+publish", "+subscribe")
 """Without one of these waiters poll; without any other of the least nothing is locked."""
 
 
 @asynccontextmanager
-async def client(
+async def open_acl_client(
     server: LockServer, *rules: str, prefix: str = "aiodlock:", path: str = ""
 ) -> AsyncIterator[LockClient]:
     """A client of a user who may do what *rules* say, and nothing else."""
     async with (
-        topologies.user(server, *rules) as user,
+        topologies.create_acl_user(server, *rules) as user,
         LockClient.from_url(
             user.url(server) + path, prefix=prefix, ttl=TTL_S, request_timeout=30
         ) as locks,
@@ -44,25 +44,27 @@ async def client(
         yield locks
 
 
-async def gets_nothing(locks: LockClient, word: str) -> None:
+async def assert_denied(locks: LockClient, word: str) -> None:
     """Assert that a wait without a timeout is refused, and that the error names *word*."""
-    with pytest.raises(NotAllowedError, match=naming(word)):
+    with pytest.raises(NotAllowedError, match=denial_pattern(word)):
         await locks.lock("a").acquire()
 
 
-def least(without: str) -> list[str]:
+def least_permissions_without(without: str) -> list[str]:
     """The least permissions, but one."""
-    assert without in LEAST_PERMISSIONS
-    return [rule for rule in LEAST_PERMISSIONS if rule != without]
+    assert without in MINIMAL_PERMISSIONS
+    return [rule for rule in MINIMAL_PERMISSIONS if rule != without]
 
 
-async def use(locks: LockClient, others: LockClient, retry: Backoff | None = None) -> None:
+async def exercise_lock(
+    locks: LockClient, others: LockClient, retry: Backoff | None = None
+) -> None:
     """All that a lock can do, between a client and another one: held, extended, handed both ways,
     looked at, broken. With *retry*, *others* polls instead of waiting for a message.
     """
     for holder, waiter in ((locks, others.lock("a", retry=retry)), (others, locks.lock("a"))):
         lease = await holder.lock("a").acquire()
-        waiting = await queued(waiter)
+        waiting = await start_waiter(waiter)
         assert await lease.extend() > 0
         assert await lease.release() is True
         next_lease = await waiting
@@ -73,11 +75,11 @@ async def use(locks: LockClient, others: LockClient, retry: Backoff | None = Non
     assert await broken.release() is False
 
 
-async def share(locks: LockClient, others: LockClient) -> None:
+async def exercise_shared_locks(locks: LockClient, others: LockClient) -> None:
     """All that readers, a writer and permits can do."""
     for holder, waiter in ((locks, others), (others, locks)):
         lease = await holder.writer("b").acquire()
-        waiting = await queued(waiter.reader("b"))
+        waiting = await start_waiter(waiter.reader("b"))
         assert await lease.extend() > 0
         await lease.downgrade()
         assert await (await waiting).release() is True
@@ -87,14 +89,14 @@ async def share(locks: LockClient, others: LockClient) -> None:
         assert await permit.release() is False
 
 
-async def queued(lock: Lock) -> asyncio.Task[Lease]:
+async def start_waiter(lock: Lock) -> asyncio.Task[Lease]:
     """A task that waits for it, as somebody who looks can see."""
 
     async def is_seen() -> bool:
         return (await lock.inspect()).waiters == 1
 
     waiting = asyncio.create_task(lock.acquire())
-    await until(is_seen)
+    await wait_until(is_seen)
     return waiting
 
 
@@ -102,14 +104,16 @@ async def test_user_with_the_least_permissions_can_do_everything(
     server: LockServer, locks: LockClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Case 079: Every operation, every script sent by its text first, without a word in the log."""
-    await ask(server, "SCRIPT", "FLUSH")
-    async with client(server, *LEAST_PERMISSIONS) as ours:
-        await use(ours, locks)
-        await share(ours, locks)
-    assert wire.warnings_of(caplog) == []
+    await execute_command(server, "SCRIPT", "FLUSH")
+    async with open_acl_client(server, *MINIMAL_PERMISSIONS) as ours:
+        await exercise_lock(ours, locks)
+        await exercise_shared_locks(ours, locks)
+    assert traffic.logged_warnings(caplog) == []
 
 
-@pytest.mark.parametrize("missing", [rule for rule in LEAST_PERMISSIONS if rule not in MESSAGES])
+@pytest.mark.parametrize(
+    "missing", [rule for rule in MINIMAL_PERMISSIONS if rule not in PUBSUB_PERMISSIONS]
+)
 @pytest.mark.parametrize("cache", ["cold", "warm"])
 async def test_user_without_one_of_the_least_permissions_gets_no_lock(
     server: LockServer, redis: Redis, missing: str, cache: str
@@ -120,22 +124,22 @@ async def test_user_without_one_of_the_least_permissions_gets_no_lock(
     while the scripts are in the server's cache, for it can be emptied before the release.
     """
     if cache == "cold":
-        await ask(server, "SCRIPT", "FLUSH")
+        await execute_command(server, "SCRIPT", "FLUSH")
     else:
         async with (
             LockClient.from_url(server.url, ttl=TTL_S, request_timeout=30) as locks,
-            client(server, *LEAST_PERMISSIONS) as others,
+            open_acl_client(server, *MINIMAL_PERMISSIONS) as others,
         ):
-            await use(locks, others)
-    async with client(server, *least(missing)) as ours:
+            await exercise_lock(locks, others)
+    async with open_acl_client(server, *least_permissions_without(missing)) as ours:
         word = "key" if missing.startswith("~") else rf"\b{missing[1:]}\b"
-        await gets_nothing(ours, word)
-        with pytest.raises(NotAllowedError, match=naming(word)):
+        await assert_denied(ours, word)
+        with pytest.raises(NotAllowedError, match=denial_pattern(word)):
             await ours.lock("a").try_acquire()
-        assert await leftovers(redis) == []
+        assert await leftover_keys(redis) == []
 
 
-@pytest.mark.parametrize("missing", MESSAGES)
+@pytest.mark.parametrize("missing", PUBSUB_PERMISSIONS)
 async def test_user_without_messages_polls_after_one_warning(
     server: LockServer, locks: LockClient, caplog: pytest.LogCaptureFixture, missing: str
 ) -> None:
@@ -143,35 +147,38 @@ async def test_user_without_messages_polls_after_one_warning(
 
     `&...` missing is what a user has whom nobody gave channels, since Redis 7.
     """
-    async with client(server, *least(missing)) as ours:
+    async with open_acl_client(server, *least_permissions_without(missing)) as ours:
         for _ in range(2):
-            await use(ours, locks, retry=Backoff())
-        await until(lambda: wire.warnings_of(caplog))
-    assert len(wire.warnings_of(caplog)) == 1, wire.warnings_of(caplog)
+            await exercise_lock(ours, locks, retry=Backoff())
+        await wait_until(lambda: traffic.logged_warnings(caplog))
+    assert len(traffic.logged_warnings(caplog)) == 1, traffic.logged_warnings(caplog)
     word = "channel" if missing.startswith("&") else rf"{missing[1:]}"
-    assert re.search(naming(word), wire.warnings_of(caplog)[0])
+    assert re.search(denial_pattern(word), traffic.logged_warnings(caplog)[0])
 
 
 async def test_user_of_another_prefix_is_not_allowed(server: LockServer, redis: Redis) -> None:
     """The prefix is in every key and channel: with that one allowed it works, else not at all."""
-    rules = [rule.replace("aiodlock:", "app1:locks:") for rule in LEAST_PERMISSIONS]
-    async with client(server, *rules) as strangers:
-        await gets_nothing(strangers, "key")
+    rules = [rule.replace("aiodlock:", "app1:locks:") for rule in MINIMAL_PERMISSIONS]
+    async with open_acl_client(server, *rules) as strangers:
+        await assert_denied(strangers, "key")
     async with (
-        client(server, *rules, prefix="app1:locks:") as ours,
-        client(server, *rules, prefix="app1:locks:") as others,
+        open_acl_client(server, *rules, prefix="app1:locks:") as ours,
+        open_acl_client(server, *rules, prefix="app1:locks:") as others,
     ):
-        await use(ours, others)
+        await exercise_lock(ours, others)
     assert [key async for key in redis.scan_iter()] == ["app1:locks:{a}:fence"]
 
 
 async def test_user_who_may_not_select_a_database_is_not_allowed_there(server: LockServer) -> None:
     """A database other than 0 needs `+select`, and nothing more."""
-    async with client(server, *LEAST_PERMISSIONS, path="/3") as strangers:
-        await gets_nothing(strangers, "select")
-    rules = (*LEAST_PERMISSIONS, "+select")
-    async with client(server, *rules, path="/3") as ours, client(server, *rules, path="/3") as two:
-        await use(ours, two)
+    async with open_acl_client(server, *MINIMAL_PERMISSIONS, path="/3") as strangers:
+        await assert_denied(strangers, "select")
+    rules = (*MINIMAL_PERMISSIONS, "+select")
+    async with (
+        open_acl_client(server, *rules, path="/3") as ours,
+        open_acl_client(server, *rules, path="/3") as two,
+    ):
+        await exercise_lock(ours, two)
 
 
 @pytest.mark.parametrize(
@@ -188,14 +195,14 @@ async def test_user_with_a_common_restriction(
     server: LockServer, locks: LockClient, rules: tuple[str, ...], word: str | None
 ) -> None:
     """What administrators take away from everybody (case 077): it works wholly, or not at all."""
-    async with client(server, "+@all", "~*", "&*", *rules) as ours:
-        await (gets_nothing(ours, word) if word else use(ours, locks))
+    async with open_acl_client(server, "+@all", "~*", "&*", *rules) as ours:
+        await (assert_denied(ours, word) if word else exercise_lock(ours, locks))
 
 
 async def test_user_who_may_only_look_can_inspect(server: LockServer, locks: LockClient) -> None:
     """For a dashboard: who holds, without the right to hold."""
     rules = ("~aiodlock:*", "+eval", "+evalsha", "+time", "+get", "+pttl", "+zcard")
-    async with client(server, *rules) as onlooker, locks.lock("a") as lease:
+    async with open_acl_client(server, *rules) as onlooker, locks.lock("a") as lease:
         assert (await onlooker.lock("a").inspect()).fencing_token == lease.fencing_token
         with pytest.raises(NotAllowedError):
             await onlooker.lock("a").break_lock()
@@ -209,25 +216,25 @@ async def test_user_whose_rights_shrink_while_it_holds_is_told(
 ) -> None:
     """A release that is refused raises; at the end of a body it is a warning: the ttl frees it."""
     async with (
-        topologies.user(server, *LEAST_PERMISSIONS) as user,
+        topologies.create_acl_user(server, *MINIMAL_PERMISSIONS) as user,
         LockClient.from_url(user.url(server), ttl=TTL_S, request_timeout=30) as locks,
     ):
         lease = await locks.lock("a").acquire()
         async with locks.lock("b") as scoped:
-            await ask(server, "ACL", "SETUSER", user.name, "-del")
-        assert len(wire.warnings_of(caplog)) == 1
-        assert re.search(naming("del"), wire.warnings_of(caplog)[0])
-        with pytest.raises(NotAllowedError, match=naming("del")):
+            await execute_command(server, "ACL", "SETUSER", user.name, "-del")
+        assert len(traffic.logged_warnings(caplog)) == 1
+        assert re.search(denial_pattern("del"), traffic.logged_warnings(caplog)[0])
+        with pytest.raises(NotAllowedError, match=denial_pattern("del")):
             await lease.release()
         for key in ("aiodlock:{a}", "aiodlock:{b}"):
             assert 0 < await redis.pttl(key) <= TTL_S * 1000
-        assert not any(hold_of(each).wants_extension() for each in (lease, scoped))
+        assert not any(get_controller(each).needs_extension() for each in (lease, scoped))
 
 
 def test_least_permissions_name_no_command_that_no_script_uses() -> None:
     """Whoever takes a command out of the scripts takes it out of this list as well."""
-    lua = Path(_store.__file__).parent / "lua"
+    lua = Path(_redis_package.__file__).parent / "lua"
     scripts = "\n".join(path.read_text() for path in lua.glob("*.lua"))
-    commands = [rule[1:] for rule in LEAST_PERMISSIONS if rule.startswith("+")]
+    commands = [rule[1:] for rule in MINIMAL_PERMISSIONS if rule.startswith("+")]
     for command in set(commands) - {"eval", "evalsha", "subscribe"}:
         assert f"call('{command.upper()}'" in scripts, command

@@ -27,16 +27,15 @@ from aiodlock import (
     Vote,
 )
 from aiodlock.testing import LockServer
-from tests.mutation.mutant import sha_of
+from tests.mutation.mutant import script_sha
 from tests.support import leaks
-from tests.support.internals import _waiting, out_of_order, overlaps
-from tests.support.polling import until
-from tests.support.processes import contenders as crowd
-from tests.support.processes import forking as fork_of
-from tests.support.redis import traffic as wire
+from tests.support.internals import _acquire, find_out_of_order, find_overlaps
+from tests.support.polling import wait_until
+from tests.support.processes import contenders, forking
+from tests.support.redis import traffic
 from tests.support.servers import quorum as quorums
 from tests.support.servers import redis as topologies
-from tests.support.servers.quorum import FENCE, KEY, Nodes, ballots_of, warm
+from tests.support.servers.quorum import FENCE, KEY, QuorumNodes, count_contenders, warm_up
 from tests.support.timing import approx_s
 
 pytestmark = pytest.mark.deep
@@ -46,15 +45,15 @@ ADDRESSES = [f"redis://node{number}:6379" for number in range(5)]
 
 
 @pytest.fixture
-async def locks(nodes: Nodes) -> AsyncIterator[LockClient]:
-    async with nodes.open() as client:
-        await warm(client)
+async def locks(nodes: QuorumNodes) -> AsyncIterator[LockClient]:
+    async with nodes.open_client() as client:
+        await warm_up(client)
         yield client
 
 
 # What it is made of.
 
-USERS_OWN: Any = Redis(host="a", password="secret")
+USER_CLIENT: Any = Redis(host="a", password="secret")
 
 
 @pytest.mark.parametrize(
@@ -69,8 +68,8 @@ USERS_OWN: Any = Redis(host="a", password="secret")
         ("redis://LOCALHOST:1", "redis://localhost:1"),
         ("unix:///tmp/s", "unix:///tmp/s?db=1"),
         ("memory://one", "memory://one"),
-        (USERS_OWN, USERS_OWN),
-        (USERS_OWN, "redis://a:6379"),
+        (USER_CLIENT, USER_CLIENT),
+        (USER_CLIENT, "redis://a:6379"),
     ],
 )
 def test_quorum_with_a_server_twice_is_refused(one: Any, other: Any) -> None:
@@ -95,7 +94,7 @@ def test_quorum_with_a_server_twice_is_refused(one: Any, other: Any) -> None:
         # Above all one URL, which is a sequence, too.
         *(
             (wrong, TypeError, f"in a list; got a {type(wrong).__qualname__}")
-            for wrong in ("redis://:secret@a,redis://b", b"redis://a", USERS_OWN, {"a"}, None, 5)
+            for wrong in ("redis://:secret@a,redis://b", b"redis://a", USER_CLIENT, {"a"}, None, 5)
         ),
     ],
 )
@@ -133,24 +132,26 @@ def test_quorum_refuses_wrong_options(error: type[Exception], options: dict[str,
 
 @pytest.mark.parametrize("count", [3, 5])
 @pytest.mark.virtual
-async def test_quorum_with_a_server_by_two_addresses_is_refused(nodes: Nodes, count: int) -> None:
+async def test_quorum_with_a_server_by_two_addresses_is_refused(
+    nodes: QuorumNodes, count: int
+) -> None:
     """`RuntimeError` at the first acquire and at each after it; nothing is left anywhere."""
     twin = [nodes.servers[0].url, nodes.proxies[0].url, *nodes.urls[1:]][:count]
-    async with nodes.open(nodes=twin) as locks:
+    async with nodes.open_client(nodes=twin) as locks:
         for _ in range(3):
             with pytest.raises(RuntimeError, match="same server"):
                 await locks.lock("n").acquire(wait_timeout=5)
-            await nodes.free()
+            await nodes.wait_until_clean()
 
 
 # Acquiring.
 
 
 @pytest.mark.virtual
-async def test_wait_on_slow_nodes_is_no_outage(nodes: Nodes, locks: LockClient) -> None:
+async def test_wait_on_slow_nodes_is_no_outage(nodes: QuorumNodes, locks: LockClient) -> None:
     """The last try has less time than a reply takes; what the tries before were told counts."""
-    async with nodes.open() as others:
-        await warm(others)
+    async with nodes.open_client() as others:
+        await warm_up(others)
         async with locks.lock("n").acquire(wait_timeout=5):
             for proxy in nodes.proxies:
                 proxy.delay_requests(0.15, n=None)
@@ -161,122 +162,140 @@ async def test_wait_on_slow_nodes_is_no_outage(nodes: Nodes, locks: LockClient) 
 
 
 @pytest.mark.virtual
-async def test_waiters_pauses_are_those_of_the_backoff(nodes: Nodes, locks: LockClient) -> None:
+async def test_waiters_pauses_are_those_of_the_backoff(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
     """0.2 s: five tries, each perhaps with a release where no answer came in time."""
-    await nodes.put(KEY, "another", *range(5))
-    before = nodes.calls()
+    await nodes.set_value(KEY, "another", *range(5))
+    before = nodes.script_call_counts()
     retry = Backoff(initial=0.2, maximum=0.2, jitter=0)
     with pytest.raises(LockTimeout):
         await locks.lock("n", retry=retry).acquire(wait_timeout=0.7)
-    tried = [after - calls for after, calls in zip(nodes.calls(), before, strict=True)]
+    tried = [after - calls for after, calls in zip(nodes.script_call_counts(), before, strict=True)]
     assert max(tried) <= 10
 
 
 @pytest.mark.virtual
-async def test_minority_is_given_back_between_two_tries(nodes: Nodes, locks: LockClient) -> None:
+async def test_minority_is_given_back_between_two_tries(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
     """Case 085: while it pauses, nothing of it stands in anybody's way; nor after a single try."""
-    await nodes.put(KEY, "another", 0, 2, 4)
+    await nodes.set_value(KEY, "another", 0, 2, 4)
     assert await locks.lock("n").try_acquire() is None
-    await nodes.come_to("another", None, "another", None, "another")
+    await nodes.wait_for_values("another", None, "another", None, "another")
     retry = Backoff(initial=0.5, maximum=0.5, jitter=0)
     waiting = asyncio.create_task(locks.lock("n", retry=retry).acquire(wait_timeout=60))
-    await until(lambda: locks._session is not None and locks._session._waits)
-    (tries,) = locks._session._waits  # type: ignore[union-attr]
+    await wait_until(lambda: locks._runtime is not None and locks._runtime._acquire_loops)
+    (tries,) = locks._runtime._acquire_loops  # type: ignore[union-attr]
     first = tries.acquisition
-    await until(lambda: tries.acquisition is not first)
-    await nodes.come_to("another", None, "another", None, "another")
+    await wait_until(lambda: tries.acquisition is not first)
+    await nodes.wait_for_values("another", None, "another", None, "another")
     waiting.cancel()
     await asyncio.wait([waiting])
 
 
 @pytest.mark.parametrize("tasks", [1, 10])
-async def test_processes_never_overlap(servers: list[LockServer], nodes: Nodes, tasks: int) -> None:
+async def test_processes_never_overlap(
+    servers: list[LockServer], nodes: QuorumNodes, tasks: int
+) -> None:
     """Two contenders, then twenty, with a node that is down, and back, for a while of it."""
-    order = crowd.Order(" ".join(nodes.urls), "aiodlock", tasks=tasks, ttl=10.0)
-    workers = [await crowd.Worker.start(replace(order, number=number)) for number in range(2)]
+    order = contenders.WorkerConfig(" ".join(nodes.urls), "aiodlock", tasks=tasks, ttl=10.0)
+    workers = [
+        await contenders.ContenderProcess.start(replace(order, number=number))
+        for number in range(2)
+    ]
     try:
         for worker in workers:
-            await worker.ready()
+            await worker.wait_ready()
         for _ in range(2):
             await asyncio.sleep(2.0)
             servers[4].kill()
             await asyncio.sleep(0.5)
             servers[4].restart()
         # Everybody was inside.
-        await until(lambda: all(len({s.worker for s in w.ended}) == tasks for w in workers), 30.0)
+        await wait_until(
+            lambda: all(len({s.worker for s in w.intervals}) == tasks for w in workers), 30.0
+        )
     finally:
         await asyncio.gather(*(worker.kill(counts_as_killed=False) for worker in workers))
-    stays = [stay for worker in workers for stay in worker.ended]
+    stays = [stay for worker in workers for stay in worker.intervals]
     print(f"\n{len(stays)} stays of {2 * tasks} contenders in two processes")
     assert sum(worker.losses for worker in workers) == 0
-    assert overlaps(stays) == []
-    assert out_of_order(stays) == []
+    assert find_overlaps(stays) == []
+    assert find_out_of_order(stays) == []
 
 
-async def test_fork_of_a_holder_locks_by_itself_and_leaves_the_parents_alone(nodes: Nodes) -> None:
+async def test_fork_of_a_holder_locks_by_itself_and_leaves_the_parents_alone(
+    nodes: QuorumNodes,
+) -> None:
     """The child has lost the parent's lease, and locks over connections of its own."""
-    assert await fork_of.outcome("quorum", nodes.servers) == ["child: held", "parent: held"]
-    await nodes.free()
+    assert await forking.run_fork_program("quorum", nodes.servers) == [
+        "child: held",
+        "parent: held",
+    ]
+    await nodes.wait_until_clean()
 
 
 # Outcomes that are neither got nor busy.
 
-DOWN = "nothing listens"
+DOWN_REASON = "nothing listens"
 
 
 @pytest.mark.parametrize(
     ("outcome", "said"),
     [
-        ("unreachable", [DOWN] * 5),
-        ("unreachable", [DOWN] * 3 + [""] * 2),
+        ("unreachable", [DOWN_REASON] * 5),
+        ("unreachable", [DOWN_REASON] * 3 + [""] * 2),
         # It may be anybody's.
-        ("undecided", [DOWN, *["another holds it"] * 2, *["granted"] * 2]),
+        ("undecided", [DOWN_REASON, *["another holds it"] * 2, *["granted"] * 2]),
     ],
     ids=["all are down", "most are down", "nobody can decide"],
 )
 @pytest.mark.virtual
-async def test_try_without_a_majority_says_why(nodes: Nodes, outcome: str, said: list[str]) -> None:
+async def test_try_without_a_majority_says_why(
+    nodes: QuorumNodes, outcome: str, said: list[str]
+) -> None:
     """Case 089: at once where it is certain, and what was granted is given back."""
     for server, words in zip(nodes.servers, said, strict=True):
-        if words == DOWN:
+        if words == DOWN_REASON:
             server.kill()
-    async with nodes.open(nodes=nodes.urls) as locks:
+    async with nodes.open_client(nodes=nodes.urls) as locks:
         if outcome == "undecided":
-            await nodes.put(KEY, "another", 1, 2)
+            await nodes.set_value(KEY, "another", 1, 2)
         started_at = time.monotonic()
         with pytest.raises(QuorumError) as error:
             await locks.lock("n").acquire(wait_timeout=0.5 if outcome == "undecided" else 0.0)
         assert time.monotonic() - started_at <= (
-            0.5 + _waiting.LAST_TRY_S if outcome == "undecided" else 0.003
+            0.5 + _acquire.LAST_ATTEMPT_TIMEOUT_S if outcome == "undecided" else 0.003
         )
         assert (error.value.outcome, error.value.name) == (outcome, "n")
         assert list(error.value.nodes) == [f"localhost:{server.port}" for server in nodes.servers]
         for words, expected in zip(error.value.nodes.values(), said, strict=True):
             assert expected in words
-            assert (DOWN in words) == (expected == DOWN)
-        assert DOWN in str(error.value)
+            assert (DOWN_REASON in words) == (expected == DOWN_REASON)
+        assert DOWN_REASON in str(error.value)
         with pytest.raises(QuorumError) as error:
             await locks.lock("n").inspect()
         assert error.value.outcome == outcome
-        if said != [DOWN] * 5:
-            return await until(lambda: is_absent(nodes, 3, 4))
+        if said != [DOWN_REASON] * 5:
+            return await wait_until(lambda: is_absent(nodes, 3, 4))
         with pytest.raises(QuorumError):
             await locks.lock("n").break_lock()
         started_at = time.monotonic()
         with pytest.raises(QuorumError):
             await locks.lock("n").acquire(wait_timeout=0.3)
-        assert 0.3 <= time.monotonic() - started_at <= 0.3 + _waiting.LAST_TRY_S
+        assert 0.3 <= time.monotonic() - started_at <= 0.3 + _acquire.LAST_ATTEMPT_TIMEOUT_S
         return None
 
 
-async def is_absent(nodes: Nodes, *which: int) -> bool:
+async def is_absent(nodes: QuorumNodes, *which: int) -> bool:
     return [await nodes.admins[node].exists(KEY) for node in which] == [0] * len(which)
 
 
 @pytest.mark.parametrize("refusal", [NotAllowedError, NameTakenError])
 @pytest.mark.parametrize("count", [2, 3])
 async def test_nodes_that_refuse_are_borne_as_a_minority_and_told_as_a_majority(
-    nodes: Nodes, count: int, refusal: type[NotAllowedError | NameTakenError]
+    nodes: QuorumNodes, count: int, refusal: type[NotAllowedError | NameTakenError]
 ) -> None:
     """Two, or three, of five forbid scripts, or have a list under the name, which stays."""
     async with AsyncExitStack() as stack:
@@ -286,9 +305,9 @@ async def test_nodes_that_refuse_are_borne_as_a_minority_and_told_as_a_majority(
                 assert await nodes.admins[number].rpush(KEY, "not a lock") == 1
             else:
                 rules = ("+@all", "-@scripting", "~*", "&*")
-                user = await stack.enter_async_context(topologies.user(server, *rules))
+                user = await stack.enter_async_context(topologies.create_acl_user(server, *rules))
                 urls[number] = user.url(server)
-        locks = await stack.enter_async_context(nodes.open(nodes=urls))
+        locks = await stack.enter_async_context(nodes.open_client(nodes=urls))
         lock = locks.lock("n")
         if count < 3:
             for _ in range(5):
@@ -299,38 +318,40 @@ async def test_nodes_that_refuse_are_borne_as_a_minority_and_told_as_a_majority(
                 with pytest.raises(refusal) as error:
                     await call
                 assert error.value.name == "n"
-        await until(lambda: is_absent(nodes, *range(count, 5)))
+        await wait_until(lambda: is_absent(nodes, *range(count, 5)))
         if refusal is NameTakenError:
             for admin in nodes.admins[:count]:
                 assert await admin.lrange(KEY, 0, -1) == ["not a lock"]
 
 
-async def test_minority_with_a_wrong_password_costs_nothing(nodes: Nodes) -> None:
+async def test_minority_with_a_wrong_password_costs_nothing(nodes: QuorumNodes) -> None:
     """Two of five: no error; the password is in no message."""
     urls = [url.replace("//", "//nobody:secret@") for url in nodes.urls[:2]] + nodes.urls[2:]
-    async with nodes.open(nodes=urls) as locks:
+    async with nodes.open_client(nodes=urls) as locks:
         for _ in range(20):
             async with locks.lock("n").acquire(wait_timeout=5) as lease:
                 assert await lease.extend() > 20
         info = await locks.lock("n").inspect()
         assert [vote.error is None for vote in info.votes] == [False] * 2 + [True] * 3
         assert "secret" not in repr(info)
-    await nodes.free()
+    await nodes.wait_until_clean()
 
 
 # Looking, and breaking.
 
 
 @pytest.mark.virtual
-async def test_inspection_shows_every_vote_with_a_dead_and_a_dissenting_node(nodes: Nodes) -> None:
+async def test_inspection_shows_every_vote_with_a_dead_and_a_dissenting_node(
+    nodes: QuorumNodes,
+) -> None:
     async with (
-        nodes.open(nodes=nodes.urls) as locks,
+        nodes.open_client(nodes=nodes.urls) as locks,
         locks.lock("n").acquire(wait_timeout=5) as lease,
     ):
         holder = lease.holder
-        await nodes.come_to_have(lease)
+        await nodes.wait_for_lease(lease)
         nodes.servers[0].kill()
-        await nodes.put(KEY, "another", 1)
+        await nodes.set_value(KEY, "another", 1)
         info = await locks.lock("n").inspect()
         assert (info.held, info.holder, info.waiters) == (True, holder, 0)
         assert info.fencing_token == lease.fencing_token
@@ -345,8 +366,10 @@ async def test_inspection_shows_every_vote_with_a_dead_and_a_dissenting_node(nod
 
 
 @pytest.mark.virtual
-async def test_inspection_of_a_free_lock_bears_a_minority(nodes: Nodes, locks: LockClient) -> None:
-    await nodes.put(KEY, "another", 0, 1)
+async def test_inspection_of_a_free_lock_bears_a_minority(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
+    await nodes.set_value(KEY, "another", 0, 1)
     info = await locks.lock("n").inspect()
     assert (info.held, info.holder, info.ttl_left, info.fencing_token) == (False, None, None, None)
     assert [vote.holder for vote in info.votes] == ["another"] * 2 + [None] * 3
@@ -354,7 +377,7 @@ async def test_inspection_of_a_free_lock_bears_a_minority(nodes: Nodes, locks: L
 
 @pytest.mark.parametrize(("endless", "left_s"), [(1, 30), (2, 30), (3, None)])
 async def test_inspection_of_keys_without_ttl_says_how_long_a_majority_stands(
-    nodes: Nodes, locks: LockClient, endless: int, left_s: int | None
+    nodes: QuorumNodes, locks: LockClient, endless: int, left_s: int | None
 ) -> None:
     """Those without one stand the longest; the majority is over when the first of its keys is."""
     for index, admin in enumerate(nodes.admins[:3]):
@@ -364,38 +387,44 @@ async def test_inspection_of_keys_without_ttl_says_how_long_a_majority_stands(
 
 
 @pytest.mark.parametrize("lost", ["the replies", "the connections"])
-async def test_inspection_is_asked_for_again(nodes: Nodes, locks: LockClient, lost: str) -> None:
+async def test_inspection_is_asked_for_again(
+    nodes: QuorumNodes, locks: LockClient, lost: str
+) -> None:
     """On every node at once: it changes nothing, so that it can be repeated while there is time."""
     for proxy in nodes.proxies:
         if lost == "the replies":
-            wire.lose(proxy, "inspect")
+            traffic.drop_script_replies(proxy, "inspect")
         else:
             assert proxy.kill_connections() > 0
     assert (await locks.lock("n").inspect()).held is False
 
 
 @pytest.mark.virtual
-async def test_inspection_after_healing_tells_the_token(nodes: Nodes, locks: LockClient) -> None:
+async def test_inspection_after_healing_tells_the_token(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
     """Its counter is far ahead of what the quorum agreed on; the grant can still be broken."""
     lease = await locks.lock("n").acquire(wait_timeout=5)
-    await nodes.come_to_have(lease)
+    await nodes.wait_for_lease(lease)
     await nodes.delete(KEY, 0)
-    await nodes.put(FENCE, 8 * 10**15, 0)
+    await nodes.set_value(FENCE, 8 * 10**15, 0)
     await lease.extend()
-    await nodes.come_to_have(lease)
+    await nodes.wait_for_lease(lease)
     assert (await locks.lock("n").inspect()).fencing_token == lease.fencing_token
     assert await locks.lock("n").break_lock(fencing_token=lease.fencing_token) is True
-    await nodes.free()
+    await nodes.wait_until_clean()
     with pytest.raises(LeaseLostError):
         await lease.extend()
     assert await lease.release() is False
 
 
-async def test_break_of_a_foreign_lock_frees_it_everywhere(nodes: Nodes, locks: LockClient) -> None:
+async def test_break_of_a_foreign_lock_frees_it_everywhere(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
     """What another library wrote to most of the nodes."""
-    await nodes.put(KEY, "another", 0, 1, 2)
+    await nodes.set_value(KEY, "another", 0, 1, 2)
     assert await locks.lock("n").break_lock() is True
-    await nodes.free()
+    await nodes.wait_until_clean()
 
 
 # Fencing.
@@ -406,43 +435,47 @@ DRIFTS = [0, 5 * 10**14, 10**15, 2 * 10**15, 3 * 10**15]
 MAJORITIES = list(itertools.combinations(range(5), 3))
 
 
-async def drift(nodes: Nodes) -> None:
+async def skew_fencing_counters(nodes: QuorumNodes) -> None:
     """As if each node's clock went differently, or had lost its counter."""
     now_us = time.time_ns() // 1000
     for node, ahead in enumerate(DRIFTS):
-        await nodes.put(FENCE, now_us + ahead, node)
+        await nodes.set_value(FENCE, now_us + ahead, node)
 
 
-async def grant_on(nodes: Nodes, locks: LockClient, majority: tuple[int, ...]) -> int:
+async def grant_on(nodes: QuorumNodes, locks: LockClient, majority: tuple[int, ...]) -> int:
     """The fencing token of a grant that only *majority* could give."""
     others = [node for node in range(5) if node not in majority]
-    await nodes.put(KEY, "another", *others)
+    await nodes.set_value(KEY, "another", *others)
     async with locks.lock("n").acquire(wait_timeout=10) as lease:
         token = lease.fencing_token
-    await until(lambda: is_absent(nodes, *majority))
+    await wait_until(lambda: is_absent(nodes, *majority))
     await nodes.delete(KEY, *others)
     return token
 
 
-async def test_fencing_tokens_grow_over_any_majorities(nodes: Nodes, locks: LockClient) -> None:
+async def test_fencing_tokens_grow_over_any_majorities(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
     """From each majority of five to each other one, with counters that are years apart.
 
     The largest counter of a majority is not enough, for the next majority may not have it.
     """
     for first, second in itertools.permutations(MAJORITIES, 2):
         await nodes.delete_fences()
-        await drift(nodes)
+        await skew_fencing_counters(nodes)
         earlier = await grant_on(nodes, locks, first)
         assert earlier < await grant_on(nodes, locks, second), (first, second)
 
 
-async def test_fencing_tokens_grow_while_minorities_forget(nodes: Nodes, locks: LockClient) -> None:
+async def test_fencing_tokens_grow_while_minorities_forget(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
     """Forty grants on random majorities; before each, one node outside the last one is emptied.
 
     Such a node did not know the last token, so that nothing is lost with it.
     """
     chance = random.Random(7)
-    await drift(nodes)
+    await skew_fencing_counters(nodes)
     last, majority = 0, MAJORITIES[0]
     for turn in range(40):
         emptied = chance.choice([node for node in range(5) if node not in majority])
@@ -453,26 +486,28 @@ async def test_fencing_tokens_grow_while_minorities_forget(nodes: Nodes, locks: 
         last = token
 
 
-async def test_fencing_token_stands_on_a_majority_at_once(nodes: Nodes, locks: LockClient) -> None:
+async def test_fencing_token_stands_on_a_majority_at_once(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
     """In the lock and in the counter; on the others a moment later, each with a TTL."""
-    await drift(nodes)
+    await skew_fencing_counters(nodes)
     async with locks.lock("n").acquire(wait_timeout=5) as lease:
-        counters = [int(value or 0) for value in await nodes.values(FENCE)]
+        counters = [int(value or 0) for value in await nodes.get_values(FENCE)]
         assert sum(counter >= lease.fencing_token for counter in counters) >= 3
-        assert (await nodes.values()).count(f"{lease.owner_token}/{lease.fencing_token}") >= 3
-        await nodes.come_to_have(lease)
+        assert (await nodes.get_values()).count(f"{lease.owner_token}/{lease.fencing_token}") >= 3
+        await nodes.wait_for_lease(lease)
         assert min([await admin.pttl(KEY) for admin in nodes.admins]) > 20_000
         assert 20 < lease.remaining < 30
-    await nodes.free()
+    await nodes.wait_until_clean()
 
 
 @pytest.mark.virtual
-async def test_quorum_without_fencing_has_no_tokens_and_one_round(nodes: Nodes) -> None:
+async def test_quorum_without_fencing_has_no_tokens_and_one_round(nodes: QuorumNodes) -> None:
     """Two calls to each node for a cycle in place of three; the rest is the same."""
     for fencing, cost in ((False, 20), (True, 30)):
-        async with nodes.open(fencing=fencing) as locks:
-            await warm(locks)
-            before = nodes.calls()
+        async with nodes.open_client(fencing=fencing) as locks:
+            await warm_up(locks)
+            before = nodes.script_call_counts()
             for _ in range(10):
                 lease = await locks.lock("n").acquire(wait_timeout=5)
                 if not fencing:
@@ -480,19 +515,21 @@ async def test_quorum_without_fencing_has_no_tokens_and_one_round(nodes: Nodes) 
                         _ = lease.fencing_token
                     assert "fencing_token" not in repr(lease)
                 assert await lease.release() is True
-            await nodes.free()
-            assert nodes.calls() == [calls + cost for calls in before]
+            await nodes.wait_until_clean()
+            assert nodes.script_call_counts() == [calls + cost for calls in before]
 
 
 @pytest.mark.virtual
-async def test_quorum_without_fencing_extends_is_shown_and_lost_like_another(nodes: Nodes) -> None:
+async def test_quorum_without_fencing_extends_is_shown_and_lost_like_another(
+    nodes: QuorumNodes,
+) -> None:
     """`fencing_token` is None where it is told."""
-    async with nodes.open(fencing=False) as locks:
+    async with nodes.open_client(fencing=False) as locks:
         lease = await locks.lock("n").acquire(wait_timeout=5)
         assert await lease.extend(60) > 50
         info = await locks.lock("n").inspect()
         assert (info.held, info.fencing_token, info.holder) == (True, None, lease.holder)
-        await warm(locks)  # Nobody is asked any more.
+        await warm_up(locks)  # Nobody is asked any more.
         await nodes.delete(KEY, *range(5))
         with pytest.raises(LeaseLostError) as lost:
             await lease.extend()
@@ -507,10 +544,10 @@ async def test_quorum_without_fencing_extends_is_shown_and_lost_like_another(nod
 
 
 @pytest.mark.virtual
-async def test_loop_that_stood_still_takes_the_replies_that_lie_there(nodes: Nodes) -> None:
+async def test_loop_that_stood_still_takes_the_replies_that_lie_there(nodes: QuorumNodes) -> None:
     """Longer than a request may take: as on one server, it was the loop and not the nodes."""
-    async with nodes.open(nodes=nodes.urls, request_timeout=0.3) as locks:
-        await warm(locks)
+    async with nodes.open_client(nodes=nodes.urls, request_timeout=0.3) as locks:
+        await warm_up(locks)
         acquiring = asyncio.create_task(locks.lock("n").try_acquire())
         await asyncio.sleep(0)
         time.sleep(0.6)  # noqa: ASYNC251 - the loop stands still, on purpose
@@ -520,11 +557,13 @@ async def test_loop_that_stood_still_takes_the_replies_that_lie_there(nodes: Nod
         await asyncio.sleep(0)
         time.sleep(0.6)  # noqa: ASYNC251 - again
         assert await releasing is True
-    await nodes.free()
+    await nodes.wait_until_clean()
 
 
 @pytest.mark.virtual
-async def test_clients_that_decode_and_speak_differently_make_one_quorum(nodes: Nodes) -> None:
+async def test_clients_that_decode_and_speak_differently_make_one_quorum(
+    nodes: QuorumNodes,
+) -> None:
     """RESP 2 and 3, str and bytes, two encodings, a URL: values are compared as the same text."""
     options: list[dict[str, Any]] = [
         {"decode_responses": True, "protocol": 3},
@@ -545,18 +584,18 @@ async def test_clients_that_decode_and_speak_differently_make_one_quorum(nodes: 
             info = await lock.inspect()
             assert (info.fencing_token, info.holder) == (lease.fencing_token, lease.holder)
             assert len({vote.holder for vote in info.votes}) == 1
-        await nodes.free()
+        await nodes.wait_until_clean()
 
 
 # The end of a client, and another beginning.
 
 
 @pytest.mark.virtual
-async def test_close_waits_for_the_nodes_that_are_slow(nodes: Nodes) -> None:
+async def test_close_waits_for_the_nodes_that_are_slow(nodes: QuorumNodes) -> None:
     """What they are to do is done when it returns: no key, task, timer or connection is left."""
-    tasks, timers = leaks.tasks(), len(leaks.timers())
-    async with nodes.open() as locks:
-        await warm(locks)
+    tasks, timers = leaks.count_tasks(), len(leaks.pending_timers())
+    async with nodes.open_client() as locks:
+        await warm_up(locks)
         for proxy in nodes.proxies[:2]:
             proxy.delay_requests(0.06, n=None)
         for _ in range(5):
@@ -565,17 +604,17 @@ async def test_close_waits_for_the_nodes_that_are_slow(nodes: Nodes) -> None:
         lease = await locks.lock("n").acquire(wait_timeout=5)
         await locks.aclose()
         assert lease.state == "released"
-        assert await nodes.left() == {}
-    assert leaks.tasks() - tasks == {} or not await leaks.settled(tasks)
-    assert len(leaks.timers()) <= timers + 2 * len(nodes.proxies)
-    await until(lambda: not any(proxy.open_connections for proxy in nodes.proxies))
+        assert await nodes.leftovers() == {}
+    assert leaks.count_tasks() - tasks == {} or not await leaks.find_leaked_tasks(tasks)
+    assert len(leaks.pending_timers()) <= timers + 2 * len(nodes.proxies)
+    await wait_until(lambda: not any(proxy.open_connections for proxy in nodes.proxies))
 
 
 @pytest.mark.virtual
-async def test_close_with_a_stopped_node_leaves_no_task(nodes: Nodes) -> None:
+async def test_close_with_a_stopped_node_leaves_no_task(nodes: QuorumNodes) -> None:
     """It is waited for no longer than a request may take; nothing of ours runs afterwards."""
-    async with nodes.open(nodes=nodes.urls, request_timeout=0.5) as locks:
-        await warm(locks)
+    async with nodes.open_client(nodes=nodes.urls, request_timeout=0.5) as locks:
+        await warm_up(locks)
         nodes.servers[4].pause()
         for _ in range(5):
             async with locks.lock("n").acquire(wait_timeout=5):
@@ -588,7 +627,7 @@ async def test_close_with_a_stopped_node_leaves_no_task(nodes: Nodes) -> None:
 
 
 @pytest.mark.virtual
-async def test_ballots_live_as_long_as_acquisitions(nodes: Nodes, locks: LockClient) -> None:
+async def test_ballots_live_as_long_as_acquisitions(nodes: QuorumNodes, locks: LockClient) -> None:
     """Whatever became of the leases: released, lost, not got, thrown away."""
     held = await locks.lock("n").acquire(wait_timeout=5)
     assert await locks.lock("n").try_acquire() is None
@@ -599,33 +638,33 @@ async def test_ballots_live_as_long_as_acquisitions(nodes: Nodes, locks: LockCli
     waiting.cancel()
     await asyncio.wait({waiting})
     del waiting  # It keeps its CancelledError, which keeps all that was under way.
-    await until(lambda: ballots_of(locks) == 1)
+    await wait_until(lambda: count_contenders(locks) == 1)
     await held.release()
     lost = await locks.lock("n", ttl=0.1, auto_extend=False).acquire(wait_timeout=5)
     assert await lost.wait_lost() is LostReason.EXPIRED
     await lost.release()
     del held, lost
-    await until(lambda: ballots_of(locks) == 0)
+    await wait_until(lambda: count_contenders(locks) == 0)
 
 
 @pytest.mark.virtual
-async def test_release_after_one_that_nobody_answered_is_no_loss(nodes: Nodes) -> None:
+async def test_release_after_one_that_nobody_answered_is_no_loss(nodes: QuorumNodes) -> None:
     """The first one did it, as the second one finds out."""
-    async with nodes.open(request_timeout=0.3) as locks:
-        await warm(locks)
+    async with nodes.open_client(request_timeout=0.3) as locks:
+        await warm_up(locks)
         async with locks.lock("n").acquire(wait_timeout=5) as lease:
-            lost = [proxy.drop_replies(1, sha_of("release")) for proxy in nodes.proxies]
+            lost = [proxy.drop_replies(1, script_sha("release")) for proxy in nodes.proxies]
             with pytest.raises(QuorumError):
                 await lease.release()
             assert all(fault.hits for fault in lost)
             for proxy in nodes.proxies:
                 proxy.heal(deliver=False)
-    await nodes.free()
+    await nodes.wait_until_clean()
 
 
 def test_client_that_was_closed_can_be_entered_again(servers: list[LockServer]) -> None:
     """In the same loop and in another; and it says so where it was not."""
-    quorums.make_well(servers)
+    quorums.reset_servers(servers)
     locks = LockClient.quorum([server.url for server in servers])
 
     async def use() -> None:

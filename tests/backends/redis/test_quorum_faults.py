@@ -22,14 +22,20 @@ from aiodlock import (
     ServerUnreachable,
 )
 from aiodlock.testing import LockServer
-from tests.mutation.mutant import sha_of
-from tests.support.holders import holding
+from tests.mutation.mutant import script_sha
+from tests.support.holders import start_holder
 from tests.support.internals import _GRACE_S
-from tests.support.polling import until
+from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
-from tests.support.redis import traffic as wire
+from tests.support.redis import traffic
 from tests.support.servers import redis as topologies
-from tests.support.servers.quorum import KEY, Nodes, ballots_of, store_of, warm
+from tests.support.servers.quorum import (
+    KEY,
+    QuorumNodes,
+    count_contenders,
+    get_quorum_backend,
+    warm_up,
+)
 from tests.support.timing import approx_s
 from tests.support.virtual.redis import VirtualServer
 
@@ -40,16 +46,16 @@ TTL_S = 0.8
 
 
 @pytest.fixture
-async def locks(nodes: Nodes) -> AsyncIterator[LockClient]:
-    async with nodes.open() as client:
-        await warm(client)
+async def locks(nodes: QuorumNodes) -> AsyncIterator[LockClient]:
+    async with nodes.open_client() as client:
+        await warm_up(client)
         yield client
 
 
 # What can befall a node.
 
 
-class Fault(NamedTuple):
+class NodeFault(NamedTuple):
     """How it begins and ends for a server, or the proxy before it, and what it does to a majority.
 
     Attributes:
@@ -63,11 +69,11 @@ class Fault(NamedTuple):
     refuses: type[Exception] | None = QuorumError
     is_on_the_way: bool = False
 
-    def urls(self, nodes: Nodes) -> list[str]:
+    def urls(self, nodes: QuorumNodes) -> list[str]:
         return [proxy.url for proxy in nodes.proxies] if self.is_on_the_way else nodes.urls
 
     @asynccontextmanager
-    async def on(self, nodes: Nodes, *which: int) -> AsyncIterator[None]:
+    async def on(self, nodes: QuorumNodes, *which: int) -> AsyncIterator[None]:
         """These have it, and have it no more at the end."""
 
         async def each(do: Callable[[Any], object]) -> None:
@@ -83,8 +89,8 @@ class Fault(NamedTuple):
             await each(self.end)
 
 
-def told(*command: str | int) -> Callable[[LockServer], Awaitable[Any]]:
-    return lambda server: topologies.ask(server, *command)
+def make_command_action(*command: str | int) -> Callable[[LockServer], Awaitable[Any]]:
+    return lambda server: topologies.execute_command(server, *command)
 
 
 async def change_password(server: LockServer, *, old: str, new: str) -> None:
@@ -95,33 +101,40 @@ async def change_password(server: LockServer, *, old: str, new: str) -> None:
 
 
 FAULTS = {
-    "stopped": Fault(LockServer.pause, LockServer.resume),
-    "killed": Fault(LockServer.kill, LockServer.restart),  # It comes back empty.
-    "slow": Fault(
+    "stopped": NodeFault(LockServer.pause, LockServer.resume),
+    "killed": NodeFault(LockServer.kill, LockServer.restart),  # It comes back empty.
+    "slow": NodeFault(
         *(lambda proxy: proxy.delay_requests(0.15, n=None), ChaosProxy.heal, None, None, True)
     ),
-    "black hole": Fault(ChaosProxy.black_hole, ChaosProxy.heal, is_on_the_way=True),
-    "read-only": Fault(told("REPLICAOF", "127.0.0.1", 1), told("REPLICAOF", "NO", "ONE")),
-    # An extension needs no memory.
-    "full": Fault(
-        *(told("CONFIG", "SET", "maxmemory", 1), told("CONFIG", "SET", "maxmemory", 0), None)
+    "black hole": NodeFault(ChaosProxy.black_hole, ChaosProxy.heal, is_on_the_way=True),
+    "read-only": NodeFault(
+        make_command_action("REPLICAOF", "127.0.0.1", 1),
+        make_command_action("REPLICAOF", "NO", "ONE"),
     ),
-    "new password": Fault(
+    # An extension needs no memory.
+    "full": NodeFault(
+        *(
+            make_command_action("CONFIG", "SET", "maxmemory", 1),
+            make_command_action("CONFIG", "SET", "maxmemory", 0),
+            None,
+        )
+    ),
+    "new password": NodeFault(
         functools.partial(change_password, old="", new="another"),
         functools.partial(change_password, old="another", new=""),
         refuses=NotAllowedError,
     ),
-    "forbidden": Fault(
-        told("ACL", "SETUSER", "default", "-@scripting"),
-        told("ACL", "SETUSER", "default", "+@all"),
+    "forbidden": NodeFault(
+        make_command_action("ACL", "SETUSER", "default", "-@scripting"),
+        make_command_action("ACL", "SETUSER", "default", "+@all"),
         refuses=NotAllowedError,
     ),
 }
 
 
-def script_error(message: str, refuses: type[Exception]) -> Fault:
+def make_script_error_fault(message: str, refuses: type[Exception]) -> NodeFault:
     """Return a fault that makes a virtual server reject every script with *message*."""
-    return Fault(
+    return NodeFault(
         lambda server: setattr(server, "script_error", message),
         lambda server: setattr(server, "script_error", None),
         refuses=refuses,
@@ -129,13 +142,13 @@ def script_error(message: str, refuses: type[Exception]) -> Fault:
 
 
 VIRTUAL_FAULTS = {
-    "stopped": Fault(VirtualServer.pause, VirtualServer.resume),
-    "killed": Fault(VirtualServer.kill, VirtualServer.restart),
+    "stopped": NodeFault(VirtualServer.pause, VirtualServer.resume),
+    "killed": NodeFault(VirtualServer.kill, VirtualServer.restart),
     "slow": FAULTS["slow"],
     "black hole": FAULTS["black hole"],
-    "read-only": script_error("READONLY replica", QuorumError),
-    "new password": script_error("NOAUTH Authentication required.", QuorumError),
-    "forbidden": script_error("NOPERM no permissions", NotAllowedError),
+    "read-only": make_script_error_fault("READONLY replica", QuorumError),
+    "new password": make_script_error_fault("NOAUTH Authentication required.", QuorumError),
+    "forbidden": make_script_error_fault("NOPERM no permissions", NotAllowedError),
 }
 
 
@@ -143,11 +156,11 @@ VIRTUAL_FAULTS = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-async def test_locking_continues_when_two_real_nodes_fail(nodes: Nodes, fault: str) -> None:
+async def test_locking_continues_when_two_real_nodes_fail(nodes: QuorumNodes, fault: str) -> None:
     struck = FAULTS[fault]
     urls = struck.urls(nodes)
-    async with nodes.open(nodes=urls) as connected, nodes.open(nodes=urls) as new:
-        await warm(connected)
+    async with nodes.open_client(nodes=urls) as connected, nodes.open_client(nodes=urls) as new:
+        await warm_up(connected)
         before = await connected.lock("n").acquire()
         async with struck.on(nodes, 0, 3):
             await before.extend()
@@ -161,20 +174,20 @@ async def test_locking_continues_when_two_real_nodes_fail(nodes: Nodes, fault: s
 @pytest.mark.parametrize("fault", VIRTUAL_FAULTS)
 @pytest.mark.virtual
 async def test_minority_that_fails_is_not_noticed_by_who_acquires_holds_or_releases(
-    nodes: Nodes, fault: str, which: tuple[int, ...]
+    nodes: QuorumNodes, fault: str, which: tuple[int, ...]
 ) -> None:
     """One lease outlasts its ttl twice; others come and go; what was held before is released."""
     struck = VIRTUAL_FAULTS[fault]
-    async with nodes.open(nodes=struck.urls(nodes), ttl=TTL_S) as locks:
-        await warm(locks)
+    async with nodes.open_client(nodes=struck.urls(nodes), ttl=TTL_S) as locks:
+        await warm_up(locks)
         before = await locks.lock("before").acquire(wait_timeout=5)
         async with locks.lock("n").acquire(wait_timeout=5) as lease:
             async with struck.on(nodes, *which):
                 for _ in range(8):
-                    with wire.Watch() as watch:
+                    with traffic.Stopwatch() as watch:
                         async with locks.lock("m").acquire(wait_timeout=5) as other:
                             await other.extend()
-                    assert watch.s == approx_s(0)
+                    assert watch.elapsed_s == approx_s(0)
                     await asyncio.sleep(TTL_S / 4)
                 assert lease.state == "held"
                 assert 0 < lease.remaining <= TTL_S
@@ -182,17 +195,19 @@ async def test_minority_that_fails_is_not_noticed_by_who_acquires_holds_or_relea
                 assert await before.release() is True
                 assert time.monotonic() - released_at == approx_s(0)
             assert lease.is_held
-    await nodes.free()
+    await nodes.wait_until_clean()
 
 
 @pytest.mark.parametrize("fault", VIRTUAL_FAULTS)
 @pytest.mark.virtual
-async def test_minority_that_had_failed_before_is_not_noticed(nodes: Nodes, fault: str) -> None:
+async def test_minority_that_had_failed_before_is_not_noticed(
+    nodes: QuorumNodes, fault: str
+) -> None:
     """Cold connections: the first acquire takes a moment, no time-out."""
     struck = VIRTUAL_FAULTS[fault]
     async with (
         struck.on(nodes, 1, 2),
-        nodes.open(nodes=struck.urls(nodes), ttl=10, request_timeout=4) as locks,
+        nodes.open_client(nodes=struck.urls(nodes), ttl=10, request_timeout=4) as locks,
     ):
         started_at = time.monotonic()
         async with locks.lock("n").acquire(wait_timeout=8) as lease:
@@ -208,11 +223,11 @@ async def test_minority_that_had_failed_before_is_not_noticed(nodes: Nodes, faul
 
 
 @pytest.mark.parametrize("fault", ["killed", "read-only", "new password", "forbidden"])
-async def test_acquire_fails_when_three_real_nodes_fail(nodes: Nodes, fault: str) -> None:
+async def test_acquire_fails_when_three_real_nodes_fail(nodes: QuorumNodes, fault: str) -> None:
     struck = FAULTS[fault]
     assert struck.refuses is not None
-    async with nodes.open(nodes=nodes.urls) as locks:
-        await warm(locks)
+    async with nodes.open_client(nodes=nodes.urls) as locks:
+        await warm_up(locks)
         async with struck.on(nodes, 0, 2, 4):
             # A refusal ends even a long wait. Other faults last until the timeout.
             wait_timeout = 30 if struck.refuses is NotAllowedError else 0.1
@@ -223,7 +238,9 @@ async def test_acquire_fails_when_three_real_nodes_fail(nodes: Nodes, fault: str
 
 
 @pytest.mark.virtual
-async def test_watchdog_keeps_short_lease_on_slow_majority(nodes: Nodes, locks: LockClient) -> None:
+async def test_watchdog_keeps_short_lease_on_slow_majority(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
     async with locks.lock("n", ttl=1.5) as lease, FAULTS["slow"].on(nodes, 0, 2, 4):
         await asyncio.sleep(2.0)
         assert lease.is_held
@@ -232,33 +249,35 @@ async def test_watchdog_keeps_short_lease_on_slow_majority(nodes: Nodes, locks: 
 @pytest.mark.parametrize("fault", [name for name in FAULTS if FAULTS[name].loses])
 @pytest.mark.virtual
 async def test_majority_that_fails_loses_the_lease_by_its_deadline(
-    nodes: Nodes, fault: str
+    nodes: QuorumNodes, fault: str
 ) -> None:
     """UNREACHABLE; at risk before; whoever acquires is told what keeps him from it."""
     struck = VIRTUAL_FAULTS[fault]
-    async with nodes.open(nodes=struck.urls(nodes), ttl=TTL_S, request_timeout=0.5) as locks:
-        await warm(locks)
-        async with holding(locks.lock("n")) as holder:
-            lease = await holder.entered()
+    async with nodes.open_client(nodes=struck.urls(nodes), ttl=TTL_S, request_timeout=0.5) as locks:
+        await warm_up(locks)
+        async with start_holder(locks.lock("n")) as holder:
+            lease = await holder.wait_acquired()
             async with struck.on(nodes, 0, 2, 4):
-                await until(lambda: lease.state in ("at_risk", "lost"))
-                lost = await holder.lost()
-                assert holder.late_s == approx_s(0)
+                await wait_until(lambda: lease.state in ("at_risk", "lost"))
+                lost = await holder.wait_lost()
+                assert holder.notification_delay_s == approx_s(0)
                 assert lost.reason is struck.loses
                 assert struck.refuses is not None
                 with pytest.raises(struck.refuses):
                     await locks.lock("m").acquire(wait_timeout=0.3)
         async with locks.lock("n").acquire(wait_timeout=10):
             pass
-    await nodes.free()
+    await nodes.wait_until_clean()
 
 
 @pytest.mark.parametrize("fault", [name for name in FAULTS if not FAULTS[name].loses])
-async def test_majority_that_is_slow_or_full_keeps_the_lease(nodes: Nodes, fault: str) -> None:
+async def test_majority_that_is_slow_or_full_keeps_the_lease(
+    nodes: QuorumNodes, fault: str
+) -> None:
     """Slow nodes do all of it; full ones extend and release, and grant nothing new."""
     struck = FAULTS[fault]
-    async with nodes.open(nodes=struck.urls(nodes)) as locks:
-        await warm(locks)
+    async with nodes.open_client(nodes=struck.urls(nodes)) as locks:
+        await warm_up(locks)
         lease = await locks.lock("n").acquire(wait_timeout=5)
         async with struck.on(nodes, 0, 2, 4):
             assert await lease.extend(60) > 30
@@ -275,76 +294,80 @@ async def test_majority_that_is_slow_or_full_keeps_the_lease(nodes: Nodes, fault
     ("stands", "reason"), [(None, LostReason.DELETED), ("x", LostReason.STOLEN)]
 )
 async def test_majority_that_says_not_yours_loses_the_lease_at_once(
-    nodes: Nodes, locks: LockClient, stands: str | None, reason: LostReason
+    nodes: QuorumNodes, locks: LockClient, stands: str | None, reason: LostReason
 ) -> None:
     """By its next extension, long before its deadline; nothing is created, what is left removed."""
     lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
-    await nodes.come_to_have(lease)
+    await nodes.wait_for_lease(lease)
     await nodes.delete(KEY, 0, 1, 2)
     if stands is not None:
-        await nodes.put(KEY, stands, 0, 1, 2)
+        await nodes.set_value(KEY, stands, 0, 1, 2)
     with pytest.raises(LeaseLostError) as lost:
         await lease.extend()
     assert lost.value.reason is reason
     assert lease.state == "lost"
     await lease.release()
-    await nodes.come_to(stands, stands, stands, None, None)
+    await nodes.wait_for_values(stands, stands, stands, None, None)
     await asyncio.sleep(0.1)  # A heal would be on its way.
-    assert await nodes.values() == [stands] * 3 + [None] * 2
+    assert await nodes.get_values() == [stands] * 3 + [None] * 2
 
 
 # Healing.
 
 
-async def delete(nodes: Nodes, node: int) -> None:
+async def delete_lock_key(nodes: QuorumNodes, node: int) -> None:
     """As an operator would, or an eviction."""
     await nodes.delete(KEY, node)
 
 
-async def flush(nodes: Nodes, node: int) -> None:
+async def flush_node(nodes: QuorumNodes, node: int) -> None:
     """With its counter."""
     await nodes.admins[node].flushall()
 
 
-async def restart(nodes: Nodes, node: int) -> None:
+async def restart_node(nodes: QuorumNodes, node: int) -> None:
     """Without what was on no disk."""
     nodes.servers[node].restart()
 
 
-@pytest.mark.parametrize("loss", [delete, flush, restart], ids=lambda loss: loss.__name__)
+@pytest.mark.parametrize(
+    "loss", [delete_lock_key, flush_node, restart_node], ids=lambda loss: loss.__name__
+)
 async def test_minority_that_lost_its_keys_is_given_them_again_and_counts_from_then_on(
-    nodes: Nodes, loss: Callable[[Nodes, int], Awaitable[None]]
+    nodes: QuorumNodes, loss: Callable[[QuorumNodes, int], Awaitable[None]]
 ) -> None:
     """With the lease's value; then two others may be lost, with which the healed ones are three."""
-    async with nodes.open(nodes=nodes.urls) as locks:
+    async with nodes.open_client(nodes=nodes.urls) as locks:
         lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
-        await nodes.come_to_have(lease)
+        await nodes.wait_for_lease(lease)
         for node in (0, 1):
             await loss(nodes, node)
 
         async def is_healed() -> bool:
             await lease.extend()
-            return None not in await nodes.values()
+            return None not in await nodes.get_values()
 
-        await until(is_healed)
-        await nodes.come_to_have(lease)
+        await wait_until(is_healed)
+        await nodes.wait_for_lease(lease)
         await nodes.delete(KEY, 2, 3)
         assert await lease.extend() > 20
         assert await lease.release() is True
-        await nodes.free()
+        await nodes.wait_until_clean()
 
 
 @pytest.mark.virtual
-async def test_round_without_a_majority_heals_nothing(nodes: Nodes, locks: LockClient) -> None:
+async def test_round_without_a_majority_heals_nothing(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
     """Two lost it and one is silent: no majority extended, so that another may hold it by now."""
     lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
-    value = await nodes.come_to_have(lease)
+    value = await nodes.wait_for_lease(lease)
     await nodes.delete(KEY, 0, 1)
     nodes.proxies[2].black_hole()
     with pytest.raises(ServerUnreachable):
         await lease.extend()
     for _ in range(2):
-        assert await nodes.values() == [None, None, value, value, value]
+        assert await nodes.get_values() == [None, None, value, value, value]
         await asyncio.sleep(0.1)
     assert lease.is_held
     nodes.proxies[2].heal()
@@ -354,27 +377,29 @@ async def test_round_without_a_majority_heals_nothing(nodes: Nodes, locks: LockC
             await lease.extend()
         except ServerUnreachable:
             return False
-        return None not in await nodes.values()
+        return None not in await nodes.get_values()
 
-    await until(is_healed, 5.0)
+    await wait_until(is_healed, 5.0)
     assert await lease.release() is True
-    await nodes.free()
+    await nodes.wait_until_clean()
 
 
 @pytest.mark.virtual
-async def test_lease_released_meanwhile_is_healed_nowhere(nodes: Nodes, locks: LockClient) -> None:
+async def test_lease_released_meanwhile_is_healed_nowhere(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
     """The release overtook the reply of an extension, and one node had lost the key."""
     lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
-    await nodes.come_to_have(lease)
+    await nodes.wait_for_lease(lease)
     await nodes.delete(KEY, 0)
-    delays = [proxy.delay_replies(0.15, sha_of("confirm"), 1) for proxy in nodes.proxies]
+    delays = [proxy.delay_replies(0.15, script_sha("confirm"), 1) for proxy in nodes.proxies]
     extending = asyncio.create_task(lease.extend())
-    await until(lambda: all(delay.hits for delay in delays))
+    await wait_until(lambda: all(delay.hits for delay in delays))
     await lease.release()
     await asyncio.wait({extending})
     assert isinstance(extending.exception(), RuntimeError | None)
     await asyncio.sleep(0.1)  # A heal would be on its way.
-    assert await nodes.values() == [None] * 5
+    assert await nodes.get_values() == [None] * 5
 
 
 # Late copies, and lost replies.
@@ -383,71 +408,79 @@ async def test_lease_released_meanwhile_is_healed_nowhere(nodes: Nodes, locks: L
 @pytest.mark.parametrize("is_cut", [False, True], ids=["one connection", "cut in between"])
 @pytest.mark.virtual
 async def test_acquire_that_arrives_after_its_release_leaves_no_ghost(
-    nodes: Nodes, locks: LockClient, *, is_cut: bool
+    nodes: QuorumNodes, locks: LockClient, *, is_cut: bool
 ) -> None:
     """On one connection it is before the release; on two, the tombstone refuses it."""
-    delay = nodes.proxies[4].delay_requests(0.5, sha_of("acquire"))
+    delay = nodes.proxies[4].delay_requests(0.5, script_sha("acquire"))
     lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
-    await until(lambda: delay.hits == 1)
+    await wait_until(lambda: delay.hits == 1)
     if is_cut:
         assert nodes.proxies[4].kill_connections() > 0
     assert await lease.release() is True
     await asyncio.sleep(0.6)  # The late copy and the release have both arrived.
-    assert await nodes.left() == {}
+    assert await nodes.leftovers() == {}
     async with locks.lock("n").acquire(wait_timeout=5):
         pass
-    await nodes.free()
+    await nodes.wait_until_clean()
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
 @pytest.mark.virtual
-async def test_release_unanswered_is_no_loss(nodes: Nodes, locks: LockClient, count: int) -> None:
+async def test_release_unanswered_is_no_loss(
+    nodes: QuorumNodes, locks: LockClient, count: int
+) -> None:
     """It is sent again; that the second copy finds nothing does not mean that it was not ours."""
     async with locks.lock("n").acquire(wait_timeout=5) as lease:
-        await nodes.come_to_have(lease)
-        lost = [wire.lose(proxy, "release") for proxy in nodes.proxies[:count]]
+        await nodes.wait_for_lease(lease)
+        lost = [traffic.drop_script_replies(proxy, "release") for proxy in nodes.proxies[:count]]
     assert lease.state == "released"
-    await until(lambda: [fault.hits for fault in lost] == [1] * count)
-    await nodes.free()
+    await wait_until(lambda: [fault.hits for fault in lost] == [1] * count)
+    await nodes.wait_until_clean()
 
 
 @pytest.mark.parametrize("count", [2, 5])
 @pytest.mark.virtual
-async def test_extension_unheard_is_no_vote(nodes: Nodes, locks: LockClient, count: int) -> None:
+async def test_extension_unheard_is_no_vote(
+    nodes: QuorumNodes, locks: LockClient, count: int
+) -> None:
     """Of a minority it is not noticed; of all it is asked for again."""
     async with locks.lock("n", ttl=30).acquire(wait_timeout=5) as lease:
-        await nodes.come_to_have(lease)
-        lost = [wire.lose(proxy, "confirm") for proxy in nodes.proxies[:count]]
+        await nodes.wait_for_lease(lease)
+        lost = [traffic.drop_script_replies(proxy, "confirm") for proxy in nodes.proxies[:count]]
         assert await lease.extend() > 25
         assert lease.state == "held"
-        await until(lambda: [fault.hits for fault in lost] == [1] * count)
-    await nodes.free()
+        await wait_until(lambda: [fault.hits for fault in lost] == [1] * count)
+    await nodes.wait_until_clean()
 
 
 @pytest.mark.virtual
-async def test_acquire_unheard_is_given_back_everywhere(nodes: Nodes, locks: LockClient) -> None:
+async def test_acquire_unheard_is_given_back_everywhere(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
     """On three of five: there was no majority, and the keys are gone before the next try."""
-    lost = [wire.lose(proxy, "acquire") for proxy in nodes.proxies[:3]]
+    lost = [traffic.drop_script_replies(proxy, "acquire") for proxy in nodes.proxies[:3]]
     async with locks.lock("n").acquire(wait_timeout=10) as lease:
         assert [fault.hits for fault in lost] == [1] * 3
 
         async def has_majority() -> bool:
-            values = [value or "" for value in await nodes.values()]
+            values = [value or "" for value in await nodes.get_values()]
             return sum(value.startswith(f"{lease.owner_token}/") for value in values) >= 3
 
-        await until(has_majority)
-    await nodes.free()
+        await wait_until(has_majority)
+    await nodes.wait_until_clean()
 
 
 @pytest.mark.virtual
-async def test_acquire_given_up_before_it_is_connected_is_never_sent(nodes: Nodes) -> None:
+async def test_acquire_given_up_before_it_is_connected_is_never_sent(nodes: QuorumNodes) -> None:
     """Not even a counter is on that node, which every grant leaves."""
     nodes.proxies[4].black_hole()
-    async with nodes.open() as locks:
+    async with nodes.open_client() as locks:
         async with locks.lock("n", ttl=30).acquire(wait_timeout=5):
             pass
         nodes.proxies[4].heal()
-        await until(lambda: store_of(locks)._nodes[4]._router.link(KEY) is not None)
+        await wait_until(
+            lambda: get_quorum_backend(locks)._nodes[4]._router.get_multiplexer(KEY) is not None
+        )
         await asyncio.sleep(0.1)
         assert await nodes.admins[4].keys() == []
 
@@ -456,12 +489,12 @@ async def test_acquire_given_up_before_it_is_connected_is_never_sent(nodes: Node
 
 
 @pytest.mark.virtual
-async def test_node_that_is_dead_collects_no_requests(nodes: Nodes) -> None:
+async def test_node_that_is_dead_collects_no_requests(nodes: QuorumNodes) -> None:
     """Case 087: of 200 cycles, it is asked by those of the first tenth of a second."""
     most_asked = most_tasks = 0
-    async with nodes.open(request_timeout=20) as locks:
-        await warm(locks)
-        node = store_of(locks)._nodes[4]
+    async with nodes.open_client(request_timeout=20) as locks:
+        await warm_up(locks)
+        node = get_quorum_backend(locks)._nodes[4]
 
         async def took_s(cycles: int) -> float:
             nonlocal most_asked, most_tasks
@@ -470,16 +503,16 @@ async def test_node_that_is_dead_collects_no_requests(nodes: Nodes) -> None:
                 async with locks.lock("n").acquire(wait_timeout=5):
                     pass
                 await asyncio.sleep(0.01)
-                most_asked = max(most_asked, len(node._asked))
+                most_asked = max(most_asked, len(node._pending))
                 most_tasks = max(most_tasks, len(asyncio.all_tasks()))
             return (time.monotonic() - started_at) / cycles
 
         well_s = await took_s(10)
-        log = nodes.proxies[4].delay_replies(60, sha_of("acquire"), None)
+        log = nodes.proxies[4].delay_replies(60, script_sha("acquire"), None)
         nodes.proxies[4].black_hole()
         dead_s = await took_s(200)
         # Only a request without a reply keeps one, and the last lease.
-        assert ballots_of(locks) <= len(node._asked) + 1
+        assert count_contenders(locks) <= len(node._pending) + 1
         nodes.proxies[4].heal(deliver=False)
     assert log.hits <= 11
     assert most_asked <= 3 * 11  # Acquire, confirm and release.
@@ -488,23 +521,23 @@ async def test_node_that_is_dead_collects_no_requests(nodes: Nodes) -> None:
 
 
 @pytest.mark.virtual
-async def test_node_that_comes_back_is_asked_again(nodes: Nodes) -> None:
+async def test_node_that_comes_back_is_asked_again(nodes: QuorumNodes) -> None:
     """Soon: within the longest pause, and by one request."""
-    async with nodes.open(nodes=nodes.urls) as locks:
-        await warm(locks)
+    async with nodes.open_client(nodes=nodes.urls) as locks:
+        await warm_up(locks)
         nodes.servers[4].kill()
-        node = store_of(locks)._nodes[4]
+        node = get_quorum_backend(locks)._nodes[4]
 
         async def cycle() -> bool:
             async with locks.lock("n").acquire(wait_timeout=5):
-                return node.is_spared
+                return node.should_skip
 
-        await until(cycle)
+        await wait_until(cycle)
         nodes.servers[4].restart()
 
         async def is_back() -> bool:
             await cycle()
             return await nodes.admins[4].exists(f"{KEY}:fence") == 1
 
-        await until(is_back, 1.0)
-        assert not node._failures
+        await wait_until(is_back, 1.0)
+        assert not node._failure_count

@@ -16,23 +16,23 @@ from redis.exceptions import LockNotOwnedError
 from aiodlock import LeaseLostError, LockClient, ServerUnreachable, redispy
 from aiodlock.fencing import RedisFence
 from tests.support import leaks
-from tests.support.holders import hears
-from tests.support.polling import until
+from tests.support.holders import has_subscription
+from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
-from tests.support.redis import traffic as wire
+from tests.support.redis import traffic
 from tests.support.servers.redis import HOST, SERVICE
 from tests.support.timing import approx_s
 from tests.support.virtual.loop import VirtualLoop
 from tests.support.virtual.redis import VirtualServer
 from tests.support.virtual.sentinel import VirtualSentinel
 
-FOLLOW_S = 2.0
+FAILOVER_TIMEOUT_S = 2.0
 """The documented limit for accepting a reply from a replaced primary."""
 
-Acquire = Callable[[str], Awaitable[object]]
+AcquireFunction = Callable[[str], Awaitable[object]]
 
 
-class Deployment:
+class SentinelDeployment:
     """Three Sentinels and two servers without replication, so a key shows who granted it."""
 
     def __init__(self, loop: VirtualLoop, stack: AsyncExitStack) -> None:
@@ -60,13 +60,15 @@ class Deployment:
 
 
 @pytest.fixture
-async def deployment(virtual_loop: VirtualLoop) -> AsyncIterator[Deployment]:
+async def deployment(virtual_loop: VirtualLoop) -> AsyncIterator[SentinelDeployment]:
     async with AsyncExitStack() as stack:
-        yield Deployment(virtual_loop, stack)
+        yield SentinelDeployment(virtual_loop, stack)
 
 
 @pytest.fixture(params=["client", "quorum", "redispy", "fence"])
-async def acquire(request: pytest.FixtureRequest, deployment: Deployment) -> Acquire:
+async def acquire(
+    request: pytest.FixtureRequest, deployment: SentinelDeployment
+) -> AcquireFunction:
     """Take a name through each API that accepts a Sentinel client."""
     redis = deployment.redis()
     if request.param == "redispy":
@@ -78,10 +80,10 @@ async def acquire(request: pytest.FixtureRequest, deployment: Deployment) -> Acq
     else:
         locks = LockClient(redis)
     await deployment.stack.enter_async_context(locks)
-    return lambda name: use(locks, name)
+    return lambda name: acquire_and_release(locks, name)
 
 
-async def use(locks: LockClient, name: str) -> bool:
+async def acquire_and_release(locks: LockClient, name: str) -> bool:
     """Acquire and release *name*, which leaves its fencing counter on the granting server."""
     return await (await locks.lock(name).acquire(wait_timeout=3)).release()
 
@@ -94,7 +96,7 @@ async def has_granted(server: VirtualServer, name: str) -> bool:
 @pytest.mark.parametrize("client", ["new", "idle", "blocked"])
 @pytest.mark.parametrize("first_sentinel", ["stale", "frozen"])
 async def test_new_primary_grants_after_failover(
-    deployment: Deployment, acquire: Acquire, first_sentinel: str, client: str
+    deployment: SentinelDeployment, acquire: AcquireFunction, first_sentinel: str, client: str
 ) -> None:
     if client != "new":
         assert await acquire("before")
@@ -103,19 +105,19 @@ async def test_new_primary_grants_after_failover(
         deployment.sentinels[0].freeze()
     deployment.announce(1, 2)
     if client == "blocked":
-        deployment.loop.block(FOLLOW_S)
+        deployment.loop.block(FAILOVER_TIMEOUT_S)
     else:
-        await asyncio.sleep(FOLLOW_S)
-    with wire.Watch() as watch:
+        await asyncio.sleep(FAILOVER_TIMEOUT_S)
+    with traffic.Stopwatch() as watch:
         assert await acquire("after")
     assert await has_granted(deployment.new, "after")
-    assert watch.s < 0.5, "waited for the frozen Sentinel"
+    assert watch.elapsed_s < 0.5, "waited for the frozen Sentinel"
 
 
 @pytest.mark.parametrize("fault", [VirtualSentinel.kill, VirtualSentinel.freeze])
 async def test_locking_continues_without_sentinels(
-    deployment: Deployment,
-    acquire: Acquire,
+    deployment: SentinelDeployment,
+    acquire: AcquireFunction,
     fault: Callable[[VirtualSentinel], None],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -123,62 +125,70 @@ async def test_locking_continues_without_sentinels(
     for sentinel in deployment.sentinels:
         fault(sentinel)
     for number in range(3):
-        await asyncio.sleep(FOLLOW_S)
+        await asyncio.sleep(FAILOVER_TIMEOUT_S)
         assert await acquire(f"after {number}")
-    assert sum("no Sentinel responds" in line for line in wire.warnings_of(caplog)) == 1
+    assert sum("no Sentinel responds" in line for line in traffic.logged_warnings(caplog)) == 1
 
 
-async def test_frozen_sentinels_delay_no_request_or_reconnection(deployment: Deployment) -> None:
+async def test_frozen_sentinels_delay_no_request_or_reconnection(
+    deployment: SentinelDeployment,
+) -> None:
     locks = await deployment.locks()
-    await use(locks, "n")
+    await acquire_and_release(locks, "n")
     for sentinel in deployment.sentinels:
         sentinel.freeze()
     for _ in range(20):
         await asyncio.sleep(0.17)
-        with wire.Watch() as watch:
-            await use(locks, "n")
-        assert watch.s == approx_s(0)
+        with traffic.Stopwatch() as watch:
+            await acquire_and_release(locks, "n")
+        assert watch.elapsed_s == approx_s(0)
     deployment.old.restart()
-    assert await use(locks, "n")
+    assert await acquire_and_release(locks, "n")
     await locks.aclose()
-    assert not leaks.tasks()
+    assert not leaks.count_tasks()
 
 
-async def test_old_primary_extends_nothing_after_blocked_loop(deployment: Deployment) -> None:
+async def test_old_primary_extends_nothing_after_blocked_loop(
+    deployment: SentinelDeployment,
+) -> None:
     lease = await (await deployment.locks()).lock("n").acquire()
     await lease.extend()
     deployment.announce()
-    deployment.loop.block(FOLLOW_S)
+    deployment.loop.block(FAILOVER_TIMEOUT_S)
     with pytest.raises(LeaseLostError):
         await lease.extend()
 
 
-async def test_blocked_loop_keeps_connection_to_current_primary(deployment: Deployment) -> None:
+async def test_blocked_loop_keeps_connection_to_current_primary(
+    deployment: SentinelDeployment,
+) -> None:
     locks = await deployment.locks()
-    await use(locks, "n")
+    await acquire_and_release(locks, "n")
     connections = list(deployment.old.connections)
-    deployment.loop.block(FOLLOW_S)
-    with wire.Watch() as watch:
-        assert await use(locks, "n")
-    assert watch.s == approx_s(0)
+    deployment.loop.block(FAILOVER_TIMEOUT_S)
+    with traffic.Stopwatch() as watch:
+        assert await acquire_and_release(locks, "n")
+    assert watch.elapsed_s == approx_s(0)
     assert deployment.old.connections == connections
 
 
 @pytest.mark.parametrize("blocked_s", [1.0, 3.0])
 async def test_loop_blocked_during_check_is_not_an_outage(
-    deployment: Deployment, blocked_s: float
+    deployment: SentinelDeployment, blocked_s: float
 ) -> None:
     fence = RedisFence(deployment.redis())
     await fence.claim_once("before")
     deployment.announce()
-    await asyncio.sleep(FOLLOW_S)
+    await asyncio.sleep(FAILOVER_TIMEOUT_S)
     deployment.loop.call_later(0.00004, deployment.loop.block, blocked_s)
     await fence.claim_once("after")
     assert await has_granted(deployment.new, "after")
 
 
-async def test_continually_blocked_loop_locks_and_follows_failover(deployment: Deployment) -> None:
-    """Each check takes several loop iterations, which together last longer than `FOLLOW_S`."""
+async def test_continually_blocked_loop_locks_and_follows_failover(
+    deployment: SentinelDeployment,
+) -> None:
+    """Each check takes several loop iterations, which together last longer than `FAILOVER_TIMEOUT_S`."""
 
     async def block() -> None:
         while True:
@@ -186,7 +196,7 @@ async def test_continually_blocked_loop_locks_and_follows_failover(deployment: D
             await asyncio.sleep(0)
 
     locks = await deployment.locks()
-    await use(locks, "n")
+    await acquire_and_release(locks, "n")
     blocking = asyncio.create_task(block())
     try:
         await asyncio.sleep(10)
@@ -194,7 +204,7 @@ async def test_continually_blocked_loop_locks_and_follows_failover(deployment: D
         await asyncio.sleep(120)
         assert lease.is_held
         deployment.announce()
-        await asyncio.sleep(FOLLOW_S)
+        await asyncio.sleep(FAILOVER_TIMEOUT_S)
         with pytest.raises((LeaseLostError, ServerUnreachable)):
             await lease.extend()
     finally:
@@ -202,45 +212,49 @@ async def test_continually_blocked_loop_locks_and_follows_failover(deployment: D
     assert await lease.release() is False
 
 
-async def test_drop_in_loses_lock_that_only_old_primary_has(deployment: Deployment) -> None:
+async def test_drop_in_loses_lock_that_only_old_primary_has(deployment: SentinelDeployment) -> None:
     lock = redispy.Lock(deployment.redis(), "n", timeout=30)
     await lock.acquire()
     assert await lock.owned()
     deployment.announce()
-    await asyncio.sleep(FOLLOW_S)
+    await asyncio.sleep(FAILOVER_TIMEOUT_S)
     assert not await lock.owned()
     with pytest.raises(LockNotOwnedError):
         await lock.extend(1)
 
 
-async def test_drop_in_rejects_late_grant_from_old_primary(deployment: Deployment) -> None:
+async def test_drop_in_rejects_late_grant_from_old_primary(deployment: SentinelDeployment) -> None:
     redis = deployment.redis()
     await redispy.Lock(redis, "before", timeout=30).acquire()
     deployment.old.pause()
     deployment.announce()
-    deployment.loop.call_later(FOLLOW_S, deployment.old.resume)
+    deployment.loop.call_later(FAILOVER_TIMEOUT_S, deployment.old.resume)
     await redispy.Lock(redis, "after", timeout=30).acquire()
     assert await has_granted(deployment.new, "after")
 
 
-async def test_late_extension_on_borrowed_connection_is_rejected(deployment: Deployment) -> None:
+async def test_late_extension_on_borrowed_connection_is_rejected(
+    deployment: SentinelDeployment,
+) -> None:
     proxy = await deployment.stack.enter_async_context(ChaosProxy(deployment.old.port))
     for sentinel in deployment.sentinels:
         sentinel.primary_port = proxy.port
     async with LockClient(deployment.redis(), request_timeout=8) as locks:
         lease = await locks.lock("n", ttl=60).acquire()
         await lease.extend()
-        wire.stall(proxy, "acquire")  # From now on, requests bypass the shared connection.
+        traffic.stall_replies(
+            proxy, "acquire"
+        )  # From now on, requests bypass the shared connection.
         with pytest.raises(ServerUnreachable):
             await locks.lock("other").acquire(wait_timeout=0.1)
-        delay = proxy.delay_replies(FOLLOW_S, wire.sha("extend"))
+        delay = proxy.delay_replies(FAILOVER_TIMEOUT_S, traffic.original_script_sha("extend"))
         deployment.announce()
         with pytest.raises(LeaseLostError):
             await lease.extend()
         assert delay.hits == 1
 
 
-async def test_waiter_and_subscriber_move_to_new_primary(deployment: Deployment) -> None:
+async def test_waiter_and_subscriber_move_to_new_primary(deployment: SentinelDeployment) -> None:
     locks = await deployment.locks()
     async with (
         LockClient.from_url(deployment.old.url) as on_old,
@@ -249,76 +263,80 @@ async def test_waiter_and_subscriber_move_to_new_primary(deployment: Deployment)
     ):
         async with on_new.lock("n"):
             waiting = asyncio.create_task(locks.lock("n").acquire())
-            await until(lambda: hears(locks))
+            await wait_until(lambda: has_subscription(locks))
             deployment.announce(1, 2)
-            await asyncio.sleep(FOLLOW_S)
+            await asyncio.sleep(FAILOVER_TIMEOUT_S)
             assert len(deployment.old.connections) == 1  # That of `on_old`.
         released_at = time.monotonic()
         await (await waiting).release()
         assert time.monotonic() - released_at == approx_s(0)
 
 
-async def test_failover_leader_overrules_faster_stale_majority(deployment: Deployment) -> None:
+async def test_failover_leader_overrules_faster_stale_majority(
+    deployment: SentinelDeployment,
+) -> None:
     locks = await deployment.locks()
-    await use(locks, "before")
+    await acquire_and_release(locks, "before")
     leader = deployment.sentinels[2]
     leader.promoted_port, leader.epoch, leader.delay_s = deployment.new.port, 1, 0.1
     leader.flags = "master,s_down,o_down"
-    await asyncio.sleep(FOLLOW_S)
-    await use(locks, "after")
+    await asyncio.sleep(FAILOVER_TIMEOUT_S)
+    await acquire_and_release(locks, "after")
     assert await has_granted(deployment.new, "after")
 
 
-async def test_stale_minority_does_not_undo_failover(deployment: Deployment) -> None:
+async def test_stale_minority_does_not_undo_failover(deployment: SentinelDeployment) -> None:
     deployment.announce(1, 2)
     locks = await deployment.locks()
-    await use(locks, "before")
+    await acquire_and_release(locks, "before")
     for sentinel in deployment.sentinels[1:]:
         sentinel.kill()
     await asyncio.sleep(5)
-    await use(locks, "after")
+    await acquire_and_release(locks, "after")
     assert await has_granted(deployment.new, "after")
 
 
-@pytest.mark.parametrize(("dead", "within_s"), [(0, FOLLOW_S), (1, 4), (2, 62)])
+@pytest.mark.parametrize(("dead", "within_s"), [(0, FAILOVER_TIMEOUT_S), (1, 4), (2, 62)])
 async def test_reconfigured_service_is_followed_despite_lower_epoch(
-    deployment: Deployment, dead: int, within_s: float
+    deployment: SentinelDeployment, dead: int, within_s: float
 ) -> None:
     for sentinel in deployment.sentinels:
         sentinel.epoch = 7
     locks = await deployment.locks()
-    await use(locks, "before")
+    await acquire_and_release(locks, "before")
     for sentinel in deployment.sentinels[:dead]:
         sentinel.freeze()
     deployment.announce()
     await asyncio.sleep(within_s)
-    await use(locks, "after")
+    await acquire_and_release(locks, "after")
     assert await has_granted(deployment.new, "after")
 
 
-async def test_sentinel_subclass_can_translate_addresses(deployment: Deployment) -> None:
+async def test_sentinel_subclass_can_translate_addresses(deployment: SentinelDeployment) -> None:
     class BehindNat(Sentinel):
         async def discover_master(self, service_name: str) -> tuple[str, int]:
             host, port = await super().discover_master(service_name)
             return host, {deployment.old.port: deployment.new.port}[port]
 
-    await use(await deployment.locks(kind=BehindNat), "translated")
+    await acquire_and_release(await deployment.locks(kind=BehindNat), "translated")
     assert await has_granted(deployment.new, "translated")
 
 
-async def test_min_other_sentinels_is_respected(deployment: Deployment) -> None:
+async def test_min_other_sentinels_is_respected(deployment: SentinelDeployment) -> None:
     locks = await deployment.locks(min_other_sentinels=3)
     with pytest.raises(ServerUnreachable, match="no Sentinel named a primary"):
         await locks.lock("n").try_acquire()
 
 
-async def test_sentinels_are_polled_twice_a_second_until_close(deployment: Deployment) -> None:
+async def test_sentinels_are_polled_twice_a_second_until_close(
+    deployment: SentinelDeployment,
+) -> None:
     locks = await deployment.locks()
-    await use(locks, "n")
+    await acquire_and_release(locks, "n")
     await asyncio.sleep(0.25)
     before = deployment.sentinels[0].queries
     for _ in range(10):
-        await use(locks, "n")
+        await acquire_and_release(locks, "n")
         await asyncio.sleep(0.2)
     await locks.aclose()
     await asyncio.sleep(2)

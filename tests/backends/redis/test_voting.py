@@ -11,15 +11,15 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.support import leaks
-from tests.support.internals import _GRACE_S, Outcome, Round, Tally
+from tests.support.internals import _GRACE_S, VoteOutcome, VoteTally, VotingRound
 
-NODES = range(3, 10)
+NODE_COUNTS = range(3, 10)
 
-WITHIN_S = 2.0
+TIMEOUT_S = 2.0
 """The bound of every round here, on a clock that jumps from timer to timer."""
 
 
-class Votes(NamedTuple):
+class VoteCounts(NamedTuple):
     """How many of *nodes* voted how; the others are pending."""
 
     nodes: int
@@ -27,14 +27,14 @@ class Votes(NamedTuple):
     no: int
     failed: int
 
-    def completions(self) -> Iterator[Votes]:
+    def completions(self) -> Iterator[VoteCounts]:
         """Every way in which the pending ones may still vote."""
         pending = self.nodes - self.yes - self.no - self.failed
         for yes, no in itertools.product(range(pending + 1), repeat=2):
             if (failed := pending - yes - no) >= 0:
-                yield Votes(self.nodes, self.yes + yes, self.no + no, self.failed + failed)
+                yield VoteCounts(self.nodes, self.yes + yes, self.no + no, self.failed + failed)
 
-    def verdict(self) -> Outcome:
+    def verdict(self) -> VoteOutcome:
         """What these votes say, by the words of the design; who is pending has said nothing."""
         if 2 * self.yes > self.nodes:
             return "yes"
@@ -46,38 +46,38 @@ class Votes(NamedTuple):
 # The tally.
 
 
-@pytest.mark.parametrize("nodes", NODES)
+@pytest.mark.parametrize("nodes", NODE_COUNTS)
 def test_tally_is_settled_where_no_vote_to_come_can_change_it_and_nowhere_else(nodes: int) -> None:
     """Exhaustive, against every completion; then the outcome is the one that all of them have."""
     settled_early = 0
     for counts in itertools.product(range(nodes + 1), repeat=3):
         if sum(counts) > nodes:
             continue
-        votes = Votes(nodes, *counts)
-        tally = Tally(nodes)
+        votes = VoteCounts(nodes, *counts)
+        tally = VoteTally(nodes)
         tally.yes, tally.no, tally.failed = counts
         assert tally.outcome == votes.verdict(), votes
         possible = {completed.verdict() for completed in votes.completions()}
-        assert tally.is_settled == (len(possible) == 1), (votes, possible)
-        assert not tally.is_settled or {tally.outcome} == possible, votes
-        settled_early += tally.is_settled and sum(counts) < nodes
+        assert tally.is_decided == (len(possible) == 1), (votes, possible)
+        assert not tally.is_decided or {tally.outcome} == possible, votes
+        settled_early += tally.is_decided and sum(counts) < nodes
     assert settled_early > 0
 
 
-@pytest.mark.parametrize("nodes", NODES)
+@pytest.mark.parametrize("nodes", NODE_COUNTS)
 def test_tally_majorities_always_share_a_node(nodes: int) -> None:
     """And as many as block leave no majority, while one less does."""
-    tally = Tally(nodes)
+    tally = VoteTally(nodes)
     assert 2 * tally.majority > nodes
     assert 2 * (tally.majority - 1) <= nodes
-    assert nodes - tally.blocking < tally.majority
-    assert nodes - (tally.blocking - 1) >= tally.majority
+    assert nodes - tally.blocking_count < tally.majority
+    assert nodes - (tally.blocking_count - 1) >= tally.majority
 
 
 # The round, on a clock that does not wait.
 
 
-class Jumping(asyncio.SelectorEventLoop):
+class VirtualTimeLoop(asyncio.SelectorEventLoop):
     """Its clock stands still while anything can run, then jumps to the next timer."""
 
     instant = 1000.0
@@ -93,18 +93,18 @@ class Jumping(asyncio.SelectorEventLoop):
         super()._run_once()  # type: ignore[misc]
 
 
-def play(scene: Callable[[Jumping], Awaitable[None]]) -> None:
+def run_on_virtual_clock(scene: Callable[[VirtualTimeLoop], Awaitable[None]]) -> None:
     """Run *scene* on such a clock; no timer and no task may be left."""
 
     async def run() -> None:
         loop = asyncio.get_running_loop()
-        assert isinstance(loop, Jumping)
+        assert isinstance(loop, VirtualTimeLoop)
         await scene(loop)
         await asyncio.sleep(0)
-        assert leaks.timers() == []
-        assert not leaks.tasks()
+        assert leaks.pending_timers() == []
+        assert not leaks.count_tasks()
 
-    with asyncio.Runner(loop_factory=Jumping) as runner:
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(run())
 
 
@@ -112,56 +112,58 @@ REFUSED = RuntimeError("refused")
 YES, NO, FAILS = True, False, None
 
 
-class Course(NamedTuple):
+class VotingScenario(NamedTuple):
     """Who says what after how many seconds, in the order of the nodes; the others are silent."""
 
     said: Sequence[tuple[float, bool | None]]
-    outcome: Outcome
+    outcome: VoteOutcome
     took_s: float
     wants_all: bool = False
     nodes: int = 5
 
 
-COURSES = {
-    "at the majority, not at the slowest": Course(
+SCENARIOS = {
+    "at the majority, not at the slowest": VotingScenario(
         [(0.003, YES), (1.0, YES), (0.001, YES), (1.0, YES), (0.002, YES)], "yes", 0.003
     ),
-    "when no majority is possible any more": Course([(0.01, NO)] * 3, "no", 0.01),
-    "at once where too many have failed": Course([(0, FAILS)] * 3, "unreachable", 0),
-    "with its time without a majority of answers": Course(
-        [(0.01, YES)] * 2, "unreachable", WITHIN_S
+    "when no majority is possible any more": VotingScenario([(0.01, NO)] * 3, "no", 0.01),
+    "at once where too many have failed": VotingScenario([(0, FAILS)] * 3, "unreachable", 0),
+    "with its time without a majority of answers": VotingScenario(
+        [(0.01, YES)] * 2, "unreachable", TIMEOUT_S
     ),
     # A majority has answered without deciding: one hung node cannot take all of the time.
     **{
-        f"as long again and a moment after {after_s} s, {outcome}": Course(
+        f"as long again and a moment after {after_s} s, {outcome}": VotingScenario(
             [(after_s, YES)] * 2 + [(after_s, outcome == "yes")] * 2,
             outcome,
-            min(2 * after_s + _GRACE_S, WITHIN_S),
+            min(2 * after_s + _GRACE_S, TIMEOUT_S),
             wants_all=outcome == "yes",
         )
         for after_s in (0.001, 0.2, 0.95, 1.5)
         for outcome in ("yes", "undecided")
     },
     # A second answer in that time does not add to it.
-    "once after the first answers": Course(
+    "once after the first answers": VotingScenario(
         [(0.05, YES), (0.1, YES), (0.05, NO), (0.15, NO), (9, YES)], "undecided", 0.2 + _GRACE_S
     ),
-    "when a straggler decides": Course(
+    "when a straggler decides": VotingScenario(
         [(0.05, YES), (0.1, YES), (0.05, NO), (0.15, NO), (0.25, YES)], "yes", 0.25
     ),
-    "with the last if it wants all": Course(
+    "with the last if it wants all": VotingScenario(
         [(0, YES), (0, YES), (0.1, FAILS)], "yes", 0.1, wants_all=True, nodes=3
     ),
 }
 
 
-@pytest.mark.parametrize("ends", COURSES)
+@pytest.mark.parametrize("ends", SCENARIOS)
 def test_round_ends(ends: str) -> None:
     """What comes afterwards changes nothing: somebody has acted on the outcome."""
-    course = COURSES[ends]
+    course = SCENARIOS[ends]
 
-    async def scene(loop: Jumping) -> None:
-        round_: Round[str] = Round(course.nodes, WITHIN_S, wants_all=course.wants_all)
+    async def scene(loop: VirtualTimeLoop) -> None:
+        round_: VotingRound[str] = VotingRound(
+            course.nodes, TIMEOUT_S, wait_for_all=course.wants_all
+        )
         began_at = loop.time()
         for node, (seconds, says) in enumerate(course.said):
             if says is FAILS:
@@ -169,51 +171,51 @@ def test_round_ends(ends: str) -> None:
             else:
                 vote = partial(round_.vote, node, f"of {node}", is_yes=says)
                 loop.call_later(seconds, vote)
-        assert await round_.settled() == course.outcome
+        assert await round_.wait() == course.outcome
         assert loop.time() - began_at == pytest.approx(course.took_s)
         tally = dict(vars(round_.tally))
         for _ in range(2):
             assert vars(round_.tally) == tally
             in_time = [n for n, (seconds, _) in enumerate(course.said) if seconds <= course.took_s]
             fail = {node for node in in_time if course.said[node][1] is FAILS}
-            assert round_.troubles == dict.fromkeys(fail, REFUSED)
-            assert round_.answers == {node: f"of {node}" for node in in_time if node not in fail}
-            assert set(round_.of(is_yes=True)) == {n for n in in_time if course.said[n][1]}
+            assert round_.errors == dict.fromkeys(fail, REFUSED)
+            assert round_.replies == {node: f"of {node}" for node in in_time if node not in fail}
+            assert set(round_.get_replies(is_yes=True)) == {n for n in in_time if course.said[n][1]}
             await asyncio.sleep(10)
 
-    play(scene)
+    run_on_virtual_clock(scene)
 
 
 def test_round_that_is_cancelled_leaves_no_timer_and_hears_no_more() -> None:
-    async def scene(_: Jumping) -> None:
-        round_: Round[str] = Round(5, WITHIN_S)
+    async def scene(_: VirtualTimeLoop) -> None:
+        round_: VotingRound[str] = VotingRound(5, TIMEOUT_S)
         round_.vote(0, "granted", is_yes=True)
-        task = asyncio.create_task(round_.settled())
+        task = asyncio.create_task(round_.wait())
         await asyncio.sleep(0.1)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
         for node in range(1, 5):
             round_.vote(node, "granted", is_yes=True)
-        assert list(round_.answers) == [0]
+        assert list(round_.replies) == [0]
 
-    play(scene)
+    run_on_virtual_clock(scene)
 
 
 def test_round_whose_timer_is_late_takes_what_came_meanwhile() -> None:
     """The loop stood still, not the nodes: their replies are read in the turns that follow."""
 
-    async def scene(loop: Jumping) -> None:
-        round_: Round[str] = Round(3, WITHIN_S)
-        loop.instant += 2 * WITHIN_S
+    async def scene(loop: VirtualTimeLoop) -> None:
+        round_: VotingRound[str] = VotingRound(3, TIMEOUT_S)
+        loop.instant += 2 * TIMEOUT_S
         await asyncio.sleep(0)
         for node in range(2):
             loop.call_soon(partial(round_.vote, node, "granted", is_yes=True))
-        assert await round_.settled() == "yes"
-        silent: Round[str] = Round(3, WITHIN_S)
-        loop.instant += 2 * WITHIN_S
+        assert await round_.wait() == "yes"
+        silent: VotingRound[str] = VotingRound(3, TIMEOUT_S)
+        loop.instant += 2 * TIMEOUT_S
         late_at = loop.time()
-        assert await silent.settled() == "unreachable"
-        assert loop.time() - late_at < WITHIN_S / 2  # Once, and not for long.
+        assert await silent.wait() == "unreachable"
+        assert loop.time() - late_at < TIMEOUT_S / 2  # Once, and not for long.
 
-    play(scene)
+    run_on_virtual_clock(scene)

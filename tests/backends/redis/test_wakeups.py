@@ -13,19 +13,25 @@ from redis.asyncio import Redis
 from aiodlock import LeaseLostError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.mutation.mutant import sha_of
-from tests.support.holders import hears
+from tests.mutation.mutant import script_sha
+from tests.support.holders import has_subscription
 from tests.support.internals import _keys
-from tests.support.polling import until
+from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
-from tests.support.redis import traffic as wire
-from tests.support.redis.script_driver import A, ByHand, D, World, client_id
+from tests.support.redis import traffic
+from tests.support.redis.script_driver import (
+    TOKEN_A,
+    TOKEN_D,
+    ScriptDriver,
+    ScriptHarness,
+    parse_client_id,
+)
 from tests.support.virtual.loop import VirtualLoop
 from tests.support.virtual.redis import VirtualServer
 
 
 @asynccontextmanager
-async def woken(within_s: float = 0.01) -> AsyncIterator[None]:
+async def assert_woken_promptly(within_s: float = 0.01) -> AsyncIterator[None]:
     """What happens inside is no timer's doing: with ttl 30 a poll comes every 1.8 to 2 s."""
     started = time.monotonic()
     yield
@@ -37,17 +43,17 @@ async def is_subscribed(redis: Redis) -> bool:
     return any(subscribers for _, subscribers in await redis.pubsub_numsub(*channels))
 
 
-async def test_waiter_whose_message_overtakes_the_reply_polls_again(world: World) -> None:
+async def test_waiter_whose_message_overtakes_the_reply_polls_again(harness: ScriptHarness) -> None:
     """A wake-up that arrives during a poll is not lost when that poll is refused."""
-    await world.name.granted(A)
-    before = world.proxy.requests["EVALSHA"]
-    late = world.proxy.delay_replies(0.3, sha_of("acquire"), n=1)
-    waiting = await world.waiter()
+    await harness.driver.expect_granted(TOKEN_A)
+    before = harness.proxy.requests["EVALSHA"]
+    late = harness.proxy.delay_replies(0.3, script_sha("acquire"), n=1)
+    waiting = await harness.start_waiter()
     assert late.hits == 1
-    await world.name.release(A)
-    async with woken(0.31):
+    await harness.driver.release(TOKEN_A)
+    async with assert_woken_promptly(0.31):
         lease = await waiting
-    assert world.proxy.requests["EVALSHA"] - before == 2
+    assert harness.proxy.requests["EVALSHA"] - before == 2
     await lease.release()
 
 
@@ -56,18 +62,18 @@ async def test_waiter_whose_lock_is_freed_before_it_subscribed_is_woken_by_that(
 ) -> None:
     """Case 045: the release falls between the failed poll and the subscription."""
     locks = make_client(proxy.url)
-    names = [ByHand(redis, f"name {n}") for n in range(10)]
+    names = [ScriptDriver(redis, f"name {n}") for n in range(10)]
     for name in names:
-        await name.granted(A)
+        await name.expect_granted(TOKEN_A)
     held_back = proxy.delay_requests(1.0, b"SUBSCRIBE")
     waiting = [asyncio.create_task(locks.lock(f"name {n}", ttl=30.0).acquire()) for n in range(10)]
-    await until(lambda: held_back.hits)
+    await wait_until(lambda: held_back.hits)
     assert not await is_subscribed(redis)
     # Each polls by itself with growing pauses meanwhile; nobody is told of these releases.
     await asyncio.sleep(0.9)
     for name in names:
-        await name.release(A)
-    await until(lambda: is_subscribed(redis))
+        await name.release(TOKEN_A)
+    await wait_until(lambda: is_subscribed(redis))
     async with asyncio.timeout(0.01):
         leases = await asyncio.gather(*waiting)
     for lease in leases:
@@ -75,19 +81,19 @@ async def test_waiter_whose_lock_is_freed_before_it_subscribed_is_woken_by_that(
 
 
 async def test_waiter_is_woken_where_its_address_leads_to_another_server(
-    world: World, virtual_loop: VirtualLoop
+    harness: ScriptHarness, virtual_loop: VirtualLoop
 ) -> None:
     """The old one is still there, and would keep the inbox: messages come from the new one only."""
     new = VirtualServer(virtual_loop)
     async with Redis.from_url(new.url, decode_responses=True) as redis:
-        world.proxy.server_port = new.port
-        world.proxy.kill_connections("commands")
-        moved = world._replace(name=ByHand(redis))
-        await moved.name.granted(A)
-        waiting = await moved.waiter()
-        await until(lambda: is_subscribed(redis), limit_s=0.06)
-        async with woken():
-            await moved.name.release(A)
+        harness.proxy.server_port = new.port
+        harness.proxy.kill_connections("commands")
+        moved = harness._replace(driver=ScriptDriver(redis))
+        await moved.driver.expect_granted(TOKEN_A)
+        waiting = await moved.start_waiter()
+        await wait_until(lambda: is_subscribed(redis), timeout_s=0.06)
+        async with assert_woken_promptly():
+            await moved.driver.release(TOKEN_A)
             await (await waiting).release()
 
 
@@ -102,22 +108,22 @@ async def test_inbox_that_connects_while_its_address_is_moved_follows(
 ) -> None:
     """At the old server it would hear nothing but what others publish there."""
     locks = make_client(f"{proxy.url}?protocol=3")
-    await ByHand(redis).granted(A)
+    await ScriptDriver(redis).expect_granted(TOKEN_A)
     assert await locks.lock("name").try_acquire() is None
-    (link,) = proxy._open()
+    (link,) = proxy._find_open()
     connecting = proxy.delay_requests(0.3, step)
     new = VirtualServer(virtual_loop)
     async with Redis.from_url(new.url, decode_responses=True) as moved:
-        await ByHand(moved).granted(A)
+        await ScriptDriver(moved).expect_granted(TOKEN_A)
         waiting = asyncio.create_task(locks.lock("name").acquire())
-        await until(lambda: connecting.hits)
+        await wait_until(lambda: connecting.hits)
         proxy.server_port = new.port
         link.reset()
-        await until(lambda: is_subscribed(moved), limit_s=1)
+        await wait_until(lambda: is_subscribed(moved), timeout_s=1)
         assert not await is_subscribed(redis)
-        await ByHand(moved).release(A)
+        await ScriptDriver(moved).release(TOKEN_A)
         await (await waiting).release()
-    assert wire.warnings_of(caplog) == []
+    assert traffic.logged_warnings(caplog) == []
 
 
 async def test_inbox_does_not_stay_where_requests_no_longer_go(
@@ -125,96 +131,98 @@ async def test_inbox_does_not_stay_where_requests_no_longer_go(
 ) -> None:
     """It could connect to the old server; requests hung, and went to the new one a second later."""
     locks = make_client(f"{proxy.url}?protocol=3", request_timeout=4)
-    await ByHand(redis).granted(A)
+    await ScriptDriver(redis).expect_granted(TOKEN_A)
     waiting = asyncio.create_task(locks.lock("name").acquire())
-    await until(lambda: is_subscribed(redis))
+    await wait_until(lambda: is_subscribed(redis))
     hanging = proxy.delay_requests(3, b"HELLO")
     proxy.kill_connections()
-    await until(lambda: hanging.hits)
+    await wait_until(lambda: hanging.hits)
     new = VirtualServer(virtual_loop)
     async with Redis.from_url(new.url, decode_responses=True) as moved:
-        await ByHand(moved).granted(A)
+        await ScriptDriver(moved).expect_granted(TOKEN_A)
         await asyncio.sleep(0.5)  # An inbox would subscribe now.
         proxy.server_port = new.port
-        await until(lambda: is_subscribed(moved), limit_s=1)
+        await wait_until(lambda: is_subscribed(moved), timeout_s=1)
         assert not await is_subscribed(redis)
-        await ByHand(moved).release(A)
+        await ScriptDriver(moved).release(TOKEN_A)
         await (await waiting).release()
 
 
 @pytest.mark.parametrize("how", ["reset", "silent"])
 async def test_waiter_of_the_client_whose_release_is_not_answered_is_woken(
-    world: World, how: str
+    harness: ScriptHarness, how: str
 ) -> None:
     """No message is sent to it, for the reply names it; and the reply is lost."""
-    lease = await world.locks.lock("name").acquire()
-    waiting = await world.waiter()
-    messages = world.proxy.drop_messages()
+    lease = await harness.locks.lock("name").acquire()
+    waiting = await harness.start_waiter()
+    messages = harness.proxy.drop_messages()
     if how == "reset":
-        lost = world.proxy.drop_replies(1, sha_of("release"), close=True)
+        lost = harness.proxy.drop_replies(1, script_sha("release"), close=True)
     else:
-        lost = world.proxy.delay_replies(0.5, sha_of("release"), n=1)
+        lost = harness.proxy.delay_replies(0.5, script_sha("release"), n=1)
         releasing = asyncio.create_task(lease.release())
-        await until(lambda: lost.hits)
+        await wait_until(lambda: lost.hits)
         releasing.cancel()  # nobody waits for the reply
-    async with woken(0.06 if how == "reset" else 0.51):
+    async with assert_woken_promptly(0.06 if how == "reset" else 0.51):
         if how == "reset":
             assert await lease.release() is False  # the second copy, which found it gone
         await (await waiting).release()
     assert (lost.hits, messages.hits) == (1, 0)
 
 
-async def test_waiter_of_the_releasing_client_is_woken_by_the_reply(world: World) -> None:
+async def test_waiter_of_the_releasing_client_is_woken_by_the_reply(harness: ScriptHarness) -> None:
     """No message is sent: the only requests are the release and the confirmation."""
-    lease = await world.locks.lock("name").acquire()
-    waiting = await world.waiter()
-    messages = world.proxy.drop_messages()
-    before = world.proxy.requests["EVALSHA"]
-    async with woken():
+    lease = await harness.locks.lock("name").acquire()
+    waiting = await harness.start_waiter()
+    messages = harness.proxy.drop_messages()
+    before = harness.proxy.requests["EVALSHA"]
+    async with assert_woken_promptly():
         await lease.release()
         lease = await waiting
-    assert world.proxy.requests["EVALSHA"] - before == 2
+    assert harness.proxy.requests["EVALSHA"] - before == 2
     assert messages.hits == 0
     await lease.release()
 
 
 @pytest.mark.parametrize("alive_ms", [0, 6_000])
 async def test_head_of_a_lock_freed_by_nobody_is_woken_by_any_poll(
-    world: World, alive_ms: int
+    harness: ScriptHarness, alive_ms: int
 ) -> None:
     """The lock expired, or a foreign client deleted it; another's poll hands it to the head."""
-    await world.name.granted(A)
-    waiting = await world.waiter()
-    await world.name.let_expire()
-    async with woken():
-        await world.name.refused(D, alive_ms=alive_ms)
+    await harness.driver.expect_granted(TOKEN_A)
+    waiting = await harness.start_waiter()
+    await harness.driver.expire_lock()
+    async with assert_woken_promptly():
+        await harness.driver.expect_refused(TOKEN_D, waiter_ttl_ms=alive_ms)
         await (await waiting).release()
 
 
-async def test_head_handed_the_lock_by_a_poll_of_its_own_client_is_woken(world: World) -> None:
+async def test_head_handed_the_lock_by_a_poll_of_its_own_client_is_woken(
+    harness: ScriptHarness,
+) -> None:
     """By the reply to that poll, though the message is lost."""
-    world.proxy.drop_messages()
-    await world.name.granted(A)
-    waiting = await world.waiter()
-    await world.name.let_expire()
-    async with woken():
-        assert await world.locks.lock("name").try_acquire() is None
+    harness.proxy.drop_messages()
+    await harness.driver.expect_granted(TOKEN_A)
+    waiting = await harness.start_waiter()
+    await harness.driver.expire_lock()
+    async with assert_woken_promptly():
+        assert await harness.locks.lock("name").try_acquire() is None
         await (await waiting).release()
 
 
 @pytest.mark.parametrize("call", ["acquire", "extend", "release"])
 async def test_waiter_that_holds_and_was_not_told_is_woken_by_a_reply_to_another(
-    world: World, call: str
+    harness: ScriptHarness, call: str
 ) -> None:
     """A "not mine" reply names the holder: it is a waiter of ours, so it polls."""
-    world.proxy.drop_messages()
-    lease = await world.locks.lock("name", ttl=30.0).acquire()
-    waiting = await world.waiter()
-    (token,) = (await world.name.state()).queue
-    await world.name.hand_over(lease.owner_token, token)  # an operator breaks the lock
-    async with woken():
+    harness.proxy.drop_messages()
+    lease = await harness.locks.lock("name", ttl=30.0).acquire()
+    waiting = await harness.start_waiter()
+    (token,) = (await harness.driver.state()).queue
+    await harness.driver.hand_off(lease.owner_token, token)  # an operator breaks the lock
+    async with assert_woken_promptly():
         if call == "acquire":
-            assert await world.locks.lock("name").try_acquire() is None
+            assert await harness.locks.lock("name").try_acquire() is None
         elif call == "extend":
             with pytest.raises(LeaseLostError):
                 await lease.extend()
@@ -224,44 +232,46 @@ async def test_waiter_that_holds_and_was_not_told_is_woken_by_a_reply_to_another
     await lease.release()
 
 
-GARBAGE = {
+INVALID_MESSAGES = {
     "nothing": "",
-    "an unknown token": D,
+    "an unknown token": TOKEN_D,
     "5000 digits": "9" * 5000,
     "no UTF-8": b"\xff\xfe",
 }
 
 
-@pytest.mark.parametrize("garbage", GARBAGE.values(), ids=GARBAGE)
+@pytest.mark.parametrize("garbage", INVALID_MESSAGES.values(), ids=INVALID_MESSAGES)
 async def test_waiter_hears_the_next_message_after_one_that_is_garbage(
-    world: World, garbage: str | bytes
+    harness: ScriptHarness, garbage: str | bytes
 ) -> None:
     """Anybody may publish on an inbox: what is no hand-off changes nothing."""
-    await world.name.granted(A)
-    waiting = await world.waiter()
-    (token,) = (await world.name.state()).queue
-    channel = _keys.inbox_of("aiodlock:", client_id(token))
-    assert await world.name.redis.publish(channel, garbage) == 1
-    before = world.proxy.requests["EVALSHA"]
-    async with woken():
-        await world.name.release(A)
+    await harness.driver.expect_granted(TOKEN_A)
+    waiting = await harness.start_waiter()
+    (token,) = (await harness.driver.state()).queue
+    channel = _keys.build_channel("aiodlock:", parse_client_id(token))
+    assert await harness.driver.redis.publish(channel, garbage) == 1
+    before = harness.proxy.requests["EVALSHA"]
+    async with assert_woken_promptly():
+        await harness.driver.release(TOKEN_A)
         lease = await waiting
-    assert world.proxy.requests["EVALSHA"] == before + 1
+    assert harness.proxy.requests["EVALSHA"] == before + 1
     await lease.release()
 
 
-async def test_messages_with_guessed_tokens_cause_no_requests(world: World) -> None:
+async def test_messages_with_guessed_tokens_cause_no_requests(harness: ScriptHarness) -> None:
     """Logs show the holder and its channel, but not the random part of an owner token."""
-    await world.name.granted(A)
-    waiting = await world.waiter()
-    (token,) = (await world.name.state()).queue
-    world.proxy.requests.clear()
-    inbox = _keys.inbox_of("aiodlock:", client_id(token))
+    await harness.driver.expect_granted(TOKEN_A)
+    waiting = await harness.start_waiter()
+    (token,) = (await harness.driver.state()).queue
+    harness.proxy.requests.clear()
+    inbox = _keys.build_channel("aiodlock:", parse_client_id(token))
     for number in range(20):
-        assert await world.name.redis.publish(inbox, f"{token.rpartition(':')[0]}:{number}") == 1
+        assert (
+            await harness.driver.redis.publish(inbox, f"{token.rpartition(':')[0]}:{number}") == 1
+        )
     await asyncio.sleep(1)
-    assert not world.proxy.requests
-    await world.name.release(A)
+    assert not harness.proxy.requests
+    await harness.driver.release(TOKEN_A)
     await (await waiting).release()
 
 
@@ -271,36 +281,38 @@ async def test_what_others_have_pushed_is_no_subscription(
 ) -> None:
     """An invalidation, sent there by CLIENT TRACKING while SUBSCRIBE is on its way."""
     locks = make_client(f"{proxy.url}?protocol=3", request_timeout=60)
-    late = proxy.delay_requests(wire.FOR_EVER_S, b"SUBSCRIBE")
+    late = proxy.delay_requests(traffic.INDEFINITE_DELAY_S, b"SUBSCRIBE")
     async with (
         Redis.from_url(server.url, single_connection_client=True) as other,
         locks.lock("name"),
     ):
         waiting = asyncio.create_task(locks.lock("name").acquire())
-        await until(lambda: late.hits)
+        await wait_until(lambda: late.hits)
         (inbox,) = (client for client in await redis.client_list() if client["cmd"] == "hello")
-        await wire.command(other, "CLIENT", "TRACKING", "ON", "REDIRECT", inbox["id"], "BCAST")
+        await traffic.run_command(
+            other, "CLIENT", "TRACKING", "ON", "REDIRECT", inbox["id"], "BCAST"
+        )
         await other.set("cache", 1)
         for _ in range(3):  # A push would arrive before these round trips end.
             await locks.lock("name").inspect()
-        assert not hears(locks)
+        assert not has_subscription(locks)
     await (await waiting).release()
 
 
 async def test_waiter_on_a_foreign_lock_without_a_ttl_gets_it_when_it_goes(
-    world: World, caplog: pytest.LogCaptureFixture
+    harness: ScriptHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Case 059: Its release wakes nobody; it is warned of, once."""
-    await world.name.redis.set(world.name.keys.lock, "another library's")
-    before = world.proxy.requests["EVALSHA"]
-    waiting = await world.waiter(ttl=0.5)
-    await until(lambda: world.proxy.requests["EVALSHA"] - before >= 4)
+    await harness.driver.redis.set(harness.driver.keys.lock, "another library's")
+    before = harness.proxy.requests["EVALSHA"]
+    waiting = await harness.start_waiter(ttl=0.5)
+    await wait_until(lambda: harness.proxy.requests["EVALSHA"] - before >= 4)
     assert not waiting.done()
-    await world.name.let_expire()
+    await harness.driver.expire_lock()
     started = time.monotonic()
     lease = await waiting
     assert time.monotonic() - started < 1 / 3 + 0.001
-    (warning,) = wire.warnings_of(caplog)
+    (warning,) = traffic.logged_warnings(caplog)
     assert "without a TTL" in warning
     assert "another library's" in warning
     await lease.release()

@@ -7,22 +7,25 @@ from typing import Any
 import pytest
 
 from aiodlock import LockClient
-from tests.support.cli_runner import waiting
-from tests.support.servers.zookeeper import ensemble, leader_of, url_of
+from tests.support.cli_runner import queued_waiter
+from tests.support.servers.zookeeper import ensemble_url, start_ensemble, wait_for_leader
 
 pytestmark = pytest.mark.deep
 
 
 async def test_lease_and_queue_outlive_the_leader() -> None:
-    with ensemble() as servers:
-        url = url_of(servers).replace("//", "//me:secret@")
+    with start_ensemble() as servers:
+        url = ensemble_url(servers).replace("//", "//me:secret@")
         ours, others = (LockClient.from_url(url, request_timeout=30) for _ in range(2))
         async with ours, others:
-            store: Any = ours._bound().store
-            assert "failover" in dict(await store.examine(ttl=30, within=30))
+            store: Any = ours._get_runtime().backend
+            assert "failover" in dict(await store.diagnose(ttl=30, timeout=30))
             lease = await ours.lock("a").acquire()
-            async with waiting(others.lock("a")) as first, waiting(ours.lock("a")) as second:
-                leader_of(servers).kill()
+            async with (
+                queued_waiter(others.lock("a")) as first,
+                queued_waiter(ours.lock("a")) as second,
+            ):
+                wait_for_leader(servers).kill()
                 assert await lease.extend() > 0
                 assert not first.done()
                 assert await lease.release() is True

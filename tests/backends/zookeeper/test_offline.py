@@ -13,7 +13,7 @@ from tests.support.virtual.loop import VirtualLoop
 URL = "zookeeper://me:secret@127.0.0.1"
 
 
-async def work(lease: Lease) -> None:
+async def fail_if_called(lease: Lease) -> None:
     pytest.fail("it ran")
 
 
@@ -33,7 +33,7 @@ def test_path_that_zookeeper_would_refuse_is_refused_at_once(path: str) -> None:
         lambda locks: locks.once("a", keep=1),
         lambda locks: locks.adopt("a"),
         lambda locks: locks.lock("a", hold_at_least=1),
-        lambda locks: locks.run("a", work, every=1),
+        lambda locks: locks.run("a", fail_if_called, every=1),
     ],
 )
 def test_what_it_lacks_is_refused_with_a_sentence(make: Callable[[LockClient], object]) -> None:

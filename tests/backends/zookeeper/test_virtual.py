@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from aiodlock import LockClient, NotAllowedError
-from tests.support.cli_runner import waiting
+from tests.support.cli_runner import queued_waiter
 from tests.support.dns import fake_dns, route_by_address
-from tests.support.internals import _zk_line
-from tests.support.internals import _zk_wire as wire
+from tests.support.internals import _zk_lock_queue
+from tests.support.internals import _zk_protocol as wire
 
 A, B, DOWN = "10.0.0.1", "10.0.0.2", "10.0.0.3"
 SASL_REQUIRED = -124
@@ -31,18 +31,28 @@ class FakeEnsemble:
     errors: dict[str, int] = field(default_factory=dict)
     lock_requests: int = 0
 
-    def handle(self, request: wire.Reply) -> bytes:
-        operation = request.number()
-        if operation not in (wire._CREATE, wire._CHILDREN, wire._DELETE, wire._SET, wire._EXISTS):
+    def handle(self, request: wire.ReplyReader) -> bytes:
+        operation = request.read_int()
+        if operation not in (
+            wire._CREATE,
+            wire._GET_CHILDREN,
+            wire._DELETE,
+            wire._SET_DATA,
+            wire._EXISTS,
+        ):
             return b""
         self.lock_requests += 1
-        name, stat = request.text().rpartition("/")[2], struct.pack(">qqq", 1, 1, 0)
+        name, stat = request.read_string().rpartition("/")[2], struct.pack(">qqq", 1, 1, 0)
         if operation == wire._CREATE:
             self.znodes.append(f"{name}{self.lock_requests:010}")
-            return wire.pack(self.znodes[-1]) + stat
+            return wire.pack_fields(self.znodes[-1]) + stat
         if operation == wire._DELETE and name in self.znodes:
             self.znodes.remove(name)
-        return wire.pack(len(self.znodes), *self.znodes) if operation == wire._CHILDREN else stat
+        return (
+            wire.pack_fields(len(self.znodes), *self.znodes)
+            if operation == wire._GET_CHILDREN
+            else stat
+        )
 
 
 class FakeConnection(asyncio.Protocol):
@@ -55,14 +65,19 @@ class FakeConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         while data and self._ip not in self._ensemble.frozen:
             end = 4 + int.from_bytes(data[:4])
-            request, data = wire.Reply(data[4:end]), data[end:]
+            request, data = wire.ReplyReader(data[4:end]), data[end:]
             if self._has_session:
                 error = self._ensemble.errors.get(self._ip, 0)
-                response = wire.pack(request.number(), 0, 0, error) + self._ensemble.handle(request)
+                response = wire.pack_fields(
+                    request.read_int(), 0, 0, error
+                ) + self._ensemble.handle(request)
             else:
-                request.take(12)  # The requested session timeout follows.
-                response, self._has_session = wire.pack(0, request.number(), 0, 1, bytes(16)), True
-            self._transport.write(wire.pack(response))
+                request.read_bytes(12)  # The requested session timeout follows.
+                response, self._has_session = (
+                    wire.pack_fields(0, request.read_int(), 0, 1, bytes(16)),
+                    True,
+                )
+            self._transport.write(wire.pack_fields(response))
 
 
 @pytest.fixture
@@ -74,7 +89,7 @@ async def fake(monkeypatch: pytest.MonkeyPatch) -> FakeEnsemble:
     return ensemble
 
 
-def client(hosts: str = A) -> LockClient:
+def create_client(hosts: str = A) -> LockClient:
     return LockClient.from_url(f"zookeeper://{hosts}")
 
 
@@ -82,7 +97,7 @@ def client(hosts: str = A) -> LockClient:
 async def test_frozen_server_costs_half_a_request_timeout(fake: FakeEnsemble, hosts: str) -> None:
     fake.frozen.add(A)
     started = time.monotonic()
-    async with client(hosts) as locks, locks.lock("a", wait_timeout=0):
+    async with create_client(hosts) as locks, locks.lock("a", wait_timeout=0):
         assert 1 < time.monotonic() - started < 1.003
 
 
@@ -91,7 +106,7 @@ async def test_host_name_is_resolved_again_on_reconnect(
     fake: FakeEnsemble, monkeypatch: pytest.MonkeyPatch, addresses: list[str]
 ) -> None:
     hosts = fake_dns(monkeypatch, {"moving": [A]})
-    async with client("moving") as locks, locks.lock("a") as lease:
+    async with create_client("moving") as locks, locks.lock("a") as lease:
         fake.frozen, hosts["moving"] = {A}, addresses
         await asyncio.sleep(40)
         assert lease.state == "held"
@@ -101,19 +116,19 @@ async def test_host_name_is_resolved_again_on_reconnect(
 async def test_refusal_by_one_server_is_not_permanent(fake: FakeEnsemble, hosts: str) -> None:
     fake.errors, fake.frozen = {A: SASL_REQUIRED}, {B}
     asyncio.get_running_loop().call_later(5, fake.frozen.clear)
-    async with client(hosts) as locks, locks.lock("a", wait_timeout=10) as lease:
+    async with create_client(hosts) as locks, locks.lock("a", wait_timeout=10) as lease:
         assert lease.is_held
 
 
 async def test_refusal_by_every_server_is_permanent(fake: FakeEnsemble) -> None:
     fake.errors = dict.fromkeys((A, B), SASL_REQUIRED)
-    async with client(f"{A},{B}") as locks:
+    async with create_client(f"{A},{B}") as locks:
         with pytest.raises(NotAllowedError, match="SASL"):
             await locks.lock("a").acquire()
 
 
 async def test_lease_is_at_risk_before_it_is_lost(fake: FakeEnsemble) -> None:
-    async with client() as locks:
+    async with create_client() as locks:
         lease = await locks.lock("a", ttl=2).acquire()
         fake.frozen.add(A)
         states = []
@@ -126,8 +141,8 @@ async def test_lease_is_at_risk_before_it_is_lost(fake: FakeEnsemble) -> None:
 async def test_waiter_in_a_long_queue_keeps_its_position_without_requests(
     fake: FakeEnsemble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_zk_line, "_FRESH_S", 10)  # As if thousands were waiting.
-    async with client() as locks, locks.lock("a"), waiting(locks.lock("a", ttl=1)):
+    monkeypatch.setattr(_zk_lock_queue, "_MAX_AGE_PER_ZNODE_S", 10)  # As if thousands were waiting.
+    async with create_client() as locks, locks.lock("a"), queued_waiter(locks.lock("a", ttl=1)):
         await asyncio.sleep(0.01)
         before = list(fake.znodes), fake.lock_requests
         await asyncio.sleep(5)

@@ -13,15 +13,15 @@ from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Self
 
-from tests.support.internals import _death_pact
-from tests.support.polling import until
+from tests.support.internals import _make_parent_death_hook
+from tests.support.polling import wait_until
 
 ROOT = Path(__file__).parents[3]
-LIMIT_S = 60.0
+PROCESS_TIMEOUT_S = 60.0
 """Far more than a program should take: a bound on hanging, not a measurement."""
 
 
-class Program:
+class PythonProcess:
     """``async with Program("-m", "json.tool") as program``; what is left of it is killed.
 
     It leads a session without a terminal, so that its children end with it.
@@ -63,22 +63,22 @@ class Program:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
 
-    async def says(self, text: str) -> str:
+    async def expect_line(self, text: str) -> str:
         """The next line with *text* in it; fails if there is none in time."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LIMIT_S):
-                async for line in self._rest():
+            async with asyncio.timeout(PROCESS_TIMEOUT_S):
+                async for line in self._read_lines():
                     if text in line:
                         return line
-        raise AssertionError(f"it did not say {text!r}:\n{self.text}")
+        raise AssertionError(f"it did not say {text!r}:\n{self.output}")
 
-    async def ends(self) -> int:
-        async with asyncio.timeout(LIMIT_S):
-            async for _ in self._rest():
+    async def wait_for_exit(self) -> int:
+        async with asyncio.timeout(PROCESS_TIMEOUT_S):
+            async for _ in self._read_lines():
                 pass
             return await self.process.wait()
 
-    async def _rest(self) -> AsyncIterator[str]:
+    async def _read_lines(self) -> AsyncIterator[str]:
         """Its lines from here on, each kept."""
         assert self.process.stdout is not None
         while line := (await self.process.stdout.readline()).decode():
@@ -86,7 +86,7 @@ class Program:
             yield self.lines[-1]
 
     @property
-    def text(self) -> str:
+    def output(self) -> str:
         return "\n".join(self.lines)
 
 
@@ -99,7 +99,7 @@ class WorkerProcess:
     async def spawn(self, *arguments: str) -> Self:
         """Start Python with *arguments*. The caller must call `stop` later."""
         self.process = await asyncio.create_subprocess_exec(
-            sys.executable, *arguments, cwd=ROOT, stdout=PIPE, preexec_fn=_death_pact()
+            sys.executable, *arguments, cwd=ROOT, stdout=PIPE, preexec_fn=_make_parent_death_hook()
         )
         self._is_ready = False
         self._reader = asyncio.create_task(self._read())
@@ -112,8 +112,8 @@ class WorkerProcess:
     def is_running(self) -> bool:
         return self.process.returncode is None
 
-    async def ready(self) -> None:
-        await until(lambda: self._is_ready or self._reader.done(), LIMIT_S)
+    async def wait_ready(self) -> None:
+        await wait_until(lambda: self._is_ready or self._reader.done(), PROCESS_TIMEOUT_S)
         assert self._is_ready, "the worker exited during startup"
 
     async def stop(self, signum: int = signal.SIGKILL) -> int:
@@ -132,16 +132,16 @@ class WorkerProcess:
                 self.on_line(line.decode())
 
 
-async def output_of(
+async def check_output(
     *arguments: str, cwd: Path = ROOT, env: Mapping[str, str] | None = None
 ) -> list[str]:
     """The lines of a program that runs to its end in good order."""
-    async with Program(*arguments, cwd=cwd, env=env) as program:
-        assert await program.ends() == 0, program.text
+    async with PythonProcess(*arguments, cwd=cwd, env=env) as program:
+        assert await program.wait_for_exit() == 0, program.output
         return program.lines
 
 
-def run(script: str, *options: str, **env: str) -> tuple[int, str, str]:
+def run_script(script: str, *options: str, **env: str) -> tuple[int, str, str]:
     """Run Python source code. Return the exit code, stdout and stderr."""
     return run_python(*options, "-c", script, **env)
 
@@ -154,13 +154,13 @@ def run_python(*arguments: str, **env: str) -> tuple[int, str, str]:
         check=False,
         capture_output=True,
         text=True,
-        timeout=LIMIT_S,
+        timeout=PROCESS_TIMEOUT_S,
         env={**os.environ, **env},
     )
     return done.returncode, done.stdout, done.stderr
 
 
-def blocks_of(page: str, heading: str) -> list[str]:
+def extract_code_blocks(page: str, heading: str) -> list[str]:
     """The Python blocks of *page* (below docs/) under one heading."""
     # Imported here because worker processes load this module and must not load pytest.
     from sybil import Document
@@ -169,7 +169,7 @@ def blocks_of(page: str, heading: str) -> list[str]:
     import conftest
 
     path = ROOT / "docs" / page
-    document = Document.parse(str(path), CodeBlockParser("python", conftest.run_block))
+    document = Document.parse(str(path), CodeBlockParser("python", conftest.run_code_block))
     begin = document.text.index(f"\n{heading}\n")
     level = heading.partition(" ")[0]
     end = document.text.find(f"\n{level} ", begin + 1)

@@ -13,74 +13,77 @@ from redis.asyncio.sentinel import Sentinel, SentinelConnectionPool
 
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
-from tests.support.processes.base import output_of
+from tests.support.processes.base import check_output
 
 HOST = "127.0.0.1"
 
 
-class OwnPool(ConnectionPool):
+class CustomPool(ConnectionPool):
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
 
 
-def of_sentinels(ports: list[int]) -> Redis:
+def create_sentinel_client(ports: list[int]) -> Redis:
     manager: Any = Sentinel([(HOST, port) for port in ports])
     return manager.master_for("locks")  # type: ignore[no-any-return]
 
 
-KINDS: dict[str, Callable[[list[int]], Redis | RedisCluster]] = {
-    "sentinel": of_sentinels,
+CLIENT_FACTORIES: dict[str, Callable[[list[int]], Redis | RedisCluster]] = {
+    "sentinel": create_sentinel_client,
     "cluster": lambda ports: RedisCluster(host=HOST, port=ports[0]),
     "blocking pool": lambda ports: Redis.from_pool(
         BlockingConnectionPool(host=HOST, port=ports[0], max_connections=3)
     ),
     "quorum": lambda ports: Redis(host=HOST, port=ports[0]),
-    "own pool": lambda ports: Redis.from_pool(OwnPool(host=HOST, port=ports[0])),
+    "own pool": lambda ports: Redis.from_pool(CustomPool(host=HOST, port=ports[0])),
     "single connection": lambda ports: Redis(
         host=HOST, port=ports[0], single_connection_client=True
     ),
 }
 
 
-async def outcome(kind: str, servers: Sequence[LockServer]) -> list[str]:
+async def run_fork_program(client_type: str, servers: Sequence[LockServer]) -> list[str]:
     ports = (str(server.port) for server in servers)
-    return await output_of("-W", "error", "-m", "tests.support.processes.forking", kind, *ports)
+    return await check_output(
+        "-W", "error", "-m", "tests.support.processes.forking", client_type, *ports
+    )
 
 
-async def fork(redis: Redis | RedisCluster, locks: LockClient) -> None:
+async def fork_while_holding(redis: Redis | RedisCluster, locks: LockClient) -> None:
     async with locks, locks.lock("parent").acquire(wait_timeout=10) as lease:
         pid = os.fork()
         if not pid:
             try:
                 assert lease.state == "lost"
-                say("child", asyncio.run(hold(locks)))
+                report("child", asyncio.run(acquire_in_child(locks)))
             except BaseException as error:
-                say("child", f"{type(error).__name__}: {error}")
+                report("child", f"{type(error).__name__}: {error}")
             finally:
                 os._exit(0)
         os.waitpid(pid, 0)  # noqa: ASYNC222 - the parent stands still meanwhile, on purpose
         await lease.extend()
-        say("parent", lease.state)
+        report("parent", lease.state)
     if isinstance(redis, Redis) and isinstance(redis.connection_pool, SentinelConnectionPool):
         for sentinel in redis.connection_pool.sentinel_manager.sentinels:
             await sentinel.aclose()
     await redis.aclose()
 
 
-async def hold(locks: LockClient) -> str:
+async def acquire_in_child(locks: LockClient) -> str:
     async with locks, locks.lock("child").acquire(wait_timeout=10) as lease:
         return lease.state
 
 
-def say(who: str, what: str) -> None:
-    print(f"{who}: {what}", flush=True)
+def report(role: str, message: str) -> None:
+    print(f"{role}: {message}", flush=True)
 
 
-async def main(kind: str, *ports: str) -> None:
-    redis: Any = KINDS[kind]([int(port) for port in ports])
-    others = [f"redis://{HOST}:{port}" for port in ports[1:]]
-    await fork(
-        redis, LockClient.quorum([redis, *others]) if kind == "quorum" else LockClient(redis)
+async def main(client_type: str, *ports: str) -> None:
+    redis: Any = CLIENT_FACTORIES[client_type]([int(port) for port in ports])
+    other_urls = [f"redis://{HOST}:{port}" for port in ports[1:]]
+    await fork_while_holding(
+        redis,
+        LockClient.quorum([redis, *other_urls]) if client_type == "quorum" else LockClient(redis),
     )
 
 

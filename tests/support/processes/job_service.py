@@ -20,7 +20,7 @@ from signal import Signals
 from typing import Final
 
 from aiodlock import Backoff, LockClient
-from tests.support.polling import until
+from tests.support.polling import wait_until
 from tests.support.processes.base import WorkerProcess
 
 EVERY_S: Final = 1.0
@@ -31,14 +31,14 @@ WORK_S: Final = 0.2
 async def work(_: object) -> None:
     """One run in eight fails."""
     print("began", time.monotonic(), flush=True)
-    how = "cut"
+    outcome = "cut"
     try:
         await asyncio.sleep(WORK_S)
-        how = "failed" if random.random() < 1 / 8 else "done"
-        if how == "failed":
+        outcome = "failed" if random.random() < 1 / 8 else "done"
+        if outcome == "failed":
             raise ConnectionError("the database is away")
     finally:
-        print(how, time.monotonic(), flush=True)
+        print(outcome, time.monotonic(), flush=True)
 
 
 async def _serve(url: str) -> None:
@@ -56,106 +56,108 @@ async def _serve(url: str) -> None:
 
 
 @dataclass
-class Run:
-    """One run, on the clock that all processes of a machine share; `how` it ended."""
+class JobRun:
+    """One run, on the clock that all processes of a machine share; `outcome` it ended."""
 
-    began_s: float
+    started_s: float
     ended_s: float = math.inf
-    how: str = "killed"
-    stood_still: bool = False
+    outcome: str = "killed"
+    was_paused: bool = False
 
 
-class Instance(WorkerProcess):
+class JobInstance(WorkerProcess):
     """One process; `runs` is what it has said."""
 
     def __init__(self) -> None:
-        self.runs: list[Run] = []
-        self.gave_up = False
+        self.runs: list[JobRun] = []
+        self.exited_early = False
         """Whether `run` ended though nobody cancelled it."""
 
     def on_line(self, line: str) -> None:
-        what, at_s = line.rsplit(maxsplit=1)
-        if what == "began":
-            self.runs.append(Run(float(at_s)))
-        elif what == "run() ended":
-            self.gave_up = True
+        event, at_s = line.rsplit(maxsplit=1)
+        if event == "began":
+            self.runs.append(JobRun(float(at_s)))
+        elif event == "run() ended":
+            self.exited_early = True
         else:
-            self.runs[-1].ended_s, self.runs[-1].how = float(at_s), what
+            self.runs[-1].ended_s, self.runs[-1].outcome = float(at_s), event
 
     @property
-    def is_at_work(self) -> bool:
-        return any(run.ended_s == math.inf and not run.stood_still for run in self.runs[-1:])
+    def is_running_job(self) -> bool:
+        return any(run.ended_s == math.inf and not run.was_paused for run in self.runs[-1:])
 
-    async def end(self, by: Signals) -> int:
+    async def terminate(self, signum: Signals) -> int:
         """Its exit code."""
         ended_s = time.monotonic()
-        code = await self.stop(by)
+        code = await self.stop(signum)
         for run in self.runs[-1:]:
             run.ended_s = min(run.ended_s, ended_s)
         return code
 
-    async def stand_still(self, seconds: float) -> None:
+    async def pause_for(self, seconds: float) -> None:
         """In the midst of its work."""
         self.process.send_signal(signal.SIGSTOP)
-        self.runs[-1].stood_still = True
+        self.runs[-1].was_paused = True
         await asyncio.sleep(seconds)
         self.process.send_signal(signal.SIGCONT)
 
 
-class Service:
-    """All instances that there were, `started` by *command*."""
+class JobService:
+    """All instances that there were, `instances` by *command*."""
 
     def __init__(self, *command: str) -> None:
         self._command = command
-        self.started: list[Instance] = []
+        self.instances: list[JobInstance] = []
 
-    async def start(self) -> Instance:
+    async def start_instance(self) -> JobInstance:
         """One more."""
-        instance = await Instance().spawn(*self._command)
-        self.started.append(instance)
-        await instance.ready()
+        instance = await JobInstance().spawn(*self._command)
+        self.instances.append(instance)
+        await instance.wait_ready()
         return instance
 
-    async def worker(self) -> Instance:
+    async def wait_for_active_instance(self) -> JobInstance:
         """Who runs the job now, or next."""
-        await until(lambda: any(instance.is_at_work for instance in self.started), 20)
-        return next(instance for instance in self.started if instance.is_at_work)
+        await wait_until(lambda: any(instance.is_running_job for instance in self.instances), 20)
+        return next(instance for instance in self.instances if instance.is_running_job)
 
     @property
-    def runs(self) -> list[Run]:
+    def runs(self) -> list[JobRun]:
         """Those of all, in order."""
-        runs = [run for instance in self.started for run in instance.runs]
-        return sorted(runs, key=lambda run: run.began_s)
+        runs = [run for instance in self.instances for run in instance.runs]
+        return sorted(runs, key=lambda run: run.started_s)
 
-    def early(self, slack_s: float) -> list[tuple[Run, Run]]:
+    def find_early_runs(self, slack_s: float) -> list[tuple[JobRun, JobRun]]:
         """Runs that began too soon after one that was done."""
         return [
             (a, b)
             for a, b in itertools.pairwise(self.runs)
-            if a.how == "done" and not a.stood_still and b.began_s - a.began_s < EVERY_S - slack_s
+            if a.outcome == "done"
+            and not a.was_paused
+            and b.started_s - a.started_s < EVERY_S - slack_s
         ]
 
     @property
-    def overlaps(self) -> list[tuple[Run, Run]]:
+    def overlaps(self) -> list[tuple[JobRun, JobRun]]:
         """Runs that began while another one went on."""
-        return [(a, b) for a, b in itertools.combinations(self.runs, 2) if b.began_s < a.ended_s]
+        return [(a, b) for a, b in itertools.combinations(self.runs, 2) if b.started_s < a.ended_s]
 
     @property
     def gaps_s(self) -> list[float]:
         """From start to start."""
-        return [b.began_s - a.began_s for a, b in itertools.pairwise(self.runs)]
+        return [b.started_s - a.started_s for a, b in itertools.pairwise(self.runs)]
 
 
 @contextlib.asynccontextmanager
-async def service(*command: str) -> AsyncIterator[Service]:
+async def run_service(*command: str) -> AsyncIterator[JobService]:
     """Those of its instances that are left are killed."""
-    made = Service(*command)
+    job_service = JobService(*command)
     try:
-        yield made
+        yield job_service
     finally:
-        for instance in made.started:
+        for instance in job_service.instances:
             if instance.is_running:
-                await instance.end(signal.SIGKILL)
+                await instance.terminate(signal.SIGKILL)
 
 
 if __name__ == "__main__":

@@ -10,51 +10,51 @@ import json
 import time
 
 from aiodlock import LeaseLostError, LockClient, LockInfo, LockTimeout
-from tests.support.polling import until
+from tests.support.polling import wait_until
 
 TTL_S = 6.0
 
 
-async def whole_life(url: str) -> dict[str, object]:
+async def run_lifecycle(url: str) -> dict[str, object]:
     """What a lock's life looks like, step by step."""
     asyncio.get_running_loop().slow_callback_duration = 60  # A loaded machine is no news here.
-    seen: dict[str, object] = {}
-    async with LockClient.from_url(url) as ours, LockClient.from_url(url) as others:
-        lock = ours.lock("life", ttl=TTL_S)
+    results: dict[str, object] = {}
+    async with LockClient.from_url(url) as client, LockClient.from_url(url) as other_client:
+        lock = client.lock("life", ttl=TTL_S)
 
-        async def two_wait() -> bool:
+        async def has_two_waiters() -> bool:
             return (await lock.inspect()).waiters == 2
 
         async with lock as lease:
-            seen["held"] = lease.is_held
-            seen["second"] = await others.lock("life").try_acquire()
+            results["held"] = lease.is_held
+            results["second"] = await other_client.lock("life").try_acquire()
             try:
-                await others.lock("life").acquire(wait_timeout=0)
+                await other_client.lock("life").acquire(wait_timeout=0)
             except LockTimeout as timeout:
-                seen["in the way"] = timeout.holder == lease.holder
-            waiting = asyncio.create_task(others.lock("life").acquire())
-            cancelled = asyncio.create_task(others.lock("life").acquire())
-            await until(two_wait)
+                results["in the way"] = timeout.holder == lease.holder
+            waiting = asyncio.create_task(other_client.lock("life").acquire())
+            cancelled = asyncio.create_task(other_client.lock("life").acquire())
+            await wait_until(has_two_waiters)
             cancelled.cancel()
             await asyncio.wait((cancelled,))
-            seen["cancelled"] = cancelled.cancelled()
+            results["cancelled"] = cancelled.cancelled()
             deadline = time.monotonic() + lease.remaining
-            await until(lambda: time.monotonic() + lease.remaining > deadline + 1)  # Renewed.
-            seen["kept"] = lease.state
+            await wait_until(lambda: time.monotonic() + lease.remaining > deadline + 1)  # Renewed.
+            results["kept"] = lease.state
             lease.check(0.001)
         next_lease = await waiting
-        seen["in order"] = next_lease.fencing_token > lease.fencing_token
-        await ours.lock("life").break_lock()
+        results["in order"] = next_lease.fencing_token > lease.fencing_token
+        await client.lock("life").break_lock()
         try:
             async with next_lease:
                 await next_lease.extend()
         except LeaseLostError as lost:
-            seen["lost"] = lost.reason.name
-        seen["free"] = await lock.inspect() == LockInfo(False, None, None, None, 0)
-        return seen
+            results["lost"] = lost.reason.name
+        results["free"] = await lock.inspect() == LockInfo(False, None, None, None, 0)
+        return results
 
 
-WHOLE_LIFE = {
+EXPECTED_RESULTS = {
     "held": True,
     "second": None,
     "in the way": True,
@@ -72,7 +72,7 @@ def main(url: str, loop: str) -> None:
     if loop == "uvloop":
         import uvloop
 
-        seen = uvloop.run(whole_life(url))
+        results = uvloop.run(run_lifecycle(url))
     else:
-        seen = asyncio.run(whole_life(url))
-    print(json.dumps(seen))
+        results = asyncio.run(run_lifecycle(url))
+    print(json.dumps(results))

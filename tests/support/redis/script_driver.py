@@ -8,44 +8,49 @@ from typing import Any, ClassVar, NamedTuple
 from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient
-from tests.mutation.mutant import text_of
+from tests.mutation.mutant import script_source
 from tests.support.internals import _keys
-from tests.support.polling import until
+from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 
 PREFIX = "aiodlock:"
 
 # Three clients. Their tokens begin alike on purpose: `...:1` must not pass for `...:12`.
-ONE, OTHER, THIRD = (
+CLIENT_1, CLIENT_2, CLIENT_3 = (
     f"{label}:{digit * 32}" for label, digit in (("a", "1"), ("b", "2"), ("c", "3"))
 )
-A, B, C, D = f"{ONE}:1", f"{OTHER}:1", f"{ONE}:12", f"{THIRD}:1"
+TOKEN_A, TOKEN_B, TOKEN_C, TOKEN_D = (
+    f"{CLIENT_1}:1",
+    f"{CLIENT_2}:1",
+    f"{CLIENT_1}:12",
+    f"{CLIENT_3}:1",
+)
 
 
-class Grant(NamedTuple):
+class GrantReply(NamedTuple):
     """An acquire that was granted."""
 
     fencing_token: int
     ttl_left_ms: int
-    already: bool
+    already_held: bool
 
 
-class Refusal(NamedTuple):
+class RefusalReply(NamedTuple):
     """An acquire that was refused."""
 
     value: str
     ttl_left_ms: int
-    place: int
+    queue_position: int
     waiters: int
 
 
-class State(NamedTuple):
+class LockKeyState(NamedTuple):
     """What stands in the four keys; `ttls_ms` has those that exist, -1: without a TTL."""
 
     value: str | None
     fencing_token: int | None
     queue: list[str]
-    alive: dict[str, int]
+    waiter_deadlines: dict[str, int]
     ttls_ms: dict[str, int]
 
     @property
@@ -54,7 +59,7 @@ class State(NamedTuple):
         return None if self.value is None else self.value.partition("/")[0]
 
 
-class Hand:
+class BaseScriptDriver:
     """What there is for each kind of name: polls, clocks, lives that end.
 
     Args:
@@ -62,72 +67,76 @@ class Hand:
         name: The name, or another one for a second world on the same server.
     """
 
-    _acquire: ClassVar[str]
+    _acquire_script: ClassVar[str]
 
     def __init__(self, redis: Redis, name: str = "name", prefix: str = PREFIX) -> None:
         self.redis = redis
-        self.keys = _keys.keys_of(prefix, name)
+        self.keys = _keys.build_keys(prefix, name)
         self.all_keys: tuple[str, ...] = self.keys
-        self._inboxes = _keys.inbox_prefix(prefix)
+        self._channel_prefix = _keys.build_channel_prefix(prefix)
 
     async def acquire(
-        self, token: str, *, ttl_ms: int = 30_000, alive_ms: int = 6_000
-    ) -> Grant | Refusal | None:
+        self, token: str, *, ttl_ms: int = 30_000, waiter_ttl_ms: int = 6_000
+    ) -> GrantReply | RefusalReply | None:
         """One poll; ``None``: the token has a tombstone."""
-        args = token, str(ttl_ms), str(alive_ms), self._inboxes
-        reply = await self._call(self._acquire, self.all_keys, *args)
+        args = token, str(ttl_ms), str(waiter_ttl_ms), self._channel_prefix
+        reply = await self._run_script(self._acquire_script, self.all_keys, *args)
         if reply[0] == -1:
             return None
         if reply[0] == 1:
             assert len(reply) == 4, f"a broken answer: {reply}"
-            return Grant(reply[1], reply[2], bool(reply[3]))
-        return Refusal(*reply[1:])
+            return GrantReply(reply[1], reply[2], bool(reply[3]))
+        return RefusalReply(*reply[1:])
 
-    async def granted(self, token: str, *, ttl_ms: int = 30_000, alive_ms: int = 6_000) -> Grant:
+    async def expect_granted(
+        self, token: str, *, ttl_ms: int = 30_000, waiter_ttl_ms: int = 6_000
+    ) -> GrantReply:
         """A poll that must be granted."""
-        answer = await self.acquire(token, ttl_ms=ttl_ms, alive_ms=alive_ms)
-        assert isinstance(answer, Grant), f"{token} was refused: {answer}"
-        return answer
+        reply = await self.acquire(token, ttl_ms=ttl_ms, waiter_ttl_ms=waiter_ttl_ms)
+        assert isinstance(reply, GrantReply), f"{token} was refused: {reply}"
+        return reply
 
-    async def refused(self, token: str, *, ttl_ms: int = 30_000, alive_ms: int = 6_000) -> Refusal:
+    async def expect_refused(
+        self, token: str, *, ttl_ms: int = 30_000, waiter_ttl_ms: int = 6_000
+    ) -> RefusalReply:
         """A poll that must be refused."""
-        answer = await self.acquire(token, ttl_ms=ttl_ms, alive_ms=alive_ms)
-        assert isinstance(answer, Refusal), f"{token} was not refused: {answer}"
-        return answer
+        reply = await self.acquire(token, ttl_ms=ttl_ms, waiter_ttl_ms=waiter_ttl_ms)
+        assert isinstance(reply, RefusalReply), f"{token} was not refused: {reply}"
+        return reply
 
     async def now_ms(self) -> int:
         """The server's clock."""
         seconds, micros = await self.redis.time()
         return int(seconds) * 1000 + int(micros) // 1000
 
-    async def let_die(self, *tokens: str) -> None:
+    async def expire_waiters(self, *tokens: str) -> None:
         """As if the liveness of these waiters had passed a moment ago."""
         past = await self.now_ms() - 1
         await self.redis.zadd(self.keys.alive, dict.fromkeys(tokens, past))
 
-    async def _call(self, script: str, keys: tuple[str, ...], *args: str) -> Any:
-        return await self.redis.eval(text_of(script), len(keys), *keys, *args)
+    async def _run_script(self, script: str, keys: tuple[str, ...], *args: str) -> Any:
+        return await self.redis.eval(script_source(script), len(keys), *keys, *args)
 
 
-class ByHand(Hand):
+class ScriptDriver(BaseScriptDriver):
     """The scripts of locks, called for one name; what they answer, and what they leave."""
 
-    _acquire = "acquire"
+    _acquire_script = "acquire"
 
     async def extend(self, value: str, *, ttl_ms: int = 30_000) -> int | str | None:
         """The ms left; or what stands in the key instead of *value*, if anything does."""
-        ours, answer = await self._call("extend", (self.keys.lock,), str(ttl_ms), value)
-        return int(answer) if ours else answer
+        is_owned, reply = await self._run_script("extend", (self.keys.lock,), str(ttl_ms), value)
+        return int(reply) if is_owned else reply
 
     async def release(
         self, token: str, *, tombstone: bool = False, client_id: str = "nobody"
     ) -> tuple[bool, str | None]:
         """Whether the lock was the token's, and what stands in the key now."""
-        args = token, str(int(tombstone)), self._inboxes, client_id
-        removed, value = await self._call("release", self.keys, *args)
+        args = token, str(int(tombstone)), self._channel_prefix, client_id
+        removed, value = await self._run_script("release", self.keys, *args)
         return bool(removed), value
 
-    async def hand_over(
+    async def hand_off(
         self, holder: str, waiter: str, *, tombstone: bool = False, client_id: str = "nobody"
     ) -> str:
         """The holder's release, which must hand the lock to *waiter*; the new value."""
@@ -136,7 +145,7 @@ class ByHand(Hand):
         assert (value or "").startswith(f"{waiter}/"), f"handed to {value}, not to {waiter}"
         return str(value)
 
-    async def state(self) -> State:
+    async def state(self) -> LockKeyState:
         """All four keys, read in one transaction."""
         lock, fence, queue, alive = self.keys
         async with self.redis.pipeline(transaction=True) as pipe:
@@ -146,39 +155,39 @@ class ByHand(Hand):
             pipe.zrange(alive, 0, -1, withscores=True)
             for key in self.keys:
                 pipe.pttl(key)
-            value, last, waiters, lives, *ttls = await pipe.execute()
-        return State(
+            value, last_fencing_token, waiters, deadlines, *ttls = await pipe.execute()
+        return LockKeyState(
             value,
-            None if last is None else int(last),
+            None if last_fencing_token is None else int(last_fencing_token),
             list(waiters),
-            {member: int(score) for member, score in lives},
+            {member: int(score) for member, score in deadlines},
             # -2: no such key.
             {k: ttl for k, ttl in zip(self.keys._fields, ttls, strict=True) if ttl != -2},
         )
 
-    async def let_expire(self) -> None:
+    async def expire_lock(self) -> None:
         """As if the holder's time were over."""
         await self.redis.delete(self.keys.lock)
 
 
-class World(NamedTuple):
+class ScriptHarness(NamedTuple):
     """A name worked by hand, and a client behind a proxy that hears messages and waits for it."""
 
-    name: ByHand
+    driver: ScriptDriver
     proxy: ChaosProxy
     locks: LockClient
 
-    async def waiter(self, ttl: float = 30.0, place: int = 0) -> asyncio.Task[Lease]:
+    async def start_waiter(self, ttl: float = 30.0, position: int = 0) -> asyncio.Task[Lease]:
         """A task of `locks` that stands in the queue."""
         waiting = asyncio.create_task(self.locks.lock("name", ttl=ttl).acquire())
 
-        async def has_place() -> bool:
-            return len((await self.name.state()).queue) == place + 1
+        async def is_queued() -> bool:
+            return len((await self.driver.state()).queue) == position + 1
 
-        await until(has_place)
+        await wait_until(is_queued)
         return waiting
 
 
-def client_id(token: str) -> str:
+def parse_client_id(token: str) -> str:
     """The part of an owner token that names its client's inbox."""
     return token.split(":")[1]

@@ -8,32 +8,32 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from tests.support.redis.model import (
-    DEAD_MAX,
-    FENCE_MS,
-    LIVENESS_MS_MAX,
-    SIDE_KEYS_MS,
-    Model,
+    FENCE_TTL_MS,
+    MAX_PURGED,
+    MAX_WAITER_TTL_MS,
+    SIDE_KEY_TTL_MS,
     OnPublish,
+    RedisModel,
     Reply,
     ServerError,
-    _client_id,
-    _Name,
-    _nobody,
+    _discard_message,
+    _LockKeys,
+    _parse_client_id,
 )
 
 # How many holders one look tells.
-HOLDERS_TOLD: Final = 200
+MAX_HOLDERS_LISTED: Final = 200
 # How many waiters one call takes out of the queue, to let them in or to drop them.
-LET_IN_MAX: Final = 20
+MAX_ADMITTED: Final = 20
 # With more permits than that inside, it is noted which of them is the strictest.
-UNNOTED_MAX: Final = 10
-_ASKS: Final = re.compile(rb":\d+(?:(r)|(w)|s(\d+))$")
+LIMIT_CACHE_THRESHOLD: Final = 10
+_ACCESS_SUFFIX: Final = re.compile(rb":\d+(?:(r)|(w)|s(\d+))$")
 
 
-class SharedModel(Model):
+class SharedRedisModel(RedisModel):
     """A server that knows all of our scripts."""
 
-    def __init__(self, now_us: Callable[[], int], on_publish: OnPublish = _nobody) -> None:
+    def __init__(self, now_us: Callable[[], int], on_publish: OnPublish = _discard_message) -> None:
         super().__init__(now_us, on_publish)
         self._scripts |= {
             "shared_acquire": self._shared_acquire,
@@ -44,346 +44,382 @@ class SharedModel(Model):
         }
 
     def _shared_acquire(self, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
-        token, ttl_ms, alive_ms, inboxes = args[0], int(args[1]), int(args[2]), args[3]
-        name = _Shared(self, keys, token, reads=len(args) > 4)
-        if not self.exists(name.lock, name.queue, name.alive, name.grants):
-            return [1, name.enter(token, ttl_ms), ttl_ms, 0]
-        if name.has_tombstone(token):
+        token, ttl_ms, waiter_ttl_ms, channel_prefix = args[0], int(args[1]), int(args[2]), args[3]
+        state = _SharedLockKeys(self, keys, token, is_downgraded=len(args) > 4)
+        if not self.exists(state.lock, state.queue, state.alive, state.grants):
+            return [1, state.add_holder(token, ttl_ms), ttl_ms, 0]
+        if state.has_tombstone(token):
             return [-1]
         # Whatever could be of another type is looked at before anything is written.
-        name.look_at_all()
-        is_queued = name.is_queued(token)
-        if name.holds(token):
-            return name.confirm_holder(ttl_ms)
-        name.forget_unless_granted(token)
-        name.drop_ended()
-        name.refuse_holders_of_another_kind()
-        if is_queued and alive_ms:
-            name.set_liveness(token, alive_ms)
-        entered = name.let_in(inboxes, own_client_id=None, own_life_ms=ttl_ms)
-        if token not in entered and not self.exists(name.queue) and name.has_room_for(token):
-            entered[token] = name.enter(token, ttl_ms)
-        name.note_strictest(has_entered=bool(entered))
-        if token not in entered and not name.is_cut:
-            name.refuse_head_of_another_kind()
-        name.purge()
-        if token in entered:
-            name.wake_newest_if_cut(inboxes)
-            return [1, entered[token], ttl_ms, 0]
-        if alive_ms:
+        state.check_key_types()
+        is_queued = state.is_queued(token)
+        if state.holds(token):
+            return state.confirm_holder(ttl_ms)
+        state.remove_if_not_granted(token)
+        state.drop_expired()
+        state.check_holder_type()
+        if is_queued and waiter_ttl_ms:
+            state.refresh_waiter(token, waiter_ttl_ms)
+        admitted = state.admit_waiters(channel_prefix, own_client_id=None, own_ttl_ms=ttl_ms)
+        if token not in admitted and not self.exists(state.queue) and state.has_room_for(token):
+            admitted[token] = state.add_holder(token, ttl_ms)
+        state.cache_strictest(has_admitted=bool(admitted))
+        if token not in admitted and not state.is_truncated:
+            state.check_head_type()
+        state.purge()
+        if token in admitted:
+            state.wake_newest_if_truncated(channel_prefix)
+            return [1, admitted[token], ttl_ms, 0]
+        if waiter_ttl_ms:
             if not is_queued:
-                name.set_liveness(token, alive_ms)
-            name.enqueue(token, is_queued=is_queued)
-        return name.refusal_of_many(token)
+                state.refresh_waiter(token, waiter_ttl_ms)
+            state.enqueue(token, is_queued=is_queued)
+        return state.shared_refusal_reply(token)
 
     def _shared_release(self, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
-        token, how, inboxes, client_id = args
-        name = _Shared(self, keys, token)
-        if how == b"0" and not self.exists(name.queue, name.alive):
-            return [name.remove_holder(token)]
-        wrong = name.error_of_lock()
-        was_ours = wrong is None and name.end_ms(token) is not None
-        if error := name.error_of_sides():
-            if not was_ours or how == b"r":
+        token, mode, channel_prefix, client_id = args
+        state = _SharedLockKeys(self, keys, token)
+        if mode == b"0" and not self.exists(state.queue, state.alive):
+            return [state.remove_holder(token)]
+        type_error = state.lock_key_error()
+        was_owned = type_error is None and state.expires_at_ms(token) is not None
+        if error := state.shared_side_key_error():
+            if not was_owned or mode == b"r":
                 raise error
-            return [name.remove_holder(token)]
-        name.leave(token)
-        if how == b"1":
-            name.set_tombstone(token)
-        if wrong:
-            raise wrong
-        if how == b"r":
-            was_ours = name.holds(token)
-            if was_ours:
-                self.add(name.grants, b"+" + token, 0)
+            return [state.remove_holder(token)]
+        state.remove_waiter(token)
+        if mode == b"1":
+            state.set_tombstone(token)
+        if type_error:
+            raise type_error
+        if mode == b"r":
+            was_owned = state.holds(token)
+            if was_owned:
+                self.add_member(state.grants, b"+" + token, 0)
         else:
-            name.remove_holder(token)
-        name.drop_ended()
-        entered = name.let_in(inboxes, own_client_id=client_id, own_life_ms=0)
-        name.note_strictest(has_entered=bool(entered))
-        told = [member for member in entered if _client_id(member) == client_id]
-        reply: Reply = [int(was_ours), *told]
-        if woken := name.wake_newest_if_cut(inboxes, own_client_id=client_id):
+            state.remove_holder(token)
+        state.drop_expired()
+        admitted = state.admit_waiters(channel_prefix, own_client_id=client_id, own_ttl_ms=0)
+        state.cache_strictest(has_admitted=bool(admitted))
+        own_waiters = [member for member in admitted if _parse_client_id(member) == client_id]
+        reply: Reply = [int(was_owned), *own_waiters]
+        if woken := state.wake_newest_if_truncated(channel_prefix, own_client_id=client_id):
             reply.append(woken)
         return reply
 
     def _shared_discard(self, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
-        was_there = args[0] in self.members(keys[0]).scores
-        self.remove(keys[0], args[0])
-        return [int(was_there)]
+        existed = args[0] in self.get_zset(keys[0]).scores
+        self.remove_member(keys[0], args[0])
+        return [int(existed)]
 
     def _shared_extend(self, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
         token, ttl_ms, fencing_token = args[0], int(args[1]), int(args[2])
-        name = _Shared(self, (keys[0], b"", b"", b"", keys[1]), token)
-        if not name.holds(token) or name.fencing_token(token) != fencing_token:
+        state = _SharedLockKeys(self, (keys[0], b"", b"", b"", keys[1]), token)
+        if not state.holds(token) or state.fencing_token(token) != fencing_token:
             return [0]
-        return [1, name.live_holder(ttl_ms)]
+        return [1, state.extend_holder(ttl_ms)]
 
     def _shared_confirm(self, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
-        token, ttl_ms, fencing_token, reads = args[0], int(args[1]), int(args[2]), args[3] == b"1"
-        name = _Shared(self, (keys[0], keys[1], b"", b"", keys[2]), token)
-        if not name.holds(token):
-            self.remove(name.grants, token)
-            self.remove(name.grants, b"+" + token)
+        token, ttl_ms, fencing_token, is_downgraded = (
+            args[0],
+            int(args[1]),
+            int(args[2]),
+            args[3] == b"1",
+        )
+        state = _SharedLockKeys(self, (keys[0], keys[1], b"", b"", keys[2]), token)
+        if not state.holds(token):
+            self.remove_member(state.grants, token)
+            self.remove_member(state.grants, b"+" + token)
             return [0]
         if fencing_token:
-            if name.last_fencing_token() < fencing_token:
-                self.put(name.fence, b"%d" % fencing_token, FENCE_MS)
-            self.add(name.grants, token, fencing_token)
-        if reads:
-            self.add(name.grants, b"+" + token, 0)
-        return [1, name.live_holder(ttl_ms)]
+            if state.last_fencing_token() < fencing_token:
+                self.put(state.fence, b"%d" % fencing_token, FENCE_TTL_MS)
+            self.add_member(state.grants, token, fencing_token)
+        if is_downgraded:
+            self.add_member(state.grants, b"+" + token, 0)
+        return [1, state.extend_holder(ttl_ms)]
 
-    def _holders(self, lock: bytes, grants: bytes) -> tuple[bytes, int, list[Reply]]:
-        value, granted = self._readable(lock), self._readable(grants).scores
+    def _list_holders(self, lock: bytes, grants: bytes) -> tuple[bytes, int, list[Reply]]:
+        value, granted = self._get_zset_or_empty(lock), self._get_zset_or_empty(grants).scores
         if not value:
-            return super()._holders(lock, grants)
-        if not _ASKS.search(next(iter(value))[0]):
+            return super()._list_holders(lock, grants)
+        if not _ACCESS_SUFFIX.search(next(iter(value))[0]):
             return b"zset", 0, []
-        living: list[Reply] = [
+        live_holders: list[Reply] = [
             [
-                b"%s/%d" % (each, granted.get(each, 0)),
-                left_ms,
-                int(each[-1:] == b"w" and b"+" + each in granted),
+                b"%s/%d" % (member, granted.get(member, 0)),
+                remaining_ms,
+                int(member[-1:] == b"w" and b"+" + member in granted),
             ]
-            for each, left_ms in ((each, int(end_ms) - self.now_ms) for each, end_ms in value)
-            if left_ms > 0
+            for member, remaining_ms in (
+                (member, int(expires_at_ms) - self.now_ms) for member, expires_at_ms in value
+            )
+            if remaining_ms > 0
         ]
-        return b"", len(living) if len(living) < HOLDERS_TOLD else len(value), living[:HOLDERS_TOLD]
+        return (
+            b"",
+            len(live_holders) if len(live_holders) < MAX_HOLDERS_LISTED else len(value),
+            live_holders[:MAX_HOLDERS_LISTED],
+        )
 
 
-class _Shared(_Name):
+class _SharedLockKeys(_LockKeys):
     """The five keys of one name, for the length of one script that *token* asks for."""
 
-    __slots__ = ("_is_noted", "_most", "_note", "_strictest", "grants", "is_cut", "reads", "token")
+    __slots__ = (
+        "_cached_limit",
+        "_is_cache_valid",
+        "_max_holders",
+        "_strictest",
+        "grants",
+        "is_downgraded",
+        "is_truncated",
+        "token",
+    )
 
     def __init__(
-        self, server: Model, keys: Sequence[bytes], token: bytes, *, reads: bool = False
+        self,
+        server: RedisModel,
+        keys: Sequence[bytes],
+        token: bytes,
+        *,
+        is_downgraded: bool = False,
     ) -> None:
         super().__init__(server, keys[:4])
         self.grants = keys[4]
         self.token = token
-        self.reads = reads
-        self.is_cut = False  # There may be more to do than one call does.
+        self.is_downgraded = is_downgraded
+        self.is_truncated = False  # There may be more to do than one call does.
         # The strictest holder, and how many it bears.
         self._strictest: bytes | None = None
-        self._most = math.inf
-        self._note: tuple[bytes, float] | None = None
-        self._is_noted = False
+        self._max_holders = math.inf
+        self._cached_limit: tuple[bytes, float] | None = None
+        self._is_cache_valid = False
 
     # Who holds.
 
-    def look_at_all(self) -> None:
+    def check_key_types(self) -> None:
         for key in (self.lock, self.grants, self.queue):
-            self._server.members(key)
+            self._server.get_zset(key)
         self.last_fencing_token()
 
-    def look_at_holders(self) -> None:
-        first = self._server.members(self.lock).first()
-        if first is not None and _ASKS.search(first) is None:
+    def check_holder_format(self) -> None:
+        first = self._server.get_zset(self.lock).first()
+        if first is not None and _ACCESS_SUFFIX.search(first) is None:
             raise ServerError("WRONGTYPE The key holds something else")
 
-    def error_of_lock(self) -> ServerError | None:
+    def lock_key_error(self) -> ServerError | None:
         try:
-            self._server.members(self.lock)
+            self._server.get_zset(self.lock)
         except ServerError as error:
             return error
         return None
 
-    def error_of_sides(self) -> ServerError | None:
+    def shared_side_key_error(self) -> ServerError | None:
         try:
-            self._server.members(self.grants)
+            self._server.get_zset(self.grants)
         except ServerError as error:
             return error
-        return self.error_of_side_keys(self.token)
+        return self.side_key_error(self.token)
 
-    def end_ms(self, member: bytes) -> float | None:
-        return self._server.members(self.lock).scores.get(member)
+    def expires_at_ms(self, member: bytes) -> float | None:
+        return self._server.get_zset(self.lock).scores.get(member)
 
     def fencing_token(self, member: bytes) -> int | None:
-        found = self._server.members(self.grants).scores.get(member)
-        return None if found is None else int(found)
+        score = self._server.get_zset(self.grants).scores.get(member)
+        return None if score is None else int(score)
 
     def holds(self, member: bytes) -> bool:
-        end_ms, granted = self.end_ms(member), self.fencing_token(member)
-        return end_ms is not None and granted is not None and end_ms > self._server.now_ms
+        expires_at_ms, granted = self.expires_at_ms(member), self.fencing_token(member)
+        return (
+            expires_at_ms is not None
+            and granted is not None
+            and expires_at_ms > self._server.now_ms
+        )
 
-    def value_of(self, member: bytes) -> bytes:
+    def format_value(self, member: bytes) -> bytes:
         return b"%s/%d" % (member, self.fencing_token(member) or 0)
 
     def confirm_holder(self, ttl_ms: int) -> Reply:
-        self.leave(self.token)
-        left_ms = self.live_holder(ttl_ms)
-        return [1, self.fencing_token(self.token), left_ms, 1]
+        self.remove_waiter(self.token)
+        remaining_ms = self.extend_holder(ttl_ms)
+        return [1, self.fencing_token(self.token), remaining_ms, 1]
 
-    def live_holder(self, ttl_ms: int) -> int:
+    def extend_holder(self, ttl_ms: int) -> int:
         """Never a shorter life; what is left, ms."""
         now_ms = self._server.now_ms
-        end_ms = self.end_ms(self.token)
-        assert end_ms is not None
-        left_ms = int(end_ms) - now_ms
-        if left_ms >= ttl_ms:
-            return left_ms
-        self._server.add(self.lock, self.token, now_ms + ttl_ms)
-        self._keep_holders(ttl_ms)
+        expires_at_ms = self.expires_at_ms(self.token)
+        assert expires_at_ms is not None
+        remaining_ms = int(expires_at_ms) - now_ms
+        if remaining_ms >= ttl_ms:
+            return remaining_ms
+        self._server.add_member(self.lock, self.token, now_ms + ttl_ms)
+        self._extend_holder_keys(ttl_ms)
         return ttl_ms
 
     def remove_holder(self, member: bytes) -> int:
         """Whether it was there, dead or alive."""
-        was_there = self.end_ms(member) is not None
-        self._server.remove(self.lock, member)
+        existed = self.expires_at_ms(member) is not None
+        self._server.remove_member(self.lock, member)
         try:
-            self._server.remove(self.grants, member)
-            self._server.remove(self.grants, b"+" + member)
+            self._server.remove_member(self.grants, member)
+            self._server.remove_member(self.grants, b"+" + member)
         except ServerError:
             pass  # Nobody can be kept there.
-        return int(was_there)
+        return int(existed)
 
-    def forget_unless_granted(self, member: bytes) -> None:
+    def remove_if_not_granted(self, member: bytes) -> None:
         if self.fencing_token(member) is None:
-            self._server.remove(self.lock, member)
+            self._server.remove_member(self.lock, member)
 
-    def drop_ended(self) -> None:
-        self.look_at_holders()
-        ended = self._server.members(self.lock).up_to(self._server.now_ms, DEAD_MAX)
-        self.is_cut = len(ended) == DEAD_MAX
-        for member in ended:
+    def drop_expired(self) -> None:
+        self.check_holder_format()
+        expired = self._server.get_zset(self.lock).range_by_score(self._server.now_ms, MAX_PURGED)
+        self.is_truncated = len(expired) == MAX_PURGED
+        for member in expired:
             self.remove_holder(member)
-        if not self._server.members(self.lock):
+        if not self._server.get_zset(self.lock):
             self._server.drop(self.grants)
-        self._look_at_note()
+        self._load_limit()
 
     # Who may enter.
 
-    def limit_of(self, member: bytes) -> float:
+    def max_holders_for(self, member: bytes) -> float:
         """How many holders it bears; 0: it is of another kind than the caller."""
-        asks = _ASKS.search(member)
-        if asks is None or bool(asks[3]) != self.is_semaphore():
+        match = _ACCESS_SUFFIX.search(member)
+        if match is None or bool(match[3]) != self.is_semaphore():
             return 0
-        if asks[3]:
-            return int(asks[3])
-        if asks[2] and self._has_downgraded(member):
+        if match[3]:
+            return int(match[3])
+        if match[2] and self._has_downgraded(member):
             return math.inf
-        return 1 if asks[2] else math.inf
+        return 1 if match[2] else math.inf
 
     def _has_downgraded(self, member: bytes) -> bool:
-        if self.reads and member == self.token:
+        if self.is_downgraded and member == self.token:
             return True
-        return b"+" + member in self._server.members(self.grants).scores
+        return b"+" + member in self._server.get_zset(self.grants).scores
 
     def is_semaphore(self) -> bool:
-        asks = _ASKS.search(self.token)
-        assert asks is not None
-        return bool(asks[3])
+        match = _ACCESS_SUFFIX.search(self.token)
+        assert match is not None
+        return bool(match[3])
 
-    def _look_at_note(self) -> None:
+    def _load_limit(self) -> None:
         """It counts if nobody has entered since: its score is minus the last fencing token."""
-        if self.is_semaphore() and len(self._server.members(self.lock)) > UNNOTED_MAX:
-            self._note = next(iter(self._server.members(self.grants)), None)
-        self._is_noted = self._note is not None and self._note[1] == -self.last_fencing_token()
-        if self._note is not None and self._is_noted:
-            self._note_limit(self._note[0][1:])
+        if self.is_semaphore() and len(self._server.get_zset(self.lock)) > LIMIT_CACHE_THRESHOLD:
+            self._cached_limit = next(iter(self._server.get_zset(self.grants)), None)
+        self._is_cache_valid = (
+            self._cached_limit is not None and self._cached_limit[1] == -self.last_fencing_token()
+        )
+        if self._cached_limit is not None and self._is_cache_valid:
+            self._apply_limit(self._cached_limit[0][1:])
         else:
-            self._look_at_all()
+            self._recompute_limit()
 
-    def _look_at_all(self) -> None:
+    def _recompute_limit(self) -> None:
         """The smallest of those inside; of readers and writers, the first stands for all."""
-        members = [member for member, _ in self._server.members(self.lock)]
-        self._strictest, self._most = None, math.inf
+        members = [member for member, _ in self._server.get_zset(self.lock)]
+        self._strictest, self._max_holders = None, math.inf
         for member in members if self.is_semaphore() else members[:1]:
-            self._note_limit(member)
+            self._apply_limit(member)
 
-    def _note_limit(self, member: bytes) -> None:
-        if self.limit_of(member) < self._most:
-            self._strictest, self._most = member, self.limit_of(member)
+    def _apply_limit(self, member: bytes) -> None:
+        if self.max_holders_for(member) < self._max_holders:
+            self._strictest, self._max_holders = member, self.max_holders_for(member)
 
     def has_room_for(self, member: bytes) -> bool:
-        inside, limit = len(self._server.members(self.lock)), self.limit_of(member)
-        if self._is_noted and self._most <= inside < limit:
+        holder_count, limit = len(self._server.get_zset(self.lock)), self.max_holders_for(member)
+        if self._is_cache_valid and self._max_holders <= holder_count < limit:
             assert self._strictest is not None
-            if self.end_ms(self._strictest) is None:
-                self._is_noted = False
-                self._look_at_all()
-        return inside < min(self._most, limit)
+            if self.expires_at_ms(self._strictest) is None:
+                self._is_cache_valid = False
+                self._recompute_limit()
+        return holder_count < min(self._max_holders, limit)
 
-    def note_strictest(self, *, has_entered: bool) -> None:
+    def cache_strictest(self, *, has_admitted: bool) -> None:
         """For the next call, which then need not look at all who are inside."""
         last = self.last_fencing_token()
-        is_new = has_entered or (self._note is not None and not self._is_noted)
-        is_large = len(self._server.members(self.lock)) > UNNOTED_MAX
-        if not (is_new and is_large and self._strictest and self._most > 0 and last > 0):
+        is_new = has_admitted or (self._cached_limit is not None and not self._is_cache_valid)
+        is_large = len(self._server.get_zset(self.lock)) > LIMIT_CACHE_THRESHOLD
+        if not (is_new and is_large and self._strictest and self._max_holders > 0 and last > 0):
             return
-        for member, score in tuple(self._server.members(self.grants)):
+        for member, score in tuple(self._server.get_zset(self.grants)):
             if score < 0:
-                self._server.remove(self.grants, member)
-        self._server.add(self.grants, b"<" + self._strictest, float(f"{-last:.0f}"))
+                self._server.remove_member(self.grants, member)
+        self._server.add_member(self.grants, b"<" + self._strictest, float(f"{-last:.0f}"))
 
-    def refuse_holders_of_another_kind(self) -> None:
-        if self._most == 0:
+    def check_holder_type(self) -> None:
+        if self._max_holders == 0:
             raise ServerError("WRONGTYPE The name is locked as something else")
 
-    def refuse_head_of_another_kind(self) -> None:
-        head = self._server.members(self.queue).first()
-        if head is not None and self.limit_of(head) == 0:
+    def check_head_type(self) -> None:
+        head = self._server.get_zset(self.queue).first()
+        if head is not None and self.max_holders_for(head) == 0:
             raise ServerError("WRONGTYPE The name is locked as something else")
 
-    def enter(self, member: bytes, life_ms: int) -> int:
+    def add_holder(self, member: bytes, ttl_ms: int) -> int:
         fencing_token = self._next_fencing_token()
-        self._server.add(self.lock, member, self._server.now_ms + life_ms)
-        self._server.add(self.grants, member, fencing_token)
-        if self.reads and member == self.token:
-            self._server.add(self.grants, b"+" + member, 0)
-        self.leave(member)
-        self._note_limit(member)
-        self._keep_holders(life_ms)
+        self._server.add_member(self.lock, member, self._server.now_ms + ttl_ms)
+        self._server.add_member(self.grants, member, fencing_token)
+        if self.is_downgraded and member == self.token:
+            self._server.add_member(self.grants, b"+" + member, 0)
+        self.remove_waiter(member)
+        self._apply_limit(member)
+        self._extend_holder_keys(ttl_ms)
         return fencing_token
 
-    def let_in(
-        self, inboxes: bytes, *, own_client_id: bytes | None, own_life_ms: int
+    def admit_waiters(
+        self, channel_prefix: bytes, *, own_client_id: bytes | None, own_ttl_ms: int
     ) -> dict[bytes, int]:
         """Head after head while there is room; who entered, with its fencing token."""
-        entered: dict[bytes, int] = {}
-        for _ in range(LET_IN_MAX):
-            head, left_ms = self._head()
+        admitted: dict[bytes, int] = {}
+        for _ in range(MAX_ADMITTED):
+            head, remaining_ms = self._head()
             if head is None:
-                return entered
-            if left_ms <= 0 or self.end_ms(head) is not None:
-                self.leave(head)
+                return admitted
+            if remaining_ms <= 0 or self.expires_at_ms(head) is not None:
+                self.remove_waiter(head)
                 continue
             if not self.has_room_for(head):
-                return entered
-            entered[head] = self.enter(head, own_life_ms if head == self.token else left_ms)
-            if head != self.token and _client_id(head) != own_client_id:
-                self.tell(inboxes, head)
-        self.is_cut = True
-        return entered
+                return admitted
+            admitted[head] = self.add_holder(
+                head, own_ttl_ms if head == self.token else remaining_ms
+            )
+            if head != self.token and _parse_client_id(head) != own_client_id:
+                self.notify(channel_prefix, head)
+        self.is_truncated = True
+        return admitted
 
-    def wake_newest_if_cut(
-        self, inboxes: bytes, *, own_client_id: bytes | None = None
+    def wake_newest_if_truncated(
+        self, channel_prefix: bytes, *, own_client_id: bytes | None = None
     ) -> bytes | None:
         """By message, but for a waiter of our own client: that one is returned."""
-        newest = self._server.members(self.queue).last()
-        if newest is None or not self.is_cut:
+        newest = self._server.get_zset(self.queue).last()
+        if newest is None or not self.is_truncated:
             return None
-        if _client_id(newest) == own_client_id:
+        if _parse_client_id(newest) == own_client_id:
             return newest
-        self.wake_newest(inboxes)
+        self.wake_newest(channel_prefix)
         return None
 
-    def set_liveness(self, token: bytes, alive_ms: int) -> None:
-        assert alive_ms <= LIVENESS_MS_MAX
-        super().set_liveness(token, alive_ms)
-        self.keep_lives(SIDE_KEYS_MS)
+    def refresh_waiter(self, token: bytes, waiter_ttl_ms: int) -> None:
+        assert waiter_ttl_ms <= MAX_WAITER_TTL_MS
+        super().refresh_waiter(token, waiter_ttl_ms)
+        self.extend_alive_ttl(SIDE_KEY_TTL_MS)
 
-    def refusal_of_many(self, token: bytes) -> Reply:
-        waiters = self._server.members(self.queue)
-        place = waiters.rank(token) if token in waiters.scores else -1
-        value, left_ms = b"", -2
-        for member, end_ms in () if self.is_cut else self._server.members(self.lock):
-            value, left_ms = self.value_of(member), int(end_ms) - self._server.now_ms
+    def shared_refusal_reply(self, token: bytes) -> Reply:
+        waiters = self._server.get_zset(self.queue)
+        position = waiters.rank(token) if token in waiters.scores else -1
+        value, remaining_ms = b"", -2
+        for member, expires_at_ms in () if self.is_truncated else self._server.get_zset(self.lock):
+            value, remaining_ms = (
+                self.format_value(member),
+                int(expires_at_ms) - self._server.now_ms,
+            )
             break
-        return [0, value, left_ms, place, len(waiters)]
+        return [0, value, remaining_ms, position, len(waiters)]
 
-    def _keep_holders(self, life_ms: int) -> None:
+    def _extend_holder_keys(self, ttl_ms: int) -> None:
         for key in (self.lock, self.grants):
-            self._server.live_at_least(key, life_ms)
+            self._server.extend_ttl(key, ttl_ms)

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any, ClassVar, Self
 
 from aiodlock.testing import LockServer
-from tests.contract.harness import UrlWorld
-from tests.support.internals import Plan, _free_port, examined
+from tests.contract.harness import UrlHarness
+from tests.support.internals import DiagnosticsConfig, _find_free_port, run_diagnostics
 
-LOCAL = "http://127.0.0.1"
+LOCAL_URL = "http://127.0.0.1"
 
 
 class EtcdServer(LockServer):
@@ -31,29 +31,32 @@ class EtcdServer(LockServer):
     def url(self) -> str:
         return f"etcd://127.0.0.1:{self.port}"
 
-    async def ask(self, call: str, token: str = "", /, **body: Any) -> Any:
+    async def request(self, call: str, token: str = "", /, **body: Any) -> Any:
         """By a client that has nothing of ours."""
 
-        def ask() -> Any:
+        def send() -> Any:
             with closing(HTTPConnection("127.0.0.1", self.port, timeout=30)) as http:
                 headers = {"Authorization": token} if token else {}
                 http.request("POST", f"/v3/{call}", json.dumps(body), headers)
                 return json.load(http.getresponse())
 
-        said = await asyncio.to_thread(ask)
-        assert "header" in said, said
-        return said
+        response = await asyncio.to_thread(send)
+        assert "header" in response, response
+        return response
 
     async def is_leader(self) -> bool:
-        status = await self.ask("maintenance/status")
+        status = await self.request("maintenance/status")
         return bool(status.get("leader") == status["header"]["member_id"])
 
-    def _command(self, working_dir: Path) -> list[str]:
+    def _build_command(self, working_dir: Path) -> list[str]:
         if not (program := shutil.which("etcd")):
             raise RuntimeError(
                 "no etcd on the PATH: apt-get install etcd-server, or brew install etcd"
             )
-        client, peer = f"{LOCAL}:{self.port}", f"{LOCAL}:{self.peer_port or _free_port()}"
+        client, peer = (
+            f"{LOCAL_URL}:{self.port}",
+            f"{LOCAL_URL}:{self.peer_port or _find_free_port()}",
+        )
         return [
             *(program, f"--data-dir={working_dir}/data", f"--initial-cluster=default={peer}"),
             *(f"--listen-client-urls={client}", f"--advertise-client-urls={client}"),
@@ -69,11 +72,13 @@ class EtcdServer(LockServer):
 
 
 @contextmanager
-def cluster() -> Iterator[list[EtcdServer]]:
+def start_cluster() -> Iterator[list[EtcdServer]]:
     """Three members; they answer once they have a leader."""
-    ports = [_free_port() for _ in range(3)]
-    everybody = ",".join(f"{port}={LOCAL}:{port}" for port in ports)
-    members = [EtcdServer(f"--name={port}", f"--initial-cluster={everybody}") for port in ports]
+    ports = [_find_free_port() for _ in range(3)]
+    initial_cluster = ",".join(f"{port}={LOCAL_URL}:{port}" for port in ports)
+    members = [
+        EtcdServer(f"--name={port}", f"--initial-cluster={initial_cluster}") for port in ports
+    ]
     with ExitStack() as stack:
         for member, port in zip(members, ports, strict=True):
             member.peer_port = port
@@ -81,7 +86,7 @@ def cluster() -> Iterator[list[EtcdServer]]:
         yield members
 
 
-def url_of(*members: EtcdServer) -> str:
+def cluster_url(*members: EtcdServer) -> str:
     return "etcd://" + ",".join(f"127.0.0.1:{member.port}" for member in members)
 
 
@@ -89,7 +94,7 @@ def b64(text: str) -> str:
     return b64encode(text.encode()).decode()
 
 
-def keys_of(name: str | None) -> dict[str, str]:
+def key_range(name: str | None) -> dict[str, str]:
     """The range of those of *name*, or of all."""
     if name is None:
         return {"key": b64("\0"), "range_end": b64("\0")}
@@ -97,12 +102,12 @@ def keys_of(name: str | None) -> dict[str, str]:
     return {"key": b64(f"{path}/"), "range_end": b64(f"{path}0")}
 
 
-class EtcdWorld(UrlWorld):
+class EtcdHarness(UrlHarness):
     """Empty when it is entered."""
 
     label = "etcd"
-    grain_s = 2.0
-    calls: ClassVar[Mapping[str, bytes]] = {
+    expiry_granularity_s = 2.0
+    request_patterns: ClassVar[Mapping[str, bytes]] = {
         "acquire": b"request_put",
         "extend": b"lease/keepalive",
         "release": b"kv/deleterange",
@@ -110,65 +115,65 @@ class EtcdWorld(UrlWorld):
 
     def __init__(self, server: EtcdServer) -> None:
         super().__init__(server.port)
-        self.ask = server.ask
+        self.request = server.request
 
     async def __aenter__(self) -> Self:
-        await self.ask("kv/deleterange", **keys_of(None))
+        await self.request("kv/deleterange", **key_range(None))
         return self
 
-    def url_at(self, port: int) -> str:
+    def url_for_port(self, port: int) -> str:
         return f"etcd://127.0.0.1:{port}"
 
-    async def keys(self, name: str | None = None) -> list[Any]:
+    async def list_keys(self, name: str | None = None) -> list[Any]:
         """The oldest first."""
-        found = (await self.ask("kv/range", **keys_of(name))).get("kvs", [])
-        return sorted(found, key=lambda kv: int(kv["create_revision"]))
+        kvs = (await self.request("kv/range", **key_range(name))).get("kvs", [])
+        return sorted(kvs, key=lambda kv: int(kv["create_revision"]))
 
-    async def value(self, name: str) -> str | None:
-        for kv in await self.keys(name):
+    async def get_value(self, name: str) -> str | None:
+        for kv in await self.list_keys(name):
             token = b64decode(kv["key"]).decode().rpartition("/")[2]
             return f"{token}/{kv['create_revision']}" if "value" in kv else token
         return None
 
-    async def life_s(self, name: str) -> float:
+    async def get_ttl_s(self, name: str) -> float:
         """It is told rounded down, so it is exact at the moment in which it falls."""
-        first = (await self.keys(name))[0]
-        told = await self.seconds(first)
-        while told > 1 and await self.seconds(first) == told:  # noqa: ASYNC110
+        first = (await self.list_keys(name))[0]
+        ttl_s = await self.get_key_ttl_s(first)
+        while ttl_s > 1 and await self.get_key_ttl_s(first) == ttl_s:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
-        return told
+        return ttl_s
 
-    async def seconds(self, kv: Any) -> int:
+    async def get_key_ttl_s(self, kv: Any) -> int:
         """What is left of a key, rounded down."""
-        return int((await self.ask("lease/timetolive", ID=kv["lease"])).get("TTL", 0))
+        return int((await self.request("lease/timetolive", ID=kv["lease"])).get("TTL", 0))
 
-    async def lives_s(self) -> list[float]:
-        return [await self.seconds(kv) for kv in await self.keys()]
+    async def get_all_ttls_s(self) -> list[float]:
+        return [await self.get_key_ttl_s(kv) for kv in await self.list_keys()]
 
-    async def left(self, *, ignoring_tombstones: bool = False) -> list[str]:
-        return [b64decode(kv["key"]).decode() for kv in await self.keys()]
+    async def leftovers(self, *, ignore_tombstones: bool = False) -> list[str]:
+        return [b64decode(kv["key"]).decode() for kv in await self.list_keys()]
 
-    async def put(self, name: str, value: str) -> None:
-        old = [{"request_delete_range": {"key": kv["key"]}} for kv in await self.keys(name)]
-        life = await self.ask("lease/grant", TTL=30)
-        put = {"key": b64(f"aiodlock:{name}/{value}"), "lease": life["ID"]}
-        await self.ask("kv/txn", success=[*old, {"request_put": put}])
+    async def set_value(self, name: str, value: str) -> None:
+        old = [{"request_delete_range": {"key": kv["key"]}} for kv in await self.list_keys(name)]
+        lease = await self.request("lease/grant", TTL=30)
+        put = {"key": b64(f"aiodlock:{name}/{value}"), "lease": lease["ID"]}
+        await self.request("kv/txn", success=[*old, {"request_put": put}])
 
     async def delete(self, name: str) -> None:
-        await self.ask("kv/deleterange", key=(await self.keys(name))[0]["key"])
+        await self.request("kv/deleterange", key=(await self.list_keys(name))[0]["key"])
 
-    async def lose_counter(self, name: str) -> None:
+    async def delete_fencing_counter(self, name: str) -> None:
         """The most that etcd forgets: all its history."""
-        now = await self.ask("kv/range", **keys_of(name))
-        await self.ask("kv/compaction", revision=now["header"]["revision"])
+        response = await self.request("kv/range", **key_range(name))
+        await self.request("kv/compaction", revision=response["header"]["revision"])
 
     async def set_clock_back(self, name: str) -> None:
-        life = await self.ask("lease/grant", TTL=3600)
-        key = (await self.keys(name))[0]["key"]
-        await self.ask("kv/put", key=key, lease=life["ID"], ignore_value=True)
+        lease = await self.request("lease/grant", TTL=3600)
+        key = (await self.list_keys(name))[0]["key"]
+        await self.request("kv/put", key=key, lease=lease["ID"], ignore_value=True)
 
 
-async def kinds_at(url: str, ttl: float = 30) -> set[str]:
+async def diagnose_finding_ids(url: str, ttl: float = 30) -> set[str]:
     """What the doctor finds."""
-    found, _ = await examined([url], Plan(ttl=ttl))
-    return {finding.kind.id for finding in found}
+    findings, _ = await run_diagnostics([url], DiagnosticsConfig(ttl=ttl))
+    return {finding.kind.id for finding in findings}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 # For the prefix "aiodlock:"; with another one the two patterns change, and nothing else.
-LEAST_PERMISSIONS: Final = (
+MINIMAL_PERMISSIONS: Final = (
     "~aiodlock:*",
     "&aiodlock:*",
     *("+evalsha", "+eval"),
@@ -18,6 +18,6 @@ LEAST_PERMISSIONS: Final = (
 CLUSTER_PERMISSIONS: Final = ("+cluster|slots", "+command")
 
 
-def naming(word: str) -> str:
-    """A pattern for a refusal that names *word*; Redis 6.2 and 7.0 do not say what a script may."""
-    return rf"{word}|script can't run this command or subcommand"
+def denial_pattern(command: str) -> str:
+    """A pattern for a refusal that names *command*; Redis 6.2 and 7.0 do not say what a script may."""
+    return rf"{command}|script can't run this command or subcommand"

@@ -27,7 +27,12 @@ from redis.exceptions import RedisError
 
 from aiodlock import Lease, LockClient, ServerUnreachable
 from aiodlock.testing import LockServer, lock_server
-from tests.support.internals import NAMELESS, _binary, _death_pact, _keys
+from tests.support.internals import (
+    NO_DRIVER_INFO_OPTIONS,
+    _find_server_executable,
+    _keys,
+    _make_parent_death_hook,
+)
 from tests.support.proxy import ChaosProxy
 
 HOST = "127.0.0.1"
@@ -36,37 +41,37 @@ NODE_TIMEOUT_S = 1.0
 """After which the nodes of a cluster take one that is silent for dead."""
 DOWN_AFTER_S = 0.3
 """After which Sentinels take a silent master for dead."""
-START_LIMIT_S = 20.0
+START_TIMEOUT_S = 20.0
 SERVICE = "locks"
 
 
-def admin(server: LockServer) -> Redis:
+def admin_client(server: LockServer) -> Redis:
     """Looks at one server from outside; with the shortest of handshakes, for it is made often."""
-    return Redis.from_url(server.url, decode_responses=True, protocol=3, **NAMELESS)
+    return Redis.from_url(server.url, decode_responses=True, protocol=3, **NO_DRIVER_INFO_OPTIONS)
 
 
-async def ask(server: LockServer, *command: str | int) -> Any:
-    async with admin(server) as redis:
+async def execute_command(server: LockServer, *command: str | int) -> Any:
+    async with admin_client(server) as redis:
         return await redis.execute_command(*command)  # type: ignore[no-untyped-call]
 
 
-async def info(server: LockServer, section: str) -> dict[str, Any]:
-    async with admin(server) as redis:
+async def get_info(server: LockServer, section: str) -> dict[str, Any]:
+    async with admin_client(server) as redis:
         return dict(await redis.info(section))
 
 
-async def well(trouble: Callable[[], Awaitable[str]]) -> None:
-    """Return once *trouble* has nothing more to tell; it looks at the clock itself.
+async def wait_until_healthy(find_problem: Callable[[], Awaitable[str]]) -> None:
+    """Return once *find_problem* has nothing more to tell; it looks at the clock itself.
 
     (Not `until`: on 3.11 redis-py swallows a cancel now and then, and with it a timeout.)
     """
-    give_up_at = time.monotonic() + START_LIMIT_S
-    while what := await trouble():
-        assert time.monotonic() < give_up_at, f"the servers did not get there: {what}"
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while problem := await find_problem():
+        assert time.monotonic() < deadline, f"the servers did not get there: {problem}"
         await asyncio.sleep(0.01)
 
 
-def make_run(servers: Sequence[LockServer]) -> None:
+def ensure_running(servers: Sequence[LockServer]) -> None:
     for server in servers:
         if server.process.poll() is None:
             server.resume()
@@ -74,32 +79,33 @@ def make_run(servers: Sequence[LockServer]) -> None:
             server.restart()
 
 
-def strike(server: LockServer, how: str) -> None:
-    if how == "SIGKILL":
+def kill_or_pause(server: LockServer, signal_name: str) -> None:
+    if signal_name == "SIGKILL":
         server.kill()
     else:
         server.pause()
 
 
-async def copied(primary: LockServer, replica: LockServer) -> None:
+async def wait_for_replication(primary: LockServer, replica: LockServer) -> None:
     async def lag() -> str:
-        told = [
-            (await info(each, "replication"))["master_repl_offset"] for each in (primary, replica)
+        offsets = [
+            (await get_info(server, "replication"))["master_repl_offset"]
+            for server in (primary, replica)
         ]
-        return "" if told[0] == told[1] else str(told)
+        return "" if offsets[0] == offsets[1] else str(offsets)
 
-    await well(lag)
+    await wait_until_healthy(lag)
 
 
-async def queued(locks: LockClient, name: str, n: int) -> None:
-    async def others() -> str:
+async def wait_for_waiters(locks: LockClient, name: str, n: int) -> None:
+    async def find_problem() -> str:
         waiters = (await locks.lock(name).inspect()).waiters
         return "" if waiters == n else f"{waiters} wait for {name}"
 
-    await well(others)
+    await wait_until_healthy(find_problem)
 
 
-async def extended(lease: Lease) -> None:
+async def extend_with_retry(lease: Lease) -> None:
     """Extend it as often as no server answers, which may be so during an outage."""
     while True:
         try:
@@ -113,7 +119,7 @@ async def extended(lease: Lease) -> None:
 # A cluster.
 
 
-class Cluster:
+class LocalCluster:
     """Three primaries, each with a third of the slots, and perhaps a replica of each."""
 
     def __init__(self, nodes: list[LockServer], ids: list[str]) -> None:
@@ -125,29 +131,31 @@ class Cluster:
         nodes = [ClusterNode(HOST, node.port) for node in self.nodes]
         return RedisCluster(startup_nodes=nodes, **options)
 
-    async def owner(self, slot: int) -> LockServer:
-        return self._at(await self._shard(slot), 0)
+    async def get_primary(self, slot: int) -> LockServer:
+        return self._get_shard_node(await self._get_shard(slot), 0)
 
-    async def replica(self, slot: int) -> LockServer:
-        return self._at(await self._shard(slot), 1)
+    async def get_replica(self, slot: int) -> LockServer:
+        return self._get_shard_node(await self._get_shard(slot), 1)
 
     async def has_moved(self, slot: int, primary: LockServer) -> bool:
         """Whether, in the eyes of the others, *slot* has another primary than that one."""
         for node in self.nodes:
             if node is not primary:
-                shards = await ask(node, "CLUSTER", "SLOTS")
-                return self._at(_shard_of(shards, slot), 0) is not primary
+                shards = await execute_command(node, "CLUSTER", "SLOTS")
+                return self._get_shard_node(_find_shard(shards, slot), 0) is not primary
         raise AssertionError("a cluster of one node")
 
-    def name_on(self, node: LockServer, owners: dict[int, LockServer], *, nth: int = 0) -> str:
+    def find_name_on_node(
+        self, node: LockServer, owners: dict[int, LockServer], *, nth: int = 0
+    ) -> str:
         """The *nth* name whose keys *node* has; *owners* as `owners()` gave them."""
-        found = map("job {}".format, range(1000))
-        return [name for name in found if owners[slot_of(name)] is node][nth]
+        candidates = map("job {}".format, range(1000))
+        return [name for name in candidates if owners[lock_slot(name)] is node][nth]
 
-    async def owners(self) -> dict[int, LockServer]:
-        shards = await self._shards()
+    async def get_slot_owners(self) -> dict[int, LockServer]:
+        shards = await self._get_shards()
         return {
-            slot: self._at(shard, 0)
+            slot: self._get_shard_node(shard, 0)
             for shard in shards
             for slot in range(int(shard[0]), int(shard[1]) + 1)
         }
@@ -155,13 +163,17 @@ class Cluster:
     async def begin_move(self, slot: int, source: LockServer, target: LockServer) -> None:
         """From now on *slot* is half there and half here; no key has moved yet."""
         self._moving = slot, source, target
-        await ask(target, "CLUSTER", "SETSLOT", slot, "IMPORTING", self._id(source))
-        await ask(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", self._id(target))
+        await execute_command(
+            target, "CLUSTER", "SETSLOT", slot, "IMPORTING", self._node_id(source)
+        )
+        await execute_command(
+            source, "CLUSTER", "SETSLOT", slot, "MIGRATING", self._node_id(target)
+        )
 
     async def move_keys(self, slot: int, source: LockServer, target: LockServer) -> list[str]:
-        keys: list[str] = await ask(source, "CLUSTER", "GETKEYSINSLOT", slot, 1000)
+        keys: list[str] = await execute_command(source, "CLUSTER", "GETKEYSINSLOT", slot, 1000)
         if keys:
-            await ask(source, "MIGRATE", HOST, target.port, "", 0, 5000, "KEYS", *keys)
+            await execute_command(source, "MIGRATE", HOST, target.port, "", 0, 5000, "KEYS", *keys)
         return sorted(keys)
 
     async def end_move(self, slot: int, source: LockServer, target: LockServer) -> None:
@@ -169,80 +181,82 @@ class Cluster:
         self._moving = None
         await self.move_keys(slot, source, target)
         for node in (target, source):
-            await ask(node, "CLUSTER", "SETSLOT", slot, "NODE", self._id(target))
+            await execute_command(node, "CLUSTER", "SETSLOT", slot, "NODE", self._node_id(target))
 
-        async def dissent() -> str:
+        async def find_disagreement() -> str:
             for node in self.nodes:
-                shards = await ask(node, "CLUSTER", "SLOTS")
-                if self._at(_shard_of(shards, slot), 0) is not target:
+                shards = await execute_command(node, "CLUSTER", "SLOTS")
+                if self._get_shard_node(_find_shard(shards, slot), 0) is not target:
                     return f"{node}: {shards}"
             return ""
 
-        await well(dissent)
+        await wait_until_healthy(find_disagreement)
 
-    async def healed(self) -> None:
+    async def wait_healthy(self) -> None:
         """Wait until every node is there, agrees with the others, and has what it is to have."""
         if self._moving is not None:  # Left so by a test that failed.
             await self.end_move(*self._moving)
-        await well(self._trouble)
+        await wait_until_healthy(self._find_problem)
 
     async def flush(self) -> None:
         """Drop every key, and with them the copies at the replicas."""
         for node in self.nodes:
-            if (await info(node, "replication"))["role"] == "master":
-                await ask(node, "FLUSHALL")
+            if (await get_info(node, "replication"))["role"] == "master":
+                await execute_command(node, "FLUSHALL")
 
-    async def _trouble(self) -> str:
+    async def _find_problem(self) -> str:
         maps = []
         for node in self.nodes:
             try:
-                told = await ask(node, "CLUSTER", "INFO")
-                known = _lines(await ask(node, "CLUSTER", "NODES"))
-                replication = await info(node, "replication")
-                shards = await ask(node, "CLUSTER", "SLOTS")
+                cluster_info = await execute_command(node, "CLUSTER", "INFO")
+                known = _parse_cluster_nodes(await execute_command(node, "CLUSTER", "NODES"))
+                replication = await get_info(node, "replication")
+                shards = await execute_command(node, "CLUSTER", "SLOTS")
             except (RedisError, OSError) as error:
                 return f"{node}: {error}"
-            if "cluster_state:ok" not in told:
-                return f"{node}: {told}"
+            if "cluster_state:ok" not in cluster_info:
+                return f"{node}: {cluster_info}"
             if len(known) != len(self.nodes) or any("fail" in flags for _, flags in known):
                 return f"{node}: {known}"
             if replication["role"] == "slave" and replication["master_link_status"] != "up":
                 return f"{node}: its replication is down"
             maps.append(sorted((s[0], s[1], s[2][1], sorted(r[1] for r in s[3:])) for s in shards))
-        copies = len(self.nodes) // 3 - 1
-        if any(one != maps[0] for one in maps) or any(len(s[3]) != copies for s in maps[0]):
+        replica_count = len(self.nodes) // 3 - 1
+        if any(slot_map != maps[0] for slot_map in maps) or any(
+            len(s[3]) != replica_count for s in maps[0]
+        ):
             return f"the maps are {maps}"
         return ""
 
-    async def _shard(self, slot: int) -> list[Any]:
-        return _shard_of(await self._shards(), slot)
+    async def _get_shard(self, slot: int) -> list[Any]:
+        return _find_shard(await self._get_shards(), slot)
 
-    async def _shards(self) -> list[list[Any]]:
+    async def _get_shards(self) -> list[list[Any]]:
         for node in self.nodes:
             with contextlib.suppress(RedisError, OSError, TimeoutError):
                 async with asyncio.timeout(0.3):
-                    shards: list[list[Any]] = await ask(node, "CLUSTER", "SLOTS")
+                    shards: list[list[Any]] = await execute_command(node, "CLUSTER", "SLOTS")
                     return shards
         raise AssertionError("no node of the cluster answers")
 
-    def _at(self, shard: list[Any], place: int) -> LockServer:
-        port = int(shard[2 + place][1])
+    def _get_shard_node(self, shard: list[Any], index: int) -> LockServer:
+        port = int(shard[2 + index][1])
         return next(node for node in self.nodes if node.port == port)
 
-    def _id(self, node: LockServer) -> str:
+    def _node_id(self, node: LockServer) -> str:
         return self.ids[self.nodes.index(node)]
 
 
-def slot_of(name: str, prefix: str = "aiodlock:") -> int:
-    return int(key_slot(_keys.keys_of(prefix, name).lock.encode()))
+def lock_slot(name: str, prefix: str = "aiodlock:") -> int:
+    return int(key_slot(_keys.build_keys(prefix, name).lock.encode()))
 
 
-def _shard_of(shards: list[list[Any]], slot: int) -> list[Any]:
+def _find_shard(shards: list[list[Any]], slot: int) -> list[Any]:
     return next(shard for shard in shards if int(shard[0]) <= slot <= int(shard[1]))
 
 
 @asynccontextmanager
-async def cluster(*, replicas: bool = False) -> AsyncIterator[Cluster]:
+async def start_cluster(*, replicas: bool = False) -> AsyncIterator[LocalCluster]:
     """Three primaries, and with *replicas* one of each; ready after about 2 s."""
     options = (
         *("--cluster-enabled", "yes", "--cluster-node-timeout", str(int(NODE_TIMEOUT_S * 1000))),
@@ -251,30 +265,30 @@ async def cluster(*, replicas: bool = False) -> AsyncIterator[Cluster]:
     async with AsyncExitStack() as stack:
         count = 6 if replicas else 3
         nodes = [await stack.enter_async_context(lock_server(*options)) for _ in range(count)]
-        ids = [await ask(node, "CLUSTER", "MYID") for node in nodes]
-        made = Cluster(nodes, ids)
+        ids = [await execute_command(node, "CLUSTER", "MYID") for node in nodes]
+        local_cluster = LocalCluster(nodes, ids)
         for number, node in enumerate(nodes):
-            await ask(node, "CLUSTER", "SET-CONFIG-EPOCH", number + 1)
+            await execute_command(node, "CLUSTER", "SET-CONFIG-EPOCH", number + 1)
             if number < 3:
                 first, last = SLOTS * number // 3, SLOTS * (number + 1) // 3 - 1
-                await ask(node, "CLUSTER", "ADDSLOTS", *range(first, last + 1))
+                await execute_command(node, "CLUSTER", "ADDSLOTS", *range(first, last + 1))
         for node in nodes[1:]:
-            await ask(node, "CLUSTER", "MEET", HOST, nodes[0].port)
+            await execute_command(node, "CLUSTER", "MEET", HOST, nodes[0].port)
         for number, node in enumerate(nodes[3:]):
-            await well(functools.partial(_ignorance, node, ids[number]))
-            await ask(node, "CLUSTER", "REPLICATE", ids[number])
-        await made.healed()
-        yield made
+            await wait_until_healthy(functools.partial(_check_handshake, node, ids[number]))
+            await execute_command(node, "CLUSTER", "REPLICATE", ids[number])
+        await local_cluster.wait_healthy()
+        yield local_cluster
 
 
-async def _ignorance(node: LockServer, other_id: str) -> str:
+async def _check_handshake(node: LockServer, other_id: str) -> str:
     """What *node* knows, unless it has met the other."""
-    known = dict(_lines(await ask(node, "CLUSTER", "NODES")))
+    known = dict(_parse_cluster_nodes(await execute_command(node, "CLUSTER", "NODES")))
     return str(known) if "handshake" in known.get(other_id, "handshake") else ""
 
 
-def _lines(nodes: str) -> list[tuple[str, str]]:
-    return [(words[0], words[2]) for words in map(str.split, nodes.splitlines())]
+def _parse_cluster_nodes(nodes: str) -> list[tuple[str, str]]:
+    return [(fields[0], fields[2]) for fields in map(str.split, nodes.splitlines())]
 
 
 # Sentinels.
@@ -291,24 +305,24 @@ class _SentinelServer(LockServer):
             f"sentinel failover-timeout {SERVICE} 1500\n"
         )
 
-    def _fork(self, port: int) -> None:
+    def _spawn(self, port: int) -> None:
         if self._dir is None:
-            super()._fork(port)  # For what it prepares beside the process.
+            super()._spawn(port)  # For what it prepares beside the process.
             self.kill()
         assert self._dir is not None
         file = self._dir / "sentinel.conf"
         file.write_text(f"port {port}\nbind {HOST}\ndir {self._dir}\n{self._config}")
         with self._log_path.open("wb") as log:
             self._process = subprocess.Popen(
-                [_binary(), str(file), "--sentinel"],
+                [_find_server_executable(), str(file), "--sentinel"],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                preexec_fn=_death_pact(),  # noqa: PLW1509 - as in aiodlock.testing
+                preexec_fn=_make_parent_death_hook(),  # noqa: PLW1509 - as in aiodlock.testing
             )
 
 
-class Watched:
+class SentinelDeployment:
     """A master with its replica, watched by three Sentinels; the two may change places."""
 
     def __init__(self, servers: list[LockServer], sentinels: list[LockServer]) -> None:
@@ -323,61 +337,70 @@ class Watched:
                 stack.push_async_callback(sentinel.aclose)
             yield await stack.enter_async_context(manager.master_for(service, **options))
 
-    async def master(self) -> LockServer:
+    async def get_master(self) -> LockServer:
         """Who is master in the eyes of the first Sentinel."""
-        _, port = await ask(self.sentinels[0], "SENTINEL", "GET-MASTER-ADDR-BY-NAME", SERVICE)
+        _, port = await execute_command(
+            self.sentinels[0], "SENTINEL", "GET-MASTER-ADDR-BY-NAME", SERVICE
+        )
         return next(server for server in self.servers if server.port == int(port))
 
-    async def replica(self) -> LockServer:
-        master = await self.master()
+    async def get_replica(self) -> LockServer:
+        master = await self.get_master()
         return next(server for server in self.servers if server is not master)
 
     async def fail_over(self) -> None:
-        await ask(self.sentinels[0], "SENTINEL", "FAILOVER", SERVICE)
+        await execute_command(self.sentinels[0], "SENTINEL", "FAILOVER", SERVICE)
 
-    async def moved_from(self, server: LockServer) -> None:
-        async def trouble() -> str:
+    async def wait_for_failover(self, server: LockServer) -> None:
+        async def find_problem() -> str:
             for sentinel in self.sentinels:
-                address = await ask(sentinel, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", SERVICE)
+                address = await execute_command(
+                    sentinel, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", SERVICE
+                )
                 if int(address[1]) == server.port:
                     return f"{sentinel}: {server} is master"
             return ""
 
-        await well(trouble)
+        await wait_until_healthy(find_problem)
 
     async def heal(self) -> None:
         """Both are up, the master of the Sentinels is one and the other follows it; empty."""
-        make_run(self.servers)
-        master, replica = await self.master(), await self.replica()
+        ensure_running(self.servers)
+        master, replica = await self.get_master(), await self.get_replica()
         # The Sentinels would do this too, after ten seconds.
-        await ask(master, "REPLICAOF", "NO", "ONE")
-        await ask(replica, "REPLICAOF", HOST, master.port)
-        await well(self.trouble)
-        await ask(master, "FLUSHALL")
+        await execute_command(master, "REPLICAOF", "NO", "ONE")
+        await execute_command(replica, "REPLICAOF", HOST, master.port)
+        await wait_until_healthy(self.find_problem)
+        await execute_command(master, "FLUSHALL")
 
-    async def trouble(self) -> str:
+    async def find_problem(self) -> str:
         """What keeps everybody from seeing one master, with one replica that follows it."""
         try:
-            return await self._trouble()
+            return await self._check_topology()
         except (RedisError, OSError) as error:
             return str(error)  # It changes sides at this moment.
 
-    async def _trouble(self) -> str:
-        master = await self.master()
+    async def _check_topology(self) -> str:
+        master = await self.get_master()
         for sentinel in self.sentinels:
-            seen = await ask(sentinel, "SENTINEL", "MASTER", SERVICE)
-            known = (seen["port"], seen["num-slaves"], seen["num-other-sentinels"], seen["flags"])
+            state = await execute_command(sentinel, "SENTINEL", "MASTER", SERVICE)
+            known = (
+                state["port"],
+                state["num-slaves"],
+                state["num-other-sentinels"],
+                state["flags"],
+            )
             if known != (str(master.port), "1", "2", "master"):
                 return f"{sentinel}: {known}"
-            replicas = await ask(sentinel, "SENTINEL", "REPLICAS", SERVICE)
-            if [one["flags"] for one in replicas] != ["slave"]:
+            replicas = await execute_command(sentinel, "SENTINEL", "REPLICAS", SERVICE)
+            if [replica["flags"] for replica in replicas] != ["slave"]:
                 return f"{sentinel}: {replicas}"
-        status = (await info(await self.replica(), "replication")).get("master_link_status")
+        status = (await get_info(await self.get_replica(), "replication")).get("master_link_status")
         return "" if status == "up" else f"the replica's link to its master is {status}"
 
 
 @asynccontextmanager
-async def watched() -> AsyncIterator[Watched]:
+async def start_sentinels() -> AsyncIterator[SentinelDeployment]:
     options = ("--repl-diskless-sync-delay", "0")
     async with AsyncExitStack() as stack:
         master = await stack.enter_async_context(lock_server(*options))
@@ -387,16 +410,16 @@ async def watched() -> AsyncIterator[Watched]:
         sentinels = [
             await stack.enter_async_context(_SentinelServer(master.port)) for _ in range(3)
         ]
-        made = Watched([master, replica], list(sentinels))
-        await well(made.trouble)
-        yield made
+        deployment = SentinelDeployment([master, replica], list(sentinels))
+        await wait_until_healthy(deployment.find_problem)
+        yield deployment
 
 
 # TLS.
 
 
 @dataclass(frozen=True)
-class Tls:
+class TlsProxy:
     """What terminates TLS before a server; `ca_file` signed it, `wrong_ca_file` did not."""
 
     port: int
@@ -408,24 +431,24 @@ class Tls:
 
 
 @asynccontextmanager
-async def tls(server_port: int) -> AsyncIterator[Tls]:
+async def start_tls_proxy(server_port: int) -> AsyncIterator[TlsProxy]:
     """TLS before *server_port*: the servers in wheels are built without it."""
-    authority, stranger = trustme.CA(), trustme.CA()
+    authority, wrong_authority = trustme.CA(), trustme.CA()
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert(HOST).configure_cert(context)
     with tempfile.TemporaryDirectory(prefix="aiodlock-") as folder:
         files = Path(folder, "ca.pem"), Path(folder, "wrong.pem")
         authority.cert_pem.write_to_path(str(files[0]))
-        stranger.cert_pem.write_to_path(str(files[1]))
+        wrong_authority.cert_pem.write_to_path(str(files[1]))
         async with ChaosProxy(server_port, tls=context) as proxy:
-            yield Tls(proxy.port, *files)
+            yield TlsProxy(proxy.port, *files)
 
 
 # A Unix socket, and users.
 
 
 @asynccontextmanager
-async def unix_socket() -> AsyncIterator[tuple[LockServer, str]]:
+async def start_unix_socket_server() -> AsyncIterator[tuple[LockServer, str]]:
     with tempfile.TemporaryDirectory(prefix="aiodlock-") as folder:
         path = f"{folder}/s"
         async with lock_server("--unixsocket", path) as server:
@@ -433,7 +456,7 @@ async def unix_socket() -> AsyncIterator[tuple[LockServer, str]]:
 
 
 @dataclass(frozen=True)
-class User:
+class AclUser:
     name: str
     password: str
 
@@ -445,29 +468,29 @@ class NoTokenError(Exception):
     """As the libraries of clouds raise them: no error of redis-py's, nor of the system's."""
 
 
-class Cloud(CredentialProvider):
-    """Provides the credentials of `user`, or of the default user, unless `is_away` is set."""
+class FlakyCredentialProvider(CredentialProvider):
+    """Provides the credentials of `user`, or of the default user, unless `is_unavailable` is set."""
 
-    def __init__(self, user: User | None = None) -> None:
-        self.is_away = False
-        self._user = user or User("default", "any")
+    def __init__(self, user: AclUser | None = None) -> None:
+        self.is_unavailable = False
+        self._user = user or AclUser("default", "any")
 
     async def get_credentials_async(self) -> tuple[str, str]:
-        if self.is_away:
+        if self.is_unavailable:
             raise NoTokenError("no token")
         return self._user.name, self._user.password
 
 
 @asynccontextmanager
-async def user(server: LockServer, *rules: str) -> AsyncIterator[User]:
+async def create_acl_user(server: LockServer, *rules: str) -> AsyncIterator[AclUser]:
     """Somebody new who may do what *rules* of the ACL say, and nothing else."""
-    somebody = User(f"u{secrets.token_hex(4)}", secrets.token_hex(8))
-    login = ("reset", "on", "resetchannels", f">{somebody.password}")
-    await ask(server, "ACL", "SETUSER", somebody.name, *login, *rules)
+    acl_user = AclUser(f"u{secrets.token_hex(4)}", secrets.token_hex(8))
+    login = ("reset", "on", "resetchannels", f">{acl_user.password}")
+    await execute_command(server, "ACL", "SETUSER", acl_user.name, *login, *rules)
     try:
-        yield somebody
+        yield acl_user
     finally:
-        await ask(server, "ACL", "DELUSER", somebody.name)
+        await execute_command(server, "ACL", "DELUSER", acl_user.name)
 
 
 def module_fixture(function: Callable[..., AsyncIterator[object]]) -> Any:

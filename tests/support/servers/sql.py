@@ -22,16 +22,16 @@ from sqlalchemy.ext.asyncio import (
     create_async_engine,
 )
 
-from tests.support.polling import until
+from tests.support.polling import wait_until
 
 
-class Postgres:
+class PostgresDatabase:
     """A running PostgreSQL."""
 
     def __init__(self, url: str) -> None:
         self.url = url
 
-    async def fresh(self) -> str:
+    async def reset(self) -> str:
         async with self.admin() as admin:
             await admin.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
         return self.url
@@ -44,76 +44,80 @@ class Postgres:
         finally:
             await connection.close()
 
-    async def somebody_waits(self) -> None:
+    async def wait_for_blocked_query(self) -> None:
         """Return once a statement waits for another transaction's lock."""
         async with self.admin() as admin:
-            waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
-            await until(lambda: admin.fetchval(waiting))
+            query = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
+            await wait_until(lambda: admin.fetchval(query))
 
 
 @dataclass
-class Desk:
+class SqlConnection:
     """One connection as a test uses it: what a fence gets, SQL, and transactions."""
 
     connection: Any
-    rows: Callable[[str], Any]
+    fetch_all: Callable[[str], Any]
     transaction: Callable[[], AbstractAsyncContextManager[Any]]
 
-    async def value(self, statement: str) -> Any:
-        return (await self.rows(statement))[0][0]
+    async def fetch_value(self, statement: str) -> Any:
+        return (await self.fetch_all(statement))[0][0]
 
 
-Open: TypeAlias = Callable[[str], AbstractAsyncContextManager[Desk]]
+ConnectionFactory: TypeAlias = Callable[[str], AbstractAsyncContextManager[SqlConnection]]
 
 
 @contextlib.asynccontextmanager
-async def over_asyncpg(url: str) -> AsyncIterator[Desk]:
+async def connect_asyncpg(url: str) -> AsyncIterator[SqlConnection]:
     """A connection that begins transactions when told."""
     connection = await asyncpg.connect(url)
     try:
-        yield Desk(connection, connection.fetch, connection.transaction)
+        yield SqlConnection(connection, connection.fetch, connection.transaction)
     finally:
         await connection.close()
 
 
 @contextlib.asynccontextmanager
-async def over_asyncpg_pool(url: str) -> AsyncIterator[Desk]:
+async def connect_asyncpg_pool(url: str) -> AsyncIterator[SqlConnection]:
     """The pool's proxy of one."""
     async with asyncpg.create_pool(url, min_size=1) as pool, pool.acquire() as connection:
-        yield Desk(connection, connection.fetch, connection.transaction)
+        yield SqlConnection(connection, connection.fetch, connection.transaction)
 
 
 @contextlib.asynccontextmanager
-async def over_psycopg(url: str) -> AsyncIterator[Desk]:
+async def connect_psycopg(url: str) -> AsyncIterator[SqlConnection]:
     """A connection that begins transactions by itself."""
     async with await psycopg.AsyncConnection.connect(url) as connection:
-        yield Desk(connection, _psycopg_rows(connection), _ended_by(connection))
+        yield SqlConnection(
+            connection, _make_psycopg_fetch(connection), _make_transaction(connection)
+        )
 
 
 @contextlib.asynccontextmanager
-async def over_psycopg_autocommit(url: str) -> AsyncIterator[Desk]:
+async def connect_psycopg_autocommit(url: str) -> AsyncIterator[SqlConnection]:
     """With transactions opened by hand, as rows in dictionaries, with placeholders of its own."""
     factories: Any = {"row_factory": dict_row, "cursor_factory": psycopg.AsyncRawCursor}
-    async with await psycopg.AsyncConnection.connect(url, autocommit=True, **factories) as made:
-        yield Desk(made, _psycopg_rows(made), made.transaction)
+    async with await psycopg.AsyncConnection.connect(
+        url, autocommit=True, **factories
+    ) as connection:
+        yield SqlConnection(connection, _make_psycopg_fetch(connection), connection.transaction)
 
 
-def _psycopg_rows(connection: psycopg.AsyncConnection[Any]) -> Callable[[str], Any]:
-    async def rows(statement: str) -> Any:
+def _make_psycopg_fetch(connection: psycopg.AsyncConnection[Any]) -> Callable[[str], Any]:
+    async def fetch_all(statement: str) -> Any:
         async with psycopg.AsyncCursor(connection, row_factory=tuple_row) as cursor:
             await cursor.execute(statement.encode())
             return await cursor.fetchall() if cursor.description else []
 
-    return rows
+    return fetch_all
 
 
 @contextlib.asynccontextmanager
-async def over_sqlite3(path: str) -> AsyncIterator[Desk]:
+async def connect_sqlite3(path: str) -> AsyncIterator[SqlConnection]:
     """A blocking connection, which begins transactions by itself."""
     connection = sqlite3.connect(path, timeout=0)
     connection.row_factory = _as_dict
 
-    async def rows(statement: str) -> Any:
+    async def fetch_all(statement: str) -> Any:
         return [tuple(row.values()) for row in connection.execute(statement)]
 
     @contextlib.asynccontextmanager
@@ -122,34 +126,40 @@ async def over_sqlite3(path: str) -> AsyncIterator[Desk]:
             yield
 
     try:
-        yield Desk(connection, rows, transaction)
+        yield SqlConnection(connection, fetch_all, transaction)
     finally:
         connection.close()
 
 
-def over_aiosqlite(*, by_hand: bool) -> Open:
+def aiosqlite_factory(*, explicit_begin: bool) -> ConnectionFactory:
     """In a thread of its own; by hand: the user's code says BEGIN, for a deferred transaction."""
 
     @contextlib.asynccontextmanager
-    async def opened(path: str) -> AsyncIterator[Desk]:
-        mode: Any = {"isolation_level": None} if by_hand else {}
+    async def connect(path: str) -> AsyncIterator[SqlConnection]:
+        mode: Any = {"isolation_level": None} if explicit_begin else {}
         async with aiosqlite.connect(path, timeout=0, **mode) as connection:
             connection.row_factory = _as_dict  # type: ignore[assignment]  # any callable will do
 
-            async def rows(statement: str) -> Any:
-                made: Any = await connection.execute_fetchall(statement)
-                return [tuple(row.values()) for row in made]
+            async def fetch_all(statement: str) -> Any:
+                result: Any = await connection.execute_fetchall(statement)
+                return [tuple(row.values()) for row in result]
 
-            yield Desk(connection, rows, _ended_by(connection, "BEGIN" if by_hand else ""))
+            yield SqlConnection(
+                connection,
+                fetch_all,
+                _make_transaction(connection, "BEGIN" if explicit_begin else ""),
+            )
 
-    return opened
+    return connect
 
 
 def _as_dict(cursor: sqlite3.Cursor, row: tuple[Any, ...]) -> dict[str, Any]:
     return dict(zip((column[0] for column in cursor.description), row, strict=True))
 
 
-def _ended_by(connection: Any, begin: str = "") -> Callable[[], AbstractAsyncContextManager[Any]]:
+def _make_transaction(
+    connection: Any, begin: str = ""
+) -> Callable[[], AbstractAsyncContextManager[Any]]:
     """A transaction that the library begins by itself, if it is not given a statement."""
 
     @contextlib.asynccontextmanager
@@ -167,7 +177,7 @@ def _ended_by(connection: Any, begin: str = "") -> Callable[[], AbstractAsyncCon
 
 
 @contextlib.asynccontextmanager
-async def alchemy_engine(url: str, **options: Any) -> AsyncIterator[AsyncEngine]:
+async def sqlalchemy_engine(url: str, **options: Any) -> AsyncIterator[AsyncEngine]:
     """SQLAlchemy on *url*, each of whose connections is closed when it is given back."""
     engine = create_async_engine(url, poolclass=NullPool, **options)
     try:
@@ -176,33 +186,43 @@ async def alchemy_engine(url: str, **options: Any) -> AsyncIterator[AsyncEngine]
         await engine.dispose()
 
 
-def alchemy_url(url: str, driver: str = "asyncpg") -> str:
+def to_sqlalchemy_url(url: str, driver: str = "asyncpg") -> str:
     """What SQLAlchemy takes, for a URL of PostgreSQL or a path for SQLite."""
     if url.startswith("postgresql:"):
         return url.replace("postgresql:", f"postgresql+{driver}:")
     return f"sqlite+aiosqlite:///{url}?timeout=0"
 
 
-def over_alchemy(
-    make: Callable[[AsyncEngine], Any], driver: str = "asyncpg", *, by_itself: bool = False
-) -> Open:
-    """SQLAlchemy with or without its object mapper; *by_itself*: it begins transactions."""
+def sqlalchemy_factory(
+    open_connection: Callable[[AsyncEngine], Any],
+    driver: str = "asyncpg",
+    *,
+    autobegin: bool = False,
+) -> ConnectionFactory:
+    """SQLAlchemy with or without its object mapper; *autobegin*: it begins transactions."""
 
     @contextlib.asynccontextmanager
-    async def opened(url: str) -> AsyncIterator[Desk]:
-        async with alchemy_engine(alchemy_url(url, driver)) as engine, make(engine) as made:
+    async def connect(url: str) -> AsyncIterator[SqlConnection]:
+        async with (
+            sqlalchemy_engine(to_sqlalchemy_url(url, driver)) as engine,
+            open_connection(engine) as connection,
+        ):
 
-            async def rows(statement: str) -> Any:
-                result: Any = await made.execute(text(statement))
+            async def fetch_all(statement: str) -> Any:
+                result: Any = await connection.execute(text(statement))
                 return result.all() if result.returns_rows else []
 
-            yield Desk(made, rows, _ended_by(made) if by_itself else made.begin)
+            yield SqlConnection(
+                connection,
+                fetch_all,
+                _make_transaction(connection) if autobegin else connection.begin,
+            )
 
-    return opened
+    return connect
 
 
 @contextlib.asynccontextmanager
-async def _scoped(engine: AsyncEngine) -> AsyncIterator[Any]:
+async def _scoped_session(engine: AsyncEngine) -> AsyncIterator[Any]:
     """A session that is shared by name."""
     scoped = async_scoped_session(async_sessionmaker(engine), scopefunc=lambda: None)
     try:
@@ -211,20 +231,20 @@ async def _scoped(engine: AsyncEngine) -> AsyncIterator[Any]:
         await scoped.remove()
 
 
-POSTGRES_KINDS: dict[str, Open] = {
-    "asyncpg": over_asyncpg,
-    "asyncpg-pool": over_asyncpg_pool,
-    "psycopg": over_psycopg,
-    "psycopg-autocommit": over_psycopg_autocommit,
-    "sqlalchemy-connection": over_alchemy(AsyncEngine.connect),
-    "sqlalchemy-session": over_alchemy(AsyncSession),
-    "sqlalchemy-session-psycopg": over_alchemy(AsyncSession, "psycopg"),
-    "sqlalchemy-scoped": over_alchemy(_scoped, by_itself=True),
+POSTGRES_CONNECTIONS: dict[str, ConnectionFactory] = {
+    "asyncpg": connect_asyncpg,
+    "asyncpg-pool": connect_asyncpg_pool,
+    "psycopg": connect_psycopg,
+    "psycopg-autocommit": connect_psycopg_autocommit,
+    "sqlalchemy-connection": sqlalchemy_factory(AsyncEngine.connect),
+    "sqlalchemy-session": sqlalchemy_factory(AsyncSession),
+    "sqlalchemy-session-psycopg": sqlalchemy_factory(AsyncSession, "psycopg"),
+    "sqlalchemy-scoped": sqlalchemy_factory(_scoped_session, autobegin=True),
 }
-SQLITE_KINDS: dict[str, Open] = {
-    "sqlite3": over_sqlite3,
-    "aiosqlite": over_aiosqlite(by_hand=False),
-    "aiosqlite-by-hand": over_aiosqlite(by_hand=True),
-    "sqlalchemy-sqlite-connection": over_alchemy(AsyncEngine.connect),
-    "sqlalchemy-sqlite-session": over_alchemy(AsyncSession),
+SQLITE_CONNECTIONS: dict[str, ConnectionFactory] = {
+    "sqlite3": connect_sqlite3,
+    "aiosqlite": aiosqlite_factory(explicit_begin=False),
+    "aiosqlite-by-hand": aiosqlite_factory(explicit_begin=True),
+    "sqlalchemy-sqlite-connection": sqlalchemy_factory(AsyncEngine.connect),
+    "sqlalchemy-sqlite-session": sqlalchemy_factory(AsyncSession),
 }

@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from aiodlock.testing import LockServer
-from tests.support.internals import _free_port
+from tests.support.internals import _find_free_port
 
 JAR = Path("/usr/share/java/zookeeper.jar")
-SHORTEST_SESSION_S = 3.0
+MIN_SESSION_TIMEOUT_S = 3.0
 TICK_S = 0.5
-START_S = 60.0
+START_TIMEOUT_S = 60.0
 """Java on a busy machine."""
 
 
@@ -35,19 +35,19 @@ class ZooKeeperServer(LockServer):
     @property
     def mode(self) -> str:
         """One of "standalone", "leader" and "follower"; "" while it serves nobody."""
-        return self.says("srvr", 1).partition("Mode: ")[2].partition("\n")[0]
+        return self.send_command("srvr", 1).partition("Mode: ")[2].partition("\n")[0]
 
-    def says(self, word: str, timeout_s: float = 30) -> str:
+    def send_command(self, command: str, timeout_s: float = 30) -> str:
         """Its answer to a command of four letters; "" for none."""
         with (
             contextlib.suppress(OSError),
-            socket.create_connection(("127.0.0.1", self.port), timeout_s) as way,
+            socket.create_connection(("127.0.0.1", self.port), timeout_s) as sock,
         ):
-            way.sendall(word.encode())
-            return b"".join(iter(lambda: way.recv(65536), b"")).decode()
+            sock.sendall(command.encode())
+            return b"".join(iter(lambda: sock.recv(65536), b"")).decode()
         return ""
 
-    def _command(self, working_dir: Path) -> list[str]:
+    def _build_command(self, working_dir: Path) -> list[str]:
         jars = os.environ.get("AIODLOCK_ZOOKEEPER_CLASSPATH")
         if not shutil.which("java") or not (jars or JAR.exists()):
             raise RuntimeError(
@@ -57,7 +57,7 @@ class ZooKeeperServer(LockServer):
         settings = (
             *(f"dataDir={working_dir}", f"clientPort={self.port}", "clientPortAddress=127.0.0.1"),
             *(f"tickTime={TICK_S * 1000:.0f}", "initLimit=20", "syncLimit=6"),
-            *(f"minSessionTimeout={SHORTEST_SESSION_S * 1000:.0f}", "maxSessionTimeout=40000"),
+            *(f"minSessionTimeout={MIN_SESSION_TIMEOUT_S * 1000:.0f}", "maxSessionTimeout=40000"),
             *("admin.enableServer=false", "4lw.commands.whitelist=*"),
             *("forceSync=no", "preAllocSize=1024", *self._settings),
         )
@@ -77,34 +77,34 @@ class ZooKeeperServer(LockServer):
 
     def _is_ready(self) -> bool:
         """One of several only listens: it cannot serve before the others are there."""
-        end = time.monotonic() + START_S
-        while self.process.poll() is None and time.monotonic() < end:
-            if self.says("ruok", 1) if self._number else self.mode:
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while self.process.poll() is None and time.monotonic() < deadline:
+            if self.send_command("ruok", 1) if self._number else self.mode:
                 return True
             time.sleep(0.05)
         return False
 
 
 @contextlib.contextmanager
-def ensemble(*settings: str) -> Iterator[list[ZooKeeperServer]]:
+def start_ensemble(*settings: str) -> Iterator[list[ZooKeeperServer]]:
     """Three that have a leader."""
-    lines = [f"server.{n}=127.0.0.1:{_free_port()}:{_free_port()}" for n in (1, 2, 3)]
+    lines = [f"server.{n}=127.0.0.1:{_find_free_port()}:{_find_free_port()}" for n in (1, 2, 3)]
     with contextlib.ExitStack() as stack:
         servers = [
             stack.enter_context(ZooKeeperServer(*lines, *settings, number=n)) for n in (1, 2, 3)
         ]
-        leader_of(servers)
+        wait_for_leader(servers)
         yield servers
 
 
-def leader_of(servers: list[ZooKeeperServer]) -> ZooKeeperServer:
+def wait_for_leader(servers: list[ZooKeeperServer]) -> ZooKeeperServer:
     """Blocks until all of them serve."""
-    end = time.monotonic() + START_S
+    deadline = time.monotonic() + START_TIMEOUT_S
     while not all(modes := [server.mode for server in servers]) or "leader" not in modes:
-        assert time.monotonic() < end, modes
+        assert time.monotonic() < deadline, modes
         time.sleep(0.05)
     return servers[modes.index("leader")]
 
 
-def url_of(servers: list[ZooKeeperServer]) -> str:
+def ensemble_url(servers: list[ZooKeeperServer]) -> str:
     return "zookeeper://" + ",".join(f"127.0.0.1:{server.port}" for server in servers)

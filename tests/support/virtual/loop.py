@@ -28,7 +28,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def __init__(self) -> None:
         super().__init__()
         self._now = 1000.0
-        self._selector = SimpleNamespace(select=self._skip)
+        self._selector = SimpleNamespace(select=self._advance_clock)
         self._ports = itertools.count(40_000)
         self.listeners: dict[int, Callable[[], asyncio.Protocol]] = {}
 
@@ -47,7 +47,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         patch.setattr(time, "sleep", self.block)
         patch.setattr(random, "random", random.Random(seed).random)
 
-    def _skip(self, timeout: float | None) -> list[object]:
+    def _advance_clock(self, timeout: float | None) -> list[object]:
         if timeout is None:
             raise RuntimeError("deadlock: every task is waiting and no timer is set")
         self._now += max(timeout, TURN_S)
@@ -81,17 +81,20 @@ class VirtualLoop(asyncio.BaseEventLoop):
         await asyncio.sleep(2 * LATENCY_S)
         if port not in self.listeners:
             raise ConnectionRefusedError(f"nothing listens on virtual port {port}")
-        near, far = Pipe(self, factory()), Pipe(self, self.listeners[port]())
-        near.peer, far.peer = far, near
-        far.protocol.connection_made(far)
-        near.protocol.connection_made(near)
-        return near, near.protocol
+        client_end, server_end = (
+            VirtualTransport(self, factory()),
+            VirtualTransport(self, self.listeners[port]()),
+        )
+        client_end.peer, server_end.peer = server_end, client_end
+        server_end.protocol.connection_made(server_end)
+        client_end.protocol.connection_made(client_end)
+        return client_end, client_end.protocol
 
 
-class Pipe(asyncio.Transport):
+class VirtualTransport(asyncio.Transport):
     """One end of a connection: ordered and unbounded. Empty bytes stand for FIN, None for RST."""
 
-    peer: Pipe
+    peer: VirtualTransport
 
     def __init__(self, loop: VirtualLoop, protocol: Any) -> None:
         super().__init__()

@@ -17,7 +17,7 @@ from redis import Redis
 
 from tests.support.virtual.loop import VirtualLoop
 
-PUSHES = (b"message", b"smessage", b"pmessage")
+PUSH_TYPES = (b"message", b"smessage", b"pmessage")
 
 
 class VirtualServer:
@@ -57,14 +57,14 @@ class _Connection(FakeSocket, asyncio.Protocol):
         super().__init__(host.data, 0, client_class=Redis, client_info={"user": "default"})
         self._host = host
         self._unread = b""
-        self._is_monitor = self._is_gone = False
+        self._is_monitor = self._is_disconnected = False
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
         self._host.connections.append(self)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._is_gone = True
+        self._is_disconnected = True
         self.data_received(b"")
 
     def data_received(self, data: bytes) -> None:
@@ -75,7 +75,7 @@ class _Connection(FakeSocket, asyncio.Protocol):
         data, self._unread = self._unread, b""
         if data and not self._killed:
             self.sendall(data)
-        if self._is_gone:
+        if self._is_disconnected:
             self._host.connections.remove(self)
             self.close()
 
@@ -118,5 +118,7 @@ class _Connection(FakeSocket, asyncio.Protocol):
         self.transport.write(frame)
 
 
-def _is_push(kind: object) -> bool:
-    return isinstance(kind, bytes) and (kind in PUSHES or kind.endswith(b"subscribe"))
+def _is_push(message_type: object) -> bool:
+    return isinstance(message_type, bytes) and (
+        message_type in PUSH_TYPES or message_type.endswith(b"subscribe")
+    )

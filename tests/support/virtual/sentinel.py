@@ -7,7 +7,7 @@ from typing import Any
 
 import hiredis
 
-from tests.support.internals import pack
+from tests.support.internals import pack_args
 from tests.support.servers.redis import HOST, SERVICE
 from tests.support.virtual.loop import VirtualLoop
 
@@ -39,7 +39,7 @@ class VirtualSentinel:
             return b"+OK\r\n"
         self.queries += 1
         if request[1] != b"MASTERS":
-            return b"*2\r\n" + pack(HOST, str(self.promoted_port or self.primary_port))
+            return b"*2\r\n" + pack_args(HOST, str(self.promoted_port or self.primary_port))
         state = {
             "name": SERVICE,
             "ip": HOST,
@@ -48,7 +48,9 @@ class VirtualSentinel:
             "config-epoch": str(self.epoch),
             "num-other-sentinels": "2",
         }
-        return b"*1\r\n*%d\r\n" % (2 * len(state)) + b"".join(pack(*item) for item in state.items())
+        return b"*1\r\n*%d\r\n" % (2 * len(state)) + b"".join(
+            pack_args(*item) for item in state.items()
+        )
 
 
 class _SentinelConnection(asyncio.Protocol):

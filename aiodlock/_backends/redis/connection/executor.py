@@ -16,248 +16,300 @@ from redis.exceptions import (
     TryAgainError,
 )
 
-from ...._core.backend import NoAnswer
+from ...._core.backend import TransientError
 from ...._core.errors import LockError
-from ...._core.tasks import Background
-from .multiplexer import Link
-from .protocol import FAILURES, Call, Held, Script, SimpleCall, anew, command, text, trouble
-from .router import Router
+from ...._core.tasks import BackgroundTasks
+from .multiplexer import Multiplexer
+from .protocol import (
+    CLIENT_ERRORS,
+    BorrowedConnection,
+    LuaScript,
+    ScriptCall,
+    SimpleScriptCall,
+    copy_error,
+    decode_text,
+    pack_command,
+    translate_error,
+)
+from .router import ConnectionRouter
 
-_PAUSE_S: Final = 0.05
+_RETRY_DELAY_S: Final = 0.05
 # Callers further back would time out before their turn.
-_BORROWERS_MAX: Final = 100
-_NOT_NEEDED: Final = NoAnswer("it is not needed any more")
+_MAX_BORROWERS: Final = 100
+_SKIPPED_ERROR: Final = TransientError("it is not needed any more")
 # Sent as text: a server that lost its scripts needs it, and this user may be forbidden to send it.
-_PROBE: Final = Script("probe", by_text=True)
+_PROBE: Final = LuaScript("probe", use_eval=True)
 
 
-class _Probe(SimpleCall):
+class _PermissionProbeCall(SimpleScriptCall):
     """Its reply has one item."""
 
-    def fits(self, reply: list[Any]) -> bool:
+    def is_valid_reply(self, reply: list[Any]) -> bool:
         return len(reply) == 1
 
 
-class Caller:
+class ScriptExecutor:
     """Sends calls over the link of their key; past it where it is silent, or sends us away.
 
     Args:
-        asks_once: Whether it gives up asking what we may do at the first refusal.
+        probe_once: Whether it gives up asking what we may do at the first refusal.
     """
 
     def __init__(
         self,
-        router: Router,
-        background: Background,
+        router: ConnectionRouter,
+        background: BackgroundTasks,
         *,
         channel: str,
         request_timeout: float,
-        on_mute: Callable[[str], None],
-        asks_once: bool = False,
+        on_publish_denied: Callable[[str], None],
+        probe_once: bool = False,
     ) -> None:
         self._router = router
-        self._asks_once = asks_once
+        self._probe_once = probe_once
         self._request_timeout = request_timeout
         self._background = background
         self._channel = channel
-        self._on_mute = on_mute
+        self._on_publish_denied = on_publish_denied
         self._loop = asyncio.get_running_loop()
-        self._allowed: set[str] = set()
+        self._verified_nodes: set[str] = set()
         self._probes: dict[str, asyncio.Task[object]] = {}
-        self._heard: dict[str, NoAnswer] = {}  # By node: what its last probe met, last of all.
+        self._probe_errors: dict[
+            str, TransientError
+        ] = {}  # By node: what its last probe met, last of all.
         # One borrowed connection at a time: the pool may have room for no more.
-        self._borrowing = asyncio.Lock()
-        self._borrowers = 0
+        self._borrow_mutex = asyncio.Lock()
+        self._borrower_count = 0
 
-    async def reply(
+    async def execute(
         self,
-        call: Call,
-        within: float,
+        call: ScriptCall,
+        timeout: float,
         *,
-        insists: bool = False,
-        on_trouble: Callable[[NoAnswer], object] | None = None,
+        retry: bool = False,
+        on_error: Callable[[TransientError], object] | None = None,
     ) -> Any:
         """What the script returned, from one try; from as many as there is time for, if it insists.
 
         Args:
             call: What is asked.
-            within: Seconds.
-            insists: Whether it tries again after a NoAnswer.
-            on_trouble: Is then told of it.
+            timeout: Seconds.
+            retry: Whether it tries again after a NoAnswer.
+            on_error: Is then told of it.
 
         Raises:
             NoAnswer, NotAllowedError, NameTakenError: As a store does.
         """
-        end = self._loop.time() + within
+        deadline = self._loop.time() + timeout
         while True:
             try:
-                reply = await (self.begin(call, end) or self._begin_anyway(call, end))
+                reply = await (
+                    self.try_submit(call, deadline) or self._connect_and_submit(call, deadline)
+                )
                 if isinstance(reply, Exception):
-                    return await self._troubled(call, reply, end)
+                    return await self._handle_error_reply(call, reply, deadline)
                 return reply
-            except NoAnswer as error:
-                if not insists or self._loop.time() + _PAUSE_S >= end:
+            except TransientError as error:
+                if not retry or self._loop.time() + _RETRY_DELAY_S >= deadline:
                     raise
-                if on_trouble is not None:
-                    on_trouble(error)
-            await asyncio.sleep(_PAUSE_S)
+                if on_error is not None:
+                    on_error(error)
+            await asyncio.sleep(_RETRY_DELAY_S)
 
-    def begin(self, call: Call, end: float) -> asyncio.Future[Any] | None:
+    def try_submit(self, call: ScriptCall, deadline: float) -> asyncio.Future[Any] | None:
         """Send *call* now, without a pause; the future brings a reply, or an exception.
 
-        None: its link cannot carry it now. `reply` finds out why, and does what is needed.
+        None: its link cannot carry it now. `execute` finds out why, and does what is needed.
         """
-        link = self._router.link(call.key)
-        if link is None or link.is_suspect or (call.takes and not link.may_lock):
+        multiplexer = self._router.get_multiplexer(call.key)
+        if (
+            multiplexer is None
+            or multiplexer.is_suspect
+            or (call.acquires_lock and not multiplexer.permissions_verified)
+        ):
             return None
-        return link.call(call, end, self._repeat)
+        return multiplexer.submit(call, deadline, self._start_hedged_request)
 
-    async def _begin_anyway(self, call: Call, end: float) -> Any:
+    async def _connect_and_submit(self, call: ScriptCall, deadline: float) -> Any:
         """The same, with all that it takes."""
-        link = await self._linked(call, end)
-        if call.takes and not link.may_lock:
-            await self._probe(call, end)
-            link = await self._linked(call, end)
-            link.may_lock = True
-        reply = await self._around(call, link, end) if link.is_suspect else None
+        multiplexer = await self._ensure_multiplexer(call, deadline)
+        if call.acquires_lock and not multiplexer.permissions_verified:
+            await self._check_permissions(call, deadline)
+            multiplexer = await self._ensure_multiplexer(call, deadline)
+            multiplexer.permissions_verified = True
+        reply = (
+            await self._bypass_multiplexer(call, multiplexer, deadline)
+            if multiplexer.is_suspect
+            else None
+        )
         if reply is None:
-            reply = await link.call(call, end, self._repeat)
+            reply = await multiplexer.submit(call, deadline, self._start_hedged_request)
         return reply
 
-    async def _linked(self, call: Call, end: float) -> Link:
-        within = end - self._loop.time()
+    async def _ensure_multiplexer(self, call: ScriptCall, deadline: float) -> Multiplexer:
+        timeout = deadline - self._loop.time()
         try:
-            return self._router.link(call.key) or await self._router.linked(call.key, within)
-        except FAILURES as error:  # A NoAnswer is fit to be raised as it is.
-            raise trouble(error, call.name) from error
+            return self._router.get_multiplexer(call.key) or await self._router.ensure_multiplexer(
+                call.key, timeout
+            )
+        except CLIENT_ERRORS as error:  # A NoAnswer is fit to be raised as it is.
+            raise translate_error(error, call.name) from error
 
-    async def _around(self, call: Call, link: Link, end: float) -> Any:
+    async def _bypass_multiplexer(
+        self, call: ScriptCall, multiplexer: Multiplexer, deadline: float
+    ) -> Any:
         """The reply from elsewhere, in half of the time; None: let the silent link try.
 
         It may only be slow, and there may be no room for another connection.
         """
-        if not call.may_repeat or self._borrowers >= _BORROWERS_MAX:
+        if not call.can_hedge or self._borrower_count >= _MAX_BORROWERS:
             return None
-        half = (self._loop.time() + end) / 2
-        reply = await self._elsewhere(call, half, unless=lambda: not link.is_suspect)
+        halfway = (self._loop.time() + deadline) / 2
+        reply = await self._execute_on_borrowed(
+            call, halfway, should_skip=lambda: not multiplexer.is_suspect
+        )
         is_reply = not isinstance(reply, Exception) or isinstance(reply, ResponseError)
         return reply if is_reply else None
 
-    async def _probe(self, call: Call, end: float) -> None:
+    async def _check_permissions(self, call: ScriptCall, deadline: float) -> None:
         """Once for each node: may we do what locks need? Refused, it is asked again next time."""
-        node = self._router.node(call.key)
-        if node in self._allowed:
+        node = self._router.get_node_name(call.key)
+        if node in self._verified_nodes:
             return
         probe = self._probes.get(node)
         if probe is None:
-            about = _Probe(_PROBE, call.name, [f"{call.key}:probe"], self._channel)
-            self._heard[node] = NoAnswer("no reply in time")
-            probe = self._background.start(self._rights(about, node), "asking what we may do")
+            probe_call = _PermissionProbeCall(
+                _PROBE, call.name, [f"{call.key}:probe"], self._channel
+            )
+            self._probe_errors[node] = TransientError("no reply in time")
+            probe = self._background.start(
+                self._run_probe(probe_call, node), "asking what we may do"
+            )
             self._probes[node] = probe
             probe.add_done_callback(lambda _: self._probes.pop(node, None))
-        await asyncio.wait((probe,), timeout=end - self._loop.time())
+        await asyncio.wait((probe,), timeout=deadline - self._loop.time())
         if not probe.done() or probe.cancelled():
             # It goes on for longer than some of those who wait for it.
-            raise anew(self._heard[node], call.name)
-        problem = probe.result()
-        if isinstance(problem, LockError | NoAnswer):
-            raise anew(problem, call.name)
-        if isinstance(problem, Exception):
-            raise problem
-        self._allowed.add(node)
+            raise copy_error(self._probe_errors[node], call.name)
+        error = probe.result()
+        if isinstance(error, LockError | TransientError):
+            raise copy_error(error, call.name)
+        if isinstance(error, Exception):
+            raise error
+        self._verified_nodes.add(node)
 
-    async def _rights(self, about: Call, node: str) -> Exception | None:
+    async def _run_probe(self, probe_call: ScriptCall, node: str) -> Exception | None:
         """Why we may not do what locks need, for all who wait for it."""
         try:
-            (refusal,) = await self.reply(
-                about,
+            (publish_error,) = await self.execute(
+                probe_call,
                 self._request_timeout,
-                insists=not self._asks_once,
-                on_trouble=functools.partial(self._heard.__setitem__, node),
+                retry=not self._probe_once,
+                on_error=functools.partial(self._probe_errors.__setitem__, node),
             )
         except Exception as error:
             return error
-        if refusal:
-            self._on_mute(text(refusal))
+        if publish_error:
+            self._on_publish_denied(decode_text(publish_error))
         return None
 
-    def _repeat(self, call: Call) -> None:
-        if self._borrowers < _BORROWERS_MAX:
-            self._background.start(self._settle(call), "asking again about", call.name)
+    def _start_hedged_request(self, call: ScriptCall) -> None:
+        if self._borrower_count < _MAX_BORROWERS:
+            self._background.start(self._run_hedged_request(call), "asking again about", call.name)
 
-    async def _settle(self, call: Call) -> None:
+    async def _run_hedged_request(self, call: ScriptCall) -> None:
         """Answer *call* from elsewhere, unless its own reply comes first."""
-        reply = await self._elsewhere(call, call.ends_at, unless=lambda: not call.is_waited_for)
+        reply = await self._execute_on_borrowed(
+            call, call.deadline, should_skip=lambda: not call.is_awaited
+        )
         if isinstance(reply, Exception):
             return
-        if call.is_certain(reply):
-            call.settle(reply)
+        if call.is_conclusive(reply):
+            call.resolve(reply)
         else:
             call.fallback = reply
 
-    async def _elsewhere(
+    async def _execute_on_borrowed(
         self,
-        call: Call,
-        end: float,
+        call: ScriptCall,
+        deadline: float,
         *,
-        sent_on: AskError | None = None,
-        unless: Callable[[], bool] = lambda: False,
+        redirect: AskError | None = None,
+        should_skip: Callable[[], bool] = lambda: False,
     ) -> Any:
         """One try over a connection of its own: the reply, or why there is none.
 
-        It goes to the primary of the key, or to where a node of a cluster has *sent* it *on*.
+        It goes to the primary of the key, or to where a node of a cluster has *on_sent* it *on*.
         """
         router = self._router
-        self._borrowers += 1
+        self._borrower_count += 1
         try:
-            async with asyncio.timeout_at(end):
-                source = await (router.redirect(sent_on) if sent_on else router.source(call.key))
-            async with asyncio.timeout_at(end), self._borrowing:
-                if unless():
-                    return _NOT_NEEDED
-                held = await Held.take(source)
+            async with asyncio.timeout_at(deadline):
+                source = await (
+                    router.get_redirect_source(redirect)
+                    if redirect
+                    else router.get_source(call.key)
+                )
+            async with asyncio.timeout_at(deadline), self._borrow_mutex:
+                if should_skip():
+                    return _SKIPPED_ERROR
+                borrowed = await BorrowedConnection.borrow(source)
                 try:
                     # Again, with no pause before it is sent: the caller may have left meanwhile.
-                    return _NOT_NEEDED if unless() else await _ask(call, held, sent_on, router)
+                    return (
+                        _SKIPPED_ERROR
+                        if should_skip()
+                        else await _execute_on_connection(call, borrowed, redirect, router)
+                    )
                 finally:
-                    await held.give_back()
-        except (NoAnswer, *FAILURES) as error:
+                    await borrowed.release()
+        except (TransientError, *CLIENT_ERRORS) as error:
             return error
         finally:
-            self._borrowers -= 1
+            self._borrower_count -= 1
 
-    async def _troubled(self, call: Call, reply: Exception, end: float) -> Any:
+    async def _handle_error_reply(self, call: ScriptCall, reply: Exception, deadline: float) -> Any:
         """The reply from where *reply* sends us; else *reply* as the trouble that it is."""
         if isinstance(reply, AskError):
-            answer = await self._elsewhere(call, end, sent_on=reply)
-            if not isinstance(answer, Exception):
-                return answer
-            reply = answer
-        if isinstance(reply, TryAgainError) and (smaller := call.with_one_key()) is not None:
-            return await self.reply(smaller, end - self._loop.time())
-        if isinstance(reply, NoAnswer):
+            redirected_reply = await self._execute_on_borrowed(call, deadline, redirect=reply)
+            if not isinstance(redirected_reply, Exception):
+                return redirected_reply
+            reply = redirected_reply
+        if (
+            isinstance(reply, TryAgainError)
+            and (single_key_call := call.to_single_key_call()) is not None
+        ):
+            return await self.execute(single_key_call, deadline - self._loop.time())
+        if isinstance(reply, TransientError):
             raise reply
         if isinstance(reply, ClusterDownError):
-            self._router.doubt(call.key)
-        raise trouble(reply, call.name) from reply
+            self._router.invalidate(call.key)
+        raise translate_error(reply, call.name) from reply
 
 
-async def _ask(call: Call, held: Held, sent_on: AskError | None, router: Router) -> Any:
-    """The reply over *held*. A node to which the slot is still moving wants ASKING first."""
-    asking = command("ASKING") if sent_on and not isinstance(sent_on, MovedError) else b""
+async def _execute_on_connection(
+    call: ScriptCall,
+    borrowed: BorrowedConnection,
+    redirect: AskError | None,
+    router: ConnectionRouter,
+) -> Any:
+    """The reply over *borrowed*. A node to which the slot is still moving wants ASKING first."""
+    asking = pack_command("ASKING") if redirect and not isinstance(redirect, MovedError) else b""
 
-    async def exchange(*, by_text: bool) -> Any:
-        await held.send(asking + call.request(held.number, by_text=by_text))
+    async def exchange(*, use_eval: bool) -> Any:
+        await borrowed.send(asking + call.encode_request(borrowed.connection_id, use_eval=use_eval))
         if asking:
-            await held.read()
-        return await held.read()
+            await borrowed.read()
+        return await borrowed.read()
 
-    call.sent(held.number)
-    reply = await exchange(by_text=False)
+    call.on_sent(borrowed.connection_id)
+    reply = await exchange(use_eval=False)
     if isinstance(reply, NoScriptError):
-        reply = await exchange(by_text=True)
-    if not isinstance(reply, Exception) and not (type(reply) is list and call.fits(reply)):
-        return call.misfit(reply)
-    await router.confirm(held)
-    call.heard(held.number, reply)
+        reply = await exchange(use_eval=True)
+    if not isinstance(reply, Exception) and not (
+        type(reply) is list and call.is_valid_reply(reply)
+    ):
+        return call.make_invalid_reply_error(reply)
+    await router.verify_primary(borrowed)
+    call.on_reply(borrowed.connection_id, reply)
     return reply

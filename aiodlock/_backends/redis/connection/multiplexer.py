@@ -21,245 +21,262 @@ import hiredis
 from redis.asyncio import connection as redis_connection
 from redis.exceptions import AuthenticationError, NoScriptError, ReadOnlyError
 
-from ...._core.backend import NoAnswer
-from ...._core.tasks import stop
-from .protocol import Call, Held, Script, is_reply
-from .transport import Streams, transport_of
+from ...._core.backend import TransientError
+from ...._core.tasks import cancel_and_wait
+from .protocol import BorrowedConnection, LuaScript, ScriptCall, is_error_reply
+from .transport import StreamTransport, get_raw_transport
 
 # A timer that is later than this says that the loop stood still, not the server.
-_STALL_S: Final = 0.05
-_GRAIN_S: Final = 0.005
+_LOOP_STALL_S: Final = 0.05
+_TIMER_RESOLUTION_S: Final = 0.005
 # So many requests are written before the loop's turn is over: the server begins while we go on. (Of
 # 8 to 100, 32 gave the most cycles per second with 100 and with 1000 tasks.)
-_BATCH: Final = 32
-_NO_MORE: Final = object()
+_WRITE_BATCH_SIZE: Final = 32
+_NOT_ENOUGH_DATA: Final = object()
 
 
-class Link(asyncio.Protocol):
+class Multiplexer(asyncio.Protocol):
     """One connection: few writes for many callers, replies in order.
 
     Bound: as many requests wait here as there are callers, plus what was abandoned within the
     last `request_timeout`: a connection that is silent for longer is given up.
     """
 
-    def __init__(self, held: Held, request_timeout: float, on_lost: Callable[[Link], None]) -> None:
-        self.number = held.number
-        self.has_answered = False
-        self.refusal: Exception | None = None  # What the server said that ended it.
-        self.may_lock = False  # Its node was asked once whether we may do what locks need.
+    def __init__(
+        self,
+        borrowed: BorrowedConnection,
+        request_timeout: float,
+        on_lost: Callable[[Multiplexer], None],
+    ) -> None:
+        self.connection_id = borrowed.connection_id
+        self.has_replied = False
+        self.fatal_error: Exception | None = None  # What the server said that ended it.
+        self.permissions_verified = (
+            False  # Its node was asked once whether we may do what locks need.
+        )
         self.is_suspect = False  # A request ran out of time, and nothing was heard since.
-        self._held = held
+        self._borrowed = borrowed
         self._request_timeout = request_timeout
         self._on_lost = on_lost
         self._loop = asyncio.get_running_loop()
-        self._outstanding: deque[Call] = deque()
-        self._unwritten: list[bytes] = []
-        self._loading: set[Script] = set()
+        self._pending: deque[ScriptCall] = deque()
+        self._write_buffer: list[bytes] = []
+        self._loading_scripts: set[LuaScript] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._due_at = 0.0
-        self._heard_at = self._loop.time()
-        self._quiet_from = self._heard_at  # Since when a reply could have come.
+        self._timer_due_at = 0.0
+        self._last_reply_at = self._loop.time()
+        self._waiting_since = self._last_reply_at  # Since when a reply could have come.
         self._has_grace = True
-        self.closing: asyncio.Task[None] | None = None
-        self._is_full = False
+        self.close_task: asyncio.Task[None] | None = None
+        self._is_write_paused = False
         # Not imported by name, so that `check_internals` gets to report its absence.
         parser = redis_connection.BaseParser  # type: ignore[attr-defined]
-        self._replies = hiredis.Reader(replyError=parser.parse_error, notEnoughData=_NO_MORE)
-        self._transport = transport_of(held.connection) or Streams(held, self._hear, self.drop)
-        if not isinstance(self._transport, Streams):
-            self._protocol_before = self._transport.get_protocol()
+        self._reader = hiredis.Reader(replyError=parser.parse_error, notEnoughData=_NOT_ENOUGH_DATA)
+        self._transport = get_raw_transport(borrowed.connection) or StreamTransport(
+            borrowed, self._on_replies, self.abort
+        )
+        if not isinstance(self._transport, StreamTransport):
+            self._original_protocol = self._transport.get_protocol()
             self._transport.set_protocol(self)
 
-    def call(
-        self, call: Call, ends_at: float, on_late: Callable[[Call], None]
+    def submit(
+        self, call: ScriptCall, deadline: float, on_overdue: Callable[[ScriptCall], None]
     ) -> asyncio.Future[Any]:
         """Hand *call* over, without a pause; the future brings a reply, or an exception.
 
-        If it may be repeated, *on_late* is called once when half of the time is over and the
-        connection was silent since: it may find the answer elsewhere, and `settle` the call.
+        If it may be repeated, *on_overdue* is called once when half of the time is over and the
+        connection was silent since: it may find the answer elsewhere, and `resolve` the call.
         """
-        if call.reply is not None:
-            call = call.again()
-        call.reply = reply = self._loop.create_future()
-        if self.closing is not None:
-            call.settle(NoAnswer("the connection was lost"))
+        if call.future is not None:
+            call = call.copy_for_retry()
+        call.future = reply = self._loop.create_future()
+        if self.close_task is not None:
+            call.resolve(TransientError("the connection was lost"))
             return reply
-        call.begun_at = now = self._loop.time()
-        call.ends_at = call.late_at = ends_at
-        if call.may_repeat:
-            call.late_at, call.on_late = (now + ends_at) / 2, on_late
-        call.sent(self.number)
-        if self._timer is None or self._due_at > call.late_at:
-            self._watch(call.late_at)
-        self._queue(call, call.request(self.number))
+        call.started_at = now = self._loop.time()
+        call.deadline = call.overdue_at = deadline
+        if call.can_hedge:
+            call.overdue_at, call.on_overdue = (now + deadline) / 2, on_overdue
+        call.on_sent(self.connection_id)
+        if self._timer is None or self._timer_due_at > call.overdue_at:
+            self._schedule_timer(call.overdue_at)
+        self._enqueue(call, call.encode_request(self.connection_id))
         return reply
 
-    def drop(self, cause: Exception | str) -> None:
+    def abort(self, cause: Exception | str) -> None:
         """Give the connection up; whoever waits for a reply learns that there is none."""
-        if self.closing is not None:
+        if self.close_task is not None:
             return
         if self._timer is not None:
             self._timer.cancel()
-        for call in self._outstanding:
-            call.settle(call.fallback or _lost(cause))
-        self._outstanding.clear()
-        self.closing = self._loop.create_task(self._close(), name="aiodlock closing")
+        for call in self._pending:
+            call.resolve(call.fallback or _make_connection_error(cause))
+        self._pending.clear()
+        self.close_task = self._loop.create_task(self._close(), name="aiodlock closing")
         self._on_lost(self)
 
-    def _queue(self, call: Call, packed: bytes) -> None:
+    def _enqueue(self, call: ScriptCall, packed: bytes) -> None:
         """Alone, it is written at once; among others with them, in this turn of the loop."""
-        self._outstanding.append(call)
-        self._unwritten.append(packed)
-        unwritten = len(self._unwritten)
-        if unwritten == _BATCH or len(self._outstanding) == 1:
+        self._pending.append(call)
+        self._write_buffer.append(packed)
+        buffered_count = len(self._write_buffer)
+        if buffered_count == _WRITE_BATCH_SIZE or len(self._pending) == 1:
             self._flush()
-        elif unwritten == 1:
+        elif buffered_count == 1:
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
         """Send what is unwritten: at once, but for a transport that is full."""
-        if not self._unwritten or self._is_full or self.closing is not None:
+        if not self._write_buffer or self._is_write_paused or self.close_task is not None:
             return
         if self._transport.is_closing():
-            self.drop("the connection was closed")
+            self.abort("the connection was closed")
             return
-        if len(self._outstanding) <= len(self._unwritten):
-            self._quiet_from = self._loop.time()
-        packed = b"".join(self._unwritten)
-        self._unwritten.clear()
+        if len(self._pending) <= len(self._write_buffer):
+            self._waiting_since = self._loop.time()
+        packed = b"".join(self._write_buffer)
+        self._write_buffer.clear()
         self._transport.write(packed)
 
     async def _close(self) -> None:
-        if isinstance(self._transport, Streams):
-            await stop(*self._transport.tasks)
-        await self._held.give_back()
+        if isinstance(self._transport, StreamTransport):
+            await cancel_and_wait(*self._transport.tasks)
+        await self._borrowed.release()
 
     # What the transport calls.
 
     def data_received(self, data: bytes) -> None:
         try:
-            self._replies.feed(data)
-            self._hear(iter(self._replies.gets, _NO_MORE))
+            self._reader.feed(data)
+            self._on_replies(iter(self._reader.gets, _NOT_ENOUGH_DATA))
         except Exception as error:
-            self.drop(error)
+            self.abort(error)
 
     def pause_writing(self) -> None:
-        self._is_full = True
+        self._is_write_paused = True
 
     def resume_writing(self) -> None:
-        self._is_full = False
+        self._is_write_paused = False
         self._flush()
 
     def connection_lost(self, error: Exception | None) -> None:
         # Whoever disconnects it by redis-py waits for that protocol to hear of the end.
-        self._protocol_before.connection_lost(error)
-        self.drop(error or "the server closed it")
+        self._original_protocol.connection_lost(error)
+        self.abort(error or "the server closed it")
 
     # Replies, and time.
 
-    def _hear(self, replies: Iterable[Any]) -> None:
-        self._heard_at = self._loop.time()
+    def _on_replies(self, replies: Iterable[Any]) -> None:
+        self._last_reply_at = self._loop.time()
         self._has_grace = True
         self.is_suspect = False
         for reply in replies:
-            if not self._outstanding:
-                self.drop("the server sent a reply that nobody asked for")
+            if not self._pending:
+                self.abort("the server sent a reply that nobody asked for")
                 return
-            call = self._outstanding.popleft()
-            if call.has_text:
-                self._loading.discard(call.script)
-            if type(reply) is list and call.fits(reply):
-                self.has_answered = True
-            elif self._is_settled(call, reply):
+            call = self._pending.popleft()
+            if call.uses_eval:
+                self._loading_scripts.discard(call.script)
+            if type(reply) is list and call.is_valid_reply(reply):
+                self.has_replied = True
+            elif self._handle_invalid_reply(call, reply):
                 continue
             try:
-                call.heard(self.number, reply)
+                call.on_reply(self.connection_id, reply)
             except Exception as error:
-                call.settle(_lost(error))  # Nothing else would: it is not outstanding any more.
+                call.resolve(
+                    _make_connection_error(error)
+                )  # Nothing else would: it is not outstanding any more.
                 raise
-            call.settle(reply)
+            call.resolve(reply)
 
-    def _is_settled(self, call: Call, reply: Any) -> bool:
+    def _handle_invalid_reply(self, call: ScriptCall, reply: Any) -> bool:
         """Deal with what is no answer; False: it is an error for the caller."""
-        if isinstance(reply, NoScriptError) and not call.has_text:
+        if isinstance(reply, NoScriptError) and not call.uses_eval:
             # Never for a caller who left: an abandoned acquire must not arrive after its release.
-            if call.is_waited_for:
-                self._send_again(call)
+            if call.is_awaited:
+                self._resend_with_script(call)
             return True
-        if isinstance(reply, Exception) and not _is_displaced(reply):
+        if isinstance(reply, Exception) and not _requires_reconnect(reply):
             return False
         # New credentials, or a new primary, come with a new connection only; and something between
         # us and the server may have lost the thread. What the calls behind it asked for may have
         # been done: they get no answer.
-        lost = _lost(reply) if isinstance(reply, Exception) else call.misfit(reply)
-        call.settle(lost)
-        self.refusal = reply if isinstance(reply, Exception) else lost
-        self.drop(self.refusal)
+        connection_error = (
+            _make_connection_error(reply)
+            if isinstance(reply, Exception)
+            else call.make_invalid_reply_error(reply)
+        )
+        call.resolve(connection_error)
+        self.fatal_error = reply if isinstance(reply, Exception) else connection_error
+        self.abort(self.fatal_error)
         return True
 
-    def _send_again(self, call: Call) -> None:
+    def _resend_with_script(self, call: ScriptCall) -> None:
         """With the text once per script; the rest go by its digest behind it."""
-        call.has_text = call.script not in self._loading
-        self._loading.add(call.script)
-        self._queue(call, call.request(self.number, by_text=call.has_text))
+        call.uses_eval = call.script not in self._loading_scripts
+        self._loading_scripts.add(call.script)
+        self._enqueue(call, call.encode_request(self.connection_id, use_eval=call.uses_eval))
 
-    def _watch(self, at: float) -> None:
-        """Let `_on_time` run at *at*: one timer for all requests."""
+    def _schedule_timer(self, when: float) -> None:
+        """Let `_on_timer` run at *when*: one timer for all requests."""
         if self._timer is not None:
             self._timer.cancel()
         # Kept by us: uvloop's timers do not tell, where they are due at once.
-        self._due_at = at
-        self._timer = self._loop.call_at(at, self._on_time)
+        self._timer_due_at = when
+        self._timer = self._loop.call_at(when, self._on_timer)
 
-    def _on_time(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         now = self._loop.time()
-        is_late = now - self._due_at > _STALL_S
-        if is_late and self._has_grace:
+        loop_stalled = now - self._timer_due_at > _LOOP_STALL_S
+        if loop_stalled and self._has_grace:
             # The loop stood still, not the server: replies may lie unread in the socket, and
             # requests unwritten. Once: a loop that is always late must time out as well.
             self._has_grace = False
-            self._quiet_from = now
-            self._watch(now + _STALL_S)
+            self._waiting_since = now
+            self._schedule_timer(now + _LOOP_STALL_S)
         else:
-            self._has_grace = self._has_grace or not is_late
-            self._judge(now)
+            self._has_grace = self._has_grace or not loop_stalled
+            self._check_timeouts(now)
 
-    def _judge(self, now: float) -> None:
+    def _check_timeouts(self, now: float) -> None:
         """Answer who ran out of time; drop a connection that is silent."""
-        if not self._outstanding:
+        if not self._pending:
             return
-        for call in self._outstanding:
-            if call.late_at <= now and call.is_waited_for:
-                self._judge_late(call, now)
-        silent_at = max(self._heard_at, self._quiet_from) + self._request_timeout
-        if silent_at <= now:
-            self.drop(f"no reply for {self._request_timeout:g} s")
+        for call in self._pending:
+            if call.overdue_at <= now and call.is_awaited:
+                self._handle_overdue_call(call, now)
+        unresponsive_at = max(self._last_reply_at, self._waiting_since) + self._request_timeout
+        if unresponsive_at <= now:
+            self.abort(f"no reply for {self._request_timeout:g} s")
         else:
-            lates = (call.late_at for call in self._outstanding if call.is_waited_for)
+            overdue_times = (call.overdue_at for call in self._pending if call.is_awaited)
             # Thousands of deadlines a moment apart are one look.
-            self._watch(max(now + _GRAIN_S, min([silent_at, *lates])))
+            self._schedule_timer(
+                max(now + _TIMER_RESOLUTION_S, min([unresponsive_at, *overdue_times]))
+            )
 
-    def _judge_late(self, call: Call, now: float) -> None:
-        is_silent = self._heard_at <= call.begun_at
-        self.is_suspect = self.is_suspect or is_silent
-        if call.ends_at <= now:
-            call.settle(call.fallback or NoAnswer("no reply in time"))
+    def _handle_overdue_call(self, call: ScriptCall, now: float) -> None:
+        is_unresponsive = self._last_reply_at <= call.started_at
+        self.is_suspect = self.is_suspect or is_unresponsive
+        if call.deadline <= now:
+            call.resolve(call.fallback or TransientError("no reply in time"))
             return
-        call.late_at = call.ends_at
-        if is_silent and call.on_late is not None:
-            call.on_late(call)
+        call.overdue_at = call.deadline
+        if is_unresponsive and call.on_overdue is not None:
+            call.on_overdue(call)
 
 
-def _is_displaced(reply: Exception) -> bool:
+def _requires_reconnect(reply: Exception) -> bool:
     """Whether *reply* says that this connection, or its server, is not the right one any more."""
-    if isinstance(reply, AuthenticationError | ReadOnlyError) or not is_reply(reply):
+    if isinstance(reply, AuthenticationError | ReadOnlyError) or not is_error_reply(reply):
         return True
     # What a demoted primary of a cluster says to a connection that may read from replicas.
     return "non local key" in str(reply)
 
 
-def _lost(cause: Exception | str) -> NoAnswer:
-    lost = NoAnswer(f"the connection was lost: {cause}")
-    lost.__cause__ = cause if isinstance(cause, Exception) else None
-    return lost
+def _make_connection_error(cause: Exception | str) -> TransientError:
+    connection_error = TransientError(f"the connection was lost: {cause}")
+    connection_error.__cause__ = cause if isinstance(cause, Exception) else None
+    return connection_error

@@ -8,23 +8,30 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from ...._core import clock
-from ...._core.backend import NoAnswer
-from ...._core.tasks import stop
-from .protocol import FAILURES, Held, Source, command, text, trouble
+from ...._core.backend import TransientError
+from ...._core.tasks import cancel_and_wait
+from .protocol import (
+    CLIENT_ERRORS,
+    BorrowedConnection,
+    ConnectionSource,
+    decode_text,
+    pack_command,
+    translate_error,
+)
 
 _log = logging.getLogger("aiodlock")
 
-_PAUSE_MIN_S: Final = 0.05
-_PAUSE_MAX_S: Final = 5.0
+_MIN_RETRY_DELAY_S: Final = 0.05
+_MAX_RETRY_DELAY_S: Final = 5.0
 # After more cuts the pause does not grow: 0.2 s, and so 5 connections a second at most.
-_CUTS_MAX: Final = 2
+_MAX_RESUBSCRIBE_BACKOFF_STEPS: Final = 2
 # So many messages at most are read in one turn of the loop: anybody may publish, and very many.
-_IN_ONE_TURN: Final = 100
+_MAX_MESSAGES_PER_ITERATION: Final = 100
 # And so many bytes of each, for it may be long: what it is about stands first.
-_HEAD: Final = 1000
+_MAX_MESSAGE_BYTES: Final = 1000
 
 
-class Inbox:
+class Subscriber:
     """A subscription that is kept while somebody needs it: made anew when it was lost.
 
     Without it waiting goes on by polling: nothing here is fatal to a waiter.
@@ -32,29 +39,29 @@ class Inbox:
 
     def __init__(
         self,
-        source: Callable[[float], Awaitable[Source]],
+        get_source: Callable[[float], Awaitable[ConnectionSource]],
         channel: str,
         *,
         request_timeout: float,
         on_message: Callable[[str], None],
-        on_hear: Callable[[], None],
-        on_deaf: Callable[[str], None],
+        on_subscribed: Callable[[], None],
+        on_failure: Callable[[str], None],
         is_needed: Callable[[], bool],
     ) -> None:
-        self.hears = False
+        self.is_subscribed = False
         self.is_current = False  # There is a subscription, or one under way, that was not cut.
-        self._source = source
+        self._get_source = get_source
         self._channel = channel
         self._request_timeout = request_timeout
         self._on_message = on_message
-        self._on_hear = on_hear
-        self._on_deaf = on_deaf
+        self._on_subscribed = on_subscribed
+        self._on_failure = on_failure
         self._is_needed = is_needed
         self._task: asyncio.Task[None] | None = None
-        self._probe: asyncio.Task[None] | None = None
+        self._ping_task: asyncio.Task[None] | None = None
         self._pong: asyncio.Future[None] | None = None
-        self._held: Held | None = None
-        self._failures = 0
+        self._borrowed: BorrowedConnection | None = None
+        self._failure_count = 0
         self._is_closed = False
 
     def start(self) -> None:
@@ -64,91 +71,95 @@ class Inbox:
         if self._task is None or self._task.done():
             self._task = asyncio.get_running_loop().create_task(self._run(), name="aiodlock inbox")
 
-    def doubt(self) -> None:
+    def check_health(self) -> None:
         """A message is missing: ask whether the server still hears us; one question at a time."""
-        if self.hears and self._pong is None:
+        if self.is_subscribed and self._pong is None:
             loop = asyncio.get_running_loop()
             self._pong = loop.create_future()
-            self._probe = loop.create_task(self._ask(self._pong), name="aiodlock inbox probe")
+            self._ping_task = loop.create_task(self._ping(self._pong), name="aiodlock inbox probe")
 
-    async def cut(self) -> None:
+    async def resubscribe(self) -> None:
         """Give this subscription up, for a new one: soon, for it did not fail."""
         self.is_current = False
-        self._failures = min(self._failures, _CUTS_MAX)
-        if self._held is not None:
-            await self._held.cut()
+        self._failure_count = min(self._failure_count, _MAX_RESUBSCRIBE_BACKOFF_STEPS)
+        if self._borrowed is not None:
+            await self._borrowed.disconnect()
 
     async def aclose(self) -> None:
         """Every task has ended; the connection is back in the pool."""
         self._is_closed = True
-        await stop(self._probe, self._task)
+        await cancel_and_wait(self._ping_task, self._task)
 
     async def _run(self) -> None:
-        """Until nobody needs it any more; pauses grow to `_PAUSE_MAX_S` while it cannot be had."""
+        """Until nobody needs it any more; pauses grow to `_MAX_RETRY_DELAY_S` while it cannot be had."""
         loop = asyncio.get_running_loop()
         while self._is_needed():
-            if self._failures:
+            if self._failure_count:
                 await asyncio.sleep(
-                    clock.growing(self._failures, first_s=_PAUSE_MIN_S, most_s=_PAUSE_MAX_S)
+                    clock.compute_backoff(
+                        self._failure_count, initial_s=_MIN_RETRY_DELAY_S, max_s=_MAX_RETRY_DELAY_S
+                    )
                 )
-            began_at = loop.time()
-            was_fine, cause = await self._listen()
+            started_at = loop.time()
+            was_healthy, cause = await self._run_subscription()
             # One that is cut again and again must not be had anew again and again.
-            stood = was_fine and loop.time() - began_at > _PAUSE_MAX_S
-            self._failures = 1 if stood else self._failures + 1
-            if not was_fine:
-                self._on_deaf(str(cause) or type(cause).__name__)
+            was_stable = was_healthy and loop.time() - started_at > _MAX_RETRY_DELAY_S
+            self._failure_count = 1 if was_stable else self._failure_count + 1
+            if not was_healthy:
+                self._on_failure(str(cause) or type(cause).__name__)
 
-    async def _listen(self) -> tuple[bool, BaseException]:
+    async def _run_subscription(self) -> tuple[bool, BaseException]:
         """One subscription to its end: did it stand, or did we cut it; and why is it over."""
         self.is_current = True
         try:
             async with asyncio.timeout(self._request_timeout):
-                self._held = held = await Held.take(await self._source(self._request_timeout))
+                self._borrowed = borrowed = await BorrowedConnection.borrow(
+                    await self._get_source(self._request_timeout)
+                )
                 if not self.is_current:
-                    raise NoAnswer("it was cut before it stood")
-                await held.send(command("SUBSCRIBE", self._channel))
-                if isinstance(reply := await held.read(), Exception):
-                    raise NoAnswer(str(trouble(reply, self._channel))) from reply
-            self.hears = True
-            self._on_hear()
+                    raise TransientError("it was cut before it stood")
+                await borrowed.send(pack_command("SUBSCRIBE", self._channel))
+                if isinstance(reply := await borrowed.read(), Exception):
+                    raise TransientError(str(translate_error(reply, self._channel))) from reply
+            self.is_subscribed = True
+            self._on_subscribed()
             while True:
-                for _ in range(_IN_ONE_TURN):
-                    self._read(await held.read())
+                for _ in range(_MAX_MESSAGES_PER_ITERATION):
+                    self._handle_reply(await borrowed.read())
                 await asyncio.sleep(0)
         except Exception as error:  # Something between us and the server may have lost the thread.
-            return self.hears or not self.is_current, error
+            return self.is_subscribed or not self.is_current, error
         finally:
-            self.hears = self.is_current = False
-            self._answer_doubt()  # Or the question would cut the next connection.
-            if self._held is not None:
-                held, self._held = self._held, None
-                await held.give_back()
+            self.is_subscribed = self.is_current = False
+            self._resolve_pong()  # Or the question would cut the next connection.
+            if self._borrowed is not None:
+                borrowed, self._borrowed = self._borrowed, None
+                await borrowed.release()
 
-    def _read(self, reply: Any) -> None:
+    def _handle_reply(self, reply: Any) -> None:
         is_message = isinstance(reply, list) and reply[0] in (b"message", "message")
         # Another client may have its invalidations sent here, by CLIENT TRACKING.
-        if is_message and text(reply[1]) == self._channel:
-            self._on_message(text(reply[2][:_HEAD]))
+        if is_message and decode_text(reply[1]) == self._channel:
+            self._on_message(decode_text(reply[2][:_MAX_MESSAGE_BYTES]))
         else:
-            self._answer_doubt()
+            self._resolve_pong()
 
-    def _answer_doubt(self) -> None:
+    def _resolve_pong(self) -> None:
         pong = self._pong
         # The loop is closed where this task is destroyed after it.
         if pong is not None and not pong.done() and not pong.get_loop().is_closed():
             pong.set_result(None)
 
-    async def _ask(self, pong: asyncio.Future[None]) -> None:
+    async def _ping(self, pong: asyncio.Future[None]) -> None:
         try:
             async with asyncio.timeout(self._request_timeout):
                 # One that was cut a moment ago: redis-py would connect it anew, behind our back.
-                if self._held is not None and self._held.connection.is_connected:
-                    await self._held.send(command("PING"))
+                if self._borrowed is not None and self._borrowed.connection.is_connected:
+                    await self._borrowed.send(pack_command("PING"))
                 await pong
-        except FAILURES:
-            if self._held is not None and self._held.connection.is_connected:
+        except CLIENT_ERRORS:
+            if self._borrowed is not None and self._borrowed.connection.is_connected:
                 _log.warning("the inbox is deaf, though connected: subscribing again")
-                await self._held.cut()
+                await self._borrowed.disconnect()
         finally:
             self._pong = None

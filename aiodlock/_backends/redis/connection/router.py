@@ -9,43 +9,43 @@ from typing import Final, Protocol
 from redis.exceptions import AskError
 
 from ...._core import clock
-from ...._core.backend import NoAnswer
-from ...._core.tasks import stop
-from .multiplexer import Link
-from .protocol import FAILURES, Held, Source, too_slow
+from ...._core.backend import TransientError
+from ...._core.tasks import cancel_and_wait
+from .multiplexer import Multiplexer
+from .protocol import CLIENT_ERRORS, BorrowedConnection, ConnectionSource, make_timeout_error
 
 # The longest pause before a connection is tried again: a last try of 0.1 s has room for it.
-_PACE_S: Final = 0.05
+_MAX_RECONNECT_DELAY_S: Final = 0.05
 
 
-class Router(Protocol):
+class ConnectionRouter(Protocol):
     """Knows the primary of every key, and the connections to the primaries."""
 
     has_one_primary: bool
     """Whether all keys are on one server, so that a call may have those of several names."""
 
-    def link(self, key: str) -> Link | None:
+    def get_multiplexer(self, key: str) -> Multiplexer | None:
         """The connection that carries requests about *key*, if it is there now."""
 
-    async def linked(self, key: str, within: float) -> Link:
+    async def ensure_multiplexer(self, key: str, timeout: float) -> Multiplexer:
         """The same, made if need be; what goes wrong comes out as redis-py says it."""
 
-    def node(self, key: str) -> str:
+    def get_node_name(self, key: str) -> str:
         """Which primary has *key*, as far as is known."""
 
-    async def source(self, key: str) -> Source:
+    async def get_source(self, key: str) -> ConnectionSource:
         """Where a connection can be borrowed, now that the link of *key* is silent."""
 
-    async def redirect(self, error: AskError) -> Source:
+    async def get_redirect_source(self, error: AskError) -> ConnectionSource:
         """Where a request that was answered with *error* (MOVED or ASK) belongs."""
 
-    def doubt(self, key: str) -> None:
+    def invalidate(self, key: str) -> None:
         """Look for a new primary of *key*, because the current one says the cluster is down."""
 
-    async def confirm(self, held: Held) -> None:
+    async def verify_primary(self, borrowed: BorrowedConnection) -> None:
         """Raise redis-py's `ConnectionError` if a borrowed connection's server was replaced."""
 
-    async def inbox_source(self, within: float) -> Source:
+    async def get_pubsub_source(self, timeout: float) -> ConnectionSource:
         """Where the connection for messages comes from; asked anew after each loss.
 
         Where all keys are on one server, not before there is a connection for requests: if the
@@ -56,69 +56,71 @@ class Router(Protocol):
         """Every task has ended, and every connection is given back."""
 
 
-class Primary:
+class PrimaryRouter:
     """One server, with its link: made anew when it was lost and one is needed, once for all."""
 
     has_one_primary = True
 
-    def __init__(self, source: Source, on_lost: Callable[[], None], request_timeout: float) -> None:
-        self._link: Link | None = None
+    def __init__(
+        self, source: ConnectionSource, on_lost: Callable[[], None], request_timeout: float
+    ) -> None:
+        self._multiplexer: Multiplexer | None = None
         self._source = source
         self._request_timeout = request_timeout
         self._on_lost = on_lost
-        self._connecting: asyncio.Task[BaseException | None] | None = None
-        self._failures = 0
-        self._failure: Exception | None = None  # What the last try to connect, or to ask, met.
+        self._connect_task: asyncio.Task[BaseException | None] | None = None
+        self._failure_count = 0
+        self._last_error: Exception | None = None  # What the last try to connect, or to ask, met.
         self._is_closed = False
-        self._closing: set[asyncio.Task[None]] = set()
+        self._close_tasks: set[asyncio.Task[None]] = set()
 
-    def link(self, key: str) -> Link | None:
-        return self._link
+    def get_multiplexer(self, key: str) -> Multiplexer | None:
+        return self._multiplexer
 
-    async def linked(self, key: str, within: float) -> Link:
+    async def ensure_multiplexer(self, key: str, timeout: float) -> Multiplexer:
         if self._is_closed:
-            raise NoAnswer("the client was closed meanwhile")
-        if self._connecting is None or self._connecting.done():
-            self._connecting = asyncio.create_task(self._connect(), name="aiodlock connecting")
-        connecting = self._connecting
-        await asyncio.wait((connecting,), timeout=within)
-        if self._link is not None:
-            return self._link
-        if not connecting.done() or connecting.cancelled():
-            raise too_slow("connection", self._failure)
-        error = connecting.result() or NoAnswer("the connection was lost at once")
+            raise TransientError("the client was closed meanwhile")
+        if self._connect_task is None or self._connect_task.done():
+            self._connect_task = asyncio.create_task(self._connect(), name="aiodlock connecting")
+        connect_task = self._connect_task
+        await asyncio.wait((connect_task,), timeout=timeout)
+        if self._multiplexer is not None:
+            return self._multiplexer
+        if not connect_task.done() or connect_task.cancelled():
+            raise make_timeout_error("connection", self._last_error)
+        error = connect_task.result() or TransientError("the connection was lost at once")
         # Many raise the same one, and each would add to its traceback.
         raise error.with_traceback(None)
 
-    def node(self, key: str) -> str:
+    def get_node_name(self, key: str) -> str:
         return ""
 
-    async def source(self, key: str) -> Source:
+    async def get_source(self, key: str) -> ConnectionSource:
         return self._source
 
-    async def redirect(self, error: AskError) -> Source:
-        raise NoAnswer(
+    async def get_redirect_source(self, error: AskError) -> ConnectionSource:
+        raise TransientError(
             "this server is one node of a cluster: give LockClient a RedisCluster"
         ) from error
 
-    def doubt(self, key: str) -> None:
+    def invalidate(self, key: str) -> None:
         """There is nothing to doubt."""
 
-    async def confirm(self, held: Held) -> None:
+    async def verify_primary(self, borrowed: BorrowedConnection) -> None:
         """Do nothing: only the server itself can report that it was replaced."""
 
-    async def inbox_source(self, within: float) -> Source:
-        if self._link is None:
-            await self.linked("", within)
+    async def get_pubsub_source(self, timeout: float) -> ConnectionSource:
+        if self._multiplexer is None:
+            await self.ensure_multiplexer("", timeout)
         return self._source
 
     async def aclose(self) -> None:
         self._is_closed = True
-        await stop(self._connecting)
-        if self._link is not None:
-            self._link.drop("closed")
-        while self._closing:
-            await asyncio.wait(tuple(self._closing))
+        await cancel_and_wait(self._connect_task)
+        if self._multiplexer is not None:
+            self._multiplexer.abort("closed")
+        while self._close_tasks:
+            await asyncio.wait(tuple(self._close_tasks))
 
     async def _connect(self) -> BaseException | None:
         """Never raises: several may wait for this, or nobody.
@@ -126,23 +128,27 @@ class Primary:
         Paced, for every waiter has a pace of its own: thousands would storm a server that comes up.
         """
         try:
-            if self._failures:
-                await asyncio.sleep(clock.growing(self._failures, first_s=0.01, most_s=_PACE_S))
-            held = await self._take()
-        except (NoAnswer, *FAILURES) as error:
-            self._failures += 1
-            self._failure = error
+            if self._failure_count:
+                await asyncio.sleep(
+                    clock.compute_backoff(
+                        self._failure_count, initial_s=0.01, max_s=_MAX_RECONNECT_DELAY_S
+                    )
+                )
+            borrowed = await self._borrow_connection()
+        except (TransientError, *CLIENT_ERRORS) as error:
+            self._failure_count += 1
+            self._last_error = error
             return error
-        self._failure = None
-        link = self._create_link(held)
-        if link.closing is None:
-            self._link = link
+        self._last_error = None
+        multiplexer = self._create_multiplexer(borrowed)
+        if multiplexer.close_task is None:
+            self._multiplexer = multiplexer
         return None
 
-    def _create_link(self, held: Held) -> Link:
-        return Link(held, self._request_timeout, self._forget)
+    def _create_multiplexer(self, borrowed: BorrowedConnection) -> Multiplexer:
+        return Multiplexer(borrowed, self._request_timeout, self._on_multiplexer_lost)
 
-    async def _take(self) -> Held:
+    async def _borrow_connection(self) -> BorrowedConnection:
         """A connection, in `request_timeout`; the first try has a quarter of it.
 
         From 3.12 on, asyncio books a write to a transport that was lost under its descriptor. A
@@ -150,17 +156,17 @@ class Primary:
         """
         try:
             async with asyncio.timeout(self._request_timeout / 4):
-                return await Held.take(self._source)
+                return await BorrowedConnection.borrow(self._source)
         except TimeoutError:
             async with asyncio.timeout(self._request_timeout * 3 / 4):
-                return await Held.take(self._source)
+                return await BorrowedConnection.borrow(self._source)
 
-    def _forget(self, link: Link) -> None:
-        if self._link is link:
-            self._link = None
-        self._failures = 0 if link.has_answered else self._failures + 1
-        self._failure = link.refusal
-        assert link.closing is not None
-        self._closing.add(link.closing)
-        link.closing.add_done_callback(self._closing.discard)
+    def _on_multiplexer_lost(self, multiplexer: Multiplexer) -> None:
+        if self._multiplexer is multiplexer:
+            self._multiplexer = None
+        self._failure_count = 0 if multiplexer.has_replied else self._failure_count + 1
+        self._last_error = multiplexer.fatal_error
+        assert multiplexer.close_task is not None
+        self._close_tasks.add(multiplexer.close_task)
+        multiplexer.close_task.add_done_callback(self._close_tasks.discard)
         self._on_lost()

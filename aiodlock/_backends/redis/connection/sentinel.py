@@ -2,7 +2,7 @@
 
 redis-py asks the Sentinels only when it connects, and a replaced primary accepts writes until it is
 demoted: about 10 s after a planned failover, and indefinitely in a partition. So a reply counts
-only if the Sentinels, asked at most `_MAX_AGE_S` before it arrived, named no other server. While no
+only if the Sentinels, asked at most `_MAX_CHECK_AGE_S` before it arrived, named no other server. While no
 Sentinel responds, the last known primary stays in use.
 """
 
@@ -23,10 +23,10 @@ from redis.asyncio.sentinel import MasterNotFoundError, Sentinel, SentinelConnec
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from ...._core import clock
-from ...._core.tasks import stop
-from .multiplexer import Link
-from .protocol import Held, text, words_of
-from .router import Primary
+from ...._core.tasks import cancel_and_wait
+from .multiplexer import Multiplexer
+from .protocol import BorrowedConnection, decode_text, describe_error
+from .router import PrimaryRouter
 
 _log = logging.getLogger("aiodlock")
 
@@ -35,18 +35,18 @@ _CHECK_TIMEOUT_S: Final = 0.5
 _QUERY_TIMEOUT_S: Final = 2.0
 _TICK_S: Final = 0.02
 # Below the documented 2 s, but longer than two checks that time out and the pause between them.
-_MAX_AGE_S: Final = 1.75
+_MAX_CHECK_AGE_S: Final = 1.75
 # How long the last report of an unreachable Sentinel can overrule a reachable minority.
 _REPORT_TTL_S: Final = 60.0
-_REPLACED: Final = "the Sentinels have named a new primary"
+_PRIMARY_REPLACED_MESSAGE: Final = "the Sentinels have named a new primary"
 
-Address = tuple[str, int]
+HostPort = tuple[str, int]
 
 
 class _SentinelReport(NamedTuple):
-    address: Address
+    address: HostPort
     epoch: int
-    asked_at: float
+    requested_at: float
 
 
 class _RecordedSentinel(NamedTuple):
@@ -67,10 +67,10 @@ async def _timeout_while_running(seconds: float) -> AsyncIterator[None]:
     loop = asyncio.get_running_loop()
     timer: asyncio.Handle
 
-    def tick(left: int) -> None:
+    def tick(ticks_remaining: int) -> None:
         nonlocal timer
-        if left:
-            timer = loop.call_later(_TICK_S, tick, left - 1)
+        if ticks_remaining:
+            timer = loop.call_later(_TICK_S, tick, ticks_remaining - 1)
         else:
             timeout.reschedule(loop.time())
 
@@ -90,12 +90,12 @@ class SentinelMonitor:
     """
 
     def __init__(self, manager: Sentinel, service: str) -> None:
-        self.address: Address | None = None
+        self.address: HostPort | None = None
         self.loop = asyncio.get_running_loop()
         self._manager = manager
         self._service = service
         self._checked_at = -math.inf
-        self._checking: asyncio.Task[None] | None = None
+        self._check_task: asyncio.Task[None] | None = None
         self._queries: dict[Redis, asyncio.Task[None]] = {}
         self._reports: dict[Redis, _SentinelReport] = {}
         self._errors: dict[Redis, str] = {}
@@ -103,7 +103,7 @@ class SentinelMonitor:
 
     def covers(self, instant: float) -> bool:
         """Return whether the last check is recent enough for a reply received at *instant*."""
-        return instant - self._checked_at < _MAX_AGE_S
+        return instant - self._checked_at < _MAX_CHECK_AGE_S
 
     def is_primary(self, connection: Connection) -> bool:
         """Return whether *connection* leads to the last known primary."""
@@ -115,11 +115,11 @@ class SentinelMonitor:
 
     def start_check(self) -> asyncio.Task[None]:
         """Ask the Sentinels, unless a check is already running. The task never raises."""
-        if self._checking is None or self._checking.done():
-            self._checking = self.loop.create_task(self._check(), name="aiodlock sentinel check")
-        return self._checking
+        if self._check_task is None or self._check_task.done():
+            self._check_task = self.loop.create_task(self._check(), name="aiodlock sentinel check")
+        return self._check_task
 
-    async def resolve(self) -> Address:
+    async def resolve(self) -> HostPort:
         """Return the primary's address, asking the Sentinels first if the last check is too old.
 
         Raises:
@@ -136,22 +136,22 @@ class SentinelMonitor:
             )
         return self.address
 
-    async def confirm(self, connection: Connection) -> None:
+    async def verify_primary(self, connection: Connection) -> None:
         """Raise redis-py's `ConnectionError` if the server of *connection* has been replaced."""
         await self.resolve()
         if not self.is_primary(connection):
-            raise RedisConnectionError(_REPLACED)
+            raise RedisConnectionError(_PRIMARY_REPLACED_MESSAGE)
 
     async def aclose(self) -> None:
         """Cancel the running check and queries."""
-        await stop(self._checking, *self._queries.values())
+        await cancel_and_wait(self._check_task, *self._queries.values())
 
     async def _check(self) -> None:
         started_at = clock.now()
         # Without a known primary there is nothing to fall back on, so wait for longer.
-        limit = _CHECK_TIMEOUT_S + (0 if self.address else _QUERY_TIMEOUT_S)
+        timeout = _CHECK_TIMEOUT_S + (0 if self.address else _QUERY_TIMEOUT_S)
         with suppress(TimeoutError):
-            async with _timeout_while_running(limit):
+            async with _timeout_while_running(timeout):
                 await self._query_majority(started_at)
         self._discard_reports(started_at)
         self._checked_at = started_at
@@ -159,16 +159,16 @@ class SentinelMonitor:
 
     async def _query_majority(self, started_at: float) -> None:
         """Query each Sentinel once, and return when a majority has reported or all have ended."""
-        unasked = list(self._manager.sentinels)
+        unqueried = list(self._manager.sentinels)
         while True:
-            unasked = [sentinel for sentinel in unasked if not self._start_query(sentinel)]
+            unqueried = [sentinel for sentinel in unqueried if not self._start_query(sentinel)]
             running = [query for query in self._queries.values() if not query.done()]
             if not running or self._has_majority(since=started_at):
                 return
             await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
 
     def _has_majority(self, *, since: float) -> bool:
-        count = sum(report.asked_at >= since for report in self._reports.values())
+        count = sum(report.requested_at >= since for report in self._reports.values())
         return count > len(self._manager.sentinels) // 2
 
     def _start_query(self, sentinel: Redis) -> bool:
@@ -185,14 +185,14 @@ class SentinelMonitor:
             async with _timeout_while_running(_QUERY_TIMEOUT_S):
                 self._reports[sentinel] = await self._fetch_report(sentinel)
         except Exception as error:  # Includes whatever a credential provider raises.
-            self._errors[sentinel] = words_of(error)
+            self._errors[sentinel] = describe_error(error)
         else:
             self._errors.pop(sentinel, None)
             self._has_warned = False
             self._choose_primary()
 
     async def _fetch_report(self, sentinel: Any) -> _SentinelReport:
-        asked_at = clock.now()
+        requested_at = clock.now()
         state = (await sentinel.sentinel_masters()).get(self._service)
         if state is None:
             raise MasterNotFoundError("unknown service name")
@@ -201,7 +201,7 @@ class SentinelMonitor:
             host, port = await sentinel.execute_command(
                 "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._service
             )
-            state |= {"ip": text(host), "port": int(port)}
+            state |= {"ip": decode_text(host), "port": int(port)}
         # A primary that seems to be down has still replaced its predecessor.
         state |= {"is_sdown": False, "is_odown": False}
         # Let redis-py read the reply, so that `min_other_sentinels`, `force_master_ip` and
@@ -209,7 +209,7 @@ class SentinelMonitor:
         manager: Any = copy.copy(self._manager)
         manager.sentinels = [_RecordedSentinel({self._service: state})]
         host, port = await manager.discover_master(self._service)
-        return _SentinelReport((host, port), int(state["config-epoch"]), asked_at)
+        return _SentinelReport((host, port), int(state["config-epoch"]), requested_at)
 
     def _choose_primary(self) -> None:
         """Prefer the highest epoch, as Sentinels do; then the most reports; then no change."""
@@ -225,10 +225,10 @@ class SentinelMonitor:
         self._reports = {
             sentinel: report
             for sentinel, report in self._reports.items()
-            if report.asked_at > started_at - _REPORT_TTL_S
+            if report.requested_at > started_at - _REPORT_TTL_S
             and not (has_majority and sentinel in self._errors)
         }
-        if any(report.asked_at >= started_at for report in self._reports.values()):
+        if any(report.requested_at >= started_at for report in self._reports.values()):
             self._choose_primary()
 
     def _warn_if_unreachable(self) -> None:
@@ -270,7 +270,7 @@ class SentinelSource:
         await self._pool.release(connection)
 
 
-class SentinelLink(Link):
+class SentinelMultiplexer(Multiplexer):
     """A link that polls the Sentinels, and closes when they name another primary.
 
     After the event loop was blocked, replies are withheld until the Sentinels have been asked
@@ -279,52 +279,52 @@ class SentinelLink(Link):
 
     def __init__(
         self,
-        held: Held,
+        borrowed: BorrowedConnection,
         request_timeout: float,
-        on_lost: Callable[[Link], None],
+        on_lost: Callable[[Multiplexer], None],
         monitor: SentinelMonitor,
     ) -> None:
-        super().__init__(held, request_timeout, on_lost)
+        super().__init__(borrowed, request_timeout, on_lost)
         self._monitor = monitor
         self._withheld: deque[tuple[float, list[Any]]] = deque()  # With the time of arrival.
         self._poll_timer = self._loop.call_soon(self._poll)
 
-    def drop(self, cause: Exception | str) -> None:
+    def abort(self, cause: Exception | str) -> None:
         self._poll_timer.cancel()
-        super().drop(cause)
+        super().abort(cause)
 
     def _poll(self) -> None:
         self._monitor.start_check().add_done_callback(self._on_checked)
 
     def _on_checked(self, _: object) -> None:
-        if self.closing is not None:
+        if self.close_task is not None:
             return
-        pause = _POLL_INTERVAL_S if self._monitor.covers(clock.now()) else 0
-        self._poll_timer = self._loop.call_later(pause, self._poll)
+        delay = _POLL_INTERVAL_S if self._monitor.covers(clock.now()) else 0
+        self._poll_timer = self._loop.call_later(delay, self._poll)
         try:
             self._deliver()
         except Exception as error:
-            self.drop(error)
+            self.abort(error)
 
-    def _hear(self, replies: Iterable[Any]) -> None:
+    def _on_replies(self, replies: Iterable[Any]) -> None:
         self._withheld.append((clock.now(), list(replies)))
         self._deliver()
 
     def _deliver(self) -> None:
-        if not self._monitor.is_primary(self._held.connection):
-            self.drop(_REPLACED)
+        if not self._monitor.is_primary(self._borrowed.connection):
+            self.abort(_PRIMARY_REPLACED_MESSAGE)
             return
         while self._withheld and self._monitor.covers(self._withheld[0][0]):
-            super()._hear(self._withheld.popleft()[1])
+            super()._on_replies(self._withheld.popleft()[1])
 
-    def _judge(self, now: float) -> None:
+    def _check_timeouts(self, now: float) -> None:
         if self._withheld:  # The server has responded, so wait for the check instead of timing out.
-            self._watch(now + _TICK_S)
+            self._schedule_timer(now + _TICK_S)
         else:
-            super()._judge(now)
+            super()._check_timeouts(now)
 
 
-class SentinelPrimary(Primary):
+class SentinelRouter(PrimaryRouter):
     """The router for a client from `Sentinel.master_for`."""
 
     def __init__(
@@ -333,8 +333,8 @@ class SentinelPrimary(Primary):
         self._monitor = SentinelMonitor(pool.sentinel_manager, pool.service_name)
         super().__init__(SentinelSource(pool, self._monitor), on_lost, request_timeout)
 
-    async def confirm(self, held: Held) -> None:
-        await self._monitor.confirm(held.connection)
+    async def verify_primary(self, borrowed: BorrowedConnection) -> None:
+        await self._monitor.verify_primary(borrowed.connection)
 
     async def aclose(self) -> None:
         try:
@@ -342,13 +342,15 @@ class SentinelPrimary(Primary):
         finally:
             await self._monitor.aclose()
 
-    async def _take(self) -> Held:
+    async def _borrow_connection(self) -> BorrowedConnection:
         # Nothing polls without a link. A lost connection often means a failover, so ask now.
         self._monitor.start_check()
-        return await super()._take()
+        return await super()._borrow_connection()
 
-    def _create_link(self, held: Held) -> Link:
-        return SentinelLink(held, self._request_timeout, self._forget, self._monitor)
+    def _create_multiplexer(self, borrowed: BorrowedConnection) -> Multiplexer:
+        return SentinelMultiplexer(
+            borrowed, self._request_timeout, self._on_multiplexer_lost, self._monitor
+        )
 
 
 def uses_sentinel(client: Redis | RedisCluster) -> TypeGuard[Redis]:
@@ -377,7 +379,7 @@ async def borrow_primary_connection(client: Redis) -> AsyncIterator[Connection]:
     try:
         await source.ensure_connection(connection)
         yield connection
-        await monitor.confirm(connection)
+        await monitor.verify_primary(connection)
     except RedisConnectionError:
         monitor.invalidate()
         raise

@@ -13,55 +13,57 @@ from typing import Any, Final
 
 from redis.asyncio import Connection
 
-from .protocol import Held
+from .protocol import BorrowedConnection
 
-_REPLACEABLE: Final = ("send_packed_command", "read_response")
+_IO_METHODS: Final = ("send_packed_command", "read_response")
 
 
-def transport_of(connection: Connection) -> asyncio.Transport | None:
+def get_raw_transport(connection: Connection) -> asyncio.Transport | None:
     """Its transport, if we may take that over."""
-    kind = type(connection)
-    is_plain = all(getattr(kind, name) is getattr(Connection, name) for name in _REPLACEABLE)
+    connection_class = type(connection)
+    is_unpatched = all(
+        getattr(connection_class, name) is getattr(Connection, name) for name in _IO_METHODS
+    )
     transport = getattr(getattr(connection, "_writer", None), "transport", None)
-    return transport if is_plain and hasattr(transport, "set_protocol") else None
+    return transport if is_unpatched and hasattr(transport, "set_protocol") else None
 
 
-class Streams:
+class StreamTransport:
     """In place of a transport: two tasks. Bound: what is unsent has callers who wait."""
 
     def __init__(
         self,
-        held: Held,
+        borrowed: BorrowedConnection,
         on_replies: Callable[[Iterable[Any]], None],
-        on_end: Callable[[Exception | str], None],
+        on_closed: Callable[[Exception | str], None],
     ) -> None:
-        self._held = held
+        self._borrowed = borrowed
         self._on_replies = on_replies
-        self._on_end = on_end
-        self._unsent: asyncio.Queue[bytes] = asyncio.Queue()
+        self._on_closed = on_closed
+        self._write_queue: asyncio.Queue[bytes] = asyncio.Queue()
         self.tasks = [
-            asyncio.create_task(self._repeat(self._read), name="aiodlock reader"),
-            asyncio.create_task(self._repeat(self._send), name="aiodlock writer"),
+            asyncio.create_task(self._run_loop(self._read), name="aiodlock reader"),
+            asyncio.create_task(self._run_loop(self._send), name="aiodlock writer"),
         ]
 
     def is_closing(self) -> bool:
-        return not self._held.connection.is_connected
+        return not self._borrowed.connection.is_connected
 
     def write(self, data: bytes) -> None:
-        self._unsent.put_nowait(data)
+        self._write_queue.put_nowait(data)
 
     async def _read(self) -> None:
-        self._on_replies([await self._held.read()])
+        self._on_replies([await self._borrowed.read()])
 
     async def _send(self) -> None:
-        await self._held.send(await self._unsent.get())
+        await self._borrowed.send(await self._write_queue.get())
 
-    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def _run_loop(self, step: Callable[[], Awaitable[None]]) -> None:
         try:
             while True:
-                await work()
+                await step()
         except Exception as error:
-            self._on_end(error)
+            self._on_closed(error)
         except asyncio.CancelledError:
-            self._on_end("its task was cancelled")
+            self._on_closed("its task was cancelled")
             raise

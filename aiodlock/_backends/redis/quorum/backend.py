@@ -1,17 +1,17 @@
 """The same calls on independent servers: what a majority of them says is so.
 
 How to think about it: no server knows of the others, so each call is a vote. It is sent to all
-nodes at once (a `Round`), and is over as soon as a majority agrees, or cannot any more. Any two
+nodes at once (a `VotingRound`), and is over as soon as a majority agrees, or cannot any more. Any two
 majorities have a node in common: so nobody else can have one while we do. What a minority granted
 is in the way of others, and is given back.
 
-An acquisition has one owner token on every node (its `Ballot`). With fencing, a second round tells
+An acquisition has one owner token on every node (its `QuorumContender`). With fencing, a second round tells
 a majority the largest number that the first one brought; the next grant asks one of those nodes,
 and so gets a larger one. An extension that found the lease on a majority gives it back to the
-nodes that lost it (`_heal`), but never before the majority spoke: another may hold it there.
+nodes that lost it (`_repair_nodes`), but never before the majority spoke: another may hold it there.
 
 A node that was slow or silent is asked by one request at a time, and costs the others nothing
-(`Node`).
+(`QuorumNode`).
 """
 
 from __future__ import annotations
@@ -23,46 +23,52 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
-from ...._core import clock
-from ...._core import tokens as names
+from ...._core import clock, tokens
 from ...._core.backend import (
     NOT_A_LOCK,
     Acquisition,
     Granted,
-    Granting,
-    NoAnswer,
-    NoMajority,
-    NotOurs,
+    LeaseRef,
+    LockSnapshot,
+    NoMajorityError,
+    NotOwned,
     Refused,
     Released,
-    Standing,
+    TransientError,
 )
 from ...._core.errors import LockError, NameTakenError, NotAllowedError
-from ...._core.tasks import Background
-from ..commands import Acquire, Confirm, Release, Us, ignore, releasing
-from ..connection.protocol import anew, maybe_text
-from ..connection.router import Router
-from ..inspection import Inspect, agreed, said
-from ..keys import inbox_of
-from ..shared_calls import ShareConfirm
-from .contender import Ballot
-from .node import Node, was_said
-from .voting import Round
+from ...._core.tasks import BackgroundTasks
+from ..commands import (
+    AcquireCall,
+    ClientContext,
+    ConfirmCall,
+    ReleaseCall,
+    noop,
+    select_release_call,
+)
+from ..connection.protocol import copy_error, decode_optional_text
+from ..connection.router import ConnectionRouter
+from ..inspection import InspectCall, describe_vote, merge_snapshots
+from ..keys import build_channel
+from ..shared_calls import SharedConfirmCall
+from .contender import QuorumContender
+from .node import QuorumNode, is_server_error
+from .voting import VotingRound
 
 _T = TypeVar("_T")
 
 # What a node answers, or why it did not.
-_Answer: TypeAlias = "list[Any] | LockError | NoAnswer"
+_NodeReply: TypeAlias = "list[Any] | LockError | TransientError"
 
 # Between two rounds of what is asked until it is answered.
-_PAUSE_S: Final = 0.05
+_RETRY_DELAY_S: Final = 0.05
 # What is left for a round, and less, is given to it as a whole.
-_TRY_S: Final = 0.3
+_MIN_SPLIT_TIMEOUT_S: Final = 0.3
 # The second round has so much time, also where the first one found a loop that had stood still.
-_SECOND_S: Final = 0.05
+_MIN_CONFIRM_TIMEOUT_S: Final = 0.05
 
 
-class QuorumStore:
+class QuorumBackend:
     """Servers that know nothing of each other; a lease is what stands on a majority of them.
 
     Nobody queues here: each server would have a queue of its own, in another order.
@@ -73,269 +79,308 @@ class QuorumStore:
     """
 
     has_queue = False
-    extends_together = 1
+    max_extend_batch = 1
 
     def __init__(
         self,
-        nodes: Mapping[str, Callable[[Callable[[], None]], Router]],
+        nodes: Mapping[str, Callable[[Callable[[], None]], ConnectionRouter]],
         *,
         fencing: bool,
         prefix: str,
         client_id: str,
         request_timeout: float,
     ) -> None:
-        self._background = Background()
+        self._background = BackgroundTasks()
         self._fencing = fencing
         self._request_timeout = request_timeout
-        self._us = Us(prefix, client_id)
-        channel = inbox_of(prefix, client_id)
+        self._context = ClientContext(prefix, client_id)
+        channel = build_channel(prefix, client_id)
         self._nodes = [
-            Node(label, router, self._background, channel=channel, request_timeout=request_timeout)
-            for label, router in nodes.items()
+            QuorumNode(
+                label,
+                router_factory,
+                self._background,
+                channel=channel,
+                request_timeout=request_timeout,
+            )
+            for label, router_factory in nodes.items()
         ]
-        self._is_new = True
-        self._twin = ""  # Says which node is another one by another address.
+        self._is_first_acquire = True
+        self._duplicate_node_message = ""  # Says which node is another one by another address.
 
     async def acquire(
-        self, acquisition: Acquisition, *, ttl_ms: int, alive_ms: int, within: float
+        self, acquisition: Acquisition, *, ttl_ms: int, waiter_ttl_ms: int, timeout: float
     ) -> Granted | Refused:
         """One try. Whoever is not granted the lock is to release what stands on a minority."""
-        ballot = acquisition.traces = Ballot(acquisition, len(self._nodes))
-        acquisition.may_stand = True
+        contender = acquisition.backend_state = QuorumContender(acquisition, len(self._nodes))
+        acquisition.needs_release = True
         sent_at = clock.now()
         # Once, for all to be heard: two addresses may turn out to be one server.
-        first: Round[Granted | Refused] = Round(len(self._nodes), within, wants_all=self._is_new)
-        asked = self._worth_asking()
+        first_round: VotingRound[Granted | Refused] = VotingRound(
+            len(self._nodes), timeout, wait_for_all=self._is_first_acquire
+        )
+        selected = self._select_nodes()
         for index, node in enumerate(self._nodes):
-            if index in asked:
-                self._take(ballot, index, ttl_ms, within, first)
+            if index in selected:
+                self._acquire_on_node(contender, index, ttl_ms, timeout, first_round)
             else:
-                first.fail(index, node.spared)
-        outcome = await first.settled()
-        sent = sum(part.acquisition.was_sent for part in ballot.parts)
+                first_round.fail(index, node.skip_reason)
+        outcome = await first_round.wait()
+        sent_count = sum(node_state.acquisition.was_sent for node_state in contender.node_states)
         # Fewer could not have granted it: a single try gives up at once, then.
-        acquisition.was_sent = sent >= first.tally.majority
-        self._is_new = False
-        if self._twin:
-            raise RuntimeError(f"{self._twin}; give LockClient.quorum() each server once")
+        acquisition.was_sent = sent_count >= first_round.tally.majority
+        self._is_first_acquire = False
+        if self._duplicate_node_message:
+            raise RuntimeError(
+                f"{self._duplicate_node_message}; give LockClient.quorum() each server once"
+            )
         if outcome == "no":
-            return _likeliest(first.of(is_yes=False).values())
+            return _select_refusal(first_round.get_replies(is_yes=False).values())
         if outcome != "yes":
-            raise self._undecided(first, _said_of_acquire)
-        grants = [answer for answer in first.of(is_yes=True).values() if type(answer) is Granted]
+            raise self._make_round_error(first_round, _describe_acquire_reply)
+        grants = [
+            result
+            for result in first_round.get_replies(is_yes=True).values()
+            if type(result) is Granted
+        ]
         deadline = min(grant.deadline for grant in grants)
         if not self._fencing:
             return Granted(acquisition.token, None, deadline)
-        ballot.fencing_token = max(grant.fencing_token or 0 for grant in grants)
-        left = min(sent_at + within, deadline) - clock.now()
-        confirmed = await self._confirm(ballot, ttl_ms, within=max(left, _SECOND_S))
-        if isinstance(confirmed, NotOurs):
-            raise NoAnswer("it was granted, and gone again before its second round")
+        contender.fencing_token = max(grant.fencing_token or 0 for grant in grants)
+        remaining = min(sent_at + timeout, deadline) - clock.now()
+        confirmed = await self._confirm(
+            contender, ttl_ms, timeout=max(remaining, _MIN_CONFIRM_TIMEOUT_S)
+        )
+        if isinstance(confirmed, NotOwned):
+            raise TransientError("it was granted, and gone again before its second round")
         if deadline <= clock.now():
-            raise NoAnswer("it was granted, but its second round came after its deadline")
-        value = names.value_of(acquisition.token, ballot.fencing_token)
-        return Granted(value, ballot.fencing_token, confirmed)
+            raise TransientError("it was granted, but its second round came after its deadline")
+        value = tokens.format_value(acquisition.token, contender.fencing_token)
+        return Granted(value, contender.fencing_token, confirmed)
 
     async def extend(
-        self, leases: Sequence[Granting], *, ttl_ms: int, within: float
-    ) -> list[float | NotOurs | LockError | NoAnswer]:
-        return await asyncio.gather(*(self._extend(lease, ttl_ms, within) for lease in leases))
+        self, leases: Sequence[LeaseRef], *, ttl_ms: int, timeout: float
+    ) -> list[float | NotOwned | LockError | TransientError]:
+        return await asyncio.gather(*(self._extend_one(lease, ttl_ms, timeout) for lease in leases))
 
-    async def _extend(
-        self, lease: Granting, ttl_ms: int, within: float
-    ) -> float | NotOurs | LockError | NoAnswer:
+    async def _extend_one(
+        self, lease: LeaseRef, ttl_ms: int, timeout: float
+    ) -> float | NotOwned | LockError | TransientError:
         """Extended on a majority; then those who lost it are given it again.
 
         They count from the next round only. A round without a majority heals nothing: another may
         have held the lock meanwhile.
         """
-        ballot: Ballot = lease.acquisition.traces
-        if self._twin:
-            return NoAnswer(self._twin)
+        contender: QuorumContender = lease.acquisition.backend_state
+        if self._duplicate_node_message:
+            return TransientError(self._duplicate_node_message)
         try:
-            answer = await self._confirm(ballot, ttl_ms, within=within, heals=True)
-        except (LockError, NoAnswer) as error:
+            result = await self._confirm(contender, ttl_ms, timeout=timeout, repair=True)
+        except (LockError, TransientError) as error:
             return error
-        if not isinstance(answer, NotOurs) and not ballot.is_over:
-            self._heal(ballot, ttl_ms, within)
-        return answer
+        if not isinstance(result, NotOwned) and not contender.is_released:
+            self._repair_nodes(contender, ttl_ms, timeout)
+        return result
 
     async def release(
         self,
         acquisition: Acquisition,
         *,
-        within: float,
-        keep_until: float | None = None,
-        insists: bool = True,
+        timeout: float,
+        cooldown_until: float | None = None,
+        retry: bool = True,
     ) -> Released:
         """Sent to every node where something may stand; the slow ones are not waited for.
 
         Each has the time of a request, also where the caller has less.
         """
-        ballot: Ballot | None = acquisition.traces
-        if ballot is None:  # Who breaks a lock is not its holder, also where it is ours.
-            if names.is_cooldown(acquisition.token):
+        contender: QuorumContender | None = acquisition.backend_state
+        if contender is None:  # Who breaks a lock is not its holder, also where it is ours.
+            if tokens.is_cooldown(acquisition.token):
                 # The nodes can store different fencing tokens, so match the owner token alone.
                 acquisition = Acquisition(acquisition.name, acquisition.token.partition("/")[0])
-            ballot = Ballot.of_another(acquisition, len(self._nodes))
-        was_over, ballot.is_over = ballot.is_over, True
-        kind = releasing(is_shared=ballot.is_shared, keep_until=keep_until)
-        round_: Round[Released] = Round(len(self._nodes), within)
-        for index, part in enumerate(ballot.parts):
-            part.give_up()
+            contender = QuorumContender.for_other_owner(acquisition, len(self._nodes))
+        was_released, contender.is_released = contender.is_released, True
+        make_call = select_release_call(
+            is_shared=contender.is_shared, cooldown_until=cooldown_until
+        )
+        round_: VotingRound[Released] = VotingRound(len(self._nodes), timeout)
+        for index, node_state in enumerate(contender.node_states):
+            node_state.abandon()
             # Where it does not, a late copy may still come, and needs a tombstone.
-            if part.may_stand or self._us.traces(part.acquisition).asked:
-                call = kind(part.acquisition, self._us)
-                call.may_repeat = False
-                then = partial(self._hear_release, ballot, index, call, round_)
-                self._nodes[index].ask(call, self._request_timeout, then, insists=insists)
+            if (
+                node_state.needs_release
+                or self._context.get_state(node_state.acquisition).pending_connection_ids
+            ):
+                call = make_call(node_state.acquisition, self._context)
+                call.can_hedge = False
+                on_reply = partial(self._on_release_reply, contender, index, call, round_)
+                self._nodes[index].request(call, self._request_timeout, on_reply, retry=retry)
             else:
                 round_.vote(index, Released(False, None, False), is_yes=False)
-        outcome = await round_.settled()
+        outcome = await round_.wait()
         if outcome == "unreachable":
-            raise self._undecided(round_, _said_of_release)
-        others = list(round_.of(is_yes=False).values())
-        standing = None if outcome == "yes" else _most(released.value for released in others)
+            raise self._make_round_error(round_, _describe_release_reply)
+        rejections = list(round_.get_replies(is_yes=False).values())
+        current_value = (
+            None
+            if outcome == "yes"
+            else _find_most_common(released.value for released in rejections)
+        )
         # An earlier copy may have done it on a node that says no.
-        repeated = was_over or any(released.repeated for released in others)
+        was_retried = was_released or any(released.was_retried for released in rejections)
         # Undecided: nobody can say that it was not ours.
-        return Released(outcome != "no", standing, repeated)
+        return Released(outcome != "no", current_value, was_retried)
 
-    async def downgrade(self, acquisition: Acquisition, *, within: float) -> NotOurs | None:
+    async def downgrade(self, acquisition: Acquisition, *, timeout: float) -> NotOwned | None:
         """Readers get a majority once one of the nodes that they need knows of it."""
-        ballot: Ballot = acquisition.traces
-        for part in ballot.parts:
-            part.acquisition.reads_only = True
-        answer = await _insist(partial(self._confirm, ballot, 0), within)
-        return answer if isinstance(answer, NotOurs) else None
+        contender: QuorumContender = acquisition.backend_state
+        for node_state in contender.node_states:
+            node_state.acquisition.is_downgraded = True
+        result = await _retry_round(partial(self._confirm, contender, 0), timeout)
+        return result if isinstance(result, NotOwned) else None
 
-    async def inspect(self, name: str, *, within: float, tells_queue: bool = False) -> Standing:
-        """Asked again until it is decided, for *within* seconds. Nobody queues here."""
-        call = Inspect(name, self._us.keys(name))
-        call.may_repeat = False  # A node that is silent is spared.
-        ask = partial(self._inspect, call)
-        ends_at = clock.now() + within
-        standing = await _insist(ask, within)
-        while standing.undecided and clock.now() + _PAUSE_S < ends_at:
-            await asyncio.sleep(_PAUSE_S)
-            with suppress(NoAnswer):
-                standing = await ask(within=ends_at - clock.now())
-        return standing
+    async def inspect(
+        self, name: str, *, timeout: float, include_waiters: bool = False
+    ) -> LockSnapshot:
+        """Asked again until it is decided, for *timeout* seconds. Nobody queues here."""
+        call = InspectCall(name, self._context.get_keys(name))
+        call.can_hedge = False  # A node that is silent is spared.
+        run_round = partial(self._inspect_once, call)
+        deadline = clock.now() + timeout
+        snapshot = await _retry_round(run_round, timeout)
+        while snapshot.undecided and clock.now() + _RETRY_DELAY_S < deadline:
+            await asyncio.sleep(_RETRY_DELAY_S)
+            with suppress(TransientError):
+                snapshot = await run_round(timeout=deadline - clock.now())
+        return snapshot
 
-    async def _inspect(self, call: Inspect, *, within: float) -> Standing:
+    async def _inspect_once(self, call: InspectCall, *, timeout: float) -> LockSnapshot:
         """The votes are of all who are not much slower than the majority."""
-        round_: Round[Standing] = Round(len(self._nodes), within, wants_all=True)
-        asked = self._worth_asking()
+        round_: VotingRound[LockSnapshot] = VotingRound(
+            len(self._nodes), timeout, wait_for_all=True
+        )
+        selected = self._select_nodes()
         for index, node in enumerate(self._nodes):
-            if index in asked:
-                node.ask(call, within, partial(_hear_inspect, index, call, round_))
+            if index in selected:
+                node.request(call, timeout, partial(_on_inspect_reply, index, call, round_))
             else:
-                round_.fail(index, node.spared)
-        await round_.settled()
-        if not round_.tally.has_answers:
-            raise self._undecided(round_, said)
+                round_.fail(index, node.skip_reason)
+        await round_.wait()
+        if not round_.tally.has_majority_replied:
+            raise self._make_round_error(round_, describe_vote)
         votes = {
-            node.label: round_.answers.get(index)
-            or round_.troubles.get(index, NoAnswer("no reply in time"))
+            node.label: round_.replies.get(index)
+            or round_.errors.get(index, TransientError("no reply in time"))
             for index, node in enumerate(self._nodes)
         }
-        return agreed(votes, fencing=self._fencing)
+        return merge_snapshots(votes, fencing=self._fencing)
 
-    def delist(self, token: str) -> None:
+    def remove_waiter(self, token: str) -> None:
         """Nobody hands anything over here."""
 
     async def aclose(self) -> None:
         await asyncio.gather(*(node.aclose() for node in self._nodes))
         await self._background.drain()
 
-    def _worth_asking(self) -> set[int]:
+    def _select_nodes(self) -> set[int]:
         """The nodes that are not spared; all of them where these cannot be a majority."""
-        well = {index for index, node in enumerate(self._nodes) if not node.is_spared}
-        return well if 2 * len(well) > len(self._nodes) else set(range(len(self._nodes)))
+        healthy = {index for index, node in enumerate(self._nodes) if not node.should_skip}
+        return healthy if 2 * len(healthy) > len(self._nodes) else set(range(len(self._nodes)))
 
-    def _take(
+    def _acquire_on_node(
         self,
-        ballot: Ballot,
+        contender: QuorumContender,
         index: int,
         ttl_ms: int,
-        within: float,
-        round_: Round[Granted | Refused] | None,
+        timeout: float,
+        round_: VotingRound[Granted | Refused] | None,
     ) -> None:
-        part = ballot.parts[index]
-        call = Acquire(part.acquisition, self._us, ttl_ms, 0)
-        call.may_repeat = False
-        then = partial(self._hear_acquire, ballot, index, call, round_)
-        part.take(call, self._nodes[index].ask(call, within, then))
+        node_state = contender.node_states[index]
+        call = AcquireCall(node_state.acquisition, self._context, ttl_ms, 0)
+        call.can_hedge = False
+        on_reply = partial(self._on_acquire_reply, contender, index, call, round_)
+        node_state.track_acquire(call, self._nodes[index].request(call, timeout, on_reply))
 
-    def _hear_acquire(
+    def _on_acquire_reply(
         self,
-        ballot: Ballot,
+        contender: QuorumContender,
         index: int,
-        call: Acquire,
-        round_: Round[Granted | Refused] | None,
-        reply: _Answer,
+        call: AcquireCall,
+        round_: VotingRound[Granted | Refused] | None,
+        reply: _NodeReply,
     ) -> None:
         """`round_` is None where a node is healed, which does not vote."""
-        part = ballot.parts[index]
+        node_state = contender.node_states[index]
         if isinstance(reply, list) and reply[0] >= 0:
-            answer = call.answer(reply)
-            part.may_stand = isinstance(answer, Granted)
-            if round_ is None or part.is_late:
-                self._confirm_late(ballot, index)
+            result = call.parse_reply(reply)
+            node_state.needs_release = isinstance(result, Granted)
+            if round_ is None or node_state.missed_confirm:
+                self._confirm_late(contender, index)
             if round_ is None:
                 return
             # Of a token that was asked for here once, this tells of a second way to the server.
-            is_twin = isinstance(answer, Granted) and bool(reply[3])
-            if is_twin:
+            is_duplicate = isinstance(result, Granted) and bool(reply[3])
+            if is_duplicate:
                 label = self._nodes[index].label
-                self._twin = f"the node {label} of the quorum is the same server as another node"
-            round_.vote(index, answer, is_yes=part.may_stand and not is_twin)
+                self._duplicate_node_message = (
+                    f"the node {label} of the quorum is the same server as another node"
+                )
+            round_.vote(index, result, is_yes=node_state.needs_release and not is_duplicate)
             return
         if isinstance(reply, list):
-            reply = NoAnswer("it was given up")
-        if was_said(reply) or not call.sent_at:
-            part.may_stand = False
+            reply = TransientError("it was given up")
+        if is_server_error(reply) or not call.sent_at:
+            node_state.needs_release = False
         if round_ is not None:
             round_.fail(index, reply)
 
     async def _confirm(
-        self, ballot: Ballot, ttl_ms: int, *, within: float, heals: bool = False
-    ) -> float | NotOurs:
+        self, contender: QuorumContender, ttl_ms: int, *, timeout: float, repair: bool = False
+    ) -> float | NotOwned:
         """The new deadline, if a majority says that it is ours; they know its fencing token now.
 
-        With *heals*, who says later that it has lost it is given it again at once.
+        With *repair*, who says later that it has lost it is given it again at once.
         """
         sent_at = clock.now()
-        round_: Round[int | str | None] = Round(len(self._nodes), within)
-        asked = self._worth_asking()
-        for index, part in enumerate(ballot.parts):
+        round_: VotingRound[int | str | None] = VotingRound(len(self._nodes), timeout)
+        selected = self._select_nodes()
+        for index, node_state in enumerate(contender.node_states):
             node = self._nodes[index]
-            if not part.may_stand:
+            if not node_state.needs_release:
                 round_.vote(index, None, is_yes=False)
-            elif index not in asked:
-                round_.fail(index, node.spared)
-            elif part.is_unsent:
-                part.is_late = True
-                round_.fail(index, NoAnswer("not asked yet"))
+            elif index not in selected:
+                round_.fail(index, node.skip_reason)
+            elif node_state.is_unsent:
+                node_state.missed_confirm = True
+                round_.fail(index, TransientError("not asked yet"))
             else:
-                call = _confirming(ballot, part.acquisition, ttl_ms)
-                heal = partial(self._heal, ballot, ttl_ms, within) if heals else None
-                node.ask(call, within, partial(self._hear_confirm, ballot, index, round_, heal))
-        outcome = await round_.settled()
+                call = _build_confirm_call(contender, node_state.acquisition, ttl_ms)
+                repair_nodes = (
+                    partial(self._repair_nodes, contender, ttl_ms, timeout) if repair else None
+                )
+                node.request(
+                    call,
+                    timeout,
+                    partial(self._on_confirm_reply, contender, index, round_, repair_nodes),
+                )
+        outcome = await round_.wait()
         if outcome == "yes":
-            return clock.deadline(sent_at, ttl_ms)
+            return clock.compute_deadline(sent_at, ttl_ms)
         if outcome == "no":
-            found = round_.of(is_yes=False).values()
-            return NotOurs(_most(value for value in found if not isinstance(value, int)))
-        raise self._undecided(round_, _said_of_confirm)
+            replies = round_.get_replies(is_yes=False).values()
+            return NotOwned(
+                _find_most_common(value for value in replies if not isinstance(value, int))
+            )
+        raise self._make_round_error(round_, _describe_confirm_reply)
 
-    def _hear_confirm(
+    def _on_confirm_reply(
         self,
-        ballot: Ballot,
+        contender: QuorumContender,
         index: int,
-        round_: Round[int | str | None],
-        heal: Callable[[], None] | None,
-        reply: _Answer,
+        round_: VotingRound[int | str | None],
+        repair_nodes: Callable[[], None] | None,
+        reply: _NodeReply,
     ) -> None:
         if isinstance(reply, NameTakenError):
             reply = [0, NOT_A_LOCK]
@@ -344,119 +389,129 @@ class QuorumStore:
         elif reply[0] == 1:
             round_.vote(index, reply[1], is_yes=True)
         else:
-            ballot.parts[index].find_absent()
-            standing = None if ballot.is_shared else maybe_text(reply[1])
-            round_.vote(index, standing, is_yes=False)
-            if heal is not None and round_.has_majority and not ballot.is_over:
-                heal()
+            contender.node_states[index].mark_absent()
+            current_value = None if contender.is_shared else decode_optional_text(reply[1])
+            round_.vote(index, current_value, is_yes=False)
+            if repair_nodes is not None and round_.has_majority and not contender.is_released:
+                repair_nodes()
 
-    def _confirm_late(self, ballot: Ballot, index: int) -> None:
+    def _confirm_late(self, contender: QuorumContender, index: int) -> None:
         """Who granted it by a counter of its own is to know the quorum's; it counts later."""
-        part, node = ballot.parts[index], self._nodes[index]
-        if part.may_stand and ballot.fencing_token and not ballot.is_over:
-            call = _confirming(ballot, part.acquisition, ttl_ms=1)
-            node.ask(call, self._request_timeout, ignore)
+        node_state, node = contender.node_states[index], self._nodes[index]
+        if node_state.needs_release and contender.fencing_token and not contender.is_released:
+            call = _build_confirm_call(contender, node_state.acquisition, ttl_ms=1)
+            node.request(call, self._request_timeout, noop)
 
-    def _heal(self, ballot: Ballot, ttl_ms: int, within: float) -> None:
-        for index, part in enumerate(ballot.parts):
-            if not part.may_stand and not self._nodes[index].is_spared:
-                self._take(ballot, index, ttl_ms, within, None)
+    def _repair_nodes(self, contender: QuorumContender, ttl_ms: int, timeout: float) -> None:
+        for index, node_state in enumerate(contender.node_states):
+            if not node_state.needs_release and not self._nodes[index].should_skip:
+                self._acquire_on_node(contender, index, ttl_ms, timeout, None)
 
-    def _hear_release(
+    def _on_release_reply(
         self,
-        ballot: Ballot,
+        contender: QuorumContender,
         index: int,
-        call: Release,
-        round_: Round[Released],
-        reply: _Answer,
+        call: ReleaseCall,
+        round_: VotingRound[Released],
+        reply: _NodeReply,
     ) -> None:
         if isinstance(reply, NameTakenError):
             reply = [0, NOT_A_LOCK]
         if not isinstance(reply, list):
             round_.fail(index, reply)
             return
-        released = call.answer(reply)
-        ballot.parts[index].may_stand = False
+        released = call.parse_reply(reply)
+        contender.node_states[index].needs_release = False
         round_.vote(index, released, is_yes=released.removed)
 
-    def _undecided(self, round_: Round[Any], said: Callable[[Any], str]) -> LockError | NoAnswer:
+    def _make_round_error(
+        self, round_: VotingRound[Any], describe: Callable[[Any], str]
+    ) -> LockError | TransientError:
         """What keeps most of the nodes from answering, if it is one thing; else what each said."""
-        for kind in (NotAllowedError, NameTakenError):
-            refusals = [error for error in round_.troubles.values() if isinstance(error, kind)]
-            if len(refusals) >= round_.tally.blocking:
-                return anew(refusals[0], refusals[0].name)
-        nodes = {}
+        for error_class in (NotAllowedError, NameTakenError):
+            errors = [error for error in round_.errors.values() if isinstance(error, error_class)]
+            if len(errors) >= round_.tally.blocking_count:
+                return copy_error(errors[0], errors[0].name)
+        descriptions = {}
         for index, node in enumerate(self._nodes):
-            trouble = round_.troubles.get(index, "no reply yet")
-            answer = round_.answers.get(index, _SILENT)
-            nodes[node.label] = str(trouble) if answer is _SILENT else said(answer)
+            node_error = round_.errors.get(index, "no reply yet")
+            reply = round_.replies.get(index, _NO_REPLY)
+            descriptions[node.label] = str(node_error) if reply is _NO_REPLY else describe(reply)
         outcome = round_.tally.outcome
-        return NoMajority("unreachable" if outcome == "unreachable" else "undecided", nodes)
+        return NoMajorityError(
+            "unreachable" if outcome == "unreachable" else "undecided", descriptions
+        )
 
 
-_SILENT: Final = object()
+_NO_REPLY: Final = object()
 
 
-async def _insist(ask: Callable[..., Awaitable[_T]], within: float) -> _T:
-    """The first answer; bounded by *within* seconds, of which each try has half of what is left."""
-    ends_at = clock.now() + within
+async def _retry_round(run_round: Callable[..., Awaitable[_T]], timeout: float) -> _T:
+    """The first answer; bounded by *timeout* seconds, of which each try has half of what is left."""
+    deadline = clock.now() + timeout
     while True:
-        left = ends_at - clock.now()
+        remaining = deadline - clock.now()
         try:
-            return await ask(within=left if left < _TRY_S else left / 2)
-        except NoAnswer:
-            if clock.now() + _PAUSE_S >= ends_at:
+            return await run_round(
+                timeout=remaining if remaining < _MIN_SPLIT_TIMEOUT_S else remaining / 2
+            )
+        except TransientError:
+            if clock.now() + _RETRY_DELAY_S >= deadline:
                 raise
-        await asyncio.sleep(_PAUSE_S)
+        await asyncio.sleep(_RETRY_DELAY_S)
 
 
-def _hear_inspect(index: int, call: Inspect, round_: Round[Standing], reply: _Answer) -> None:
+def _on_inspect_reply(
+    index: int, call: InspectCall, round_: VotingRound[LockSnapshot], reply: _NodeReply
+) -> None:
     if isinstance(reply, list):
-        round_.vote(index, call.answer(reply), is_yes=True)
+        round_.vote(index, call.parse_reply(reply), is_yes=True)
     else:
         round_.fail(index, reply)
 
 
-def _confirming(ballot: Ballot, acquisition: Acquisition, ttl_ms: int) -> Confirm | ShareConfirm:
-    fencing_token = ballot.fencing_token
-    if not ballot.is_shared:
-        return Confirm(acquisition, ttl_ms=ttl_ms, fencing_token=fencing_token)
-    return ShareConfirm(acquisition, ttl_ms=ttl_ms, fencing_token=fencing_token)
+def _build_confirm_call(
+    contender: QuorumContender, acquisition: Acquisition, ttl_ms: int
+) -> ConfirmCall | SharedConfirmCall:
+    fencing_token = contender.fencing_token
+    if not contender.is_shared:
+        return ConfirmCall(acquisition, ttl_ms=ttl_ms, fencing_token=fencing_token)
+    return SharedConfirmCall(acquisition, ttl_ms=ttl_ms, fencing_token=fencing_token)
 
 
-def _owner(value: str | None) -> str | None:
+def _parse_owner_token(value: str | None) -> str | None:
     """Whose *value* is; each node may have given it another fencing token."""
-    read = names.read_value(value or "")
-    return read.owner_token if read else value
+    parsed = tokens.parse_value(value or "")
+    return parsed.owner_token if parsed else value
 
 
-def _likeliest(refusals: Iterable[Granted | Refused]) -> Refused:
+def _select_refusal(results: Iterable[Granted | Refused]) -> Refused:
     """Of the refusals, one that names who stands on most of the nodes."""
-    known = [refusal for refusal in refusals if isinstance(refusal, Refused)]
-    owner = _most(_owner(refusal.value) for refusal in known)
-    return next(refusal for refusal in known if _owner(refusal.value) == owner)
+    refusals = [refusal for refusal in results if isinstance(refusal, Refused)]
+    owner = _find_most_common(_parse_owner_token(refusal.value) for refusal in refusals)
+    return next(refusal for refusal in refusals if _parse_owner_token(refusal.value) == owner)
 
 
-def _most(values: Iterable[str | None]) -> str | None:
+def _find_most_common(values: Iterable[str | None]) -> str | None:
     """The most frequent of *values*, nothing only where there is nothing else."""
-    found = Counter(value for value in values if value is not None).most_common(1)
-    return found[0][0] if found else None
+    most_common = Counter(value for value in values if value is not None).most_common(1)
+    return most_common[0][0] if most_common else None
 
 
 # What a node said, in words for people.
 
 
-def _stands(value: str | None) -> str:
-    return "nothing stands there" if value is None else f"{names.holder(value)} holds it"
+def _describe_value(value: str | None) -> str:
+    return "nothing stands there" if value is None else f"{tokens.describe_holder(value)} holds it"
 
 
-def _said_of_acquire(answer: Granted | Refused) -> str:
-    return "granted" if isinstance(answer, Granted) else _stands(answer.value)
+def _describe_acquire_reply(result: Granted | Refused) -> str:
+    return "granted" if isinstance(result, Granted) else _describe_value(result.value)
 
 
-def _said_of_confirm(answer: int | str | None) -> str:
-    return "ours" if isinstance(answer, int) else _stands(answer)
+def _describe_confirm_reply(result: int | str | None) -> str:
+    return "ours" if isinstance(result, int) else _describe_value(result)
 
 
-def _said_of_release(answer: Released) -> str:
-    return "released" if answer.removed else _stands(answer.value)
+def _describe_release_reply(result: Released) -> str:
+    return "released" if result.removed else _describe_value(result.value)

@@ -10,38 +10,38 @@ from typing import Any, Final, TypeAlias
 from redis.exceptions import ResponseError
 
 from ...._core import clock
-from ...._core.backend import NoAnswer
+from ...._core.backend import TransientError
 from ...._core.errors import LockError, NameTakenError, NotAllowedError
-from ...._core.tasks import Background
-from ..commands import ignore
-from ..connection.executor import Caller
-from ..connection.protocol import Call, trouble
-from ..connection.router import Router
+from ...._core.tasks import BackgroundTasks
+from ..commands import noop
+from ..connection.executor import ScriptExecutor
+from ..connection.protocol import ScriptCall, translate_error
+from ..connection.router import ConnectionRouter
 
 # Who has been silent for so long is not asked more until it says something: a dead node must not
 # collect requests. Bound: what is asked in this time, of each node.
-_PATIENCE_S: Final = 0.1
+_UNRESPONSIVE_AFTER_S: Final = 0.1
 # Who failed is asked again after a pause, which doubles with each failure in a row.
-_PAUSE_FIRST_S: Final = 0.02
-_PAUSE_MOST_S: Final = 1.0
+_MIN_RETRY_DELAY_S: Final = 0.02
+_MAX_RETRY_DELAY_S: Final = 1.0
 
 # Is told the reply, or why there is none.
-OnAnswer: TypeAlias = Callable[["list[Any] | LockError | NoAnswer"], None]
+ReplyCallback: TypeAlias = Callable[["list[Any] | LockError | TransientError"], None]
 
 
-class Node:
+class QuorumNode:
     """A server with the connection to it.
 
     Args:
         label: What people call it: its address.
-        router: Makes the router, given what to call when a connection was lost.
+        router_factory: Makes the router, given what to call when a connection was lost.
     """
 
     def __init__(
         self,
         label: str,
-        router: Callable[[Callable[[], None]], Router],
-        background: Background,
+        router_factory: Callable[[Callable[[], None]], ConnectionRouter],
+        background: BackgroundTasks,
         *,
         channel: str,
         request_timeout: float,
@@ -49,119 +49,131 @@ class Node:
         self.label = label
         self._loop = asyncio.get_running_loop()
         self._background = background
-        self._router = router(ignore)
-        self._caller = Caller(
+        self._router = router_factory(noop)
+        self._executor = ScriptExecutor(
             self._router,
             background,
             channel=channel,
             request_timeout=request_timeout,
-            on_mute=ignore,  # Nobody is handed anything here.
-            asks_once=True,  # One that is read-only or full is as good as dead.
+            on_publish_denied=noop,  # Nobody is handed anything here.
+            probe_once=True,  # One that is read-only or full is as good as dead.
         )
         # What is not answered yet, the oldest first: since when, and how it will be.
-        self._asked: dict[int, tuple[float, asyncio.Future[Any]]] = {}
-        self._number = 0
-        self._heard_at = self._loop.time()
-        self._failures = 0  # In a row.
-        self._again_at = 0.0
-        self._trouble: LockError | NoAnswer = NoAnswer("it has not answered yet")  # The last one.
+        self._pending: dict[int, tuple[float, asyncio.Future[Any]]] = {}
+        self._last_request_id = 0
+        self._last_reply_at = self._loop.time()
+        self._failure_count = 0  # In a row.
+        self._retry_at = 0.0
+        self._last_error: LockError | TransientError = TransientError(
+            "it has not answered yet"
+        )  # The last one.
 
     @property
-    def is_spared(self) -> bool:
+    def should_skip(self) -> bool:
         """Whether it is better not to ask now."""
         now = self._loop.time()
-        if self._failures:
-            return now < self._again_at or bool(self._asked)  # One finds out for all.
-        for asked_at, _ in self._asked.values():
-            return now - max(asked_at, self._heard_at) > _PATIENCE_S
+        if self._failure_count:
+            return now < self._retry_at or bool(self._pending)  # One finds out for all.
+        for requested_at, _ in self._pending.values():
+            return now - max(requested_at, self._last_reply_at) > _UNRESPONSIVE_AFTER_S
         return False
 
     @property
-    def spared(self) -> LockError | NoAnswer:
+    def skip_reason(self) -> LockError | TransientError:
         """Why it is not asked."""
-        if isinstance(self._trouble, NotAllowedError):
-            return self._trouble
-        return NoAnswer(f"not asked, for {self._trouble}")
+        if isinstance(self._last_error, NotAllowedError):
+            return self._last_error
+        return TransientError(f"not asked, for {self._last_error}")
 
-    def ask(
-        self, call: Call, within: float, then: OnAnswer, *, insists: bool = False
+    def request(
+        self, call: ScriptCall, timeout: float, on_reply: ReplyCallback, *, retry: bool = False
     ) -> asyncio.Future[Any]:
-        """Send *call*, and call *then* once; what insists is sent again until it is answered.
+        """Send *call*, and call *on_reply* once; what insists is sent again until it is answered.
 
         What is returned can be cancelled, unless it insists: then nothing more is sent for it.
         """
-        self._number += 1
-        number, now = self._number, self._loop.time()
-        answer = self._caller.begin(call, now + within)
-        if answer is None:
-            answer = self._patiently(call, within, insists=insists)
-            insists = False
-        self._asked[number] = now, answer
-        ends_at = now + within
-        answer.add_done_callback(partial(self._hear, number, call, ends_at, then, insists))
-        return answer
+        self._last_request_id += 1
+        request_id, now = self._last_request_id, self._loop.time()
+        future = self._executor.try_submit(call, now + timeout)
+        if future is None:
+            future = self._execute_in_background(call, timeout, retry=retry)
+            retry = False
+        self._pending[request_id] = now, future
+        deadline = now + timeout
+        future.add_done_callback(
+            partial(self._on_request_done, request_id, call, deadline, on_reply, retry)
+        )
+        return future
 
     async def aclose(self) -> None:
         """Everything is answered, each in its own time; the connection is given back."""
-        while self._asked:
-            await asyncio.wait([answer for _, answer in self._asked.values()])
+        while self._pending:
+            await asyncio.wait([future for _, future in self._pending.values()])
         await self._router.aclose()
 
-    def _patiently(self, call: Call, within: float, *, insists: bool) -> asyncio.Future[Any]:
+    def _execute_in_background(
+        self, call: ScriptCall, timeout: float, *, retry: bool
+    ) -> asyncio.Future[Any]:
         """With all that it takes: connecting, asking what we may do."""
-        work = self._reply(call, within, insists=insists)
-        return self._background.start(work, f"asking {self.label} about", call.name)
+        coroutine = self._execute(call, timeout, retry=retry)
+        return self._background.start(coroutine, f"asking {self.label} about", call.name)
 
-    async def _reply(self, call: Call, within: float, *, insists: bool) -> object:
+    async def _execute(self, call: ScriptCall, timeout: float, *, retry: bool) -> object:
         try:
-            return await self._caller.reply(call, within, insists=insists)
+            return await self._executor.execute(call, timeout, retry=retry)
         except Exception as error:
             return error
 
-    def _hear(
+    def _on_request_done(
         self,
-        number: int,
-        call: Call,
-        ends_at: float,
-        then: OnAnswer,
-        insists: bool,
-        answered: asyncio.Future[Any],
+        request_id: int,
+        call: ScriptCall,
+        deadline: float,
+        on_reply: ReplyCallback,
+        retry: bool,
+        future: asyncio.Future[Any],
     ) -> None:
-        asked_at, _ = self._asked.pop(number)
-        if answered.cancelled():
-            then(NoAnswer("it was given up"))
+        requested_at, _ = self._pending.pop(request_id)
+        if future.cancelled():
+            on_reply(TransientError("it was given up"))
             return
-        answer = answered.result()
-        if isinstance(answer, Exception) and not isinstance(answer, LockError | NoAnswer):
-            answer, cause = trouble(answer, call.name), answer
-            answer.__cause__ = cause
-        within = ends_at - self._loop.time()
-        if insists and isinstance(answer, NoAnswer) and within > 0:
-            again = self._patiently(call, within, insists=True)
-            self._asked[number] = self._loop.time(), again
-            again.add_done_callback(partial(self._hear, number, call, ends_at, then, False))
+        reply = future.result()
+        if isinstance(reply, Exception) and not isinstance(reply, LockError | TransientError):
+            reply, cause = translate_error(reply, call.name), reply
+            reply.__cause__ = cause
+        timeout = deadline - self._loop.time()
+        if retry and isinstance(reply, TransientError) and timeout > 0:
+            retry_future = self._execute_in_background(call, timeout, retry=True)
+            self._pending[request_id] = self._loop.time(), retry_future
+            retry_future.add_done_callback(
+                partial(self._on_request_done, request_id, call, deadline, on_reply, False)
+            )
             return
-        self._note(answer, asked_at)
-        then(answer)
+        self._update_health(reply, requested_at)
+        on_reply(reply)
 
-    def _note(self, answer: list[Any] | LockError | NoAnswer, asked_at: float) -> None:
+    def _update_health(
+        self, reply: list[Any] | LockError | TransientError, requested_at: float
+    ) -> None:
         now = self._loop.time()
         # A key that is not a lock says nothing about the server.
-        if isinstance(answer, list | NameTakenError):
-            self._heard_at = now
-            self._failures, self._again_at = 0, 0.0
+        if isinstance(reply, list | NameTakenError):
+            self._last_reply_at = now
+            self._failure_count, self._retry_at = 0, 0.0
             return
-        if was_said(answer):
-            self._heard_at = now
-        elif answer.__cause__ is None and now - asked_at < _PATIENCE_S:
+        if is_server_error(reply):
+            self._last_reply_at = now
+        elif reply.__cause__ is None and now - requested_at < _UNRESPONSIVE_AFTER_S:
             return  # It was given too little time.
-        if now >= self._again_at:  # Those that fail together are one failure.
-            self._failures += 1
-            pause = clock.growing(self._failures, first_s=_PAUSE_FIRST_S, most_s=_PAUSE_MOST_S)
-            self._again_at = now + pause
-        self._trouble = answer
+        if now >= self._retry_at:  # Those that fail together are one failure.
+            self._failure_count += 1
+            delay = clock.compute_backoff(
+                self._failure_count, initial_s=_MIN_RETRY_DELAY_S, max_s=_MAX_RETRY_DELAY_S
+            )
+            self._retry_at = now + delay
+        self._last_error = reply
 
 
-def was_said(error: LockError | NoAnswer) -> bool:
+def is_server_error(error: LockError | TransientError) -> bool:
     """Whether the server itself said so: then what was asked was not done."""
     return isinstance(error.__cause__, ResponseError)
