@@ -16,10 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Self, TypeVar,
 from . import _backends
 from ._core import clock, tokens
 from ._core.backend import BackendFactory
-from ._core.events import LockKind, Observer, validate_observer
+from ._core.events import EventDispatcher, LockKind, Observer, validate_observer
 from ._core.lease import Lease
 from ._core.lock import AcquireContextManager, Lock
-from ._core.observed import EventDispatcher
 from ._core.options import (
     UNSET,
     Backoff,
@@ -41,8 +40,7 @@ from ._core.tasks import (
     get_running_loop_or_none,
     wait_shielded,
 )
-from ._core.ticket import Ticket
-from ._core.tokens import validate_name
+from ._core.tokens import Ticket, validate_name
 from ._recipes.adoption import AdoptionPolicy
 from ._recipes.decorators import ResultNameTemplate, make_decorator
 from ._recipes.election import Election

@@ -15,8 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from . import adapters
-from ._orders import WorkerConfig
-from ._stage import ParentChannel
+from .harness.worker_process import ParentChannel, WorkerConfig
 from .workloads import WORKLOADS
 
 CLOSE_TIMEOUT_S = 3.0

@@ -8,8 +8,7 @@ from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from .errors import LockError, NameTakenError, QuorumError, ServerUnreachable
-from .ticket import Ticket
-from .tokens import Access, parse_access, parse_value
+from .tokens import Access, Ticket, parse_access, parse_value
 
 NOT_A_LOCK: Final = "(a key that is not a lock)"
 """In place of what stands in a key that holds something else."""

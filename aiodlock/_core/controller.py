@@ -37,7 +37,7 @@ from .backend import (
     TransientError,
 )
 from .errors import LeaseLostError, LockError, LostReason, NotAllowedError
-from .observed import AcquisitionTracker
+from .events import AcquisitionTracker
 from .options import ResolvedOptions
 from .scope import LeaseScope
 from .state import ExtendRequest, LeaseStateMachine

@@ -1,12 +1,22 @@
-"""What a user is told of locks while they run: events, each given to a method of an observer."""
+"""One acquisition from its first request to its end, as the log and an observer are told of it.
+
+What a user is told of locks while they run: events, each given to a method of an observer.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import inspect
+import itertools
+import logging
+import sys
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from .errors import LostReason
+from . import clock, tokens
+from .errors import CachedResultFound, LockTimeout, LostReason, ServerUnreachable
+from .tasks import get_running_loop_or_none
+from .tokens import Access
 
 LockKind = Literal["lock", "reader", "writer", "semaphore"]
 Outcome = Literal["timeout", "unreachable", "cancelled", "closed", "kept", "error"]
@@ -131,3 +141,163 @@ def validate_observer(observer: object) -> Observer | None:
                 f"observer must have plain methods, for nobody awaits them; {method}() is async"
             )
     return observer
+
+
+_log = logging.getLogger("aiodlock")
+
+_LOCK_KIND_BY_ACCESS: Final[dict[Access | None, LockKind]] = {
+    None: "lock",
+    "reading": "reader",
+    "writing": "writer",
+    "permit": "semaphore",
+}
+
+_acquisition_ids: Final = itertools.count(1)
+
+
+class EventDispatcher:
+    """Who is told about the locks of one client: its observer, and the log at DEBUG."""
+
+    def __init__(self, observer: Observer | None) -> None:
+        self._observer = observer
+        self._failed_methods: set[str] = set()  # Methods; bound: as many as an observer has.
+
+    def start_tracking(
+        self, name: str, token_suffix: str, holder: str
+    ) -> AcquisitionTracker | None:
+        """An acquisition, told to whoever listens; None where nobody does: no event is made.
+
+        Args:
+            name: What is locked.
+            token_suffix: Of its owner tokens, which says of what kind the lock is.
+            holder: Who acquires.
+        """
+        if self._observer is None and not _log.isEnabledFor(logging.DEBUG):
+            return None
+        return AcquisitionTracker(
+            self, name, _LOCK_KIND_BY_ACCESS[tokens.parse_access(token_suffix)], holder
+        )
+
+    def emit(self, method: str, event: LockEvent) -> None:
+        """Whatever an observer makes of it, its lock goes on."""
+        if method != "lost" and _log.isEnabledFor(logging.DEBUG):  # A loss has a record already.
+            _log.debug(
+                "%s: %r", method.replace("_", " "), event.name, extra=_build_log_fields(event)
+            )
+        if self._observer is None:
+            return
+        try:
+            getattr(self._observer, method)(event)
+        except (Exception, asyncio.CancelledError):
+            if method not in self._failed_methods:
+                self._failed_methods.add(method)
+                _log.exception(
+                    "the observer's %s() failed, which changes nothing for the lock %r; "
+                    "said once for each method and client",
+                    method,
+                    event.name,
+                    extra=_build_log_fields(event),
+                )
+
+
+class AcquisitionTracker:
+    """Tells of one acquisition: its beginning, its end, and what happens in between."""
+
+    def __init__(self, dispatcher: EventDispatcher, name: str, kind: LockKind, holder: str) -> None:
+        self._dispatcher = dispatcher
+        self._loop = asyncio.get_running_loop()
+        self._name = name
+        self._kind = kind
+        self._holder = holder
+        self._acquisition_id = next(_acquisition_ids)
+        self._fencing_token: int | None = None
+        self._started_at = clock.now()
+        self._acquired_at: float | None = None
+        self._released_at: float | None = None
+        self._is_finished = False
+        dispatcher.emit("waiting", LockEvent(*self._build_event_args()))
+
+    def on_acquired(self, fencing_token: int | None, remaining: float) -> None:
+        self._fencing_token = fencing_token
+        self._acquired_at = clock.now()
+        self._dispatcher.emit("acquired", LockEvent(*self._build_event_args(remaining)))
+
+    def on_not_acquired(self, error: BaseException, *, is_closing: bool) -> None:
+        outcome = _classify_outcome(error, is_closing=is_closing)
+        self._emit_final(
+            "not_acquired", NotAcquiredEvent(*self._build_event_args(), outcome, error)
+        )
+
+    def on_extended(self, remaining: float) -> None:
+        self._dispatcher.emit("extended", LockEvent(*self._build_event_args(remaining)))
+
+    def on_at_risk(self, remaining: float) -> None:
+        self._dispatcher.emit("at_risk", LockEvent(*self._build_event_args(remaining)))
+
+    def on_job_failed(self, error: BaseException, remaining: float) -> None:
+        self._dispatcher.emit("failed", FailedEvent(*self._build_event_args(remaining), error))
+
+    def on_lost(self, reason: LostReason) -> None:
+        self._emit_final("lost", LostEvent(*self._build_event_args(), reason))
+
+    def on_release_started(self) -> None:
+        """It is held no more, and will be told when the server has answered."""
+        self._released_at = clock.now()
+
+    def on_released(self) -> None:
+        self._emit_final("released", LockEvent(*self._build_event_args()))
+
+    def _build_event_args(
+        self, remaining: float = 0.0
+    ) -> tuple[int, str, LockKind, str, int | None, float, float, float]:
+        """What every event has."""
+        now = self._released_at or clock.now()
+        acquired_at = self._acquired_at
+        return (
+            self._acquisition_id,
+            self._name,
+            self._kind,
+            self._holder,
+            self._fencing_token,
+            (now if acquired_at is None else acquired_at) - self._started_at,
+            0.0 if acquired_at is None else now - acquired_at,
+            remaining,
+        )
+
+    def _emit_final(self, method: str, event: LockEvent) -> None:
+        """Once; never outside of the loop: in a forked child, or when the loop has ended."""
+        if self._is_finished:
+            return
+        self._is_finished = True
+        if get_running_loop_or_none() is not self._loop:
+            return
+        if isinstance(sys.exception(), GeneratorExit):
+            # The garbage collector may have interrupted anything: the observer, with its own locks.
+            self._loop.call_soon(self._dispatcher.emit, method, event)
+        else:
+            self._dispatcher.emit(method, event)
+
+
+def _classify_outcome(error: BaseException, *, is_closing: bool) -> Outcome:
+    if isinstance(error, LockTimeout):
+        return "timeout"
+    if isinstance(error, ServerUnreachable):
+        return "unreachable"
+    if isinstance(error, asyncio.CancelledError | GeneratorExit):
+        return "cancelled"
+    if isinstance(error, CachedResultFound):
+        return "kept"
+    return "closed" if is_closing else "error"
+
+
+def _build_log_fields(event: LockEvent) -> dict[str, object]:
+    """What a record carries; named so that it meets no attribute that others give to records."""
+    return {
+        "lock_name": event.name,
+        "lock_kind": event.kind,
+        "lock_holder": event.holder,
+        "lock_fencing_token": event.fencing_token,
+        "lock_acquisition": event.acquisition,
+        "lock_waited": event.waited,
+        "lock_held": event.held,
+    }

@@ -14,7 +14,7 @@ from .controller import LeaseController
 from .errors import LockError, LostReason
 from .scope import LeaseScope
 from .state import LeaseState
-from .ticket import Ticket
+from .tokens import Ticket
 
 
 class Lease:

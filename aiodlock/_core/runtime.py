@@ -17,8 +17,8 @@ from .acquire import (
 from .backend import Acquisition, Backend, BackendFactory, TransientError
 from .controller import LeaseController, retry_release_in_background
 from .errors import LostReason
+from .events import EventDispatcher
 from .lease import Lease
-from .observed import EventDispatcher
 from .options import ResolvedOptions
 from .policy import LockPolicy
 from .tasks import BackgroundTasks, get_running_loop_or_none

@@ -7,7 +7,7 @@ from typing import Final, Literal, NamedTuple
 
 from . import clock
 from .errors import LostReason
-from .observed import AcquisitionTracker
+from .events import AcquisitionTracker
 
 # A deadline that is noticed later than this was noticed late because the loop stood still.
 _STALL_THRESHOLD_S: Final = 0.1

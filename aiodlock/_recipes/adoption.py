@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from .._core.backend import Acquisition, TicketAcquisition
 from .._core.policy import LockPolicy
-from .._core.ticket import Ticket
+from .._core.tokens import Ticket
 
 
 class AdoptionPolicy(LockPolicy):

@@ -2,6 +2,8 @@
 
 A command's `run` may raise `CommandError`, and any `LockError` by way of `to_command_error`; `main` prints
 the one as a line on stderr, with its exit code.
+
+How `--help` looks: the same on every Python, paragraphs as they were written.
 """
 
 from __future__ import annotations
@@ -19,6 +21,17 @@ from urllib.parse import urlsplit
 from aiodlock import LockClient, NameTakenError, NotAllowedError, QuorumError, ServerUnreachable
 from aiodlock._backends import create_factory, is_redis_url
 from aiodlock._core.backend import SupportsDiagnostics
+
+
+class HelpFormatter(argparse.RawDescriptionHelpFormatter):
+    """`-w, --wait SECONDS` on one line, as Python 3.13 has it, in place of naming SECONDS twice."""
+
+    def _format_action_invocation(self, action: argparse.Action) -> str:
+        if not action.option_strings or action.nargs == 0:
+            return super()._format_action_invocation(action)
+        value = self._format_args(action, (action.dest or "").upper())
+        return f"{', '.join(action.option_strings)} {value}"
+
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -218,7 +231,7 @@ def _split_urls(text: str) -> list[str]:
 
 
 def _validate_url(url: str, source: str) -> None:
-    from aiodlock._backends.redis import connect
+    from aiodlock._backends.redis import factory as connect
 
     try:
         (connect.create_server_client if is_redis_url(url) else create_factory)(url)

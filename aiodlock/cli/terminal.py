@@ -1,8 +1,112 @@
-"""Escaping of untrusted text for terminals, and formatting of durations."""
+"""Escaping of untrusted text for terminals, and formatting of durations.
+
+Text tables for the CLI. rich is imported on first use, to keep other commands fast.
+"""
 
 from __future__ import annotations
 
-from typing import Final
+import io
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final, TextIO
+
+_GAP: Final = 2
+_MIN_TRUNCATED_WIDTH: Final = 8
+# rich needs about a millisecond per row, and `ls --limit` allows 100,000 rows.
+_MAX_RICH_ROWS: Final = 200
+
+
+class CellStyle(StrEnum):
+    """Whether a cell is good or bad news. The value is a rich style."""
+
+    PLAIN = ""
+    GOOD = "green"
+    BAD = "red"
+
+
+@dataclass(frozen=True, slots=True)
+class TableCell:
+    """A table cell. Escape untrusted text with `escape_control_chars()`: rich keeps escape sequences."""
+
+    text: str
+    style: CellStyle = CellStyle.PLAIN
+
+
+def format_table(
+    header: Sequence[str],
+    rows: Sequence[Sequence[TableCell]],
+    *,
+    use_color: bool,
+    columns: int | None = None,
+    truncatable: Collection[int] = (),
+) -> list[str]:
+    """Return the lines of a table: the header, a rule and the rows. Integers are right-aligned.
+
+    Args:
+        header: The column titles.
+        rows: The cells of each row.
+        use_color: Whether to color the cells according to their tone.
+        columns: The width to fit the table into. By default, nothing is truncated.
+        truncatable: The indexes of the columns that may be truncated with an ellipsis. The other
+            columns keep their width, even if the table is then wider than `columns`.
+    """
+    from rich.cells import cell_len
+    from rich.console import Console
+    from rich.table import Table
+    from rich.text import Text
+
+    texts = [header, *([cell.text for cell in row] for row in rows)]
+    widths = [max(map(cell_len, column)) for column in zip(*texts, strict=True)]
+    rule = ["-" * width for width in widths]
+    if len(rows) > _MAX_RICH_ROWS and columns is None and not use_color:
+        return [_pad_row(line, widths) for line in (header, rule, *texts[1:])]
+
+    def to_text(cell: TableCell) -> Text:
+        # In a plain string, rich would interpret "[b]" as markup and ":lock:" as an emoji.
+        justify: Final = "right" if cell.text.isdecimal() else "left"
+        return Text(cell.text, cell.style, justify=justify, no_wrap=True)
+
+    grid = Table.grid(padding=(0, _GAP, 0, 0), collapse_padding=False)
+    for index, width in enumerate(widths):
+        if index in truncatable:
+            grid.add_column(min_width=min(width, _MIN_TRUNCATED_WIDTH))
+        else:
+            grid.add_column(min_width=width, no_wrap=True)
+    # Given less than the minimum, rich would hide some columns and truncate numbers.
+    minimum = sum(column.min_width or 0 for column in grid.columns) + _GAP * (len(widths) - 1)
+    grid.add_row(*(to_text(TableCell(title)) for title in header))
+    grid.add_row(*(Text(dashes, overflow="crop", no_wrap=True) for dashes in rule))
+    for row in rows:
+        grid.add_row(*map(to_text, row))
+    output = io.StringIO()
+    Console(
+        file=output,
+        width=max(columns, minimum) if columns else sum(widths) + _GAP * len(widths),
+        color_system="standard" if use_color else None,
+        force_terminal=False,
+        legacy_windows=False,
+    ).print(grid, crop=False)
+    return [line.rstrip() for line in output.getvalue().splitlines()]
+
+
+def _pad_row(texts: Sequence[str], widths: Sequence[int]) -> str:
+    from rich.cells import set_cell_size
+
+    padded = (
+        text.rjust(width) if text.isdecimal() else set_cell_size(text, width)
+        for text, width in zip(texts, widths, strict=True)
+    )
+    return (" " * _GAP).join(padded).rstrip()
+
+
+def supports_color(stream: TextIO) -> bool:
+    """Return whether to use color on `stream`, respecting `NO_COLOR` and `FORCE_COLOR`."""
+    from rich.console import Console
+
+    console = Console(file=stream)
+    return console.color_system is not None and not console.no_color
+
 
 _SHORT_ESCAPES: Final = {"\n": r"\n", "\r": r"\r", "\t": r"\t", "\x1b": r"\e", "\\": r"\\"}
 

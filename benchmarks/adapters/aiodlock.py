@@ -10,7 +10,7 @@ from redis.asyncio.cluster import ClusterNode
 from aiodlock import Lease, LockClient
 from aiodlock._backends.redis.keys import build_keys
 
-from .._orders import WorkerConfig
+from ..harness.worker_process import WorkerConfig
 from .base import LockHandle
 
 PREFIX = "aiodlock:"

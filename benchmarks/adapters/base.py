@@ -1,11 +1,16 @@
-"""What the harness asks of every lock."""
+"""What peers over redis-py's asyncio client have in common.
+
+What the harness asks of every lock.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, Protocol
 
-from .._orders import WorkerConfig
+from redis.asyncio import Redis
+
+from ..harness.worker_process import WorkerConfig
 
 
 class LockHandle(NamedTuple):
@@ -53,3 +58,21 @@ class BaseAdapter:
 
     def is_held(self, lease: Any) -> bool:
         return True
+
+
+class RedisPyAdapter(BaseAdapter):
+    """One `Redis` for each server; *pool_options*: what its connection pool is made with."""
+
+    def __init__(self, **pool_options: Any) -> None:
+        self._pool_options = pool_options
+
+    async def open(self, config: WorkerConfig) -> None:
+        self._clients = [Redis.from_url(url, **self._pool_options) for url in config.urls]
+
+    @property
+    def _redis(self) -> Redis:
+        return self._clients[0]
+
+    async def aclose(self) -> None:
+        for redis in self._clients:
+            await redis.aclose()

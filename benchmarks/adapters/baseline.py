@@ -1,4 +1,7 @@
-"""The floor: what any asyncio client must pay, with no client library at all."""
+"""The floor: what any asyncio client must pay, with no client library at all.
+
+The scripts that the floors send.
+"""
 
 from __future__ import annotations
 
@@ -7,19 +10,32 @@ import contextlib
 import random
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import hiredis
 from redis.asyncio import Connection
 
+from aiodlock._backends.redis.connection.protocol import LuaScript
+from aiodlock._backends.redis.connection.protocol import compute_sha1 as sha
 from aiodlock._backends.redis.keys import build_channel, build_channel_prefix, build_keys
 from aiodlock._core.clock import compute_extension_delay, compute_waiter_ttl
 from aiodlock._core.tokens import format_owner_token, generate_client_id
 
-from .._orders import WorkerConfig
-from ._scripts import COMPARE_AND_DELETE, read_script, sha
+from ..harness.worker_process import WorkerConfig
 from .aiodlock import PREFIX
 from .base import BaseAdapter, LockHandle
+
+__all__ = ["COMPARE_AND_DELETE", "read_script", "sha"]
+
+COMPARE_AND_DELETE: Final = (
+    "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"
+)
+
+
+def read_script(name: str) -> str:
+    """The text of one of aiodlock's scripts."""
+    return LuaScript(name).source
+
 
 ReplyCallback = Callable[[Any], None]
 

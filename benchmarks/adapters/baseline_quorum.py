@@ -9,11 +9,17 @@ from typing import Any
 from aiodlock._backends.redis.keys import build_channel_prefix, build_keys
 from aiodlock._core.tokens import format_owner_token, generate_client_id
 
-from .._orders import WorkerConfig
-from ._scripts import COMPARE_AND_DELETE, read_script, sha
+from ..harness.worker_process import WorkerConfig
 from .aiodlock import PREFIX
 from .base import BaseAdapter, LockHandle
-from .baseline import RawConnection, RedisPyConnection, pack_command
+from .baseline import (
+    COMPARE_AND_DELETE,
+    RawConnection,
+    RedisPyConnection,
+    pack_command,
+    read_script,
+    sha,
+)
 
 ReplyPredicate = Callable[[Any], bool]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import coredis
 from coredis.patterns.lock import Lock
 
-from .._orders import WorkerConfig
+from ..harness.worker_process import WorkerConfig
 from .base import BaseAdapter, LockHandle
 
 SPARE_CONNECTIONS = 10

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .._orders import WorkerConfig
+from ..harness.worker_process import WorkerConfig
 from .base import BaseAdapter, LockHandle
 
 

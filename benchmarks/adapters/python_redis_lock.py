@@ -5,7 +5,7 @@ from __future__ import annotations
 from redis import Redis
 from redis_lock import Lock
 
-from .._orders import WorkerConfig
+from ..harness.worker_process import WorkerConfig
 from .base import LockHandle
 
 SPARE_CONNECTIONS = 10

@@ -6,8 +6,7 @@ from typing import Any
 
 from redis_fifo_lock import FifoLock
 
-from ._pooled import RedisPyAdapter
-from .base import LockHandle
+from .base import LockHandle, RedisPyAdapter
 
 MAX_HOLD_MS = 3_600_000
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from redis_lock.asyncio import RedisLock
 
-from ._pooled import RedisPyAdapter
-from .base import LockHandle
+from .base import LockHandle, RedisPyAdapter
 
 
 class RedisLockPyAdapter(RedisPyAdapter):

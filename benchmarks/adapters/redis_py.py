@@ -10,10 +10,9 @@ from redis.asyncio.cluster import ClusterNode
 
 from aiodlock.redispy import Lock as DropIn
 
-from .._orders import WorkerConfig
-from ._pooled import RedisPyAdapter
-from ._scripts import COMPARE_AND_DELETE, sha
-from .base import BaseAdapter, LockHandle
+from ..harness.worker_process import WorkerConfig
+from .base import BaseAdapter, LockHandle, RedisPyAdapter
+from .baseline import COMPARE_AND_DELETE, sha
 
 
 class RedisPyLockAdapter(BaseAdapter):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from redlock import AsyncRedlock
 
-from .._orders import WorkerConfig
+from ..harness.worker_process import WorkerConfig
 from .base import BaseAdapter, LockHandle
 
 

@@ -24,8 +24,8 @@ from typing import Final, TypeAlias
 
 from aiodlock import LockClient
 
-from .._tables import format_number, format_table
 from ..harness.results import compute_ratios
+from ..report.markdown import format_number, format_table
 
 LockFactory: TypeAlias = Callable[[str], AbstractAsyncContextManager[object]]
 """One client: `async with locks(name)` waits for that lock, and holds it. Many tasks share it."""

@@ -1,4 +1,9 @@
-"""A worker process, as the measuring process sees it."""
+"""A worker process, as the measuring process sees it.
+
+How a worker process takes turns with the process that measures it.
+
+What one worker process is told to do.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +16,85 @@ import signal
 import sys
 import tempfile
 from asyncio.subprocess import PIPE
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Final, Self
 
-from .._orders import WorkerConfig
 from ..adapters import CLIENTS
 from .environment import ROOT
+
+LOCK_NAME: Final = "bench"
+"""The one name that all compete for, where they do."""
+
+
+@dataclass(frozen=True)
+class WorkerConfig:
+    """What one worker process is told to do.
+
+    Attributes:
+        workload: One of `workload.WORKLOADS`.
+        ports: Of the server; of every node, where it is a cluster or a quorum.
+        tasks: How many tasks, waiters or leases.
+        worker: Which of the workers of this measurement it is.
+    """
+
+    client: str
+    workload: str
+    ports: tuple[int, ...]
+    tasks: int
+    window_s: float
+    warm_up_s: float
+    ttl_s: float = 10.0
+    worker: int = 0
+
+    @property
+    def port(self) -> int:
+        return self.ports[0]
+
+    @property
+    def urls(self) -> list[str]:
+        return [f"redis://127.0.0.1:{port}" for port in self.ports]
+
+    @property
+    def url(self) -> str:
+        return self.urls[0]
+
+    def to_json(self) -> str:
+        return json.dumps(asdict(self))
+
+    @classmethod
+    def from_json(cls, text: str) -> Self:
+        fields = json.loads(text)
+        return cls(**{**fields, "ports": tuple(fields["ports"])})
+
+
+READY: Final = "ready"
+GO: Final = "go"
+DONE: Final = "done"
+END: Final = "end"
+
+
+class ParentChannel:
+    """Says a word, hears a word; the loop goes on meanwhile."""
+
+    async def signal_ready(self) -> None:
+        """All is prepared and warm; returns when the time that counts begins."""
+        await self._exchange(READY, GO)
+
+    async def signal_done(self) -> None:
+        """The time that counts is over; returns when the other side has looked at the server."""
+        await self._exchange(DONE, END)
+
+    def send_result(self, result: dict[str, Any]) -> None:
+        """The last word."""
+        print(json.dumps(result), flush=True)  # noqa: T201 - this is what stdout is for
+
+    async def _exchange(self, message: str, expected: str) -> None:
+        print(message, flush=True)  # noqa: T201
+        reply = await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
+        if reply.strip() != expected:
+            raise SystemExit(f"said {message!r}, heard {reply!r} instead of {expected!r}")
+
 
 MAX_LINE_BYTES = 1 << 28
 

@@ -6,8 +6,8 @@ from html import escape
 from pathlib import Path
 from typing import Final
 
-from .._overview import get_library_label, get_measured_libraries, get_summary
 from ..harness.results import BenchmarkResults
+from .markdown import get_library_label, get_measured_libraries, get_summary
 
 FILE_NAME: Final = "longest-wait.svg"
 SCENARIO: Final = "handoff-100"

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from .._orders import WorkerConfig
-from .._stage import ParentChannel
 from ..adapters import LockAdapter
+from ..harness.worker_process import ParentChannel, WorkerConfig
 from .contended import run_contended
 from .held_leases import run_client_memory, run_held_leases, run_lock_memory
 from .idle_waiters import run_idle_waiters, run_queue_memory

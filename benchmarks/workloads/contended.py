@@ -6,10 +6,9 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from .._orders import LOCK_NAME, WorkerConfig
-from .._stage import ParentChannel
-from .._stays import HoldInterval
 from ..adapters import LockAdapter, LockHandle
+from ..harness.metrics import HoldInterval
+from ..harness.worker_process import LOCK_NAME, ParentChannel, WorkerConfig
 from .concurrency import TaskPool
 
 DRAIN_TIMEOUT_S = 5.0

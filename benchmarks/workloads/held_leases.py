@@ -11,10 +11,9 @@ from typing import Any
 
 import redis
 
-from .._orders import WorkerConfig
-from .._stage import ParentChannel
-from .._stays import compute_percentile
 from ..adapters import LockAdapter
+from ..harness.metrics import compute_percentile
+from ..harness.worker_process import ParentChannel, WorkerConfig
 
 ACQUIRE_BATCH_SIZE = 100
 TICK_S = 0.005

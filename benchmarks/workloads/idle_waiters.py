@@ -6,9 +6,8 @@ import asyncio
 import time
 from typing import Any
 
-from .._orders import LOCK_NAME, WorkerConfig
-from .._stage import ParentChannel
 from ..adapters import LockAdapter, LockHandle
+from ..harness.worker_process import LOCK_NAME, ParentChannel, WorkerConfig
 from .concurrency import TaskPool
 
 SETTLE_S = 1.0

@@ -6,9 +6,8 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from .._orders import WorkerConfig
-from .._stage import ParentChannel
 from ..adapters import LockAdapter, LockHandle
+from ..harness.worker_process import ParentChannel, WorkerConfig
 from .concurrency import TaskPool
 
 DRAIN_TIMEOUT_S = 5.0

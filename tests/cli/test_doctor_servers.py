@@ -32,8 +32,12 @@ from tests.support.polling import wait_until
 from tests.support.processes.base import PythonProcess
 from tests.support.proxy import ChaosProxy
 from tests.support.servers import redis as topologies
-from tests.support.servers.permissions import CLUSTER_PERMISSIONS, MINIMAL_PERMISSIONS
-from tests.support.servers.redis import create_acl_user, execute_command
+from tests.support.servers.redis import (
+    CLUSTER_PERMISSIONS,
+    MINIMAL_PERMISSIONS,
+    create_acl_user,
+    execute_command,
+)
 
 pytestmark = pytest.mark.deep
 

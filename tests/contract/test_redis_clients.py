@@ -36,8 +36,7 @@ from tests.support.compat import REDIS_PY_MAJOR, REQUIRES_CLUSTER_SUPPORT
 from tests.support.internals import get_controller
 from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
 from tests.support.servers import redis as topologies
-from tests.support.servers.permissions import MINIMAL_PERMISSIONS
-from tests.support.servers.redis import module_fixture
+from tests.support.servers.redis import MINIMAL_PERMISSIONS, module_fixture
 from tests.support.timing import frequent_renewals
 
 pytestmark = pytest.mark.deep

@@ -138,7 +138,9 @@ def with_lock_type(world: RedisHarness, kind: str) -> SharedLockHarness:
     calls = ("acquire", "extend", "release")
     scripts = {call: f"shared_{world.script_names.get(call, call)}" for call in calls}
     label = f"{world.label}, {kind}"
-    return SharedLockHarness(**{**vars(world), "label": label, "client_factory": make, "script_names": scripts})
+    return SharedLockHarness(
+        **{**vars(world), "label": label, "client_factory": make, "script_names": scripts}
+    )
 
 
 def list_cases(store: str, *marks: pytest.MarkDecorator) -> list[Any]:

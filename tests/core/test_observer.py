@@ -29,10 +29,9 @@ from aiodlock import (
 )
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.simulation import users
-from tests.simulation.faults import FAULTS
-from tests.simulation.one import simulate
-from tests.simulation.quorum_chaos import QUORUM_FAULTS
+from tests.simulation import workload as users
+from tests.simulation.faults import FAULTS, QUORUM_FAULTS
+from tests.simulation.runner import simulate
 from tests.support import leaks
 from tests.support.internals import OBSERVER_METHODS, LockEvent, get_controller
 from tests.support.polling import wait_for_cancellation, wait_until

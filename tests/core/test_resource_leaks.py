@@ -18,10 +18,10 @@ from redis.asyncio import Redis
 from aiodlock import Backoff, LeaseLostError, LockClient, LockTimeout
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.support import balance
-from tests.support.balance import capture_blocking_calls, find_leaks
+from tests.support import leaks as balance
 from tests.support.holders import wait_for_renewal
 from tests.support.internals import _acquire, _clock
+from tests.support.leaks import capture_blocking_calls, find_leaks
 from tests.support.polling import wait_until
 from tests.support.processes.base import run_python
 
@@ -288,10 +288,10 @@ def test_first_use_in_a_process_reads_no_file_in_the_loop(server: LockServer) ->
     program = (
         "import asyncio, os, sys\n"
         "from aiodlock import LockClient\n"
-        "from tests.support.balance import noted_blocking\n"
+        "from tests.support.leaks import capture_blocking_calls\n"
         "locks = LockClient.from_url(sys.argv[1])\n"
         "async def main():\n"
-        "    with noted_blocking() as blocking:\n"
+        "    with capture_blocking_calls() as blocking:\n"
         "        async with locks, locks.lock('x'): pass\n"
         "    assert blocking == [], blocking\n"
         "asyncio.run(main())\n"

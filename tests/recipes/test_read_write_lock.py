@@ -40,9 +40,10 @@ from tests.support.redis.script_driver import (
     CLIENT_2,
     CLIENT_3,
     GrantReply,
+    SharedScriptDriver,
     parse_client_id,
+    queue_length_is,
 )
-from tests.support.redis.shared_by_hand import SharedScriptDriver, queue_length_is
 from tests.support.timing import RESOLUTION_S, assert_elapsed, frequent_renewals
 
 KEY = "aiodlock:{x}"

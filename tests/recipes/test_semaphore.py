@@ -15,8 +15,13 @@ from tests.support.holders import has_subscription
 from tests.support.polling import wait_until
 from tests.support.redis import traffic
 from tests.support.redis.keys import leftover_keys
-from tests.support.redis.script_driver import CLIENT_1, CLIENT_2, CLIENT_3
-from tests.support.redis.shared_by_hand import SharedScriptDriver, queue_length_is
+from tests.support.redis.script_driver import (
+    CLIENT_1,
+    CLIENT_2,
+    CLIENT_3,
+    SharedScriptDriver,
+    queue_length_is,
+)
 from tests.support.timing import RESOLUTION_S, assert_elapsed
 
 KEY = "aiodlock:{x}"

@@ -18,8 +18,12 @@ from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
 from tests.support.redis.keys import get_ttls, leftover_keys
-from tests.support.redis.script_driver import CLIENT_2, CLIENT_3
-from tests.support.redis.shared_by_hand import SharedScriptDriver, queue_length_is
+from tests.support.redis.script_driver import (
+    CLIENT_2,
+    CLIENT_3,
+    SharedScriptDriver,
+    queue_length_is,
+)
 from tests.support.servers import quorum as quorums
 from tests.support.servers.quorum import QuorumNodes
 from tests.support.timing import RESOLUTION_S

@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from tests.simulation.faults import FAULTS
-from tests.simulation.quorum_chaos import QUORUM_FAULTS
+from tests.simulation.faults import FAULTS, QUORUM_FAULTS
 from tests.simulation.scheduler import MAX_CLOCK_DRIFT
 from tests.simulation.workload import WorkloadOptions
 

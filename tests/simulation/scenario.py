@@ -1,4 +1,7 @@
-"""The course of one simulation over one server: trouble, then calm, then nothing may be left."""
+"""The course of one simulation over a quorum of servers.
+
+The course of one simulation over one server: trouble, then calm, then nothing may be left.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
+from aiodlock import Backoff
 from tests.simulation.config import SimulationConfig
-from tests.simulation.faults import FaultInjector, ServerNode
-from tests.simulation.lease_checker import LeaseChecker
+from tests.simulation.faults import FaultInjector, QuorumFaultInjector, ServerNode
+from tests.simulation.lease_checker import LeaseChecker, QuorumLeaseChecker
 from tests.simulation.network import NetworkConditions, SimulatedNetwork
 from tests.simulation.scheduler import (
     SINGLE_SERVER,
@@ -23,7 +27,7 @@ from tests.simulation.scheduler import (
 )
 from tests.simulation.script_checker import ScriptChecker
 from tests.simulation.server import SimulatedServer
-from tests.simulation.users import ClientProcess
+from tests.simulation.workload import ClientProcess, create_client, create_redis
 
 _SAMPLE_INTERVAL_S: Final = 0.5
 # After everybody has left: longer than any key but the fences.
@@ -194,3 +198,43 @@ class Simulation:
 def _format_task_location(task: asyncio.Task[Any]) -> str:
     frames = task.get_stack(limit=1)
     return f"{frames[0].f_code.co_qualname}:{frames[0].f_lineno}" if frames else "?"
+
+
+# What a newcomer needs beside the ttl that may stand, and a pause between its tries.
+_NEWCOMER_SLACK_S: Final = 0.5
+
+
+class QuorumSimulation(Simulation):
+    create_config = SimulationConfig.random_quorum
+    checker_class = QuorumLeaseChecker
+    injector_class = QuorumFaultInjector
+    injector: QuorumFaultInjector
+    checker: QuorumLeaseChecker
+
+    def _check_at_end(self) -> None:
+        """No lease came back to life; who comes now gets the lock when the last ttl is over."""
+        self.checker.check_revived()
+        self._has_newcomers = True
+        self.scheduler.run(until=max(self.scheduler.now, self.injector.all_up_at) + 0.1)
+        options = self.config.options
+        for name in options.names:
+            host = self.add_host(f"newcomer-{name}", random.Random(name))
+            task = host.loop.create_task(self._run_newcomer(host, name))
+            started_at = self.scheduler.now
+            timeout_s = options.max_ttl_s * 1.01 + Backoff().maximum + _NEWCOMER_SLACK_S
+            if not self.scheduler.run(until=started_at + timeout_s, is_finished=task.done):
+                self.scheduler.report_violation(
+                    "7 live", f"a newcomer waits for {timeout_s:.3f} s for {name!r}"
+                )
+            elif error := task.exception():
+                self.scheduler.report_violation("7 live", f"a newcomer had {error!r}")
+            task.cancel()
+            self.scheduler.run(until=self.scheduler.now + 1.0)
+
+    async def _run_newcomer(self, host: SimulatedHost, name: str) -> None:
+        options = self.config.options
+        servers = [create_redis(node, options) for node in options.nodes]
+        async with create_client(servers, options, label=host.name) as client, client.lock(name):
+            self.scheduler.record("newcomer", name)
+        for server in servers:
+            await server.aclose()

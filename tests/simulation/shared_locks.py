@@ -20,7 +20,7 @@ from tests.simulation.faults import FAULTS
 from tests.simulation.lease_checker import LeaseChecker
 from tests.simulation.scenario import Simulation
 from tests.simulation.scheduler import SimulatedHost
-from tests.simulation.users import ClientProcess
+from tests.simulation.workload import ClientProcess
 from tests.support.internals import get_controller
 
 # What loses keys, or moves the server's clock, breaks any lock.

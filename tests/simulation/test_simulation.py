@@ -15,15 +15,13 @@ import pytest
 from aiodlock import QuorumError
 from tests.simulation import runner
 from tests.simulation.config import SimulationConfig
-from tests.simulation.faults import FAULTS
+from tests.simulation.faults import FAULTS, QUORUM_FAULTS
 from tests.simulation.mutants import MUTANTS
-from tests.simulation.one import SimulationResult, simulate
-from tests.simulation.quorum_chaos import QUORUM_FAULTS
-from tests.simulation.quorum_course import QuorumSimulation
-from tests.simulation.runner import MutantResult
+from tests.simulation.runner import MutantResult, SimulationResult, simulate
+from tests.simulation.scenario import QuorumSimulation
+from tests.simulation.scheduler import deterministic_environment
 from tests.simulation.shared_locks import SHARED_FAULTS
-from tests.simulation.users import create_client, create_redis
-from tests.simulation.virtual import deterministic_environment
+from tests.simulation.workload import create_client, create_redis
 from tests.support.processes.base import run_python
 
 pytestmark = pytest.mark.deep

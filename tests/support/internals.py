@@ -8,7 +8,7 @@ from aiodlock._backends.etcd import wakeups as _etcd_wakeups
 from aiodlock._backends.etcd.connection import ConnectError, EtcdGateway, parse_response
 from aiodlock._backends.postgres.commands import build_key as postgres_key_for
 from aiodlock._backends.redis import batching as _redis_batching
-from aiodlock._backends.redis import connect as _redis_factory
+from aiodlock._backends.redis import factory as _redis_factory
 from aiodlock._backends.redis import keys as _keys
 from aiodlock._backends.redis.backend import RedisBackend
 from aiodlock._backends.redis.compat import CLUSTER_INTERNALS, INTERNALS, NO_DRIVER_INFO_OPTIONS
@@ -55,8 +55,7 @@ from aiodlock._core.lease import get_controller
 from aiodlock._core.options import LockOptions
 from aiodlock._core.state import LeaseStateMachine
 from aiodlock._core.tasks import BackgroundTasks
-from aiodlock._core.ticket import Ticket
-from aiodlock._core.tokens import Access
+from aiodlock._core.tokens import Access, Ticket
 from aiodlock._core.watchdog import Watchdog
 from aiodlock._recipes.partition import group as _group
 from aiodlock._recipes.partition import item_source as _item_source
@@ -64,7 +63,7 @@ from aiodlock._recipes.partition import member as _member
 from aiodlock._recipes.partition import worker as _item_worker
 from aiodlock.cli import _build_parser
 from aiodlock.cli.admin.formatting import LockReport
-from aiodlock.cli.admin.search import build_scan_pattern, parse_lock_name
+from aiodlock.cli.admin.queries import build_scan_pattern, parse_lock_name
 from aiodlock.cli.admin.wait import compute_poll_delay
 from aiodlock.cli.demo.scenario import (
     NS_PER_S,
@@ -74,10 +73,10 @@ from aiodlock.cli.demo.scenario import (
     find_overlaps,
     is_expected_outcome,
 )
+from aiodlock.cli.doctor import checks as words
 from aiodlock.cli.doctor import collect as _doctor_collect
+from aiodlock.cli.doctor import collect as _doctor_measure
 from aiodlock.cli.doctor import connection as _doctor_connection
-from aiodlock.cli.doctor import measure as _doctor_measure
-from aiodlock.cli.doctor import words
 from aiodlock.cli.doctor.catalog import CHECKS, FINDING_KINDS, Finding, Severity, get_worst_severity
 from aiodlock.cli.doctor.checks import run_checks
 from aiodlock.cli.doctor.collect import classify_error, collect_facts
@@ -98,8 +97,15 @@ from aiodlock.cli.run import _parse_command
 from aiodlock.cli.run import process as _run_process
 from aiodlock.cli.run.signals import SignalHandler
 from aiodlock.cli.run.supervisor import _stop_child, _supervise
-from aiodlock.cli.table import CellStyle, TableCell, format_table, supports_color
-from aiodlock.cli.terminal import escape_control_chars, format_duration, quote_name
+from aiodlock.cli.terminal import (
+    CellStyle,
+    TableCell,
+    escape_control_chars,
+    format_duration,
+    format_table,
+    quote_name,
+    supports_color,
+)
 from aiodlock.redispy import _acquisition, _lock, _wait_queue
 from aiodlock.testing._redis import (
     _find_free_port,

@@ -1,14 +1,27 @@
-"""What a loop still has when a test believes that all is over: tasks, timers, unseen errors."""
+"""What there is more of after thousands of cycles than before them, of all that should balance.
+
+What a loop still has when a test believes that all is over: tasks, timers, unseen errors.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import gc
+import logging
+import traceback
+import tracemalloc
+import warnings
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple
 
-from tests.support.polling import POLL_INTERVAL_S
+import blockbuster
+from blockbuster import BlockBuster
+from redis.asyncio import Redis
+
+from tests.support.polling import POLL_INTERVAL_S, wait_until
+from tests.support.redis import keys
 
 TASK_SETTLE_TIMEOUT_S = 2.0
 
@@ -53,3 +66,186 @@ def capture_loop_errors() -> Iterator[list[str]]:
         yield errors
     finally:
         loop.set_exception_handler(previous_handler)
+
+
+WARM_UP_CYCLES = 30
+"""At most so many cycles first, in which what is made once is made."""
+
+MAX_GROWTH_BYTES = 40_000
+"""What the loop's heap of cancelled timers and the caches of others come and go by.
+
+Seventy bytes for each of 600 cycles would be more.
+"""
+
+MAX_LOG_RECORDS = 20
+"""How many log records are kept for the report; one is a finding."""
+
+RESOURCE_SETTLE_TIMEOUT_S = 5.0
+
+Cycle = Callable[[], Awaitable[object]]
+
+
+class ResourceSnapshot(NamedTuple):
+    """What there is now."""
+
+    tasks: Counter[str]
+    timers: int
+    connections: int
+    keys: list[str]
+
+    @classmethod
+    async def capture(cls, redis: Redis) -> ResourceSnapshot:
+        """*redis* looks at the server from outside; its own connection counts, then as now."""
+        connections = len(await redis.client_list())
+        leftover_keys = await keys.leftover_keys(redis, ignore_tombstones=True)
+        return cls(count_tasks(), len(pending_timers()), connections, leftover_keys)
+
+    def growth_since(self, before: ResourceSnapshot) -> dict[str, object]:
+        """What there is more of, by kind; nothing: it balances."""
+        # A connection has one timer for all its requests, a client for its watchdogs, set or not.
+        connection_timers = max(self.connections, before.connections)
+        growth: dict[str, object] = {
+            "tasks": dict(self.tasks - before.tasks),
+            "timers": max(0, self.timers - before.timers - connection_timers),
+            "connections": self.connections - before.connections,
+            "keys": sorted(set(self.keys) - set(before.keys)),
+        }
+        return {kind: excess for kind, excess in growth.items() if excess}
+
+
+async def find_leaks(
+    cycle: Cycle, redis: Redis, *, times: int, quiet: bool = True
+) -> dict[str, object]:
+    """What *cycle*, awaited 2 * *times* times one after the other, leaves behind, by kind.
+
+    Kinds: tasks, timers, connections, keys, bytes, records (of any logger, above DEBUG),
+    warnings, errors (in the loop's exception handler).
+
+    Args:
+        cycle: Ends as it began.
+        redis: A plain client for looking from outside.
+        times: The second half of the cycles must need no more memory than the first left.
+        quiet: Whether a log record is a finding; not where something goes wrong on purpose.
+    """
+    with (
+        capture_loop_errors() as errors,
+        capture_log_records() as records,
+        capture_warnings() as caught_warnings,
+    ):
+        await _repeat(cycle, min(WARM_UP_CYCLES, times))
+        before = await _wait_for_stable_snapshot(redis, None)
+        grown = await _measure_memory_growth(cycle, times)
+        after = await _wait_for_stable_snapshot(redis, before)
+        gc.collect()
+    leaked = after.growth_since(before)
+    if sum(grown.values()) > MAX_GROWTH_BYTES:
+        leaked["bytes"] = dict(grown.most_common(5))
+    leaked |= {"records": records} if records and quiet else {}
+    leaked |= {"warnings": caught_warnings} if caught_warnings else {}
+    leaked |= {"errors": errors} if errors else {}
+    return leaked
+
+
+async def _repeat(cycle: Cycle, times: int) -> None:
+    for _ in range(times):
+        await cycle()
+
+
+async def _wait_for_stable_snapshot(
+    redis: Redis, before: ResourceSnapshot | None
+) -> ResourceSnapshot:
+    """As soon as it is no more than before; what a moment's patience does not end is left."""
+
+    async def is_balanced() -> bool:
+        current = await ResourceSnapshot.capture(redis)
+        return not current.growth_since(before or current)
+
+    with suppress(TimeoutError):
+        await wait_until(is_balanced, RESOURCE_SETTLE_TIMEOUT_S)
+    return await ResourceSnapshot.capture(redis)
+
+
+async def _measure_memory_growth(cycle: Cycle, times: int) -> Counter[str]:
+    """By the line that asked for them; negative where some were given back."""
+    tracemalloc.start()
+    try:
+        await _repeat(cycle, times)
+        first = _snapshot_allocations()
+        await _repeat(cycle, times)
+        grown = _snapshot_allocations()
+    finally:
+        tracemalloc.stop()
+    grown.subtract(first)
+    return grown
+
+
+def _snapshot_allocations() -> Counter[str]:
+    gc.collect()
+    snapshot = tracemalloc.take_snapshot().filter_traces(
+        (tracemalloc.Filter(False, tracemalloc.__file__), tracemalloc.Filter(False, __file__))
+    )
+    return Counter({str(stat.traceback): stat.size for stat in snapshot.statistics("lineno")})
+
+
+@contextmanager
+def capture_log_records() -> Iterator[list[str]]:
+    """Every log record above DEBUG meanwhile, of any logger."""
+    captured: list[str] = []
+
+    class CapturingHandler(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            if len(captured) < MAX_LOG_RECORDS and record.levelno > logging.DEBUG:
+                captured.append(f"{record.levelname} {record.name}: {record.getMessage()}")
+
+    root = logging.getLogger()
+    # Alone: pytest's own handlers keep every record, which would be found as bytes.
+    handlers, root.handlers = root.handlers, [CapturingHandler()]
+    level = root.level
+    root.setLevel(logging.INFO)
+    try:
+        yield captured
+    finally:
+        root.setLevel(level)
+        root.handlers = handlers
+
+
+@contextmanager
+def capture_warnings() -> Iterator[list[str]]:
+    """Every warning meanwhile, of any category, ResourceWarnings of collected objects too."""
+    captured: list[str] = []
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        try:
+            yield captured
+        finally:
+            gc.collect()
+            captured += [f"{warning.category.__name__}: {warning.message}" for warning in caught]
+
+
+@contextmanager
+def capture_blocking_calls() -> Iterator[list[str]]:
+    """Every call meanwhile, in a running loop, that may block it, with the line that made it.
+
+    Each is refused, too; whoever swallows that is noted all the same.
+    """
+    captured: list[str] = []
+    original = blockbuster.blockbuster.BlockingError
+
+    class RecordedBlockingError(original):  # type: ignore[misc, valid-type]
+        def __init__(self, function: str) -> None:
+            super().__init__(function)
+            caller = traceback.extract_stack(limit=3)[0]
+            captured.append(f"{function} at {caller.filename}:{caller.lineno}")
+
+    detector = BlockBuster()
+    for function in detector.functions.values():
+        # redis-py looks up its own version for each connection that it makes.
+        function.can_block_in("redis/utils.py", "get_lib_version")
+    module: Any = blockbuster.blockbuster
+    module.BlockingError = RecordedBlockingError
+    detector.activate()
+    try:
+        yield captured
+    finally:
+        detector.deactivate()
+        module.BlockingError = original

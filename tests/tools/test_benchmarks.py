@@ -8,11 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import _stays
-from benchmarks._measure import measure_scenario
-from benchmarks._stays import HoldInterval
+from benchmarks.harness import metrics as _stays
+from benchmarks.harness.metrics import HoldInterval
 from benchmarks.harness.results import BenchmarkResults
-from benchmarks.harness.runner import BenchmarkPlan, run_benchmarks
+from benchmarks.harness.runner import BenchmarkPlan, measure_scenario, run_benchmarks
 from benchmarks.report.markdown import render_report
 from benchmarks.scenarios import Scenario
 

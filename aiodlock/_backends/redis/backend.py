@@ -25,15 +25,21 @@ from ..._core.backend import (
 from ..._core.errors import LockError, NameTakenError
 from ..._core.tasks import BackgroundTasks
 from .batching import ExtendBatcher
-from .commands import CLEANUP_INCOMPLETE, AcquireCall, ClientContext, select_release_call
+from .commands import (
+    ACQUIRE_CALLS,
+    CLEANUP_INCOMPLETE,
+    AcquireCall,
+    ClientContext,
+    DowngradeCall,
+    build_end_lease_call,
+    select_release_call,
+)
 from .connection.executor import ScriptExecutor
 from .connection.protocol import decode_optional_text, translate_error
 from .connection.pubsub import Subscriber
 from .connection.router import ConnectionRouter
 from .inspection import InspectCall
 from .keys import build_channel
-from .shared_calls import DowngradeCall
-from .special_calls import ACQUIRE_CALLS, build_end_lease_call
 
 _log = logging.getLogger("aiodlock")
 

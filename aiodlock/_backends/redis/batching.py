@@ -11,9 +11,9 @@ from redis.exceptions import ClusterCrossSlotError, ResponseError
 from ..._core import clock
 from ..._core.backend import LeaseRef, TransientError
 from ..._core.errors import LockError
+from .commands import SharedExtendCall
 from .connection.executor import ScriptExecutor
 from .connection.protocol import LuaScript, ScriptCall, pack_args
-from .shared_calls import SharedExtendCall
 
 EXTEND: Final = LuaScript("extend")
 

@@ -1,4 +1,9 @@
-"""The script calls of an acquisition: what they ask, and what their answers mean."""
+"""The script calls of leases that are handed over, and of runs whose result is kept.
+
+The script calls that differ where several may hold a name: readers, a writer, a semaphore.
+
+The script calls of an acquisition: what they ask, and what their answers mean.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +13,18 @@ from types import NoneType
 from typing import Any, Final
 
 from ..._core import clock, tokens
-from ..._core.backend import Acquisition, Granted, Refused, Released
+from ..._core.backend import (
+    Acquisition,
+    Granted,
+    HandOverRequest,
+    LeaseRef,
+    OnceAcquisition,
+    OnceResult,
+    Refused,
+    Released,
+    TicketAcquisition,
+)
+from ..._core.errors import CachedResultFound, LeaseLostError, LostReason
 from .connection.protocol import (
     LuaScript,
     ScriptCall,
@@ -298,3 +314,156 @@ def _pack_keys(prefix: str, name: str, is_shared: bool) -> tuple[LockKeys, bytes
 @functools.lru_cache(maxsize=64)
 def _pack_ttls(ttl_ms: int, waiter_ttl_ms: int) -> bytes:
     return pack_args(str(ttl_ms), str(waiter_ttl_ms))
+
+
+SHARED_EXTEND: Final = LuaScript("shared_extend")
+SHARED_CONFIRM: Final = LuaScript("shared_confirm")
+
+# How many keys, five keys, four arguments.
+_DOWNGRADE_ARG_COUNT: Final = 1 + 5 + 4
+
+
+class DowngradeCall(ScriptCall):
+    """A writer gives up the right to write, and goes on as a reader."""
+
+    script = SHARED_RELEASE
+
+    def __init__(self, acquisition: Acquisition, context: ClientContext) -> None:
+        state = context.get_state(acquisition)
+        self.name, self.key = acquisition.name, state.keys.lock
+        self._packed_args = state.packed_args + READ_FLAG + context.packed_identity
+        self._context = context
+
+    def is_valid_reply(self, reply: list[Any]) -> bool:
+        return is_admission_reply(reply)
+
+    def encode_args(self, connection_id: int) -> tuple[int, bytes]:
+        return _DOWNGRADE_ARG_COUNT, self._packed_args
+
+    def on_reply(self, connection_id: int, reply: Any) -> None:
+        notify_admitted(self._context, reply)
+
+
+class _SharedHolderCall(SimpleScriptCall):
+    """Its reply is 1 with the ms left, or 0."""
+
+    def is_valid_reply(self, reply: list[Any]) -> bool:
+        return reply == [0] or (len(reply) == 2 and reply[0] == 1 and type(reply[1]) is int)
+
+
+class SharedExtendCall(_SharedHolderCall):
+    """For one holder: they seldom fall due together."""
+
+    def __init__(self, acquisition: Acquisition, value: str, *, ttl_ms: int) -> None:
+        fencing_token = value.rpartition("/")[2]
+        keys: LockKeys = acquisition.backend_state.keys
+        args = acquisition.token, str(ttl_ms), fencing_token
+        super().__init__(SHARED_EXTEND, acquisition.name, [keys.lock, keys.grants], *args)
+
+    def parse_reply(self, reply: list[Any]) -> tuple[int, Any]:
+        """1 with the ms left, or 0: others that hold are no sign that ours was stolen."""
+        return reply[0], reply[1] if reply[0] else None
+
+
+class SharedConfirmCall(_SharedHolderCall):
+    """On a node of a quorum, as `Confirm` for a lock; a writer that has downgraded only reads."""
+
+    can_hedge = False
+
+    def __init__(self, acquisition: Acquisition, *, ttl_ms: int, fencing_token: int) -> None:
+        keys: LockKeys = acquisition.backend_state.keys
+        read_flag = str(int(acquisition.is_downgraded))
+        args = acquisition.token, str(ttl_ms), str(fencing_token), read_flag
+        super().__init__(
+            SHARED_CONFIRM, acquisition.name, [keys.lock, keys.fence, keys.grants], *args
+        )
+
+
+ADOPT: Final = LuaScript("adopt")
+HAND_OVER: Final = LuaScript("hand_over", min_reply_length=2)
+RUN_ONCE: Final = LuaScript("run_once")
+STORE_RESULT: Final = LuaScript("store_result", min_reply_length=2)
+
+
+class _ExtraArgAcquireCall(AcquireCall):
+    """An acquire with one key, or one argument, more."""
+
+    def encode_args(self, connection_id: int) -> tuple[int, bytes]:
+        count, packed = super().encode_args(connection_id)
+        return count + 1, packed
+
+
+class AdoptCall(_ExtraArgAcquireCall):
+    """Takes only what waits for this ticket."""
+
+    _acquisition: TicketAcquisition
+
+    def __init__(
+        self,
+        acquisition: TicketAcquisition,
+        context: ClientContext,
+        ttl_ms: int,
+        waiter_ttl_ms: int,
+    ) -> None:
+        super().__init__(acquisition, context, ttl_ms, waiter_ttl_ms)
+        self.script = ADOPT
+        self._packed_args += pack_bulk(acquisition.ticket.value)
+
+    def parse_reply(self, reply: list[Any]) -> Granted | Refused:
+        """What *reply* says; a refusal is for good."""
+        if reply[0] != 0:
+            return super().parse_reply(reply)
+        ticket = self._acquisition.ticket
+        is_adopted = ticket.is_adopted_by(decode_text(reply[1]))
+        self._acquisition.needs_release = bool(self._state.pending_connection_ids)
+        raise LeaseLostError(
+            name=self.name,
+            fencing_token=ticket.fencing_token,
+            reason=LostReason.ADOPTED if is_adopted else LostReason.EXPIRED,
+        )
+
+
+class RunOnceCall(_ExtraArgAcquireCall):
+    """Takes the lock only where no result is kept."""
+
+    def __init__(
+        self, acquisition: OnceAcquisition, context: ClientContext, ttl_ms: int, waiter_ttl_ms: int
+    ) -> None:
+        super().__init__(acquisition, context, ttl_ms, waiter_ttl_ms)
+        self.script = RUN_ONCE
+        keys, trailing_args = self._state.keys, self._packed_args[len(self._state.packed_args) :]
+        self._packed_args = pack_args("5", *keys, keys.result, acquisition.token) + trailing_args
+
+    def is_valid_reply(self, reply: list[Any]) -> bool:
+        is_result = len(reply) == 2 and reply[0] == 3 and type(reply[1]) is bytes
+        return is_result or super().is_valid_reply(reply)
+
+    def parse_reply(self, reply: list[Any]) -> Granted | Refused:
+        """What *reply* says, if it is no result."""
+        if reply[0] != 3:
+            return super().parse_reply(reply)
+        self._acquisition.needs_release = bool(self._state.pending_connection_ids)
+        raise CachedResultFound(decode_text(reply[1]))
+
+
+ACQUIRE_CALLS: Final[dict[type[Acquisition], Callable[..., AcquireCall]]] = {
+    TicketAcquisition: AdoptCall,
+    OnceAcquisition: RunOnceCall,
+}
+"""Those that differ."""
+
+
+def build_end_lease_call(
+    lease: LeaseRef, request: HandOverRequest | OnceResult, context: ClientContext
+) -> ScriptCall:
+    """What ends that grant in that way."""
+    name, value = lease.acquisition.name, lease.value
+    keys = context.get_keys(name)
+    if isinstance(request, HandOverRequest):
+        args = value, request.ticket, str(request.ticket_ttl_ms)
+        return SimpleScriptCall(HAND_OVER, name, [keys.lock], *args)
+    channel_prefix = build_channel_prefix(keys.lock.partition("{")[0])
+    args = value, request.text, str(request.ttl_ms)
+    return SimpleScriptCall(
+        STORE_RESULT, name, [keys.lock, keys.queue, keys.result], *args, channel_prefix
+    )

@@ -1,21 +1,165 @@
-"""Redis and Valkey as the user names them: by URLs, or by clients of redis-py."""
+"""Redis and Valkey as the user names them: by URLs, or by clients of redis-py.
+
+From what the user has to a client of redis-py.
+"""
 
 from __future__ import annotations
 
+import codecs
 import functools
+import re
 import warnings
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import Any, Final
+from urllib.parse import unquote, urlsplit
 
 from redis.asyncio import Redis, RedisCluster
+from redis.asyncio.client import Pipeline
 from redis.asyncio.sentinel import SentinelConnectionPool
+from redis.exceptions import RedisError
 
 from ..._core.backend import BackendFactory
-from . import connect
 from .backend import RedisBackend
-from .connection.router import ConnectionRouter
+from .compat import check_cluster_support, check_internals
+from .connection.cluster import ClusterRouter
+from .connection.router import ConnectionRouter, PrimaryRouter
+from .connection.sentinel import SentinelRouter, uses_sentinel
 from .quorum.backend import QuorumBackend
+
+_URL_FORMATS: Final = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... or unix://PATH"
+# Options of redis-py that are objects: a text in their place fails later, in its midst.
+_OBJECT_OPTION_PATTERN: Final = re.compile(
+    r"[?&](credential_provider|retry|redis_connect_func|event_dispatcher|\w+_class"
+    r"|maint_\w+|maintenance_\w+|driver_info|himport_registry|socket_keepalive_options)="
+)
+
+
+def create_client(url: str) -> Redis:
+    if not isinstance(url, str):
+        raise TypeError(
+            "url must be a str such as redis://localhost:6379/0, rediss://, unix:// or memory://; "
+            f"got a {type(url).__qualname__}"
+        )
+    if url.startswith("memory://"):
+        return _create_memory_client(url.removeprefix("memory://"))
+    return create_server_client(url)
+
+
+def create_server_client(url: str) -> Redis:
+    """A new client for the server at *url*.
+
+    Raises:
+        ValueError: It is none, or has options that redis-py has not. Nothing that was said about it
+            is told: it may be a part of the password.
+        RuntimeError: The installed redis-py is not supported.
+    """
+    check_internals()
+    try:
+        _validate_url_parts(url)
+        redis = Redis.from_url(url)
+        options = redis.connection_pool.connection_kwargs
+        # Only a connection knows which options there are.
+        redis.connection_pool.connection_class(**options)
+        codecs.lookup(options.get("encoding", "utf-8"))
+    except (AttributeError, LookupError, TypeError, ValueError, RedisError):
+        raise ValueError(
+            f"not the URL of a server. Allowed is {_URL_FORMATS}; special characters in a password are "
+            "percent-encoded, options after ? are those of redis-py. Outside a quorum there are "
+            "also postgresql://, etcd:// and zookeeper://"
+        ) from None
+    return redis
+
+
+def _validate_url_parts(url: str) -> None:
+    """Refuse what redis-py leaves out, silently: it may be the rest of a password."""
+    parts = urlsplit(url)
+    if parts.scheme == "unix":
+        is_well_formed = not parts.netloc.rpartition("@")[
+            2
+        ]  # A socket has no host before its path.
+    else:
+        database = unquote(parts.path).replace("/", "")
+        is_well_formed = not database or database.isdecimal()
+    options = [option for option in parts.query.split("&") if option]
+    if (
+        not is_well_formed
+        or parts.fragment
+        or not all("=" in option for option in options)
+        or _OBJECT_OPTION_PATTERN.search(url)
+    ):
+        raise ValueError
+
+
+def _create_memory_client(server_name: str) -> Redis:
+    try:
+        from fakeredis import FakeAsyncRedis, FakeServer
+    except ImportError:
+        raise RuntimeError("memory:// needs fakeredis: pip install 'aiodlock[testing]'") from None
+    server = _memory_servers.get(server_name) if server_name else None
+    if server is None:
+        server = FakeServer()
+        if server_name:
+            _memory_servers[server_name] = server
+    return FakeAsyncRedis(server=server)
+
+
+def validate_client(redis: object) -> Redis | RedisCluster:
+    """*redis* if locks can be kept there."""
+    if not isinstance(redis, Redis | RedisCluster) or isinstance(redis, Pipeline):
+        # By its type: the thing itself may be a URL with a password.
+        raise TypeError(
+            "LockClient takes a redis.asyncio.Redis or RedisCluster (and LockClient.from_url a "
+            f"URL); got a {type(redis).__module__}.{type(redis).__qualname__}"
+        )
+    if isinstance(redis, RedisCluster):
+        check_cluster_support()
+        max_connections = redis.get_connection_kwargs().get("max_connections")
+    else:
+        check_internals()
+        max_connections = redis.connection_pool.max_connections
+    if max_connections is not None and max_connections < 2:
+        raise ValueError(
+            "LockClient needs a pool of at least 2 connections, one for requests and one for "
+            "messages; got max_connections=1"
+        )
+    return redis
+
+
+def make_router_factory(
+    redis: Redis | RedisCluster, *, request_timeout: float
+) -> Callable[[Callable[[], None]], ConnectionRouter]:
+    """Makes the router, given what to call when a connection was lost."""
+    if isinstance(redis, RedisCluster):
+        return functools.partial(ClusterRouter, redis, request_timeout=request_timeout)
+    router_class: type[PrimaryRouter] = SentinelRouter if uses_sentinel(redis) else PrimaryRouter
+    return functools.partial(router_class, redis.connection_pool, request_timeout=request_timeout)
+
+
+def copy_with_new_pool(redis: Redis | RedisCluster) -> Redis:
+    """The same server and options, with none of the connections.
+
+    Raises:
+        RuntimeError: redis-py cannot copy clients of a cluster or of Sentinels.
+    """
+    if isinstance(redis, RedisCluster) or isinstance(redis.connection_pool, SentinelConnectionPool):
+        raise RuntimeError(
+            "a client of a cluster or of Sentinels does not outlive a fork: make one, and a "
+            "LockClient, in the child"
+        )
+    pool = redis.connection_pool
+    return type(redis)(
+        connection_pool=type(pool)(
+            connection_class=pool.connection_class,
+            max_connections=pool.max_connections,
+            **pool.connection_kwargs,
+        )
+    )
+
+
+_memory_servers: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+
 
 _LOOPBACK_ALIASES: Final = {"127.0.0.1": "localhost", "::1": "localhost"}
 
@@ -28,7 +172,7 @@ class RedisFactory(BackendFactory):
     """
 
     def __init__(self, redis: object, *, client_factory: Callable[[], Redis] | None = None) -> None:
-        self.redis: Redis | RedisCluster = connect.validate_client(redis)
+        self.redis: Redis | RedisCluster = validate_client(redis)
         self._client_factory = client_factory  # None: the user's.
         self._is_inherited = False
 
@@ -60,8 +204,8 @@ class RedisFactory(BackendFactory):
     ) -> Callable[[Callable[[], None]], ConnectionRouter]:
         """Makes the router, given what to call when a connection was lost."""
         if self._is_inherited:
-            self.redis, self._is_inherited = connect.copy_with_new_pool(self.redis), False
-        return connect.make_router_factory(self.redis, request_timeout=request_timeout)
+            self.redis, self._is_inherited = copy_with_new_pool(self.redis), False
+        return make_router_factory(self.redis, request_timeout=request_timeout)
 
     def reset(self) -> None:
         # The user's is the user's to replace.
@@ -82,7 +226,7 @@ class RedisFactory(BackendFactory):
 
 def from_url(url: str) -> RedisFactory:
     """A server with a client of our own."""
-    client_factory = functools.partial(connect.create_client, url)
+    client_factory = functools.partial(create_client, url)
     return RedisFactory(client_factory(), client_factory=client_factory)
 
 

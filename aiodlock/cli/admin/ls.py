@@ -17,11 +17,11 @@ from aiodlock.cli.admin.formatting import (
     LOCK_TABLE_HEADER,
     TRUNCATABLE_COLUMNS,
     build_lock_row,
+    format_assignments,
     print_json,
     print_status,
     report_to_json,
 )
-from aiodlock.cli.admin.shares import format_assignments
 from aiodlock.cli.options import (
     add_connection_options,
     configure_logging,
@@ -29,14 +29,12 @@ from aiodlock.cli.options import (
     parse_seconds,
     redact_url,
 )
-from aiodlock.cli.table import format_table
-from aiodlock.cli.terminal import escape_control_chars
+from aiodlock.cli.terminal import escape_control_chars, format_table
 
 if TYPE_CHECKING:
     from rich.console import ConsoleDimensions
 
-    from aiodlock.cli.admin.queries import AdminClient
-    from aiodlock.cli.admin.search import LockListing
+    from aiodlock.cli.admin.queries import AdminClient, LockListing
 
 _DEFAULT_WATCH_INTERVAL_S: Final = 2.0
 _DEFAULT_LIMIT: Final = 1000
@@ -112,8 +110,7 @@ def _run(args: argparse.Namespace) -> int:
 
 async def _run_async(args: argparse.Namespace) -> int:
     # Here: they load redis-py, which `--help` can do without.
-    from aiodlock.cli.admin.queries import open_admin_client
-    from aiodlock.cli.admin.search import list_locks
+    from aiodlock.cli.admin.queries import list_locks, open_admin_client
 
     async with open_admin_client(args) as admin:
         if args.watch is not None:
@@ -137,7 +134,7 @@ async def _watch(
     show: Callable[[LockListing, str], None],
 ) -> None:
     """Show listings until `stopped` is set. Only the first query fails if the server is down."""
-    from aiodlock.cli.admin.search import list_locks
+    from aiodlock.cli.admin.queries import list_locks
 
     listing, error_message = await list_locks(admin, args.pattern, limit=args.limit), ""
     elapsed = 0.0

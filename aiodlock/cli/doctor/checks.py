@@ -1,14 +1,83 @@
-"""From what was seen of one server to findings: pure, so that every fault can be made up."""
+"""From what was seen of one server to findings: pure, so that every fault can be made up.
+
+How `aiodlock doctor` says what it has seen: makes and versions, keys, amounts.
+"""
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from aiodlock.cli.doctor import words
 from aiodlock.cli.doctor.catalog import FINDING_KINDS, Finding
 from aiodlock.cli.doctor.facts import DiagnosticsConfig, KeyScanResult, ServerFacts
+
+UNTESTED_SERVERS: Final = ("dragonfly", "kvrocks", "garnet", "keydb")
+"""Servers that speak the same protocol, and are not tested."""
+
+_MAX_KEYS_SHOWN: Final = 3
+
+
+def detect_product(info: dict[str, str]) -> tuple[str, str]:
+    """Who made it, with the version; those who imitate Redis give themselves away by a key."""
+    for server in UNTESTED_SERVERS:
+        if f"{server}_version" in info:
+            return server.capitalize(), info[f"{server}_version"]
+    if info.get("valkey_version"):
+        return "Valkey", info["valkey_version"]
+    if "keydb" in info.get("executable", ""):
+        return "Keydb", info.get("redis_version", "")
+    return "Redis", info.get("redis_version", "")
+
+
+def is_older(version: str, minimum: tuple[int, int]) -> bool:
+    """Whether *version* is before *minimum*; one that is no version is not."""
+    parts = version.split(".")
+    if len(parts) < 2 or not (parts[0].isdecimal() and parts[1].isdecimal()):
+        return False
+    return (int(parts[0]), int(parts[1])) < minimum
+
+
+def parse_pubsub_buffer_limit(limits: str) -> float:
+    """The hard limit for pubsub out of `normal 0 0 0 slave ... pubsub 33554432 8388608 60`."""
+    fields = limits.split()
+    if "pubsub" not in fields[:-1]:
+        return 0
+    hard_limit = fields[fields.index("pubsub") + 1]
+    return int(hard_limit) if hard_limit.isdecimal() else 0
+
+
+def pluralize(number: float, noun: str) -> str:
+    """`1 key`, `2 keys`."""
+    return f"{number:.0f} {noun}" if number == 1 else f"{number:.0f} {noun}s"
+
+
+def format_key_sample(keys: Iterable[str]) -> str:
+    """The first of *keys*, whatever bytes are in them."""
+    printable = [
+        key.encode(errors="surrogateescape").decode(errors="backslashreplace") for key in keys
+    ]
+    return ", ".join(sorted(printable)[:_MAX_KEYS_SHOWN]) + (
+        ", ..." if len(printable) > _MAX_KEYS_SHOWN else ""
+    )
+
+
+def format_size(number: float) -> str:
+    """Bytes, as people say it."""
+    for unit in ("B", "kB", "MB"):
+        if number < 999.5:
+            return f"{number:.3g} {unit}"
+        number /= 1024
+    return f"{number:.0f} GB"
+
+
+def format_seconds(number: float) -> str:
+    """Seconds, or milliseconds where that is more to read."""
+    if number >= 1:
+        return f"{number:.1f} s"
+    number *= 1000
+    return f"{number:.0f} ms" if number >= 10 else f"{number:.2g} ms"
+
 
 MAX_CLOCK_OFFSET_S: Final = 1.0
 """Beyond this a difference between two clocks is told."""
@@ -83,18 +152,18 @@ def _check_server(facts: ServerFacts) -> _CheckResults:
     if facts.mode == "sentinel":
         yield "sentinel", "a Sentinel, not a server that keeps locks"
         return
-    product, version = words.detect_product(facts.info)
+    product, version = detect_product(facts.info)
     detail = " ".join(filter(None, (product, version, facts.mode)))
-    if product.lower() in words.UNTESTED_SERVERS:
+    if product.lower() in UNTESTED_SERVERS:
         yield "untested-server", detail
-    elif product == "Redis" and words.is_older(version, (6, 2)):
+    elif product == "Redis" and is_older(version, (6, 2)):
         yield "old-server", detail
     elif facts.failure is None:
         yield "server", detail
     if facts.sentinel_count:
         yield (
             "sentinels",
-            f"{words.pluralize(facts.sentinel_count, 'Sentinel')} listening to its channel",
+            f"{pluralize(facts.sentinel_count, 'Sentinel')} listening to its channel",
         )
 
 
@@ -115,12 +184,10 @@ def _check_memory(facts: ServerFacts) -> _CheckResults:
     used = facts.get_number("used_memory")
     if policy is None or limit is None or used is None:
         return
-    amount = words.format_size(used) + (
-        f" of {words.format_size(limit)} used" if limit else ", no limit"
-    )
+    amount = format_size(used) + (f" of {format_size(limit)} used" if limit else ", no limit")
     if policy != "noeviction":
         evicted = facts.get_number("evicted_keys") or 0
-        eviction_note = f"; {words.pluralize(evicted, 'key')} thrown out" if evicted else ""
+        eviction_note = f"; {pluralize(evicted, 'key')} thrown out" if evicted else ""
         yield ("evicts" if limit else "may-evict"), f"{policy}; {amount}{eviction_note}"
     elif limit and used >= limit:
         yield "full", f"noeviction; {amount}"
@@ -178,7 +245,7 @@ def _check_replicas(facts: ServerFacts) -> _CheckResults:
         facts.get_number("min-replicas-to-write"),
         facts.get_number("min_slaves_good_slaves"),
     )
-    count = words.pluralize(len(facts.replicas), "replica")
+    count = pluralize(len(facts.replicas), "replica")
     if min_replicas and good_replicas is not None and good_replicas < min_replicas:
         yield (
             "too-few-replicas",
@@ -209,7 +276,7 @@ def _check_clock(facts: ServerFacts) -> _CheckResults:
         yield "clock-off", f"{abs(offset_s):.1f} s {direction} ours"
     else:
         # Below its own uncertainty the figure would be noise.
-        yield "clock", f"within {words.format_seconds(max(abs(offset_s), uncertainty_s))} of ours"
+        yield "clock", f"within {format_seconds(max(abs(offset_s), uncertainty_s))} of ours"
 
 
 def _check_permissions(facts: ServerFacts) -> _CheckResults:
@@ -235,7 +302,7 @@ def _check_messages(facts: ServerFacts) -> _CheckResults:
     elif facts.message_delays_s:
         yield (
             "messages",
-            f"heard after {words.format_seconds(statistics.median(facts.message_delays_s))}",
+            f"heard after {format_seconds(statistics.median(facts.message_delays_s))}",
         )
 
 
@@ -243,8 +310,8 @@ def classify_latency(latencies_s: Sequence[float], config: DiagnosticsConfig) ->
     """Whether answers come soon enough: the id of a kind, with what was seen."""
     worst_s = max(latencies_s)
     detail = (
-        f"median {words.format_seconds(statistics.median(latencies_s))};"
-        f" worst of {len(latencies_s)}: {words.format_seconds(worst_s)}"
+        f"median {format_seconds(statistics.median(latencies_s))};"
+        f" worst of {len(latencies_s)}: {format_seconds(worst_s)}"
     )
     if worst_s >= min(config.ttl / 3, config.request_timeout):
         return "too-slow", detail
@@ -266,7 +333,7 @@ def _check_latency(facts: ServerFacts, config: DiagnosticsConfig) -> _CheckResul
     ]
     if recent := [entry for entry in slow if entry.age_s <= _SLOWLOG_WINDOW_S]:
         longest = max(recent, key=lambda entry: entry.seconds)
-        detail = f"the longest {longest.command} with {words.format_seconds(longest.seconds)}"
+        detail = f"the longest {longest.command} with {format_seconds(longest.seconds)}"
         yield "slow-commands", f"{len(recent)} in the last hour, {detail}"
 
 
@@ -279,12 +346,12 @@ def _check_keys(facts: ServerFacts) -> _CheckResults:
     if not key_scan.is_complete:
         yield (
             "not-all-keys",
-            f"{words.pluralize(key_scan.key_count, 'key')} looked at; not all keys were seen",
+            f"{pluralize(key_scan.key_count, 'key')} looked at; not all keys were seen",
         )
     elif not suspect:
         yield (
             "leftovers",
-            f"{words.pluralize(key_scan.key_count, 'key')} under the prefix, none left over",
+            f"{pluralize(key_scan.key_count, 'key')} under the prefix, none left over",
         )
 
 
@@ -297,7 +364,7 @@ def _report_suspect_keys(key_scan: KeyScanResult) -> _CheckResults:
         ("strangers", "of no lock", key_scan.unrecognized),
     ):
         if keys:
-            yield finding_id, f"{len(keys)} {description}: {words.format_key_sample(keys)}"
+            yield finding_id, f"{len(keys)} {description}: {format_key_sample(keys)}"
 
 
 def _check_connections(facts: ServerFacts) -> _CheckResults:
@@ -308,9 +375,9 @@ def _check_connections(facts: ServerFacts) -> _CheckResults:
         yield ("connections-near-limit" if is_near_limit else "connections"), detail
     if idle_s := facts.get_number("timeout"):
         yield "idle-timeout", f"timeout {idle_s:.0f} s"
-    hard_limit = words.parse_pubsub_buffer_limit(facts.config.get("client-output-buffer-limit", ""))
+    hard_limit = parse_pubsub_buffer_limit(facts.config.get("client-output-buffer-limit", ""))
     if 0 < hard_limit < _MIN_PUBSUB_BUFFER_BYTES:
-        yield "message-buffer", f"at most {words.format_size(hard_limit)} for a subscriber"
+        yield "message-buffer", f"at most {format_size(hard_limit)} for a subscriber"
 
 
 def _report_unavailable(facts: ServerFacts) -> _CheckResults:

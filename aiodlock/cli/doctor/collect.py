@@ -1,13 +1,18 @@
 """Asks one server everything that `aiodlock doctor` wants to know, within a bounded time.
 
 No setting is changed, and no key stays: what is written is one key of a random name, for a moment.
+
+What `aiodlock doctor` measures at a server: its clock, how long a call takes, and a message.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
+from collections.abc import Sequence
 from typing import Any, Final
 
+from redis.asyncio.client import PubSub
 from redis.exceptions import (
     AuthenticationError,
     BusyLoadingError,
@@ -16,9 +21,12 @@ from redis.exceptions import (
     ResponseError,
 )
 
-from aiodlock.cli.doctor import measure, orphaned_keys, permissions
+from aiodlock._backends.redis.keys import build_channel
+from aiodlock._core import tokens
+from aiodlock.cli.doctor import orphaned_keys, permissions
 from aiodlock.cli.doctor.connection import PROBE_TIMEOUT_S, ProbeConnection, ProbeTimeoutError
 from aiodlock.cli.doctor.facts import (
+    ClockOffset,
     DiagnosticsConfig,
     FailureReason,
     ServerFacts,
@@ -28,6 +36,73 @@ from aiodlock.cli.doctor.facts import (
     parse_replicas,
 )
 from aiodlock.cli.options import redact_url
+
+# Of anything that is measured: at most so many, or so long.
+_MAX_LATENCY_SAMPLES: Final = 30
+_MAX_CLOCK_SAMPLES: Final = 5  # of the clock; the quickest one counts
+_MAX_MESSAGE_SAMPLES: Final = 5
+_SAMPLING_TIMEOUT_S: Final = 2.0
+
+wall_clock = time.time
+
+
+async def measure_clock(probe: ProbeConnection) -> ClockOffset | None:
+    """Between two readings of our own; the quickest answer says it best."""
+    readings: list[ClockOffset] = []
+    deadline = time.monotonic() + _SAMPLING_TIMEOUT_S
+    while len(readings) < _MAX_CLOCK_SAMPLES and time.monotonic() < deadline:
+        before = wall_clock()
+        reply = await probe.execute("TIME", "TIME")
+        after = wall_clock()
+        if reply is None:
+            return None
+        seconds, microseconds = reply
+        midpoint = (before + after) / 2
+        server_time = int(seconds) + int(microseconds) / 1e6
+        readings.append(ClockOffset(server_time - midpoint, abs(after - before) / 2))
+    return min(readings, key=lambda reading: reading.uncertainty_s)
+
+
+async def measure_latency(probe: ProbeConnection, command: Sequence[str]) -> None:
+    """How long *command* takes."""
+    deadline = time.monotonic() + _SAMPLING_TIMEOUT_S
+    for _ in range(_MAX_LATENCY_SAMPLES):
+        started_at = time.monotonic()
+        if await probe.execute(command[0], *command) is None:
+            return
+        probe.facts.latencies_s.append(time.monotonic() - started_at)
+        if time.monotonic() > deadline:
+            return
+
+
+async def measure_messages(probe: ProbeConnection) -> None:
+    """Whether what is published on an inbox of ours arrives."""
+    probe.check_deadline()
+    async with probe.subscriber.pubsub() as pubsub:
+        try:
+            probe.facts.message_delays_s = await _measure_message_delays(probe, pubsub)
+        except ResponseError as error:
+            probe.facts.message_error = format_server_error(error)
+
+
+async def _measure_message_delays(probe: ProbeConnection, pubsub: PubSub) -> list[float]:
+    channel = build_channel(probe.config.prefix, tokens.generate_client_id())
+    timeout_s = probe.config.request_timeout
+    delays: list[float] = []
+    await pubsub.subscribe(channel)
+    if await pubsub.get_message(timeout=timeout_s) is None:
+        probe.facts.message_error = f"no answer to SUBSCRIBE within {timeout_s:g} s"
+        return delays
+    deadline = time.monotonic() + _SAMPLING_TIMEOUT_S
+    while len(delays) < _MAX_MESSAGE_SAMPLES and time.monotonic() < deadline:
+        started_at = time.monotonic()
+        await probe.redis.publish(channel, "")
+        if await pubsub.get_message(timeout=timeout_s) is None:
+            probe.facts.message_error = f"published, but not heard within {timeout_s:g} s"
+            break
+        delays.append(time.monotonic() - started_at)
+    return delays
+
 
 _SLOWLOG_ENTRIES = 64
 
@@ -73,7 +148,7 @@ async def _run_probes(probe: ProbeConnection) -> None:
         ("CONFIG GET", _collect_config),
         ("CLUSTER INFO", _collect_cluster_info),
         ("EVALSHA", _collect_permissions),
-        ("PUBLISH", measure.measure_messages),
+        ("PUBLISH", measure_messages),
         ("SLOWLOG GET", _collect_slowlog),
         ("PUBSUB NUMSUB", _collect_sentinel_count),
         ("SCAN", orphaned_keys.find_orphaned_keys),
@@ -85,12 +160,12 @@ async def _run_probes(probe: ProbeConnection) -> None:
 
 
 async def _collect_clock(probe: ProbeConnection) -> None:
-    probe.facts.clock = await measure.measure_clock(probe)
+    probe.facts.clock = await measure_clock(probe)
 
 
 async def _collect_clock_again(probe: ProbeConnection) -> None:
     if probe.facts.clock is not None:
-        probe.facts.clock_later = await measure.measure_clock(probe)
+        probe.facts.clock_later = await measure_clock(probe)
 
 
 async def _collect_cluster_info(probe: ProbeConnection) -> None:
@@ -100,7 +175,7 @@ async def _collect_cluster_info(probe: ProbeConnection) -> None:
 
 
 async def _collect_permissions(probe: ProbeConnection) -> None:
-    await measure.measure_latency(probe, await permissions.probe_permissions(probe))
+    await measure_latency(probe, await permissions.probe_permissions(probe))
 
 
 def classify_error(error: BaseException, *, has_responded: bool) -> tuple[FailureReason, str]:
@@ -171,7 +246,7 @@ async def _collect_config(probe: ProbeConnection) -> None:
 
 async def _collect_slowlog(probe: ProbeConnection) -> None:
     entries = await probe.execute("SLOWLOG GET", "SLOWLOG", "GET", _SLOWLOG_ENTRIES)
-    now = measure.wall_clock() + (probe.facts.clock.offset_s if probe.facts.clock else 0.0)
+    now = wall_clock() + (probe.facts.clock.offset_s if probe.facts.clock else 0.0)
     for _, started_at, microseconds, command_args, *_ in entries or ():
         slow_command = SlowCommand(
             str(command_args[0]).upper(), microseconds / 1e6, now - started_at

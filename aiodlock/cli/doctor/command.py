@@ -1,4 +1,6 @@
-"""`aiodlock doctor` on the command line: its options, its outcome as an exit code.
+"""The doctor at a store other than Redis: the store tells of its dangers, then a lock is tried.
+
+`aiodlock doctor` on the command line: its options, its outcome as an exit code.
 
 What this server promises a lock, and what endangers it. Nothing is changed, and no key stays.
 """
@@ -8,14 +10,22 @@ from __future__ import annotations
 import argparse
 import asyncio
 import math
+import secrets
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, Final
 
+from aiodlock import LockClient, LockError, NotAllowedError
 from aiodlock._backends import is_redis_url
-from aiodlock._core import tokens
+from aiodlock._core import clock, tokens
+from aiodlock._core.backend import TransientError
 from aiodlock._core.clock import MAX_TTL_S, MIN_TTL_S
 from aiodlock.cli import options
-from aiodlock.cli.table import supports_color
+from aiodlock.cli.doctor.catalog import FINDING_KINDS, Finding
+from aiodlock.cli.doctor.checks import classify_latency
+from aiodlock.cli.doctor.facts import DiagnosticsConfig
+from aiodlock.cli.options import get_backend, redact_url
+from aiodlock.cli.terminal import supports_color
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -78,7 +88,6 @@ async def run_diagnostics(
     from aiodlock.cli.doctor.checks import run_checks
     from aiodlock.cli.doctor.collect import collect_facts
     from aiodlock.cli.doctor.quorum_checks import run_quorum_checks
-    from aiodlock.cli.doctor.store import diagnose_backend
 
     if not is_redis_url(urls[0]):
         results = await diagnose_backend(urls[0], config)
@@ -121,3 +130,44 @@ def _parse_ttl(text: str) -> float:
     if not MIN_TTL_S <= seconds <= MAX_TTL_S:  # also refuses nan
         raise argparse.ArgumentTypeError(f"must be from {MIN_TTL_S:g} to {MAX_TTL_S:g}")
     return seconds
+
+
+_DIAGNOSE_TIMEOUT_S: Final = 8.0
+# So many locks are tried, for so long at most.
+_MAX_LATENCY_SAMPLES: Final = 20
+_SAMPLING_TIMEOUT_S: Final = 2.0
+
+
+async def diagnose_backend(url: str, config: DiagnosticsConfig) -> list[Finding]:
+    """What endangers a lock at *url*, and what it promises."""
+    async with LockClient.from_url(url, prefix=config.prefix, ttl=config.ttl) as locks:
+        return [
+            Finding(FINDING_KINDS[finding_id], text, redact_url(url))
+            async for finding_id, text in _iter_backend_findings(locks, config)
+        ]
+
+
+async def _iter_backend_findings(
+    locks: LockClient, config: DiagnosticsConfig
+) -> AsyncIterator[tuple[str, str]]:
+    try:
+        for finding in await get_backend(locks).diagnose(
+            ttl=config.ttl, timeout=_DIAGNOSE_TIMEOUT_S
+        ):
+            yield finding
+        yield classify_latency(await _measure_acquire_latencies(locks), config)
+    except NotAllowedError as error:
+        yield "refused", str(error)
+    except (TransientError, LockError) as error:
+        yield "unreachable", str(error)
+
+
+async def _measure_acquire_latencies(locks: LockClient) -> list[float]:
+    """How long it takes to get a lock that nobody else knows."""
+    lock = locks.lock(f"doctor:{secrets.token_hex(8)}", wait_timeout=0)
+    latencies_s: list[float] = []
+    deadline = clock.now() + _SAMPLING_TIMEOUT_S
+    while len(latencies_s) < _MAX_LATENCY_SAMPLES and (started_at := clock.now()) < deadline:
+        async with lock:
+            latencies_s.append(clock.now() - started_at)
+    return latencies_s

@@ -6,7 +6,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from aiodlock._core import tokens
-from aiodlock.cli.admin.search import escape_glob, parse_lock_name
+from aiodlock.cli.admin.queries import escape_glob, parse_lock_name
 from aiodlock.cli.doctor.facts import KeyScanResult, format_server_error
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 from aiodlock.cli.doctor.catalog import Finding, FindingKind, Severity, get_worst_severity
 from aiodlock.cli.doctor.facts import DiagnosticsConfig
-from aiodlock.cli.table import CellStyle, TableCell, format_table
+from aiodlock.cli.terminal import CellStyle, TableCell, format_table
 
 _T = TypeVar("_T")
 

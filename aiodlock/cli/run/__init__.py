@@ -10,10 +10,10 @@ from contextlib import AsyncExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from aiodlock import LockClient, LockError, LockTimeout, ServerUnreachable
-from aiodlock.cli.help import HelpFormatter
 from aiodlock.cli.options import (
     CommandError,
     ExitCode,
+    HelpFormatter,
     add_connection_options,
     build_client,
     configure_logging,

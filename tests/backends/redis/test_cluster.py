@@ -23,8 +23,9 @@ from tests.support.leaks import count_tasks
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.processes import forking
 from tests.support.servers import redis as topologies
-from tests.support.servers.permissions import CLUSTER_PERMISSIONS, MINIMAL_PERMISSIONS
 from tests.support.servers.redis import (
+    CLUSTER_PERMISSIONS,
+    MINIMAL_PERMISSIONS,
     LocalCluster,
     execute_command,
     extend_with_retry,

@@ -35,7 +35,7 @@ from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
 from tests.support.redis.keys import leftover_keys
 from tests.support.servers import redis as topologies
-from tests.support.servers.permissions import denial_pattern
+from tests.support.servers.redis import denial_pattern
 from tests.support.timing import approx_s
 
 

@@ -18,8 +18,7 @@ from tests.support.polling import wait_until
 from tests.support.redis import traffic
 from tests.support.redis.keys import leftover_keys
 from tests.support.servers import redis as topologies
-from tests.support.servers.permissions import MINIMAL_PERMISSIONS, denial_pattern
-from tests.support.servers.redis import execute_command
+from tests.support.servers.redis import MINIMAL_PERMISSIONS, denial_pattern, execute_command
 
 pytestmark = pytest.mark.realtime
 

@@ -1,4 +1,7 @@
-"""Servers as people run them: a cluster, Sentinels, TLS, a Unix socket, users with few rights."""
+"""Servers as people run them: a cluster, Sentinels, TLS, a Unix socket, users with few rights.
+
+What a user of the server must be allowed so that locks work: the least, as rules of the ACL.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import pytest
 import trustme
@@ -34,6 +37,25 @@ from tests.support.internals import (
     _make_parent_death_hook,
 )
 from tests.support.proxy import ChaosProxy
+
+# For the prefix "aiodlock:"; with another one the two patterns change, and nothing else.
+MINIMAL_PERMISSIONS: Final = (
+    "~aiodlock:*",
+    "&aiodlock:*",
+    *("+evalsha", "+eval"),
+    *("+get", "+set", "+del", "+exists", "+pttl", "+expire", "+pexpire", "+time"),
+    *("+zadd", "+zcard", "+zrange", "+zrangebyscore", "+zrank", "+zrem", "+zscore"),
+    *("+publish", "+subscribe"),
+)
+
+# What redis-py needs besides, to find its way in a cluster.
+CLUSTER_PERMISSIONS: Final = ("+cluster|slots", "+command")
+
+
+def denial_pattern(command: str) -> str:
+    """A pattern for a refusal that names *command*; Redis 6.2 and 7.0 do not say what a script may."""
+    return rf"{command}|script can't run this command or subcommand"
+
 
 HOST = "127.0.0.1"
 SLOTS = 16384

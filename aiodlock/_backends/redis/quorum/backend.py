@@ -43,6 +43,7 @@ from ..commands import (
     ClientContext,
     ConfirmCall,
     ReleaseCall,
+    SharedConfirmCall,
     noop,
     select_release_call,
 )
@@ -50,7 +51,6 @@ from ..connection.protocol import copy_error, decode_optional_text
 from ..connection.router import ConnectionRouter
 from ..inspection import InspectCall, describe_vote, merge_snapshots
 from ..keys import build_channel
-from ..shared_calls import SharedConfirmCall
 from .contender import QuorumContender
 from .node import QuorumNode, is_server_error
 from .voting import VotingRound
