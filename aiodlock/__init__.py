@@ -13,28 +13,26 @@ from ._core.errors import (
     LockError,
     LockTimeout,
     LostReason,
-    NameTakenError,
     NotAllowedError,
     QuorumError,
     ServerUnreachable,
+    WrongLockTypeError,
 )
-from ._core.events import FailedEvent, LockEvent, LostEvent, NotAcquiredEvent, Observer
+from ._core.events import JobFailedEvent, LockEvent, LostEvent, NotAcquiredEvent, Observer
 from ._core.lease import Lease
 from ._core.lock import Lock, LockInfo, Vote
 from ._core.options import Backoff
 from ._recipes.election import Election, Leader, Term
-from ._recipes.multi_lock import AllLeases, AllLocks
-from ._recipes.partition.partitioner import Share
-from ._recipes.shared_lock import Holder, Reader, Semaphore, SharedInfo, Writer
+from ._recipes.multi_lock import MultiLease, MultiLock
+from ._recipes.partition.partitioner import Partitioner
+from ._recipes.shared_lock import Holder, ReadLock, Semaphore, SharedInfo, WriteLock
 from ._recipes.threads import run_in_thread
 
 __all__ = [
-    "AllLeases",
-    "AllLocks",
     "Backoff",
     "Election",
-    "FailedEvent",
     "Holder",
+    "JobFailedEvent",
     "Leader",
     "Lease",
     "LeaseLostError",
@@ -46,19 +44,21 @@ __all__ = [
     "LockTimeout",
     "LostEvent",
     "LostReason",
-    "NameTakenError",
+    "MultiLease",
+    "MultiLock",
     "NotAcquiredEvent",
     "NotAllowedError",
     "Observer",
+    "Partitioner",
     "QuorumError",
-    "Reader",
+    "ReadLock",
     "Semaphore",
     "ServerUnreachable",
-    "Share",
     "SharedInfo",
     "Term",
     "Vote",
-    "Writer",
+    "WriteLock",
+    "WrongLockTypeError",
     "run_in_thread",
 ]
 

@@ -46,18 +46,18 @@ from ._recipes.decorators import ResultNameTemplate, make_decorator
 from ._recipes.election import Election
 from ._recipes.job import JobRunner, validate_async_function, validate_retry
 from ._recipes.json_types import validate_return_type
-from ._recipes.multi_lock import AllLocks
+from ._recipes.multi_lock import MultiLock
 from ._recipes.once import ONCE_POLICY, OnceRunner
 from ._recipes.partition.group import PartitionGroup
 from ._recipes.partition.member import PartitionMember
-from ._recipes.partition.partitioner import Share
+from ._recipes.partition.partitioner import Partitioner
 from ._recipes.reentrant import REENTRANT_POLICY
 from ._recipes.shared_lock import (
     READ_POLICY,
     WRITE_POLICY,
-    Reader,
+    ReadLock,
     Semaphore,
-    Writer,
+    WriteLock,
     validate_permits,
 )
 
@@ -275,7 +275,7 @@ class LockClient:
         retry: Backoff | None = None,
         on_lost: Literal["cancel", "raise"] = "cancel",
         max_hold: float | None = None,
-    ) -> AllLocks:
+    ) -> MultiLock:
         """A lock on all of *names*, or on none. No server calls.
 
         Args:
@@ -299,7 +299,7 @@ class LockClient:
             )
             for name in names
         }
-        return AllLocks(
+        return MultiLock(
             list(locks.values()),
             wait_timeout=resolve_wait_timeout(wait_timeout, self._wait_timeout),
             cancel_on_loss=cancel_on_loss,
@@ -437,7 +437,7 @@ class LockClient:
         validate_async_function(work, "run()", "the lease alone", 1)
         return JobRunner(make_lock, work, every=every, retry=retry, max_hold=max_hold).run()
 
-    def share(
+    def partition(
         self,
         name: str,
         names: Callable[[], Awaitable[Iterable[str]]] | Collection[str] | None = None,
@@ -447,11 +447,11 @@ class LockClient:
         retry: Backoff = Backoff(initial=1, factor=2, maximum=60),  # noqa: B008 - it is frozen
         ttl: float | None = None,
         wait_timeout: float | Unset | None = UNSET,
-    ) -> Share:
+    ) -> Partitioner:
         """Share *names* out evenly over all instances that are inside `async with` of this.
 
         Each name is the lock `<name>:<one of names>`. It moves only after its *serve* has ended, or
-        its lease. A server that goes away is waited for. `share(name)` alone is for `Share.owner`.
+        its lease. A server that goes away is waited for. `partition(name)` alone is for `Partitioner.owner`.
 
         No server calls here. A member sends two each second, and extends its leases; while it has
         too few names, it asks about those of the others.
@@ -472,7 +472,7 @@ class LockClient:
             TypeError, ValueError: An argument is not what is allowed; or the store has no readers.
 
         Entering raises what *names* or `Lock.acquire` does. What waiting cannot mend later cancels
-        the block and comes out of it: `NameTakenError` of the group's name, `RuntimeError` of a
+        the block and comes out of it: `WrongLockTypeError` of the group's name, `RuntimeError` of a
         closed client. After entering, denied access is logged and retried.
 
         Cancellation: as at any end of the block, each *serve* is cancelled and waited for.
@@ -484,7 +484,7 @@ class LockClient:
         )
         refresh, retry = clock.validate_ttl("refresh", refresh), validate_retry(retry)
         if names is None and serve is None:
-            return Share(group, None)
+            return Partitioner(group, None)
         if names is None or serve is None:
             raise TypeError("share() takes both names and serve; or neither, to ask for an owner")
         if isinstance(names, Collection):
@@ -494,12 +494,12 @@ class LockClient:
                 names, "share(), unless names is a collection,", "no arguments", 0
             )
         validate_async_function(serve, "share()", "a name and its lease", 2)
-        return Share(
+        return Partitioner(
             group,
             lambda: PartitionMember(group, names, serve, refresh_interval=refresh, retry=retry),
         )
 
-    def reader(self, name: str, **options: Unpack[SharedLockOptions]) -> Reader:
+    def reader(self, name: str, **options: Unpack[SharedLockOptions]) -> ReadLock:
         """A lock on *name* that readers share, and that keeps writers out. No server calls.
 
         Args:
@@ -509,11 +509,11 @@ class LockClient:
         Raises:
             TypeError, ValueError: An argument is not what is allowed.
         """
-        return Reader(
+        return ReadLock(
             self._get_runtime, *self._resolve_shared_arguments("reader", name, options), READ_POLICY
         )
 
-    def writer(self, name: str, **options: Unpack[SharedLockOptions]) -> Writer:
+    def writer(self, name: str, **options: Unpack[SharedLockOptions]) -> WriteLock:
         """A lock on *name* that keeps readers and other writers out. No server calls.
 
         Args:
@@ -523,7 +523,7 @@ class LockClient:
         Raises:
             TypeError, ValueError: An argument is not what is allowed.
         """
-        return Writer(
+        return WriteLock(
             self._get_runtime,
             *self._resolve_shared_arguments("writer", name, options),
             WRITE_POLICY,

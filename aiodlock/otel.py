@@ -13,7 +13,7 @@ except ModuleNotFoundError:
 from opentelemetry.metrics import Histogram, Meter, MeterProvider
 from opentelemetry.trace import Span, StatusCode, TracerProvider
 
-from ._core.events import FailedEvent, LockEvent, LostEvent, NotAcquiredEvent, Observer
+from ._core.events import JobFailedEvent, LockEvent, LostEvent, NotAcquiredEvent, Observer
 
 __all__ = ["OtelObserver"]
 
@@ -122,10 +122,10 @@ class OtelObserver(Observer):
     def at_risk(self, event: LockEvent) -> None:
         hold_span = self._hold_spans.get(event.acquisition)
         if hold_span is not None:
-            hold_span.add_event("at risk", {"aiodlock.lock.left": event.left})
+            hold_span.add_event("at risk", {"aiodlock.lock.left": event.remaining})
         self._extensions.add(1, self._metric_attributes(event, _OUTCOME_ATTRIBUTE, "at_risk"))
 
-    def failed(self, event: FailedEvent) -> None:
+    def job_failed(self, event: JobFailedEvent) -> None:
         error_type = type(event.error).__qualname__
         hold_span = self._hold_spans.get(event.acquisition)
         if hold_span is not None:
@@ -142,14 +142,14 @@ class OtelObserver(Observer):
             hold_span.set_status(StatusCode.ERROR, f"lost: {event.reason.value}")
         _end_span(hold_span, "lost")
         self._hold_duration.record(
-            event.held, self._metric_attributes(event, _OUTCOME_ATTRIBUTE, "lost")
+            event.held_for, self._metric_attributes(event, _OUTCOME_ATTRIBUTE, "lost")
         )
         self._losses.add(1, self._metric_attributes(event, _REASON_ATTRIBUTE, reason))
 
     def released(self, event: LockEvent) -> None:
         _end_span(self._hold_spans.pop(event.acquisition, None), "released")
         self._hold_duration.record(
-            event.held, self._metric_attributes(event, _OUTCOME_ATTRIBUTE, "released")
+            event.held_for, self._metric_attributes(event, _OUTCOME_ATTRIBUTE, "released")
         )
 
     def _record_wait(self, event: LockEvent, outcome: str) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
-from .errors import LockError, NameTakenError, QuorumError, ServerUnreachable
+from .errors import LockError, QuorumError, ServerUnreachable, WrongLockTypeError
 from .tokens import Access, Ticket, parse_access, parse_value
 
 NOT_A_LOCK: Final = "(a key that is not a lock)"
@@ -183,9 +183,9 @@ class LockSnapshot(NamedTuple):
     """PostgreSQL processes that still guard a lease that has ended. Reported with the queue."""
 
 
-def make_wrong_type_error(name: str) -> NameTakenError:
+def make_wrong_type_error(name: str) -> WrongLockTypeError:
     """*name* cannot be locked in the way that was asked for."""
-    return NameTakenError(
+    return WrongLockTypeError(
         f"a key of {name!r} holds something that is not a lock, or not one of this kind", name=name
     )
 

@@ -94,7 +94,7 @@ class NotAllowedError(LockError):
     """The server forbids what a lock needs; the message names what is missing."""
 
 
-class NameTakenError(LockError):
+class WrongLockTypeError(LockError):
     """The lock's key holds something that is not a lock."""
 
 

@@ -33,8 +33,8 @@ class LockEvent:
         holder: Who acquires or holds: this client's `<label>:<client id>`.
         fencing_token: None until it is acquired, and over a quorum without fencing.
         waited: Seconds since the acquisition began; once it is acquired, those that it took.
-        held: Seconds since it was acquired; those that it was held, once that is over.
-        left: Seconds for which the lease may still be relied on; 0 where there is none.
+        held_for: Seconds since it was acquired; those that it was held, once that is over.
+        remaining: Seconds for which the lease may still be relied on; 0 where there is none.
     """
 
     acquisition: int
@@ -43,8 +43,8 @@ class LockEvent:
     holder: str
     fencing_token: int | None
     waited: float
-    held: float
-    left: float
+    held_for: float
+    remaining: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ class LostEvent(LockEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class FailedEvent(LockEvent):
+class JobFailedEvent(LockEvent):
     """A run of a job that came to nothing, while its lease stood.
 
     Args:
@@ -115,7 +115,7 @@ class Observer:
     def at_risk(self, event: LockEvent) -> None:
         """An extension failed: without another one it is lost in `event.left` seconds."""
 
-    def failed(self, event: FailedEvent) -> None:
+    def job_failed(self, event: JobFailedEvent) -> None:
         """The work of `LockClient.run` raised; the lease is then released."""
 
     def lost(self, event: LostEvent) -> None:
@@ -235,7 +235,7 @@ class AcquisitionTracker:
         self._dispatcher.emit("at_risk", LockEvent(*self._build_event_args(remaining)))
 
     def on_job_failed(self, error: BaseException, remaining: float) -> None:
-        self._dispatcher.emit("failed", FailedEvent(*self._build_event_args(remaining), error))
+        self._dispatcher.emit("failed", JobFailedEvent(*self._build_event_args(remaining), error))
 
     def on_lost(self, reason: LostReason) -> None:
         self._emit_final("lost", LostEvent(*self._build_event_args(), reason))
@@ -299,5 +299,5 @@ def _build_log_fields(event: LockEvent) -> dict[str, object]:
         "lock_fencing_token": event.fencing_token,
         "lock_acquisition": event.acquisition,
         "lock_waited": event.waited,
-        "lock_held": event.held,
+        "lock_held": event.held_for,
     }

@@ -21,7 +21,7 @@ from .._core.tasks import can_await
 _MIN_WAIT_TIMEOUT_S: Final = 0.001
 
 
-class AllLocks:
+class MultiLock:
     """Names with options, to be entered together; shared by as many tasks as you like.
 
     Made by `LockClient.all`. `async with locks.all("a", "b") as leases` acquires one after
@@ -45,14 +45,14 @@ class AllLocks:
         self._locks = sorted(locks, key=lambda lock: lock.name.encode())
         self._wait_timeout = wait_timeout
         self._cancel_on_loss = cancel_on_loss
-        self._entries: list[tuple[LeaseScope, AllLeases]] = []  # The newest last.
+        self._entries: list[tuple[LeaseScope, MultiLease]] = []  # The newest last.
 
     @property
     def names(self) -> tuple[str, ...]:
         """What is locked, each once, in the order of acquiring."""
         return tuple(lock.name for lock in self._locks)
 
-    async def __aenter__(self) -> AllLeases:
+    async def __aenter__(self) -> MultiLease:
         scope = LeaseScope()
         leases: dict[str, Lease] = {}
         wait_timeout = self._wait_timeout
@@ -67,7 +67,7 @@ class AllLocks:
                 lease = await lock.acquire(wait_timeout=wait_timeout)
                 leases[lock.name] = lease
                 get_controller(lease).enter_scope(scope)
-            multi_lease = AllLeases(leases)
+            multi_lease = MultiLease(leases)
             await _extend_after_waiting(list(leases.values()))
             multi_lease.check()
         except BaseException as error:
@@ -93,8 +93,8 @@ class AllLocks:
         return f"<AllLocks {', '.join(map(repr, self.names))}>"
 
 
-class AllLeases(Mapping[str, Lease]):
-    """The leases of several names, by name, in the order of acquiring. Made by `AllLocks`.
+class MultiLease(Mapping[str, Lease]):
+    """The leases of several names, by name, in the order of acquiring. Made by `MultiLock`.
 
     Losing one is losing all.
     """

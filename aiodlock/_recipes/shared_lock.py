@@ -125,7 +125,7 @@ class SharedLock(Lock):
         return info
 
 
-class Reader(SharedLock):
+class ReadLock(SharedLock):
     """Shares a name with other readers, never with a writer. Made by `LockClient.reader`.
 
     Readers and writers stand in one queue, so that neither keeps the other out for ever: who asks
@@ -133,7 +133,7 @@ class Reader(SharedLock):
     """
 
 
-class Writer(SharedLock):
+class WriteLock(SharedLock):
     """Has a name alone, among readers and writers. Made by `LockClient.writer`.
 
     `await lease.downgrade()` makes a reader of it. It is used as `Lock` is.

@@ -18,7 +18,7 @@ import warnings
 from typing import TYPE_CHECKING, Final, cast
 from urllib.parse import urlsplit
 
-from aiodlock import LockClient, NameTakenError, NotAllowedError, QuorumError, ServerUnreachable
+from aiodlock import LockClient, NotAllowedError, QuorumError, ServerUnreachable, WrongLockTypeError
 from aiodlock._backends import create_factory, is_redis_url
 from aiodlock._core.backend import SupportsDiagnostics
 
@@ -215,7 +215,7 @@ def check_not_nested(name: str, holders: Iterable[str | None]) -> None:
 
 def to_command_error(error: LockError, urls: Sequence[str]) -> CommandError:
     """The end of a command that *error* came out of, other than what it waits or works for."""
-    if isinstance(error, NameTakenError):
+    if isinstance(error, WrongLockTypeError):
         return CommandError(f"{error}; `aiodlock show` says what it is", ExitCode.SOFTWARE)
     # Over a quorum the words name the nodes.
     location = "" if isinstance(error, QuorumError) else f"{', '.join(map(redact_url, urls))}: "

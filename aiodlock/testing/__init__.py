@@ -9,7 +9,7 @@ import contextlib
 from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any
 
-from ._faults import lose_lease, paused, server_away
+from ._faults import lose_lease, paused, server_unreachable
 from ._postgres import postgres_server
 from ._redis import LockServer, lock_server
 
@@ -28,7 +28,7 @@ __all__ = [
     "memory_client",
     "paused",
     "postgres_server",
-    "server_away",
+    "server_unreachable",
 ]
 
 

@@ -56,7 +56,7 @@ async def lose_lease(locks: LockClient, name: str, *, wait_timeout: float = 2.0)
 
 
 @contextlib.asynccontextmanager
-async def paused(locks: LockClient, *, told_after: float = 0.5) -> AsyncIterator[LockClient]:
+async def paused(locks: LockClient, *, cancel_after: float = 0.5) -> AsyncIterator[LockClient]:
     """In this block the process of *locks* is paused, for longer than any ttl.
 
     All its leases are lost (LOOP_STALLED), and it reaches no server. The block gets a second client
@@ -67,7 +67,7 @@ async def paused(locks: LockClient, *, told_after: float = 0.5) -> AsyncIterator
 
     Args:
         locks: The client of the code under test.
-        told_after: Seconds from the end of the pause until its blocks are cancelled. That stands
+        cancel_after: Seconds from the end of the pause until its blocks are cancelled. That stands
             for a write that is on its way already. `lease.check()` raises at once.
 
     Raises:
@@ -75,7 +75,7 @@ async def paused(locks: LockClient, *, told_after: float = 0.5) -> AsyncIterator
         TypeError, ValueError: An argument is not what is allowed.
     """
     runtime = _get_runtime(locks)
-    told_after = clock.validate_seconds("told_after", told_after, minimum=0)
+    cancel_after = clock.validate_seconds("told_after", cancel_after, minimum=0)
     controllers, release = _list_held_controllers(runtime), runtime.backend.release
     other_client = LockClient(
         _BorrowedFactory(locks._factory),  # type: ignore[arg-type]
@@ -93,11 +93,11 @@ async def paused(locks: LockClient, *, told_after: float = 0.5) -> AsyncIterator
             async with other_client:
                 yield other_client
         finally:
-            runtime.loop.call_later(told_after, _cancel_scopes, controllers)
+            runtime.loop.call_later(cancel_after, _cancel_scopes, controllers)
 
 
 @contextlib.asynccontextmanager
-async def server_away(locks: LockClient, seconds: float = 0.0) -> AsyncIterator[None]:
+async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIterator[None]:
     """In this block *locks* reaches no server, and has reached none for *seconds*.
 
     A lease with less time left is lost at once (UNREACHABLE). The others are at risk, and have so

@@ -19,7 +19,7 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
-from aiodlock import Lease, LockClient, Share
+from aiodlock import Lease, LockClient, Partitioner
 from aiodlock.testing import lock_server
 
 
@@ -54,7 +54,7 @@ async def instance(url: str, table: Path) -> None:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, shutdown.set)
     async with (
         LockClient.from_url(url, label=port) as locks,  # the label says where to find us
-        locks.share("example-bots", list_bots, serve, refresh=1) as bots,
+        locks.partition("example-bots", list_bots, serve, refresh=1) as bots,
         await asyncio.start_server(handle, sock=listener),
     ):
         await shutdown.wait()
@@ -79,7 +79,7 @@ async def ask(port: str, line: str) -> str:
 BOTS = [f"@bot{number}" for number in range(41)]
 
 
-async def settled(share: Share, bots: list[str], counts: list[int]) -> dict[str, str]:
+async def settled(share: Partitioner, bots: list[str], counts: list[int]) -> dict[str, str]:
     """The port of each bot, as soon as the instances have so many."""
     ports: dict[str, str] = {}
     async with asyncio.timeout(45):
@@ -107,7 +107,9 @@ async def end(process: asyncio.subprocess.Process) -> None:
 async def main() -> None:
     async with contextlib.AsyncExitStack() as stack:
         url = os.environ.get("AIODLOCK_URL") or stack.enter_context(lock_server()).url
-        share = (await stack.enter_async_context(LockClient.from_url(url))).share("example-bots")
+        share = (await stack.enter_async_context(LockClient.from_url(url))).partition(
+            "example-bots"
+        )
         table = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "bots"
         store(table, BOTS[:40])
         env = {**os.environ, "AIODLOCK_URL": url}

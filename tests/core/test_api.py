@@ -30,7 +30,6 @@ from redis import Redis as BlockingRedis
 from redis.asyncio import Redis
 
 from aiodlock import (
-    AllLeases,
     Backoff,
     Election,
     Lease,
@@ -41,10 +40,11 @@ from aiodlock import (
     LockInfo,
     LockTimeout,
     LostReason,
-    NameTakenError,
+    MultiLease,
     NotAllowedError,
     ServerUnreachable,
     Term,
+    WrongLockTypeError,
 )
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
@@ -104,9 +104,9 @@ CLIENT_OPTIONS = (
         ),
         (LockClient.run, f"(self, name, work, *, {JOB_OPTIONS})"),
         (LockClient.aclose, "async (self)"),
-        (AllLeases.check, "(self, min_left=0.0)"),
-        (AllLeases.extend, "async (self, ttl=None)"),
-        (AllLeases.wait_lost, "async (self)"),
+        (MultiLease.check, "(self, min_left=0.0)"),
+        (MultiLease.extend, "async (self, ttl=None)"),
+        (MultiLease.wait_lost, "async (self)"),
         (Election.leader, "async (self)"),
         (Term.check, "(self, min_left=0.0)"),
         (Term.wait_ended, "async (self)"),
@@ -153,7 +153,7 @@ def test_errors_have_the_bases_of_the_design() -> None:
         LockTimeout: (LockError, TimeoutError),
         ServerUnreachable: (LockError, ConnectionError),
         NotAllowedError: (LockError,),
-        NameTakenError: (LockError,),
+        WrongLockTypeError: (LockError,),
         LeaseLostError: (LockError,),
         LockError: (Exception,),
     }
@@ -177,7 +177,7 @@ def test_values_that_users_match_on_or_unpack_are_those_of_the_design() -> None:
         LockTimeout("held", name="n", holder="h", ttl_left=1.5, waiters=2),
         ServerUnreachable("gone", name="n"),
         NotAllowedError("no", name="n"),
-        NameTakenError("taken", name="n"),
+        WrongLockTypeError("taken", name="n"),
         LeaseLostError(name="n", fencing_token=7, reason=LostReason.STOLEN),
     ],
     ids=lambda error: type(error).__name__,

@@ -45,7 +45,7 @@ async def test_run_and_share_accept_unresolvable_annotations(locks: LockClient) 
 
     await locks.run("job", work)
     assert await served.get() == "job"
-    async with locks.share("group", ["a"], serve):
+    async with locks.partition("group", ["a"], serve):
         assert await served.get() == "a"
 
 

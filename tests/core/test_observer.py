@@ -23,13 +23,13 @@ from aiodlock import (
     LockClient,
     LockTimeout,
     LostReason,
-    NameTakenError,
     Observer,
     ServerUnreachable,
+    WrongLockTypeError,
 )
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.simulation import workload as users
+from tests.simulation import workload
 from tests.simulation.faults import FAULTS, QUORUM_FAULTS
 from tests.simulation.runner import simulate
 from tests.support import leaks
@@ -403,7 +403,7 @@ async def test_trouble_with_the_server_or_the_key_is_told(
     """With the error, whose cause says more."""
     assert await redis.rpush(KEY, "not a lock") == 1
     locks = observed(proxy.url, request_timeout=0.1)
-    with pytest.raises(NameTakenError) as taken:
+    with pytest.raises(WrongLockTypeError) as taken:
         await locks.lock("x").acquire()
     proxy.black_hole()
     with pytest.raises(ServerUnreachable) as unreachable:
@@ -635,7 +635,7 @@ def test_chaos_has_an_end_for_each_start(monkeypatch: pytest.MonkeyPatch, is_quo
     survived = sorted((QUORUM_FAULTS if is_quorum else FAULTS).keys() - CRASH_FAULTS)
     for seed in range(20):
         recorder = RecordingObserver()
-        monkeypatch.setattr(users, "OBSERVER", recorder)
+        monkeypatch.setattr(workload, "OBSERVER", recorder)
         simulate(seed, is_quorum=is_quorum, faults=random.Random(seed).sample(survived, 4))
         assert recorder.find_violations() == [], f"seed {seed}"
         told |= set(recorder.event_names)

@@ -18,7 +18,7 @@ from redis.asyncio import Redis
 from aiodlock import Backoff, LeaseLostError, LockClient, LockTimeout
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.support import leaks as balance
+from tests.support import leaks
 from tests.support.holders import wait_for_renewal
 from tests.support.internals import _acquire, _clock
 from tests.support.leaks import capture_blocking_calls, find_leaks
@@ -212,7 +212,7 @@ async def test_check_sees_what_is_kept(
     stage: ScenarioContext, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The negative control: a cycle that leaves just that, and the finding that names it."""
-    monkeypatch.setattr(balance, "RESOURCE_SETTLE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(leaks, "RESOURCE_SETTLE_TIMEOUT_S", 0.1)
     kept: list[Any] = []
 
     async def keep() -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from aiodlock import Lease, LeaseLostError, LockClient, LostReason, ServerUnreachable
-from aiodlock.testing import lose_lease, memory_client, paused, server_away
+from aiodlock.testing import lose_lease, memory_client, paused, server_unreachable
 from tests.support.cancellation import cancel_at_every_step
 from tests.support.polling import wait_for_cancellation, wait_until
 
@@ -54,7 +54,7 @@ async def test_paused_holder_goes_on_behind_another_and_is_told_late(locks: Lock
     lease, tokens = await locks.lock("n").acquire(), []
 
     async def body() -> None:
-        async with paused(locks, told_after=0.02) as other, other.lock("n") as newer:
+        async with paused(locks, cancel_after=0.02) as other, other.lock("n") as newer:
             assert not lease.is_held
             tokens.append(newer.fencing_token)
         await asyncio.sleep(0)
@@ -67,7 +67,7 @@ async def test_paused_holder_goes_on_behind_another_and_is_told_late(locks: Lock
 
 async def test_block_that_is_being_left_gets_no_late_cancel(locks: LockClient) -> None:
     async def body() -> None:
-        async with paused(locks, told_after=0):
+        async with paused(locks, cancel_after=0):
             pass
 
     assert (
@@ -92,7 +92,7 @@ async def test_paused_waiter_begins_only_after_the_pause(locks: LockClient) -> N
 async def test_outage_ends_short_leases_and_endangers_long_ones(locks: LockClient) -> None:
     short = asyncio.create_task(run_until_lost(await locks.lock("short", ttl=9).acquire()))
     async with locks.lock("long") as long:
-        async with server_away(locks, 10):
+        async with server_unreachable(locks, 10):
             assert await short is LostReason.UNREACHABLE
             assert (long.state, long.remaining < 20) == ("at_risk", True)
             with pytest.raises(ServerUnreachable, match="server_away"):
@@ -105,18 +105,18 @@ async def test_outage_that_ends_with_an_error_is_over_too(locks: LockClient) -> 
     async with locks.lock("n", ttl=300) as lease:
         await asyncio.sleep(0.01)  # Its watchdog goes to sleep.
         with pytest.raises(ServerUnreachable):
-            async with server_away(locks, 200):
+            async with server_unreachable(locks, 200):
                 await locks.lock("new").try_acquire()
         await wait_until(lambda: lease.state == "held")
 
 
 async def test_outage_goes_on_in_real_time(locks: LockClient) -> None:
     lease = await locks.lock("n").acquire()
-    async with server_away(locks, lease.remaining - 0.02), asyncio.timeout(5):
+    async with server_unreachable(locks, lease.remaining - 0.02), asyncio.timeout(5):
         assert await lease.wait_lost() is not None
 
 
-@pytest.mark.parametrize("trouble", [paused, lambda locks: server_away(locks, 60)])
+@pytest.mark.parametrize("trouble", [paused, lambda locks: server_unreachable(locks, 60)])
 async def test_trouble_cancelled_anywhere_leaves_a_client_that_works(
     locks: LockClient, trouble: Any
 ) -> None:
@@ -140,7 +140,7 @@ async def test_wrong_use_is_told(locks: LockClient) -> None:
         with pytest.raises(TypeError, match="must be a LockClient; got a Lease"):
             await lose_lease(lease, "report")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="at least 0"):
-        await server_away(locks, -1).__aenter__()
-    async with server_away(locks):
+        await server_unreachable(locks, -1).__aenter__()
+    async with server_unreachable(locks):
         with pytest.raises(RuntimeError, match="already"):
             await paused(locks).__aenter__()

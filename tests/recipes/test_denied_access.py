@@ -79,7 +79,7 @@ async def test_denial_at_startup_is_logged_and_raised(
     with pytest.raises(NotAllowedError):
         await account.locks.run("n", Lease.wait_lost, every=60)
     with pytest.raises(NotAllowedError):
-        await account.locks.share("bots", ["a"], serve).__aenter__()
+        await account.locks.partition("bots", ["a"], serve).__aenter__()
     errors = [r.getMessage().partition(":")[0] for r in caplog.records if r.levelname == "ERROR"]
     assert errors == ["Job 'n' stopped", "Share 'bots' stopped"]
 
@@ -96,7 +96,10 @@ async def test_jobs_and_shares_continue_after_a_denial(
     async def is_standing_by() -> bool:
         return (await locks.lock("standby").inspect()).waiters == 1
 
-    async with locks.share("bots", names, serve, refresh=0.1) as share, asyncio.TaskGroup() as jobs:
+    async with (
+        locks.partition("bots", names, serve, refresh=0.1) as share,
+        asyncio.TaskGroup() as jobs,
+    ):
         async with account.admin.lock("standby"):
             periodic = jobs.create_task(locks.run("periodic", work, every=0.1))
             jobs.create_task(locks.run("standby", work))

@@ -17,8 +17,8 @@ from aiodlock import (
     LockClient,
     LockTimeout,
     LostReason,
-    NameTakenError,
     Term,
+    WrongLockTypeError,
 )
 from tests.conftest import MakeClient
 from tests.support.holders import KEY, has_queue_length
@@ -71,7 +71,7 @@ async def test_observer_sees_who_leads(make_client: MakeClient, redis: Redis) ->
     assert election.name == "n"
     await redis.delete(KEY)
     await redis.rpush(KEY, "not a lock")
-    with pytest.raises(NameTakenError):
+    with pytest.raises(WrongLockTypeError):
         await election.leader()
 
 

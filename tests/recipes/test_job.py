@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Backoff, Lease, LockClient, LockTimeout, LostReason, NameTakenError
+from aiodlock import Backoff, Lease, LockClient, LockTimeout, LostReason, WrongLockTypeError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.cancellation import cancel_at_every_step
@@ -318,7 +318,7 @@ async def test_what_waiting_cannot_mend_comes_out(
 ) -> None:
     """A name that is no lock; a client that is closed, during a run and while another has it."""
     await redis.rpush(KEY, "not a lock")
-    with pytest.raises(NameTakenError):
+    with pytest.raises(WrongLockTypeError):
         await service.begin(make_client())
     await redis.delete(KEY)
     service.body = lambda _: wait_for_cancellation()

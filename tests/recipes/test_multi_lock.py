@@ -12,13 +12,13 @@ import pytest
 from redis.asyncio import Redis
 
 from aiodlock import (
-    AllLeases,
     Backoff,
     LeaseLostError,
     LockClient,
     LockTimeout,
     LostReason,
-    NameTakenError,
+    MultiLease,
+    WrongLockTypeError,
 )
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
@@ -154,7 +154,7 @@ async def test_many_names_do_not_outlast_the_budget(
 async def test_name_that_cannot_be_acquired_leaves_none(locks: LockClient, redis: Redis) -> None:
     """A key that is no lock; one that the task holds already, and would wait for for ever."""
     await redis.rpush(key_for("b"), "not a lock")
-    with pytest.raises(NameTakenError) as taken:
+    with pytest.raises(WrongLockTypeError) as taken:
         await enter_multi_lock(locks)
     assert taken.value.name == "b"
     await wait_until(lambda: holds_exactly(redis, "b"), RESOLUTION_S)
@@ -180,7 +180,7 @@ async def test_locks_shared_by_tasks_are_entered_in_turn(locks: LockClient, redi
     tokens = await asyncio.gather(*(work() for _ in range(4)))
     assert len({token["a"] for token in tokens}) == 4
 
-    async def fixture() -> AsyncGenerator[AllLeases]:
+    async def fixture() -> AsyncGenerator[MultiLease]:
         async with pair as leases:
             yield leases
 

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Backoff, Lease, LockClient, NameTakenError, ServerUnreachable, Share
-from aiodlock.testing import LockServer, lose_lease, server_away
+from aiodlock import Backoff, Lease, LockClient, Partitioner, ServerUnreachable, WrongLockTypeError
+from aiodlock.testing import LockServer, lose_lease, server_unreachable
 from tests.conftest import MakeClient
 from tests.support.cancellation import cancel_at_every_step
 from tests.support.cli_runner import CliRunner
@@ -53,8 +53,8 @@ class PartitionGroup:
             await asyncio.sleep(0)
             del self.on[name]
 
-    def join(self, locks: LockClient, names: Any = NAMES, **options: Any) -> Share:
-        share = locks.share("bots", names, self.serve, **options)
+    def join(self, locks: LockClient, names: Any = NAMES, **options: Any) -> Partitioner:
+        share = locks.partition("bots", names, self.serve, **options)
 
         async def stay() -> None:
             async with share:
@@ -109,7 +109,10 @@ async def count_excess_moves(bots: PartitionGroup, new_client: Callable[[], Lock
         bots.members[0].cancel()
         await bots.have(6, 5)
         for name, lease in bots.on.items():
-            assert (lease.name, lease.holder) == (f"bots:{name}", await a.share("bots").owner(name))
+            assert (lease.name, lease.holder) == (
+                f"bots:{name}",
+                await a.partition("bots").owner(name),
+            )
         assert len({bots.on[name].holder for name in share.owned}) == 1
         await bots.end()
         assert (await share.owner("n1"), share.owned) == (None, frozenset())
@@ -334,7 +337,7 @@ async def test_share_goes_on_after_losses(bots: PartitionGroup, locks: LockClien
     assert await locks.reader("bots").break_lock()
     await lose_lease(locks, "bots:n1")
     await wait_until(lambda: len(bots.starts) == 12, 0.2)
-    async with server_away(locks, 60):
+    async with server_unreachable(locks, 60):
         await bots.have()
     await bots.have(11)
     assert len(bots.starts) == 23
@@ -379,11 +382,11 @@ async def test_name_that_is_no_lock_stops_no_other(
 
 
 async def test_what_waiting_cannot_mend_comes_out(bots: PartitionGroup, locks: LockClient) -> None:
-    share = locks.share("bots", NAMES, bots.serve, wait_timeout=0)
+    share = locks.partition("bots", NAMES, bots.serve, wait_timeout=0)
     async with locks.lock("bots"):
-        with pytest.raises(NameTakenError):
+        with pytest.raises(WrongLockTypeError):
             await share.__aenter__()
-    async with server_away(locks):
+    async with server_unreachable(locks):
         with pytest.raises(ServerUnreachable):
             await share.__aenter__()
     share = bots.join(locks)
@@ -405,11 +408,11 @@ async def test_share_cancelled_anywhere_leaves_nothing(
     bots: PartitionGroup, locks: LockClient, redis: Redis, error: type[Exception] | None
 ) -> None:
     """Each turn of the loop is a step of the body: the cancel meets every task at every await."""
-    await locks.share("bots").owner("connected")
+    await locks.partition("bots").owner("connected")
 
     async def scenario() -> None:
         with contextlib.suppress(KeyError):
-            async with locks.share("bots", NAMES[:3], bots.serve):
+            async with locks.partition("bots", NAMES[:3], bots.serve):
                 for _ in range(200):
                     if len(bots.on) < 3:
                         time.sleep(0.0005)  # noqa: ASYNC251 - the server answers within few turns
@@ -478,12 +481,12 @@ def test_bad_argument_of_a_share_is_refused_at_once(
 ) -> None:
     good: dict[str, Any] = {"name": "bots", "names": NAMES, "serve": PartitionGroup().serve}
     with pytest.raises(error, match=words):
-        LockClient.from_url("redis://unused").share(**(good | arguments))
+        LockClient.from_url("redis://unused").partition(**(good | arguments))
 
 
 async def test_share_without_names_cannot_be_entered(locks: LockClient) -> None:
     with pytest.raises(TypeError, match="only for owner"):
-        await locks.share("bots").__aenter__()
+        await locks.partition("bots").__aenter__()
 
 
 def test_store_without_readers_refuses_a_share(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -491,4 +494,4 @@ def test_store_without_readers_refuses_a_share(monkeypatch: pytest.MonkeyPatch) 
         "aiodlock._core.backend.BackendFactory.unsupported", {"reader": "it has none"}
     )
     with pytest.raises(ValueError, match=r"share\(\) needs .* it has none"):
-        LockClient.from_url("redis://unused").share("bots")
+        LockClient.from_url("redis://unused").partition("bots")

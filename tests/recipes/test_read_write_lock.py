@@ -19,11 +19,11 @@ from aiodlock import (
     LockClient,
     LockTimeout,
     LostReason,
-    NameTakenError,
     QuorumError,
-    Reader,
+    ReadLock,
     ServerUnreachable,
-    Writer,
+    WriteLock,
+    WrongLockTypeError,
 )
 from aiodlock.testing import lock_server
 from tests.conftest import MakeClient
@@ -642,7 +642,7 @@ async def test_name_of_another_kind_is_refused_and_left_as_it_is(
                 continue
             async with first() as lease:
                 for wait_timeout in (0, 5):
-                    with pytest.raises(NameTakenError, match="not one of this kind"):
+                    with pytest.raises(WrongLockTypeError, match="not one of this kind"):
                         await second().acquire(wait_timeout=wait_timeout)
                 assert lease.is_held
             assert await leftover_keys(redis) == [], (inside, asking)
@@ -655,7 +655,7 @@ async def test_waiter_of_another_kind_on_a_free_name_is_not_overtaken(
     """Nor let in: it would hold by scripts that it does not know."""
     await shared_driver.redis.zadd(shared_driver.keys.queue, {f"{CLIENT_2}:7": 5})
     await shared_driver.redis.pexpire(shared_driver.keys.queue, 30_000)
-    with pytest.raises(NameTakenError):
+    with pytest.raises(WrongLockTypeError):
         await locks.reader("x").acquire(wait_timeout=5)
     assert await shared_driver.holders() == []
 
@@ -669,7 +669,7 @@ async def test_lock_on_a_free_name_for_which_a_sharer_waits_is_refused(
     await shared_driver.redis.zadd(shared_driver.keys.queue, {token: 5})
     await shared_driver.refresh_waiter(token, 6_000)
     for wait_timeout in (0, 5):
-        with pytest.raises(NameTakenError, match="not one of this kind"):
+        with pytest.raises(WrongLockTypeError, match="not one of this kind"):
             await locks.lock("x").acquire(wait_timeout=wait_timeout)
     state = await shared_driver.state()
     assert (state.holders, state.queue, list(state.waiter_deadlines)) == ({}, [token], [token])
@@ -964,7 +964,7 @@ async def test_quorum_of_readers_and_writers_never_has_both_inside() -> None:
 
     async def work(locks: LockClient, kind: str) -> None:
         polling = Backoff(initial=0.002, maximum=0.02)
-        lock: Reader | Writer = (
+        lock: ReadLock | WriteLock = (
             locks.reader("x", retry=polling) if kind == "r" else locks.writer("x", retry=polling)
         )
         for _ in range(8):

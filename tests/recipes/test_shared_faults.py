@@ -10,7 +10,7 @@ from typing import cast
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import Lease, LeaseLostError, Lock, LockClient, NameTakenError
+from aiodlock import Lease, LeaseLostError, Lock, LockClient, WrongLockTypeError
 from aiodlock.testing import LockServer, lock_server
 from tests.conftest import MakeClient
 from tests.support.internals import Acquisition
@@ -47,7 +47,7 @@ async def test_lock_that_is_refused_hands_a_free_name_to_nobody_who_would_share_
     await shared_driver.enqueue(waiter)
     await shared_driver.redis.delete(shared_driver.keys.lock, shared_driver.keys.grants)
     for wait_timeout in (0, 5):
-        with pytest.raises(NameTakenError):
+        with pytest.raises(WrongLockTypeError):
             await locks.lock("x").acquire(wait_timeout=wait_timeout)
         await asyncio.sleep(0)
         await locks._runtime.background.drain()  # type: ignore[union-attr]
@@ -82,7 +82,7 @@ async def test_sorted_set_of_a_stranger_is_refused_and_left_as_it_is(
     await redis.zadd(KEY, scores)
     lock = make(locks, "x")
     for call in (lock.try_acquire(), lock.acquire(wait_timeout=5), lock.inspect()):
-        with pytest.raises(NameTakenError):
+        with pytest.raises(WrongLockTypeError):
             await call
     await locks._runtime.background.drain()  # type: ignore[union-attr]
     assert await redis.zcard(KEY) == len(scores)

@@ -56,7 +56,7 @@ async def test_repeated_cancellation_keeps_the_lock_until_the_thread_returns(
     locks: LockClient, work: BlockingWork, api: str
 ) -> None:
     async def share() -> None:
-        async with locks.share("a", ["b"], work.run):
+        async with locks.partition("a", ["b"], work.run):
             await wait_for_cancellation()
 
     async def election() -> None:

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, Self, cast
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import AllLeases, Lease, LeaseLostError, Lock, LockClient, Term
+from aiodlock import Lease, LeaseLostError, Lock, LockClient, MultiLease, Term
 from tests.support import leaks
 from tests.support.internals import (
     LuaScript,
@@ -199,8 +199,8 @@ LOCK_TYPES: Final[dict[str, Callable[[LockClient], AbstractAsyncContextManager[A
 }
 
 
-def get_lease(entered: Lease | AllLeases | Term) -> Lease:
+def get_lease(entered: Lease | MultiLease | Term) -> Lease:
     """That of the name `n`, whatever the block was given."""
-    if isinstance(entered, AllLeases):
+    if isinstance(entered, MultiLease):
         return entered["n"]
     return entered._lease if isinstance(entered, Term) else entered

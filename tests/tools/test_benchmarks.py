@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness import metrics as _stays
+from benchmarks.harness import metrics
 from benchmarks.harness.metrics import HoldInterval
 from benchmarks.harness.results import BenchmarkResults
 from benchmarks.harness.runner import BenchmarkPlan, measure_scenario, run_benchmarks
@@ -32,7 +32,7 @@ def make_interval(who: str, entered: int, left: int, asked: int = 0) -> HoldInte
 )
 def test_overlaps_are_those_of_two_inside(stays: list[HoldInterval], overlaps: int) -> None:
     """Not where one enters as another leaves; also a short stay inside a long one."""
-    assert _stays.count_overlaps(stays) == overlaps
+    assert metrics.count_overlaps(stays) == overlaps
 
 
 SHORT_SCENARIO = Scenario("handoff-2", "", "compete", 2, ("aiodlock", "redis-py"), window_s=0.3)

@@ -22,7 +22,7 @@ from ..._core.backend import (
     TransientError,
     Waiter,
 )
-from ..._core.errors import LockError, NameTakenError
+from ..._core.errors import LockError, WrongLockTypeError
 from ..._core.tasks import BackgroundTasks
 from .batching import ExtendBatcher
 from .commands import (
@@ -153,7 +153,7 @@ class RedisBackend:
                 return NotOwned(current_value)
             result = translate_error(current_value, lease.acquisition.name)
             result.__cause__ = current_value
-        return NotOwned(NOT_A_LOCK) if isinstance(result, NameTakenError) else result
+        return NotOwned(NOT_A_LOCK) if isinstance(result, WrongLockTypeError) else result
 
     async def release(
         self,
@@ -169,7 +169,7 @@ class RedisBackend:
         call = make_call(acquisition, self._context)
         try:
             reply = await self._executor.execute(call, timeout, retry=retry)
-        except NameTakenError:
+        except WrongLockTypeError:
             return Released(
                 False, NOT_A_LOCK, self._context.get_state(acquisition).release_count > 1
             )
@@ -190,7 +190,7 @@ class RedisBackend:
         call = DowngradeCall(acquisition, self._context)
         try:
             reply = await self._executor.execute(call, timeout, retry=True)
-        except NameTakenError:
+        except WrongLockTypeError:
             return NotOwned(NOT_A_LOCK)
         return None if reply[0] else NotOwned(None)
 
@@ -202,7 +202,7 @@ class RedisBackend:
         state.release_count += 1  # Unless it is answered, a release may find that it was done.
         try:
             is_owned, current_value = await self._executor.execute(call, timeout, retry=True)
-        except NameTakenError:
+        except WrongLockTypeError:
             return NotOwned(NOT_A_LOCK)
         state.release_count -= 1
         lease.acquisition.handed_over = None

@@ -67,7 +67,7 @@ class PartitionMember:
 
     @property
     def owned(self) -> frozenset[str]:
-        """As `Share.owned`."""
+        """As `Partitioner.owned`."""
         leases = ((name, self._workers[name][0].lease) for name in self._list_assigned_items())
         return frozenset(name for name, lease in leases if lease and lease.is_held)
 

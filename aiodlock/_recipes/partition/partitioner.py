@@ -18,7 +18,7 @@ from .group import PartitionGroup
 from .member import PartitionMember
 
 
-class Share:
+class Partitioner:
     """A group whose names are shared out over its members. Made by `LockClient.share`.
 
     Inside `async with share` this instance is a member. `owner` works anywhere.

@@ -15,9 +15,9 @@ from aiodlock import (
     Backoff,
     LeaseLostError,
     Lock,
-    NameTakenError,
     NotAllowedError,
     ServerUnreachable,
+    WrongLockTypeError,
 )
 from aiodlock.testing import LockServer
 from tests.backends.postgres.harness import PgBouncer, PostgresHarness
@@ -65,10 +65,10 @@ async def test_smallest_number_of_permits_counts_and_kinds_do_not_mix(pg: Postgr
     async with locks.semaphore("a", permits=2), locks.semaphore("a", permits=9):
         assert await locks.semaphore("a", permits=9).try_acquire() is None
         for other in (locks.lock("a"), locks.reader("a")):
-            with pytest.raises(NameTakenError):
+            with pytest.raises(WrongLockTypeError):
                 await other.try_acquire()
     async with locks.lock("a", ttl=MAX_TTL_S):
-        with pytest.raises(NameTakenError):
+        with pytest.raises(WrongLockTypeError):
             await locks.reader("a").try_acquire()
 
 

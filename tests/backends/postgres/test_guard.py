@@ -13,8 +13,8 @@ from aiodlock import (
     LockClient,
     LockTimeout,
     LostReason,
-    NameTakenError,
     ServerUnreachable,
+    WrongLockTypeError,
 )
 from tests.backends.postgres.harness import PostgresHarness
 from tests.contract.cases import has_waiters, new_client_pair
@@ -156,7 +156,7 @@ async def test_no_adopter_and_no_other_kind_gets_past(
         with pytest.raises(ServerUnreachable):
             async with LockClient.from_url(pg.url, request_timeout=1) as impatient:
                 await impatient.adopt(ticket)
-        with pytest.raises(NameTakenError):
+        with pytest.raises(WrongLockTypeError):
             await locks.writer("b").try_acquire()
     async with locks.adopt(ticket), locks.writer("b"):
         pass

@@ -1,4 +1,4 @@
-"""What is built on top of locks works on PostgreSQL too: `share`, and the test kit."""
+"""What is built on top of locks works on PostgreSQL too: `partition`, and the test kit."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from aiodlock import Lease, LeaseLostError, ServerUnreachable
-from aiodlock.testing import lose_lease, paused, server_away
+from aiodlock.testing import lose_lease, paused, server_unreachable
 from tests.backends.postgres.harness import PostgresHarness
 from tests.contract.cases import new_client_pair
 from tests.support.polling import wait_until
@@ -20,9 +20,9 @@ async def test_names_are_shared_out_and_come_back(pg: PostgresHarness) -> None:
         await asyncio.Future()
 
     (ours, others), names = await new_client_pair(pg), set("abcdef")
-    async with ours.share("bots", names, serve) as first:
+    async with ours.partition("bots", names, serve) as first:
         await wait_until(lambda: set(first.owned) == names)
-        async with others.share("bots", names, serve) as second:
+        async with others.partition("bots", names, serve) as second:
             await wait_until(lambda: len(first.owned) == len(second.owned) == 3)
             assert {*first.owned, *second.owned} == names
             assert len({await first.owner(name) for name in names}) == 2
@@ -48,7 +48,7 @@ async def test_pause_lets_another_in_only_before_the_guard(pg: PostgresHarness, 
 async def test_lease_outlives_a_short_absence_and_can_be_taken_away(pg: PostgresHarness) -> None:
     locks = await pg.new_client()
     lease = await locks.lock("a").acquire()
-    async with server_away(locks, 20):
+    async with server_unreachable(locks, 20):
         with pytest.raises(ServerUnreachable):
             await locks.lock("b").try_acquire()
     assert lease.remaining > 10  # Extended: the absence took 20 s of its 30 s.

@@ -17,7 +17,7 @@ from redis.asyncio.retry import Retry
 from redis.asyncio.sentinel import Sentinel
 from redis.backoff import ConstantBackoff
 
-from aiodlock import LockClient, NameTakenError
+from aiodlock import LockClient, WrongLockTypeError
 from aiodlock.testing import LockServer
 from tests.contract.cases import has_waiters, new_client_pair
 from tests.support.internals import _keys, _redis_factory
@@ -223,7 +223,7 @@ async def scripts_that_the_server_forgot_are_sent_again(harness: RedisHarness) -
 
 
 async def a_key_that_is_no_lock_is_left_alone(harness: RedisHarness) -> None:
-    """`NameTakenError` from every call, at once; what stands there stays."""
+    """`WrongLockTypeError` from every call, at once; what stands there stays."""
     locks = await harness.new_client()
     for admin in harness.admins:
         assert await admin.rpush(lock_key("a"), "not a lock") == 1
@@ -231,7 +231,7 @@ async def a_key_that_is_no_lock_is_left_alone(harness: RedisHarness) -> None:
     started_at = time.monotonic()
     calls = (functools.partial(lock.acquire, wait_timeout=20), lock.try_acquire, lock.inspect)
     for call in (*calls, lock.break_lock):
-        with pytest.raises(NameTakenError) as error:
+        with pytest.raises(WrongLockTypeError) as error:
             await call()
         assert error.value.name == "a"
     assert_elapsed(started_at)

@@ -12,7 +12,7 @@ from redis.asyncio import Redis
 from redis.crc import key_slot
 from redis.exceptions import ResponseError
 
-from aiodlock import LeaseLostError, LockClient, LostReason, NameTakenError
+from aiodlock import LeaseLostError, LockClient, LostReason, WrongLockTypeError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.holders import ensure_subscribed
@@ -311,7 +311,7 @@ async def test_ttl_at_its_limits_is_exact(driver: ScriptDriver, ttl_ms: int) -> 
 async def test_key_of_another_type_is_refused_and_left_alone(
     driver: ScriptDriver, make_client: MakeClient, key: str, *, held: bool
 ) -> None:
-    """A `NameTakenError` for whoever acquires; nothing is written, above all no key without ttl."""
+    """A `WrongLockTypeError` for whoever acquires; nothing is written, above all no key without ttl."""
     if held:
         await driver.redis.set(driver.keys.lock, "somebody's", px=30_000)
     wrong_key = getattr(driver.keys, key)
@@ -320,7 +320,7 @@ async def test_key_of_another_type_is_refused_and_left_alone(
     locks = make_client()
     lock = locks.lock("name", wait_timeout=30)
     for acquire in (lock.acquire, lock.try_acquire):
-        with pytest.raises(NameTakenError, match="'name'"):
+        with pytest.raises(WrongLockTypeError, match="'name'"):
             await acquire()
     await locks.aclose()  # what it finishes in the background is done
     assert await driver.redis.lrange(wrong_key, 0, -1) == ["not a lock's"]

@@ -21,10 +21,10 @@ from aiodlock import (
     LockClient,
     LockTimeout,
     LostReason,
-    NameTakenError,
     NotAllowedError,
     QuorumError,
     Vote,
+    WrongLockTypeError,
 )
 from aiodlock.testing import LockServer
 from tests.mutation.mutant import script_sha
@@ -292,16 +292,16 @@ async def is_absent(nodes: QuorumNodes, *which: int) -> bool:
     return [await nodes.admins[node].exists(KEY) for node in which] == [0] * len(which)
 
 
-@pytest.mark.parametrize("refusal", [NotAllowedError, NameTakenError])
+@pytest.mark.parametrize("refusal", [NotAllowedError, WrongLockTypeError])
 @pytest.mark.parametrize("count", [2, 3])
 async def test_nodes_that_refuse_are_borne_as_a_minority_and_told_as_a_majority(
-    nodes: QuorumNodes, count: int, refusal: type[NotAllowedError | NameTakenError]
+    nodes: QuorumNodes, count: int, refusal: type[NotAllowedError | WrongLockTypeError]
 ) -> None:
     """Two, or three, of five forbid scripts, or have a list under the name, which stays."""
     async with AsyncExitStack() as stack:
         urls = nodes.urls
         for number, server in enumerate(nodes.servers[:count]):
-            if refusal is NameTakenError:
+            if refusal is WrongLockTypeError:
                 assert await nodes.admins[number].rpush(KEY, "not a lock") == 1
             else:
                 rules = ("+@all", "-@scripting", "~*", "&*")
@@ -319,7 +319,7 @@ async def test_nodes_that_refuse_are_borne_as_a_minority_and_told_as_a_majority(
                     await call
                 assert error.value.name == "n"
         await wait_until(lambda: is_absent(nodes, *range(count, 5)))
-        if refusal is NameTakenError:
+        if refusal is WrongLockTypeError:
             for admin in nodes.admins[:count]:
                 assert await admin.lrange(KEY, 0, -1) == ["not a lock"]
 

@@ -23,7 +23,7 @@ from aiodlock import (
     NotAllowedError,
     ServerUnreachable,
 )
-from aiodlock.testing import server_away
+from aiodlock.testing import server_unreachable
 from tests.backends.zookeeper.harness import ZooKeeperHarness as World
 from tests.contract.cases import TTL_S, are_free, expected_value, has_waiters, new_client_pair
 from tests.support.cli_runner import CliRunner, queued_waiter
@@ -281,7 +281,7 @@ async def test_node_with_an_unanswered_delete_never_holds(harness: World) -> Non
     async with queued_waiter(others.lock("a")) as waiter:
         _, node = await harness.leftovers()
         fault = way.proxy.delay_requests(60, wire.pack_delete(node))
-        async with server_away(others):  # It does not poll, so its place ends.
+        async with server_unreachable(others):  # It does not poll, so its place ends.
             await wait_until(lambda: fault.hits)
         await lease.release()
         assert (await waiter).is_held

@@ -36,7 +36,7 @@ from ...._core.backend import (
     Released,
     TransientError,
 )
-from ...._core.errors import LockError, NameTakenError, NotAllowedError
+from ...._core.errors import LockError, NotAllowedError, WrongLockTypeError
 from ...._core.tasks import BackgroundTasks
 from ..commands import (
     AcquireCall,
@@ -382,7 +382,7 @@ class QuorumBackend:
         repair_nodes: Callable[[], None] | None,
         reply: _NodeReply,
     ) -> None:
-        if isinstance(reply, NameTakenError):
+        if isinstance(reply, WrongLockTypeError):
             reply = [0, NOT_A_LOCK]
         if not isinstance(reply, list):
             round_.fail(index, reply)
@@ -415,7 +415,7 @@ class QuorumBackend:
         round_: VotingRound[Released],
         reply: _NodeReply,
     ) -> None:
-        if isinstance(reply, NameTakenError):
+        if isinstance(reply, WrongLockTypeError):
             reply = [0, NOT_A_LOCK]
         if not isinstance(reply, list):
             round_.fail(index, reply)
@@ -428,7 +428,7 @@ class QuorumBackend:
         self, round_: VotingRound[Any], describe: Callable[[Any], str]
     ) -> LockError | TransientError:
         """What keeps most of the nodes from answering, if it is one thing; else what each said."""
-        for error_class in (NotAllowedError, NameTakenError):
+        for error_class in (NotAllowedError, WrongLockTypeError):
             errors = [error for error in round_.errors.values() if isinstance(error, error_class)]
             if len(errors) >= round_.tally.blocking_count:
                 return copy_error(errors[0], errors[0].name)

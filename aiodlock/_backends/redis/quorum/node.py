@@ -11,7 +11,7 @@ from redis.exceptions import ResponseError
 
 from ...._core import clock
 from ...._core.backend import TransientError
-from ...._core.errors import LockError, NameTakenError, NotAllowedError
+from ...._core.errors import LockError, NotAllowedError, WrongLockTypeError
 from ...._core.tasks import BackgroundTasks
 from ..commands import noop
 from ..connection.executor import ScriptExecutor
@@ -157,7 +157,7 @@ class QuorumNode:
     ) -> None:
         now = self._loop.time()
         # A key that is not a lock says nothing about the server.
-        if isinstance(reply, list | NameTakenError):
+        if isinstance(reply, list | WrongLockTypeError):
             self._last_reply_at = now
             self._failure_count, self._retry_at = 0, 0.0
             return
