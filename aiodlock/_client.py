@@ -418,7 +418,7 @@ class LockClient:
         Raises:
             NotAllowedError: The server denied access at startup. Once the job has used the server,
                 a denial is logged and retried.
-            NameTakenError: The key holds other data or a different type of lock.
+            WrongLockTypeError: The key holds other data or a different type of lock.
             RuntimeError: The client is closed, or bound to another event loop.
             TypeError, ValueError: An argument is not what is allowed; at once, not when awaited.
 
@@ -478,7 +478,9 @@ class LockClient:
         Cancellation: as at any end of the block, each *serve* is cancelled and waited for.
         """
         if reason := self._factory.unsupported.get("reader"):
-            raise ValueError(f"share() needs a store with readers, to count its members: {reason}")
+            raise ValueError(
+                f"partition() needs a store with readers, to count its members: {reason}"
+            )
         group = PartitionGroup(
             self._get_runtime, name, self._resolve_options(ttl=ttl, wait_timeout=wait_timeout)
         )
@@ -486,14 +488,16 @@ class LockClient:
         if names is None and serve is None:
             return Partitioner(group, None)
         if names is None or serve is None:
-            raise TypeError("share() takes both names and serve; or neither, to ask for an owner")
+            raise TypeError(
+                "partition() takes both names and serve; or neither, to ask for an owner"
+            )
         if isinstance(names, Collection):
             group.make_item_locks(names)
         else:
             validate_async_function(
-                names, "share(), unless names is a collection,", "no arguments", 0
+                names, "partition(), unless names is a collection,", "no arguments", 0
             )
-        validate_async_function(serve, "share()", "a name and its lease", 2)
+        validate_async_function(serve, "partition()", "a name and its lease", 2)
         return Partitioner(
             group,
             lambda: PartitionMember(group, names, serve, refresh_interval=refresh, retry=retry),

@@ -122,7 +122,7 @@ class OtelObserver(Observer):
     def at_risk(self, event: LockEvent) -> None:
         hold_span = self._hold_spans.get(event.acquisition)
         if hold_span is not None:
-            hold_span.add_event("at risk", {"aiodlock.lock.left": event.remaining})
+            hold_span.add_event("at risk", {"aiodlock.lock.remaining": event.remaining})
         self._extensions.add(1, self._metric_attributes(event, _OUTCOME_ATTRIBUTE, "at_risk"))
 
     def job_failed(self, event: JobFailedEvent) -> None:

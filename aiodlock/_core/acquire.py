@@ -140,7 +140,7 @@ class AcquireLoop:
 
         Raises:
             LockTimeout, ServerUnreachable: Not got in time.
-            NotAllowedError, NameTakenError: Waiting is no use.
+            NotAllowedError, WrongLockTypeError: Waiting is no use.
             RuntimeError: The client was closed; or two nodes of a quorum are one server.
         """
         self._register_waiter()

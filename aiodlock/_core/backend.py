@@ -237,7 +237,7 @@ class Backend(Protocol):
 
     Raises:
         TransientError: Try again while there is time.
-        NotAllowedError, NameTakenError: Trying again is no use.
+        NotAllowedError, WrongLockTypeError: Trying again is no use.
     """
 
     @property

@@ -113,7 +113,7 @@ class Observer:
         """The lease lasts longer; where it was at risk, it is so no more."""
 
     def at_risk(self, event: LockEvent) -> None:
-        """An extension failed: without another one it is lost in `event.left` seconds."""
+        """An extension failed: without another one it is lost in `event.remaining` seconds."""
 
     def job_failed(self, event: JobFailedEvent) -> None:
         """The work of `LockClient.run` raised; the lease is then released."""
@@ -122,7 +122,7 @@ class Observer:
         """The lease ended, and its holder did not end it."""
 
     def released(self, event: LockEvent) -> None:
-        """Its holder gave it up; `event.held` is until then, not until the server's answer."""
+        """Its holder gave it up; `event.held_for` is until then, not until the server's answer."""
 
 
 OBSERVER_METHODS: Final = tuple(name for name in vars(Observer) if not name.startswith("_"))
@@ -235,7 +235,9 @@ class AcquisitionTracker:
         self._dispatcher.emit("at_risk", LockEvent(*self._build_event_args(remaining)))
 
     def on_job_failed(self, error: BaseException, remaining: float) -> None:
-        self._dispatcher.emit("failed", JobFailedEvent(*self._build_event_args(remaining), error))
+        self._dispatcher.emit(
+            "job_failed", JobFailedEvent(*self._build_event_args(remaining), error)
+        )
 
     def on_lost(self, reason: LostReason) -> None:
         self._emit_final("lost", LostEvent(*self._build_event_args(), reason))
@@ -299,5 +301,5 @@ def _build_log_fields(event: LockEvent) -> dict[str, object]:
         "lock_fencing_token": event.fencing_token,
         "lock_acquisition": event.acquisition,
         "lock_waited": event.waited,
-        "lock_held": event.held_for,
+        "lock_held_for": event.held_for,
     }

@@ -102,7 +102,7 @@ class Lock:
         Raises:
             LockTimeout: Held by another until then.
             ServerUnreachable: The server gave no usable answer.
-            NotAllowedError, NameTakenError: Waiting is no use.
+            NotAllowedError, WrongLockTypeError: Waiting is no use.
             RuntimeError: The client is closed, or bound to another event loop.
             TypeError, ValueError: wait_timeout is not what is allowed.
 
@@ -123,7 +123,7 @@ class Lock:
             wait_timeout: Maximum wait in seconds, or None for no limit. Defaults to one attempt.
 
         Raises:
-            ServerUnreachable, NotAllowedError, NameTakenError, RuntimeError: See `acquire`.
+            ServerUnreachable, NotAllowedError, WrongLockTypeError, RuntimeError: See `acquire`.
         """
         try:
             return await self._acquire(
@@ -139,7 +139,7 @@ class Lock:
 
         Raises:
             ServerUnreachable: No answer within `request_timeout`.
-            NotAllowedError, NameTakenError: The server forbids it; not a lock.
+            NotAllowedError, WrongLockTypeError: The server forbids it; not a lock.
 
         Cancellation: changes nothing.
         """
@@ -161,7 +161,7 @@ class Lock:
 
         Raises:
             ServerUnreachable: No answer within `request_timeout`: it may be broken or not.
-            NotAllowedError, NameTakenError: The server forbids it; not a lock.
+            NotAllowedError, WrongLockTypeError: The server forbids it; not a lock.
             TypeError: fencing_token is not an int.
 
         Cancellation: it may be broken or not.

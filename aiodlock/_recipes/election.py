@@ -45,7 +45,7 @@ class Election:
 
         Raises:
             ServerUnreachable: No answer within `request_timeout`.
-            NotAllowedError, NameTakenError: The server forbids it; not a lock.
+            NotAllowedError, WrongLockTypeError: The server forbids it; not a lock.
 
         Cancellation: changes nothing.
         """

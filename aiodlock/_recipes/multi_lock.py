@@ -90,7 +90,7 @@ class MultiLock:
         await scope.exit([get_controller(lease) for lease in leases.values()], error)
 
     def __repr__(self) -> str:
-        return f"<AllLocks {', '.join(map(repr, self.names))}>"
+        return f"<MultiLock {', '.join(map(repr, self.names))}>"
 
 
 class MultiLease(Mapping[str, Lease]):
@@ -190,7 +190,7 @@ class MultiLease(Mapping[str, Lease]):
                 task.cancel()
 
     def __repr__(self) -> str:
-        return f"<AllLeases {list(self._leases.values())!r}>"
+        return f"<MultiLease {list(self._leases.values())!r}>"
 
 
 async def _extend_after_waiting(leases: Sequence[Lease]) -> None:

@@ -107,7 +107,8 @@ class SharedLock(Lock):
 
         Raises:
             ServerUnreachable: No answer within `request_timeout`.
-            NotAllowedError, NameTakenError: The server forbids it; a lock that only one may hold.
+            NotAllowedError: The server denied a required command.
+            WrongLockTypeError: The key holds an exclusive lock or other data.
 
         Cancellation: changes nothing.
         """

@@ -75,7 +75,7 @@ async def paused(locks: LockClient, *, cancel_after: float = 0.5) -> AsyncIterat
         TypeError, ValueError: An argument is not what is allowed.
     """
     runtime = _get_runtime(locks)
-    cancel_after = clock.validate_seconds("told_after", cancel_after, minimum=0)
+    cancel_after = clock.validate_seconds("cancel_after", cancel_after, minimum=0)
     controllers, release = _list_held_controllers(runtime), runtime.backend.release
     other_client = LockClient(
         _BorrowedFactory(locks._factory),  # type: ignore[arg-type]
@@ -113,7 +113,7 @@ async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIt
     """
     runtime, seconds = _get_runtime(locks), clock.validate_seconds("seconds", seconds, minimum=0)
     controllers, release = _list_held_controllers(runtime), runtime.backend.release
-    with _simulate_outage(runtime, "the server is away, by server_away()"):
+    with _simulate_outage(runtime, "outage simulated by server_unreachable()"):
         lost = [
             controller
             for controller in controllers
@@ -211,7 +211,7 @@ def _simulate_outage(runtime: ClientRuntime, message: str) -> Iterator[None]:
 
     backend = runtime.backend
     if "acquire" in vars(backend):
-        raise RuntimeError("this client is inside paused() or server_away() already")
+        raise RuntimeError("this client is inside paused() or server_unreachable() already")
     acquire_loops = [
         acquire_loop
         for acquire_loop in runtime._acquire_loops

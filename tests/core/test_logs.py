@@ -164,7 +164,7 @@ async def test_log_at_debug_has_states(locks: LockClient, caplog: pytest.LogCapt
     assert states == [f"{state.replace('-', ' ')}: 'x'" for state in told.split()]
     waiting, acquired, _ = [get_extra_fields(record) for record in records[:3]]
     assert 0 < acquired.pop("lock_waited") == approx_s(0)
-    assert 0 <= acquired.pop("lock_held") == approx_s(0)
+    assert 0 <= acquired.pop("lock_held_for") == approx_s(0)
     assert acquired == {
         "lock_name": "x",
         "lock_kind": "lock",

@@ -91,7 +91,7 @@ async def test_whole_life_of_a_lease_is_told(
     locks = open_locks(label="us")
     async with locks.lock("x", ttl=5) as lease:
         assert recorder.event_names == ["waiting", "acquired"]
-        assert recorder.last("acquired").left == approx_s(lease.remaining)
+        assert recorder.last("acquired").remaining == approx_s(lease.remaining)
         await asyncio.sleep(0.5)
     assert recorder.event_names == ["waiting", "acquired", "released"]
     waiting, acquired, released = (event for _, event in recorder.events)
@@ -99,10 +99,10 @@ async def test_whole_life_of_a_lease_is_told(
         (waiting.acquisition, "x", "lock")
     }
     assert [event.holder for _, event in recorder.events] == [lease.holder] * 3
-    assert (waiting.fencing_token, waiting.held, waiting.left) == (None, 0.0, 0.0)
+    assert (waiting.fencing_token, waiting.held_for, waiting.remaining) == (None, 0.0, 0.0)
     assert acquired.fencing_token == released.fencing_token == lease.fencing_token
     assert 0 < acquired.waited == released.waited
-    assert (acquired.held, released.held) == (approx_s(0), approx_s(0.5))
+    assert (acquired.held_for, released.held_for) == (approx_s(0), approx_s(0.5))
 
 
 async def test_every_way_to_leave_is_one_release(
@@ -260,7 +260,7 @@ async def test_each_extension_is_told(
     async with open_locks().lock("x", ttl=TTL_S) as lease:
         await wait_until(lambda: recorder.event_names.count("extended") == 2)
         await lease.extend(20)
-        assert recorder.last("extended").left > 19.7
+        assert recorder.last("extended").remaining > 19.7
     assert recorder.event_names == ["waiting", "acquired", *["extended"] * 3, "released"]
 
 
@@ -306,7 +306,9 @@ async def test_lease_whose_time_is_over_is_told_why(
     await wait_until(lambda: "lost" in recorder.event_names)
     assert recorder.last("lost").reason is reason
     limit_s = options.get("max_hold", 0.1)
-    assert limit_s - 0.01 < recorder.last("lost").held <= limit_s  # Early by the drift allowance.
+    assert (
+        limit_s - 0.01 < recorder.last("lost").held_for <= limit_s
+    )  # Early by the drift allowance.
     await lease.release()
     assert recorder.find_violations() == []
 
@@ -365,7 +367,7 @@ async def test_states_of_a_lease_follow_the_server(
         async with observed(proxy.url, request_timeout=0.2).lock("x", ttl=1):
             proxy.black_hole()
             await wait_until(lambda: "at_risk" in recorder.event_names)
-            assert 0 < recorder.last("at_risk").left < 1
+            assert 0 < recorder.last("at_risk").remaining < 1
             proxy.heal()
             await wait_until(lambda: "extended" in recorder.event_names)
             proxy.black_hole()
@@ -394,7 +396,7 @@ async def test_release_is_told_once_however_it_ends(
     with pytest.raises(ServerUnreachable):
         await lease.release()
     assert recorder.event_names == ["waiting", "acquired", "released"] * 2
-    assert recorder.last("released").held == approx_s(0)
+    assert recorder.last("released").held_for == approx_s(0)
 
 
 async def test_trouble_with_the_server_or_the_key_is_told(
@@ -639,4 +641,4 @@ def test_chaos_has_an_end_for_each_start(monkeypatch: pytest.MonkeyPatch, is_quo
         simulate(seed, is_quorum=is_quorum, faults=random.Random(seed).sample(survived, 4))
         assert recorder.find_violations() == [], f"seed {seed}"
         told |= set(recorder.event_names)
-    assert told == set(OBSERVER_METHODS) - {"failed"}  # Of jobs only.
+    assert told == set(OBSERVER_METHODS) - {"job_failed"}  # Of jobs only.

@@ -95,7 +95,7 @@ async def test_outage_ends_short_leases_and_endangers_long_ones(locks: LockClien
         async with server_unreachable(locks, 10):
             assert await short is LostReason.UNREACHABLE
             assert (long.state, long.remaining < 20) == ("at_risk", True)
-            with pytest.raises(ServerUnreachable, match="server_away"):
+            with pytest.raises(ServerUnreachable, match="server_unreachable"):
                 await locks.lock("new").try_acquire()
         assert (long.state, long.remaining > 20) == ("held", True)
     assert not (await locks.lock("short").inspect()).held

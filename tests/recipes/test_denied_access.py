@@ -81,7 +81,7 @@ async def test_denial_at_startup_is_logged_and_raised(
     with pytest.raises(NotAllowedError):
         await account.locks.partition("bots", ["a"], serve).__aenter__()
     errors = [r.getMessage().partition(":")[0] for r in caplog.records if r.levelname == "ERROR"]
-    assert errors == ["Job 'n' stopped", "Share 'bots' stopped"]
+    assert errors == ["Job 'n' stopped", "Partitioner 'bots' stopped"]
 
 
 @pytest.mark.deep

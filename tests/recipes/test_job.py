@@ -190,9 +190,9 @@ async def test_work_that_raises_is_told_of_and_tried_again(
     service.begin(make_client(observer=recorder), every=30, retry=FAST_RETRY)
     await service.ran(2)
     assert 0.05 <= service.gaps[0] < 0.055
-    assert recorder.event_names[:4] == ["waiting", "acquired", "failed", "released"]
-    assert recorder.last("failed").error is error
-    assert recorder.last("failed").left > 0
+    assert recorder.event_names[:4] == ["waiting", "acquired", "job_failed", "released"]
+    assert recorder.last("job_failed").error is error
+    assert recorder.last("job_failed").remaining > 0
     (record,) = [record for record in caplog.records if record.levelno >= logging.ERROR]
     assert record.getMessage() == f"the work of 'n' failed: {error}"
     assert record.exc_info
@@ -228,7 +228,7 @@ async def test_run_that_hangs_is_cancelled_and_has_failed(
     service.begin(make_client(observer=recorder), every=30, ttl=0.2, max_hold=0.2, retry=FAST_RETRY)
     await service.ran(2)
     assert 0.25 <= service.gaps[0] < 0.255
-    assert str(recorder.last("failed").error) == "it took longer than max_hold, 0.2 s"
+    assert str(recorder.last("job_failed").error) == "it took longer than max_hold, 0.2 s"
     assert "await never" in caplog.text, "the traceback does not say where it hung"
 
 

@@ -51,11 +51,11 @@ async def test_arguments_context_and_exceptions_are_passed_through() -> None:
         _ = await run_in_thread(wait_for_cancellation)
 
 
-@pytest.mark.parametrize("api", ["run", "share", "election", "locked", "once"])
+@pytest.mark.parametrize("api", ["run", "partition", "election", "locked", "once"])
 async def test_repeated_cancellation_keeps_the_lock_until_the_thread_returns(
     locks: LockClient, work: BlockingWork, api: str
 ) -> None:
-    async def share() -> None:
+    async def partition() -> None:
         async with locks.partition("a", ["b"], work.run):
             await wait_for_cancellation()
 
@@ -67,7 +67,13 @@ async def test_repeated_cancellation_keeps_the_lock_until_the_thread_returns(
         await locks.run("a:b", work.run, every=60)
 
     locked, once = locks.locked("a:b")(work.run), locks.once("a:b", keep=60)(work.run)
-    calls = {"run": run, "share": share, "election": election, "locked": locked, "once": once}
+    calls = {
+        "run": run,
+        "partition": partition,
+        "election": election,
+        "locked": locked,
+        "once": once,
+    }
     task = asyncio.create_task(calls[api]())
     await wait_until(work.started.is_set)
     for _ in range(10):

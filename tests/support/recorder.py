@@ -26,7 +26,7 @@ class RecordingObserver(Observer):
     not_acquired = partialmethod(_record, "not_acquired")
     extended = partialmethod(_record, "extended")
     at_risk = partialmethod(_record, "at_risk")
-    job_failed = partialmethod(_record, "failed")
+    job_failed = partialmethod(_record, "job_failed")
     lost = partialmethod(_record, "lost")
     released = partialmethod(_record, "released")
 

@@ -1,1 +1,1 @@
-"""Names shared out over the live instances. Read `share`, `group`, `member`, then the rest."""
+"""Partitioning of names among live instances. Start with `partitioner`, `group` and `member`."""

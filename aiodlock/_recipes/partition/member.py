@@ -85,7 +85,7 @@ class PartitionMember:
             async with self._tasks:
                 for background_loop in background_loops:
                     self._tasks.create_task(
-                        background_loop(), name=f"aiodlock share {self._group.name!r}"
+                        background_loop(), name=f"aiodlock partition {self._group.name!r}"
                     )
                 await self._maintain_membership()
         except ExceptionGroup as errors:
@@ -93,7 +93,7 @@ class PartitionMember:
             while isinstance(error, ExceptionGroup):  # Many names meet the same.
                 error = error.exceptions[0]
             name = self._group.name
-            _log.error("Share %r stopped: %s", name, error, extra={"lock_name": name})
+            _log.error("Partitioner %r stopped: %s", name, error, extra={"lock_name": name})
             raise error from error.__cause__
 
     async def _maintain_membership(self) -> None:

@@ -19,7 +19,7 @@ from .member import PartitionMember
 
 
 class Partitioner:
-    """A group whose names are shared out over its members. Made by `LockClient.share`.
+    """A group whose names are shared out over its members. Made by `LockClient.partition`.
 
     Inside `async with share` this instance is a member. `owner` works anywhere.
     """
@@ -52,7 +52,7 @@ class Partitioner:
 
         Raises:
             ServerUnreachable: No answer within `request_timeout`.
-            NotAllowedError, NameTakenError: The server forbids it; not a lock.
+            NotAllowedError, WrongLockTypeError: The server forbids it; not a lock.
             TypeError, ValueError: name is not what is allowed.
 
         Cancellation: changes nothing.
@@ -62,12 +62,12 @@ class Partitioner:
     async def __aenter__(self) -> Self:
         if self._make_member is None:
             raise TypeError(
-                "a member needs share(name, names, serve); share(name) is only for owner()"
+                "a member needs partition(name, names, serve); partition(name) is only for owner()"
             )
         if self._member is not None:
-            raise RuntimeError(f"this share of {self.name!r} is entered already")
+            raise RuntimeError(f"this partitioner of {self.name!r} is entered already")
         member = self._member = self._make_member()
-        self._task = asyncio.create_task(member.run(), name=f"aiodlock share {self.name!r}")
+        self._task = asyncio.create_task(member.run(), name=f"aiodlock partition {self.name!r}")
         self._task.add_done_callback(self._on_member_done)
         try:
             await asyncio.wait((member.joined, self._task), return_when=asyncio.FIRST_COMPLETED)
@@ -107,7 +107,7 @@ class Partitioner:
             scope.redeliver_cancel(cancelled)
 
     def __repr__(self) -> str:
-        return f"<Share {self.name!r} owned={len(self.owned)}>"
+        return f"<Partitioner {self.name!r} owned={len(self.owned)}>"
 
     def _on_member_done(self, task: asyncio.Task[None]) -> None:
         """A service must not go on as if it were a member."""

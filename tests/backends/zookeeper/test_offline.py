@@ -29,7 +29,7 @@ def test_path_that_zookeeper_would_refuse_is_refused_at_once(path: str) -> None:
         lambda locks: locks.reader("a"),
         lambda locks: locks.writer("a"),
         lambda locks: locks.semaphore("a", permits=2),
-        lambda locks: locks.share("a"),
+        lambda locks: locks.partition("a"),
         lambda locks: locks.once("a", keep=1),
         lambda locks: locks.adopt("a"),
         lambda locks: locks.lock("a", hold_at_least=1),

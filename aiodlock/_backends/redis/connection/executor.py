@@ -98,7 +98,7 @@ class ScriptExecutor:
             on_error: Is then told of it.
 
         Raises:
-            NoAnswer, NotAllowedError, NameTakenError: As a store does.
+            NoAnswer, NotAllowedError, WrongLockTypeError: As a store does.
         """
         deadline = self._loop.time() + timeout
         while True:
