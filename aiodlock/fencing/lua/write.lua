@@ -13,11 +13,11 @@ if token ~= ARGV[1] then
   return {0, token or false}
 end
 local replies = {}
-local at = 2
+local i = 2
 -- Bounded by the number of words.
-while at <= #ARGV do
-  local words = tonumber(ARGV[at])
-  replies[#replies + 1] = redis.call(unpack(ARGV, at + 1, at + words))
-  at = at + words + 1
+while i <= #ARGV do
+  local arg_count = tonumber(ARGV[i])
+  replies[#replies + 1] = redis.call(unpack(ARGV, i + 1, i + arg_count))
+  i = i + arg_count + 1
 end
 return {1, replies}

@@ -48,72 +48,75 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_dispatch(
   _calls text[], _skips bool, OUT _answers json, OUT _must_last bool
 ) LANGUAGE plpgsql AS $$
 DECLARE
-  _c text[];
+  _call text[];
   _row aiodlock_lease;
-  _answer json;
-  _all json[];
-  _kept text[];
+  _reply json;
+  _replies json[];
+  _cached_names text[];
   _results json;
-  _new int := 0;
+  _new_name_count int := 0;
 BEGIN
   _must_last := false;
-  FOREACH _c SLICE 1 IN ARRAY _calls LOOP
-    IF _skips AND _c[1] NOT IN ('inspect', 'names') THEN
-      PERFORM FROM aiodlock_lease WHERE name = _c[2] AND seat = '' FOR NO KEY UPDATE SKIP LOCKED;
-      IF NOT FOUND AND EXISTS (SELECT FROM aiodlock_lease WHERE name = _c[2] AND seat = '') THEN
-        _all := _all || '["blocked"]'::json;
+  FOREACH _call SLICE 1 IN ARRAY _calls LOOP
+    IF _skips AND _call[1] NOT IN ('inspect', 'names') THEN
+      PERFORM FROM aiodlock_lease WHERE name = _call[2] AND seat = '' FOR NO KEY UPDATE SKIP LOCKED;
+      IF NOT FOUND AND EXISTS (SELECT FROM aiodlock_lease WHERE name = _call[2] AND seat = '') THEN
+        _replies := _replies || '["blocked"]'::json;
         CONTINUE;
       END IF;
     END IF;
 
     -- The hot path: a plain lock that nobody waits for. What follows it would do the same.
-    IF _c[1] = 'release' AND _c[4:6] = '{"",0,0}' THEN
-      UPDATE aiodlock_lease SET ends = 'epoch' WHERE name = _c[2] AND seat = '' AND waiters = 0
-        AND starts_with(value, _c[3] || '/') AND ends > clock_timestamp();
+    IF _call[1] = 'release' AND _call[4:6] = '{"",0,0}' THEN
+      UPDATE aiodlock_lease SET ends = 'epoch' WHERE name = _call[2] AND seat = '' AND waiters = 0
+        AND starts_with(value, _call[3] || '/') AND ends > clock_timestamp();
       IF FOUND THEN
-        _all := _all || '["ours", null]'::json;
+        _replies := _replies || '["ours", null]'::json;
         CONTINUE;
       END IF;
     END IF;
 
-    WHILE _c[1] NOT IN ('inspect', 'names') LOOP  -- Twice for a new name.
-      SELECT * INTO _row FROM aiodlock_lease WHERE name = _c[2] AND seat = '' FOR NO KEY UPDATE;
+    WHILE _call[1] NOT IN ('inspect', 'names') LOOP  -- Twice for a new name.
+      SELECT * INTO _row FROM aiodlock_lease WHERE name = _call[2] AND seat = '' FOR NO KEY UPDATE;
       EXIT WHEN FOUND;
       INSERT INTO aiodlock_lease (name, purge_at, waiters, kind)  -- It may have been deleted by hand.
-      SELECT _c[2], aiodlock_v1_tomorrow(), count(*), coalesce(min(aiodlock_v1_kind(token)), '')
-      FROM aiodlock_waiter WHERE name = _c[2]
+      SELECT _call[2], aiodlock_v1_tomorrow(), count(*), coalesce(min(aiodlock_v1_kind(token)), '')
+      FROM aiodlock_waiter WHERE name = _call[2]
       ON CONFLICT DO NOTHING;
-      _new := _new + 1;
+      _new_name_count := _new_name_count + 1;
     END LOOP;
-    IF _c[1] = 'acquire' THEN
-      _answer := aiodlock_v1_acquire(_row, _c[3], _c[4], _c[5]::int8, _c[6]::int8, _c[7]);
-      _must_last := _must_last OR _answer->>0 IN ('ours', 'kept') OR _answer->2->0 IS NOT NULL;
-      IF _answer->>0 = 'kept' THEN
-        _kept := _kept || _c[2];
+    IF _call[1] = 'acquire' THEN
+      _reply :=
+        aiodlock_v1_acquire(_row, _call[3], _call[4], _call[5]::int8, _call[6]::int8, _call[7]);
+      _must_last := _must_last OR _reply->>0 IN ('ours', 'kept') OR _reply->2->0 IS NOT NULL;
+      IF _reply->>0 = 'kept' THEN
+        _cached_names := _cached_names || _call[2];
       END IF;
-    ELSIF _c[1] = 'release' THEN
-      _answer := aiodlock_v1_release(_row, _c[3], _c[4], _c[5]::int8, _c[6]::int8, _c[7]);
-      _must_last := _must_last OR _c[5] <> '0' OR _c[6] <> '0' OR _answer->2->0 IS NOT NULL;
+    ELSIF _call[1] = 'release' THEN
+      _reply :=
+        aiodlock_v1_release(_row, _call[3], _call[4], _call[5]::int8, _call[6]::int8, _call[7]);
+      _must_last := _must_last OR _call[5] <> '0' OR _call[6] <> '0' OR _reply->2->0 IS NOT NULL;
     ELSE
-      _answer := CASE _c[1]
-        WHEN 'extend' THEN aiodlock_v1_extend(_row, _c[3], _c[4], _c[5]::int8)
-        WHEN 'downgrade' THEN aiodlock_v1_downgrade(_c[2], _c[3])
-        WHEN 'hand_over' THEN aiodlock_v1_hand_over(_row, _c[3], _c[5]::int8, _c[7])
-        WHEN 'keep' THEN aiodlock_v1_keep(_row, _c[3], _c[5]::int8, _c[7])
-        WHEN 'inspect' THEN aiodlock_v1_inspect(_c[2], _c[7] IS NOT NULL)
-        WHEN 'names' THEN aiodlock_v1_names(left(_c[2], -1))  -- Without the closing brace.
+      _reply := CASE _call[1]
+        WHEN 'extend' THEN aiodlock_v1_extend(_row, _call[3], _call[4], _call[5]::int8)
+        WHEN 'downgrade' THEN aiodlock_v1_downgrade(_call[2], _call[3])
+        WHEN 'hand_over' THEN aiodlock_v1_hand_over(_row, _call[3], _call[5]::int8, _call[7])
+        WHEN 'keep' THEN aiodlock_v1_keep(_row, _call[3], _call[5]::int8, _call[7])
+        WHEN 'inspect' THEN aiodlock_v1_inspect(_call[2], _call[7] IS NOT NULL)
+        WHEN 'names' THEN aiodlock_v1_names(left(_call[2], -1))  -- Without the closing brace.
       END;
       _must_last := true;
     END IF;
-    _all := _all || _answer;
+    _replies := _replies || _reply;
   END LOOP;
 
-  IF _kept IS NOT NULL THEN  -- Once for all who wait for it: it may be large.
-    SELECT json_object_agg(about, result) INTO _results FROM aiodlock_note WHERE about = ANY (_kept);
+  IF _cached_names IS NOT NULL THEN  -- Once for all who wait for it: it may be large.
+    SELECT json_object_agg(about, result) INTO _results
+    FROM aiodlock_note WHERE about = ANY (_cached_names);
   END IF;
-  _answers := to_json(array_append(_all, _results));
-  IF _new > 0 OR _row.name IS NOT NULL AND random() < 0.02 THEN
-    PERFORM aiodlock_v1_purge(10 + 2 * _new);  -- Last, for it locks names out of order.
+  _answers := to_json(array_append(_replies, _results));
+  IF _new_name_count > 0 OR _row.name IS NOT NULL AND random() < 0.02 THEN
+    PERFORM aiodlock_v1_purge(10 + 2 * _new_name_count);  -- Last, for it locks names out of order.
   END IF;
 END $$;
 

@@ -61,10 +61,10 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_wait(
   _row aiodlock_lease, _token text, _ttl_ms int8, _alive_ms int8
 ) RETURNS json LANGUAGE plpgsql AS $$
 DECLARE
-  _first aiodlock_lease := _row;
+  _first_to_expire aiodlock_lease := _row;
   _head text;
   _value text;
-  _told text[];
+  _notified text[];
 BEGIN
   IF _alive_ms > 0 THEN
     UPDATE aiodlock_waiter SET ends = aiodlock_v1_after(_alive_ms) WHERE token = _token;
@@ -76,10 +76,10 @@ BEGIN
   END IF;
   IF _row.ends <= clock_timestamp() THEN  -- It is free, or several may hold it.
     IF (aiodlock_v1_head(_row.name)).token <> _token THEN
-      _told := aiodlock_v1_let_in(_row.name);
+      _notified := aiodlock_v1_let_in(_row.name);
     END IF;
     UPDATE aiodlock_lease SET ends = aiodlock_v1_after(_ttl_ms)  -- It was let in with the others.
-    WHERE name = _row.name AND seat IN ('', _token) AND value = ANY (_told)
+    WHERE name = _row.name AND seat IN ('', _token) AND value = ANY (_notified)
       AND split_part(value, '/', 1) = _token
     RETURNING value INTO _value;
     IF NOT FOUND AND coalesce((aiodlock_v1_head(_row.name)).token, _token) = _token THEN
@@ -87,20 +87,21 @@ BEGIN
     END IF;
     IF _value IS NOT NULL THEN
       PERFORM aiodlock_v1_leave(_row.name, _token);
-      RETURN json_build_array('ours', _value, _told || aiodlock_v1_let_in(_row.name));
+      RETURN json_build_array('ours', _value, _notified || aiodlock_v1_let_in(_row.name));
     END IF;
-    SELECT * INTO _first FROM aiodlock_lease WHERE name = _row.name
+    SELECT * INTO _first_to_expire FROM aiodlock_lease WHERE name = _row.name
     ORDER BY seat = '', ends LIMIT 1;
   END IF;
   _head := (aiodlock_v1_head(_row.name)).token;
   SELECT * INTO _row FROM aiodlock_lease WHERE name = _row.name AND seat = '';
   RETURN json_build_array(
-    'refused', _first.value, _told,
+    'refused', _first_to_expire.value, _notified,
     -- What has ended is guarded. Nobody tells of the end of a transaction, so the head asks often.
-    CASE WHEN _first.ends > clock_timestamp() THEN aiodlock_v1_left_s(_first.ends) ELSE 0.05 END,
+    CASE WHEN _first_to_expire.ends > clock_timestamp()
+      THEN aiodlock_v1_left_s(_first_to_expire.ends) ELSE 0.05 END,
     -- Only the head acts on its place: to count the others would make long queues slow.
     CASE WHEN _alive_ms = 0 THEN -1 WHEN _head = _token THEN 0 ELSE 1 END,
-    _row.waiters, _row.fence, _first.ends <= now());
+    _row.waiters, _row.fence, _first_to_expire.ends <= now());
 END $$;
 
 -- The value that holds a plain lock, else NULL.
@@ -114,8 +115,8 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_release(
   _row aiodlock_lease, _token text, _seat text, _keep_ms int8, _tombstone_ms int8, _nobody text
 ) RETURNS json LANGUAGE plpgsql AS $$
 DECLARE
-  _was_ours bool;
-  _told text[];
+  _was_owned bool;
+  _notified text[];
 BEGIN
   IF _tombstone_ms > 0 THEN
     INSERT INTO aiodlock_note VALUES (_token, NULL, aiodlock_v1_after(_tombstone_ms))
@@ -124,21 +125,21 @@ BEGIN
   UPDATE aiodlock_lease SET ends = 'epoch'
   WHERE name = _row.name AND seat = _seat AND ends > clock_timestamp()
     AND _token IN (value, split_part(value, '/', 1));
-  _was_ours := FOUND;
+  _was_owned := FOUND;
   IF _seat <> '' THEN
     PERFORM aiodlock_v1_sweep(_row.name);
-  ELSIF _was_ours AND _keep_ms > 0 THEN
+  ELSIF _was_owned AND _keep_ms > 0 THEN
     UPDATE aiodlock_lease SET value = _nobody || '/' || fence, ends = aiodlock_v1_after(_keep_ms)
     WHERE name = _row.name AND seat = '';
   END IF;
   IF _row.waiters <> 0 THEN
     PERFORM aiodlock_v1_leave(_row.name, _token);
-    _told := aiodlock_v1_let_in(_row.name, _was_ours OR aiodlock_v1_holder(_row) IS NULL);
+    _notified := aiodlock_v1_let_in(_row.name, _was_owned OR aiodlock_v1_holder(_row) IS NULL);
   END IF;
-  IF _was_ours THEN
-    RETURN json_build_array('ours', NULL, _told);
+  IF _was_owned THEN
+    RETURN json_build_array('ours', NULL, _notified);
   END IF;
-  RETURN json_build_array('not ours', aiodlock_v1_holder(_row), _told);
+  RETURN json_build_array('not ours', aiodlock_v1_holder(_row), _notified);
 END $$;
 
 -- Makes exactly this grant last. It and the next two answer [ours] or [not ours, the holder].
@@ -174,16 +175,16 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_keep(
   _row aiodlock_lease, _value text, _keep_ms int8, _result text
 ) RETURNS json LANGUAGE plpgsql AS $$
 DECLARE
-  _told text[];
+  _notified text[];
 BEGIN
   IF aiodlock_v1_holder(_row) = _value THEN
     INSERT INTO aiodlock_note VALUES (_row.name, _result, aiodlock_v1_after(_keep_ms))
     ON CONFLICT (about) DO UPDATE SET result = excluded.result, ends = excluded.ends;
     UPDATE aiodlock_lease SET ends = 'epoch', waiters = 0 WHERE name = _row.name AND seat = '';
     WITH gone AS (DELETE FROM aiodlock_waiter WHERE name = _row.name RETURNING token)
-    SELECT array_agg(aiodlock_v1_tell(token || '/0')) INTO _told FROM gone;
+    SELECT array_agg(aiodlock_v1_tell(token || '/0')) INTO _notified FROM gone;
   ELSIF NOT EXISTS (SELECT FROM aiodlock_note WHERE about = _row.name AND result = _result) THEN
     RETURN json_build_array('not ours', aiodlock_v1_holder(_row));
   END IF;
-  RETURN json_build_array('ours', NULL, _told);
+  RETURN json_build_array('ours', NULL, _notified);
 END $$;

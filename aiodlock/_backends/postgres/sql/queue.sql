@@ -59,12 +59,12 @@ END $$;
 CREATE OR REPLACE FUNCTION aiodlock_v1_leave(_name text, VARIADIC _tokens text[])
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-  _gone int;
+  _removed_count int;
 BEGIN
   DELETE FROM aiodlock_waiter WHERE token = ANY (_tokens);
   IF FOUND THEN
-    GET DIAGNOSTICS _gone = ROW_COUNT;
-    UPDATE aiodlock_lease SET waiters = waiters - _gone WHERE name = _name AND seat = '';
+    GET DIAGNOSTICS _removed_count = ROW_COUNT;
+    UPDATE aiodlock_lease SET waiters = waiters - _removed_count WHERE name = _name AND seat = '';
   END IF;
 END $$;
 
@@ -95,21 +95,21 @@ RETURNS text[] LANGUAGE plpgsql AS $$
 DECLARE
   _head aiodlock_waiter;
   _value text;
-  _told text[] := '{}';
+  _notified text[] := '{}';
 BEGIN
-  FOR _entered IN 0..50 LOOP
+  FOR _admitted_count IN 0..50 LOOP
     _head := aiodlock_v1_head(_name);
     EXIT WHEN _head.token IS NULL;
     -- It holds for as long as it counts as alive. More than 6 s: the clock was set back.
-    _value := CASE WHEN _entered < 50 THEN
+    _value := CASE WHEN _admitted_count < 50 THEN
       aiodlock_v1_grant(_name, _head.token, least(_head.ends, aiodlock_v1_after(6000))) END;
     IF _value IS NULL THEN
-      EXIT WHEN NOT (_entered = 50 OR _entered = 0 AND _wakes);
-      RETURN _told || aiodlock_v1_tell(_head.token || '/0');  -- Its poll goes on from here.
+      EXIT WHEN NOT (_admitted_count = 50 OR _admitted_count = 0 AND _wakes);
+      RETURN _notified || aiodlock_v1_tell(_head.token || '/0');  -- Its poll goes on from here.
     END IF;
     PERFORM aiodlock_v1_leave(_name, _head.token);
-    _told := _told || aiodlock_v1_tell(_value);
+    _notified := _notified || aiodlock_v1_tell(_value);
     EXIT WHEN aiodlock_v1_tail(_head.token) IN ('', 'w');
   END LOOP;
-  RETURN _told;
+  RETURN _notified;
 END $$;

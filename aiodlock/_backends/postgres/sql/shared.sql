@@ -22,12 +22,13 @@ END $$;
 CREATE OR REPLACE FUNCTION aiodlock_v1_seat(_name text, _token text, _ends timestamptz)
 RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-  _tail text := aiodlock_v1_tail(_token);
-  _most int := CASE _tail WHEN 'r' THEN NULL WHEN 'w' THEN 1 ELSE substr(_tail, 2)::int END;
+  _suffix text := aiodlock_v1_tail(_token);
+  _max_holders int :=
+    CASE _suffix WHEN 'r' THEN NULL WHEN 'w' THEN 1 ELSE substr(_suffix, 2)::int END;
   _value text;
 BEGIN
   PERFORM aiodlock_v1_sweep(_name);
-  IF (SELECT count(*) >= least(min(most), _most) OR bool_or(seat = _token)
+  IF (SELECT count(*) >= least(min(most), _max_holders) OR bool_or(seat = _token)
       FROM aiodlock_lease WHERE name = _name AND seat > '') THEN
     RETURN NULL;
   END IF;
@@ -35,7 +36,7 @@ BEGIN
   SET fence = greatest(fence + 1, aiodlock_v1_now_us()), purge_at = aiodlock_v1_tomorrow()
   WHERE name = _name AND seat = '' RETURNING _token || '/' || fence INTO _value;
   INSERT INTO aiodlock_lease (name, seat, value, ends, most)
-  VALUES (_name, _token, _value, _ends, _most);
+  VALUES (_name, _token, _value, _ends, _max_holders);
   RETURN _value;
 END $$;
 

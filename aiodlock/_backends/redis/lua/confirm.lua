@@ -11,8 +11,8 @@
 --          not ours  {0, value in the lock or nil}; nothing was changed
 
 local value = redis.call('GET', KEYS[1])
-local token = ARGV[1] .. '/'
-if not value or string.sub(value, 1, #token) ~= token then
+local owner_prefix = ARGV[1] .. '/'
+if not value or string.sub(value, 1, #owner_prefix) ~= owner_prefix then
   return {0, value}
 end
 
@@ -22,13 +22,13 @@ if ARGV[3] ~= '0' then
   if (tonumber(redis.call('GET', KEYS[2]) or 0) or 0) < tonumber(ARGV[3]) then
     redis.call('SET', KEYS[2], ARGV[3], 'EX', 86400)
   end
-  if value ~= token .. ARGV[3] then
-    redis.call('SET', KEYS[1], token .. ARGV[3], 'KEEPTTL')
+  if value ~= owner_prefix .. ARGV[3] then
+    redis.call('SET', KEYS[1], owner_prefix .. ARGV[3], 'KEEPTTL')
   end
 end
-local left = redis.call('PTTL', KEYS[1])
-if left < tonumber(ARGV[2]) then
+local remaining_ms = redis.call('PTTL', KEYS[1])
+if remaining_ms < tonumber(ARGV[2]) then
   redis.call('PEXPIRE', KEYS[1], ARGV[2])
-  left = tonumber(ARGV[2])
+  remaining_ms = tonumber(ARGV[2])
 end
-return {1, left}
+return {1, remaining_ms}

@@ -12,19 +12,19 @@
 --          not ours  0, value in the lock or nil (or why it cannot be read); it was not changed
 
 local ttl_ms = tonumber(ARGV[1])
-local answers = {}
+local reply = {}
 for n, lock in ipairs(KEYS) do
   -- By pcall: a key of the wrong type must not keep the other locks from living on.
   local value = redis.pcall('GET', lock)
   if value == ARGV[n + 1] then
-    local left = redis.call('PTTL', lock)
-    if left < ttl_ms then
+    local remaining_ms = redis.call('PTTL', lock)
+    if remaining_ms < ttl_ms then
       redis.call('PEXPIRE', lock, ARGV[1])
-      left = ttl_ms
+      remaining_ms = ttl_ms
     end
-    answers[2 * n - 1], answers[2 * n] = 1, left
+    reply[2 * n - 1], reply[2 * n] = 1, remaining_ms
   else
-    answers[2 * n - 1], answers[2 * n] = 0, value
+    reply[2 * n - 1], reply[2 * n] = 0, value
   end
 end
-return answers
+return reply

@@ -19,7 +19,7 @@ local now_us = time[1] * 1000000 + time[2]
 local now_ms = math.floor(now_us / 1000)
 
 -- The reply; false also where the key is of another type. Any other error is the script's.
-local function read(...)
+local function safe_read(...)
   local reply = redis.pcall(...)
   if type(reply) ~= 'table' or not reply.err then
     return reply
@@ -27,41 +27,43 @@ local function read(...)
   return not string.find(tostring(reply.err), 'WRONGTYPE', 1, true) and redis.call(...)
 end
 
-local told = {now_us, read('GET', KEYS[2]), '', 0, read('ZCARD', KEYS[3]) or 0, 0}
-local n = #told
+local snapshot = {now_us, safe_read('GET', KEYS[2]), '', 0, safe_read('ZCARD', KEYS[3]) or 0, 0}
+local n = #snapshot
 
-local value = read('GET', KEYS[1])
+local value = safe_read('GET', KEYS[1])
 if value then
-  told[4], told[6] = 1, 1
-  told[n + 1], told[n + 2], told[n + 3] = value, redis.call('PTTL', KEYS[1]), 0
+  snapshot[4], snapshot[6] = 1, 1
+  snapshot[n + 1], snapshot[n + 2], snapshot[n + 3] = value, redis.call('PTTL', KEYS[1]), 0
   n = n + 3
 elseif redis.call('EXISTS', KEYS[1]) == 1 then
-  local first = read('ZRANGE', KEYS[1], 0, 0)
-  if not first then
+  local first_member = safe_read('ZRANGE', KEYS[1], 0, 0)
+  if not first_member then
     -- By pcall: to know the type is not worth a permission.
-    told[3] = redis.pcall('TYPE', KEYS[1]).ok or 'unknown type'
-  elseif not string.match(first[1], ':%d+[rws]%d*$') then
-    told[3] = 'zset'
+    snapshot[3] = redis.pcall('TYPE', KEYS[1]).ok or 'unknown type'
+  elseif not string.match(first_member[1], ':%d+[rws]%d*$') then
+    snapshot[3] = 'zset'
   else
-    local from = string.format('(%.0f', now_ms)
-    local found = redis.call('ZRANGEBYSCORE', KEYS[1], from, '+inf', 'WITHSCORES', 'LIMIT', 0, 200)
-    told[6] = #found / 2
-    told[4] = told[6] < 200 and told[6] or redis.call('ZCARD', KEYS[1])
-    for at = 1, #found, 2 do
-      local member = found[at]
-      local reads = string.sub(member, -1) == 'w' and read('ZSCORE', KEYS[5], '+' .. member)
-      told[n + 1] = member .. '/' .. (read('ZSCORE', KEYS[5], member) or 0)
-      told[n + 2] = found[at + 1] - now_ms
-      told[n + 3] = reads and 1 or 0
+    local min_score = string.format('(%.0f', now_ms)
+    local holders =
+      redis.call('ZRANGEBYSCORE', KEYS[1], min_score, '+inf', 'WITHSCORES', 'LIMIT', 0, 200)
+    snapshot[6] = #holders / 2
+    snapshot[4] = snapshot[6] < 200 and snapshot[6] or redis.call('ZCARD', KEYS[1])
+    for i = 1, #holders, 2 do
+      local member = holders[i]
+      local is_downgraded =
+        string.sub(member, -1) == 'w' and safe_read('ZSCORE', KEYS[5], '+' .. member)
+      snapshot[n + 1] = member .. '/' .. (safe_read('ZSCORE', KEYS[5], member) or 0)
+      snapshot[n + 2] = holders[i + 1] - now_ms
+      snapshot[n + 3] = is_downgraded and 1 or 0
       n = n + 3
     end
   end
 end
 
-local waiters = ARGV[1] == '1' and read('ZRANGE', KEYS[3], 0, 99, 'WITHSCORES') or {}
-for at = 1, #waiters, 2 do
-  told[n + 1], told[n + 2] = waiters[at], tonumber(waiters[at + 1])
-  told[n + 3] = read('ZSCORE', KEYS[4], waiters[at])
+local waiters = ARGV[1] == '1' and safe_read('ZRANGE', KEYS[3], 0, 99, 'WITHSCORES') or {}
+for i = 1, #waiters, 2 do
+  snapshot[n + 1], snapshot[n + 2] = waiters[i], tonumber(waiters[i + 1])
+  snapshot[n + 3] = safe_read('ZSCORE', KEYS[4], waiters[i])
   n = n + 3
 end
-return told
+return snapshot

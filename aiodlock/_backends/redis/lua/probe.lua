@@ -22,5 +22,5 @@ redis.call('ZRANGE', KEYS[1], 0, 0)
 redis.call('ZRANGEBYSCORE', KEYS[1], 0, 0)
 redis.call('ZCARD', KEYS[1])
 
-local published = redis.pcall('PUBLISH', ARGV[1], '')
-return {type(published) == 'table' and published.err or ''}
+local publish_reply = redis.pcall('PUBLISH', ARGV[1], '')
+return {type(publish_reply) == 'table' and publish_reply.err or ''}

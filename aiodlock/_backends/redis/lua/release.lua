@@ -12,27 +12,27 @@
 
 -- A key of the wrong type must not keep us in the queue: the error is returned at the end.
 local value = redis.pcall('GET', KEYS[1])
-local wrong = type(value) == 'table' and value.err and value
+local type_error = type(value) == 'table' and value.err and value
 local token = ARGV[1]
-local ours = value and not wrong
+local is_owned = value and not type_error
   and (value == token or string.sub(value, 1, #token + 1) == token .. '/')
 
 -- Nobody waits: the hot path.
 if ARGV[2] == '0' and redis.call('EXISTS', KEYS[3], KEYS[4]) == 0 then
-  if ours then
+  if is_owned then
     redis.call('DEL', KEYS[1])
     return {1, false}
   end
-  return wrong or {value and 0 or 2, value}
+  return type_error or {value and 0 or 2, value}
 end
 
 -- A side key of the wrong type must not keep the lock, either: nobody can be waiting there.
-local last = redis.pcall('GET', KEYS[2])
-for _, probe in ipairs({last, redis.pcall('ZSCORE', KEYS[3], token),
+local last_fencing_token = redis.pcall('GET', KEYS[2])
+for _, reply in ipairs({last_fencing_token, redis.pcall('ZSCORE', KEYS[3], token),
                         redis.pcall('ZSCORE', KEYS[4], token)}) do
-  if type(probe) == 'table' and probe.err then
-    if not ours then
-      return probe
+  if type(reply) == 'table' and reply.err then
+    if not is_owned then
+      return reply
     end
     redis.call('DEL', KEYS[1])
     return {1, false}
@@ -52,8 +52,8 @@ if ARGV[2] == '1' then
   end
 end
 -- A free lock goes on to the hand-off: its head may be leaving, and the next one not know it.
-if not ours and (value or wrong) then
-  return wrong or {0, value}
+if not is_owned and (value or type_error) then
+  return type_error or {0, value}
 end
 
 -- The earliest live waiter; drops the dead ones before it, at most 50: while a script runs, the
@@ -63,26 +63,27 @@ for _ = 1, 50 do
   if not head then
     break
   end
-  local until_ms = math.min(
+  local deadline_ms = math.min(
     tonumber(redis.call('ZSCORE', KEYS[4], head) or now_ms + 6000), now_ms + 6000)
   -- One who would share the name cannot be handed a lock: it enters when it polls.
-  if until_ms > now_ms and string.match(head, ':%d+[rws]%d*$') then
+  if deadline_ms > now_ms and string.match(head, ':%d+[rws]%d*$') then
     break
   end
   redis.call('ZREM', KEYS[3], head)
   redis.call('ZREM', KEYS[4], head)
-  if until_ms > now_ms then
-    local text = string.format('%.0f', math.max((tonumber(last or 0) or 0) + 1, now_us))
-    redis.call('SET', KEYS[2], text, 'EX', 86400)
-    value = head .. '/' .. text
+  if deadline_ms > now_ms then
+    local fencing_str =
+      string.format('%.0f', math.max((tonumber(last_fencing_token or 0) or 0) + 1, now_us))
+    redis.call('SET', KEYS[2], fencing_str, 'EX', 86400)
+    value = head .. '/' .. fencing_str
     -- The waiter may have died, so the lock lasts only seconds until acquire.lua confirms it.
-    redis.call('SET', KEYS[1], value, 'PX', string.format('%.0f', until_ms - now_ms))
+    redis.call('SET', KEYS[1], value, 'PX', string.format('%.0f', deadline_ms - now_ms))
     local client_id = string.match(head, '^[^:]*:([^:]*)')
     if client_id ~= ARGV[4] then
       -- By pcall: a channel that we may not use must not undo the hand-off.
       redis.pcall('PUBLISH', ARGV[3] .. client_id, head)
     end
-    return {ours and 1 or 2, value}
+    return {is_owned and 1 or 2, value}
   end
 end
 
@@ -94,4 +95,4 @@ if newest then
   local client_id = string.match(newest, '^[^:]*:([^:]*)')
   redis.pcall('PUBLISH', ARGV[3] .. client_id, newest)
 end
-return {ours and 1 or 2, false}
+return {is_owned and 1 or 2, false}

@@ -15,7 +15,7 @@
 
 -- A key of the wrong type must not keep the tombstone away: the error is returned at the end.
 local value = redis.pcall('GET', KEYS[1])
-local token = ARGV[1] .. '/'
+local owner_prefix = ARGV[1] .. '/'
 
 if KEYS[2] then
   local time = redis.call('TIME')
@@ -32,10 +32,10 @@ end
 if not value then
   return {2, false}
 end
-if string.sub(value, 1, #token) ~= token then
+if string.sub(value, 1, #owner_prefix) ~= owner_prefix then
   return {0, value}
 end
 redis.call('PEXPIRE', KEYS[1], ARGV[3])
 -- By pcall: a server without memory for more refuses any SET, but its life is right all the same.
-redis.pcall('SET', KEYS[1], ARGV[2] .. string.sub(value, #token), 'KEEPTTL')
+redis.pcall('SET', KEYS[1], ARGV[2] .. string.sub(value, #owner_prefix), 'KEEPTTL')
 return {1, false}

@@ -25,17 +25,18 @@
 if redis.call('EXISTS', KEYS[1], KEYS[3], KEYS[4], KEYS[5]) == 0 then
   local time = redis.call('TIME')
   local fencing_token = time[1] * 1000000 + time[2]
-  local end_ms = math.floor(fencing_token / 1000) + ARGV[2]
-  local text = string.format('%.0f', fencing_token)
-  local last = tonumber(redis.call('SET', KEYS[2], text, 'EX', 86400, 'GET') or 0) or 0
-  if last >= fencing_token then
-    fencing_token = last + 1
-    text = string.format('%.0f', fencing_token)
-    redis.call('SET', KEYS[2], text, 'EX', 86400)
+  local expires_at_ms = math.floor(fencing_token / 1000) + ARGV[2]
+  local fencing_str = string.format('%.0f', fencing_token)
+  local last_fencing_token =
+    tonumber(redis.call('SET', KEYS[2], fencing_str, 'EX', 86400, 'GET') or 0) or 0
+  if last_fencing_token >= fencing_token then
+    fencing_token = last_fencing_token + 1
+    fencing_str = string.format('%.0f', fencing_token)
+    redis.call('SET', KEYS[2], fencing_str, 'EX', 86400)
   end
-  redis.call('ZADD', KEYS[1], string.format('%.0f', end_ms), ARGV[1])
+  redis.call('ZADD', KEYS[1], string.format('%.0f', expires_at_ms), ARGV[1])
   redis.call('PEXPIRE', KEYS[1], ARGV[2])
-  redis.call('ZADD', KEYS[5], text, ARGV[1])
+  redis.call('ZADD', KEYS[5], fencing_str, ARGV[1])
   if ARGV[5] then
     redis.call('ZADD', KEYS[5], 0, '+' .. ARGV[1])
   end
@@ -43,30 +44,31 @@ if redis.call('EXISTS', KEYS[1], KEYS[3], KEYS[4], KEYS[5]) == 0 then
   return {1, fencing_token, tonumber(ARGV[2]), 0}
 end
 
-local token, ttl_ms, alive_ms, inboxes = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), ARGV[4]
-local reads = ARGV[5] == 'r'
+local token, ttl_ms, waiter_ttl_ms, channel_prefix =
+  ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), ARGV[4]
+local is_downgraded = ARGV[5] == 'r'
 local own_client_id = nil
 
 -- Every key is looked at before any is written: one of another type must not stop us half-way.
 if redis.call('ZSCORE', KEYS[4], '!' .. token) then
   return {-1}
 end
-local end_ms = redis.call('ZSCORE', KEYS[1], token)
-local granted = redis.call('ZSCORE', KEYS[5], token)
-local place = redis.call('ZSCORE', KEYS[3], token)
-local last = tonumber(redis.call('GET', KEYS[2]) or 0) or 0
+local expires_at_ms = redis.call('ZSCORE', KEYS[1], token)
+local granted_token = redis.call('ZSCORE', KEYS[5], token)
+local queue_score = redis.call('ZSCORE', KEYS[3], token)
+local last_fencing_token = tonumber(redis.call('GET', KEYS[2]) or 0) or 0
 
 local time = redis.call('TIME')
 local now_us = time[1] * 1000000 + time[2]
 local now_ms = math.floor(now_us / 1000)
 
 -- Already ours, after a hand-off or a lost reply: confirm the grant and set the full TTL.
-if end_ms and granted and tonumber(end_ms) > now_ms then
+if expires_at_ms and granted_token and tonumber(expires_at_ms) > now_ms then
   redis.call('ZREM', KEYS[3], token)
   redis.call('ZREM', KEYS[4], token)
-  local left = end_ms - now_ms
-  if left < ttl_ms then
-    left = ttl_ms
+  local remaining_ms = expires_at_ms - now_ms
+  if remaining_ms < ttl_ms then
+    remaining_ms = ttl_ms
     redis.call('ZADD', KEYS[1], string.format('%.0f', now_ms + ttl_ms), token)
     for _, key in ipairs({KEYS[1], KEYS[5]}) do
       if redis.call('PTTL', key) < ttl_ms then
@@ -74,35 +76,36 @@ if end_ms and granted and tonumber(end_ms) > now_ms then
       end
     end
   end
-  return {1, tonumber(granted), left, 1}
+  return {1, tonumber(granted_token), remaining_ms, 1}
 end
-if end_ms and not granted then
+if expires_at_ms and not granted_token then
   redis.call('ZREM', KEYS[1], token)  -- The grants were evicted: it cannot be told which one it was.
 end
 
 -- include shared_admit
 
-local function of_another_kind()
+local function wrong_type_error()
   return redis.error_reply('WRONGTYPE The name is locked as something else')
 end
 
-if most == 0 then
-  return of_another_kind()
+if max_holders == 0 then
+  return wrong_type_error()
 end
 
 -- My liveness comes first: a live waiter must not drop itself.
-if place and alive_ms > 0 then
-  set_liveness(token, now_ms + alive_ms)
+if queue_score and waiter_ttl_ms > 0 then
+  set_waiter_deadline(token, now_ms + waiter_ttl_ms)
 end
-local is_empty = let_in()
-if is_empty and not own_text and may_enter(token) then
-  own_text = enter(token, ttl_ms)
+local is_queue_empty = admit_waiters()
+if is_queue_empty and not own_fencing_str and has_room_for(token) then
+  own_fencing_str = add_holder(token, ttl_ms)
 end
-note_grants()
+commit_grants()
 -- Not before: whoever is dead stands for no kind.
-local first = not is_empty and redis.call('ZRANGE', KEYS[3], 0, 0)[1]
-if first and not own_text and not is_cut and limit_of(first) == 0 then
-  return of_another_kind()
+local first_waiter = not is_queue_empty and redis.call('ZRANGE', KEYS[3], 0, 0)[1]
+if first_waiter and not own_fencing_str and not is_truncated
+  and max_holders_for(first_waiter) == 0 then
+  return wrong_type_error()
 end
 
 -- Entries of `alive` whose time is over and that stand for no waiter: old tombstones, and what an
@@ -113,21 +116,21 @@ for _, member in ipairs(redis.call('ZRANGEBYSCORE', KEYS[4], '-inf', now_ms, 'LI
   end
 end
 
-if own_text then
-  wake_newest_if_cut()
-  return {1, tonumber(own_text), ttl_ms, 0}
+if own_fencing_str then
+  wake_newest_if_truncated()
+  return {1, tonumber(own_fencing_str), ttl_ms, 0}
 end
 
-if alive_ms > 0 then
-  if not place then
-    set_liveness(token, now_ms + alive_ms)
-    local highest = tonumber(redis.call('ZRANGE', KEYS[3], -1, -1, 'WITHSCORES')[2] or 0)
-    redis.call('ZADD', KEYS[3], string.format('%.0f', math.max(highest + 1, now_us)), token)
+if waiter_ttl_ms > 0 then
+  if not queue_score then
+    set_waiter_deadline(token, now_ms + waiter_ttl_ms)
+    local max_score = tonumber(redis.call('ZRANGE', KEYS[3], -1, -1, 'WITHSCORES')[2] or 0)
+    redis.call('ZADD', KEYS[3], string.format('%.0f', math.max(max_score + 1, now_us)), token)
   end
   redis.call('EXPIRE', KEYS[3], 12)
 end
 
-local holder = is_cut and {} or redis.call('ZRANGE', KEYS[1], 0, 0, 'WITHSCORES')
+local holder = is_truncated and {} or redis.call('ZRANGE', KEYS[1], 0, 0, 'WITHSCORES')
 return {
   0,
   holder[1] and holder[1] .. '/' .. (redis.call('ZSCORE', KEYS[5], holder[1]) or 0) or '',

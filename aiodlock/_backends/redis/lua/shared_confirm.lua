@@ -10,12 +10,12 @@
 -- Returns  ours      {1, ms left}
 --          not ours  {0}; its grant, if that was left, is gone too
 
-local end_ms = redis.call('ZSCORE', KEYS[1], ARGV[1])
-local granted = redis.call('ZSCORE', KEYS[3], ARGV[1])
+local expires_at_ms = redis.call('ZSCORE', KEYS[1], ARGV[1])
+local granted_token = redis.call('ZSCORE', KEYS[3], ARGV[1])
 local time = redis.call('TIME')
 local now_ms = time[1] * 1000 + math.floor(time[2] / 1000)
 
-if not end_ms or tonumber(end_ms) <= now_ms or not granted then
+if not expires_at_ms or tonumber(expires_at_ms) <= now_ms or not granted_token then
   redis.call('ZREM', KEYS[3], ARGV[1], '+' .. ARGV[1])  -- No release will ask for it here.
   return {0}
 end
@@ -27,7 +27,7 @@ if ARGV[3] ~= '0' then
   if (tonumber(redis.call('GET', KEYS[2]) or 0) or 0) < tonumber(ARGV[3]) then
     redis.call('SET', KEYS[2], ARGV[3], 'EX', 86400)
   end
-  if tonumber(granted) ~= tonumber(ARGV[3]) then
+  if tonumber(granted_token) ~= tonumber(ARGV[3]) then
     redis.call('ZADD', KEYS[3], ARGV[3], ARGV[1])
   end
 end
@@ -35,9 +35,9 @@ if ARGV[4] == '1' then
   redis.call('ZADD', KEYS[3], 0, '+' .. ARGV[1])
 end
 
-local left, ttl_ms = end_ms - now_ms, tonumber(ARGV[2])
-if left < ttl_ms then
-  left = ttl_ms
+local remaining_ms, ttl_ms = expires_at_ms - now_ms, tonumber(ARGV[2])
+if remaining_ms < ttl_ms then
+  remaining_ms = ttl_ms
   redis.call('ZADD', KEYS[1], string.format('%.0f', now_ms + ttl_ms), ARGV[1])
   for _, key in ipairs({KEYS[1], KEYS[3]}) do
     if redis.call('PTTL', key) < ttl_ms then
@@ -45,4 +45,4 @@ if left < ttl_ms then
     end
   end
 end
-return {1, left}
+return {1, remaining_ms}

@@ -12,7 +12,7 @@
 -- Returns  {1 if it was ours (r: is ours) else 0, then the owner token of each of the caller's
 --           waiters that must be woken}
 
-local token, inboxes, own_client_id = ARGV[1], ARGV[3], ARGV[4]
+local token, channel_prefix, own_client_id = ARGV[1], ARGV[3], ARGV[4]
 
 -- Nobody waits: the hot path.
 if ARGV[2] == '0' and redis.call('EXISTS', KEYS[3], KEYS[4]) == 0 then
@@ -22,24 +22,24 @@ if ARGV[2] == '0' and redis.call('EXISTS', KEYS[3], KEYS[4]) == 0 then
 end
 
 -- A key of the wrong type must not keep us in the queue.
-local end_ms = redis.pcall('ZSCORE', KEYS[1], token)
-local was_ours = type(end_ms) == 'string' and 1 or 0
+local expires_at_ms = redis.pcall('ZSCORE', KEYS[1], token)
+local was_owned = type(expires_at_ms) == 'string' and 1 or 0
 
 -- A side key of the wrong type must not keep the lock, either: nobody can be waiting there.
-local last = redis.pcall('GET', KEYS[2])
-local granted = redis.pcall('ZSCORE', KEYS[5], token)
-for _, probe in ipairs({last, granted, redis.pcall('ZSCORE', KEYS[3], token),
+local last_fencing_token = redis.pcall('GET', KEYS[2])
+local granted_token = redis.pcall('ZSCORE', KEYS[5], token)
+for _, reply in ipairs({last_fencing_token, granted_token, redis.pcall('ZSCORE', KEYS[3], token),
                         redis.pcall('ZSCORE', KEYS[4], token)}) do
-  if type(probe) == 'table' and probe.err then
-    if was_ours == 0 or ARGV[2] == 'r' then
-      return probe
+  if type(reply) == 'table' and reply.err then
+    if was_owned == 0 or ARGV[2] == 'r' then
+      return reply
     end
     redis.call('ZREM', KEYS[1], token)
     redis.pcall('ZREM', KEYS[5], token, '+' .. token)
     return {1}
   end
 end
-last = tonumber(last or 0) or 0
+last_fencing_token = tonumber(last_fencing_token or 0) or 0
 
 local time = redis.call('TIME')
 local now_us = time[1] * 1000000 + time[2]
@@ -57,17 +57,17 @@ end
 if ARGV[2] ~= 'r' then
   redis.call('ZREM', KEYS[1], token)
   redis.call('ZREM', KEYS[5], token, '+' .. token)
-elseif granted and was_ours == 1 and tonumber(end_ms) > now_ms then
+elseif granted_token and was_owned == 1 and tonumber(expires_at_ms) > now_ms then
   redis.call('ZADD', KEYS[5], 0, '+' .. token)
 else
-  was_ours = 0
+  was_owned = 0
 end
-local ttl_ms, reads = nil, false  -- Nobody polls here.
+local ttl_ms, is_downgraded = nil, false  -- Nobody polls here.
 
 -- include shared_admit
 
-let_in()
-note_grants()
-wake_newest_if_cut()
-table.insert(told, 1, was_ours)
-return told
+admit_waiters()
+commit_grants()
+wake_newest_if_truncated()
+table.insert(local_waiters, 1, was_owned)
+return local_waiters
