@@ -128,11 +128,13 @@ def _patch_script(original: str, mutated: str) -> Iterator[None]:
             if original in script.source:
                 text = script.source.replace(original, mutated)
                 for name, value in {
-                    "text": text,
-                    "evalsha": script.packed_evalsha.replace(
+                    "source": text,
+                    "packed_evalsha": script.packed_evalsha.replace(
                         pack_args(compute_sha1(script.source)), pack_args(compute_sha1(text))
                     ),
-                    "eval": script.packed_eval.replace(pack_args(script.source), pack_args(text)),
+                    "packed_eval": script.packed_eval.replace(
+                        pack_args(script.source), pack_args(text)
+                    ),
                 }.items():
                     stack.enter_context(mock.patch.object(script, name, value))
         for module in _loaded_modules():
