@@ -27,10 +27,6 @@ from ._core.options import (
     SharedLockOptions,
     Unset,
     resolve_wait_timeout,
-    validate_hold_at_least,
-    validate_on_lost,
-    validate_reentrant,
-    validate_wait_timeout,
 )
 from ._core.policy import EXCLUSIVE_POLICY
 from ._core.runtime import SCOPE_EXIT_TIMEOUT_S, ClientRuntime
@@ -40,7 +36,19 @@ from ._core.tasks import (
     get_running_loop_or_none,
     wait_shielded,
 )
-from ._core.tokens import Ticket, validate_name
+from ._core.tokens import Ticket
+from ._core.validation import (
+    validate_hold_at_least,
+    validate_label,
+    validate_name,
+    validate_on_lost,
+    validate_prefix,
+    validate_reentrant,
+    validate_seconds,
+    validate_stable_name,
+    validate_ttl,
+    validate_wait_timeout,
+)
 from ._recipes.adoption import AdoptionPolicy
 from ._recipes.decorators import ResultNameTemplate, make_decorator
 from ._recipes.election import Election
@@ -109,13 +117,13 @@ class LockClient:
         observer: Observer | None = None,
     ) -> None:
         self._factory = _make_backend_factory(redis)
-        self._prefix = tokens.validate_prefix(prefix)
-        self._ttl = clock.validate_ttl("ttl", ttl)
+        self._prefix = validate_prefix(prefix)
+        self._ttl = validate_ttl("ttl", ttl)
         self._wait_timeout = validate_wait_timeout(wait_timeout)
-        self._request_timeout = clock.validate_seconds(
+        self._request_timeout = validate_seconds(
             "request_timeout", request_timeout, minimum=0.001, maximum=clock.MAX_TTL_S
         )
-        self._label = None if label is None else tokens.validate_label(label)
+        self._label = None if label is None else validate_label(label)
         self._dispatcher = EventDispatcher(validate_observer(observer))
         self._runtime: ClientRuntime | None = None
         self._close_task: asyncio.Task[None] | None = None
@@ -264,7 +272,7 @@ class LockClient:
             hold_at_least=hold_at_least,
         )
         policy = REENTRANT_POLICY if validate_reentrant(reentrant) else EXCLUSIVE_POLICY
-        return Lock(self._get_runtime, tokens.validate_stable_name(name), options, policy)
+        return Lock(self._get_runtime, validate_stable_name(name), options, policy)
 
     def all(
         self,
@@ -431,9 +439,7 @@ class LockClient:
         if max_hold is not None:
             options = options._replace(max_hold=max_hold + options.ttl)
         options = options._replace(is_standby=True)
-        make_lock = functools.partial(
-            Lock, self._get_runtime, tokens.validate_stable_name(name), options
-        )
+        make_lock = functools.partial(Lock, self._get_runtime, validate_stable_name(name), options)
         validate_async_function(work, "run()", "the lease alone", 1)
         return JobRunner(make_lock, work, every=every, retry=retry, max_hold=max_hold).run()
 
@@ -484,7 +490,7 @@ class LockClient:
         group = PartitionGroup(
             self._get_runtime, name, self._resolve_options(ttl=ttl, wait_timeout=wait_timeout)
         )
-        refresh, retry = clock.validate_ttl("refresh", refresh), validate_retry(retry)
+        refresh, retry = validate_ttl("refresh", refresh), validate_retry(retry)
         if names is None and serve is None:
             return Partitioner(group, None)
         if names is None or serve is None:
@@ -615,14 +621,14 @@ class LockClient:
         result, and storing it is retried until the lease expires or the client is closed.
         """
         self._require_feature("once")
-        keep = clock.validate_seconds("keep", keep, minimum=0.1, maximum=clock.MAX_TTL_S)
+        keep = validate_seconds("keep", keep, minimum=0.1, maximum=clock.MAX_TTL_S)
         _, resolved_options = self._resolve_shared_arguments(
             "lock", "options are checked here", options
         )
 
         def make_lock(name: str) -> Lock:
             return Lock(
-                self._get_runtime, tokens.validate_stable_name(name), resolved_options, ONCE_POLICY
+                self._get_runtime, validate_stable_name(name), resolved_options, ONCE_POLICY
             )
 
         def validate(function: Callable[..., Any]) -> None:
@@ -697,7 +703,7 @@ class LockClient:
         unknown = options.keys() - SharedLockOptions.__annotations__.keys()
         if unknown:
             raise TypeError(f"got an unexpected keyword argument {min(unknown)!r}")
-        return tokens.validate_stable_name(name), self._resolve_options(**options)
+        return validate_stable_name(name), self._resolve_options(**options)
 
     @property
     def _loop(self) -> asyncio.AbstractEventLoop | None:
@@ -715,11 +721,11 @@ class LockClient:
         hold_at_least: float | None = None,
     ) -> ResolvedOptions:
         """The options of a lock, checked; those of the client where none are given."""
-        ttl = self._ttl if ttl is None else clock.validate_ttl("ttl", ttl)
+        ttl = self._ttl if ttl is None else validate_ttl("ttl", ttl)
         if not isinstance(auto_extend, bool):
             raise TypeError(f"auto_extend must be True or False; got {auto_extend!r}")
         if max_hold is not None:
-            max_hold = clock.validate_seconds("max_hold (at least ttl)", max_hold, minimum=ttl)
+            max_hold = validate_seconds("max_hold (at least ttl)", max_hold, minimum=ttl)
         if retry is not None and not isinstance(retry, Backoff):
             raise TypeError(f"retry must be a Backoff or None; got {retry!r}")
         if hold_at_least is not None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import math
-import numbers
 import time
 from collections.abc import Callable
 from typing import Final, NamedTuple
@@ -113,36 +112,3 @@ def compute_due_step(now_s: float, delay_s: float) -> int:
 def compute_backoff(failures: int, *, initial_s: float, max_s: float) -> float:
     """Seconds before the try after *failures* (1 or more) in a row: doubling from *initial_s*."""
     return min(max_s, initial_s * 2.0 ** min(failures - 1, 30))
-
-
-def validate_seconds(
-    parameter: str, value: object, *, minimum: float, maximum: float = math.inf
-) -> float:
-    """*value* as a float if it is a real number within the bounds.
-
-    Raises:
-        TypeError: Not a real number (None, bool, str, Decimal and timedelta are not).
-        ValueError: NaN, or out of bounds.
-    """
-    requirement = f"a real number of seconds, at least {minimum:g}"
-    if maximum != math.inf:
-        requirement += f" and at most {maximum:g}"
-    if isinstance(value, bool) or not isinstance(value, numbers.Real):
-        raise TypeError(f"{parameter} must be {requirement}; got {value!r}")
-    number = to_float(value)
-    if not minimum <= number <= maximum:
-        raise ValueError(f"{parameter} must be {requirement}; got {value!r}")
-    return number
-
-
-def to_float(value: numbers.Real) -> float:
-    """*value*, NaN where no float can hold it."""
-    try:
-        return float(value)
-    except OverflowError:
-        return math.nan
-
-
-def validate_ttl(parameter: str, value: object) -> float:
-    """*value* if it is a ttl that a server can keep."""
-    return validate_seconds(parameter, value, minimum=MIN_TTL_S, maximum=MAX_TTL_S)

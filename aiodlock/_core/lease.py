@@ -15,6 +15,7 @@ from .errors import LockError, LostReason
 from .scope import LeaseScope
 from .state import LeaseState
 from .tokens import Ticket
+from .validation import validate_seconds, validate_ttl
 
 
 class Lease:
@@ -101,7 +102,7 @@ class Lease:
             RuntimeError: It was released.
             TypeError, ValueError: min_left is not what is allowed.
         """
-        self._controller.check(clock.validate_seconds("min_left", min_left, minimum=0))
+        self._controller.check(validate_seconds("min_left", min_left, minimum=0))
 
     # What talks to the server.
 
@@ -129,9 +130,7 @@ class Lease:
 
         Source: "Distributed Locks with Redis" (Redis documentation), on extending.
         """
-        return await self._controller.extend(
-            self.ttl if ttl is None else clock.validate_ttl("ttl", ttl)
-        )
+        return await self._controller.extend(self.ttl if ttl is None else validate_ttl("ttl", ttl))
 
     async def downgrade(self) -> None:
         """Go on as a reader: those who wait next, and only read, enter at once.
@@ -222,7 +221,7 @@ class Lease:
 
         Cancellation: nobody has the ticket, so the lease is released.
         """
-        controller, within = self._controller, clock.validate_ttl("within", within)
+        controller, within = self._controller, validate_ttl("within", within)
         if controller.access is not None or controller.lease_ref is not None:
             raise RuntimeError(
                 f"only the lease of a plain lock can be handed over; {controller.name!r} is reentrant, "

@@ -11,10 +11,11 @@ from . import tokens
 from .backend import NOT_A_LOCK, Acquisition, LockSnapshot, TransientError, make_wrong_type_error
 from .errors import LockTimeout
 from .lease import Lease, get_controller
-from .options import UNSET, ResolvedOptions, Unset, resolve_wait_timeout, validate_fencing_token
+from .options import UNSET, ResolvedOptions, Unset, resolve_wait_timeout
 from .policy import EXCLUSIVE_POLICY, LockPolicy
 from .runtime import ClientRuntime
 from .tasks import can_await, get_current_task_or_none
+from .validation import validate_fencing_token
 
 _T = TypeVar("_T")
 

@@ -1,4 +1,4 @@
-"""The options of a lock: their defaults, and the checks of what users give."""
+"""Lock options and their defaults."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import numbers
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple, TypedDict
 
-from . import clock
+from .validation import to_float, validate_wait_timeout
 
 
 class Unset(enum.Enum):
@@ -49,7 +49,7 @@ class Backoff:
             value = getattr(self, field)
             if isinstance(value, bool) or not isinstance(value, numbers.Real):
                 raise TypeError(f"Backoff's {field} must be a real number; got {value!r}")
-            if not math.isfinite(clock.to_float(value)):
+            if not math.isfinite(to_float(value)):
                 raise ValueError(f"Backoff's {field} must be finite; got {value!r}")
         if not self.initial > 0:
             raise ValueError(f"Backoff's initial must be more than 0 seconds; got {self.initial!r}")
@@ -104,44 +104,6 @@ class ResolvedOptions(NamedTuple):
     is_standby: bool = False  # To wait is what it is for: however long, whatever the server does.
 
 
-def validate_wait_timeout(wait_timeout: object) -> float | None:
-    """*wait_timeout* if it is one: seconds, at least 0, or None for ever."""
-    if wait_timeout is None:
-        return None
-    return clock.validate_seconds("wait_timeout (None: for ever)", wait_timeout, minimum=0)
-
-
 def resolve_wait_timeout(wait_timeout: float | Unset | None, default: float | None) -> float | None:
     """*wait_timeout* if it is one, *default* where none was given."""
     return default if wait_timeout is UNSET else validate_wait_timeout(wait_timeout)
-
-
-def validate_on_lost(on_lost: object) -> Literal["cancel", "raise"]:
-    """*on_lost* if it is one of the two."""
-    if on_lost == "cancel":
-        return "cancel"
-    if on_lost == "raise":
-        return "raise"
-    raise ValueError(f'on_lost must be "cancel" or "raise"; got {on_lost!r}')
-
-
-def validate_reentrant(reentrant: object) -> bool:
-    """*reentrant* if it is one of the two."""
-    if not isinstance(reentrant, bool):
-        raise TypeError(f"reentrant must be True or False; got {reentrant!r}")
-    return reentrant
-
-
-def validate_hold_at_least(hold_at_least: object, max_hold: float | None) -> float | None:
-    """*hold_at_least* if a lease of at most *max_hold* can keep it."""
-    if hold_at_least is None:
-        return None
-    maximum = clock.MAX_TTL_S if max_hold is None else max_hold
-    parameter = "hold_at_least" if max_hold is None else "hold_at_least (at most max_hold)"
-    return clock.validate_seconds(parameter, hold_at_least, minimum=0.001, maximum=maximum)
-
-
-def validate_fencing_token(fencing_token: object) -> None:
-    """Return if it is one, or None."""
-    if fencing_token is not None and type(fencing_token) is not int:
-        raise TypeError(f"fencing_token must be an int or None; got {fencing_token!r}")

@@ -13,11 +13,10 @@ import struct
 from collections.abc import Iterator
 from typing import Final, Literal, NamedTuple
 
-_MAX_NAME_BYTES: Final = 512
-_MAX_PREFIX_BYTES: Final = 128
+from .validation import validate_name
+
 # Of a value that another library wrote, so many characters are shown.
 _MAX_FOREIGN_VALUE_CHARS: Final = 128
-_LABEL_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _VALUE_PATTERN: Final = re.compile(
     r"([A-Za-z0-9._-]{1,64}:[0-9a-f]{32}):([0-9]{1,20}(?:[rw]|s[0-9]{1,10})?)/([0-9]{1,20})"
 )
@@ -126,66 +125,11 @@ def describe_holder(text: str) -> str:
     return f"{escaped}..." if len(text) > _MAX_FOREIGN_VALUE_CHARS else escaped
 
 
-def validate_name(name: object) -> str:
-    """*name* if it may be locked."""
-    requirement = f"a lock's name must be a non-empty str of at most {_MAX_NAME_BYTES} UTF-8 bytes"
-    if not isinstance(name, str):
-        raise TypeError(f"{requirement}; got {name!r}")
-    if not 0 < _count_utf8_bytes(name, requirement) <= _MAX_NAME_BYTES:
-        raise ValueError(f"{requirement}; got {name[:40]!r} with {len(name.encode())} bytes")
-    return name
-
-
-def validate_stable_name(name: object) -> str:
-    """*name* if it may be locked, and can be the same in every process."""
-    name = validate_name(name)
-    if has_memory_address(name):
-        raise ValueError(
-            "a lock's name must be the same in every process, but this one shows an object by its "
-            f"place in memory: {name[:80]!r}; name what identifies the object, such as its id"
-        )
-    return name
-
-
-def has_memory_address(text: str) -> bool:
-    """Whether it has an object in it that shows itself as `<Order object at 0x7f...>`."""
-    return " at 0x" in text and "<" in text.partition(" at 0x")[0]
-
-
-def validate_prefix(prefix: object) -> str:
-    """*prefix* if keys may begin with it."""
-    requirement = (
-        f"prefix must be a str of at most {_MAX_PREFIX_BYTES} UTF-8 bytes without {{ and }}"
-    )
-    if not isinstance(prefix, str):
-        raise TypeError(f"{requirement}; got {prefix!r}")
-    if "{" in prefix or "}" in prefix or _count_utf8_bytes(prefix, requirement) > _MAX_PREFIX_BYTES:
-        raise ValueError(f"{requirement}; got {prefix[:40]!r}")
-    return prefix
-
-
-def validate_label(label: object) -> str:
-    """*label* if holders may be shown by it."""
-    requirement = "label must be a str of 1 to 64 characters out of A-Z, a-z, 0-9, '.', '_' and '-'"
-    if not isinstance(label, str):
-        raise TypeError(f"{requirement}; got {label!r}")
-    if not _LABEL_PATTERN.fullmatch(label):
-        raise ValueError(f"{requirement}; got {label[:80]!r}")
-    return label
-
-
 def make_default_label(hostname: str, pid: int) -> str:
     """A label for clients that were given none: where to look for the holder."""
     allowed_chars = string.ascii_letters + string.digits + "._-"
     host = "".join(c if c in allowed_chars else "-" for c in hostname)[:48]
     return f"{host or 'host'}-{pid}"
-
-
-def _count_utf8_bytes(text: str, requirement: str) -> int:
-    try:
-        return len(text.encode())
-    except UnicodeEncodeError:
-        raise ValueError(f"{requirement}; got {text[:40]!r}, which UTF-8 cannot hold") from None
 
 
 class Ticket(NamedTuple):

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 
-from .._core import tokens
+from .._core.validation import has_memory_address, validate_name
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -51,7 +51,7 @@ class NameTemplate:
         self._text = text
         self._signature = get_signature(function)
         if not self._validate_fields(text):
-            tokens.validate_name(text.format())
+            validate_name(text.format())
         self._parts = list(_FORMATTER.parse(text))
 
     def render(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
@@ -70,7 +70,7 @@ class NameTemplate:
                 converted = _FORMATTER.convert_field(value, conversion)
                 text = format(converted, (spec or "").format_map(bound.arguments))
                 name += self._render_field(index, value, text)
-        if tokens.has_memory_address(name) or "{" in name:  # as a set shows itself
+        if has_memory_address(name) or "{" in name:  # as a set shows itself
             self._reject_unstable_fields(name, bound.arguments)
         return name
 
@@ -88,7 +88,7 @@ class NameTemplate:
                     f"template {self._text!r}: {{{field}}} is a set, which has another order in "
                     "each process, so that each would lock another name; give a sorted list"
                 )
-            if not isinstance(value, str) and tokens.has_memory_address(f"{value} {value!r}"):
+            if not isinstance(value, str) and has_memory_address(f"{value} {value!r}"):
                 raise TypeError(
                     f"template {self._text!r}: {{{field}}} shows an object by its place in memory, "
                     f"so that each process would lock another name, here {name[:80]!r}; "

@@ -28,6 +28,7 @@ from .._core.lock import Lock
 from .._core.options import Backoff
 from .._core.policy import LockPolicy
 from .._core.tasks import wait_shielded
+from .._core.validation import validate_seconds
 from .decorators import get_signature
 from .standby import COOLDOWN_TOLERANCE_S, AccessBackoff, CooldownLimiter, StandbyPolicy
 
@@ -62,7 +63,7 @@ class JobRunner:
         self._work = work
         if every is not None:
             parameter = "every (None: the work goes on until it returns)"
-            every = clock.validate_seconds(parameter, every, minimum=0.1, maximum=clock.MAX_TTL_S)
+            every = validate_seconds(parameter, every, minimum=0.1, maximum=clock.MAX_TTL_S)
         self._every = every
         self._retry = validate_retry(retry)
         self._max_hold = max_hold

@@ -20,9 +20,9 @@ from fastapi.responses import JSONResponse
 from fastapi.websockets import WebSocketState
 
 from .._client import LockClient
-from .._core import tokens
 from .._core.errors import LeaseLostError, LockError, LockTimeout, ServerUnreachable
 from .._core.lease import Lease
+from .._core.validation import validate_stable_name
 from ..fencing import StaleFenceError
 from ._name_template import PathNameTemplate, make_validation_error
 
@@ -176,7 +176,7 @@ def _make_lease_dependency(
         if client is None:
             raise RuntimeError("call aiodlock.fastapi.install(app, locks) for this app first")
         try:
-            tokens.validate_stable_name(_name)
+            validate_stable_name(_name)
         except ValueError as error:
             problem = {"type": "value_error", "loc": ("lock",), "msg": str(error), "input": _name}
             raise make_validation_error(_connection, [problem]) from error

@@ -15,7 +15,7 @@ from fastapi.requests import HTTPConnection
 from pydantic import TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
 
-from .._core import tokens
+from .._core.validation import validate_name
 from .._recipes.decorators import NameTemplate, get_signature
 
 
@@ -24,7 +24,7 @@ class PathNameTemplate:
 
     def __init__(self, text: str) -> None:
         fields = [name for _, name, _, _ in string.Formatter().parse(text) if name is not None]
-        self._text = tokens.validate_name(text)
+        self._text = validate_name(text)
         self._fields = sorted({name.partition(".")[0] for name in fields})
         self._template = NameTemplate(
             text, _make_stub_function(filter(str.isidentifier, self._fields))

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from aiodlock import LockError
-from aiodlock._core import tokens
+from aiodlock._core.validation import has_memory_address
 
 _MAX_NAME_BYTES: Final = 512
 _MAX_FENCING_TOKEN: Final = 2**63 - 1  # what a BIGINT holds
@@ -70,7 +70,7 @@ def validate_name(name: str, parameter: str = "name") -> str:
         raise TypeError(f"{parameter} must be a str; got {name!r}")
     if not 0 < len(name.encode("utf-8", "surrogatepass")) <= _MAX_NAME_BYTES:
         raise ValueError(f"{parameter} must be 1 to {_MAX_NAME_BYTES} UTF-8 bytes; got {name!r}")
-    if tokens.has_memory_address(name):
+    if has_memory_address(name):
         raise ValueError(f"{parameter} must be the same in every process; got {name[:80]!r}")
     return name
 

@@ -16,12 +16,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from typing import Any, Final, NoReturn
 
 from aiodlock import LockClient, LostReason
-from aiodlock._core import clock, tokens
+from aiodlock._core import clock
 from aiodlock._core.acquire import AcquireLoop, QueuedAcquireLoop
 from aiodlock._core.backend import Acquisition, Backend, BackendFactory, TransientError
 from aiodlock._core.controller import LeaseController
 from aiodlock._core.runtime import ClientRuntime
 from aiodlock._core.tasks import wait_shielded
+from aiodlock._core.validation import validate_name, validate_seconds
 
 _POLL_INTERVAL_S: Final = 0.002
 
@@ -40,8 +41,8 @@ async def lose_lease(locks: LockClient, name: str, *, wait_timeout: float = 2.0)
         TimeoutError: The client had no such lease in that time.
         TypeError, ValueError: An argument is not what is allowed.
     """
-    runtime, name = _get_runtime(locks), tokens.validate_name(name)
-    deadline = clock.now() + clock.validate_seconds("wait_timeout", wait_timeout, minimum=0)
+    runtime, name = _get_runtime(locks), validate_name(name)
+    deadline = clock.now() + validate_seconds("wait_timeout", wait_timeout, minimum=0)
     while not (
         controllers := [
             controller for controller in _list_held_controllers(runtime) if controller.name == name
@@ -75,7 +76,7 @@ async def paused(locks: LockClient, *, cancel_after: float = 0.5) -> AsyncIterat
         TypeError, ValueError: An argument is not what is allowed.
     """
     runtime = _get_runtime(locks)
-    cancel_after = clock.validate_seconds("cancel_after", cancel_after, minimum=0)
+    cancel_after = validate_seconds("cancel_after", cancel_after, minimum=0)
     controllers, release = _list_held_controllers(runtime), runtime.backend.release
     other_client = LockClient(
         _BorrowedFactory(locks._factory),  # type: ignore[arg-type]
@@ -111,7 +112,7 @@ async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIt
         RuntimeError: The client is paused, or its server is away already.
         TypeError, ValueError: An argument is not what is allowed.
     """
-    runtime, seconds = _get_runtime(locks), clock.validate_seconds("seconds", seconds, minimum=0)
+    runtime, seconds = _get_runtime(locks), validate_seconds("seconds", seconds, minimum=0)
     controllers, release = _list_held_controllers(runtime), runtime.backend.release
     with _simulate_outage(runtime, "outage simulated by server_unreachable()"):
         lost = [

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from ..._core import tokens
 from ..._core.backend import Acquisition, HolderRecord, LockSnapshot
 from ..._core.lock import Lock
 from ..._core.options import ResolvedOptions
 from ..._core.runtime import ClientRuntime
+from ..._core.validation import validate_name, validate_stable_name
 from ..shared_lock import READ_POLICY, SharedLockPolicy
 
 # Added to the number in a member's owner token, for `aiodlock ls`; those of readers are smaller.
@@ -24,7 +24,7 @@ class PartitionGroup:
     ) -> None:
         self._get_runtime = get_runtime
         self._options = options
-        self.name = tokens.validate_stable_name(name)
+        self.name = validate_stable_name(name)
         self.join_lock = Lock(get_runtime, name, options, _MEMBERSHIP_POLICY)
         standby_options = options._replace(wait_timeout=None, is_standby=True)
         self.rejoin_lock = Lock(get_runtime, name, standby_options, _MEMBERSHIP_POLICY)
@@ -41,7 +41,7 @@ class PartitionGroup:
 
     def make_item_lock(self, name: str) -> Lock:
         """That of one of its names."""
-        lock_name = tokens.validate_stable_name(":".join((self.name, tokens.validate_name(name))))
+        lock_name = validate_stable_name(":".join((self.name, validate_name(name))))
         return Lock(self._get_runtime, lock_name, self._options)
 
     def make_item_locks(self, items: object) -> dict[str, Lock]:

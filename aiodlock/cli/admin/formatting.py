@@ -15,6 +15,7 @@ from typing import Any, Final, TypedDict
 from aiodlock._core import tokens
 from aiodlock._core.backend import HolderRecord, LockSnapshot
 from aiodlock._core.tokens import Access, is_ticket
+from aiodlock._core.validation import validate_name
 from aiodlock._recipes.partition.group import compute_quota, is_member, list_members_by_age
 from aiodlock.cli.options import CommandError, ExitCode
 from aiodlock.cli.terminal import TableCell, escape_control_chars, format_duration, format_table
@@ -116,7 +117,7 @@ def require_valid_name(name: str) -> None:
         CommandError: It may not.
     """
     try:
-        tokens.validate_name(name)
+        validate_name(name)
     except ValueError as error:
         raise CommandError(str(error), ExitCode.USAGE) from None
 

@@ -22,8 +22,8 @@ from aiodlock import LockClient, LockError, QuorumError, ServerUnreachable
 from aiodlock._backends import is_redis_url
 from aiodlock._backends.redis.connection.protocol import decode_text, translate_error
 from aiodlock._backends.redis.keys import build_keys
-from aiodlock._core import tokens
 from aiodlock._core.backend import NoMajorityError, SupportsDiagnostics, TransientError
+from aiodlock._core.validation import validate_name
 from aiodlock.cli.admin.formatting import LockReport, PartitionAssignment, build_assignments
 from aiodlock.cli.cluster import REQUEST_TIMEOUT_S, detect_cluster
 from aiodlock.cli.options import build_client, get_backend, get_urls, redact_url, to_command_error
@@ -173,7 +173,7 @@ def parse_lock_name(key: str, prefix: str) -> str | None:
     name = re.sub("%(7B|7D|25)", lambda escape: chr(int(escape[1], 16)), escaped)
     try:
         # The way back decides: `{a}b}` and `{100%}` are keys of no name.
-        return name if build_keys(prefix, tokens.validate_name(name)).lock == lock_key else None
+        return name if build_keys(prefix, validate_name(name)).lock == lock_key else None
     except ValueError:
         return None
 

@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, Final
 
 from aiodlock import LockClient, LockError, NotAllowedError
 from aiodlock._backends import is_redis_url
-from aiodlock._core import clock, tokens
+from aiodlock._core import clock
 from aiodlock._core.backend import TransientError
 from aiodlock._core.clock import MAX_TTL_S, MIN_TTL_S
+from aiodlock._core.validation import validate_prefix
 from aiodlock.cli import options
 from aiodlock.cli.doctor.catalog import FINDING_KINDS, Finding
 from aiodlock.cli.doctor.checks import classify_latency
@@ -66,7 +67,7 @@ def _run(args: argparse.Namespace) -> int:
     options.configure_logging(args)
     urls = options.get_urls(args)
     try:
-        config = DiagnosticsConfig(args.ttl, tokens.validate_prefix(args.prefix))
+        config = DiagnosticsConfig(args.ttl, validate_prefix(args.prefix))
     except ValueError as error:
         raise options.CommandError(str(error), options.ExitCode.USAGE) from None
     results, code = asyncio.run(run_diagnostics(urls, config))

@@ -1,0 +1,140 @@
+"""Checks for the arguments that users pass to the public API."""
+
+from __future__ import annotations
+
+import math
+import numbers
+import re
+from typing import Final, Literal
+
+from . import clock
+
+_MAX_NAME_BYTES: Final = 512
+_MAX_PREFIX_BYTES: Final = 128
+_LABEL_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
+
+
+def validate_name(name: object) -> str:
+    """Return `name` if it is a valid lock name."""
+    requirement = f"a lock's name must be a non-empty str of at most {_MAX_NAME_BYTES} UTF-8 bytes"
+    if not isinstance(name, str):
+        raise TypeError(f"{requirement}; got {name!r}")
+    if not 0 < _count_utf8_bytes(name, requirement) <= _MAX_NAME_BYTES:
+        raise ValueError(f"{requirement}; got {name[:40]!r} with {len(name.encode())} bytes")
+    return name
+
+
+def validate_stable_name(name: object) -> str:
+    """Return `name` if it is a valid lock name that contains no memory address."""
+    name = validate_name(name)
+    if has_memory_address(name):
+        raise ValueError(
+            "a lock's name must be the same in every process, but this one shows an object by its "
+            f"place in memory: {name[:80]!r}; name what identifies the object, such as its id"
+        )
+    return name
+
+
+def has_memory_address(text: str) -> bool:
+    """Return whether `text` contains a default repr, such as `<Order object at 0x7f...>`."""
+    return " at 0x" in text and "<" in text.partition(" at 0x")[0]
+
+
+def validate_prefix(prefix: object) -> str:
+    """Return `prefix` if it is a valid key prefix."""
+    requirement = (
+        f"prefix must be a str of at most {_MAX_PREFIX_BYTES} UTF-8 bytes without {{ and }}"
+    )
+    if not isinstance(prefix, str):
+        raise TypeError(f"{requirement}; got {prefix!r}")
+    if "{" in prefix or "}" in prefix or _count_utf8_bytes(prefix, requirement) > _MAX_PREFIX_BYTES:
+        raise ValueError(f"{requirement}; got {prefix[:40]!r}")
+    return prefix
+
+
+def validate_label(label: object) -> str:
+    """Return `label` if it is a valid client label."""
+    requirement = "label must be a str of 1 to 64 characters out of A-Z, a-z, 0-9, '.', '_' and '-'"
+    if not isinstance(label, str):
+        raise TypeError(f"{requirement}; got {label!r}")
+    if not _LABEL_PATTERN.fullmatch(label):
+        raise ValueError(f"{requirement}; got {label[:80]!r}")
+    return label
+
+
+def _count_utf8_bytes(text: str, requirement: str) -> int:
+    try:
+        return len(text.encode())
+    except UnicodeEncodeError:
+        raise ValueError(f"{requirement}; got {text[:40]!r}, which UTF-8 cannot hold") from None
+
+
+def validate_seconds(
+    parameter: str, value: object, *, minimum: float, maximum: float = math.inf
+) -> float:
+    """Return `value` as a float if it is a real number within the inclusive bounds.
+
+    Raises:
+        TypeError: `value` is not a real number. This includes bool, Decimal and timedelta.
+        ValueError: `value` is NaN or out of bounds.
+    """
+    requirement = f"a real number of seconds, at least {minimum:g}"
+    if maximum != math.inf:
+        requirement += f" and at most {maximum:g}"
+    if isinstance(value, bool) or not isinstance(value, numbers.Real):
+        raise TypeError(f"{parameter} must be {requirement}; got {value!r}")
+    number = to_float(value)
+    if not minimum <= number <= maximum:
+        raise ValueError(f"{parameter} must be {requirement}; got {value!r}")
+    return number
+
+
+def to_float(value: numbers.Real) -> float:
+    """Convert `value` to a float, or return NaN if it is too large."""
+    try:
+        return float(value)
+    except OverflowError:
+        return math.nan
+
+
+def validate_ttl(parameter: str, value: object) -> float:
+    """Return `value` in seconds if it is within the TTL range that backends support."""
+    return validate_seconds(parameter, value, minimum=clock.MIN_TTL_S, maximum=clock.MAX_TTL_S)
+
+
+def validate_wait_timeout(wait_timeout: object) -> float | None:
+    """Return `wait_timeout` in seconds, or None to wait indefinitely."""
+    if wait_timeout is None:
+        return None
+    return validate_seconds("wait_timeout (None: for ever)", wait_timeout, minimum=0)
+
+
+def validate_on_lost(on_lost: object) -> Literal["cancel", "raise"]:
+    """Return `on_lost` if it is "cancel" or "raise"."""
+    if on_lost == "cancel":
+        return "cancel"
+    if on_lost == "raise":
+        return "raise"
+    raise ValueError(f'on_lost must be "cancel" or "raise"; got {on_lost!r}')
+
+
+def validate_reentrant(reentrant: object) -> bool:
+    """Return `reentrant` if it is a bool."""
+    if not isinstance(reentrant, bool):
+        raise TypeError(f"reentrant must be True or False; got {reentrant!r}")
+    return reentrant
+
+
+def validate_hold_at_least(hold_at_least: object, max_hold: float | None) -> float | None:
+    """Return `hold_at_least` in seconds if it does not exceed `max_hold`."""
+    if hold_at_least is None:
+        return None
+    maximum = clock.MAX_TTL_S if max_hold is None else max_hold
+    parameter = "hold_at_least" if max_hold is None else "hold_at_least (at most max_hold)"
+    return validate_seconds(parameter, hold_at_least, minimum=0.001, maximum=maximum)
+
+
+def validate_fencing_token(fencing_token: object) -> None:
+    """Raise TypeError unless `fencing_token` is an int or None."""
+    if fencing_token is not None and type(fencing_token) is not int:
+        raise TypeError(f"fencing_token must be an int or None; got {fencing_token!r}")
