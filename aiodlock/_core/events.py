@@ -19,7 +19,7 @@ from .tasks import get_running_loop_or_none
 from .tokens import Access
 
 LockKind = Literal["lock", "reader", "writer", "semaphore"]
-Outcome = Literal["timeout", "unreachable", "cancelled", "closed", "kept", "error"]
+Outcome = Literal["timeout", "unreachable", "cancelled", "closed", "cached", "error"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class NotAcquiredEvent(LockEvent):
     Args:
         outcome: "timeout": held by another until then (also where `try_acquire` returns None).
             "unreachable": no usable answer. "cancelled": so was the caller. "closed": so was the
-            client. "kept": `once` found a result, and needs no lock. "error": anything else.
+            client. "cached": `once` found a result, and needs no lock. "error": anything else.
         error: What came out of the acquisition.
     """
 
@@ -288,7 +288,7 @@ def _classify_outcome(error: BaseException, *, is_closing: bool) -> Outcome:
     if isinstance(error, asyncio.CancelledError | GeneratorExit):
         return "cancelled"
     if isinstance(error, CachedResultFound):
-        return "kept"
+        return "cached"
     return "closed" if is_closing else "error"
 
 

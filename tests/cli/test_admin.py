@@ -295,7 +295,7 @@ async def test_show_of_a_free_or_kept_name_says_why(cli: CliRunner, locks: LockC
         pass
     assert "released" in (await cli("show", "tick")).out
     found = (await cli("show", "tick", "--json")).json
-    assert (found["kind"], found["fencing_token"]) == ("kept", lease.fencing_token)
+    assert (found["kind"], found["fencing_token"]) == ("cooldown", lease.fencing_token)
     assert (await cli("break", "tick", "--yes")).code == 0  # So a job may run once more.
     assert not (await locks.lock("tick").inspect()).held
 

@@ -26,7 +26,7 @@ async def test_ls_tells_how_many_hold_a_name(cli: CliRunner, locks: LockClient) 
     kinds = ["2 readers", "2 of 3 permits", "writer"]
     assert [kind in line for kind, line in zip(kinds, lines, strict=True)] == [True] * 3
     assert [each["kind"] for each in (doc, many, writer)] == ["readers", "semaphore", "writer"]
-    assert (doc["inside"], many["inside"], many["permits"]) == (2, 2, 3)
+    assert (doc["holder_count"], many["holder_count"], many["permits"]) == (2, 2, 3)
     assert all("and 1 more" in line for line in lines[:2])
 
 

@@ -149,7 +149,7 @@ async def test_operator_of_a_quorum_sees_past_dead_nodes(
     assert "1795992912345678" in listed.out
     assert f"127.0.0.1:{nodes.servers[2].port} does not answer" in listed.err
     assert shown.json["held"] is True
-    assert [node["trouble"] is None for node in shown.json["nodes"]] == [True, True, False]
+    assert [node["error"] is None for node in shown.json["nodes"]] == [True, True, False]
 
 
 async def test_operator_of_an_undecided_quorum_is_told(

@@ -246,7 +246,7 @@ async def test_observer_hears_who_ran_and_who_did_not(make_client: MakeClient) -
     work = runs.of(make_client(observer=Ends()))
     await work()
     await work()
-    assert Ends.heard == ["released", "kept"]
+    assert Ends.heard == ["released", "cached"]
 
 
 def test_arguments_are_checked() -> None:

@@ -90,7 +90,7 @@ class LockReport:
                 return "foreign"
             if is_ticket(first.value):
                 return "ticket"
-            return "kept" if _is_cooldown(first) else _KIND_BY_ACCESS[first.access]
+            return "cooldown" if _is_cooldown(first) else _KIND_BY_ACCESS[first.access]
         if self.snapshot.guard_pids:
             return "guarded"
         for waiter in self.snapshot.queue:
@@ -236,7 +236,7 @@ def report_to_json(report: LockReport) -> dict[str, Any]:
         "ttl_left": first.get("ttl_left"),
         "fencing_token": first.get("fencing_token"),
         "holders": [_holder_to_json(record) for record in snapshot.holders],
-        "inside": snapshot.holder_count,
+        "holder_count": snapshot.holder_count,
         "permits": report.permits,
         "waiters": snapshot.waiters,
         "longest_wait": report.longest_wait,
@@ -259,7 +259,7 @@ def full_report_to_json(report: LockReport) -> dict[str, Any]:
     nodes = [
         {
             "node": node,
-            "trouble": str(vote) if isinstance(vote, Exception) else None,
+            "error": str(vote) if isinstance(vote, Exception) else None,
             "holders": []
             if isinstance(vote, Exception)
             else [_holder_to_json(record) for record in vote.holders],

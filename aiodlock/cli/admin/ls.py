@@ -184,20 +184,20 @@ def _open_display(args: argparse.Namespace) -> Iterator[Callable[[LockListing, s
     console = Console()
     live = Live(console=console, screen=True, auto_refresh=False)
 
-    def append(listing: LockListing, trouble: str) -> None:
+    def append(listing: LockListing, error_text: str) -> None:
         if args.json:
-            print_json(_listing_to_json(listing, args) | {"trouble": trouble or None}, indent=None)
+            print_json(_listing_to_json(listing, args) | {"error": error_text or None}, indent=None)
         else:
             print(
-                *_heading(listing, trouble, args),
+                *_heading(listing, error_text, args),
                 *_format_listing(listing),
                 "",
                 sep="\n",
                 flush=True,
             )
 
-    def redraw(listing: LockListing, trouble: str) -> None:
-        lines = _fit_to_screen(_heading(listing, trouble, args), listing, console.size)
+    def redraw(listing: LockListing, error_text: str) -> None:
+        lines = _fit_to_screen(_heading(listing, error_text, args), listing, console.size)
         live.update(Text("\n".join(lines), no_wrap=True, overflow="ellipsis"), refresh=True)
 
     # With FORCE_COLOR set, rich considers even a pipe interactive.
@@ -232,11 +232,11 @@ def _format_listing(
     return format_assignments(listing.assignments[:max_rows], columns) + lock_lines
 
 
-def _heading(listing: LockListing, trouble: str, args: argparse.Namespace) -> list[str]:
+def _heading(listing: LockListing, error_text: str, args: argparse.Namespace) -> list[str]:
     servers = ", ".join(map(redact_url, get_urls(args)))
     title = f"{time.strftime('%H:%M:%S')}  {servers}  {escape_control_chars(args.prefix + args.pattern)}"
-    if trouble:
-        return [title, f"no answer now; what follows is old: {escape_control_chars(trouble)}"]
+    if error_text:
+        return [title, f"no answer now; what follows is old: {escape_control_chars(error_text)}"]
     return [title, *_format_notes(listing, args)]
 
 
