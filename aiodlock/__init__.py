@@ -1,10 +1,6 @@
 """Distributed locks for asyncio, on Redis, Valkey, PostgreSQL, etcd and ZooKeeper.
 
-To read the code, follow a name down: `_client` makes a lock (`_core/lock`), whose acquisition
-(`_core/session`) waits (`_core/waiting`) until the store (`_backends/redis/store`) grants it: by a
-call (`calls`) that is sent (`connection/caller`, `link`) to a script (`lua/acquire.lua`). Then
-back up: a `LeaseController` stands behind the lease (`_core/hold`, `lease`), which the watchdog (`watchdog`)
-extends until its block ends (`block`).
+Start with `LockClient`, which creates locks. Acquiring a lock returns a `Lease`.
 """
 
 from ._client import LockClient
@@ -18,17 +14,30 @@ from ._core.errors import (
     ServerUnreachable,
     WrongLockTypeError,
 )
-from ._core.events import JobFailedEvent, LockEvent, LostEvent, NotAcquiredEvent, Observer
+from ._core.events import (
+    JobFailedEvent,
+    LockEvent,
+    LockKind,
+    LostEvent,
+    NotAcquiredEvent,
+    Observer,
+    Outcome,
+)
 from ._core.lease import Lease
-from ._core.lock import Lock, LockInfo, Vote
-from ._core.options import Backoff
+from ._core.lock import AcquireContextManager, Holder, Lock, LockInfo, Vote
+from ._core.options import UNSET, Backoff, LockOptions, Unset
+from ._core.state import LeaseState
+from ._core.tokens import Access
 from ._recipes.election import Election, Leader, Term
 from ._recipes.multi_lock import MultiLease, MultiLock
 from ._recipes.partition.partitioner import Partitioner
-from ._recipes.shared_lock import Holder, ReadLock, Semaphore, SharedInfo, WriteLock
+from ._recipes.shared_lock import ReadLock, Semaphore, WriteLock
 from ._recipes.threads import run_in_thread
 
 __all__ = [
+    "UNSET",
+    "Access",
+    "AcquireContextManager",
     "Backoff",
     "Election",
     "Holder",
@@ -36,11 +45,14 @@ __all__ = [
     "Leader",
     "Lease",
     "LeaseLostError",
+    "LeaseState",
     "Lock",
     "LockClient",
     "LockError",
     "LockEvent",
     "LockInfo",
+    "LockKind",
+    "LockOptions",
     "LockTimeout",
     "LostEvent",
     "LostReason",
@@ -49,13 +61,14 @@ __all__ = [
     "NotAcquiredEvent",
     "NotAllowedError",
     "Observer",
+    "Outcome",
     "Partitioner",
     "QuorumError",
     "ReadLock",
     "Semaphore",
     "ServerUnreachable",
-    "SharedInfo",
     "Term",
+    "Unset",
     "Vote",
     "WriteLock",
     "WrongLockTypeError",

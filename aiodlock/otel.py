@@ -13,6 +13,7 @@ except ModuleNotFoundError:
 from opentelemetry.metrics import Histogram, Meter, MeterProvider
 from opentelemetry.trace import Span, StatusCode, TracerProvider
 
+from ._core.errors import LOST_REASON_MESSAGES
 from ._core.events import JobFailedEvent, LockEvent, LostEvent, NotAcquiredEvent, Observer
 
 __all__ = ["OtelObserver"]
@@ -135,11 +136,11 @@ class OtelObserver(Observer):
         self._failures.add(1, self._metric_attributes(event, _ERROR_ATTRIBUTE, error_type))
 
     def lost(self, event: LostEvent) -> None:
-        reason = event.reason.name.lower()
+        reason = event.reason.value
         hold_span = self._hold_spans.pop(event.acquisition, None)
         if hold_span is not None:
             hold_span.set_attribute(_REASON_ATTRIBUTE, reason)
-            hold_span.set_status(StatusCode.ERROR, f"lost: {event.reason.value}")
+            hold_span.set_status(StatusCode.ERROR, f"lost: {LOST_REASON_MESSAGES[event.reason]}")
         _end_span(hold_span, "lost")
         self._hold_duration.record(
             event.held_for, self._metric_attributes(event, _OUTCOME_ATTRIBUTE, "lost")

@@ -36,7 +36,7 @@ from .backend import (
     SupportsHandOver,
     TransientError,
 )
-from .errors import LeaseLostError, LockError, LostReason, NotAllowedError
+from .errors import LOST_REASON_MESSAGES, LeaseLostError, LockError, LostReason, NotAllowedError
 from .events import AcquisitionTracker
 from .options import ResolvedOptions
 from .scope import LeaseScope
@@ -274,7 +274,7 @@ class LeaseController:
         if not self.state_machine.mark_lost(reason):
             return
         fields = {**self.log_fields, "lock_reason": reason.name}
-        _log.info("lost the lease of %r: %s", self.name, reason.value, extra=fields)
+        _log.info("lost the lease of %r: %s", self.name, LOST_REASON_MESSAGES[reason], extra=fields)
         self._notify_ended()
         if reason is not LostReason.CLOSED:
             self._context.stop_extending(self)

@@ -4,21 +4,34 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 
-class LostReason(enum.Enum):
-    """Why a lease stopped being ours before it was released."""
+class LostReason(enum.StrEnum):
+    """The reason a lease was lost. The values are stable strings, suitable for JSON and labels."""
 
-    EXPIRED = "its time was over and nothing extended it"
-    STOLEN = "something else stands in its key"
-    DELETED = "its key was deleted before its time was over"
-    UNREACHABLE = "its deadline passed while no server answered an extension"
-    LOOP_STALLED = "the event loop stood still until its deadline had passed"
-    MAX_HOLD = "it was held for max_hold seconds"
-    CLOSED = "its client was closed, or this is a forked child"
-    ADOPTED = "another has adopted it with the same ticket"
-    TOO_LITTLE_TIME = "held, but not for as long as check() asked"
+    EXPIRED = "expired"
+    STOLEN = "stolen"
+    DELETED = "deleted"
+    UNREACHABLE = "unreachable"
+    LOOP_STALLED = "loop_stalled"
+    MAX_HOLD = "max_hold"
+    CLOSED = "closed"
+    ADOPTED = "adopted"
+    TOO_LITTLE_TIME = "too_little_time"
+
+
+LOST_REASON_MESSAGES: Final = {
+    LostReason.EXPIRED: "its time was over and nothing extended it",
+    LostReason.STOLEN: "something else stands in its key",
+    LostReason.DELETED: "its key was deleted before its time was over",
+    LostReason.UNREACHABLE: "its deadline passed while no server answered an extension",
+    LostReason.LOOP_STALLED: "the event loop stood still until its deadline had passed",
+    LostReason.MAX_HOLD: "it was held for max_hold seconds",
+    LostReason.CLOSED: "its client was closed, or this is a forked child",
+    LostReason.ADOPTED: "another has adopted it with the same ticket",
+    LostReason.TOO_LITTLE_TIME: "held, but not for as long as check() asked",
+}
 
 
 class LockError(Exception):
@@ -115,6 +128,7 @@ class LeaseLostError(LockError):
     def __init__(self, *, name: str, fencing_token: int | None, reason: LostReason) -> None:
         state = "" if reason is LostReason.TOO_LITTLE_TIME else "lost: "
         token_text = "" if fencing_token is None else f" (fencing token {fencing_token})"
-        super().__init__(f"the lease of {name!r}{token_text} is {state}{reason.value}", name=name)
+        detail = LOST_REASON_MESSAGES[reason]
+        super().__init__(f"the lease of {name!r}{token_text} is {state}{detail}", name=name)
         self.fencing_token = fencing_token
         self.reason = reason

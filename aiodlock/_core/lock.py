@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
-from typing import Any, NamedTuple, TypeVar
+from dataclasses import dataclass
+from typing import Any, TypeVar
 
 from . import tokens
 from .backend import NOT_A_LOCK, Acquisition, LockSnapshot, TransientError, make_wrong_type_error
@@ -20,8 +21,16 @@ from .validation import validate_fencing_token
 _T = TypeVar("_T")
 
 
-class Vote(NamedTuple):
-    """What one node of a quorum said: who holds there, for how many seconds; or its `error`."""
+@dataclass(frozen=True, slots=True)
+class Vote:
+    """The state of a lock on one node of a quorum.
+
+    Args:
+        node: The node's address.
+        holder: The holder on this node, or None.
+        ttl_left: Seconds until the lock expires on this node, or None.
+        error: The error message if the node could not be queried, otherwise None.
+    """
 
     node: str
     holder: str | None
@@ -29,33 +38,45 @@ class Vote(NamedTuple):
     error: str | None
 
 
-class _LockInfoFields(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """One holder of a lock.
+
+    Args:
+        holder: `<label>:<client id>`, or the stored value if another library holds the lock.
+        ttl_left: Seconds until the lease expires. None if another library set no TTL.
+        fencing_token: None on a quorum without fencing, or if another library holds the lock.
+        access: "reading", "writing" or "permit". None for a plain lock.
+    """
+
+    holder: str
+    ttl_left: float | None
+    fencing_token: int | None
+    access: tokens.Access | None
+
+
+@dataclass(frozen=True, slots=True)
+class LockInfo:
+    """The state of a lock at the time of `inspect()`. On a quorum, the state of the majority.
+
+    Args:
+        held: Whether the lock has a holder.
+        holder: The first holder's `<label>:<client id>`, or the stored value if another library
+            holds the lock. None if the lock is free.
+        ttl_left: Seconds until the first holder's lease expires. None if there is no TTL.
+        fencing_token: The first holder's fencing token, if there is one.
+        waiters: The number of queued waiters.
+        votes: The state on each node of a quorum. Empty on other backends.
+        holders: At most 200 holders, earliest expiry first. A plain lock has at most one.
+    """
+
     held: bool
     holder: str | None
     ttl_left: float | None
     fencing_token: int | None
     waiters: int
-
-
-class LockInfo(_LockInfoFields):
-    """What stood under a name when the server was asked.
-
-    `holder` is `<label>:<client id>`, or the text in the key where another library wrote it;
-    `ttl_left` is in seconds, None without a TTL; `fencing_token` is None where nobody holds, or
-    another library does, or a quorum without fencing.
-
-    Over a quorum all of it is what a majority says, and `votes` is what each node says; elsewhere
-    there are no votes.
-    """
-
     votes: tuple[Vote, ...] = ()
-
-    def __repr__(self) -> str:
-        votes = "".join(f"\n  {vote}" for vote in self.votes)
-        return super().__repr__() + votes
-
-
-_InfoT = TypeVar("_InfoT", bound=LockInfo)
+    holders: tuple[Holder, ...] = ()
 
 
 class Lock:
@@ -134,18 +155,16 @@ class Lock:
             return None
 
     async def inspect(self) -> LockInfo:
-        """What stands under the name now.
+        """Return the lock's current holders and the number of waiters.
 
-        One script call (over a quorum to each node); changes nothing.
+        Makes one read-only request (on a quorum, one per node), so it is safe to cancel.
 
         Raises:
-            ServerUnreachable: No answer within `request_timeout`.
-            NotAllowedError, WrongLockTypeError: The server forbids it; not a lock.
-
-        Cancellation: changes nothing.
+            ServerUnreachable: The server did not respond within `request_timeout`.
+            NotAllowedError: The server denied a required command.
+            WrongLockTypeError: The key holds other data or a different type of lock.
         """
-        snapshot = await self._inspect()
-        return make_lock_info(LockInfo, snapshot)
+        return _make_lock_info(await self._inspect())
 
     async def break_lock(self, *, fencing_token: int | None = None) -> bool:
         """Take the lock from its holder, for the next waiter: for operators.
@@ -295,22 +314,33 @@ def pop_task_entry(
     if all(entry is entries[0] for entry in entries):
         return entries.pop()
     raise RuntimeError(
-        f"the lock {lock_name!r} was entered {len(entries)} times by other tasks: which one to leave is "
-        "unclear; use `async with lock.acquire()`, or a lock of its own for each task"
+        f"the lock {lock_name!r} was entered {len(entries)} times by other tasks: "
+        "which one to leave is unclear; "
+        "use `async with lock.acquire()`, or a lock of its own for each task"
     )
 
 
-def make_lock_info(info_class: type[_InfoT], snapshot: LockSnapshot) -> _InfoT:
-    """What the store found, for people."""
+def _make_lock_info(snapshot: LockSnapshot) -> LockInfo:
+    """Convert a snapshot to its public form, which omits the owner tokens."""
     holder, ttl_left, fencing_token = _describe_first_holder(snapshot)
-    info = info_class(bool(snapshot.holders), holder, ttl_left, fencing_token, snapshot.waiters)
-    info.votes = tuple(
+    votes = tuple(
         Vote(node, None, None, str(vote))
         if isinstance(vote, Exception)
         else Vote(node, *_describe_first_holder(vote)[:2], None)
         for node, vote in snapshot.votes.items()
     )
-    return info
+    holders = tuple(
+        Holder(
+            tokens.describe_holder(record.value),
+            record.ttl_left,
+            record.fencing_token,
+            record.access,
+        )
+        for record in snapshot.holders
+    )
+    return LockInfo(
+        bool(holders), holder, ttl_left, fencing_token, snapshot.waiters, votes, holders
+    )
 
 
 def _describe_first_holder(snapshot: LockSnapshot) -> tuple[str | None, float | None, int | None]:

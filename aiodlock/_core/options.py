@@ -12,7 +12,7 @@ from .validation import to_float, validate_wait_timeout
 
 
 class Unset(enum.Enum):
-    """Stands for "as the lock says", since None means "for ever"."""
+    """The type of `UNSET`, which selects the inherited default where None means no limit."""
 
     UNSET = "the default"
 

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import types
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from .._core.errors import LostReason
 from .._core.lease import Lease
 from .._core.lock import Lock
 
 
-class Leader(NamedTuple):
-    """Who led when the server was asked.
+@dataclass(frozen=True, slots=True)
+class Leader:
+    """The leader at the time of `Election.leader()`.
 
-    `holder` is `<label>:<client id>`; `number` is that of the term, None over a quorum without
-    fencing, and where another library holds the lock.
+    Args:
+        holder: The leader's `<label>:<client id>`.
+        number: The term number. None on a quorum without fencing, or if another library holds
+            the lock.
     """
 
     holder: str
@@ -72,6 +75,20 @@ class Term:
 
     def __init__(self, lease: Lease) -> None:
         self._lease = lease
+
+    @property
+    def name(self) -> str:
+        """The name of the election."""
+        return self._lease.name
+
+    @property
+    def fencing_token(self) -> int:
+        """The same value as `number`, so that a term can be passed to `fence.claim()`.
+
+        Raises:
+            RuntimeError: The client is a quorum without fencing.
+        """
+        return self._lease.fencing_token
 
     @property
     def number(self) -> int:

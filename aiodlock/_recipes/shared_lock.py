@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from .._core import tokens
 from .._core.backend import Acquisition
 from .._core.controller import LeaseController
-from .._core.lock import Lock, LockInfo, make_lock_info
+from .._core.lock import Lock
 from .._core.options import ResolvedOptions
 from .._core.policy import LockPolicy
 from .._core.runtime import ClientRuntime
@@ -16,32 +16,6 @@ from .._core.tasks import get_current_task_or_none
 from .._core.tokens import Access
 
 _MAX_PERMITS: Final = 1_000_000_000
-
-
-class Holder(NamedTuple):
-    """One of several holders: who, for how many seconds more, and to do what.
-
-    `access` is "reading", "writing" or "permit"; `fencing_token` is None over a quorum without
-    fencing.
-    """
-
-    holder: str
-    ttl_left: float
-    fencing_token: int | None
-    access: Access | None
-
-
-class SharedInfo(LockInfo):
-    """What stood under a name that several may hold, when the server was asked.
-
-    `holders` are those, at most 200, the first to end first; `holder`, `ttl_left` and
-    `fencing_token` are the first one's.
-    """
-
-    holders: tuple[Holder, ...] = ()
-
-    def __repr__(self) -> str:
-        return super().__repr__() + "".join(f"\n  {holder}" for holder in self.holders)
 
 
 # How a task is told that it would wait for itself: what it holds, what it asks for.
@@ -94,39 +68,7 @@ READ_POLICY: Final = SharedLockPolicy("r")
 WRITE_POLICY: Final = SharedLockPolicy("w")
 
 
-class SharedLock(Lock):
-    """A lock that several may hold."""
-
-    async def inspect(self) -> SharedInfo:
-        """Who holds, and how many wait.
-
-        One script call (over a quorum to each node); changes nothing.
-
-        Returns:
-            Holders of any kind: those that another client's reader, writer or semaphore let in.
-
-        Raises:
-            ServerUnreachable: No answer within `request_timeout`.
-            NotAllowedError: The server denied a required command.
-            WrongLockTypeError: The key holds an exclusive lock or other data.
-
-        Cancellation: changes nothing.
-        """
-        snapshot = await self._inspect()
-        info = make_lock_info(SharedInfo, snapshot)
-        info.holders = tuple(
-            Holder(
-                tokens.describe_holder(record.value),
-                record.ttl_left or 0.0,  # Each has an end.
-                record.fencing_token,
-                record.access,
-            )
-            for record in snapshot.holders
-        )
-        return info
-
-
-class ReadLock(SharedLock):
+class ReadLock(Lock):
     """Shares a name with other readers, never with a writer. Made by `LockClient.reader`.
 
     Readers and writers stand in one queue, so that neither keeps the other out for ever: who asks
@@ -134,14 +76,14 @@ class ReadLock(SharedLock):
     """
 
 
-class WriteLock(SharedLock):
+class WriteLock(Lock):
     """Has a name alone, among readers and writers. Made by `LockClient.writer`.
 
     `await lease.downgrade()` makes a reader of it. It is used as `Lock` is.
     """
 
 
-class Semaphore(SharedLock):
+class Semaphore(Lock):
     """At most *permits* hold the name at once. Made by `LockClient.semaphore`.
 
     Each lease is one permit, with its own ttl: a crashed holder's comes back when that is over. Who

@@ -112,8 +112,8 @@ def Locked(  # noqa: N802 - reads as FastAPI's own Depends does
         TypeError, ValueError: An argument is not what is allowed. A field that is no path
             parameter is a ValueError at the first request, when FastAPI first shows the route.
 
-    In a request: LockTimeout, ServerUnreachable, LeaseLostError, NotAllowedError, WrongLockTypeError;
-    RuntimeError without `install`, or when the client is closed.
+    In a request: LockTimeout, ServerUnreachable, LeaseLostError, NotAllowedError,
+    WrongLockTypeError; RuntimeError without `install`, or when the client is closed.
 
     Cancellation: the lock, or the place in the queue, is given back at once. FastAPI cancels
     nothing because a client has gone, except a response that is being streamed.

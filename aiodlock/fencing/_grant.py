@@ -13,7 +13,7 @@ _MAX_FENCING_TOKEN: Final = 2**63 - 1  # what a BIGINT holds
 
 
 class SupportsFencing(Protocol):
-    """A `Lease`, or a `Grant` that stands for one."""
+    """A lock name with a fencing token: a `Lease`, a `Term` or a `Grant`."""
 
     @property
     def name(self) -> str: ...

@@ -69,7 +69,7 @@ class RedisFence:
         with its own token as the stored one, an earlier call of the section has claimed.
 
         Args:
-            lease: A `Lease`, or a `Grant`.
+            lease: A `Lease`, a `Term` or a `Grant`.
 
         Raises:
             StaleFenceError: The stored token is as large, or larger.

@@ -111,7 +111,7 @@ class SqlFence:
 
         Args:
             connection: In a transaction, and not inside a savepoint that may be rolled back alone.
-            lease: A `Lease`, or a `Grant`.
+            lease: A `Lease`, a `Term` or a `Grant`.
 
         Raises:
             StaleFenceError: The stored token is as large, or larger. Let it leave the transaction's

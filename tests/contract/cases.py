@@ -28,6 +28,7 @@ import pytest
 
 from aiodlock import (
     Backoff,
+    Holder,
     Lease,
     LeaseLostError,
     Lock,
@@ -256,7 +257,8 @@ async def a_lock_of_another_library_is_respected(harness: BackendHarness) -> Non
     await harness.set_value("a", "another's")
     assert await locks.lock("a").try_acquire() is None
     info = await locks.lock("a").inspect()
-    assert info == LockInfo(True, "another's", info.ttl_left, None, 0)
+    holders = (Holder("another's", info.ttl_left, None, None),)
+    assert info == LockInfo(True, "another's", info.ttl_left, None, 0, info.votes, holders)
     with poll_interval(0.05):  # Another library's release sends no notification.
         waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
         await wait_until(lambda: has_waiters(locks, 1))
@@ -767,11 +769,15 @@ async def fencing_tokens_grow_with_every_grant(harness: BackendHarness) -> None:
 async def what_stands_is_told(harness: BackendHarness) -> None:
     """`inspect` names the holder of a lock, and nobody of a free one."""
     client, other_client = await new_client_pair(harness)
-    assert await other_client.lock("a").inspect() == LockInfo(False, None, None, None, 0)
+    info = await other_client.lock("a").inspect()
+    assert info == LockInfo(False, None, None, None, 0, info.votes)
     async with client.lock("a", ttl=30).acquire(wait_timeout=5) as lease:
         info = await other_client.lock("a").inspect()
         holder = lease.holder
-        assert info == LockInfo(True, holder, info.ttl_left, lease.fencing_token, 0)
+        holders = (Holder(holder, info.ttl_left, lease.fencing_token, None),)
+        assert info == LockInfo(
+            True, holder, info.ttl_left, lease.fencing_token, 0, info.votes, holders
+        )
         assert info.ttl_left is not None
         assert 20 < lease.remaining < info.ttl_left <= 30
 

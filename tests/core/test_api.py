@@ -9,6 +9,7 @@ import dataclasses
 import functools
 import gc
 import inspect
+import json
 import math
 import pickle
 import pkgutil
@@ -32,23 +33,26 @@ from redis.asyncio import Redis
 from aiodlock import (
     Backoff,
     Election,
+    Holder,
+    Leader,
     Lease,
     LeaseLostError,
     Lock,
     LockClient,
     LockError,
     LockInfo,
+    LockOptions,
     LockTimeout,
     LostReason,
     MultiLease,
     NotAllowedError,
     ServerUnreachable,
     Term,
+    Vote,
     WrongLockTypeError,
 )
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.support.internals import LockOptions
 from tests.support.polling import wait_until
 from tests.support.processes.base import ROOT, run_python
 from tests.support.proxy import ChaosProxy
@@ -165,7 +169,9 @@ def test_values_that_users_match_on_or_unpack_are_those_of_the_design() -> None:
         *("EXPIRED", "STOLEN", "DELETED", "UNREACHABLE", "LOOP_STALLED"),
         *("MAX_HOLD", "CLOSED", "ADOPTED", "TOO_LITTLE_TIME"),
     ]
-    assert LockInfo._fields == ("held", "holder", "ttl_left", "fencing_token", "waiters")
+    assert json.loads(json.dumps(list(LostReason))) == [
+        reason.name.lower() for reason in LostReason
+    ]
     assert Backoff() == Backoff(initial=0.05, factor=2, maximum=1.0, jitter=0.5)
     with pytest.raises(dataclasses.FrozenInstanceError):
         Backoff().initial = 1.0  # type: ignore[misc]
@@ -186,6 +192,25 @@ def test_error_that_crosses_a_process_border_keeps_what_it_says(error: LockError
     """Process pools and task queues pickle exceptions; one that cannot be is worse than lost."""
     copy = pickle.loads(pickle.dumps(error))
     assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
+
+
+@pytest.mark.parametrize("reason", LostReason)
+def test_lease_lost_error_explains_the_reason_in_words(reason: LostReason) -> None:
+    message = str(LeaseLostError(name="n", fencing_token=7, reason=reason))
+    assert message.startswith("the lease of 'n' (fencing token 7) is ")
+    assert not message.endswith(f" {reason}")
+
+
+def test_lock_info_compares_and_copies_votes_and_holders() -> None:
+    vote, holder = Vote("node", "h", 1.0, None), Holder("h", 1.0, 7, "reading")
+    info = LockInfo(True, "h", 1.0, 7, 0, (vote,), (holder,))
+    assert info != dataclasses.replace(info, votes=())
+    assert info != dataclasses.replace(info, holders=())
+    assert dataclasses.asdict(info)["holders"][0]["access"] == "reading"
+    for value in (info, vote, holder, Leader("h", 7)):
+        assert pickle.loads(pickle.dumps(value)) == value
+        with pytest.raises(dataclasses.FrozenInstanceError):
+            value.holder = "other"  # type: ignore[misc]
 
 
 def test_pyinstaller_is_led_to_the_hook_that_adds_the_scripts() -> None:

@@ -708,7 +708,7 @@ async def test_loss_nobody_noticed_is_a_note_on_the_error(locks: LockClient, red
             raise own
     assert out.value is own
     (note,) = get_notes(own)
-    assert LostReason.DELETED.value in note
+    assert "its key was deleted" in note
 
 
 async def test_release_that_fails_is_a_note_on_what_ended_the_body_else_a_warning(

@@ -195,5 +195,5 @@ async def main():
 asyncio.run(main())
 """
     code, said, errors = programs.run_script(script)
-    assert (code, said) == (0, "LostReason.EXPIRED\n")
+    assert (code, said) == (0, "expired\n")
     assert re.fullmatch("waiting for the lock 'x' for .*: somebody else holds it.*\n", errors)

@@ -80,6 +80,17 @@ async def test_claim_with_a_larger_token_is_stored(store: RedisClient, fence: Re
     assert await store.pttl(KEY) == -1
 
 
+async def test_claim_by_a_term_rejects_the_previous_leader(fence: RedisFence) -> None:
+    async with LockClient.from_url("memory://") as locks:
+        async with locks.election(NAME) as previous:
+            await fence.claim(previous)
+        async with locks.election(NAME) as term:
+            await fence.claim(term)
+            with pytest.raises(StaleFenceError) as refused:
+                await fence.write(previous)
+    assert (refused.value.name, refused.value.stored_token) == (NAME, term.number)
+
+
 @pytest.mark.parametrize("late", [FIRST, SECOND])
 async def test_claim_with_no_larger_token_is_refused(fence: RedisFence, late: Grant) -> None:
     await fence.claim(SECOND)

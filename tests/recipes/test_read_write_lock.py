@@ -17,6 +17,7 @@ from aiodlock import (
     LeaseLostError,
     Lock,
     LockClient,
+    LockInfo,
     LockTimeout,
     LostReason,
     QuorumError,
@@ -197,8 +198,8 @@ async def test_inspect_shows_every_holder_with_what_it_does(
     assert [(h.holder, h.fencing_token, h.access) for h in told.holders] == [
         (lease.holder, lease.fencing_token, "reading") for lease in (first, second)
     ]
-    assert first.remaining < told.holders[0].ttl_left <= 60
-    assert second.remaining < told.holders[1].ttl_left <= 90
+    assert first.remaining < (told.holders[0].ttl_left or 0) <= 60
+    assert second.remaining < (told.holders[1].ttl_left or 0) <= 90
     assert repr(told).count("access='reading'") == 2
     await first.release()
     await second.release()
@@ -206,7 +207,7 @@ async def test_inspect_shows_every_holder_with_what_it_does(
     (holder,) = (await others.reader("x").inspect()).holders
     assert holder.access == "writing"
     await (await writing).release()
-    assert await ours.reader("x").inspect() == (False, None, None, None, 0)
+    assert await ours.reader("x").inspect() == LockInfo(False, None, None, None, 0)
 
 
 @pytest.mark.realtime

@@ -52,7 +52,6 @@ from aiodlock._core.backend import (
 from aiodlock._core.clock import MAX_TTL_S
 from aiodlock._core.events import OBSERVER_METHODS, LockEvent
 from aiodlock._core.lease import get_controller
-from aiodlock._core.options import LockOptions
 from aiodlock._core.state import LeaseStateMachine
 from aiodlock._core.tasks import BackgroundTasks
 from aiodlock._core.tokens import Access, Ticket

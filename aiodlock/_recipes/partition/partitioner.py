@@ -1,7 +1,7 @@
-"""Names shared out over the live instances, as the user sees it: a block, and whom to ask.
+"""Partitioner, the public interface for dividing names among live instances.
 
-How to think about it: all the work is one task, `PartitionMember.run`. The block starts it, and ends it. If
-it fails, it ends the block.
+All work runs in one task, `PartitionMember.run`. Entering the block starts the task and leaving
+the block stops it. If the task fails, the block ends.
 """
 
 from __future__ import annotations

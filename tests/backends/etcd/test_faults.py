@@ -286,7 +286,8 @@ async def test_kept_name_and_key_of_another_library_can_be_broken(harness: EtcdH
     await (await lock.acquire()).release()
     await harness.request("kv/put", key=b64("aiodlock:a/forever"))
     assert await lock.break_lock()
-    assert (await lock.inspect())[:3] == (True, "forever", None)
+    info = await lock.inspect()
+    assert (info.held, info.holder, info.ttl_left) == (True, "forever", None)
     assert await lock.break_lock()
     assert await harness.leftovers() == []
 
