@@ -493,5 +493,5 @@ def test_store_without_readers_refuses_a_share(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(
         "aiodlock._core.backend.BackendFactory.unsupported", {"reader": "it has none"}
     )
-    with pytest.raises(ValueError, match=r"share\(\) needs .* it has none"):
+    with pytest.raises(ValueError, match=r"partition\(\) needs .* it has none"):
         LockClient.from_url("redis://unused").partition("bots")
