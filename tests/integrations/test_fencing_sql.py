@@ -90,7 +90,7 @@ async def harness(request: pytest.FixtureRequest, tmp_path: Path) -> DatabaseHar
     """Every kind of connection in turn, with a table of fences and one account."""
     kind: str = request.param
     postgres = request.getfixturevalue("postgres") if kind in POSTGRES_CONNECTIONS else None
-    url = await postgres.fresh() if postgres else str(tmp_path / "database")
+    url = await postgres.reset() if postgres else str(tmp_path / "database")
     made = DatabaseHarness(kind, url, postgres)
     async with made.desk() as desk, desk.transaction():
         await fence.create_tables(desk.connection)

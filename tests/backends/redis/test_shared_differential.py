@@ -53,7 +53,7 @@ class SharedDifferentialHarness(DifferentialHarness):
     """A server and a model that knows these scripts too."""
 
     module: ClassVar[ModuleType] = shared_model
-    model = "SharedModel"
+    model = "SharedRedisModel"
 
     def fencing_token(self, grants: bytes, token: str) -> int:
         """What *token* was granted, as far as stood there after the last step."""
