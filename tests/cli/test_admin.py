@@ -19,7 +19,7 @@ from redis.asyncio import Redis
 from aiodlock import LeaseLostError, LockClient
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
-from tests.support.cli_runner import COMMAND_TIMEOUT_S, CliRunner, queued_waiter
+from tests.support.cli_runner import COMMAND_TIMEOUT_S, CliRunner, get_lock_names, queued_waiter
 from tests.support.internals import (
     HolderRecord,
     LockReport,
@@ -55,10 +55,6 @@ async def queue(redis: Redis) -> ScriptDriver:
     await world.expect_granted(TOKEN_A)
     await world.expect_refused(TOKEN_B, waiter_ttl_ms=60_000)
     return world
-
-
-def get_lock_names(listing: Any) -> list[str]:
-    return [each["name"] for each in listing["names"]]
 
 
 # ls

@@ -14,8 +14,7 @@ from rich.text import Text
 
 from aiodlock import LockClient
 from aiodlock.testing import LockServer
-from tests.cli.test_admin import get_lock_names
-from tests.support.cli_runner import PROGRAM, CliRunner, PseudoTerminal
+from tests.support.cli_runner import PROGRAM, CliRunner, PseudoTerminal, get_lock_names
 from tests.support.compat import REDIS_PY_MAJOR
 from tests.support.internals import ExitCode
 from tests.support.polling import wait_until

@@ -22,7 +22,7 @@ import functools
 import itertools
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 import pytest
 
@@ -37,6 +37,7 @@ from aiodlock import (
     LockTimeout,
     LostReason,
 )
+from tests.contract.harness import BackendHarness
 from tests.support.cancellation import CancelMode, cancel_at_every_step
 from tests.support.internals import Acquisition, Refused, _client, _clock, _tokens, get_controller
 from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
@@ -56,62 +57,6 @@ SHORT_TTL_S = 0.2
 
 MAX_RENEWAL_INTERVAL_S = 10.0
 """The longest time between two renewals with the default TTL."""
-
-
-class NetworkFaults(Protocol):
-    """The ways from one client to all of its servers, disturbed together."""
-
-    def drop_replies(self, call: str) -> Callable[[], int]:
-        """Lose the next reply to "acquire", "extend" or "release"; how many were can be asked."""
-
-    def black_hole(self) -> None: ...
-
-    def heal(self) -> None: ...
-
-
-class BackendHarness(Protocol):
-    """An empty store: clients on it, and what somebody with all rights sees and does there."""
-
-    @property
-    def label(self) -> str:
-        """What it is called in reports."""
-
-    @property
-    def expiry_granularity_s(self) -> float:
-        """How much later than asked, at most, the server ends what nobody renews. Never sooner."""
-
-    async def new_client(self, **options: Any) -> LockClient:
-        """A client with those options, entered; closed when the world ends."""
-
-    async def new_proxied_client(self) -> tuple[LockClient, NetworkFaults]:
-        """A client whose ways to the servers can be disturbed."""
-
-    async def drop_connections(self) -> None:
-        """Every server drops every client."""
-
-    async def get_value(self, name: str) -> str | None:
-        """What holds *name*; of a lease that is its `value_of`."""
-
-    async def get_ttl_s(self, name: str) -> float:
-        """For how long it will hold it at least."""
-
-    async def get_all_ttls_s(self) -> list[float]:
-        """Seconds left of everything that stands there, whatever it is for."""
-
-    async def leftovers(self, *, ignore_tombstones: bool = False) -> list[str]:
-        """What should not be there when nobody holds or waits."""
-
-    async def set_value(self, name: str, value: str) -> None:
-        """Have another's value hold *name*, behind its holder's back."""
-
-    async def delete(self, name: str) -> None:
-        """Free *name* behind its holder's back."""
-
-    async def delete_fencing_counter(self, name: str) -> None:
-        """Forget the last fencing token of *name*."""
-
-    async def set_clock_back(self, name: str) -> None:
-        """What that does to *name*, which is held: it is so for an hour longer."""
 
 
 def expected_value(lease: Lease) -> str:
@@ -1149,3 +1094,23 @@ async def release_after_delay(release: Callable[[], Awaitable[object]]) -> None:
     """As a holder whose body takes a moment."""
     await asyncio.sleep(0.01)
     await release()
+
+
+UNSUPPORTED_OPTION_REASON: Final = "such a lock takes neither `reentrant` nor `hold_at_least`"
+EXCLUSIVE_ONLY_REASON: Final = "`all` and `election` are made of locks"
+CANNOT_BE_STOLEN_REASON: Final = (
+    "where several may hold, whoever else does is no thief: the loss is DELETED"
+)
+SHARED_LOCK_EXCLUSIONS: Final = {
+    "a_lease_goes_on_with_its_ticket": "only that of a plain lock does",
+    "one_run_serves_all_who_call": "it is a plain lock",
+    "a_shorter_job_interval_takes_effect": "it is a plain lock",
+    "a_job_is_run_in_turn_and_never_too_early": "it is a plain lock",
+    "a_lock_of_another_library_is_respected": "other libraries know one kind of lock only",
+    "a_thief_is_told_of_and_left_alone": CANNOT_BE_STOLEN_REASON,
+    "an_operator_breaks_it_for_the_next": CANNOT_BE_STOLEN_REASON,
+    "a_task_enters_its_own_lock_again": UNSUPPORTED_OPTION_REASON,
+    "a_name_stays_taken_for_as_long_as_was_asked": UNSUPPORTED_OPTION_REASON,
+    "several_names_are_got_all_or_none": EXCLUSIVE_ONLY_REASON,
+    "a_leader_is_seen_and_succeeded": EXCLUSIVE_ONLY_REASON,
+}

@@ -6,9 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.backends.etcd.harness import EtcdHarness
 from tests.contract.cases import ContractCase, case_params
 from tests.contract.harness import LOCK_ONLY_EXCLUSIONS
-from tests.support.servers.etcd import EtcdHarness, EtcdServer
+from tests.support.servers.etcd import EtcdServer
 
 pytestmark = pytest.mark.deep
 

@@ -6,8 +6,8 @@ import pytest
 
 from aiodlock import LockClient
 from tests.backends.postgres.harness import PostgresHarness
-from tests.contract.cases import BackendHarness, ContractCase, case_params
-from tests.contract.test_shared_locks import SKIPPED_CASES
+from tests.contract.cases import SHARED_LOCK_EXCLUSIONS, ContractCase, case_params
+from tests.contract.harness import BackendHarness
 
 pytestmark = pytest.mark.deep
 
@@ -19,7 +19,7 @@ async def test_postgres_keeps_the_contract(
     await rule(pg)
 
 
-@pytest.mark.parametrize("rule", case_params(without=SKIPPED_CASES))
+@pytest.mark.parametrize("rule", case_params(without=SHARED_LOCK_EXCLUSIONS))
 async def test_writer_keeps_the_contract_of_a_lock(
     rule: ContractCase[BackendHarness], pg: PostgresHarness
 ) -> None:

@@ -25,13 +25,12 @@ from aiodlock.testing import LockServer, lock_server
 from tests.backends.redis.harness import (
     RedisHarness,
     Remap,
-    a_closed_client_leaves_the_users_own_alone,
     lock_key,
     redis_harness,
     retrying_admin_client,
-    scripts_that_the_server_forgot_are_sent_again,
 )
-from tests.contract.cases import CONNECTION_CASES, has_waiters
+from tests.contract.cases import has_waiters
+from tests.contract.redis_clients import CONTRACT_CASES, from_url
 from tests.support.compat import REDIS_PY_MAJOR, REQUIRES_CLUSTER_SUPPORT
 from tests.support.internals import get_controller
 from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
@@ -40,15 +39,6 @@ from tests.support.servers.redis import MINIMAL_PERMISSIONS, module_fixture
 from tests.support.timing import frequent_renewals
 
 pytestmark = pytest.mark.deep
-
-CONTRACT_CASES = {
-    rule.__name__: rule
-    for rule in [
-        *CONNECTION_CASES,
-        scripts_that_the_server_forgot_are_sent_again,
-        a_closed_client_leaves_the_users_own_alone,
-    ]
-}
 
 
 @dataclass
@@ -100,20 +90,6 @@ class LifoPool(ConnectionPool):
         connection = self._available_connections.pop()
         self._in_use_connections.add(connection)
         return connection
-
-
-@asynccontextmanager
-async def from_url(url: str, server: LockServer) -> AsyncIterator[RedisHarness]:
-    """`LockClient.from_url`."""
-    async with AsyncExitStack() as stack:
-        admin = await stack.enter_async_context(retrying_admin_client(server))
-
-        async def make(_: None, **options: Any) -> LockClient:
-            return await stack.enter_async_context(LockClient.from_url(url, **options))
-
-        world = RedisHarness(url, make, [admin], stack, [server])
-        await world.flush()
-        yield world
 
 
 @asynccontextmanager

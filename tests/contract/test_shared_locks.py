@@ -27,7 +27,12 @@ from tests.backends.redis.harness import (
     quorum_harness,
     standalone_harness,
 )
-from tests.contract.cases import ContractCase, case_params
+from tests.contract.cases import (
+    SHARED_LOCK_EXCLUSIONS,
+    ContractCase,
+    case_params,
+)
+from tests.contract.harness import SharedLockClient
 from tests.support.compat import REQUIRES_CLUSTER_SUPPORT
 from tests.support.redis.script_driver import CLIENT_3
 from tests.support.servers.redis import LocalCluster
@@ -36,24 +41,6 @@ LOCK_FACTORIES: Final[dict[str, Callable[..., Lock]]] = {
     "reader": LockClient.reader,
     "writer": LockClient.writer,
     "semaphore": functools.partial(LockClient.semaphore, permits=1),
-}
-UNSUPPORTED_OPTION_REASON: Final = "such a lock takes neither `reentrant` nor `hold_at_least`"
-EXCLUSIVE_ONLY_REASON: Final = "`all` and `election` are made of locks"
-CANNOT_BE_STOLEN_REASON: Final = (
-    "where several may hold, whoever else does is no thief: the loss is DELETED"
-)
-SKIPPED_CASES: Final = {
-    "a_lease_goes_on_with_its_ticket": "only that of a plain lock does",
-    "one_run_serves_all_who_call": "it is a plain lock",
-    "a_shorter_job_interval_takes_effect": "it is a plain lock",
-    "a_job_is_run_in_turn_and_never_too_early": "it is a plain lock",
-    "a_lock_of_another_library_is_respected": "other libraries know one kind of lock only",
-    "a_thief_is_told_of_and_left_alone": CANNOT_BE_STOLEN_REASON,
-    "an_operator_breaks_it_for_the_next": CANNOT_BE_STOLEN_REASON,
-    "a_task_enters_its_own_lock_again": UNSUPPORTED_OPTION_REASON,
-    "a_name_stays_taken_for_as_long_as_was_asked": UNSUPPORTED_OPTION_REASON,
-    "several_names_are_got_all_or_none": EXCLUSIVE_ONLY_REASON,
-    "a_leader_is_seen_and_succeeded": EXCLUSIVE_ONLY_REASON,
 }
 SKIPPED_WHEN_SHARED: Final = dict.fromkeys(
     [
@@ -72,20 +59,6 @@ BACKENDS: Final = {
     "quorum": QUORUM_EXCLUSIONS,
 }
 """To what differs here Sentinel is one server, and every quorum the same."""
-
-
-class SharedLockClient:
-    """A client whose locks are of one kind; else as it is."""
-
-    def __init__(self, client: LockClient, make: Callable[..., Lock]) -> None:
-        self._client = client
-        self._make = make
-
-    def lock(self, name: str, **options: Any) -> Lock:
-        return self._make(self._client, name, **options)
-
-    def __getattr__(self, attribute: str) -> Any:
-        return getattr(self._client, attribute)
 
 
 @dataclass
@@ -152,7 +125,7 @@ def list_cases(store: str, *marks: pytest.MarkDecorator) -> list[Any]:
         for rule in case_params(
             *REDIS_CASES,
             without=BACKENDS[store]
-            | SKIPPED_CASES
+            | SHARED_LOCK_EXCLUSIONS
             | (SKIPPED_WHEN_SHARED if kind == "reader" else {}),
         )
     ]

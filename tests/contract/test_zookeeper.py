@@ -7,13 +7,13 @@ from collections.abc import Iterator
 import pytest
 
 from tests.backends.zookeeper.harness import ZooKeeperHarness
-from tests.contract.cases import BackendHarness, ContractCase, case_params
-from tests.contract.harness import LOCK_ONLY_EXCLUSIONS
+from tests.contract.cases import ContractCase, case_params
+from tests.contract.harness import LOCK_ONLY_EXCLUSIONS, BackendHarness
 from tests.support.servers.zookeeper import ZooKeeperServer
 
 pytestmark = pytest.mark.deep
 
-SKIPPED_CASES = {
+SHARED_LOCK_EXCLUSIONS = {
     **LOCK_ONLY_EXCLUSIONS,
     **dict.fromkeys(
         [
@@ -38,7 +38,7 @@ def zookeeper() -> Iterator[ZooKeeperServer]:
         yield server
 
 
-@pytest.mark.parametrize("rule", case_params(without=SKIPPED_CASES))
+@pytest.mark.parametrize("rule", case_params(without=SHARED_LOCK_EXCLUSIONS))
 async def test_zookeeper_keeps_the_rule(
     rule: ContractCase[BackendHarness], zookeeper: ZooKeeperServer
 ) -> None:

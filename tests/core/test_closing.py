@@ -18,7 +18,7 @@ import pytest
 from redis import Redis as BlockingRedis
 from redis.asyncio import Redis
 
-from aiodlock import Lease, LeaseLostError, LockClient, LostReason
+from aiodlock import Lease, LeaseLostError, LockClient, LockTimeout, LostReason
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support import leaks
@@ -28,11 +28,14 @@ from tests.support.holders import (
     ensure_subscribed,
     get_subscriber,
     has_queue_length,
+    warm_up,
 )
 from tests.support.polling import wait_until
 from tests.support.processes import base as programs
 from tests.support.proxy import ChaosProxy
-from tests.support.redis.keys import is_clean
+from tests.support.redis import traffic
+from tests.support.redis.keys import is_clean, leftover_keys
+from tests.support.redis.script_driver import TOKEN_A, ScriptDriver
 from tests.support.redis.traffic import logged_warnings
 from tests.support.timing import approx_s
 
@@ -883,3 +886,20 @@ async def test_case_009_client_closes_among_a_thousand_who_compete(
     await locks.aclose()
     await asyncio.wait(late)
     assert {type(task.exception()) for task in late} <= {RuntimeError, LeaseLostError, type(None)}
+
+
+async def test_clean_up_of_a_wait_that_is_over_holds_nobody_up_but_the_close(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis
+) -> None:
+    """Its release takes a second; `aclose` waits for that, the caller does not."""
+    name, locks = ScriptDriver(redis, "n"), make_client(proxy.url)
+    await warm_up(locks)
+    await name.expect_granted(TOKEN_A)
+    late = proxy.delay_requests(1.0, traffic.original_script_sha("release"))
+    with traffic.Stopwatch() as took, pytest.raises(LockTimeout):
+        await locks.lock("n").acquire(wait_timeout=0.1)
+    assert took.elapsed_s < 0.9
+    await locks.aclose()
+    assert late.hits == 1
+    assert (await name.state()).queue == []
+    assert await leftover_keys(redis) == [KEY]

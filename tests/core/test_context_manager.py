@@ -10,6 +10,7 @@ import threading
 import time
 from asyncio import tasks
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from contextlib import suppress
 from typing import Any, TypeAlias
 
 import anyio
@@ -21,7 +22,8 @@ from aiodlock import Lease, LeaseLostError, Lock, LockClient, LostReason
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support import leaks
-from tests.support.holders import drive_until_acquired
+from tests.support.holders import drive_until_acquired, start_holder
+from tests.support.internals import get_controller
 from tests.support.polling import wait_for_cancellation, wait_until
 from tests.support.processes import base as programs
 from tests.support.proxy import ChaosProxy
@@ -1071,3 +1073,24 @@ print("end")
         left = sorted(key for key in look.keys("aiodlock:*") if not key.endswith(b":fence"))
         assert left == [b"aiodlock:{x}", b"aiodlock:{y}", b"aiodlock:{z}"]
         assert all(look.pttl(key) > 0 for key in left)
+
+
+async def test_lease_lost_twice_keeps_its_first_reason(locks: LockClient) -> None:
+    """Stolen, and then over as well."""
+    async with start_holder(locks.lock("n", ttl=5)) as holder:
+        lease = await holder.wait_acquired()
+        get_controller(lease).mark_lost(LostReason.STOLEN)
+        await asyncio.sleep(0)
+        get_controller(lease).mark_lost(LostReason.EXPIRED)
+        assert (await holder.wait_lost()).reason is LostReason.STOLEN
+        assert (holder.cancel_count, holder.has_cleaned_up) == (1, True)
+
+
+async def test_block_whose_body_swallowed_the_cancel_ends_in_one_turn(locks: LockClient) -> None:
+    """In case that it was not delivered it gives way to the loop, but does not wait."""
+    with traffic.Stopwatch() as took, pytest.raises(LeaseLostError):
+        async with locks.lock("n") as lease:
+            asyncio.get_running_loop().call_soon(get_controller(lease).mark_lost, LostReason.STOLEN)
+            with suppress(asyncio.CancelledError):
+                await wait_for_cancellation()
+    assert took.elapsed_s < 0.7

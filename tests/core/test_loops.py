@@ -17,7 +17,7 @@ from redis import Redis as BlockingRedis
 
 from aiodlock import Lock, LockClient
 from aiodlock.testing import LockServer
-from tests.contract import test_redis_clients
+from tests.contract import redis_clients
 from tests.support import leaks
 from tests.support.polling import wait_until
 from tests.support.processes import base as programs
@@ -59,14 +59,14 @@ async def has_waiters(lock: Lock, n: int) -> bool:
     return (await lock.inspect()).waiters == n
 
 
-@pytest.mark.parametrize("rule", test_redis_clients.CONTRACT_CASES)
+@pytest.mark.parametrize("rule", redis_clients.CONTRACT_CASES)
 @pytest.mark.parametrize("kind", ["uvloop", "debug"])
 def test_loop_of_another_make_keeps_the_contract(kind: str, rule: str, server: LockServer) -> None:
     """The rule of `test_redis_clients` on uvloop, and in asyncio's debug mode."""
 
     async def run() -> None:
-        async with assert_clean_loop(), test_redis_clients.from_url(server.url, server) as world:
-            await test_redis_clients.CONTRACT_CASES[rule](world)
+        async with assert_clean_loop(), redis_clients.from_url(server.url, server) as world:
+            await redis_clients.CONTRACT_CASES[rule](world)
 
     with make_runner(kind) as loop:
         loop.run(run())

@@ -13,7 +13,13 @@ from redis.asyncio import Redis
 from aiodlock.testing import LockServer
 from tests.support.internals import Interval, find_out_of_order, find_overlaps
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
-from tests.support.processes.contenders import KEY, ContenderPool, WorkerConfig, permits_for_worker
+from tests.support.processes.contenders import (
+    KEY,
+    ContenderPool,
+    WorkerConfig,
+    find_live_overlaps,
+    permits_for_worker,
+)
 from tests.support.redis.keys import leftover_keys
 
 pytestmark = pytest.mark.deep
@@ -22,15 +28,10 @@ WORKERS, TASKS = 4, 10
 TTL_S = 0.5
 
 
-def find_live_overlaps(history: list[Interval]) -> list[tuple[Interval, Interval]]:
-    """Two inside at once, neither of them killed there."""
-    return [both for both in find_overlaps(history) if not any(stay.was_killed for stay in both)]
-
-
 async def kill_workers(crowd: ContenderPool, workers: int, *, kills: int, grants: int) -> None:
     """Kill a holder and a random worker in turn, and let the lock recover after each kill.
 
-    test_survivors.py checks how soon it recovers.
+    The contract tests check how soon it recovers.
     """
     chosen = random.Random(7)
     await wait_for_grants(crowd, workers, grants)

@@ -16,7 +16,7 @@ from aiodlock import Backoff, Lease, Lock, LockClient, LockTimeout, ServerUnreac
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.compat import REQUIRES_REDIS_PY_8
-from tests.support.holders import get_subscriber, has_subscription
+from tests.support.holders import get_subscriber, has_subscription, warm_up
 from tests.support.internals import RedisBackend, _acquire, _clock
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
@@ -36,13 +36,6 @@ def key_for(name: str) -> str:
 
 async def has_queue_length(redis: Redis, n: int, name: str = "a") -> bool:
     return int(await redis.zcard(f"{key_for(name)}:queue")) == n
-
-
-async def warm_up(locks: LockClient) -> LockClient:
-    """The client, connected and with the scripts in the server's cache."""
-    async with locks.lock("warm") as lease:
-        await lease.extend()
-    return locks
 
 
 @asynccontextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import gc
+import itertools
 import weakref
 from collections.abc import Sequence
 from typing import Any
@@ -14,7 +15,7 @@ from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient, LostReason
 from tests.support.holders import KEY, wait_for_renewal, watchdog_task_names, watchdog_timers
-from tests.support.internals import TransientError, _clock, get_controller
+from tests.support.internals import Acquisition, Released, TransientError, _clock, get_controller
 from tests.support.polling import wait_for_cancellation, wait_until
 
 WATCHDOG = "aiodlock watchdog"
@@ -239,3 +240,30 @@ async def test_callers_context_is_neither_inherited_nor_kept_alive(
     await asyncio.sleep(ttl / 2)
     assert seen == ([None] if auto_extend else [])
     await lease.release()
+
+
+async def test_watchdog_has_ended_when_a_release_that_never_waits_returns(
+    locks: LockClient, redis: Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A store that answers at once leaves the task no turn of the loop to end in."""
+
+    async def at_once(acquisition: Acquisition, **options: object) -> Released:
+        return Released(True, None, False)
+
+    tries = itertools.count()
+
+    async def never(*_: object, **__: object) -> list[TransientError]:
+        if next(tries):
+            await wait_for_cancellation()
+        return [TransientError()]
+
+    lease = await locks.lock("n", ttl=0.9).acquire()
+    with monkeypatch.context() as patch:
+        patch.setattr(get_controller(lease)._context.backend, "extend", never)
+        await wait_until(
+            lambda: lease.state == "at_risk" and "aiodlock watchdog batch" in watchdog_task_names()
+        )
+        patch.setattr(get_controller(lease)._context.backend, "release", at_once)
+        assert await lease.release() is True
+    assert watchdog_task_names() == []
+    await redis.delete(KEY)

@@ -12,19 +12,19 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any, NamedTuple, Self
+from typing import Annotated, Any, NamedTuple, Self
 
 import anyio
 import httpx2
 import uvicorn
 from fastapi import FastAPI, Request
-from fastapi.responses import JSONResponse
+from fastapi.responses import JSONResponse, StreamingResponse
 from starlette.middleware.base import BaseHTTPMiddleware, RequestResponseEndpoint
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from aiodlock import Lease, LockClient
-from aiodlock.fastapi import install
+from aiodlock.fastapi import Locked, install
 from aiodlock.testing import LockServer
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 
@@ -243,3 +243,53 @@ def find_overlaps(
         if first.invoice == second.invoice
         and (second.begin_ns < first.end_ns or second.token <= first.token)
     ]
+
+
+INVOICE_42_KEY = "aiodlock:{invoice:42}"
+
+InvoiceLease = Annotated[Lease, Locked("invoice:{invoice_id}", wait_timeout=30)]
+
+
+def make_invoice_app(
+    locks: LockClient, work: GatedHandler | None = None, **options: Any
+) -> FastAPI:
+    """Charges an invoice under its lock, doing *work*; `/hasty` does not wait."""
+    app = create_app(locks, **options)
+
+    async def charge(invoice_id: int, lease: InvoiceLease) -> str:
+        if work is not None:
+            work.leases.append(lease)
+            await work(lease.name)
+        return lease.name
+
+    async def hasty(
+        invoice_id: int,
+        lease: Annotated[Lease, Locked("invoice:{invoice_id}", wait_timeout=0)],
+    ) -> str:
+        return await charge(invoice_id, lease)
+
+    app.get("/invoices/{invoice_id}")(charge)
+    app.get("/hasty/{invoice_id}")(hasty)
+    return app
+
+
+def make_streaming_app(locks: LockClient, *, is_wrapped: bool) -> tuple[FastAPI, list[Lease]]:
+    """One route that streams for ever under a lock, and shows the leases that it had."""
+    app, leases = create_app(locks), list[Lease]()
+    if is_wrapped:
+        app.add_middleware(PassThroughMiddleware)
+
+    async def chunks() -> AsyncIterator[bytes]:
+        while True:
+            yield b"x" * 4096
+            await asyncio.sleep(0.005)
+
+    @app.get("/{invoice_id}")
+    async def export(
+        invoice_id: int,
+        lease: Annotated[Lease, Locked("invoice:{invoice_id}", scope="request")],
+    ) -> Any:
+        leases.append(lease)
+        return StreamingResponse(chunks())
+
+    return app, leases

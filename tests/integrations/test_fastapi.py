@@ -41,11 +41,15 @@ from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.integrations import fastapi_apps
 from tests.integrations.fastapi_apps import (
+    INVOICE_42_KEY,
     GatedHandler,
+    InvoiceLease,
     RunningApp,
     UvicornProcess,
     asgi_client,
     create_app,
+    make_invoice_app,
+    make_streaming_app,
     serve_app,
 )
 from tests.support.polling import wait_until
@@ -53,33 +57,6 @@ from tests.support.redis.keys import leftover_keys
 from tests.support.servers import redis as topologies
 
 pytestmark = pytest.mark.realtime
-
-INVOICE_42_KEY = "aiodlock:{invoice:42}"
-
-InvoiceLease = Annotated[Lease, Locked("invoice:{invoice_id}", wait_timeout=30)]
-
-
-def make_invoice_app(
-    locks: LockClient, work: GatedHandler | None = None, **options: Any
-) -> FastAPI:
-    """Charges an invoice under its lock, doing *work*; `/hasty` does not wait."""
-    app = create_app(locks, **options)
-
-    async def charge(invoice_id: int, lease: InvoiceLease) -> str:
-        if work is not None:
-            work.leases.append(lease)
-            await work(lease.name)
-        return lease.name
-
-    async def hasty(
-        invoice_id: int,
-        lease: Annotated[Lease, Locked("invoice:{invoice_id}", wait_timeout=0)],
-    ) -> str:
-        return await charge(invoice_id, lease)
-
-    app.get("/invoices/{invoice_id}")(charge)
-    app.get("/hasty/{invoice_id}")(hasty)
-    return app
 
 
 @pytest.fixture
@@ -679,28 +656,6 @@ async def test_lock_is_released_where_its_scope_says(
     await wait_until(lambda: len(seen) == 1 + len(steps))
     await wait_until(partial(_is_free, redis))
     assert seen == ["handler: held", *(f"{step}: {later}" for step in steps)]
-
-
-def make_streaming_app(locks: LockClient, *, is_wrapped: bool) -> tuple[FastAPI, list[Lease]]:
-    """One route that streams for ever under a lock, and shows the leases that it had."""
-    app, leases = create_app(locks), list[Lease]()
-    if is_wrapped:
-        app.add_middleware(fastapi_apps.PassThroughMiddleware)
-
-    async def chunks() -> AsyncIterator[bytes]:
-        while True:
-            yield b"x" * 4096
-            await asyncio.sleep(0.005)
-
-    @app.get("/{invoice_id}")
-    async def export(
-        invoice_id: int,
-        lease: Annotated[Lease, Locked("invoice:{invoice_id}", scope="request")],
-    ) -> Any:
-        leases.append(lease)
-        return StreamingResponse(chunks())
-
-    return app, leases
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])

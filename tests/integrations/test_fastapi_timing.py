@@ -10,8 +10,14 @@ from starlette.types import Message
 from aiodlock import LockClient
 from aiodlock.fastapi import Locked
 from tests.conftest import MakeClient
-from tests.integrations.fastapi_apps import GatedHandler, asgi_client, create_app
-from tests.integrations.test_fastapi import INVOICE_42_KEY, make_invoice_app, make_streaming_app
+from tests.integrations.fastapi_apps import (
+    INVOICE_42_KEY,
+    GatedHandler,
+    asgi_client,
+    create_app,
+    make_invoice_app,
+    make_streaming_app,
+)
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 

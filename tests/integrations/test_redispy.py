@@ -22,24 +22,16 @@ from redis.exceptions import LockError, LockNotOwnedError, ResponseError
 
 from aiodlock.redispy import Lock as OurLock
 from aiodlock.testing import LockServer
+from tests.integrations.redispy_helpers import NAME, lock_classes_supporting
 from tests.support.internals import _wait_queue
 from tests.support.polling import HANG_TIMEOUT_S
 from tests.support.servers.redis import LocalCluster
 
 pytestmark = pytest.mark.realtime
 
-NAME = "reports:daily"
 
 RedisClient: TypeAlias = Redis | RedisCluster
 LockFactory: TypeAlias = Callable[..., RedisPyLock]
-
-
-def lock_classes_supporting(method: str, argument: str) -> pytest.MarkDecorator:
-    """Both classes, where redis-py's has that argument; the drop-in has it on any version."""
-    has_it = argument in inspect.signature(getattr(RedisPyLock, method)).parameters
-    reason = f"Lock.{method} of this redis-py has no argument {argument}"
-    theirs = pytest.param(RedisPyLock, marks=pytest.mark.skipif(not has_it, reason=reason))
-    return pytest.mark.parametrize("lock_class", [theirs, OurLock], ids=["redis-py", "drop-in"])
 
 
 @pytest.fixture(autouse=True)

@@ -21,12 +21,11 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from aiodlock.redispy import Lock as OurLock
 from aiodlock.testing import LockServer
-from tests.core.test_processes import find_live_overlaps
 from tests.support.cancellation import cancel_at_every_step
 from tests.support.compat import REQUIRES_REDIS_PY_8
 from tests.support.internals import _acquisition, _lock
 from tests.support.polling import wait_until
-from tests.support.processes.contenders import ContenderPool, WorkerConfig
+from tests.support.processes.contenders import ContenderPool, WorkerConfig, find_live_overlaps
 from tests.support.proxy import ChaosProxy
 
 NAME = "reports"

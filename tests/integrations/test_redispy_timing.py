@@ -15,7 +15,7 @@ from redis.exceptions import LockError, LockNotOwnedError
 
 from aiodlock.redispy import Lock as OurLock
 from aiodlock.testing import LockServer
-from tests.integrations.test_redispy import NAME, lock_classes_supporting
+from tests.integrations.redispy_helpers import NAME, lock_classes_supporting
 from tests.support.compat import REQUIRES_REDIS_PY_8, SKIPS_AUTH_AFTER_PROVIDER_ERROR
 from tests.support.polling import wait_for_cancellation
 from tests.support.servers import redis as topologies

@@ -166,3 +166,7 @@ def run_main(*argv: str) -> int:
         # the test, and each later record would block the loop with a long error.
         logger.handlers[:] = handlers
         logger.setLevel(level)
+
+
+def get_lock_names(listing: Any) -> list[str]:
+    return [each["name"] for each in listing["names"]]

@@ -204,3 +204,10 @@ def get_lease(entered: Lease | MultiLease | Term) -> Lease:
     if isinstance(entered, MultiLease):
         return entered["n"]
     return entered._lease if isinstance(entered, Term) else entered
+
+
+async def warm_up(locks: LockClient) -> LockClient:
+    """The client, connected and with the scripts in the server's cache."""
+    async with locks.lock("warm") as lease:
+        await lease.extend()
+    return locks

@@ -9,13 +9,14 @@ import pytest
 import trustme
 
 from aiodlock import LockClient, NotAllowedError, ServerUnreachable
+from tests.backends.etcd.harness import EtcdHarness, b64, diagnose_finding_ids
 from tests.contract.cases import has_waiters
 from tests.support.cli_runner import PROGRAM, CliRunner
 from tests.support.dns import fake_dns, listen_without_responding
 from tests.support.holders import ensure_subscribed
 from tests.support.internals import Acquisition, TransientError, _etcd_diagnostics, _find_free_port
 from tests.support.polling import wait_until
-from tests.support.servers.etcd import EtcdHarness, EtcdServer, b64, diagnose_finding_ids
+from tests.support.servers.etcd import EtcdServer
 
 pytestmark = pytest.mark.deep
 

@@ -8,16 +8,11 @@ from collections.abc import AsyncIterator
 import pytest
 
 from aiodlock import LockClient
+from tests.backends.etcd.harness import EtcdHarness, diagnose_finding_ids
 from tests.contract.cases import has_waiters
 from tests.support.holders import has_subscription
 from tests.support.polling import wait_until
-from tests.support.servers.etcd import (
-    EtcdHarness,
-    EtcdServer,
-    cluster_url,
-    diagnose_finding_ids,
-    start_cluster,
-)
+from tests.support.servers.etcd import EtcdServer, cluster_url, start_cluster
 
 pytestmark = pytest.mark.deep
 

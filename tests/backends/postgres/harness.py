@@ -13,8 +13,7 @@ import asyncpg
 
 from aiodlock import Lock, LockClient
 from aiodlock.testing import LockServer
-from tests.contract.harness import ProxyFaults, UrlHarness
-from tests.contract.test_shared_locks import SharedLockClient
+from tests.contract.harness import ProxyFaults, SharedLockClient, UrlHarness
 from tests.support.internals import postgres_key_for
 
 _HELD_CONDITION = "name = $1 AND ends > clock_timestamp()"

@@ -1127,3 +1127,17 @@ def find_private_names(source: str) -> list[str]:
             case ast.Call(func=ast.Name(id="getattr"), args=[_, ast.Constant(value=str(name)), *_]):
                 found += [name] if name.startswith("_") else []
     return found
+
+
+async def test_users_socket_timeout_does_not_end_an_idle_connection(proxy: ChaosProxy) -> None:
+    """The reader waits for as long as nobody asks anything."""
+    tap = traffic.ConnectionSpy()
+    async with (
+        traffic.create_spied_client(proxy.url, tap, socket_timeout=0.1) as client,
+        LockClient(client) as locks,
+    ):
+        lease = await locks.lock("n").acquire()
+        await asyncio.sleep(0.3)
+        assert tap.connects == 1
+        assert await lease.release() is True
+        assert tap.connects == 1

@@ -13,6 +13,8 @@ from redis.asyncio import Redis
 
 from aiodlock import Lease, LockClient, LockTimeout, ServerUnreachable
 from aiodlock.testing import LockServer
+from tests.conftest import MakeClient
+from tests.support.holders import warm_up
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy, FaultRule
 from tests.support.redis import traffic
@@ -545,3 +547,34 @@ async def test_client_that_closes_tries_once_more_to_release_what_it_gave_up(
         away.proxy.heal(deliver=False)
         await away.locks.aclose()
         assert await away.is_free()
+
+
+async def test_releases_on_a_silent_link_borrow_one_connection(proxy: ChaosProxy) -> None:
+    """Ten of them, each a call of its own: one connection more than the link is open."""
+    tap = traffic.ConnectionSpy()
+    async with (
+        traffic.create_spied_client(proxy.url, tap) as client,
+        LockClient(client, request_timeout=3.0) as locks,
+    ):
+        await warm_up(locks)
+        leases = await asyncio.gather(*(locks.lock(f"n{n}").acquire() for n in range(10)))
+        assert tap.max_open == 1
+        silent = traffic.stall_replies(proxy, "release")
+        await asyncio.gather(*(lease.release() for lease in leases))
+        assert silent.hits == 1
+        assert tap.max_open == 2
+
+
+async def test_silent_link_is_not_waited_for(make_client: MakeClient, proxy: ChaosProxy) -> None:
+    """The first one found that out, in half of its time; the next one does not wait for that."""
+    locks = make_client(proxy.url, request_timeout=4.0)
+    await warm_up(locks)
+    leases = [await locks.lock(name).acquire() for name in ("a", "b")]
+    silent = traffic.stall_replies(proxy, "extend")
+    assert await leases[0].extend() > 20
+    with traffic.Stopwatch() as took:
+        assert await leases[1].extend() > 20
+    assert took.elapsed_s < 1.5
+    assert silent.hits == 1
+    proxy.heal()
+    await asyncio.gather(*(lease.release() for lease in leases))

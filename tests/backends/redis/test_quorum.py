@@ -35,7 +35,16 @@ from tests.support.processes import contenders, forking
 from tests.support.redis import traffic
 from tests.support.servers import quorum as quorums
 from tests.support.servers import redis as topologies
-from tests.support.servers.quorum import FENCE, KEY, QuorumNodes, count_contenders, warm_up
+from tests.support.servers.quorum import (
+    FENCE,
+    KEY,
+    MAJORITIES,
+    QuorumNodes,
+    count_contenders,
+    is_absent,
+    skew_fencing_counters,
+    warm_up,
+)
 from tests.support.timing import approx_s
 
 pytestmark = pytest.mark.deep
@@ -288,10 +297,6 @@ async def test_try_without_a_majority_says_why(
         return None
 
 
-async def is_absent(nodes: QuorumNodes, *which: int) -> bool:
-    return [await nodes.admins[node].exists(KEY) for node in which] == [0] * len(which)
-
-
 @pytest.mark.parametrize("refusal", [NotAllowedError, WrongLockTypeError])
 @pytest.mark.parametrize("count", [2, 3])
 async def test_nodes_that_refuse_are_borne_as_a_minority_and_told_as_a_majority(
@@ -428,18 +433,6 @@ async def test_break_of_a_foreign_lock_frees_it_everywhere(
 
 
 # Fencing.
-
-DRIFTS = [0, 5 * 10**14, 10**15, 2 * 10**15, 3 * 10**15]
-"""How far the counters of the nodes are ahead of the clock, in microseconds: years."""
-
-MAJORITIES = list(itertools.combinations(range(5), 3))
-
-
-async def skew_fencing_counters(nodes: QuorumNodes) -> None:
-    """As if each node's clock went differently, or had lost its counter."""
-    now_us = time.time_ns() // 1000
-    for node, ahead in enumerate(DRIFTS):
-        await nodes.set_value(FENCE, now_us + ahead, node)
 
 
 async def grant_on(nodes: QuorumNodes, locks: LockClient, majority: tuple[int, ...]) -> int:

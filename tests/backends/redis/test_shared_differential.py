@@ -14,7 +14,7 @@ import pytest
 from hypothesis import strategies as st
 
 from aiodlock.testing import LockServer
-from tests.backends.redis.test_differential import (
+from tests.backends.redis.differential import (
     CHANNEL_PREFIX,
     FENCE_VALUES,
     FUTURE_FENCING_TOKEN,

@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator
 import pytest
 
 from aiodlock import LockClient, QuorumError
-from tests.backends.redis.test_quorum import MAJORITIES, is_absent, skew_fencing_counters
 from tests.support.internals import (
     Access,
     HolderRecord,
@@ -19,7 +18,14 @@ from tests.support.internals import (
 )
 from tests.support.polling import wait_until
 from tests.support.redis.script_driver import CLIENT_1, CLIENT_2, CLIENT_3
-from tests.support.servers.quorum import KEY, QuorumNodes, get_quorum_backend
+from tests.support.servers.quorum import (
+    KEY,
+    MAJORITIES,
+    QuorumNodes,
+    get_quorum_backend,
+    is_absent,
+    skew_fencing_counters,
+)
 
 pytestmark = pytest.mark.deep
 

@@ -10,12 +10,12 @@ from contextlib import asynccontextmanager
 import pytest
 from redis.asyncio import Redis
 
-from aiodlock import LeaseLostError
+from aiodlock import Backoff, LeaseLostError
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.mutation.mutant import script_sha
-from tests.support.holders import has_subscription
-from tests.support.internals import _keys
+from tests.support.holders import has_subscription, warm_up
+from tests.support.internals import _acquire, _keys
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
@@ -316,3 +316,65 @@ async def test_waiter_on_a_foreign_lock_without_a_ttl_gets_it_when_it_goes(
     assert "without a TTL" in warning
     assert "another library's" in warning
     await lease.release()
+
+
+async def test_reply_without_a_caller_wakes(make_client: MakeClient, proxy: ChaosProxy) -> None:
+    """The reply to a cancelled release still wakes the waiter that it names."""
+    locks = make_client(proxy.url)
+    await warm_up(locks)  # Otherwise the delayed reply is only a NOSCRIPT.
+    lease = await locks.lock("n").acquire()
+    waiting = asyncio.create_task(locks.lock("n").acquire())
+    await wait_until(lambda: has_subscription(locks))
+    await asyncio.sleep(0.1)  # On the virtual clock, every request in flight has been answered.
+    polls = proxy.delay_replies(0.0, traffic.original_script_sha("acquire"))
+    late = proxy.delay_replies(0.2, traffic.original_script_sha("release"), n=1)
+    releasing = asyncio.create_task(lease.release())
+    await wait_until(lambda: late.hits)
+    proxy.delay_replies(
+        0.5, traffic.original_script_sha("release"), n=1
+    )  # The repeated release would wake it too.
+    releasing.cancel()
+    await wait_until(lambda: polls.hits == 1, timeout_s=0.21)
+    handed = await waiting
+    await asyncio.wait([releasing])
+    await handed.release()
+
+
+async def test_waiters_poll_once_their_first_subscription_stands(
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The lock was freed before it did, and nothing else would wake them for two seconds."""
+    # Case 045.
+    monkeypatch.setattr(_acquire, "DEFAULT_BACKOFF", Backoff(initial=60, maximum=60, jitter=0))
+    name, locks = ScriptDriver(redis, "n"), make_client(proxy.url)
+    await warm_up(locks)
+    await name.expect_granted(TOKEN_A)
+    held_back = proxy.delay_requests(0.3, b"SUBSCRIBE")
+    waiting = asyncio.create_task(locks.lock("n").acquire())
+    await wait_until(lambda: held_back.hits)
+    await name.expire_lock()
+    with traffic.Stopwatch() as took:
+        lease = await waiting
+    assert took.elapsed_s < 1.5
+    await lease.release()
+
+
+async def test_inbox_is_asked_once(make_client: MakeClient, proxy: ChaosProxy) -> None:
+    """Five waiters find themselves holding while the answer to the first PING is awaited.
+
+    A sixth goes on waiting, so that the inbox is needed.
+    """
+    locks = make_client(proxy.url, request_timeout=1.0)
+    names = [f"n{n}" for n in range(6)]
+    others = [await make_client().lock(name).acquire() for name in names]
+    waiting = [asyncio.create_task(locks.lock(name, ttl=1).acquire()) for name in names]
+    await wait_until(lambda: has_subscription(locks))
+    await asyncio.sleep(0.1)  # They poll once more, since the inbox hears.
+    assert proxy.half_open_subscribers() == 1
+    log = traffic.log_requests(proxy)
+    await asyncio.gather(*(lease.release() for lease in others[1:]))
+    leases = await asyncio.gather(*waiting[1:])
+    await wait_until(lambda: log["SUBSCRIBE"] == 1)
+    assert log["PING"] == 1
+    await others[0].release()
+    await asyncio.gather(*(lease.release() for lease in [*leases, await waiting[0]]))

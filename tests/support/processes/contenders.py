@@ -26,7 +26,7 @@ from redis.exceptions import LockError
 
 from aiodlock import LeaseLostError, Lock, LockClient
 from aiodlock.redispy import Lock as DropIn
-from tests.support.internals import Interval
+from tests.support.internals import Interval, find_overlaps
 from tests.support.polling import HANG_TIMEOUT_S
 from tests.support.processes.base import WorkerProcess
 
@@ -356,6 +356,11 @@ class ContenderPool:
             value = str(await self._redis.get(KEY) or "")
         label, _, _ = value.partition(":")
         return int(label.removeprefix("worker-")) if label else None
+
+
+def find_live_overlaps(history: list[Interval]) -> list[tuple[Interval, Interval]]:
+    """Two inside at once, neither of them killed there."""
+    return [both for both in find_overlaps(history) if not any(stay.was_killed for stay in both)]
 
 
 if __name__ == "__main__":

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
+import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from typing import Any
@@ -151,3 +153,20 @@ async def warm_up(locks: LockClient, name: str = "warm") -> None:
     async with locks.lock(name).acquire(wait_timeout=10) as lease:
         await lease.extend()
     await wait_until(lambda: all(not node._pending for node in backend._nodes))
+
+
+async def is_absent(nodes: QuorumNodes, *which: int) -> bool:
+    return [await nodes.admins[node].exists(KEY) for node in which] == [0] * len(which)
+
+
+DRIFTS = [0, 5 * 10**14, 10**15, 2 * 10**15, 3 * 10**15]
+"""How far the counters of the nodes are ahead of the clock, in microseconds: years."""
+
+MAJORITIES = list(itertools.combinations(range(5), 3))
+
+
+async def skew_fencing_counters(nodes: QuorumNodes) -> None:
+    """As if each node's clock went differently, or had lost its counter."""
+    now_us = time.time_ns() // 1000
+    for node, ahead in enumerate(DRIFTS):
+        await nodes.set_value(FENCE, now_us + ahead, node)

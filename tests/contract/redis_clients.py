@@ -1,0 +1,40 @@
+"""Contract cases and a harness for testing Redis client configurations."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any
+
+from aiodlock import LockClient
+from aiodlock.testing import LockServer
+from tests.backends.redis.harness import (
+    RedisHarness,
+    a_closed_client_leaves_the_users_own_alone,
+    retrying_admin_client,
+    scripts_that_the_server_forgot_are_sent_again,
+)
+from tests.contract.cases import CONNECTION_CASES
+
+CONTRACT_CASES = {
+    rule.__name__: rule
+    for rule in [
+        *CONNECTION_CASES,
+        scripts_that_the_server_forgot_are_sent_again,
+        a_closed_client_leaves_the_users_own_alone,
+    ]
+}
+
+
+@asynccontextmanager
+async def from_url(url: str, server: LockServer) -> AsyncIterator[RedisHarness]:
+    """`LockClient.from_url`."""
+    async with AsyncExitStack() as stack:
+        admin = await stack.enter_async_context(retrying_admin_client(server))
+
+        async def make(_: None, **options: Any) -> LockClient:
+            return await stack.enter_async_context(LockClient.from_url(url, **options))
+
+        world = RedisHarness(url, make, [admin], stack, [server])
+        await world.flush()
+        yield world

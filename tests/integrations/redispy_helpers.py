@@ -1,0 +1,20 @@
+"""Helpers for tests that run against both redis-py's lock and the drop-in replacement."""
+
+from __future__ import annotations
+
+import inspect
+
+import pytest
+from redis.asyncio.lock import Lock as RedisPyLock
+
+from aiodlock.redispy import Lock as OurLock
+
+NAME = "reports:daily"
+
+
+def lock_classes_supporting(method: str, argument: str) -> pytest.MarkDecorator:
+    """Both classes, where redis-py's has that argument; the drop-in has it on any version."""
+    has_it = argument in inspect.signature(getattr(RedisPyLock, method)).parameters
+    reason = f"Lock.{method} of this redis-py has no argument {argument}"
+    theirs = pytest.param(RedisPyLock, marks=pytest.mark.skipif(not has_it, reason=reason))
+    return pytest.mark.parametrize("lock_class", [theirs, OurLock], ids=["redis-py", "drop-in"])
