@@ -31,7 +31,7 @@ def test_rule_that_is_put_out_is_noticed(
 
 
 CONTROL_TEST = "core/test_watchdog.py::test_validity_never_moves_its_deadline_back"
-CONTROL_SNIPPET = "max(self._answered, deadline)"
+CONTROL_SNIPPET = "max(self._confirmed_deadline, deadline)"
 CONTROL_CASES = {
     MutationCase(
         SourceMutation("aiodlock/_core/state.py", CONTROL_SNIPPET, "deadline"), CONTROL_TEST

@@ -214,7 +214,7 @@ async def test_release_wakes_the_waiter_even_if_it_overtakes_the_poll_response(
             await may_return.wait()
         return response
 
-    monkeypatch.setattr(store._gateway, "ask", delay_queue_read)
+    monkeypatch.setattr(store._gateway, "request", delay_queue_read)
     # Only an event from the watch can wake the waiter.
     monkeypatch.setattr(_clock, "compute_poll_interval", lambda _: 600)
     monkeypatch.setattr(_etcd_wakeups, "_IDLE_TIMEOUT_S", 600)
@@ -235,7 +235,7 @@ async def test_watch_that_went_silent_costs_a_poll_and_is_given_up(
     others, locks = await new_client_pair(harness)
     async with others.lock("a"):
         waiting = await start_waiter(locks)
-        watch = get_backend(locks)._watch
+        watch = get_backend(locks)._watcher
         watch._request_timeout = 0.5
         users = get_backend(locks)._gateway._http._connector.users
         (stream,) = (each for each, user in users.items() if user.is_stream and not user.is_done)

@@ -168,12 +168,12 @@ from aiodlock import LockClient
 locks = LockClient.from_url(sys.argv[1], request_timeout=30)
 loop = asyncio.new_event_loop()
 lease = loop.run_until_complete(locks.lock("a").acquire())
-connections = set(locks._session.store._etcd._http._connector.users)
+connections = set(locks._runtime.backend._gateway._http._connector.users)
 if not os.fork():
     sys.exit()  # Unlike multiprocessing, this runs finalizers.
 assert os.wait()[1] == 0
 assert loop.run_until_complete(lease.release())
-assert set(locks._session.store._etcd._http._connector.users) == connections
+assert set(locks._runtime.backend._gateway._http._connector.users) == connections
 """
 
 
