@@ -25,7 +25,7 @@ from tests.support.internals import NS_PER_S
 from tests.support.processes import contenders
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import get_ttls, leftover_keys
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 
 WORKERS = 3
 FAULT_GAP_RANGE_S = (0.1, 0.5)
@@ -199,7 +199,7 @@ async def _find_leftover_keys(env: ChaosEnvironment) -> list[str]:
     while True:
         keys: list[str] = []
         for server in primaries:
-            async with topologies.admin_client(server) as redis:
+            async with redis_servers.admin_client(server) as redis:
                 keys += await leftover_keys(redis, ignore_tombstones=True)
                 for key, ttl_ms in (await get_ttls(redis)).items():
                     max_ttl_s = FENCE_TTL_S if key.endswith(":fence") else TOMBSTONE_TTL_S
@@ -222,13 +222,13 @@ async def _start_environment(
             proxy = await stack.enter_async_context(ChaosProxy(servers[0].port))
             addresses = ServerAddresses(urls=(servers[0].url, proxy.url))
         elif plan.topology == "sentinel":
-            deployment = await stack.enter_async_context(topologies.start_sentinels())
+            deployment = await stack.enter_async_context(redis_servers.start_sentinels())
             servers = deployment.servers
             addresses = ServerAddresses(
                 sentinels=tuple(sentinel.port for sentinel in deployment.sentinels)
             )
         else:
-            cluster = await stack.enter_async_context(topologies.start_cluster())
+            cluster = await stack.enter_async_context(redis_servers.start_cluster())
             servers = cluster.nodes
             addresses = ServerAddresses(cluster=tuple(node.port for node in cluster.nodes))
         async with create_pool(addresses) as pool:

@@ -31,7 +31,7 @@ from tests.support.internals import (
 )
 from tests.support.polling import wait_until
 from tests.support.redis.script_driver import CLIENT_1, CLIENT_2, TOKEN_A, TOKEN_B, ScriptDriver
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 
 pytestmark = pytest.mark.realtime
 
@@ -206,7 +206,7 @@ async def test_operator_with_few_permissions_looks_but_may_not_break(
 ) -> None:
     """Reading needs the reading commands, and SCAN for `ls` alone."""
     async with locks.lock("a") as lease:
-        async with topologies.create_acl_user(server, *OPERATOR_PERMISSIONS) as user:
+        async with redis_servers.create_acl_user(server, *OPERATOR_PERMISSIONS) as user:
             at = ("--url", user.url(server))
             assert get_lock_names((await cli("ls", "--json", *at)).json) == ["a"]
             assert (await cli("show", "a", *at)).code == 0
@@ -216,7 +216,7 @@ async def test_operator_with_few_permissions_looks_but_may_not_break(
         assert "forbids this user what is needed" in refused.err
         assert "`aiodlock doctor` says more" in refused.err
         without_scan = [rule for rule in OPERATOR_PERMISSIONS if rule != "+scan"]
-        async with topologies.create_acl_user(server, *without_scan) as user:
+        async with redis_servers.create_acl_user(server, *without_scan) as user:
             at = ("--url", user.url(server))
             codes = [(await cli("ls", *at)).code, (await cli("show", "a", *at)).code]
             assert codes == [77, 0]
@@ -231,7 +231,7 @@ async def test_operator_without_one_of_the_permissions_is_refused(
     await redis.zadd("aiodlock:{several}", {f"{CLIENT_1}:1r": await queue.now_ms() + 30_000})
     await redis.script_flush()  # Else nobody needs EVAL.
     rules = [rule for rule in OPERATOR_PERMISSIONS if rule != without]
-    async with topologies.create_acl_user(server, *rules) as user:
+    async with redis_servers.create_acl_user(server, *rules) as user:
         told = await cli("ls", "--url", user.url(server))
     assert told.code == 77, told
 

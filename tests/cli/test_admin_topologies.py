@@ -21,7 +21,7 @@ from tests.support.polling import wait_until
 from tests.support.processes.base import PythonProcess
 from tests.support.processes.cli_run import CliRunProcess
 from tests.support.redis.script_driver import TOKEN_A
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 from tests.support.servers.quorum import KEY, QuorumNodes
 from tests.support.servers.redis import LocalCluster, module_fixture
 
@@ -34,7 +34,7 @@ pytestmark = pytest.mark.deep
 async def cluster() -> AsyncIterator[LocalCluster]:
     if REDIS_PY_MAJOR < 8:
         pytest.skip("locks on a cluster need redis-py 8")
-    async with topologies.start_cluster() as made:
+    async with redis_servers.start_cluster() as made:
         yield made
 
 
@@ -75,12 +75,12 @@ async def test_run_on_a_cluster_locks_a_name_wherever_it_is(cluster: LocalCluste
         command = ("sh", "-c", "echo $AIODLOCK_FENCING_TOKEN; read _ || sleep 600")
         async with CliRunProcess(cluster.nodes[0].url, "-n", name, "--", *command) as running:
             fencing_token = await running.read_line()
-            assert str(await topologies.execute_command(node, "GET", key)).endswith(
+            assert str(await redis_servers.execute_command(node, "GET", key)).endswith(
                 f"/{fencing_token}"
             )
             running.process.terminate()
             await running.communicate()
-            assert await topologies.execute_command(node, "EXISTS", key) == 0
+            assert await redis_servers.execute_command(node, "EXISTS", key) == 0
 
 
 async def test_ls_on_a_cluster_with_a_silent_primary_tells_what_the_others_have(
@@ -91,7 +91,7 @@ async def test_ls_on_a_cluster_with_a_silent_primary_tells_what_the_others_have(
     first, silent, _ = cluster.nodes
     name, lost = cluster.find_name_on_node(first, owners), cluster.find_name_on_node(silent, owners)
     for node, each in ((first, name), (silent, lost)):
-        await topologies.execute_command(node, "SET", f"aiodlock:{{{each}}}", "x", "PX", 60_000)
+        await redis_servers.execute_command(node, "SET", f"aiodlock:{{{each}}}", "x", "PX", 60_000)
     silent.pause()
     try:
         told = await cli("ls", "--url", first.url)
@@ -272,7 +272,7 @@ async def test_ls_watching_through_an_outage_goes_on(server: LockServer) -> None
         server.kill()
         await terminal.expect("no answer now")
         server.restart()
-        await topologies.execute_command(server, "SET", "aiodlock:{back}", "x", "PX", 60_000)
+        await redis_servers.execute_command(server, "SET", "aiodlock:{back}", "x", "PX", 60_000)
         await terminal.expect("back")
         terminal.process.send_signal(signal.SIGINT)
         assert await terminal.wait_for_exit() == 0

@@ -23,6 +23,7 @@ from tests.support.internals import (
     ServerFacts,
     Severity,
     SlowCommand,
+    _doctor_checks,
     classify_error,
     compute_exit_code,
     format_json,
@@ -32,7 +33,6 @@ from tests.support.internals import (
     parse_replicas,
     run_checks,
     run_quorum_checks,
-    words,
 )
 
 PLAN = DiagnosticsConfig()
@@ -423,12 +423,12 @@ def test_trouble_is_told_by_the_error(error: Exception, has_answered: bool, kind
 
 def test_amounts_are_said_as_people_do() -> None:
     """Never with an exponent."""
-    assert [words.format_seconds(s) for s in (0.0000213, 0.00996, 0.0999, 0.9999, 1, 59.96)] == [
-        *("0.021 ms", "10 ms", "100 ms", "1000 ms", "1.0 s", "60.0 s")
-    ]
-    assert [words.format_size(n) for n in (0, 999.6, 1536, 100 << 20, 5 << 30, 3 << 40)] == [
-        *("0 B", "0.976 kB", "1.5 kB", "100 MB", "5 GB", "3072 GB")
-    ]
+    assert [
+        _doctor_checks.format_seconds(s) for s in (0.0000213, 0.00996, 0.0999, 0.9999, 1, 59.96)
+    ] == [*("0.021 ms", "10 ms", "100 ms", "1000 ms", "1.0 s", "60.0 s")]
+    assert [
+        _doctor_checks.format_size(n) for n in (0, 999.6, 1536, 100 << 20, 5 << 30, 3 << 40)
+    ] == [*("0 B", "0.976 kB", "1.5 kB", "100 MB", "5 GB", "3072 GB")]
 
 
 # What is shown

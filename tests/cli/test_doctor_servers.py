@@ -22,7 +22,6 @@ from tests.support.internals import (
     DiagnosticsConfig,
     _doctor_collect,
     _doctor_connection,
-    _doctor_measure,
     collect_facts,
     format_json,
     run_checks,
@@ -31,7 +30,7 @@ from tests.support.internals import (
 from tests.support.polling import wait_until
 from tests.support.processes.base import PythonProcess
 from tests.support.proxy import ChaosProxy
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 from tests.support.servers.redis import (
     CLUSTER_PERMISSIONS,
     MINIMAL_PERMISSIONS,
@@ -93,7 +92,7 @@ async def list_keys(server: LockServer) -> list[str]:
 
 async def has_replication_field(server: LockServer, field: str, value: object) -> bool:
     """Whether it says so about its replication."""
-    return bool((await topologies.get_info(server, "replication")).get(field) == value)
+    return bool((await redis_servers.get_info(server, "replication")).get(field) == value)
 
 
 # A good server, and what doctor does to it
@@ -110,7 +109,7 @@ async def test_good_server_shows_no_fault_and_is_left_as_it_was() -> None:
             *("server", "memory", "restart", "failover", "clock", "permissions"),
             *("messages", "latency", "leftovers", "connections"),
         }
-        used = await topologies.get_info(server, "commandstats")
+        used = await redis_servers.get_info(server, "commandstats")
         assert await execute_command(server, "CONFIG", "GET", "*") == before
         assert await list_keys(server) == []
         assert not {"cmdstat_keys", "cmdstat_config|set", "cmdstat_monitor"} & used.keys()
@@ -139,7 +138,7 @@ async def test_locks_in_use_are_no_leftovers() -> None:
     """Held by one or several, waited for, released: every key of theirs is as it should be."""
     async with (
         healthy_server() as server,
-        topologies.admin_client(server) as redis,
+        redis_servers.admin_client(server) as redis,
         LockClient.from_url(server.url) as locks,
     ):
         async with locks.lock("released"):
@@ -201,7 +200,7 @@ async def test_fault_of_a_server_is_named(
 
 async def test_primary_and_replica_under_sentinels_are_told_apart() -> None:
     """The primary can be cut off; the replica takes no writes; a Sentinel keeps no locks."""
-    async with topologies.start_sentinels() as watched:
+    async with redis_servers.start_sentinels() as watched:
         primary, replica, sentinel = await asyncio.gather(
             run_doctor((await watched.get_master()).url),
             run_doctor((await watched.get_replica()).url),
@@ -233,7 +232,7 @@ async def test_primary_without_the_replicas_that_it_needs_is_named() -> None:
 
 async def test_cluster_that_is_whole_shows_no_fault() -> None:
     """Any of its primaries, with a key in a slot of its own; a replica says what it is."""
-    async with topologies.start_cluster(replicas=True) as cluster:
+    async with redis_servers.start_cluster(replicas=True) as cluster:
         told = [await run_doctor(node.url) for node in cluster.nodes[:NODES]]
         replica = await run_doctor((await cluster.get_replica(0)).url)
     expected = {"forgets", "one-node-of-many", "failover-loses", "cut-off-primary"}
@@ -335,15 +334,15 @@ async def test_server_without_messages_or_speed_is_named(proxy: ChaosProxy) -> N
 
 async def test_wrong_clock_is_named(server: LockServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """By ours, which is set here, and by a second reading after everything else."""
-    monkeypatch.setattr(_doctor_measure, "wall_clock", lambda: time.time() + 60)
+    monkeypatch.setattr(_doctor_collect, "wall_clock", lambda: time.time() + 60)
     assert re.fullmatch(
         r"(59|60)\.\d s behind ours", (await get_findings_by_kind(server.url))["clock-off"]
     )
-    monkeypatch.setattr(_doctor_measure, "wall_clock", time.time)
+    monkeypatch.setattr(_doctor_collect, "wall_clock", time.time)
     whole = _doctor_collect._collect_sentinel_count
 
     async def step(asker: _doctor_connection.ProbeConnection) -> None:
-        monkeypatch.setattr(_doctor_measure, "wall_clock", lambda: time.time() - 60)
+        monkeypatch.setattr(_doctor_collect, "wall_clock", lambda: time.time() - 60)
         await whole(asker)
 
     monkeypatch.setattr(_doctor_collect, "_collect_sentinel_count", step)
@@ -455,7 +454,7 @@ async def test_server_of_http_is_named() -> None:
 
 async def test_port_of_tls_is_told_from_a_plain_one(server: LockServer) -> None:
     """Either asked as the other; and a certificate that is not trusted is no wrong port."""
-    async with topologies.start_tls_proxy(server.port) as tls:
+    async with redis_servers.start_tls_proxy(server.port) as tls:
         plain = await run_doctor(f"redis://127.0.0.1:{tls.port}")
         well = await run_doctor(tls.url(tls.ca_file))
         distrusted = await run_doctor(f"rediss://localhost:{tls.port}")
@@ -541,7 +540,7 @@ async def test_server_that_falls_silent_is_unreachable(proxy: ChaosProxy) -> Non
 async def test_server_with_an_endless_script_is_named() -> None:
     async with (
         healthy_server("--lua-time-limit", "5") as server,
-        topologies.admin_client(server) as redis,
+        redis_servers.admin_client(server) as redis,
     ):
         endless = asyncio.ensure_future(redis.eval("while true do end", 0))
         await wait_until(lambda: _is_busy(server))
@@ -563,7 +562,7 @@ async def _is_busy(server: LockServer) -> bool:
 async def test_server_without_room_for_a_connection_is_named() -> None:
     async with healthy_server("--maxclients", "10") as server, AsyncExitStack() as stack:
         for _ in range(8):
-            redis = await stack.enter_async_context(topologies.admin_client(server))
+            redis = await stack.enter_async_context(redis_servers.admin_client(server))
             await redis.ping()
         near = await run_doctor(server.url)
 
@@ -572,7 +571,7 @@ async def test_server_without_room_for_a_connection_is_named() -> None:
 
         await wait_until(has_disconnected)
         for _ in range(2):
-            redis = await stack.enter_async_context(topologies.admin_client(server))
+            redis = await stack.enter_async_context(redis_servers.admin_client(server))
             await redis.ping()
         full = await run_doctor(server.url)
     assert (near.code, near.kinds) == (1, {"connections-near-limit"})

@@ -21,8 +21,7 @@ from aiodlock import LockClient
 from aiodlock.testing import LockServer
 from tests.support.cli_runner import run_main
 from tests.support.holders import script_digest
-from tests.support.internals import SignalHandler as Inbox
-from tests.support.internals import _run_process, redact_url
+from tests.support.internals import SignalHandler, _run_process, redact_url
 from tests.support.polling import wait_until
 from tests.support.processes.base import run_python
 from tests.support.processes.cli_run import (
@@ -496,7 +495,7 @@ async def test_killed_run_takes_the_command_and_its_own_along(
 
 async def test_command_dies_with_whatever_fails_in_us() -> None:
     """Before the error goes on, and with it the lock."""
-    with Inbox() as inbox:
+    with SignalHandler() as inbox:
         with pytest.raises(ZeroDivisionError):
             async with (
                 asyncio.timeout(RUN_TIMEOUT_S),

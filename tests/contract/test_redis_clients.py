@@ -34,7 +34,7 @@ from tests.contract.redis_clients import CONTRACT_CASES, from_url
 from tests.support.compat import REDIS_PY_MAJOR, REQUIRES_CLUSTER_SUPPORT
 from tests.support.internals import get_controller
 from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 from tests.support.servers.redis import MINIMAL_PERMISSIONS, module_fixture
 from tests.support.timing import frequent_renewals
 
@@ -48,7 +48,7 @@ class SharedServers:
     plain: LockServer
     socket_server: LockServer
     socket_url: str
-    cluster: topologies.LocalCluster
+    cluster: redis_servers.LocalCluster
 
 
 HarnessFactory: TypeAlias = Callable[[SharedServers], AbstractAsyncContextManager[RedisHarness]]
@@ -59,7 +59,7 @@ def from_redis(**options: Any) -> HarnessFactory:
 
     def open_it(standing: SharedServers) -> AbstractAsyncContextManager[RedisHarness]:
         async def new(_: Remap | None) -> Redis:
-            return Redis(host=topologies.HOST, port=standing.plain.port, **options)
+            return Redis(host=redis_servers.HOST, port=standing.plain.port, **options)
 
         return redis_harness(
             new, retrying_admin_client(standing.plain, options.get("db", 0)), standing.plain
@@ -96,7 +96,7 @@ class LifoPool(ConnectionPool):
 async def over_tls(standing: SharedServers) -> AsyncIterator[RedisHarness]:
     """`rediss://` with certificates checked."""
     async with (
-        topologies.start_tls_proxy(standing.plain.port) as tls,
+        redis_servers.start_tls_proxy(standing.plain.port) as tls,
         from_url(tls.url(tls.ca_file), standing.plain) as made,
     ):
         yield made
@@ -106,7 +106,7 @@ async def over_tls(standing: SharedServers) -> AsyncIterator[RedisHarness]:
 async def with_least_permissions(standing: SharedServers) -> AsyncIterator[RedisHarness]:
     """A user who may do what locks need, and nothing else."""
     async with (
-        topologies.create_acl_user(standing.plain, *MINIMAL_PERMISSIONS) as user,
+        redis_servers.create_acl_user(standing.plain, *MINIMAL_PERMISSIONS) as user,
         from_url(user.url(standing.plain), standing.plain) as made,
     ):
         yield made
@@ -128,7 +128,7 @@ def from_cluster(**options: Any) -> HarnessFactory:
 class RotatingCredentials(StreamingCredentialProvider):
     """Credentials that change under those who use them, as those of clouds do."""
 
-    def __init__(self, user: topologies.AclUser) -> None:
+    def __init__(self, user: redis_servers.AclUser) -> None:
         self._user = user
         self._callbacks: list[Callable[[Any], Awaitable[None]]] = []
 
@@ -149,9 +149,9 @@ class RotatingCredentials(StreamingCredentialProvider):
 
     async def rotate(self, server: LockServer) -> None:
         """A new password, told to redis-py; with the old one nobody logs in any more."""
-        self._user = topologies.AclUser(self._user.name, f"{self._user.password}+")
+        self._user = redis_servers.AclUser(self._user.name, f"{self._user.password}+")
         words = ("SETUSER", self._user.name, "resetpass", f">{self._user.password}")
-        await topologies.execute_command(server, "ACL", *words)
+        await redis_servers.execute_command(server, "ACL", *words)
         token = SimpleToken(self._user.password, -1, 0, {"oid": self._user.name})
         for callback in self._callbacks:
             await callback(token)
@@ -161,7 +161,7 @@ class RotatingCredentials(StreamingCredentialProvider):
 async def with_streamed_credentials(standing: SharedServers) -> AsyncIterator[RedisHarness]:
     """A provider whose password changes between any two clients."""
     server = standing.plain
-    async with topologies.create_acl_user(server, "+@all", "~*", "&*") as user:
+    async with redis_servers.create_acl_user(server, "+@all", "~*", "&*") as user:
         provider = RotatingCredentials(user)
 
         async def new(_: Remap | None) -> Redis:
@@ -203,8 +203,8 @@ async def standing(session_server: LockServer) -> AsyncIterator[SharedServers]:
     """Every server, started at once."""
     async with AsyncExitStack() as stack:
         cluster, unix = await asyncio.gather(
-            stack.enter_async_context(topologies.start_cluster()),
-            stack.enter_async_context(topologies.start_unix_socket_server()),
+            stack.enter_async_context(redis_servers.start_cluster()),
+            stack.enter_async_context(redis_servers.start_unix_socket_server()),
         )
         yield SharedServers(session_server, *unix, cluster)
 
@@ -225,7 +225,7 @@ async def test_client_of_every_kind_keeps_the_contract(
 async def test_client_over_tls_with_a_wrong_ca_says_so_at_once(server: LockServer) -> None:
     """The certificate is not signed by whom we trust: no lock, and the cause is told."""
     async with (
-        topologies.start_tls_proxy(server.port) as tls,
+        redis_servers.start_tls_proxy(server.port) as tls,
         LockClient.from_url(tls.url(tls.wrong_ca_file), request_timeout=3600) as locks,
         asyncio.timeout(HANG_TIMEOUT_S),  # Fails if the client retries until `request_timeout`.
     ):
@@ -237,7 +237,7 @@ async def test_client_over_tls_with_a_wrong_ca_says_so_at_once(server: LockServe
 async def test_lease_whose_password_changed_does_not_notice(server: LockServer) -> None:
     """The password changes and the server drops the connections, three times; it is extended."""
     with frequent_renewals():
-        async with topologies.create_acl_user(server, "+@all", "~*", "&*") as user:
+        async with redis_servers.create_acl_user(server, "+@all", "~*", "&*") as user:
             provider = RotatingCredentials(user)
             redis = Redis(port=server.port, credential_provider=provider)
             async with redis, LockClient(redis) as locks:
@@ -247,7 +247,7 @@ async def test_lease_whose_password_changed_does_not_notice(server: LockServer) 
                     await wait_until(lambda: has_waiters(locks, 1))
                     for _ in range(3):
                         await provider.rotate(server)
-                        await topologies.execute_command(
+                        await redis_servers.execute_command(
                             server, "CLIENT", "KILL", "USER", user.name
                         )
                         before = validity.deadline
@@ -264,7 +264,7 @@ async def test_block_that_ends_while_no_token_can_be_had_raises_its_own_error_an
 ) -> None:
     """The cloud is away for a moment, just when every connection was lost."""
     await standing.cluster.flush()
-    cloud = topologies.FlakyCredentialProvider()
+    cloud = redis_servers.FlakyCredentialProvider()
     servers = [standing.plain] if kind == "Redis" else standing.cluster.nodes
     redis: Any = (
         Redis(port=standing.plain.port, credential_provider=cloud)
@@ -276,7 +276,7 @@ async def test_block_that_ends_while_no_token_can_be_had_raises_its_own_error_an
             async with locks.lock("a"):
                 cloud.is_unavailable = True
                 for server in servers:
-                    await topologies.execute_command(server, "CLIENT", "KILL", "TYPE", "normal")
+                    await redis_servers.execute_command(server, "CLIENT", "KILL", "TYPE", "normal")
                 asyncio.get_running_loop().call_later(0.3, setattr, cloud, "is_unavailable", False)
                 raise KeyError("its own")
         assert not (await locks.lock("a").inspect()).held
@@ -286,12 +286,12 @@ class BrokenPool(ConnectionPool):
     """A pool of the user's own making, with a fault in it."""
 
     def get_available_connection(self) -> Any:
-        raise topologies.NoTokenError("no token")
+        raise redis_servers.NoTokenError("no token")
 
 
 async def fail_on_connect(_: Any) -> None:
     """What a user has done with each new connection."""
-    raise topologies.NoTokenError("no token")
+    raise redis_servers.NoTokenError("no token")
 
 
 @pytest.mark.parametrize("culprit", ["credentials", "credentials of a cluster", "callback", "pool"])
@@ -299,7 +299,7 @@ async def test_whatever_is_raised_while_connecting_is_no_answer(
     culprit: str, standing: SharedServers
 ) -> None:
     """Of whatever class, and with it as the cause."""
-    cloud = topologies.FlakyCredentialProvider()
+    cloud = redis_servers.FlakyCredentialProvider()
     cloud.is_unavailable = True
     port = standing.plain.port
     redis: Any = {
@@ -312,7 +312,7 @@ async def test_whatever_is_raised_while_connecting_is_no_answer(
         for asking in (locks.lock("a").try_acquire, locks.lock("a").inspect):
             with pytest.raises(ServerUnreachable, match="no token") as told:
                 await asking()
-            assert isinstance(get_root_cause(told.value), topologies.NoTokenError)
+            assert isinstance(get_root_cause(told.value), redis_servers.NoTokenError)
 
 
 async def test_who_has_no_time_for_another_try_hears_what_the_last_one_met(
@@ -336,7 +336,7 @@ async def test_who_has_no_time_for_another_map_hears_what_the_last_try_met(
     standing: SharedServers,
 ) -> None:
     """On a cluster. The cloud refuses at first, and then says nothing."""
-    cloud = topologies.FlakyCredentialProvider()
+    cloud = redis_servers.FlakyCredentialProvider()
     cloud.is_unavailable = True
     redis = standing.cluster.client(credential_provider=cloud)
     async with aclosing(redis), LockClient(redis, request_timeout=30) as locks:
@@ -345,7 +345,7 @@ async def test_who_has_no_time_for_another_map_hears_what_the_last_try_met(
         cloud.get_credentials_async = asyncio.Event().wait  # type: ignore[assignment]
         with pytest.raises(ServerUnreachable, match=r"in time; before that: .*no token") as told:
             await locks.lock("a").acquire(wait_timeout=0.05)
-    assert isinstance(get_root_cause(told.value), topologies.NoTokenError)
+    assert isinstance(get_root_cause(told.value), redis_servers.NoTokenError)
 
 
 def get_root_cause(error: BaseException) -> BaseException:
@@ -355,8 +355,8 @@ def get_root_cause(error: BaseException) -> BaseException:
 
 async def test_client_with_a_wrong_password_is_not_allowed_at_once(server: LockServer) -> None:
     """Nobody waits for a password to become right."""
-    async with topologies.create_acl_user(server, "+@all", "~*", "&*") as user:
-        wrong = topologies.AclUser(user.name, "wrong")
+    async with redis_servers.create_acl_user(server, "+@all", "~*", "&*") as user:
+        wrong = redis_servers.AclUser(user.name, "wrong")
         async with (
             LockClient.from_url(wrong.url(server), request_timeout=3600) as locks,
             asyncio.timeout(HANG_TIMEOUT_S),
@@ -427,7 +427,7 @@ async def test_url_with_options_of_redis_py_is_heeded(server: LockServer) -> Non
     """`?client_name=...&protocol=2` in the URL is what the server sees."""
     url = f"{server.url}/3?client_name=locker&protocol=2"
     async with LockClient.from_url(url) as locks, locks.lock("a").acquire(wait_timeout=5):
-        clients = await topologies.execute_command(server, "CLIENT", "LIST")
+        clients = await redis_servers.execute_command(server, "CLIENT", "LIST")
     ours = [line for line in clients.splitlines() if "name=locker" in line]
     assert len(ours) == 1
     assert " db=3 " in ours[0]

@@ -31,10 +31,10 @@ from tests.support.cancellation import (
 from tests.support.compat import ANYIO_VERSION
 from tests.support.holders import has_queue_length, has_subscription, watchdog_task_names
 from tests.support.polling import wait_for_cancellation, wait_until
-from tests.support.processes import base as programs
+from tests.support.processes import base as processes
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import is_clean, leftover_keys
-from tests.support.servers import quorum as quorums
+from tests.support.servers import quorum as quorum_servers
 from tests.support.servers.quorum import QuorumNodes
 from tests.support.timing import approx_s
 from tests.support.virtual.redis import VirtualServer
@@ -754,7 +754,7 @@ async def test_native_cancel_in_the_clean_up_of_a_cancelled_scope_is_not_swallow
 async def quorum(nodes: QuorumNodes) -> AsyncIterator[LockClient]:
     """A client on all five, through the proxies, connected to all."""
     async with nodes.open_client(request_timeout=REQUEST_TIMEOUT_S) as locks:
-        await quorums.warm_up(locks)
+        await quorum_servers.warm_up(locks)
         yield locks
 
 
@@ -803,12 +803,12 @@ async def test_quorum_minority_cancelled_anywhere(nodes: QuorumNodes, quorum: Lo
             return await nodes.get_values() == another
 
         await wait_until(is_given_back, 0.01)
-        await nodes.delete(quorums.KEY, 0, 2, 4)
+        await nodes.delete(quorum_servers.KEY, 0, 2, 4)
 
     done = await check_cancellation_safety(
         act,
         nodes.wait_until_clean,
-        before=lambda: nodes.set_value(quorums.KEY, "another", 0, 2, 4),
+        before=lambda: nodes.set_value(quorum_servers.KEY, "another", 0, 2, 4),
         after=after,
     )
     assert done.steps >= 4
@@ -845,7 +845,7 @@ async def test_quorum_hold_and_extend_cancelled_anywhere(
     async def act() -> None:
         async with quorum.lock("n", ttl=0.3) as lease:
             await lease.extend()
-            assert admin.delete(quorums.KEY)
+            assert admin.delete(quorum_servers.KEY)
             await lease.extend(1)
             await asyncio.sleep(0.15)
 
@@ -1055,7 +1055,7 @@ asyncio.run(main())
 print([task.cancelled() for task in tasks])
 """
     # If the shutdown waited for a request to time out, the program would exceed its hang limit.
-    _, said, errors = await asyncio.to_thread(programs.run_script, script)
+    _, said, errors = await asyncio.to_thread(processes.run_script, script)
     assert said == "[True, True, True, True]\n", errors
     assert "Exception ignored" not in errors
     assert "never" not in errors

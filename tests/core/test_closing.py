@@ -31,7 +31,7 @@ from tests.support.holders import (
     warm_up,
 )
 from tests.support.polling import wait_until
-from tests.support.processes import base as programs
+from tests.support.processes import base as processes
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
 from tests.support.redis.keys import is_clean, leftover_keys
@@ -478,7 +478,7 @@ from aiodlock import LockClient, LeaseLostError
 url = {server.url!r}
 locks = LockClient.from_url(url, request_timeout=30)
 """
-    return programs.run_script(begin + script, "-W", "ignore::ResourceWarning", *options, **env)
+    return processes.run_script(begin + script, "-W", "ignore::ResourceWarning", *options, **env)
 
 
 # What asyncio says of the tasks that such a program leaves is no matter of ours.

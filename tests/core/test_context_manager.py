@@ -25,7 +25,7 @@ from tests.support import leaks
 from tests.support.holders import drive_until_acquired, start_holder
 from tests.support.internals import get_controller
 from tests.support.polling import wait_for_cancellation, wait_until
-from tests.support.processes import base as programs
+from tests.support.processes import base as processes
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
 from tests.support.redis.keys import is_clean
@@ -693,7 +693,7 @@ async def main():
         await asyncio.sleep(60)
 asyncio.run(main())
 """
-    code, _, errors = programs.run_script(script)
+    code, _, errors = processes.run_script(script)
     assert code == -2, errors
     assert errors.rstrip().endswith("KeyboardInterrupt")
     assert "Exception ignored" not in errors
@@ -1063,7 +1063,7 @@ del held, suspended
 gc.collect()
 print("end")
 """
-    code, said, errors = programs.run_script(script)
+    code, said, errors = processes.run_script(script)
     assert code == 0, errors
     assert [line.split()[0] for line in said.splitlines()] == ["GeneratorExit"] * 2 + ["end"]
     assert "Exception ignored" not in errors, errors

@@ -18,7 +18,7 @@ from aiodlock.redispy import Lock as DropIn
 from aiodlock.testing import LockServer
 from tests.conftest import MakeClient
 from tests.support.polling import wait_until
-from tests.support.processes import base as programs
+from tests.support.processes import base as processes
 from tests.support.proxy import ChaosProxy
 from tests.support.timing import approx_s
 
@@ -194,6 +194,6 @@ async def main():
 
 asyncio.run(main())
 """
-    code, said, errors = programs.run_script(script)
+    code, said, errors = processes.run_script(script)
     assert (code, said) == (0, "expired\n")
     assert re.fullmatch("waiting for the lock 'x' for .*: somebody else holds it.*\n", errors)

@@ -20,7 +20,7 @@ from aiodlock.testing import LockServer
 from tests.contract import redis_clients
 from tests.support import leaks
 from tests.support.polling import wait_until
-from tests.support.processes import base as programs
+from tests.support.processes import base as processes
 from tests.support.processes import forking
 from tests.support.processes.smoke import EXPECTED_RESULTS, run_lifecycle
 
@@ -88,7 +88,7 @@ def test_program_under_flags_of_the_interpreter_does_the_same(
     if loop == "uvloop":
         get_uvloop_factory()
     script = f"import tests.support.processes.smoke as it; it.main({server.url!r}, {loop!r})"
-    code, said, errors = programs.run_script(script, *flags, PYTHONPATH=str(programs.ROOT))
+    code, said, errors = processes.run_script(script, *flags, PYTHONPATH=str(processes.ROOT))
     assert (errors, code) == ("", 0)
     assert json.loads(said) == EXPECTED_RESULTS
 

@@ -22,7 +22,7 @@ from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
 from tests.support.redis.keys import leftover_keys
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 from tests.support.timing import approx_s
 from tests.support.virtual.redis import VirtualServer
 
@@ -512,7 +512,7 @@ async def test_inbox_that_is_cut_again_and_again_is_no_storm(
 async def test_waiters_are_served_when_a_real_server_denies_subscribe(
     make_client: MakeClient, server: LockServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with topologies.create_acl_user(server, "+@all", "~*", "&*", "-subscribe") as user:
+    async with redis_servers.create_acl_user(server, "+@all", "~*", "&*", "-subscribe") as user:
         locks = make_client(f"redis://{user.name}:{user.password}@127.0.0.1:{server.port}")
         async with make_client().lock("a"):
             waiting = start_waiters(locks, 2)

@@ -54,7 +54,7 @@ from tests.integrations.fastapi_apps import (
 )
 from tests.support.polling import wait_until
 from tests.support.redis.keys import leftover_keys
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 
 pytestmark = pytest.mark.realtime
 
@@ -356,7 +356,7 @@ async def test_request_for_a_held_lock_gets_the_status_of_the_app_and_no_secret(
 
 
 async def test_request_without_a_token_for_the_server_gets_503(server: LockServer) -> None:
-    cloud = topologies.FlakyCredentialProvider()
+    cloud = redis_servers.FlakyCredentialProvider()
     cloud.is_unavailable = True
     async with (
         Redis(port=server.port, credential_provider=cloud) as redis,
@@ -371,7 +371,7 @@ async def test_request_that_the_server_forbids_gets_500_and_the_log_says_why(
 ) -> None:
     """A wrong set-up is not the client's business, nor what is missing."""
     async with (
-        topologies.create_acl_user(server, "+@connection") as blind,
+        redis_servers.create_acl_user(server, "+@connection") as blind,
         serve_app(make_invoice_app(make_client(blind.url(server)))) as site,
     ):
         answer = await site.get("/invoices/42")

@@ -22,7 +22,7 @@ from tests.conftest import MakeClient
 from tests.support.holders import LOCK_TYPES, get_lease
 from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import leftover_keys
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 from tests.support.servers.redis import LocalCluster
 
 pytestmark = pytest.mark.realtime
@@ -314,7 +314,7 @@ async def test_error_in_a_pipelines_reply_is_raised_as_it_is(redis: Redis) -> No
 
 
 async def test_error_while_connecting_is_one_of_redis_pys(server: LockServer) -> None:
-    cloud = topologies.FlakyCredentialProvider()
+    cloud = redis_servers.FlakyCredentialProvider()
     cloud.is_unavailable = True
     async with Redis(port=server.port, credential_provider=cloud) as redis:
         with pytest.raises(RedisConnectionError, match="no token"):

@@ -18,7 +18,7 @@ from aiodlock import Backoff, Lease, LeaseLostError, LockClient, LockTimeout, Se
 from aiodlock.otel import OtelObserver
 from tests.conftest import MakeClient
 from tests.support.polling import wait_for_cancellation, wait_until
-from tests.support.processes import base as programs
+from tests.support.processes import base as processes
 from tests.support.proxy import ChaosProxy
 
 URL = "memory://"
@@ -273,4 +273,4 @@ except ImportError as error:
     print(error)
 """
     says = "aiodlock.otel needs OpenTelemetry: pip install 'aiodlock[otel]'\n"
-    assert programs.run_script(script) == (0, says, "")
+    assert processes.run_script(script) == (0, says, "")

@@ -18,7 +18,7 @@ from aiodlock.testing import LockServer
 from tests.integrations.redispy_helpers import NAME, lock_classes_supporting
 from tests.support.compat import REQUIRES_REDIS_PY_8, SKIPS_AUTH_AFTER_PROVIDER_ERROR
 from tests.support.polling import wait_for_cancellation
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 
 
 @pytest.mark.parametrize("lock_class", [RedisPyLock, OurLock])
@@ -85,7 +85,7 @@ async def test_cancel_of_a_body_that_lost_the_lock_comes_out(
 @REQUIRES_REDIS_PY_8
 async def test_error_while_connecting_is_one_of_redis_pys(server: LockServer) -> None:
     """So the release is repeated as often as after any other failure to connect."""
-    cloud, retry = topologies.FlakyCredentialProvider(), Retry(ConstantBackoff(0.05), 10)
+    cloud, retry = redis_servers.FlakyCredentialProvider(), Retry(ConstantBackoff(0.05), 10)
     async with Redis(port=server.port, credential_provider=cloud, retry=retry) as redis:
         lock = redis.lock("a", timeout=10, lock_class=OurLock)
         assert await lock.acquire()

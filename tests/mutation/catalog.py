@@ -83,13 +83,13 @@ CASES: Final = [proof for rule in RULES for proof in rule.cases if proof.mutatio
 
 def main() -> None:
     """Run every fault; write down another test where one is not noticed."""
-    from tests.mutation import runner as rule_runs
+    from tests.mutation import runner
 
     replacements = {}
-    for case, result in zip(CASES, rule_runs.run_cases(CASES), strict=True):
+    for case, result in zip(CASES, runner.run_cases(CASES), strict=True):
         if not result.is_detected:
             print(f"{case}\n  not noticed: {result.text or 'it passed'}", flush=True)
-            replacements[case] = test = rule_runs.find_detecting_test(case)
+            replacements[case] = test = runner.find_detecting_test(case)
             print(f"  now by {test}", flush=True)
     rules = [
         DesignRule(

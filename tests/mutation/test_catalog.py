@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.backends.redis.harness import REDIS_CASES
-from tests.contract import cases as contract
+from tests.contract import cases as contract_cases
 from tests.mutation.catalog import CASES, RULES
 from tests.mutation.mutant import ROOT
 from tests.simulation.mutants import MUTANTS
@@ -32,4 +32,4 @@ def test_every_rule_names_an_existing_test_function() -> None:
 def test_every_contract_case_has_a_mutation() -> None:
     test_ids = [proof.test for proof in CASES if "_keeps_the_contract[" in proof.test]
     covered = {test_id.partition("[")[2].removesuffix("]") for test_id in test_ids}
-    assert covered == {*contract.CASES, *(rule.__name__ for rule in REDIS_CASES)}
+    assert covered == {*contract_cases.CASES, *(rule.__name__ for rule in REDIS_CASES)}

@@ -21,7 +21,7 @@ from tests.support.cli_runner import CliRunner
 from tests.support.internals import _group, _item_source, _item_worker, _member
 from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
 from tests.support.redis.keys import is_clean
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 from tests.support.virtual.loop import VirtualLoop
 
 NAMES = [f"n{number}" for number in range(11)]
@@ -133,7 +133,7 @@ async def test_names_are_shared_in_memory(bots: PartitionGroup) -> None:
 
 @pytest.mark.deep
 async def test_names_are_shared_on_a_cluster(bots: PartitionGroup) -> None:
-    async with topologies.start_cluster() as cluster, cluster.client() as redis:
+    async with redis_servers.start_cluster() as cluster, cluster.client() as redis:
         assert await count_excess_moves(bots, lambda: LockClient(redis)) == 0
 
 

@@ -24,7 +24,7 @@ from tests.support.redis.script_driver import (
     SharedScriptDriver,
     queue_length_is,
 )
-from tests.support.servers import quorum as quorums
+from tests.support.servers import quorum as quorum_servers
 from tests.support.servers.quorum import QuorumNodes
 from tests.support.timing import RESOLUTION_S
 from tests.support.virtual.loop import VirtualLoop
@@ -207,7 +207,7 @@ async def test_release_that_gets_the_reply_of_an_acquire_ends_in_time(
 async def three(virtual_loop: VirtualLoop) -> AsyncIterator[QuorumNodes]:
     """A quorum of three, with a proxy before each."""
     servers = [cast(LockServer, VirtualServer(virtual_loop)) for _ in range(3)]
-    async with quorums.open_nodes(servers) as nodes:
+    async with quorum_servers.open_nodes(servers) as nodes:
         yield nodes
 
 
@@ -217,8 +217,8 @@ async def test_downgraded_writer_is_healed_beside_a_reader(three: QuorumNodes) -
         three.open_client(ttl=1.0, request_timeout=0.6) as ours,
         three.open_client(ttl=1.0, request_timeout=0.6) as others,
     ):
-        await quorums.warm_up(ours)
-        await quorums.warm_up(others, "warm 2")
+        await quorum_servers.warm_up(ours)
+        await quorum_servers.warm_up(others, "warm 2")
         three.proxies[0].black_hole()
         async with ours.writer("x") as lease:
             await lease.downgrade()
@@ -239,7 +239,7 @@ async def _has_holder_count(nodes: QuorumNodes, index: int, count: int) -> bool:
 async def test_downgrade_over_a_quorum_is_asked_for_again(three: QuorumNodes) -> None:
     """One node is silent, and the reply of another is lost with its connection."""
     async with three.open_client(ttl=5) as locks:
-        await quorums.warm_up(locks)
+        await quorum_servers.warm_up(locks)
         async with locks.writer("x") as lease:
             await lease.extend()
             three.proxies[2].black_hole()

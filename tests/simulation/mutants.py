@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
-from tests.mutation import mutant as mutants
+from tests.mutation import mutant
 from tests.support.internals import (
     BackgroundTasks,
     Multiplexer,
@@ -24,7 +24,7 @@ class SimulationMutant(NamedTuple):
     simulate_kwargs: dict[str, Any]  # What `simulate` is told, above all the faults that matter.
     apply: Callable[[], AbstractContextManager[Any]] = nullcontext
     first_seed: int = 0  # The seeds before this one notice nothing, and take their time.
-    source_change: mutants.SourceMutation | None = None
+    source_change: mutant.SourceMutation | None = None
 
 
 def source_mutant(
@@ -36,7 +36,7 @@ def source_mutant(
     first_seed: int = 0,
     **simulate_kwargs: Any,
 ) -> SimulationMutant:
-    change = mutants.SourceMutation(file, old, new)
+    change = mutant.SourceMutation(file, old, new)
     return SimulationMutant(
         name, {"faults": faults or None, **simulate_kwargs}, change.apply, first_seed, change
     )

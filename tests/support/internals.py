@@ -72,9 +72,8 @@ from aiodlock.cli.demo.scenario import (
     find_overlaps,
     is_expected_outcome,
 )
-from aiodlock.cli.doctor import checks as words
+from aiodlock.cli.doctor import checks as _doctor_checks
 from aiodlock.cli.doctor import collect as _doctor_collect
-from aiodlock.cli.doctor import collect as _doctor_measure
 from aiodlock.cli.doctor import connection as _doctor_connection
 from aiodlock.cli.doctor.catalog import CHECKS, FINDING_KINDS, Finding, Severity, get_worst_severity
 from aiodlock.cli.doctor.checks import run_checks

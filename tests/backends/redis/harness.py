@@ -24,7 +24,7 @@ from tests.support.internals import _keys, _redis_factory
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import keys, traffic
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 from tests.support.timing import assert_elapsed, is_virtual
 
 PREFIX = "aiodlock:"
@@ -97,7 +97,7 @@ class RedisHarness:
     async def drop_connections(self) -> None:
         for server in self.servers:
             for client_type in ("normal", "pubsub"):
-                await topologies.execute_command(server, "CLIENT", "KILL", "TYPE", client_type)
+                await redis_servers.execute_command(server, "CLIENT", "KILL", "TYPE", client_type)
 
     async def get_value(self, name: str) -> str | None:
         """At most of the copies."""
@@ -148,7 +148,7 @@ class RedisHarness:
     async def flush_scripts(self) -> None:
         """As after a restart or a failover."""
         for server in self.servers:
-            await topologies.execute_command(server, "SCRIPT", "FLUSH")
+            await redis_servers.execute_command(server, "SCRIPT", "FLUSH")
         if not self.servers:
             for admin in self.admins:
                 await admin.script_flush()
@@ -299,13 +299,15 @@ def standalone_harness(server: LockServer) -> AbstractAsyncContextManager[RedisH
     """`Redis(host=..., port=...)` of the user's."""
 
     async def create_redis(remap: Remap | None) -> Redis:
-        host, port = _apply_remap(remap, (topologies.HOST, server.port))
+        host, port = _apply_remap(remap, (redis_servers.HOST, server.port))
         return Redis(host=host, port=port)
 
     return redis_harness(create_redis, retrying_admin_client(server), server)
 
 
-def cluster_harness(cluster: topologies.LocalCluster) -> AbstractAsyncContextManager[RedisHarness]:
+def cluster_harness(
+    cluster: redis_servers.LocalCluster,
+) -> AbstractAsyncContextManager[RedisHarness]:
     """`RedisCluster` of three nodes."""
 
     async def create_redis(remap: Remap | None) -> RedisCluster:
@@ -317,7 +319,7 @@ def cluster_harness(cluster: topologies.LocalCluster) -> AbstractAsyncContextMan
 
 @asynccontextmanager
 async def sentinel_harness(
-    deployment: topologies.SentinelDeployment,
+    deployment: redis_servers.SentinelDeployment,
 ) -> AsyncIterator[RedisHarness]:
     """`Sentinel(...).master_for(...)`."""
     async with AsyncExitStack() as stack:
@@ -349,7 +351,9 @@ async def quorum_harness(servers: Sequence[LockServer]) -> AsyncIterator[RedisHa
         user_clients: list[AnyRedis] = []
 
         async def create_client(remap: Remap | None, **options: Any) -> LockClient:
-            addresses = [_apply_remap(remap, (topologies.HOST, server.port)) for server in servers]
+            addresses = [
+                _apply_remap(remap, (redis_servers.HOST, server.port)) for server in servers
+            ]
             nodes = [
                 await stack.enter_async_context(Redis(host=host, port=port))
                 for host, port in addresses

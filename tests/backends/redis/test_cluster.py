@@ -22,7 +22,7 @@ from tests.support.internals import Subscriber, _find_free_port, _keys
 from tests.support.leaks import count_tasks
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.processes import forking
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 from tests.support.servers.redis import (
     CLUSTER_PERMISSIONS,
     MINIMAL_PERMISSIONS,
@@ -40,15 +40,15 @@ pytestmark = [REQUIRES_CLUSTER_SUPPORT, pytest.mark.deep]
 
 @module_fixture
 async def servers() -> AsyncIterator[LocalCluster]:
-    async with topologies.start_cluster(replicas=True) as made:
+    async with redis_servers.start_cluster(replicas=True) as made:
         yield made
 
 
 @pytest.fixture
 async def cluster(servers: LocalCluster) -> LocalCluster:
     """The same, well and empty, however the test before left it."""
-    topologies.ensure_running(servers.nodes)
-    await set_node_timeout(servers, topologies.NODE_TIMEOUT_S)
+    redis_servers.ensure_running(servers.nodes)
+    await set_node_timeout(servers, redis_servers.NODE_TIMEOUT_S)
     await servers.wait_healthy()
     await set_node_timeout(servers, 15)  # Load on the machine must not start a failover.
     await servers.flush()
@@ -193,7 +193,7 @@ async def test_client_has_one_connection_for_each_node_and_one_inbox(cluster: Lo
 
 async def test_client_of_a_cluster_that_is_not_there_says_so() -> None:
     """No node answers: the wait is waited out, and the cause is told."""
-    redis = RedisCluster(host=topologies.HOST, port=_find_free_port())
+    redis = RedisCluster(host=redis_servers.HOST, port=_find_free_port())
     async with aclosing(redis), LockClient(redis) as locks:
         started_at = time.monotonic()
         with pytest.raises(ServerUnreachable, match=r"(?i)connect") as error:
@@ -212,7 +212,7 @@ async def test_client_of_the_wrong_kind_is_told_so(
             pass
         with pytest.raises(ServerUnreachable, match="RedisCluster"):
             await locks.lock(elsewhere).acquire(wait_timeout=0.3)
-    redis = RedisCluster(host=topologies.HOST, port=server.port)
+    redis = RedisCluster(host=redis_servers.HOST, port=server.port)
     async with aclosing(redis), LockClient(redis) as locks:
         with pytest.raises(ServerUnreachable, match="Cluster mode is not enabled"):
             await locks.lock("a").acquire(wait_timeout=0.3)
@@ -327,7 +327,7 @@ async def test_half_moved_slot_is_waited_out(
         await cluster.begin_move(slot, source, target)
         if keys_are == "there":
             moved = [keys.lock, keys.grants] if kind == "reader" else [keys.lock]
-            there = (topologies.HOST, target.port, "", 0, 5000)
+            there = (redis_servers.HOST, target.port, "", 0, 5000)
             await execute_command(source, "MIGRATE", *there, "KEYS", *moved)
         other = (others.writer if kind == "reader" else others.lock)(name)
         waiting = asyncio.create_task(other.acquire(wait_timeout=20))
@@ -412,8 +412,8 @@ async def test_lease_and_queue_survive_failover(
         if how == "CLUSTER FAILOVER":
             await execute_command(replica, "CLUSTER", "FAILOVER")
         else:
-            await set_node_timeout(cluster, topologies.NODE_TIMEOUT_S)
-            topologies.kill_or_pause(primary, how)
+            await set_node_timeout(cluster, redis_servers.NODE_TIMEOUT_S)
+            redis_servers.kill_or_pause(primary, how)
         taking_over = asyncio.create_task(wait_for_slot_takeover(cluster, lock_slot(name), primary))
         while not taking_over.done():
             await bystander.extend()
@@ -444,7 +444,7 @@ async def test_client_leaves_primary_that_reports_cluster_down(cluster: LocalClu
             return (address[0], isolated.port) if address[1] == primary.port else address
 
         async def has_refused() -> bool:
-            return "errorstat_CLUSTERDOWN" in await topologies.get_info(isolated, "errorstats")
+            return "errorstat_CLUSTERDOWN" in await redis_servers.get_info(isolated, "errorstats")
 
         redis = cluster.client(address_remap=remap)
         async with aclosing(redis), LockClient(redis) as locks:
@@ -494,7 +494,7 @@ async def test_lock_of_a_primary_that_stands_still_is_got_elsewhere(cluster: Loc
         open_client(cluster, request_timeout=1.0) as locks,
         locks.lock(elsewhere).acquire(wait_timeout=10),
     ):
-        await set_node_timeout(cluster, topologies.NODE_TIMEOUT_S)
+        await set_node_timeout(cluster, redis_servers.NODE_TIMEOUT_S)
         victim.pause()
         async with locks.lock(name).acquire(wait_timeout=HANG_TIMEOUT_S):
             assert await cluster.has_moved(lock_slot(name), victim)
@@ -510,7 +510,7 @@ async def test_node_that_pauses_for_less_than_a_failover_is_ridden_out(
         waiting = asyncio.create_task(others.lock(name, ttl=60).acquire(wait_timeout=20))
         await wait_for_waiters(ours, name, 1)
         victim.pause()
-        await asyncio.sleep(topologies.NODE_TIMEOUT_S / 2)
+        await asyncio.sleep(redis_servers.NODE_TIMEOUT_S / 2)
         victim.resume()
         assert await lease.extend() > 30
         assert await lease.release() is True

@@ -34,7 +34,7 @@ from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
 from tests.support.redis.keys import leftover_keys
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 from tests.support.servers.redis import denial_pattern
 from tests.support.timing import approx_s
 
@@ -641,7 +641,7 @@ async def test_user_who_may_not_is_told_about_the_lock_it_asked_for(
 ) -> None:
     """Five names at once, one question to the server about all: each error has its own name."""
     async with (
-        topologies.create_acl_user(server, "+@all", "~*", "&*", rule) as user,
+        redis_servers.create_acl_user(server, "+@all", "~*", "&*", rule) as user,
         LockClient.from_url(user.url(server)) as locks,
     ):
         names = [f"a{i}" for i in range(5)]
@@ -663,8 +663,8 @@ async def test_refused_port_is_told_within_the_wait_of_a_client_with_retries() -
 
 async def test_waiter_waits_on_while_no_token_can_be_had(server: LockServer) -> None:
     # Unlike Redis, fakeredis rejects AUTH for a user without a password.
-    async with topologies.create_acl_user(server, "~*", "&*", "+@all") as user:
-        cloud = topologies.FlakyCredentialProvider(user)
+    async with redis_servers.create_acl_user(server, "~*", "&*", "+@all") as user:
+        cloud = redis_servers.FlakyCredentialProvider(user)
         cloud.is_unavailable = True
         redis = Redis(port=server.port, credential_provider=cloud)
         async with redis, LockClient(redis) as locks:
@@ -941,7 +941,7 @@ async def test_pool_of_two_connections_is_enough(
         await warm_up(locks)
         theirs = await others.lock("a").acquire()
         waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=5))
-        await topologies.wait_for_waiters(others, "a", 1)
+        await redis_servers.wait_for_waiters(others, "a", 1)
         with traffic.Stopwatch() as watch:
             await theirs.release()
             lease = await waiting

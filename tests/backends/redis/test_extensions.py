@@ -18,7 +18,7 @@ from tests.support.internals import NOT_A_LOCK, NotOwned, _clock, _redis_batchin
 from tests.support.polling import wait_for_cancellation, wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 from tests.support.timing import approx_s
 
 
@@ -199,16 +199,16 @@ async def test_silent_server_loses_all_in_time(make_client: MakeClient, proxy: C
 async def test_lease_that_is_forbidden_for_now_is_held(server: LockServer, command: str) -> None:
     """An extension that is forbidden is a trouble that may end: nothing else stands in the key."""
     async with (
-        topologies.create_acl_user(server, "~*", "&*", "+@all") as user,
+        redis_servers.create_acl_user(server, "~*", "&*", "+@all") as user,
         LockClient.from_url(user.url(server)) as locks,
         hold_leases(locks, 2) as leases,
     ):
-        await topologies.execute_command(server, "ACL", "SETUSER", user.name, f"-{command}")
+        await redis_servers.execute_command(server, "ACL", "SETUSER", user.name, f"-{command}")
         for lease in leases:
             with pytest.raises(NotAllowedError):
                 await lease.extend(60)
         assert [lease.state for lease in leases] == ["held", "held"]
-        await topologies.execute_command(server, "ACL", "SETUSER", user.name, f"+{command}")
+        await redis_servers.execute_command(server, "ACL", "SETUSER", user.name, f"+{command}")
         assert min(await asyncio.gather(*(lease.extend(60) for lease in leases))) > 30
 
 
@@ -216,17 +216,17 @@ async def test_lease_that_is_forbidden_for_now_is_held(server: LockServer, comma
 async def test_leases_beside_a_forbidden_one_live_on(server: LockServer) -> None:
     """They fall due with it and share its calls: each of them is asked alone then."""
     async with (
-        topologies.create_acl_user(server, "~*", "&*", "+@all") as user,
+        redis_servers.create_acl_user(server, "~*", "&*", "+@all") as user,
         LockClient.from_url(user.url(server)) as locks,
         hold_leases(locks, 4) as leases,
     ):
         rules = ("resetkeys", *(f"~aiodlock:{{{lease.name}}}*" for lease in leases[1:]))
-        await topologies.execute_command(server, "ACL", "SETUSER", user.name, *rules)
+        await redis_servers.execute_command(server, "ACL", "SETUSER", user.name, *rules)
         forbidden, *deadlines = await extend_in_batch(leases)
         assert isinstance(forbidden, NotAllowedError)
         assert min(deadlines) - _clock.now() > 30
         assert [lease.state for lease in leases[1:]] == ["held"] * 3
-        await topologies.execute_command(server, "ACL", "SETUSER", user.name, "~*")
+        await redis_servers.execute_command(server, "ACL", "SETUSER", user.name, "~*")
 
 
 async def test_lease_with_little_time_hurries_nobody(
@@ -255,11 +255,11 @@ async def test_lease_with_little_time_hurries_nobody(
 async def test_leases_on_a_cluster_of_one_shard_behind_a_plain_client_live_on() -> None:
     """CROSSSLOT says that calls cannot be shared there: each is asked alone from then on."""
     async with lock_server("--cluster-enabled", "yes") as server:
-        await topologies.execute_command(server, "CLUSTER", "ADDSLOTS", *range(16384))
+        await redis_servers.execute_command(server, "CLUSTER", "ADDSLOTS", *range(16384))
 
         async def is_well() -> bool:
             return "cluster_state:ok" in str(
-                await topologies.execute_command(server, "CLUSTER", "INFO")
+                await redis_servers.execute_command(server, "CLUSTER", "INFO")
             )
 
         await wait_until(is_well)

@@ -17,7 +17,7 @@ from tests.support.internals import _redis_package, get_controller
 from tests.support.polling import wait_until
 from tests.support.redis import traffic
 from tests.support.redis.keys import leftover_keys
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 from tests.support.servers.redis import MINIMAL_PERMISSIONS, denial_pattern, execute_command
 
 pytestmark = pytest.mark.realtime
@@ -35,7 +35,7 @@ async def open_acl_client(
 ) -> AsyncIterator[LockClient]:
     """A client of a user who may do what *rules* say, and nothing else."""
     async with (
-        topologies.create_acl_user(server, *rules) as user,
+        redis_servers.create_acl_user(server, *rules) as user,
         LockClient.from_url(
             user.url(server) + path, prefix=prefix, ttl=TTL_S, request_timeout=30
         ) as locks,
@@ -215,7 +215,7 @@ async def test_user_whose_rights_shrink_while_it_holds_is_told(
 ) -> None:
     """A release that is refused raises; at the end of a body it is a warning: the ttl frees it."""
     async with (
-        topologies.create_acl_user(server, *MINIMAL_PERMISSIONS) as user,
+        redis_servers.create_acl_user(server, *MINIMAL_PERMISSIONS) as user,
         LockClient.from_url(user.url(server), ttl=TTL_S, request_timeout=30) as locks,
     ):
         lease = await locks.lock("a").acquire()

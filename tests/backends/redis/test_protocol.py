@@ -27,7 +27,7 @@ from tests.support.redis.script_driver import (
     ScriptDriver,
     parse_client_id,
 )
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 from tests.support.timing import TtlCountdown
 
 TOMBSTONE_MS = 60_000
@@ -418,7 +418,7 @@ async def test_refused_channel_does_not_undo_a_hand_off(
 ) -> None:
     """The releasing user may not publish: the waiter holds all the same, and learns it by poll."""
     async with (
-        topologies.create_acl_user(server, "~aiodlock:*", "+@all") as user,
+        redis_servers.create_acl_user(server, "~aiodlock:*", "+@all") as user,
         Redis.from_url(user.url(server), decode_responses=True) as mute,
     ):
         with pytest.raises(ResponseError, match="channel"):

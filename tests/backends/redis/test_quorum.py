@@ -33,8 +33,8 @@ from tests.support.internals import _acquire, find_out_of_order, find_overlaps
 from tests.support.polling import wait_until
 from tests.support.processes import contenders, forking
 from tests.support.redis import traffic
-from tests.support.servers import quorum as quorums
-from tests.support.servers import redis as topologies
+from tests.support.servers import quorum as quorum_servers
+from tests.support.servers import redis as redis_servers
 from tests.support.servers.quorum import (
     FENCE,
     KEY,
@@ -310,7 +310,9 @@ async def test_nodes_that_refuse_are_borne_as_a_minority_and_told_as_a_majority(
                 assert await nodes.admins[number].rpush(KEY, "not a lock") == 1
             else:
                 rules = ("+@all", "-@scripting", "~*", "&*")
-                user = await stack.enter_async_context(topologies.create_acl_user(server, *rules))
+                user = await stack.enter_async_context(
+                    redis_servers.create_acl_user(server, *rules)
+                )
                 urls[number] = user.url(server)
         locks = await stack.enter_async_context(nodes.open_client(nodes=urls))
         lock = locks.lock("n")
@@ -657,7 +659,7 @@ async def test_release_after_one_that_nobody_answered_is_no_loss(nodes: QuorumNo
 
 def test_client_that_was_closed_can_be_entered_again(servers: list[LockServer]) -> None:
     """In the same loop and in another; and it says so where it was not."""
-    quorums.reset_servers(servers)
+    quorum_servers.reset_servers(servers)
     locks = LockClient.quorum([server.url for server in servers])
 
     async def use() -> None:

@@ -28,7 +28,7 @@ from tests.support.internals import _GRACE_S
 from tests.support.polling import wait_until
 from tests.support.proxy import ChaosProxy
 from tests.support.redis import traffic
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 from tests.support.servers.quorum import (
     KEY,
     QuorumNodes,
@@ -90,7 +90,7 @@ class NodeFault(NamedTuple):
 
 
 def make_command_action(*command: str | int) -> Callable[[LockServer], Awaitable[Any]]:
-    return lambda server: topologies.execute_command(server, *command)
+    return lambda server: redis_servers.execute_command(server, *command)
 
 
 async def change_password(server: LockServer, *, old: str, new: str) -> None:

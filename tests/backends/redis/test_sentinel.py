@@ -16,7 +16,7 @@ from tests.support.internals import _keys
 from tests.support.polling import HANG_TIMEOUT_S
 from tests.support.processes import forking
 from tests.support.redis.keys import get_ttls, leftover_keys
-from tests.support.servers import redis as topologies
+from tests.support.servers import redis as redis_servers
 from tests.support.servers.redis import (
     SentinelDeployment,
     execute_command,
@@ -34,7 +34,7 @@ KEY = _keys.build_keys("aiodlock:", "a").lock
 
 @module_fixture
 async def servers() -> AsyncIterator[SentinelDeployment]:
-    async with topologies.start_sentinels() as made:
+    async with redis_servers.start_sentinels() as made:
         yield made
 
 
@@ -49,7 +49,7 @@ async def watched(servers: SentinelDeployment) -> SentinelDeployment:
 async def set_down_after(watched: SentinelDeployment, seconds: float) -> None:
     for sentinel in watched.sentinels:
         option = "down-after-milliseconds", int(seconds * 1000)
-        await execute_command(sentinel, "SENTINEL", "SET", topologies.SERVICE, *option)
+        await execute_command(sentinel, "SENTINEL", "SET", redis_servers.SERVICE, *option)
 
 
 @asynccontextmanager
@@ -62,7 +62,7 @@ async def test_client_without_a_token_for_the_master_has_no_answer(
     watched: SentinelDeployment,
 ) -> None:
     """Whatever the provider of credentials raises."""
-    cloud = topologies.FlakyCredentialProvider()
+    cloud = redis_servers.FlakyCredentialProvider()
     async with watched.client(credential_provider=cloud) as redis, LockClient(redis) as locks:
         cloud.is_unavailable = True
         with pytest.raises(ServerUnreachable, match="no token"):
@@ -95,7 +95,7 @@ async def test_lease_that_was_copied_outlives_the_master(
             if how == "SENTINEL FAILOVER":
                 await watched.fail_over()
             else:
-                topologies.kill_or_pause(master, how)
+                redis_servers.kill_or_pause(master, how)
                 await set_down_after(watched, 1)
             await watched.wait_for_failover(master)
             await extend_with_retry(lease)
@@ -124,12 +124,12 @@ async def test_lease_that_was_not_copied_ends_by_its_deadline(
         master, replica = await watched.get_master(), await watched.get_replica()
         await wait_for_replication(master, replica)
         # It hears nothing from now on, and the Sentinels do not know yet.
-        await execute_command(replica, "REPLICAOF", topologies.HOST, 1)
+        await execute_command(replica, "REPLICAOF", redis_servers.HOST, 1)
         with pytest.raises(LeaseLostError) as lost:
             async with ours.lock("a", ttl=ttl).acquire(wait_timeout=10) as lease:
                 waiting = asyncio.create_task(others.lock("a", ttl=ttl).acquire(wait_timeout=30))
                 await wait_for_waiters(ours, "a", 1)
-                topologies.kill_or_pause(master, how)
+                redis_servers.kill_or_pause(master, how)
                 await set_down_after(watched, 1)
                 await asyncio.sleep(ttl)
                 lease.check()  # Raises if the block has not been cancelled yet.
@@ -151,7 +151,7 @@ async def test_master_that_is_a_replica_for_a_second_loses_nobody(
     master = await watched.get_master()
 
     async def meanwhile(*calls: Coroutine[Any, Any, Any]) -> list[Any]:
-        await execute_command(master, "REPLICAOF", topologies.HOST, 1)
+        await execute_command(master, "REPLICAOF", redis_servers.HOST, 1)
         tasks = [asyncio.create_task(call) for call in calls]
         await asyncio.sleep(1.0)
         assert not any(task.done() for task in tasks)

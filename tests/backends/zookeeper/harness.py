@@ -9,8 +9,7 @@ from typing import ClassVar
 from urllib.parse import quote
 
 from tests.contract.harness import UrlHarness
-from tests.support.internals import ZooKeeperSession, parse_url
-from tests.support.internals import _zk_protocol as wire
+from tests.support.internals import ZooKeeperSession, _zk_protocol, parse_url
 from tests.support.servers.zookeeper import ZooKeeperServer
 
 
@@ -18,7 +17,7 @@ class ZooKeeperHarness(UrlHarness):
     label = "ZooKeeper"
     # How each request ends.
     request_patterns: ClassVar[Mapping[str, bytes]] = {
-        "acquire": wire.pack_fields("anyone", wire.EPHEMERAL_SEQUENTIAL),
+        "acquire": _zk_protocol.pack_fields("anyone", _zk_protocol.EPHEMERAL_SEQUENTIAL),
         "extend": b"\0" * 4 + b"\xff" * 4,
         "release": b"\xff" * 4,
     }
@@ -36,12 +35,12 @@ class ZooKeeperHarness(UrlHarness):
     def url_for_port(self, port: int) -> str:
         return f"zookeeper://127.0.0.1:{port}{self.path}"
 
-    async def request(self, request: bytes) -> wire.ReplyReader | None:
+    async def request(self, request: bytes) -> _zk_protocol.ReplyReader | None:
         return await (await self._admin.get_connection()).request(request)
 
     async def children(self, path: str) -> list[str]:
         """Their paths, in the order of their numbers."""
-        reply = await self.request(wire.pack_get_children(path))
+        reply = await self.request(_zk_protocol.pack_get_children(path))
         return [
             f"{path}/{name}"
             for name in sorted(reply.read_strings() if reply else (), key=lambda name: name[-10:])
@@ -52,7 +51,7 @@ class ZooKeeperHarness(UrlHarness):
 
     async def get_value(self, name: str) -> str | None:
         for path in await self.children(self.lock_path(name)):
-            if reply := await self.request(wire.pack_exists(path)):
+            if reply := await self.request(_zk_protocol.pack_exists(path)):
                 token = path.rpartition("/")[2].partition("|")[0]
                 return f"{token}/{reply.read_stat().czxid}" if ":" in token else token
         return None
@@ -65,7 +64,7 @@ class ZooKeeperHarness(UrlHarness):
 
     async def _get_session_timeout_s(self, path: str) -> float:
         """The time-out of the session that owns it, by the server's word."""
-        reply = await self.request(wire.pack_exists(path))
+        reply = await self.request(_zk_protocol.pack_exists(path))
         assert reply is not None
         owner = int.from_bytes(reply.read_bytes(52)[44:])
         (timeout_ms,) = re.findall(
@@ -81,21 +80,25 @@ class ZooKeeperHarness(UrlHarness):
     async def set_value(self, name: str, value: str) -> None:
         before = await self.children(self.lock_path(name))
         for path in ("/worlds", self.path, self.lock_path(name)):
-            await self.request(wire.pack_create(path, wire.PERSISTENT, is_private=False))
+            await self.request(
+                _zk_protocol.pack_create(path, _zk_protocol.PERSISTENT, is_private=False)
+            )
         path = f"{self.lock_path(name)}/{value}|30000|1|"
         assert await self.request(
-            wire.pack_create(path, wire.EPHEMERAL_SEQUENTIAL, is_private=False)
+            _zk_protocol.pack_create(path, _zk_protocol.EPHEMERAL_SEQUENTIAL, is_private=False)
         )
         if before:
             await self.delete(name)
 
     async def delete(self, name: str) -> None:
-        assert await self.request(wire.pack_delete((await self.children(self.lock_path(name)))[0]))
+        assert await self.request(
+            _zk_protocol.pack_delete((await self.children(self.lock_path(name)))[0])
+        )
 
     async def delete_fencing_counter(self, name: str) -> None:
         """The numbers of the nodes begin anew."""
-        await self.request(wire.pack_delete(self.lock_path(name)))
-        assert not await self.request(wire.pack_exists(self.lock_path(name)))
+        await self.request(_zk_protocol.pack_delete(self.lock_path(name)))
+        assert not await self.request(_zk_protocol.pack_exists(self.lock_path(name)))
 
     async def set_clock_back(self, name: str) -> None:
         raise AssertionError("sessions do not go by the wall clock")

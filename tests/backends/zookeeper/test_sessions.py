@@ -24,12 +24,17 @@ from aiodlock import (
     ServerUnreachable,
 )
 from aiodlock.testing import server_unreachable
-from tests.backends.zookeeper.harness import ZooKeeperHarness as World
+from tests.backends.zookeeper.harness import ZooKeeperHarness
 from tests.contract.cases import TTL_S, are_free, expected_value, has_waiters, new_client_pair
 from tests.support.cli_runner import CliRunner, queued_waiter
 from tests.support.dns import fake_dns, listen_without_responding
-from tests.support.internals import TransientError, _find_free_port, _zk_backend, _zk_contender
-from tests.support.internals import _zk_protocol as wire
+from tests.support.internals import (
+    TransientError,
+    _find_free_port,
+    _zk_backend,
+    _zk_contender,
+    _zk_protocol,
+)
 from tests.support.polling import HANG_TIMEOUT_S, wait_until
 from tests.support.processes.base import PythonProcess, run_python
 from tests.support.proxy import ChaosProxy, FaultRule
@@ -45,8 +50,8 @@ def zookeeper() -> Iterator[ZooKeeperServer]:
 
 
 @pytest.fixture
-async def harness(zookeeper: ZooKeeperServer) -> AsyncIterator[World]:
-    async with World(zookeeper) as world:
+async def harness(zookeeper: ZooKeeperServer) -> AsyncIterator[ZooKeeperHarness]:
+    async with ZooKeeperHarness(zookeeper) as world:
         world.client_defaults["request_timeout"] = 30
         yield world
 
@@ -69,7 +74,7 @@ def block_event_loop(seconds: float) -> None:
 # Time.
 
 
-async def test_ttl_that_is_too_long_is_refused_with_the_longest(harness: World) -> None:
+async def test_ttl_that_is_too_long_is_refused_with_the_longest(harness: ZooKeeperHarness) -> None:
     locks, way = await harness.new_proxied_client()
     for ttl in (1e12, 30.001, 60):
         with pytest.raises(NotAllowedError, match="longest ttl that it grants is 30 s") as error:
@@ -79,7 +84,9 @@ async def test_ttl_that_is_too_long_is_refused_with_the_longest(harness: World) 
     assert way.proxy.connections == 1
 
 
-async def test_extension_neither_shortens_nor_goes_beyond_the_session(harness: World) -> None:
+async def test_extension_neither_shortens_nor_goes_beyond_the_session(
+    harness: ZooKeeperHarness,
+) -> None:
     locks, started = await harness.new_client(), time.monotonic()
     async with locks.lock("a", ttl=10, auto_extend=False) as lease:
         assert await lease.extend(0.01) > 0.01
@@ -94,7 +101,9 @@ async def test_extension_neither_shortens_nor_goes_beyond_the_session(harness: W
 
 
 @pytest.mark.parametrize("options", [{"auto_extend": False}, {"max_hold": 2 * TTL_S}])
-async def test_lease_that_is_over_by_our_clock_loses_its_node(harness: World, options: Any) -> None:
+async def test_lease_that_is_over_by_our_clock_loses_its_node(
+    harness: ZooKeeperHarness, options: Any
+) -> None:
     """Although nobody releases it, and its session goes on."""
     ours, others = await new_client_pair(harness)
     lease = await ours.lock("a", ttl=TTL_S, **options).acquire()
@@ -103,7 +112,7 @@ async def test_lease_that_is_over_by_our_clock_loses_its_node(harness: World, op
 
 
 async def test_session_of_each_ttl_is_closed_when_it_is_idle(
-    harness: World, monkeypatch: pytest.MonkeyPatch
+    harness: ZooKeeperHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its containers go, too; one with a lease stays."""
     monkeypatch.setattr(_zk_backend, "_SWEEP_INTERVAL_S", 0.1)
@@ -122,7 +131,7 @@ async def test_session_of_each_ttl_is_closed_when_it_is_idle(
     assert await harness.children(harness.path) == []
 
 
-async def test_blocked_loop_loses_its_name_while_it_is_blocked(harness: World) -> None:
+async def test_blocked_loop_loses_its_name_while_it_is_blocked(harness: ZooKeeperHarness) -> None:
     async with LockClient.from_url(harness.url, ttl=2) as locks:
         lease = await locks.lock("a").acquire()
         assert lease.owner_token in harness.server.send_command("dump")
@@ -135,7 +144,9 @@ async def test_blocked_loop_loses_its_name_while_it_is_blocked(harness: World) -
         assert await acquire_and_release(locks) > lease.fencing_token
 
 
-async def test_lease_after_a_pause_in_the_pings_counts_from_the_last_ping(harness: World) -> None:
+async def test_lease_after_a_pause_in_the_pings_counts_from_the_last_ping(
+    harness: ZooKeeperHarness,
+) -> None:
     """A follower may die before it has told the leader of the write."""
     locks, way = await harness.new_proxied_client(ttl=4)  # A session of 6 s.
     await acquire_and_release(locks)
@@ -145,7 +156,7 @@ async def test_lease_after_a_pause_in_the_pings_counts_from_the_last_ping(harnes
         assert lease.remaining < 3.5 or way.proxy.connections > 1
 
 
-async def test_deadline_is_measured_from_before_the_request(harness: World) -> None:
+async def test_deadline_is_measured_from_before_the_request(harness: ZooKeeperHarness) -> None:
     locks, way = await harness.new_proxied_client(request_timeout=HANG_TIMEOUT_S)
     await acquire_and_release(
         locks
@@ -158,7 +169,9 @@ async def test_deadline_is_measured_from_before_the_request(harness: World) -> N
         assert lease.remaining <= 29
 
 
-async def test_lease_in_a_session_that_nearly_expired_has_its_whole_ttl(harness: World) -> None:
+async def test_lease_in_a_session_that_nearly_expired_has_its_whole_ttl(
+    harness: ZooKeeperHarness,
+) -> None:
     """From the last ping it would have 1 s, and be lost before the next ping counts."""
     locks = await harness.new_client(ttl=4)
     await acquire_and_release(locks)
@@ -168,7 +181,9 @@ async def test_lease_in_a_session_that_nearly_expired_has_its_whole_ttl(harness:
         assert lease.remaining + (time.monotonic() - started) > 3.9
 
 
-async def test_client_that_closes_leaves_the_name_to_a_body_that_still_runs(harness: World) -> None:
+async def test_client_that_closes_leaves_the_name_to_a_body_that_still_runs(
+    harness: ZooKeeperHarness,
+) -> None:
     ours, others = await new_client_pair(harness)
     with pytest.raises(LeaseLostError):
         async with ours.lock("a", ttl=2) as lease:
@@ -177,7 +192,7 @@ async def test_client_that_closes_leaves_the_name_to_a_body_that_still_runs(harn
     assert await acquire_and_release(others) > lease.fencing_token
 
 
-async def test_session_that_expires_takes_all_its_leases(harness: World) -> None:
+async def test_session_that_expires_takes_all_its_leases(harness: ZooKeeperHarness) -> None:
     """The leases are lost before another client acquires, and the waiter queues again."""
     locks, way = await harness.new_proxied_client(ttl=2)
     others = await harness.new_client()
@@ -193,7 +208,7 @@ async def test_session_that_expires_takes_all_its_leases(harness: World) -> None
     assert await harness.leftovers() == []
 
 
-async def test_job_that_fails_pauses_on_every_instance(harness: World) -> None:
+async def test_job_that_fails_pauses_on_every_instance(harness: ZooKeeperHarness) -> None:
     starts: list[float] = []
 
     async def work(lease: Lease) -> None:
@@ -210,7 +225,7 @@ async def test_job_that_fails_pauses_on_every_instance(harness: World) -> None:
     assert await harness.leftovers() == []
 
 
-async def test_lease_has_its_full_ttl_after_waiting(harness: World) -> None:
+async def test_lease_has_its_full_ttl_after_waiting(harness: ZooKeeperHarness) -> None:
     ours, others = await new_client_pair(harness)
     lease = await ours.lock("a").acquire()
     async with queued_waiter(others.lock("a")) as waiter:
@@ -224,7 +239,9 @@ async def test_lease_has_its_full_ttl_after_waiting(harness: World) -> None:
 
 
 @pytest.mark.parametrize("close", [True, False], ids=["cut", "silent"])
-async def test_create_without_an_answer_is_found_again(harness: World, close: bool) -> None:
+async def test_create_without_an_answer_is_found_again(
+    harness: ZooKeeperHarness, close: bool
+) -> None:
     locks, way = await harness.new_proxied_client(ttl=10)  # Reconnects after 3 s of silence.
     await acquire_and_release(locks)
     fault = way.proxy.drop_replies(matching=harness.request_patterns["acquire"], close=close)
@@ -233,7 +250,9 @@ async def test_create_without_an_answer_is_found_again(harness: World, close: bo
         assert await harness.get_value("a") == expected_value(lease)
 
 
-async def test_create_without_an_answer_is_deleted_after_a_cancel(harness: World) -> None:
+async def test_create_without_an_answer_is_deleted_after_a_cancel(
+    harness: ZooKeeperHarness,
+) -> None:
     locks, way = await harness.new_proxied_client(request_timeout=1)
     await acquire_and_release(locks)
     way.proxy.drop_replies(matching=harness.request_patterns["acquire"])
@@ -244,7 +263,7 @@ async def test_create_without_an_answer_is_deleted_after_a_cancel(harness: World
     await wait_until(lambda: are_free(harness, "a"))
 
 
-async def test_create_that_comes_after_the_release_makes_no_node(harness: World) -> None:
+async def test_create_that_comes_after_the_release_makes_no_node(harness: ZooKeeperHarness) -> None:
     locks, way = await harness.new_proxied_client()
     await acquire_and_release(locks)
     (link,) = way.proxy._connections
@@ -256,13 +275,13 @@ async def test_create_that_comes_after_the_release_makes_no_node(harness: World)
     assert (fault.hits, await harness.leftovers()) == (1, [])
 
 
-async def test_node_of_a_create_that_was_overtaken_is_deleted(harness: World) -> None:
+async def test_node_of_a_create_that_was_overtaken_is_deleted(harness: ZooKeeperHarness) -> None:
     """A server that was frozen may do it late. It has the owner token of the holder, who stays."""
     locks, way = await harness.new_proxied_client()
-    create, ask = harness.request_patterns["acquire"], wire.ZooKeeperConnection.request
+    create, ask = harness.request_patterns["acquire"], _zk_protocol.ZooKeeperConnection.request
     fault = way.proxy.delay_requests(60, create)
     with mock.patch.object(
-        wire.ZooKeeperConnection, "request", autospec=True, side_effect=ask
+        _zk_protocol.ZooKeeperConnection, "request", autospec=True, side_effect=ask
     ) as spy:
         lease, _ = await asyncio.gather(
             locks.lock("a").acquire(), disconnect_after(fault, way.proxy)
@@ -274,13 +293,13 @@ async def test_node_of_a_create_that_was_overtaken_is_deleted(harness: World) ->
         assert await harness.get_value("a") == expected_value(lease)
 
 
-async def test_node_with_an_unanswered_delete_never_holds(harness: World) -> None:
+async def test_node_with_an_unanswered_delete_never_holds(harness: ZooKeeperHarness) -> None:
     """That delete may still come."""
     ours, (others, way) = await harness.new_client(), await harness.new_proxied_client(ttl=2)
     lease = await ours.lock("a").acquire()
     async with queued_waiter(others.lock("a")) as waiter:
         _, node = await harness.leftovers()
-        fault = way.proxy.delay_requests(60, wire.pack_delete(node))
+        fault = way.proxy.delay_requests(60, _zk_protocol.pack_delete(node))
         async with server_unreachable(others):  # It does not poll, so its place ends.
             await wait_until(lambda: fault.hits)
         await lease.release()
@@ -291,7 +310,7 @@ async def test_node_with_an_unanswered_delete_never_holds(harness: World) -> Non
 async def test_node_is_deleted_until_the_server_has_said_so() -> None:
     """Long after the lease and its release have given up, in a session that outlasts both."""
     with ZooKeeperServer("minSessionTimeout=40000") as server:
-        async with World(server) as world:
+        async with ZooKeeperHarness(server) as world:
             locks, way = await world.new_proxied_client(ttl=TTL_S, request_timeout=0.5)
             lease = await locks.lock("a").acquire()
             way.black_hole()
@@ -304,7 +323,7 @@ async def test_node_is_deleted_until_the_server_has_said_so() -> None:
 
 
 async def test_each_address_of_a_host_name_is_a_server(
-    harness: World, monkeypatch: pytest.MonkeyPatch
+    harness: ZooKeeperHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake_dns(monkeypatch, {"zk.test": ["127.0.0.2", "127.0.0.3", "127.0.0.1"]})
     with listen_without_responding(harness.port):
@@ -312,7 +331,7 @@ async def test_each_address_of_a_host_name_is_a_server(
             assert await acquire_and_release(locks) > 0
 
 
-async def test_cancel_at_each_turn_of_the_loop_leaves_no_node(harness: World) -> None:
+async def test_cancel_at_each_turn_of_the_loop_leaves_no_node(harness: ZooKeeperHarness) -> None:
     """Also between the requests of one try, which are no steps of the caller."""
     async with LockClient.from_url(harness.url, request_timeout=30) as locks, locks.lock("held"):
         for turns, name in itertools.product(range(60), ("free", "held")):
@@ -354,7 +373,7 @@ def test_end_of_asyncio_run_frees_the_name(zookeeper: ZooKeeperServer, client: s
 
 
 async def test_many_tasks_go_in_their_order(
-    harness: World, monkeypatch: pytest.MonkeyPatch
+    harness: ZooKeeperHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
         _zk_backend, "_MAX_CONCURRENT_CREATES", 20
@@ -366,12 +385,12 @@ async def test_many_tasks_go_in_their_order(
     assert await harness.leftovers() == []
 
 
-async def test_waiter_whose_node_was_deleted_does_not_hold(harness: World) -> None:
+async def test_waiter_whose_node_was_deleted_does_not_hold(harness: ZooKeeperHarness) -> None:
     """The one before it goes, but now it is behind another."""
     ours, others = await new_client_pair(harness)
     lease = await ours.lock("a").acquire()
     async with queued_waiter(others.lock("a")) as first, queued_waiter(ours.lock("a")) as second:
-        await harness.request(wire.pack_delete((await harness.leftovers())[1]))
+        await harness.request(_zk_protocol.pack_delete((await harness.leftovers())[1]))
         await lease.release()
         async with await second:
             await wait_until(lambda: has_waiters(ours, 1))
@@ -380,7 +399,7 @@ async def test_waiter_whose_node_was_deleted_does_not_hold(harness: World) -> No
 
 
 async def test_queue_whose_numbers_are_used_up_begins_anew(
-    harness: World, monkeypatch: pytest.MonkeyPatch
+    harness: ZooKeeperHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_zk_contender, "_MAX_SEQUENCE", 2)
     locks = await harness.new_client()
@@ -417,7 +436,7 @@ async def test_nodes_of_a_user_are_refused_to_others(
 
 
 async def test_tls_trusts_only_the_authorities_of_the_system(
-    harness: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: ZooKeeperHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     authority, tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert("127.0.0.1", "zk.test").configure_cert(tls)
@@ -445,7 +464,7 @@ async def test_tls_trusts_only_the_authorities_of_the_system(
 
 
 async def test_commands_see_break_and_take_a_lock(
-    harness: World, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    harness: ZooKeeperHarness, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     operator, locks, name = (
         CliRunner(capsys, monkeypatch, harness.url),
@@ -469,7 +488,7 @@ async def test_commands_see_break_and_take_a_lock(
 
 
 async def test_doctor_tells_of_each_danger(
-    harness: World, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    harness: ZooKeeperHarness, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = harness.url.replace("//", f"//127.0.0.1:{_find_free_port()},")
     operator = CliRunner(capsys, monkeypatch, url)

@@ -15,8 +15,7 @@ import pytest
 from aiodlock import LockClient, NotAllowedError
 from tests.support.cli_runner import queued_waiter
 from tests.support.dns import fake_dns, route_by_address
-from tests.support.internals import _zk_lock_queue
-from tests.support.internals import _zk_protocol as wire
+from tests.support.internals import _zk_lock_queue, _zk_protocol
 
 A, B, DOWN = "10.0.0.1", "10.0.0.2", "10.0.0.3"
 SASL_REQUIRED = -124
@@ -31,26 +30,26 @@ class FakeEnsemble:
     errors: dict[str, int] = field(default_factory=dict)
     lock_requests: int = 0
 
-    def handle(self, request: wire.ReplyReader) -> bytes:
+    def handle(self, request: _zk_protocol.ReplyReader) -> bytes:
         operation = request.read_int()
         if operation not in (
-            wire._CREATE,
-            wire._GET_CHILDREN,
-            wire._DELETE,
-            wire._SET_DATA,
-            wire._EXISTS,
+            _zk_protocol._CREATE,
+            _zk_protocol._GET_CHILDREN,
+            _zk_protocol._DELETE,
+            _zk_protocol._SET_DATA,
+            _zk_protocol._EXISTS,
         ):
             return b""
         self.lock_requests += 1
         name, stat = request.read_string().rpartition("/")[2], struct.pack(">qqq", 1, 1, 0)
-        if operation == wire._CREATE:
+        if operation == _zk_protocol._CREATE:
             self.znodes.append(f"{name}{self.lock_requests:010}")
-            return wire.pack_fields(self.znodes[-1]) + stat
-        if operation == wire._DELETE and name in self.znodes:
+            return _zk_protocol.pack_fields(self.znodes[-1]) + stat
+        if operation == _zk_protocol._DELETE and name in self.znodes:
             self.znodes.remove(name)
         return (
-            wire.pack_fields(len(self.znodes), *self.znodes)
-            if operation == wire._GET_CHILDREN
+            _zk_protocol.pack_fields(len(self.znodes), *self.znodes)
+            if operation == _zk_protocol._GET_CHILDREN
             else stat
         )
 
@@ -65,19 +64,19 @@ class FakeConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         while data and self._ip not in self._ensemble.frozen:
             end = 4 + int.from_bytes(data[:4])
-            request, data = wire.ReplyReader(data[4:end]), data[end:]
+            request, data = _zk_protocol.ReplyReader(data[4:end]), data[end:]
             if self._has_session:
                 error = self._ensemble.errors.get(self._ip, 0)
-                response = wire.pack_fields(
+                response = _zk_protocol.pack_fields(
                     request.read_int(), 0, 0, error
                 ) + self._ensemble.handle(request)
             else:
                 request.read_bytes(12)  # The requested session timeout follows.
                 response, self._has_session = (
-                    wire.pack_fields(0, request.read_int(), 0, 1, bytes(16)),
+                    _zk_protocol.pack_fields(0, request.read_int(), 0, 1, bytes(16)),
                     True,
                 )
-            self._transport.write(wire.pack_fields(response))
+            self._transport.write(_zk_protocol.pack_fields(response))
 
 
 @pytest.fixture
