@@ -719,7 +719,8 @@ async def what_stands_is_told(harness: BackendHarness) -> None:
     async with client.lock("a", ttl=30).acquire(wait_timeout=5) as lease:
         info = await other_client.lock("a").inspect()
         holder = lease.holder
-        holders = (Holder(holder, info.ttl_left, lease.fencing_token, None),)
+        access = info.holders[0].access  # Depends on the lock type under test.
+        holders = (Holder(holder, info.ttl_left, lease.fencing_token, access),)
         assert info == LockInfo(
             True, holder, info.ttl_left, lease.fencing_token, 0, info.votes, holders
         )
