@@ -326,7 +326,9 @@ class LeaseController:
         self.mark_released()
         self._context.stop_extending(self)
         if isinstance(request, HandOverRequest):
-            self.acquisition.handed_over = Acquisition(self.name, request.ticket.partition("/")[0])
+            self.acquisition.handed_over = Acquisition(
+                self.name, tokens.parse_owner_token(request.ticket)
+            )
             self._ticket_expires_at = clock.now() + request.ticket_ttl_ms / 1000
         else:
             self._unstored_result = request

@@ -31,7 +31,7 @@ class LockPolicy:
 
     def create_acquisition(self, name: str, holder: str, number: int) -> Acquisition:
         """A new one of *holder*; *number* makes its owner token unique."""
-        token = tokens.format_owner_token(holder, number) + self.token_suffix
+        token = tokens.format_owner_token(holder, number, self.token_suffix)
         return Acquisition(name, token, self.token_suffix != "")
 
     def create_lease(self, controller: LeaseController) -> Lease:
@@ -71,7 +71,7 @@ class LockPolicy:
         for controller in controllers:
             is_held_by_current_task = (
                 controller.task is get_current_task_or_none()
-                and current_value.startswith(f"{controller.token}/")
+                and tokens.is_owned_by(current_value, controller.token)
             )
             if is_held_by_current_task and waits_indefinitely and controller.is_held_indefinitely:
                 raise RuntimeError(

@@ -1,6 +1,25 @@
-"""A lease on its way to another process, as text.
+"""The format of holders, owner tokens, stored values and tickets, which all backends share.
 
-Names, holders and owner tokens: the same on every store.
+    value        = owner_token "/" ["0"] fencing_token
+    owner_token  = holder ":" number [suffix]
+    holder       = label ":" client_id
+    label        = 1 to 64 characters from A-Z a-z 0-9 . _ -
+    client_id    = 32 lowercase hexadecimal digits
+    number       = 1 to 20 decimal digits
+    suffix       = "r" (read lock) | "w" (write lock) | "s" permits (semaphore)
+    ticket       = URL-safe Base64, without padding, of: value " " lock_name
+
+The number is normally a random 64-bit secret that identifies one acquisition. These forms have a
+special meaning:
+
+    Cooldown          The number is 0.
+    Partition member  The number is the secret plus 5 * 10**19, and the suffix is "r".
+    Awaiting adoption The fencing token has a leading zero.
+    Adopted lease     The number has 20 digits: the last 10 digits of the ticket's fencing token,
+                      then 10 random ones.
+
+Other Python modules must build and parse these strings through this module. The Lua scripts and SQL
+functions also depend on the format, and so do other versions of aiodlock during a rolling upgrade.
 """
 
 from __future__ import annotations
@@ -15,32 +34,36 @@ from typing import Final, Literal, NamedTuple
 
 from .validation import validate_name
 
-# Of a value that another library wrote, so many characters are shown.
+# Values written by other libraries are truncated to this length for display.
 _MAX_FOREIGN_VALUE_CHARS: Final = 128
 _VALUE_PATTERN: Final = re.compile(
     r"([A-Za-z0-9._-]{1,64}:[0-9a-f]{32}):([0-9]{1,20}(?:[rw]|s[0-9]{1,10})?)/([0-9]{1,20})"
 )
 
 Access = Literal["reading", "writing", "permit"]
+READ_SUFFIX: Final = "r"
+WRITE_SUFFIX: Final = "w"
 _ACCESS_BY_SUFFIX: Final[dict[str, Access]] = {"r": "reading", "w": "writing", "s": "permit"}
+# Larger than any 64-bit secret, and small enough that the sum still has 20 digits.
+_MEMBER_NUMBER_OFFSET: Final = 5 * 10**19
 
 
 def generate_client_id() -> str:
-    """128 random bits in hexadecimal."""
+    """Return 128 random bits in hexadecimal."""
     return secrets.token_hex(16)
 
 
 def generate_secret_numbers() -> Iterator[int]:
-    """64 random bits each, never 0: what makes an owner token a secret.
+    """Yield nonzero random 64-bit numbers, which make owner tokens unguessable.
 
-    Drawn by the hundred, for the system call costs more than they do.
+    They are read in batches of 100 to spread the cost of the system call.
     """
     while True:
         yield from filter(None, struct.unpack("100Q", secrets.token_bytes(800)))
 
 
 class LockValue(NamedTuple):
-    """What a lock's key holds, read: `<owner token>/<fencing token>`."""
+    """The parts of a stored value."""
 
     owner_token: str
     fencing_token: int
@@ -52,7 +75,7 @@ class LockValue(NamedTuple):
 
 
 def parse_value(text: str) -> LockValue | None:
-    """The parts of a value of ours; None for one that another library wrote."""
+    """Parse a stored value. Return None if it was not written by aiodlock."""
     match = _VALUE_PATTERN.fullmatch(text)
     if match is None:
         return None
@@ -61,24 +84,46 @@ def parse_value(text: str) -> LockValue | None:
 
 
 def format_holder(label: str, client_id: str) -> str:
-    """Who holds, as shown to people."""
+    """Return the name that identifies a client in logs, errors and `inspect()`."""
     return f"{label}:{client_id}"
 
 
-def format_owner_token(holder: str, number: int) -> str:
-    """Unique to one acquisition of *holder*, who draws *number* from `generate_secret_numbers`."""
-    return f"{holder}:{number}"
+def shorten_holder(holder: str, id_length: int) -> str:
+    """Return `holder` with its client ID truncated to `id_length` digits."""
+    label, colon, client_id = holder.partition(":")
+    return f"{label}{colon}{client_id[:id_length]}"
+
+
+def format_owner_token(holder: str, number: int, suffix: str = "") -> str:
+    """Return the token of one acquisition, given a number from `generate_secret_numbers`."""
+    return f"{holder}:{number}{suffix}"
+
+
+def format_semaphore_suffix(permits: int) -> str:
+    """Return the owner token suffix for a semaphore with this many permits."""
+    return f"s{permits}"
+
+
+def make_member_number(number: int) -> int:
+    """Return the owner token number that marks a reader as a partition member."""
+    return _MEMBER_NUMBER_OFFSET + number
+
+
+def is_member_token(owner_token: str) -> bool:
+    """Return whether an owner token has the number of a partition member."""
+    number = owner_token.rpartition(":")[2].removesuffix(READ_SUFFIX)
+    return number.isdecimal() and int(number) > _MEMBER_NUMBER_OFFSET
 
 
 def parse_holder(owner_token: str) -> str:
-    """Who holds, as shown to people."""
+    """Return the holder part of an owner token, which is not secret."""
     return owner_token.rpartition(":")[0]
 
 
 def make_cooldown_token(owner_token: str) -> str:
-    """What stands in its place where its lease is given up, but its name stays taken.
+    """Return the token that replaces `owner_token` while a released lock is in cooldown.
 
-    Nobody's: no request of that acquisition, however late, finds its token there.
+    It matches no acquisition, so a delayed request from the former holder cannot affect it.
     """
     return f"{parse_holder(owner_token)}:0"
 
@@ -90,28 +135,43 @@ def is_cooldown(text: str) -> bool:
 
 
 def parse_access(owner_token: str) -> Access | None:
-    """What it asks for, where several may hold: its tail says so. None: a plain lock."""
+    """Return the access mode of an owner token or suffix, or None for an exclusive lock."""
     for letter in owner_token.rpartition(":")[2].strip("0123456789"):
         return _ACCESS_BY_SUFFIX.get(letter)
     return None
 
 
 def parse_limit(owner_token: str) -> float:
-    """How many holders it bears, itself included; readers: of themselves one, beside a writer."""
+    """Return the number of permits in a semaphore token, and 1 for any other token."""
     permits = owner_token.rpartition("s")[2]
     return int(permits) if parse_access(owner_token) == "permit" else 1
 
 
 def format_value(owner_token: str, fencing_token: int) -> str:
-    """What a lock's key holds; `parse_value` reads it."""
+    """Return the value that is stored for a lease."""
     return f"{owner_token}/{fencing_token}"
 
 
-def describe_holder(text: str) -> str:
-    """Who holds, as shown to people; never a whole owner token of ours.
+def parse_owner_token(value: str) -> str:
+    """Return the owner token of a value without validating it, unlike `parse_value`."""
+    return value.partition("/")[0]
 
-    What another wrote is cut, and what would make a new line in a log, or move a terminal's
-    cursor, is escaped.
+
+def parse_fencing_token(value: str) -> int:
+    """Return the fencing token of a value that is known to be well-formed."""
+    return int(value.rpartition("/")[2])
+
+
+def is_owned_by(value: str, owner_token: str) -> bool:
+    """Return whether a stored value belongs to the acquisition with this owner token."""
+    return value.startswith(f"{owner_token}/")
+
+
+def describe_holder(text: str) -> str:
+    """Return the holder of a stored value for display, without the secret number.
+
+    Values written by other libraries are truncated, and their control characters are escaped so
+    that they cannot forge log lines or control a terminal.
     """
     value = parse_value(text)
     if value is not None:
@@ -126,30 +186,30 @@ def describe_holder(text: str) -> str:
 
 
 def make_default_label(hostname: str, pid: int) -> str:
-    """A label for clients that were given none: where to look for the holder."""
+    """Return a valid label that identifies the host and process."""
     allowed_chars = string.ascii_letters + string.digits + "._-"
     host = "".join(c if c in allowed_chars else "-" for c in hostname)[:48]
     return f"{host or 'host'}-{pid}"
 
 
 class Ticket(NamedTuple):
-    """What stands in the lock named *name* while its lease waits to be adopted.
+    """The name and stored value of a lock that was handed over and awaits adoption.
 
-    It has an owner token of its own, for others may have seen that of the lease, and a zero before
-    the fencing token: the same to `parse_value`, but unlike any lease.
+    The value has a new owner token, because other clients may have seen that of the lease. The
+    leading zero of its fencing token distinguishes it from the value of a lease.
     """
 
     name: str
     value: str
 
     def __str__(self) -> str:
-        """What the user passes on; safe in JSON and in URLs."""
+        """Return the text that the user passes on, which is safe in JSON and URLs."""
         packed = base64.urlsafe_b64encode(f"{self.value} {self.name}".encode())
         return packed.decode().rstrip("=")
 
     @classmethod
     def parse(cls, text: object) -> Ticket:
-        """*text* if it is a ticket's; the words never have a part of it."""
+        """Parse the text of a ticket. Errors never quote it, because it is a secret."""
         requirement = "a ticket must be the str that lease.hand_over() returned"
         if not isinstance(text, str):
             raise TypeError(f"{requirement}; got a {type(text).__qualname__}")
@@ -164,22 +224,23 @@ class Ticket(NamedTuple):
 
     @classmethod
     def create(cls, name: str, holder: str, fencing_token: int) -> Ticket:
-        """A new one, for the lease that *holder* has."""
+        """Create a ticket for the lease with this holder and fencing token."""
         owner_token = format_owner_token(holder, next(generate_secret_numbers()))
         return cls(name, f"{owner_token}/0{fencing_token}")
 
     @property
     def fencing_token(self) -> int:
-        """That of the lease which was handed over."""
-        return int(self.value.rpartition("/")[2])
+        """The fencing token of the lease that was handed over."""
+        return parse_fencing_token(self.value)
 
     def make_adopter_token(self, holder: str, number: int) -> str:
-        """An owner token by which `is_adopted_by` knows whoever adopted it."""
+        """Return an owner token that `is_adopted_by` recognizes."""
         return f"{holder}:{self._adoption_marker}{number % 10**10:010}"
 
     def is_adopted_by(self, current_value: str) -> bool:
-        """Whether the lease that has the value *current_value* came of this ticket."""
-        return current_value.partition("/")[0].rpartition(":")[2].startswith(self._adoption_marker)
+        """Return whether `current_value` belongs to a lease adopted from this ticket."""
+        number = parse_owner_token(current_value).rpartition(":")[2]
+        return number.startswith(self._adoption_marker)
 
     @property
     def _adoption_marker(self) -> str:
@@ -187,8 +248,8 @@ class Ticket(NamedTuple):
 
 
 def is_ticket(value: str) -> bool:
-    """Whether *value* stands for a lease that waits to be adopted."""
+    """Return whether a stored value belongs to a lease that awaits adoption."""
     owner, _, number = value.rpartition("/")
-    # A name that is kept by nobody has the owner number 0, which is no secret.
+    # Anyone can guess the owner token of a cooldown, so it must never count as a ticket.
     is_secret = parse_value(value) is not None and not owner.endswith(":0")
     return is_secret and number.startswith("0") and number != "0"

@@ -64,8 +64,8 @@ class SharedLockPolicy(LockPolicy):
         )
 
 
-READ_POLICY: Final = SharedLockPolicy("r")
-WRITE_POLICY: Final = SharedLockPolicy("w")
+READ_POLICY: Final = SharedLockPolicy(tokens.READ_SUFFIX)
+WRITE_POLICY: Final = SharedLockPolicy(tokens.WRITE_SUFFIX)
 
 
 class ReadLock(Lock):
@@ -99,7 +99,8 @@ class Semaphore(Lock):
         options: ResolvedOptions,
         permits: int,
     ) -> None:
-        super().__init__(get_runtime, name, options, SharedLockPolicy(f"s{permits}"))
+        policy = SharedLockPolicy(tokens.format_semaphore_suffix(permits))
+        super().__init__(get_runtime, name, options, policy)
         self._permits = permits
 
     @property

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import unquote
 
-from ..._core import clock
+from ..._core import clock, tokens
 from ..._core.backend import (
     Acquisition,
     Granted,
@@ -81,7 +81,7 @@ class PostgresBackend:
             raise
         match reply:
             case ["ours", value, *_]:
-                fencing_token = int(value.rpartition("/")[2])
+                fencing_token = tokens.parse_fencing_token(value)
                 return Granted(value, fencing_token, clock.compute_deadline(call.sent_at, ttl_ms))
             case [
                 "refused",
@@ -269,7 +269,7 @@ class PostgresBackend:
 
     def on_notification(self, message: str) -> None:
         # Never a grant: every role may notify, and a read-only one sees the waiters' owner tokens.
-        if waiter := self._waiters.get(message.partition("/")[0]):
+        if waiter := self._waiters.get(tokens.parse_owner_token(message)):
             waiter.wake()
 
     def on_notifications_missed(self) -> None:

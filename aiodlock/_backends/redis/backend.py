@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from ..._core import clock
+from ..._core import clock, tokens
 from ..._core.backend import (
     NOT_A_LOCK,
     Acquisition,
@@ -249,14 +249,14 @@ class RedisBackend:
         if status == 0:
             self._on_holder_seen(current_value)
         else:
-            self._wake_waiter(current_value.partition("/")[0])
+            self._wake_waiter(tokens.parse_owner_token(current_value))
 
     def _on_holder_seen(self, current_value: str | None) -> None:
         """Wake the holder that a reply names, if it is one of our waiters.
 
         This does not count as a notification, so a missing message is still detected.
         """
-        if waiter := self._waiters.get((current_value or "").rpartition("/")[0]):
+        if waiter := self._waiters.get(tokens.parse_owner_token(current_value or "")):
             waiter.wake()
 
     def _wake_waiter(self, token: str) -> None:

@@ -355,7 +355,7 @@ class SharedExtendCall(_SharedHolderCall):
     """For one holder: they seldom fall due together."""
 
     def __init__(self, acquisition: Acquisition, value: str, *, ttl_ms: int) -> None:
-        fencing_token = value.rpartition("/")[2]
+        fencing_token = str(tokens.parse_fencing_token(value))
         keys: LockKeys = acquisition.backend_state.keys
         args = acquisition.token, str(ttl_ms), fencing_token
         super().__init__(SHARED_EXTEND, acquisition.name, [keys.lock, keys.grants], *args)

@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from ..._core import tokens
 from ..._core.backend import Acquisition, HolderRecord, LockSnapshot
 from ..._core.lock import Lock
 from ..._core.options import ResolvedOptions
 from ..._core.runtime import ClientRuntime
 from ..._core.validation import validate_name, validate_stable_name
 from ..shared_lock import READ_POLICY, SharedLockPolicy
-
-# Added to the number in a member's owner token, for `aiodlock ls`; those of readers are smaller.
-_MEMBER_TOKEN_OFFSET: Final = 5 * 10**19
 
 
 class PartitionGroup:
@@ -63,14 +61,13 @@ def list_members_by_age(snapshot: LockSnapshot) -> list[HolderRecord]:
 
 
 def is_member(record: HolderRecord) -> bool:
-    """Whether it is a member of a share, and no other reader."""
-    number = record.owner_token.rpartition(":")[2].removesuffix("r")
-    return record.access == "reading" and number.isdecimal() and int(number) > _MEMBER_TOKEN_OFFSET
+    """Return whether a holder is a partition member rather than an ordinary reader."""
+    return record.access == "reading" and tokens.is_member_token(record.owner_token)
 
 
 class _MembershipPolicy(SharedLockPolicy):
     def create_acquisition(self, name: str, holder: str, number: int) -> Acquisition:
-        return super().create_acquisition(name, holder, _MEMBER_TOKEN_OFFSET + number)
+        return super().create_acquisition(name, holder, tokens.make_member_number(number))
 
 
-_MEMBERSHIP_POLICY: Final = _MembershipPolicy("r")
+_MEMBERSHIP_POLICY: Final = _MembershipPolicy(tokens.READ_SUFFIX)

@@ -306,9 +306,8 @@ def _format_short_holders(snapshot: LockSnapshot) -> str:
 
 
 def shorten_holder(holder: str) -> str:
-    """With the first digits of its client id."""
-    label, colon, client_id = holder.partition(":")
-    return escape_control_chars(f"{label}{colon}{client_id[:_SHORT_ID_LENGTH]}")
+    """Return a holder with an abbreviated client ID, escaped for the terminal."""
+    return escape_control_chars(tokens.shorten_holder(holder, _SHORT_ID_LENGTH))
 
 
 def _format_extra_holders(snapshot: LockSnapshot) -> str:

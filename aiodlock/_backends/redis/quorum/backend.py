@@ -198,7 +198,9 @@ class QuorumBackend:
         if contender is None:  # Who breaks a lock is not its holder, also where it is ours.
             if tokens.is_cooldown(acquisition.token):
                 # The nodes can store different fencing tokens, so match the owner token alone.
-                acquisition = Acquisition(acquisition.name, acquisition.token.partition("/")[0])
+                acquisition = Acquisition(
+                    acquisition.name, tokens.parse_owner_token(acquisition.token)
+                )
             contender = QuorumContender.for_other_owner(acquisition, len(self._nodes))
         was_released, contender.is_released = contender.is_released, True
         make_call = select_release_call(
