@@ -1,9 +1,10 @@
-"""Measures aiodlock side by side with its peers: ``python -m benchmarks``.
+"""Benchmarks of aiodlock and other lock libraries: `python -m benchmarks`.
 
-Reading order: `_build_rows` (what is measured), `_run` (in which order), `worker` with `work/` (what one
-process does), `clients/` (whose locks), `_trouble` (what befalls a server), `_reduce` (what is made
-of it), `_gates` (what it is held against), `_print_report` with `_plots` (what people see).
+`scenarios` lists the measurements. `harness.runner` starts servers and `worker` processes for each
+of them. A worker runs a function from `workloads` against a library from `adapters`.
+`harness.metrics` computes the metrics, `thresholds` evaluates them, and `report` renders them.
 
-A new client is a class in `clients/`, an entry in its catalogue, its name in some rows. A new kind
-of work is a function in `work/`, another in `_reduce`, a row.
+To add a library, write an adapter, register it in `adapters.registry` and list it in the scenarios.
+To add a workload, write a function in `workloads`, a matching function in `harness.metrics` and a
+scenario.
 """

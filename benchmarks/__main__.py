@@ -1,4 +1,4 @@
-"""The command line: measure, report, plot."""
+"""Run the benchmarks, or render saved results with `report`, `plot` or `page`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ DEFAULT_ROUNDS = 5
 
 
 def main(argv: list[str]) -> None:
-    """Do what the command line says; measure if it says nothing."""
+    """Run the subcommand in `argv`, or run the benchmarks if there is none."""
     if argv and argv[0] in ("report", "plot", "page"):
         _run_report_command(argv)
     else:
@@ -72,7 +72,7 @@ def _run_measure_command(argv: list[str]) -> None:
     results = asyncio.run(
         run_benchmarks(plan, _log_progress, functools.partial(_save_results, options.out))
     )
-    if options.out:  # The file has fewer digits: a page must say what the file says.
+    if options.out:  # Reload, so that the page matches the rounded values in the file.
         results = BenchmarkResults.load(options.out)
     if options.plots:
         _write_plots(results, options.plots)

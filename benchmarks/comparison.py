@@ -1,8 +1,6 @@
-"""How locks behave in trouble: a table of docs/explanation/comparison.md.
+"""Compare how lock libraries handle failures, using a real server behind a proxy.
 
-`python -m benchmarks.comparison try` tries every lock again, and `page` writes the table.
-
-What each lock does when something goes wrong, tried on a real server behind a proxy.
+The results are shown in a table in docs/explanation/comparison.md.
 """
 
 from __future__ import annotations
@@ -35,14 +33,14 @@ ASYNC_CLIENTS: Final = (
     *("aiodlock", "redis-py", "fifo", "pottery", "coredis", "redis-lock-py"),
     *("aioredlock", "redlock-ng"),
 )
-"""Those whose calls are awaited; what blocks cannot be cancelled."""
+"""The asyncio clients. Blocking clients are excluded because their calls cannot be cancelled."""
 TTL_S: Final = 20.0
 CALL_TIMEOUT_S: Final = 8.0
-"""For a call that may hang; well below the ttl, so that nothing came by expiry."""
+"""Timeout for a call that may hang. Well below the TTL, so that expiry cannot affect the result."""
 SETTLE_S: Final = 1.0
-"""Time for clean-up in the background, before a key counts as left."""
+"""Time allowed for background cleanup before a key counts as leaked."""
 MAX_CANCEL_STEPS: Final = 40
-"""At so many turns of the loop a release is cancelled; more than a release takes."""
+"""Latest event loop iteration at which a release is cancelled. A release takes fewer than this."""
 ROUNDS: Final = 3
 WAITERS: Final = 5
 ARRIVAL_INTERVAL_S: Final = 0.05
@@ -54,7 +52,7 @@ RETURNED_NORMALLY: Final = (ACQUIRED, NOT_ACQUIRED)
 
 @dataclass
 class TrialContext:
-    """One client behind a proxy, with a look at its server past the proxy."""
+    """An adapter connected through a proxy, and a direct connection to the same server."""
 
     adapter: LockAdapter
     proxy: ChaosProxy
@@ -62,7 +60,8 @@ class TrialContext:
     name_counter: itertools.count[int] = field(default_factory=itertools.count)
 
     async def create_fresh_lock(self, ttl_s: float = TTL_S) -> tuple[str, LockHandle]:
-        """A name that nobody had, on a connection that is there and knows the scripts."""
+        """Return an unused lock name and its handle, after warming up the connection and scripts.
+        """
         for _ in range(2):
             handle = self.adapter.create_handle(f"trial-{next(self.name_counter)}", ttl_s)
             await handle.release(await handle.acquire())
@@ -73,15 +72,15 @@ class TrialContext:
         return bool(await self.redis.exists(self.adapter.key_for(name)))
 
     async def describe_final_state(self, name: str) -> str:
-        """What became of the key, a moment later."""
+        """Wait for background cleanup, then report whether the lock is still held."""
         await asyncio.sleep(SETTLE_S)
         return "left until its ttl" if await self.key_exists(name) else "free"
 
 
 async def try_cancelled_release(context: TrialContext) -> str:
-    """A release is cancelled at one turn of the loop after the other."""
+    """Cancel a release after 1, 2, 3, ... event loop iterations, and check for leaked locks."""
     names = []
-    for steps in range(1, MAX_CANCEL_STEPS + 1):  # At 0 it would not even begin.
+    for steps in range(1, MAX_CANCEL_STEPS + 1):  # At 0 the release would not start.
         name, handle = await context.create_fresh_lock()
         names.append(name)
         release_task = asyncio.ensure_future(handle.release(await handle.acquire()))
@@ -95,7 +94,7 @@ async def try_cancelled_release(context: TrialContext) -> str:
 
 
 async def try_cancelled_acquire(context: TrialContext) -> str:
-    """An acquisition is cancelled when the server has granted, and the reply is on its way."""
+    """Cancel an acquire after the server grants the lock but before the reply arrives."""
     name, handle = await context.create_fresh_lock()
     context.proxy.delay_replies(SETTLE_S, name.encode())
     acquire_task = asyncio.ensure_future(handle.acquire())
@@ -108,7 +107,7 @@ async def try_cancelled_acquire(context: TrialContext) -> str:
 
 
 async def try_lost_acquire_reply(context: TrialContext) -> str:
-    """The server grants; its reply is lost, and with it the connection."""
+    """Drop the reply to a successful acquire and close the connection."""
     name, handle = await context.create_fresh_lock()
     context.proxy.drop_replies(1, name.encode(), close=True)
     outcome, lease = await _capture_outcome(handle.acquire())
@@ -119,7 +118,7 @@ async def try_lost_acquire_reply(context: TrialContext) -> str:
 
 
 async def try_lost_release_reply(context: TrialContext) -> str:
-    """The server releases; its reply is lost, and with it the connection."""
+    """Drop the reply to a successful release and close the connection."""
     name, handle = await context.create_fresh_lock()
     lease = await handle.acquire()
     context.proxy.drop_replies(1, name.encode(), close=True)
@@ -128,7 +127,7 @@ async def try_lost_release_reply(context: TrialContext) -> str:
 
 
 async def try_waiter_order(context: TrialContext) -> str:
-    """Five tasks come one after the other; the lock is released, and each releases at once."""
+    """Start five waiters one after another, and check the order in which they acquire."""
     in_order = 0
     for _ in range(ROUNDS):
         name, first = await context.create_fresh_lock()
@@ -147,7 +146,7 @@ async def try_waiter_order(context: TrialContext) -> str:
 
 
 async def try_long_hold(context: TrialContext) -> str:
-    """The work takes three times the ttl, with the options that the benchmarks use."""
+    """Hold a lock for three times its TTL, with the options that the benchmarks use."""
     name, handle = await context.create_fresh_lock(SHORT_TTL_S)
     lease = await handle.acquire()
     await asyncio.sleep(3 * SHORT_TTL_S)
@@ -164,7 +163,7 @@ TRIALS: Final[dict[str, Callable[[TrialContext], Awaitable[str]]]] = {
     "five waiters": try_waiter_order,
     "work of three ttls": try_long_hold,
 }
-"""By the words for it in the table."""
+"""The trials, keyed by column heading."""
 
 
 async def _acquire_and_record(
@@ -177,7 +176,7 @@ async def _acquire_and_record(
 
 
 async def _capture_outcome(call: Awaitable[Any]) -> tuple[str, Any]:
-    """How a call ended, in a word; what it returned."""
+    """Await `call` and return a short description of the outcome, with the result or None."""
     try:
         result = await asyncio.wait_for(call, CALL_TIMEOUT_S)
     except TimeoutError:
@@ -188,7 +187,7 @@ async def _capture_outcome(call: Awaitable[Any]) -> tuple[str, Any]:
 
 
 async def run_trials(client: str, server: LockServer) -> dict[str, str]:
-    """What one client did in each trial."""
+    """Run every trial for `client` and return the outcomes by trial title."""
     outcomes = {}
     async with Redis.from_url(server.url) as redis:
         for title, trial in TRIALS.items():
@@ -205,7 +204,7 @@ async def run_trials(client: str, server: LockServer) -> dict[str, str]:
 
 
 def run_trials_on_new_server(client: str) -> dict[str, str]:
-    """The same, with a server of its own."""
+    """Start a server and run every trial for `client` against it."""
     with lock_server() as server:
         return asyncio.run(run_trials(client, server))
 
@@ -219,7 +218,7 @@ SUBPROCESS_TIMEOUT_S: Final = 300.0
 
 
 def main(argv: list[str]) -> None:
-    """Do what the command line says."""
+    """Run the subcommand in `argv`."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.comparison", description=__doc__)
     parser.add_argument("command", choices=("try", "one", "page"))
     parser.add_argument("client", nargs="?")
@@ -233,7 +232,7 @@ def main(argv: list[str]) -> None:
 
 
 def render_page(page: str) -> str:
-    """*page* with its table as the file says."""
+    """Return `page` with its table regenerated from the saved results."""
     before, begin, rest = page.partition(BEGIN_MARKER)
     _, end, after = rest.partition(END_MARKER)
     rendered = render_table(json.loads(RESULTS_PATH.read_text()))
@@ -241,7 +240,7 @@ def render_page(page: str) -> str:
 
 
 def render_table(results: Mapping[str, Any]) -> str:
-    """One line for each lock."""
+    """Render the results as a Markdown table with one row per library."""
     environment_info = results["about"]
     rows = (
         (
@@ -261,7 +260,7 @@ def _get_client_version(client: str, environment_info: Mapping[str, Any]) -> str
 
 
 def _run_all_trials() -> dict[str, Any]:
-    """Each in a process of its own; fails if one is not installed."""
+    """Run each client's trials in a separate process. Exit if a client is not installed."""
     outcomes = {}
     for client in ASYNC_CLIENTS:
         if reason := CLIENTS[client].get_skip_reason():

@@ -1,4 +1,4 @@
-"""What is measured: each row is one kind of work, with those who do it side by side."""
+"""Benchmark scenarios. Each one pairs a workload with the clients that run it."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ QUICK_WARM_UP_S: Final = 0.1
 
 @dataclass(frozen=True)
 class Scenario:
-    """One kind of work.
+    """A workload, its parameters and the clients to measure.
 
     Attributes:
-        workload: One of `workload.WORKLOADS`.
-        tasks: In each process: tasks, waiters or leases.
-        quick_clients: Those of `clients` who are asked by `--quick`; none: it leaves the row out.
-        cluster_nodes: Servers: 1, or the nodes of a cluster.
-        quorum_size: So many independent servers, of which a majority decides; 0: it is no quorum.
-        fault: One of `_trouble.FAULTS`: what befalls the last server of the quorum.
-        max_rounds: More would only repeat it: bytes and messages have next to no noise.
+        workload: A key of `workloads.WORKLOADS`.
+        tasks: Number of tasks, waiters or leases per process.
+        quick_clients: The clients that `--quick` measures. If empty, it skips the scenario.
+        cluster_nodes: Number of Redis Cluster nodes, or 1 for a standalone server.
+        quorum_size: Number of independent servers in the quorum, or 0 for no quorum.
+        fault: A key of `harness.faults.FAULTS`. The fault affects the last server of the quorum.
+        max_rounds: Limit on rounds, for metrics with little noise such as byte and message counts.
     """
 
     name: str
@@ -59,9 +59,9 @@ _CONTENDED_CLIENTS: Final = (
 _HANDOFF_CLIENTS: Final = ("aiodlock", "redis-py", "floor-own", "fifo")
 _SHARED_LOCK_CLIENTS: Final = ("aiodlock", "reader", "writer", "semaphore")
 AIODLOCK_QUORUM_CLIENTS: Final = ("quorum", "quorum-fenced")
-"""aiodlock's, without fencing and with it."""
+"""aiodlock's quorum clients, without and with fencing."""
 QUORUM_PEERS: Final = ("aioredlock", "redlock-ng", "pottery")
-"""The Python peers with a quorum."""
+"""The other Python libraries that support a quorum."""
 _ALL_QUORUM_CLIENTS: Final = (
     *AIODLOCK_QUORUM_CLIENTS,
     *("floor-quorum", "floor-quorum-own"),
@@ -73,7 +73,7 @@ _ALL_QUORUM_CLIENTS: Final = (
 def _make_fault_scenario(
     fault: str, title: str, clients: tuple[str, ...], **options: Any
 ) -> Scenario:
-    """One of five servers is in trouble; the same task has cycled before, when it was not."""
+    """Create a scenario that measures one task before and after one of five servers fails."""
     return Scenario(
         f"trouble-{fault}", f"1 task, a quorum of 5: {title}", "trouble", 1, clients,
         window_s=4.0, quick_window_s=2.0, quorum_size=5, fault=fault, **options,
@@ -94,7 +94,7 @@ SCENARIOS: Final = (
     Scenario(
         "cycle-1000", "1000 tasks, own names", "cycles", 1000,
         (*_BASE_CLIENTS, "aiodlock-with", "aiodlock-uvloop", "redis-py-pool", "floor", "fifo"),
-        # Long: a thousand cycles are under way at its end, and do not count.
+        # A long window, because the 1000 cycles in progress at its end are not counted.
         window_s=1.5, quick_clients=("aiodlock", "redis-py-pool", "floor-own"), quick_window_s=1.5,
     ),
     Scenario("readers-1", "1 task, locks that several may hold", "cycles", 1, _SHARED_LOCK_CLIENTS, max_rounds=3),
@@ -191,10 +191,10 @@ SCENARIOS: Final = (
 
 
 def select_scenarios(patterns: Iterable[str]) -> tuple[Scenario, ...]:
-    """The rows that have one of those names, or whose names begin with one of them and a dash.
+    """Return the scenarios whose name equals a pattern or starts with the pattern and a dash.
 
     Raises:
-        ValueError: One of them is no row.
+        ValueError: A pattern matches no scenario.
     """
     wanted = tuple(patterns)
     for pattern in wanted:

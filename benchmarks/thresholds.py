@@ -1,4 +1,4 @@
-"""Gates, with their judgement."""
+"""Performance limits and targets, and their evaluation against benchmark results."""
 
 from __future__ import annotations
 
@@ -17,13 +17,16 @@ NOT_MEASURED: Final = "not measured"
 
 @dataclass(frozen=True)
 class Threshold:
-    """One figure of aiodlock's in one row, and what it must be.
+    """A limit and a target for one metric of one scenario.
 
     Attributes:
-        relative_to: Another client, to whose figure in the same round ours is a ratio; in another row,
-            if `reference_scenario` says so. Of several, the one that was best in the round.
-        gate, aim: At most this much; at least, where `at_least`. None: there is none.
-        is_count: Every round must meet it: what is counted has no noise.
+        relative_to: If set, the metric is divided by this client's value in the same round. With
+            several clients, the best value of each round is used.
+        reference_scenario: The scenario of the reference value, if it differs from `scenario`.
+        limit: The bound that must be met, if any.
+        target: The bound to aim for, if any.
+        at_least: Whether the bounds are minimums rather than maximums.
+        is_count: Whether every round must meet the bounds. Used for counts, which have no noise.
     """
 
     scenario: str
@@ -38,11 +41,11 @@ class Threshold:
 
     @property
     def reference_clients(self) -> tuple[str, ...]:
-        """Those against whom it is."""
+        """The clients in `relative_to`, as a tuple."""
         return (self.relative_to,) if isinstance(self.relative_to, str) else self.relative_to or ()
 
     def collect_values(self, results: BenchmarkResults) -> list[float]:
-        """The figure or the ratio, round by round."""
+        """Return the metric, or its ratio to the reference, for each round."""
         if self.relative_to is None:
             return list(results.get_values(self.scenario, self.client, self.metric).values())
         pick_best = max if self.at_least else min
@@ -55,7 +58,7 @@ class Threshold:
 
 
 class ThresholdResult(NamedTuple):
-    """What became of one gate."""
+    """The outcome of evaluating one threshold."""
 
     threshold: Threshold
     summary: MetricSummary | None
@@ -66,7 +69,7 @@ class ThresholdResult(NamedTuple):
 def evaluate_thresholds(
     results: BenchmarkResults, thresholds: Iterable[Threshold]
 ) -> list[ThresholdResult]:
-    """Every gate of a row that was measured."""
+    """Evaluate the thresholds of all scenarios that were measured."""
     scenarios = set(results.iter_scenarios())
     return [
         _evaluate_threshold(results, threshold)
@@ -86,7 +89,12 @@ def _evaluate_threshold(results: BenchmarkResults, threshold: Threshold) -> Thre
 
 
 def evaluate_bound(summary: MetricSummary | None, threshold: Threshold, bound: float | None) -> str:
-    """Met by the median; or by the best round only, which the spread may explain; or by none."""
+    """Return the status of `bound`, or an empty string if there is no bound.
+
+    The bound is met if the median meets it, and within spread if only the best rounds do. A count
+    must
+    meet the bound in every round.
+    """
     if bound is None:
         return ""
     if summary is None:
@@ -119,7 +127,7 @@ def _require_zero_on_quorums(scenario: str, *metrics: str) -> tuple[Threshold, .
 
 
 def _make_quorum_thresholds(scenario: str, *, limit: float | None = None) -> tuple[Threshold, ...]:
-    """One task on a quorum."""
+    """Create the thresholds for a single task on a quorum."""
     unfenced, fenced = AIODLOCK_QUORUM_CLIENTS
     return (
         Threshold(
@@ -133,7 +141,7 @@ def _make_quorum_thresholds(scenario: str, *, limit: float | None = None) -> tup
 
 
 def _make_fault_thresholds(scenario: str) -> tuple[Threshold, ...]:
-    """A quorum with one server in trouble, held against the same one before."""
+    """Create the thresholds that compare a quorum before and after one server fails."""
     return (
         *(
             Threshold(scenario, "cycle_ratio", limit=MAX_FAULT_SLOWDOWN, client=client)
@@ -144,13 +152,13 @@ def _make_fault_thresholds(scenario: str) -> tuple[Threshold, ...]:
 
 
 MAX_PEER_RATIO: Final = 0.8
-"""A cycle on a quorum, in cycles of the best Python peer."""
+"""Maximum cost of a quorum cycle, relative to the best other Python library."""
 MAX_FAULT_SLOWDOWN: Final = 1.3
-"""A cycle with one server in trouble, in cycles with none."""
+"""Maximum cycle time with one faulty server, relative to a healthy quorum."""
 HANDOFF_PEERS: Final = ("redis-py", "fifo", "python-redis-lock")
-"""The peers with the fastest hand-offs."""
+"""The other libraries with the fastest hand-offs."""
 HEARTBEATS_PER_S: Final = 0.5
-"""One waiter's, where ttl >= 6 s."""
+"""Heartbeat rate of a single waiter when the TTL is at least 6 seconds."""
 
 THRESHOLDS: Final = (
     Threshold("cycle-1", "client_cpu_us", "redis-py", limit=0.6, target=0.5),
@@ -166,7 +174,7 @@ THRESHOLDS: Final = (
     *_require_zero("cycle-1000", "errors"),
     Threshold("handoff-100", "handoff_median_ms", HANDOFF_PEERS, limit=1),
     Threshold("handoff-100", "handoff_median_ms", "floor-own", target=1.1),
-    # "Flat from 2 to 100 waiters", in a number.
+    # Hand-off latency should stay nearly constant from 2 to 100 waiters.
     Threshold("handoff-100", "handoff_median_ms", "aiodlock", reference_scenario="handoff-2", limit=1.5),
     # Join the queue, confirm the hand-off, release.
     Threshold("handoff-100", "evalsha", limit=3.2, is_count=True),

@@ -1,6 +1,7 @@
-"""One client at its work, in a process of its own: ``python -m benchmarks.worker <order>``.
+"""Worker process that runs one workload: `python -m benchmarks.worker <config as JSON>`.
 
-It says `ready`, waits for `go`, works, says `done`, waits for `end`, says its result as JSON.
+The worker prints `ready`, waits for `go`, runs the workload, prints `done`, waits for `end` and
+prints its result as JSON.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ CLOSE_TIMEOUT_S = 3.0
 
 
 async def run_workload(config: WorkerConfig) -> None:
-    """Do as told."""
+    """Run the configured workload and send its result to the parent process."""
     channel = ParentChannel()
     adapter = adapters.CLIENTS[config.client].create_adapter()
     await adapter.open(config)
@@ -32,18 +33,18 @@ async def run_workload(config: WorkerConfig) -> None:
     try:
         async with asyncio.timeout(CLOSE_TIMEOUT_S):
             await adapter.aclose()
-    except Exception as error:  # The result stands; how a peer closes is not measured.
+    except Exception as error:  # The result is already sent, and closing is not measured.
         print(f"closing: {error!r}", file=sys.stderr)  # noqa: T201
 
 
 def raise_open_file_limit() -> None:
-    """A connection for each task, where a peer wants that."""
+    """Raise the open file limit, because some libraries use one connection per task."""
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
 def main(config_json: str) -> None:
-    """Do as told in *config_json*; the process ends here."""
+    """Run the workload described by `config_json`, then exit the process."""
     config = WorkerConfig.from_json(config_json)
     raise_open_file_limit()
     loop_factory: Callable[[], Any] | None = None
@@ -52,7 +53,7 @@ def main(config_json: str) -> None:
     with asyncio.Runner(loop_factory=loop_factory) as runner:
         runner.run(run_workload(config))
         sys.stdout.flush()
-        os._exit(0)  # At once: threads of a peer may wait for ever.
+        os._exit(0)  # Skip normal shutdown, because a library's threads may block indefinitely.
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Every library that is measured, by the name that rows call it by."""
+"""Adapters that give every measured library the same interface."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""aiodlock, as users write it."""
+"""Adapters for aiodlock."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PREFIX = "aiodlock:"
 
 
 class AiodlockAdapter:
-    """`lease = await lock.acquire()`, then `await lease.release()`."""
+    """Calls `lease = await lock.acquire()`, then `await lease.release()`."""
 
     is_blocking = False
 
@@ -47,7 +47,7 @@ class AiodlockAdapter:
 
 
 class QuorumAdapter(AiodlockAdapter):
-    """The same over independent servers, of which a majority decides."""
+    """Uses a quorum of independent servers."""
 
     def __init__(self, *, fencing: bool) -> None:
         self._fencing = fencing
@@ -58,7 +58,7 @@ class QuorumAdapter(AiodlockAdapter):
 
 
 class SharedLockAdapter(AiodlockAdapter):
-    """A lock that several may hold: each task has its own name, or all have *name*."""
+    """Uses a read lock, write lock or semaphore. If `name` is given, all tasks share that lock."""
 
     def __init__(self, lock_type: str, name: str | None = None, **options: int) -> None:
         self._lock_type, self._name, self._options = lock_type, name, options
@@ -69,7 +69,7 @@ class SharedLockAdapter(AiodlockAdapter):
 
 
 class ContextManagerAdapter(AiodlockAdapter):
-    """`async with lock`."""
+    """Uses `async with lock`."""
 
     def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         lock = self._locks.lock(name, ttl=ttl_s)

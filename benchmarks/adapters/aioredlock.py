@@ -1,4 +1,4 @@
-"""aioredlock, over a client of its own time."""
+"""Adapter for aioredlock, which uses the legacy aioredis client."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ RETRY_COUNT = 1_000_000
 
 
 class AioredlockAdapter(BaseAdapter):
-    """`await manager.lock(name, ttl)`: tries again every 0.1 to 0.3 s, here for ever."""
+    """Uses `manager.lock(name, ttl)`, set to retry indefinitely every 0.1 to 0.3 seconds."""
 
     async def open(self, config: WorkerConfig) -> None:
         self._manager = Aioredlock(config.urls, retry_count=RETRY_COUNT)

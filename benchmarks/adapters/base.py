@@ -1,7 +1,4 @@
-"""What peers over redis-py's asyncio client have in common.
-
-What the harness asks of every lock.
-"""
+"""The adapter interface and base classes."""
 
 from __future__ import annotations
 
@@ -14,9 +11,9 @@ from ..harness.worker_process import WorkerConfig
 
 
 class LockHandle(NamedTuple):
-    """How one task takes one name, and gives it back: `await release(await acquire())`.
+    """The acquire and release functions of one task: `await release(await acquire())`.
 
-    The library's own methods, with nothing of ours around them where that can be had.
+    Where possible these are the library's own methods, so that no wrapper adds overhead.
     """
 
     acquire: Callable[[], Awaitable[Any]]
@@ -24,32 +21,33 @@ class LockHandle(NamedTuple):
 
 
 class LockAdapter(Protocol):
-    """A library in use in one process.
+    """The interface between a workload and a lock library.
 
     Attributes:
-        is_blocking: Its calls block; what is awaited never suspends, so it is used in threads.
+        is_blocking: Whether the library's calls block instead of suspending. If so, the workload
+            runs in threads.
     """
 
     is_blocking: bool
 
     async def open(self, config: WorkerConfig) -> None:
-        """Be ready for so many tasks."""
+        """Create the client, with capacity for `config.tasks` tasks."""
 
     def create_handle(self, name: str, ttl_s: float) -> LockHandle:
-        """For one task: whoever has no use for a lock object of its own shares nothing."""
+        """Return a handle to the lock `name`, for use by a single task."""
 
     def key_for(self, name: str) -> str:
-        """The key whose existence is the lock."""
+        """Return the Redis key that exists while the lock is held."""
 
     def is_held(self, lease: Any) -> bool:
-        """Whether the client believes in what acquiring returned."""
+        """Return whether the client still considers the result of an acquire valid."""
 
     async def aclose(self) -> None:
-        """Leave."""
+        """Close the client."""
 
 
 class BaseAdapter:
-    """A client of what redis-py lends: the parts that are alike."""
+    """Defaults for an asyncio library that uses the lock name as key and does not detect loss."""
 
     is_blocking = False
 
@@ -61,7 +59,7 @@ class BaseAdapter:
 
 
 class RedisPyAdapter(BaseAdapter):
-    """One `Redis` for each server; *pool_options*: what its connection pool is made with."""
+    """Base class that creates one redis-py client per server, with the given pool options."""
 
     def __init__(self, **pool_options: Any) -> None:
         self._pool_options = pool_options

@@ -1,7 +1,4 @@
-"""The floor: what any asyncio client must pay, with no client library at all.
-
-The scripts that the floors send.
-"""
+"""Baselines that measure the minimum cost of a lock in asyncio, without a client library."""
 
 from __future__ import annotations
 
@@ -33,7 +30,7 @@ COMPARE_AND_DELETE: Final = (
 
 
 def read_script(name: str) -> str:
-    """The text of one of aiodlock's scripts."""
+    """Return the source of one of aiodlock's Lua scripts."""
     return LuaScript(name).source
 
 
@@ -41,10 +38,11 @@ ReplyCallback = Callable[[Any], None]
 
 
 class RawConnection(asyncio.Protocol):
-    """One connection: what is asked in one turn of the loop goes out in one write.
+    """A minimal Redis connection that sends each loop iteration's requests in one write.
 
     Args:
-        write_immediately: There is only one who asks: do not wait for the others' requests.
+        write_immediately: Send each request at once. Use this when there is only one task.
+        on_push: If given, receives every incoming message. Use this for a subscriber.
     """
 
     def __init__(
@@ -64,7 +62,7 @@ class RawConnection(asyncio.Protocol):
         return connection
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # (uvloop's does not say that it is one.)
+        # Cast, because uvloop's transports do not inherit from WriteTransport.
         self.transport = cast(asyncio.WriteTransport, transport)
 
     def data_received(self, data: bytes) -> None:
@@ -80,14 +78,14 @@ class RawConnection(asyncio.Protocol):
                 future.set_result(reply)
 
     def request(self, command: bytes, on_reply: ReplyCallback | None = None) -> asyncio.Future[Any]:
-        """*command*, packed; the reply."""
+        """Send a packed command and return a future for its reply."""
         future = self._loop.create_future()
         self._pending.append((future, on_reply))
         self._send(command)
         return future
 
     def request_with_callback(self, command: bytes, on_reply: ReplyCallback) -> None:
-        """The same for who wants no future of each connection."""
+        """Send a packed command and pass its reply to `on_reply`, without creating a future."""
         self._pending.append((None, on_reply))
         self._send(command)
 
@@ -105,9 +103,9 @@ class RawConnection(asyncio.Protocol):
 
 
 class RedisPyConnection:
-    """The same for one who asks alone, over a connection of redis-py: its send, its read.
+    """The `RawConnection` interface over a redis-py connection, for a single task.
 
-    It is the floor where aiodlock cannot take the transport over.
+    This is the baseline for cases in which aiodlock cannot take over the transport.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -135,7 +133,7 @@ class RedisPyConnection:
 
     def _send(self, command: bytes) -> None:
         sending = self._connection.send_packed_command((command,), check_health=False)
-        with contextlib.suppress(StopIteration):  # One small request at a time never has to wait.
+        with contextlib.suppress(StopIteration):  # A single small write never suspends.
             sending.send(None)
 
     def close(self) -> None:
@@ -155,7 +153,7 @@ pack_command: Callable[[tuple[Any, ...]], bytes] = hiredis.pack_command
 
 
 class MinimalBaseline(BaseAdapter):
-    """SET NX PX, then a script that compares and deletes."""
+    """Acquires with SET NX PX and releases with a compare-and-delete script."""
 
     async def open(self, config: WorkerConfig) -> None:
         self._connection = await RawConnection.connect(
@@ -192,9 +190,9 @@ class MinimalBaseline(BaseAdapter):
 
 
 class ScriptBaseline:
-    """aiodlock's scripts with aiodlock's arguments, and as little else as works when nothing fails.
+    """Calls aiodlock's scripts with the same arguments, but without any failure handling.
 
-    A waiter sends no heartbeats, so no wait may last longer than a queue remembers it (6 s).
+    Waiters send no heartbeats, so a wait must not exceed the waiter TTL (6 seconds).
     """
 
     is_blocking = False
@@ -276,7 +274,7 @@ class ScriptBaseline:
             self._subscriber.transport.close()
 
     async def _wait_for_handoff(self, token: str) -> None:
-        if token in self._early_handoffs:  # The news was read in one go with the refusal.
+        if token in self._early_handoffs:  # The hand-off arrived in the same read as the refusal.
             self._early_handoffs.discard(token)
             return
         handoff = self._waiters[token] = self._loop.create_future()
@@ -317,7 +315,7 @@ class ScriptBaseline:
 
 
 class RedisPyScriptBaseline(ScriptBaseline):
-    """The same over a connection of redis-py."""
+    """`ScriptBaseline` over a redis-py connection."""
 
     def __init__(self) -> None:
         super().__init__(RedisPyConnection)

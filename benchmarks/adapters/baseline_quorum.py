@@ -1,4 +1,4 @@
-"""The floor of a quorum: a write to every server at once, done at the reply of a majority."""
+"""Quorum baselines that write to every server at once and wait for a majority."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ReplyPredicate = Callable[[Any], bool]
 
 
 class QuorumConnection:
-    """So many connections, one to each server."""
+    """A group of connections, one to each server."""
 
     def __init__(
         self, connections: Sequence[RawConnection | RedisPyConnection], *, wait_for_all: bool
@@ -35,7 +35,7 @@ class QuorumConnection:
         self._loop = asyncio.get_running_loop()
 
     def request(self, command: bytes, is_success: ReplyPredicate) -> asyncio.Future[bool]:
-        """Whether a majority says yes; who answers later, or never, is not waited for."""
+        """Send `command` to all servers. The future resolves as soon as the vote is decided."""
         future: asyncio.Future[bool] = self._loop.create_future()
         accepted, rejected, required = 0, 0, self._required
 
@@ -60,11 +60,11 @@ class QuorumConnection:
 
 
 class QuorumBaseline(BaseAdapter):
-    """What both floors share: tokens, and what no majority is.
+    """Base class that handles connections, owner tokens and majority checks.
 
     Args:
-        wait_for_all: Wait for every server: what the rows of trouble must find.
-        use_redis_py: Over its connections, for who asks alone.
+        wait_for_all: Wait for every server. The fault scenarios should detect this as a slowdown.
+        use_redis_py: Use redis-py connections. Supports only a single task.
     """
 
     def __init__(self, *, wait_for_all: bool = False, use_redis_py: bool = False) -> None:
@@ -99,7 +99,7 @@ class QuorumBaseline(BaseAdapter):
 
 
 class MinimalQuorumBaseline(QuorumBaseline):
-    """SET NX PX, then a script that compares and deletes."""
+    """Acquires with SET NX PX and releases with a compare-and-delete script."""
 
     async def open(self, config: WorkerConfig) -> None:
         await self._connect(config, COMPARE_AND_DELETE)
@@ -123,7 +123,7 @@ class MinimalQuorumBaseline(QuorumBaseline):
 
 
 class ScriptQuorumBaseline(QuorumBaseline):
-    """aiodlock's scripts with the arguments of one who does not queue, without a second round."""
+    """Calls aiodlock's scripts without queueing and without a second round."""
 
     async def open(self, config: WorkerConfig) -> None:
         acquire, release = read_script("acquire"), read_script("release")

@@ -1,4 +1,4 @@
-"""coredis, a Redis client of its own, with its lock."""
+"""Adapter for the lock of the coredis client."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SPARE_CONNECTIONS = 10
 
 
 class CoredisAdapter(BaseAdapter):
-    """`Lock(client, name, timeout=ttl)`: tries again every 0.1 s."""
+    """Uses `Lock(client, name, timeout=ttl)`, which retries every 0.1 seconds."""
 
     async def open(self, config: WorkerConfig) -> None:
         self._client = coredis.Redis(

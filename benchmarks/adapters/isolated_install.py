@@ -1,4 +1,4 @@
-"""Peers that live in folders of their own."""
+"""Install libraries that cannot share the main environment into separate directories."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ INSTALL_TIMEOUT_S = 120.0
 
 @dataclass(frozen=True)
 class IsolatedInstall:
-    """A folder inside the environment, for one peer.
+    """A directory inside the virtual environment that holds one library.
 
     Attributes:
-        name: The distribution's, except for node.
-        marker_file: What is there once it is installed.
-        reason: Why it is apart.
+        name: The distribution name, or "node" for the Node.js packages.
+        marker_file: A file that exists once the library is installed.
+        reason: Why the library needs its own directory.
     """
 
     name: str
@@ -38,13 +38,13 @@ class IsolatedInstall:
         return self.marker_file.endswith("package.json")
 
     def ensure_installed(self) -> None:
-        """Install it, unless it is there; what went wrong stands in `get_skip_reason`."""
+        """Install the library if it is missing. `get_skip_reason` reports any failure."""
         if not self._is_installed:
             self.path.mkdir(parents=True, exist_ok=True)
             self._failure_path.write_text(self._install())
 
     def get_skip_reason(self) -> str | None:
-        """Why it is not there; None if it is."""
+        """Return the reason why the library is unavailable, or None if it is installed."""
         if self._is_installed:
             return None
         if self._failure_path.exists():
@@ -68,7 +68,7 @@ class IsolatedInstall:
         return self.path / "why-not.txt"
 
     def _install(self) -> str:
-        """Why it failed, in one line."""
+        """Run the installer and return a one-line error, or an empty string on success."""
         command = self._build_npm_command() if self.is_node else self._build_pip_command()
         if command is None:
             return "node or npm is not on this machine"
@@ -92,7 +92,7 @@ class IsolatedInstall:
         uv = shutil.which("uv")
         pip = [uv, "pip"] if uv else [sys.executable, "-m", "pip"]
         python = ["--python", sys.executable] if uv else []
-        # redis-py is here, in the version that all share; what else one needs it names.
+        # All libraries share the environment's redis-py. `requirements` lists other dependencies.
         target = ["--no-deps", "--target", str(self.path)]
         return [*pip, "install", *python, *target, *self.requirements]
 

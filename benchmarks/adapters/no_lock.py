@@ -1,4 +1,4 @@
-"""No lock at all: what the checker of overlaps must find."""
+"""Control adapter that does not lock, used to verify that overlaps are detected."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from .base import BaseAdapter, LockHandle
 
 
 class NoLockAdapter(BaseAdapter):
-    """Everybody is let in at once."""
+    """Lets every acquire succeed immediately."""
 
     async def open(self, config: WorkerConfig) -> None:
         pass

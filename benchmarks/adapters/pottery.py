@@ -1,4 +1,4 @@
-"""pottery's AIORedlock, on one server or a quorum."""
+"""Adapter for pottery's AIORedlock, on one server or a quorum."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from .base import LockHandle, RedisPyAdapter
 
 
 class PotteryAdapter(RedisPyAdapter):
-    """Tries again after up to 0.2 s."""
+    """Uses `AIORedlock`, which retries after a delay of up to 0.2 seconds."""
 
     def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         lock = AIORedlock(key=name, masters=set(self._clients), auto_release_time=ttl_s)

@@ -1,4 +1,4 @@
-"""python-redis-lock: it blocks, so it is used in threads."""
+"""Adapter for python-redis-lock, a blocking library that runs in threads."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ SPARE_CONNECTIONS = 10
 
 
 class PythonRedisLockAdapter:
-    """`Lock(redis, name, expire=ttl, auto_renewal=True)`, from as many threads as others tasks.
+    """Uses `Lock(redis, name, expire=ttl)`, with one thread in place of each task.
 
-    Only where leases are to be held it extends them: a thread for each.
+    Auto-renewal starts a thread per lock, so only the workloads that hold leases enable it.
     """
 
     is_blocking = True
 
     async def open(self, config: WorkerConfig) -> None:
-        # It waits in a blocking pop for as long as a ttl, redis-py for a reply for 5 s by default.
+        # Waiters block in BLPOP for up to one TTL, longer than redis-py's default 5 s timeout.
         self._redis = Redis.from_url(
             config.url, max_connections=config.tasks + SPARE_CONNECTIONS, socket_timeout=None
         )

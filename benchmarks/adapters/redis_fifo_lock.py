@@ -1,4 +1,4 @@
-"""redis-fifo-lock: a queue in Lua, a blocking pop for each waiter."""
+"""Adapter for redis-fifo-lock, which queues in Lua and uses a blocking pop per waiter."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MAX_HOLD_MS = 3_600_000
 
 
 class RedisFifoLockAdapter(RedisPyAdapter):
-    """`lease = await lock.acquire()`, then `await lock.release(lease)`."""
+    """Calls `lease = await lock.acquire()`, then `await lock.release(lease)`."""
 
     def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         lock = FifoLock(self._redis, name, lease_ms=int(ttl_s * 1000), max_hold_ms=MAX_HOLD_MS)

@@ -1,4 +1,4 @@
-"""redis-lock-py: one subscription for each waiter, one message to all."""
+"""Adapter for redis-lock-py, in which each waiter subscribes and a release wakes them all."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from .base import LockHandle, RedisPyAdapter
 
 
 class RedisLockPyAdapter(RedisPyAdapter):
-    """`RedisLock(redis, name, expire_timeout=ttl)`; it waits for at most 60 s."""
+    """Uses `RedisLock(redis, name, expire_timeout=ttl)`, which waits for at most 60 seconds."""
 
     def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         lock = RedisLock(self._redis, name, expire_timeout=int(ttl_s))

@@ -1,4 +1,4 @@
-"""redis-py: its asyncio Lock, or the two commands that a lock is made of."""
+"""Adapters for redis-py's asyncio `Lock` and for a lock built from plain commands."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .baseline import COMPARE_AND_DELETE, sha
 
 
 class RedisPyLockAdapter(BaseAdapter):
-    """`Redis.lock(name, timeout=ttl)`: tries again every 0.1 s; or our drop-in for it."""
+    """Uses `Redis.lock()`, which retries every 0.1 seconds, or aiodlock's drop-in replacement."""
 
     def __init__(self, *, drop_in: bool = False, **pool_options: Any) -> None:
         self._lock_class = DropIn if drop_in else None
@@ -39,7 +39,7 @@ class RedisPyLockAdapter(BaseAdapter):
 
 
 class RawCommandsAdapter(RedisPyAdapter):
-    """SET NX PX, then a script that compares and deletes."""
+    """Acquires with SET NX PX and releases with a compare-and-delete script."""
 
     async def open(self, config: WorkerConfig) -> None:
         await super().open(config)

@@ -1,4 +1,4 @@
-"""redlock-ng's AsyncRedlock."""
+"""Adapter for redlock-ng's AsyncRedlock."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .base import BaseAdapter, LockHandle
 
 
 class RedlockNgAdapter(BaseAdapter):
-    """`await redlock.acquire(name, ttl)`: tries again every 0.1 to 0.3 s, here for ever."""
+    """Uses `redlock.acquire(name, ttl)`, set to retry indefinitely every 0.1 to 0.3 seconds."""
 
     async def open(self, config: WorkerConfig) -> None:
         self._redlock = AsyncRedlock(config.urls)

@@ -1,4 +1,4 @@
-"""Which libraries there are, how each is used here, what each cannot do."""
+"""Registry of the benchmark clients, with their options and unsupported workloads."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from .base import LockAdapter
 
 @dataclass(frozen=True)
 class AdapterSpec:
-    """One library in one manner of use.
+    """Describes one client: a library in a specific configuration.
 
     Attributes:
-        module: Of this package, with the class `class_name`; or a program for `node`.
-        requirement: The distribution to have installed, and the module to find; None: only our own.
-        isolation: Where it is, if it cannot share the environment.
-        unsupported: What it has no answer to, with the reason.
+        module: The module in this package that defines `class_name`, or a Node.js script.
+        requirement: The distribution name and import name of an optional dependency.
+        isolation: The library's separate installation, if it cannot share the environment.
+        unsupported: The workloads that the library cannot run, each with a reason.
     """
 
     label: str
@@ -41,14 +41,14 @@ class AdapterSpec:
         return self.module.endswith(".mjs")
 
     def create_adapter(self) -> LockAdapter:
-        """The adapter; only a worker process calls this."""
+        """Import and create the adapter. This may change `sys.path`, so call it in a subprocess."""
         if self.isolation is not None:
             sys.path.insert(0, str(self.isolation.path))
         module = importlib.import_module(f"{__package__}.{self.module}")
         return cast(LockAdapter, getattr(module, self.class_name)(**self.options))
 
     def get_skip_reason(self) -> str | None:
-        """Why it cannot be measured here; None if it can."""
+        """Return the reason why the client cannot run on this machine, or None if it can."""
         if self.isolation is not None:
             return self.isolation.get_skip_reason()
         for distribution, module in filter(
@@ -59,7 +59,7 @@ class AdapterSpec:
         return None
 
     def get_version(self) -> str | None:
-        """Of its distribution."""
+        """Return the version of the library's distribution, if it has one."""
         if self.isolation is not None:
             return self.isolation.get_version()
         return importlib.metadata.version(self.requirement[0]) if self.requirement else None
@@ -260,4 +260,4 @@ EXCLUDED_PEERS: Final = {
     "redlock-plus": "blocks, and makes new threads for each question: slower still",
     "redlock-py": "blocks, and asks one server after the other: slower than all that are measured",
 }
-"""Peers for a quorum that were tried, and are in no row, with the reason."""
+"""Quorum libraries that were evaluated but are not benchmarked, each with a reason."""

@@ -1,11 +1,11 @@
-"""Measures a store other than Redis beside the locks that its users have today.
+"""Compare aiodlock with the locks commonly used on a backend other than Redis.
 
-How to think about it: a *contender* connects one client, which gives locks by name. In each round
-every contender does every work, one right after the other, so that all meet the same machine. What
-counts is the ratio within a round. All clients share this process, and its event loop.
+In each round, all clients run each workload back to back so that they see the same machine load.
+The ratios within a round are therefore more reliable than the absolute times. All clients share
+one process and event loop.
 
-Each store has a program, `python -m benchmarks.on_<store>`, that starts its server and calls
-`compare({"aiodlock": ours(url), "theirs": ...})`.
+Each backend has a script, `python -m benchmarks.backends.<name>`, that starts a server and calls
+`compare_clients`.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ from ..harness.results import compute_ratios
 from ..report.markdown import format_number, format_table
 
 LockFactory: TypeAlias = Callable[[str], AbstractAsyncContextManager[object]]
-"""One client: `async with locks(name)` waits for that lock, and holds it. Many tasks share it."""
+"""A client shared by many tasks. `async with locks(name)` waits for the lock and holds it."""
 ClientFactory: TypeAlias = Callable[[], AbstractAsyncContextManager[LockFactory]]
 
 _CYCLES: Final = 200
 _HANDOFFS: Final = 20
-# Not every lock tells who waits. So each waiter gets this time to take its place.
+# Not every lock exposes its waiters, so allow each waiter this long to join the queue.
 _ENQUEUE_DELAY_S: Final = 0.02
 
 
 def make_aiodlock_factory(url: str) -> ClientFactory:
-    """A `LockClient` with its defaults."""
+    """Return a factory for a `LockClient` with default options."""
 
     @asynccontextmanager
     async def connect() -> AsyncIterator[LockFactory]:
@@ -49,7 +49,7 @@ def make_aiodlock_factory(url: str) -> ClientFactory:
 
 
 def compare_clients(factories: Mapping[str, ClientFactory], *, waiters: int = 100) -> None:
-    """Print a table; the ratios are to the first contender."""
+    """Measure the clients and print a table, with ratios relative to the first client."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--waiters", type=int, default=waiters)
@@ -76,14 +76,14 @@ def compare_clients(factories: Mapping[str, ClientFactory], *, waiters: int = 10
 async def _measure_all(
     factories: Mapping[str, ClientFactory], rounds: int, waiters: int
 ) -> dict[str, dict[str, dict[int, float]]]:
-    """Milliseconds by work, contender and round."""
+    """Return the times in milliseconds by workload, client and round."""
     workloads: dict[str, Callable[[LockFactory, LockFactory], Awaitable[float]]] = {
         "a cycle": _measure_cycle,
         "a hand-off": _measure_handoff,
         f"{waiters} waiters, until the last holds": partial(_measure_queue, waiters=waiters),
     }
     times_ms: dict[str, dict[str, dict[int, float]]] = defaultdict(lambda: defaultdict(dict))
-    for round_number in range(-1, rounds):  # The first one only warms the server up.
+    for round_number in range(-1, rounds):  # Round -1 only warms up the server.
         for label, workload in workloads.items():
             for client in list(factories)[:: -1 if round_number % 2 else 1]:
                 async with (
@@ -92,7 +92,7 @@ async def _measure_all(
                 ):
                     await _measure_queue(
                         first_client, second_client, waiters=1
-                    )  # Both have their connections now.
+                    )  # Opens the connections of both clients.
                     elapsed_s = await workload(first_client, second_client)
                 if round_number >= 0:
                     times_ms[label][client][round_number] = elapsed_s * 1000
@@ -100,7 +100,7 @@ async def _measure_all(
 
 
 async def _measure_cycle(first_client: LockFactory, second_client: LockFactory) -> float:  # noqa: ARG001
-    """Seconds to take a free lock and give it back."""
+    """Return the median time in seconds to acquire and release a free lock."""
     times_s = []
     for _ in range(_CYCLES):
         started_at = time.perf_counter()
@@ -119,7 +119,10 @@ async def _measure_handoff(first_client: LockFactory, second_client: LockFactory
 async def _measure_queue(
     first_client: LockFactory, second_client: LockFactory, *, waiters: int
 ) -> float:
-    """Seconds from a release until the last waiter holds; they are of the two clients in turn."""
+    """Return the seconds from a release until the last waiter acquires the lock.
+
+    The waiters alternate between the two clients.
+    """
     acquired_at: list[float] = []
 
     async def wait(locks: LockFactory) -> None:

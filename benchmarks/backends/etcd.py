@@ -1,7 +1,8 @@
-"""Our lock on etcd beside etcd's own: `python -m benchmarks.backends.etcd`, with `etcd` on the PATH.
+"""Compare aiodlock with etcd's lock service: `python -m benchmarks.backends.etcd`.
 
-Its own is the code of `etcdctl lock`, which also runs inside the server. It has the best case here:
-our HTTP client, and leases that are made once and never renewed.
+Requires `etcd` on the PATH. The lock service runs the code of `etcdctl lock` inside the server.
+It is measured in its best case, with aiodlock's HTTP client and with leases that are reused and
+never renewed.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from .compare import LockFactory, compare_clients, make_aiodlock_factory
 
 @asynccontextmanager
 async def connect_etcd_lock_service(url: str) -> AsyncIterator[LockFactory]:
-    """Each waiter needs a lease and a connection of its own."""
+    """Yield a client of etcd's lock service. Each waiter needs its own lease and connection."""
     etcd = EtcdGateway(parse_url(url, default_port=2379, example=url), None, request_timeout=60)
     idle_leases: list[str] = []
 

@@ -1,4 +1,4 @@
-"""aiodlock on PostgreSQL, beside advisory locks out of a pool and beside Valkey; no fsync."""
+"""Compare aiodlock on PostgreSQL (without fsync) with pooled advisory locks and Valkey."""
 
 from __future__ import annotations
 

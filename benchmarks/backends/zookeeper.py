@@ -1,4 +1,4 @@
-"""Beside kazoo's own lock: `uv run --group bench python -m benchmarks.backends.zookeeper`."""
+"""Compare aiodlock with kazoo: `uv run --group bench python -m benchmarks.backends.zookeeper`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .compare import LockFactory, compare_clients, make_aiodlock_factory
 
 @asynccontextmanager
 async def connect_kazoo(port: int) -> AsyncIterator[LockFactory]:
-    """As a program of asyncio has to use it: each waiter in a thread."""
+    """Yield a kazoo client that runs each blocking call in a thread, as asyncio code must."""
     from kazoo.client import KazooClient
 
     client = KazooClient(f"127.0.0.1:{port}")
@@ -25,7 +25,7 @@ async def connect_kazoo(port: int) -> AsyncIterator[LockFactory]:
         lock = client.Lock(f"/kazoo/{name}")
         lock.assured_path = (
             name in created_paths
-        )  # As if it were used again, which saves a request.
+        )  # Saves a request, as reusing the lock object would.
         await loop.run_in_executor(executor, lock.acquire)
         created_paths.add(name)
         yield

@@ -1,4 +1,4 @@
-"""Where, when, with what the figures were made."""
+"""Describe the machine and software that produced a set of results."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CORE_PACKAGES: Final = ("aiodlock", "redis", "hiredis", "anyio", "uvloop", "valk
 
 
 def describe_environment() -> dict[str, Any]:
-    """Machine, versions, commit, date."""
+    """Return the date, commit, machine details and package versions."""
     return {
         "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "commit": get_commit(),
@@ -47,7 +47,7 @@ def describe_environment() -> dict[str, Any]:
 
 
 def get_commit() -> str:
-    """The commit, marked where files differ from it."""
+    """Return the current commit hash, marked as dirty if there are uncommitted changes."""
     sha = _run_command("git", "rev-parse", "HEAD") or "unknown"
     return f"{sha} (dirty)" if _run_command("git", "status", "--porcelain") else sha
 

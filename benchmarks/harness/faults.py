@@ -1,4 +1,4 @@
-"""What befalls one server of a quorum while its clients are at work."""
+"""Faults to inject into one server of a quorum during a benchmark."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ PASSWORD: Final = "nobody has been told"
 
 
 class ServerFault:
-    """None at all; `async with trouble` is how long it lasts.
+    """Base class that injects no fault. A fault is active inside `async with fault`.
 
     Attributes:
-        port: Where clients find the server.
+        port: The port that clients should connect to.
     """
 
     def __init__(self, server: LockServer) -> None:
@@ -34,10 +34,10 @@ class ServerFault:
         await self.recover()
 
     async def inject(self) -> None:
-        """It befalls the server."""
+        """Start the fault."""
 
     async def recover(self) -> None:
-        """It is over, unless the server is not needed any more."""
+        """End the fault, if that is necessary before the server is shut down."""
 
     async def _execute(self, *command: str) -> None:
         async with Redis(port=self.server.port, driver_info=None) as redis:
@@ -45,7 +45,7 @@ class ServerFault:
 
 
 class PausedFault(ServerFault):
-    """It keeps its connections, and answers nobody."""
+    """Pauses the server, which keeps its connections open but stops responding."""
 
     async def inject(self) -> None:
         self.server.pause()
@@ -55,38 +55,38 @@ class PausedFault(ServerFault):
 
 
 class KilledFault(ServerFault):
-    """It is gone, and so are its connections."""
+    """Kills the server, which closes its connections."""
 
     async def inject(self) -> None:
         self.server.kill()
 
 
 class ReadOnlyFault(ServerFault):
-    """It is the replica of a server that is not there."""
+    """Makes the server a read-only replica of a primary that does not exist."""
 
     async def inject(self) -> None:
         await self._execute("REPLICAOF", "127.0.0.1", "1")
 
 
 class OutOfMemoryFault(ServerFault):
-    """It has no room for another key."""
+    """Lowers the server's memory limit so that it rejects writes."""
 
     async def inject(self) -> None:
         await self._execute("CONFIG", "SET", "maxmemory", "1")
 
 
 class AuthRequiredFault(ServerFault):
-    """It wants a password that no client has."""
+    """Makes the server require a password that the clients do not have."""
 
     async def inject(self) -> None:
         await self._execute("CONFIG", "SET", "requirepass", PASSWORD)
-        # Who is connected stays welcome otherwise.
+        # Existing connections would otherwise stay authenticated.
         async with Redis(port=self.server.port, password=PASSWORD, driver_info=None) as redis:
             await redis.execute_command("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")  # type: ignore[no-untyped-call]
 
 
 class LatencyFault(ServerFault):
-    """Requests reach it late; on their way they do not wait for each other."""
+    """Delays each request independently, using a proxy."""
 
     def __init__(self, server: LockServer) -> None:
         super().__init__(server)
@@ -96,7 +96,7 @@ class LatencyFault(ServerFault):
         self.delay_s = SLOW_DELAY_S
 
     async def start_proxy(self) -> asyncio.Server:
-        """From now on clients come this way, late or not."""
+        """Start the proxy and point `port` at it. There is no delay until `inject` is called."""
         loop = asyncio.get_running_loop()
         proxy_server = await loop.create_server(lambda: _RequestForwarder(self), "127.0.0.1", 0)
         self.port = int(proxy_server.sockets[0].getsockname()[1])
@@ -104,7 +104,7 @@ class LatencyFault(ServerFault):
 
 
 class _RequestForwarder(asyncio.Protocol):
-    """One client's connection, and behind it one to the server."""
+    """Forwards one client connection to the server, applying the fault's delay."""
 
     def __init__(self, fault: LatencyFault) -> None:
         self._fault = fault
@@ -143,7 +143,7 @@ class _RequestForwarder(asyncio.Protocol):
 
 
 class _ReplyForwarder(asyncio.Protocol):
-    """What the server says, which is not delayed."""
+    """Forwards the server's replies to the client without delay."""
 
     def __init__(self, client: asyncio.WriteTransport) -> None:
         self._client = client
@@ -169,7 +169,7 @@ FAULTS: Final[dict[str, type[ServerFault]]] = {
 
 @asynccontextmanager
 async def prepare_fault(server: LockServer, name: str) -> AsyncIterator[ServerFault]:
-    """A trouble that *server* may get into."""
+    """Yield the fault called `name` for `server`, without injecting it yet."""
     fault = FAULTS[name](server)
     if not isinstance(fault, LatencyFault):
         yield fault

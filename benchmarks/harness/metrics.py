@@ -1,7 +1,4 @@
-"""The figures of one run, made from what workers or servers said.
-
-From who was inside when to waits, hand-offs, fairness, overlaps: pure arithmetic.
-"""
+"""Compute the metrics of a run from worker reports and server snapshots."""
 
 from __future__ import annotations
 
@@ -20,9 +17,9 @@ from .server_stats import CommandProfile, Metrics, ServerSnapshot
 
 
 class HoldInterval(NamedTuple):
-    """One task's time inside the section, in ns of the monotonic clock.
+    """One acquisition by one task, in nanoseconds on the monotonic clock.
 
-    `acquired_ns` is read after acquiring returned, `released_ns` before releasing was called.
+    `acquired_ns` is read after acquire returns, and `released_ns` before release is called.
     """
 
     task_id: str
@@ -32,7 +29,7 @@ class HoldInterval(NamedTuple):
 
 
 def count_overlaps(intervals: Iterable[HoldInterval]) -> int:
-    """How many began while another one was inside: 0, if the lock is one."""
+    """Count acquisitions that began while another task held the lock. A correct lock has none."""
     converted = (
         scenario.Interval(0, interval.acquired_ns, interval.released_ns) for interval in intervals
     )
@@ -40,7 +37,7 @@ def count_overlaps(intervals: Iterable[HoldInterval]) -> int:
 
 
 def compute_handoff_times_ms(intervals: Iterable[HoldInterval]) -> list[float]:
-    """From just before each release to the next one's being inside, where that is another task."""
+    """Return the times from each release call to the next acquisition, if by another task."""
     ordered = sorted(intervals, key=lambda interval: interval.acquired_ns)
     return [
         (later.acquired_ns - earlier.released_ns) / 1e6
@@ -52,25 +49,25 @@ def compute_handoff_times_ms(intervals: Iterable[HoldInterval]) -> list[float]:
 def compute_longest_wait_ms(
     intervals: Iterable[HoldInterval], unserved_ms: Iterable[float]
 ) -> float:
-    """The longest time from asking to being inside, or to giving up."""
+    """Return the longest wait, including the waits of tasks that never acquired the lock."""
     waits = [(interval.acquired_ns - interval.requested_ns) / 1e6 for interval in intervals]
     return max([*waits, *unserved_ms], default=0.0)
 
 
 def count_acquisitions(intervals: Iterable[HoldInterval], task_ids: Iterable[str]) -> list[int]:
-    """How often each was inside, those included who never were."""
+    """Return the number of acquisitions of each task, including tasks that had none."""
     acquisitions = Counter(interval.task_id for interval in intervals)
     return [acquisitions[task_id] for task_id in task_ids]
 
 
 def compute_jain_index(shares: Sequence[float]) -> float:
-    """Jain's index of fairness: 1 if all got the same, 1/n if one got everything."""
+    """Return Jain's fairness index: 1 for equal shares, 1/n if one of n has everything."""
     squares = sum(share * share for share in shares)
     return sum(shares) ** 2 / (len(shares) * squares) if squares else 0.0
 
 
 def compute_percentile(values: Sequence[float], percent: float) -> float:
-    """The smallest value that *percent* of them do not exceed; nan of nothing."""
+    """Return the given percentile of `values`, or NaN if there are none."""
     if not values:
         return float("nan")
     ordered = sorted(values)
@@ -79,12 +76,12 @@ def compute_percentile(values: Sequence[float], percent: float) -> float:
 
 @dataclass(frozen=True)
 class RawMeasurement:
-    """All that was heard of one run.
+    """The raw data collected during one run.
 
     Attributes:
-        snapshots: Of each server, how it was before and after.
-        midway_connections: Connections in the middle of it, at the server that had most.
-        reports: What each worker process reported.
+        snapshots: For each server, its snapshots before and after the run.
+        midway_connections: The highest connection count of any server halfway through the run.
+        reports: The result of each worker process.
     """
 
     scenario: Scenario
@@ -95,17 +92,20 @@ class RawMeasurement:
 
     @property
     def single_report(self) -> dict[str, Any]:
-        """What the only worker reported."""
+        """The report of the only worker."""
         (report,) = self.reports
         return report
 
     @property
     def cpu_s(self) -> float:
-        """Of all workers."""
+        """Total CPU time of all workers, in seconds."""
         return sum(float(report["cpu_s"]) for report in self.reports)
 
     def compute_cycle_cost(self, cycles: int) -> Metrics:
-        """What a cycle cost the server, or a quorum; in a cluster each node, the busiest first."""
+        """Return the server cost per cycle.
+
+        The cost is summed over a quorum, and reported per node for a cluster, busiest node first.
+        """
         if self.scenario.cluster_nodes == 1:
             per_server = [
                 server_stats.compute_server_cost_per_cycle(*pair, cycles, self.profile)
@@ -124,7 +124,7 @@ class RawMeasurement:
         return {**metrics, "published_to_nodes": published / cycles if cycles else 0.0}
 
     def compute_cost_per_second(self) -> Metrics:
-        """What a second cost both sides."""
+        """Return the client and server cost per second."""
         seconds = self.single_report["seconds"]
         server_metrics = server_stats.compute_server_cost_per_second(
             *self.snapshots[0], seconds, self.scenario.tasks, self.profile
@@ -132,20 +132,20 @@ class RawMeasurement:
         return {"client_cpu_s_per_s": self.cpu_s / seconds, **server_metrics}
 
     def compute_memory_per_item(self) -> Metrics:
-        """What one more takes of the server's memory."""
+        """Return the server memory used per additional lock or waiter."""
         return server_stats.compute_server_memory(*self.snapshots[0], self.scenario.tasks)
 
 
 @dataclass(frozen=True)
 class Measurement:
-    """What a run gave: its figures, and how often each type of exception was seen."""
+    """The metrics of one run, and its exception counts by type name."""
 
     metrics: Metrics
     errors: dict[str, int]
 
 
 def compute_metrics(raw: RawMeasurement) -> Measurement:
-    """The figures of one run."""
+    """Compute the metrics that apply to the run's workload."""
     errors: Counter[str] = Counter()
     for report in raw.reports:
         errors.update(report["errors"])
@@ -154,7 +154,7 @@ def compute_metrics(raw: RawMeasurement) -> Measurement:
         [snapshot for pair in raw.snapshots for snapshot in pair], raw.midway_connections
     )
     metrics["errors"] = sum(errors.values())
-    # Of no hand-off at all there is no median.
+    # Drop undefined metrics, such as the median hand-off time of a run without hand-offs.
     valid = {name: value for name, value in metrics.items() if not math.isnan(value)}
     return Measurement(valid, dict(errors))
 
@@ -168,7 +168,7 @@ def compute_uncontended_metrics(raw: RawMeasurement) -> Metrics:
 
 
 def compute_node_failure_metrics(raw: RawMeasurement) -> Metrics:
-    """Of one task; a cycle that never ended counts with its time, as the only one if it was."""
+    """Compare the healthy and faulty phases. A phase with no completed cycle counts as one."""
     healthy, faulty = raw.single_report["calm"], raw.single_report["troubled"]
     metrics = {
         "calm_ms": healthy["seconds"] * 1e3 / max(1, healthy["cycles"]),
@@ -187,7 +187,7 @@ def compute_node_failure_metrics(raw: RawMeasurement) -> Metrics:
 def compute_contended_metrics(raw: RawMeasurement) -> Metrics:
     intervals = [HoldInterval(*interval) for report in raw.reports for interval in report["stays"]]
     task_ids = [task_id for report in raw.reports for task_id in report["everyone"]]
-    # The workers' windows differ by some ms: what counts is when all were at it.
+    # The workers' windows differ by a few milliseconds, so use only their intersection.
     start_ns = max(report["began_ns"] for report in raw.reports)
     ended_ns = min(report["ended_ns"] for report in raw.reports)
     in_window = [interval for interval in intervals if start_ns <= interval.acquired_ns < ended_ns]
@@ -231,12 +231,12 @@ def compute_client_memory_metrics(raw: RawMeasurement) -> Metrics:
 
 
 def _divide(numerator: float, denominator: float) -> float:
-    """Nan by nothing, which is left out."""
+    """Return the quotient, or NaN if `denominator` is zero. NaN metrics are dropped later."""
     return numerator / denominator if denominator else math.nan
 
 
 def _compute_total_cycle_cost(raw: RawMeasurement, cycles: int) -> Metrics:
-    """What a cycle cost both sides; every cycle counts, those after the window too."""
+    """Return the client and server cost per cycle, including cycles that end after the window."""
     if not cycles:
         return {}
     return {"client_cpu_us": raw.cpu_s / cycles * 1e6, **raw.compute_cycle_cost(cycles)}

@@ -1,4 +1,4 @@
-"""The file of results: who measured what, with every raw run."""
+"""Benchmark results and their JSON file format."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ SIGNIFICANT_DIGITS = 4
 
 @dataclass(frozen=True)
 class RunResult:
-    """One client in one row in one round.
+    """The result of one client in one round of one scenario.
 
     Attributes:
-        figures: By name, with the unit last; empty where it failed.
-        errors: How often each type of exception was seen.
-        failed: Why there are no figures.
+        metrics: Values by name, with the unit as a suffix. Empty if the run failed.
+        errors: Exception counts by type name.
+        failure: The reason why the run failed, or an empty string.
     """
 
     row: str
@@ -31,7 +31,7 @@ class RunResult:
 
 
 class MetricSummary(NamedTuple):
-    """Of the rounds: the median, the lowest, the highest."""
+    """The median, minimum and maximum of a metric over all rounds."""
 
     median: float
     low: float
@@ -39,7 +39,7 @@ class MetricSummary(NamedTuple):
 
     @classmethod
     def from_values(cls, values: list[float]) -> Self | None:
-        """None of nothing."""
+        """Summarize `values`, or return None if the list is empty."""
         if not values:
             return None
         return cls(statistics.median(values), min(values), max(values))
@@ -47,7 +47,7 @@ class MetricSummary(NamedTuple):
 
 @dataclass(frozen=True)
 class BenchmarkResults:
-    """All runs of one measurement, and what is to be known about them."""
+    """All runs of a benchmark session, with its environment and parameters."""
 
     about: dict[str, Any]
     parameters: dict[str, Any]
@@ -56,11 +56,11 @@ class BenchmarkResults:
 
     @property
     def rounds(self) -> int:
-        """How many were begun."""
+        """The number of rounds that were started."""
         return max((run.round for run in self.runs), default=0)
 
     def get_values(self, scenario: str, client: str, metric: str) -> dict[int, float]:
-        """By round."""
+        """Return the values of a metric by round number."""
         return {
             run.round: run.figures[metric]
             for run in self.runs
@@ -77,7 +77,7 @@ class BenchmarkResults:
         metric: str,
         pick_best: Callable[[list[float]], float],
     ) -> dict[int, float]:
-        """By round, the figure of that one of *clients* who was best in it."""
+        """Return the best value among `clients` by round number."""
         by_round: dict[int, list[float]] = {}
         for client in clients:
             for round_number, value in self.get_values(scenario, client, metric).items():
@@ -85,11 +85,11 @@ class BenchmarkResults:
         return {round_number: pick_best(values) for round_number, values in by_round.items()}
 
     def iter_scenarios(self) -> Iterator[str]:
-        """Those measured, in order."""
+        """Yield the names of the measured scenarios, in order."""
         yield from dict.fromkeys(run.row for run in self.runs)
 
     def save(self, path: Path) -> None:
-        """As JSON, one run a line."""
+        """Write the results as JSON, with one run per line."""
         header = {"about": self.about, "parameters": self.parameters, "absent": self.absent}
         lines = ",\n".join(json.dumps(_serialize_run(run)) for run in self.runs)
         text = json.dumps(header, indent=1)[:-2]
@@ -102,7 +102,7 @@ class BenchmarkResults:
 
 
 def compute_ratios(numerator: Mapping[int, float], denominator: Mapping[int, float]) -> list[float]:
-    """Of one to another, by round; a round that one of the two has not is left out."""
+    """Return the ratio for each round that has both values and a nonzero denominator."""
     common_rounds = sorted(numerator.keys() & denominator.keys())
     return [
         numerator[round_number] / denominator[round_number]
@@ -112,7 +112,7 @@ def compute_ratios(numerator: Mapping[int, float], denominator: Mapping[int, flo
 
 
 def _serialize_run(run: RunResult) -> dict[str, Any]:
-    """Digits that do not repeat anyway are not written down."""
+    """Convert a run to a dictionary, rounding away digits that are only noise."""
     metrics = {name: _round_significant(value) for name, value in run.figures.items()}
     return {**asdict(run), "figures": metrics}
 

@@ -1,7 +1,4 @@
-"""All rows, in interleaved rounds: every client, then every client in another order.
-
-One client at one kind of work, once: the figures of one run.
-"""
+"""Run scenarios in rounds. Each round measures every client once, in a shuffled order."""
 
 from __future__ import annotations
 
@@ -33,16 +30,16 @@ SERVER_OPTIONS = ("--maxclients", "12000")
 async def measure_scenario(
     scenario: Scenario, client: str, *, window_s: float, warm_up_s: float
 ) -> Measurement:
-    """One run, on servers of its own.
+    """Measure one client in one scenario, on newly started servers.
 
     Raises:
-        Failed: There are no figures; the message says why.
+        WorkerError: A worker exited early, timed out or sent an unexpected message.
     """
     async with AsyncExitStack() as stack:
         servers = await stack.enter_async_context(_start_servers(scenario))
         fault = await stack.enter_async_context(prepare_fault(servers[-1], scenario.fault))
         ports = (*(server.port for server in servers[:-1]), fault.port)
-        # The one in trouble may not answer us, either.
+        # The faulty server may not respond to the monitor either.
         monitored = servers[:-1] if scenario.fault else servers
         monitors = [await stack.enter_async_context(ServerMonitor(item.port)) for item in monitored]
         config = WorkerConfig(
@@ -56,7 +53,7 @@ async def measure_scenario(
 
 
 async def get_server_version() -> str:
-    """Of the server that is measured with."""
+    """Return the name and version of the server that the benchmarks use."""
     async with lock_server() as server, ServerMonitor(server.port) as monitor:
         return await monitor.get_version()
 
@@ -82,7 +79,7 @@ async def _run_workers(
     client: str,
     window_s: float,
 ) -> RawMeasurement:
-    """Let all begin at once; look at the servers before, midway, and after."""
+    """Start all workers together, and sample the servers before, during and after the window."""
     measure_keys = scenario.workload in ("names", "queue")
     for worker in workers:
         await worker.expect(READY, READY_TIMEOUT_S)
@@ -106,13 +103,13 @@ async def _run_workers(
 ProgressCallback = Callable[[str], None]
 SkipReasons = dict[str, dict[str, str]]
 QUICK_TIME_LIMIT_S: Final = 165.0
-"""No step begins later: with one that hangs it still ends within four minutes."""
+"""No run starts after this time, so `--quick` ends within four minutes even if a run hangs."""
 TIME_LIMIT_MESSAGE: Final = f"left out, since --quick begins nothing after {QUICK_TIME_LIMIT_S:g} s"
 
 
 @dataclass(frozen=True)
 class BenchmarkPlan:
-    """What to measure, how often."""
+    """The scenarios and clients to measure, and the number of rounds."""
 
     scenarios: Sequence[Scenario]
     rounds: int
@@ -133,7 +130,7 @@ class BenchmarkPlan:
         return QUICK_WARM_UP_S if self.is_quick else WARM_UP_S
 
     def to_dict(self) -> dict[str, Any]:
-        """For the file of results."""
+        """Return the parameters to store in the results file."""
         return {
             "rounds": self.rounds,
             "quick": self.is_quick,
@@ -153,7 +150,7 @@ class BenchmarkPlan:
 
 
 def install_isolated_peers(progress: ProgressCallback) -> None:
-    """Install what cannot live in the environment, where it is not there yet."""
+    """Install any missing libraries that cannot share the main environment."""
     for install in isolated_install.ISOLATED_INSTALLS:
         progress(f"looking for {install.name}")
         install.ensure_installed()
@@ -164,9 +161,11 @@ async def run_benchmarks(
     progress: ProgressCallback,
     checkpoint: Callable[[BenchmarkResults], None] = lambda _: None,
 ) -> BenchmarkResults:
-    """Measure all; a client that fails is named in the results, and the others go on.
+    """Run the plan. If a client fails, record the failure and continue with the others.
 
-    *checkpoint* is given what there is after each round, for a long run may be broken off.
+    `checkpoint` receives the results so far after each round, so that an interrupted session keeps
+    its
+    completed rounds.
     """
     skipped = find_skip_reasons(plan)
     environment_info = {**environment.describe_environment(), "server": await get_server_version()}
@@ -189,7 +188,7 @@ async def run_benchmarks(
 
 
 def find_skip_reasons(plan: BenchmarkPlan) -> SkipReasons:
-    """By row and client, why it is not measured there."""
+    """Return the reasons why clients cannot be measured, by scenario and client."""
     reasons: SkipReasons = {}
     for scenario in plan.scenarios:
         for client in plan.get_clients(scenario):
@@ -201,7 +200,7 @@ def find_skip_reasons(plan: BenchmarkPlan) -> SkipReasons:
 
 
 def iter_steps(plan: BenchmarkPlan, skipped: SkipReasons) -> Iterator[tuple[int, Scenario, str]]:
-    """Round, row, client, in the order of measuring; the orders can be had again."""
+    """Yield (round, scenario, client) for each run, in a shuffled but reproducible order."""
     for round_number in range(1, plan.rounds + 1):
         for scenario in (
             scenario for scenario in plan.scenarios if round_number <= scenario.max_rounds
@@ -226,7 +225,7 @@ async def _run_step(
         )
     except WorkerError as failure:
         return RunResult(scenario.name, client, round_number, failed=str(failure))
-    except Exception as error:  # A server that breaks down under one must not end the others.
+    except Exception as error:  # A server crash must not abort the remaining runs.
         return RunResult(scenario.name, client, round_number, failed=repr(error))
     return RunResult(scenario.name, client, round_number, measurement.metrics, measurement.errors)
 
@@ -238,7 +237,7 @@ PROGRESS_METRICS = (
 
 
 def format_progress(run: RunResult) -> str:
-    """One run in a few words."""
+    """Summarize a run in one line."""
     if run.failed:
         return f"failed: {run.failed}"
     metrics = [

@@ -1,4 +1,4 @@
-"""What the server says about the work of its clients: the difference of two looks at it."""
+"""Server-side metrics, computed from the difference between two INFO snapshots."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ QUERY_TIMEOUT_S = 10.0
 
 @dataclass(frozen=True)
 class ServerSnapshot:
-    """What one server said at one moment.
+    """The statistics of one server at one point in time.
 
     Attributes:
-        calls: Of each command, those inside scripts included.
+        calls: Call counts by command, including calls made inside scripts.
     """
 
     cpu_s: float
@@ -32,7 +32,7 @@ class ServerSnapshot:
 
 
 class ServerMonitor:
-    """Looks at one server over a connection of its own; `async with ServerMonitor(port) as observer`."""
+    """Async context manager that reads a server's statistics over a dedicated connection."""
 
     def __init__(self, port: int) -> None:
         self._redis = Redis(
@@ -51,7 +51,7 @@ class ServerMonitor:
         await self._redis.aclose()
 
     async def take_snapshot(self, *, measure_keys: bool = False) -> ServerSnapshot:
-        """*measure_keys*: add up what every key takes, which asks for each."""
+        """Return the current statistics. `measure_keys` adds a MEMORY USAGE call for every key."""
         info = await self._redis.info("everything")
         return ServerSnapshot(
             cpu_s=info["used_cpu_sys"] + info["used_cpu_user"],
@@ -69,7 +69,7 @@ class ServerMonitor:
         return f"{name} {info.get(f'{name}_version', info['redis_version'])}"
 
     async def count_connections(self) -> int:
-        """How many there are but ours."""
+        """Return the number of client connections, excluding the monitor's."""
         return int((await self._redis.info("clients"))["connected_clients"]) - 1
 
     async def _measure_key_bytes(self) -> int:
@@ -79,7 +79,8 @@ class ServerMonitor:
         return sum(size or 0 for size in await pipeline.execute())
 
     async def _count_published(self) -> int:
-        """Messages sent to other nodes of a cluster; 0 where there is none."""
+        """Return the number of messages published to other cluster nodes, or 0 without a cluster.
+        """
         if not (await self._redis.info("cluster"))["cluster_enabled"]:
             return 0
         cluster_info: dict[str, Any] = await self._redis.execute_command("CLUSTER INFO")  # type: ignore[no-untyped-call]
@@ -96,7 +97,7 @@ def _parse_command_stats(info: Mapping[str, Any]) -> dict[str, int]:
 
 
 MONITOR_COMMANDS: Final = frozenset({"info", "cluster|info", "scan", "memory|usage"})
-"""Commands that only the observer sends."""
+"""Commands that only the monitor sends."""
 CLIENT_ONLY_COMMANDS: Final = frozenset(
     {"evalsha", "eval", "blpop", "subscribe", "unsubscribe", "ping"}
 )
@@ -105,11 +106,13 @@ CLIENT_ONLY_COMMANDS: Final = frozenset(
 
 @dataclass(frozen=True)
 class CommandProfile:
-    """How to tell what a client sends from what its scripts call: the server counts both alike.
+    """Separates the commands that a client sends from those that its scripts call.
+
+    The server's statistics count both in the same way.
 
     Attributes:
-        direct_commands: What it sends besides `CLIENT_ONLY_COMMANDS`.
-        script_commands: Those of them that each of its scripts calls once.
+        direct_commands: Commands that the client sends, in addition to `CLIENT_ONLY_COMMANDS`.
+        script_commands: The direct commands that each of the client's scripts also calls once.
     """
 
     direct_commands: frozenset[str] = frozenset()
@@ -117,7 +120,7 @@ class CommandProfile:
 
 
 def diff_command_calls(before: ServerSnapshot, after: ServerSnapshot) -> dict[str, int]:
-    """Calls of each command meanwhile, inside scripts too; without the observer's."""
+    """Return the calls per command between two snapshots, excluding the monitor's."""
     deltas = {
         command: calls - before.calls.get(command, 0)
         for command, calls in after.calls.items()
@@ -127,7 +130,7 @@ def diff_command_calls(before: ServerSnapshot, after: ServerSnapshot) -> dict[st
 
 
 def count_sent_commands(calls: Mapping[str, int], profile: CommandProfile) -> int:
-    """How many of *calls* came over a connection."""
+    """Return how many of `calls` were sent by clients rather than made inside scripts."""
     direct = sum(
         calls.get(command, 0) for command in CLIENT_ONLY_COMMANDS | profile.direct_commands
     )
@@ -138,7 +141,7 @@ def count_sent_commands(calls: Mapping[str, int], profile: CommandProfile) -> in
 def compute_server_cost_per_cycle(
     before: ServerSnapshot, after: ServerSnapshot, cycles: int, profile: CommandProfile
 ) -> Metrics:
-    """What one cycle cost the server, and what it was asked."""
+    """Return the server's CPU time, command counts and output bytes per cycle."""
     calls = diff_command_calls(before, after)
     return {
         "server_cpu_us": (after.cpu_s - before.cpu_s) / cycles * 1e6,
@@ -153,7 +156,7 @@ def compute_server_cost_per_cycle(
 def compute_server_cost_per_second(
     before: ServerSnapshot, after: ServerSnapshot, seconds: float, clients: int, profile: CommandProfile
 ) -> Metrics:  # fmt: skip
-    """What the server spends in a second, and what each of so many waiters or leases sends."""
+    """Return the server's CPU time per second and the command rate per waiter or lease."""
     sent = count_sent_commands(diff_command_calls(before, after), profile)
     return {
         "server_cpu_s_per_s": (after.cpu_s - before.cpu_s) / seconds,
@@ -162,7 +165,7 @@ def compute_server_cost_per_second(
 
 
 def compute_server_memory(before: ServerSnapshot, after: ServerSnapshot, count: int) -> Metrics:
-    """Bytes that each of *count* takes on the server: its share of the keys, and of everything."""
+    """Return the growth in key memory and total memory, in bytes per item."""
     return {
         "keys_bytes": (after.keys_bytes - before.keys_bytes) / count,
         "server_bytes": (after.memory_bytes - before.memory_bytes) / count,
@@ -172,7 +175,7 @@ def compute_server_memory(before: ServerSnapshot, after: ServerSnapshot, count: 
 def compute_peak_connections(
     snapshots: Sequence[ServerSnapshot], midway_connections: int
 ) -> Metrics:
-    """The most connections that a server was seen to have."""
+    """Return the highest connection count observed on any server."""
     return {
         "connections": max(midway_connections, *(snapshot.connections for snapshot in snapshots))
     }

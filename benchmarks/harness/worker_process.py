@@ -1,9 +1,4 @@
-"""A worker process, as the measuring process sees it.
-
-How a worker process takes turns with the process that measures it.
-
-What one worker process is told to do.
-"""
+"""Worker configuration and both ends of the protocol between the runner and a worker."""
 
 from __future__ import annotations
 
@@ -24,18 +19,18 @@ from ..adapters import CLIENTS
 from .environment import ROOT
 
 LOCK_NAME: Final = "bench"
-"""The one name that all compete for, where they do."""
+"""The name of the lock in contended workloads."""
 
 
 @dataclass(frozen=True)
 class WorkerConfig:
-    """What one worker process is told to do.
+    """The configuration of one worker process.
 
     Attributes:
-        workload: One of `workload.WORKLOADS`.
-        ports: Of the server; of every node, where it is a cluster or a quorum.
-        tasks: How many tasks, waiters or leases.
-        worker: Which of the workers of this measurement it is.
+        workload: A key of `workloads.WORKLOADS`.
+        ports: The port of the server, or of every node of a cluster or quorum.
+        tasks: Number of tasks, waiters or leases.
+        worker: Index of this worker within the run.
     """
 
     client: str
@@ -75,18 +70,18 @@ END: Final = "end"
 
 
 class ParentChannel:
-    """Says a word, hears a word; the loop goes on meanwhile."""
+    """The worker's end of the protocol. Waiting for the runner does not block the event loop."""
 
     async def signal_ready(self) -> None:
-        """All is prepared and warm; returns when the time that counts begins."""
+        """Report that the warm-up is complete, and wait for the measurement window to start."""
         await self._exchange(READY, GO)
 
     async def signal_done(self) -> None:
-        """The time that counts is over; returns when the other side has looked at the server."""
+        """Report that the window has ended, and wait until the runner has sampled the servers."""
         await self._exchange(DONE, END)
 
     def send_result(self, result: dict[str, Any]) -> None:
-        """The last word."""
+        """Send the result, which is the worker's final message."""
         print(json.dumps(result), flush=True)  # noqa: T201 - this is what stdout is for
 
     async def _exchange(self, message: str, expected: str) -> None:
@@ -100,11 +95,11 @@ MAX_LINE_BYTES = 1 << 28
 
 
 class WorkerError(Exception):
-    """A worker did not do what it was to do; the message says what it did instead."""
+    """A worker exited early, timed out or sent an unexpected message."""
 
 
 class WorkerProcess:
-    """One worker process: ``async with WorkerProcess(config) as hand``; it is killed if it has not ended."""
+    """Async context manager that starts a worker process, and kills it on exit if needed."""
 
     def __init__(self, config: WorkerConfig) -> None:
         self._config = config
@@ -114,7 +109,7 @@ class WorkerProcess:
         self._process = await asyncio.create_subprocess_exec(
             *_build_command(self._config),
             cwd=ROOT,
-            # Hundreds of workers start in a run: each would compile all that it imports.
+            # Allow bytecode caching, or each of the hundreds of workers recompiles its imports.
             env={**os.environ, "PYTHONDONTWRITEBYTECODE": ""},
             stdin=PIPE,
             stdout=PIPE,
@@ -125,7 +120,7 @@ class WorkerProcess:
 
     async def __aexit__(self, *exc_info: object) -> None:
         if self._process.returncode is None:
-            # Not `kill()`: that looks for the end, and may take it from asyncio's own watcher.
+            # Avoid `kill()`, which polls the process and can reap it before asyncio's watcher does.
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self._process.pid, signal.SIGKILL)
         await self._process.wait()
@@ -136,17 +131,17 @@ class WorkerProcess:
         self._process.stdin.write(f"{message}\n".encode())
 
     async def expect(self, message: str, timeout: float) -> None:
-        """Wait for *message*.
+        """Wait up to `timeout` seconds for `message`.
 
         Raises:
-            WorkerError: Something else came, or nothing.
+            WorkerError: The worker sent a different message, exited or timed out.
         """
         line = await self._read_line(f"saying {message!r}", timeout)
         if line != message:
             raise WorkerError(f"said {line[:200]!r} instead of {message!r}")
 
     async def read_result(self, timeout: float) -> dict[str, Any]:
-        """Its last word."""
+        """Wait up to `timeout` seconds for the worker's result."""
         text = await self._read_line("its result", timeout)
         result: dict[str, Any] = json.loads(text)
         return result

@@ -1,9 +1,4 @@
-"""Results as Markdown: all of them, or what the page of the documentation shows.
-
-The results in one table: a line for each library, the figures that a visitor asks for.
-
-Numbers and tables in Markdown.
-"""
+"""Render benchmark results as Markdown, for the terminal or the documentation page."""
 
 from __future__ import annotations
 
@@ -17,7 +12,7 @@ from ..thresholds import THRESHOLDS, ThresholdResult, evaluate_thresholds
 
 
 def format_number(value: float) -> str:
-    """Three digits, without an exponent."""
+    """Format `value` with three significant digits, or as an integer from 100 upward."""
     if value >= 100 or value == int(value):
         return f"{value:.0f}"
     return f"{value:.3g}"
@@ -37,23 +32,23 @@ OVERVIEW_COLUMNS: Final = (
     ("handoff-100", "connections", "connections for 100 waiters"),
     ("idle-100", "sent_per_s", "requests/s of a waiter"),
 )
-"""Row of the results, figure, and its heading."""
+"""The scenario, metric and heading of each column of the overview table."""
 LIBRARIES: Final = (
     *("aiodlock", "redis-py", "fifo", "python-redis-lock", "pottery", "coredis"),
     *("redis-lock-py", "node-redlock"),
 )
 LARGE_POOL_VARIANTS: Final = {"redis-py": "redis-py-pool"}
-"""Who stands in where the default connection pool is too small for the row."""
+"""Clients to show instead in scenarios for which the default connection pool is too small."""
 
 
 def render_overview(results: BenchmarkResults) -> str:
-    """The medians."""
+    """Render a table of median values with one row per library."""
     header = ("", *(heading for _, _, heading in OVERVIEW_COLUMNS))
     return format_table(header, _format_overview_rows(results))
 
 
 def get_measured_libraries(results: BenchmarkResults) -> list[str]:
-    """Those that have any figure here."""
+    """Return the libraries that have at least one value in the overview table."""
     return [
         client
         for client in LIBRARIES
@@ -67,7 +62,7 @@ def get_measured_libraries(results: BenchmarkResults) -> list[str]:
 def get_summary(
     results: BenchmarkResults, scenario: str, client: str, metric: str
 ) -> MetricSummary | None:
-    """What was measured of *client*, or of the same with a larger pool."""
+    """Return a metric's summary for `client`, falling back to its large-pool variant."""
     variant = LARGE_POOL_VARIANTS.get(client, client)
     return results.summarize(scenario, client, metric) or results.summarize(
         scenario, variant, metric
@@ -75,7 +70,7 @@ def get_summary(
 
 
 def get_library_label(client: str) -> str:
-    """The library, without the manner in which the benchmarks use it."""
+    """Return the library's name without the variant, such as "larger pool"."""
     return CLIENTS[client].label.partition(",")[0]
 
 
@@ -122,7 +117,7 @@ COLUMNS: Final[dict[str, str]] = {
     "overlaps": "overlaps",
     "errors": "errors",
 }
-"""Figures that tables show, in this order, where a row has them."""
+"""Column headings by metric, in display order. A table shows only the metrics that it has."""
 NODE_COLUMNS: Final = {
     "server_cpu_us": "CPU µs",
     "evalsha": "EVALSHA",
@@ -143,7 +138,7 @@ THRESHOLD_LABELS: Final = {
 
 
 def render_report(results: BenchmarkResults) -> str:
-    """The whole report, with what we want of ourselves."""
+    """Render the full report, including the thresholds."""
     parts = [_render_environment(results), *render_thresholds(results)]
     for scenario in results.iter_scenarios():
         parts += [f"### {_format_title(results, scenario)}", *_render_scenario(results, scenario)]
@@ -151,7 +146,7 @@ def render_report(results: BenchmarkResults) -> str:
 
 
 def render_docs_section(results: BenchmarkResults) -> str:
-    """One table; everything else is folded."""
+    """Render the overview table, followed by the details in collapsed sections."""
     sections = (
         _render_details(_format_title(results, scenario), _render_scenario(results, scenario))
         for scenario in results.iter_scenarios()
@@ -172,7 +167,7 @@ def _format_title(results: BenchmarkResults, scenario: str) -> str:
 
 
 def update_page(page: Path, results: BenchmarkResults) -> None:
-    """Put the report between the two marks of *page*, in place of what stands there."""
+    """Replace the text between the report markers in `page`."""
     text = page.read_text()
     page.write_text(
         f"{get_text_before_report(text)}{BEGIN_MARKER}\n\n{render_docs_section(results)}\n\n{END_MARKER}{get_text_after_report(text)}"
@@ -180,12 +175,10 @@ def update_page(page: Path, results: BenchmarkResults) -> None:
 
 
 def get_text_before_report(page: str) -> str:
-    """What stands in a page before its report."""
     return page.partition(BEGIN_MARKER)[0]
 
 
 def get_text_after_report(page: str) -> str:
-    """What stands behind it."""
     return page.partition(END_MARKER)[2]
 
 
@@ -216,7 +209,7 @@ def _render_excluded_peers(reasons: Mapping[str, str]) -> Iterator[str]:
 
 
 def render_thresholds(results: BenchmarkResults) -> Iterator[str]:
-    """The table of gates and aims."""
+    """Yield the heading and table of limits and targets, if any apply."""
     evaluations = evaluate_thresholds(results, THRESHOLDS)
     if evaluations:
         yield "### Gates"
@@ -253,7 +246,7 @@ def _format_reference(clients: Sequence[str]) -> str:
 
 
 def _render_scenario(results: BenchmarkResults, scenario: str) -> Iterator[str]:
-    """One row: everybody's figures, and who has none."""
+    """Yield a scenario's tables, followed by notes on failed and skipped clients."""
     clients = list(dict.fromkeys(run.client for run in results.runs if run.row == scenario))
     clients.sort(key=list(CLIENTS).index)
     measured = [client for client in clients if _get_metric_names(results, scenario, client)]
@@ -288,7 +281,7 @@ def _format_client_cells(
 def _render_cluster_table(
     results: BenchmarkResults, scenario: str, clients: Sequence[str]
 ) -> Iterator[str]:
-    """What each node of a cluster did for one cycle."""
+    """Yield a table of the cost per cycle on each cluster node, if the scenario has a cluster."""
     if any("node0_evalsha" in _get_metric_names(results, scenario, client) for client in clients):
         header = ("each cycle", "node", *NODE_COLUMNS.values())
         yield format_table(header, _format_node_cells(results, scenario, clients))
@@ -306,7 +299,7 @@ def _format_node_cells(
 
 
 def _describe_failures(results: BenchmarkResults, scenario: str) -> Iterator[str]:
-    """Runs without figures, and the kinds of errors in those with some."""
+    """Yield a note for each run that failed or recorded exceptions."""
     for run in results.runs:
         if run.row == scenario and run.failed:
             yield f"{CLIENTS[run.client].label}, round {run.round}: {run.failed}"

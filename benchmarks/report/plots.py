@@ -1,4 +1,4 @@
-"""The drawing of the page: how long the unluckiest of many waits, library by library."""
+"""Bar chart of the longest wait for a contended lock, by library."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ STYLE: Final = """
 
 
 def write_plots(results: BenchmarkResults, directory: Path) -> list[Path]:
-    """Write the drawing, if its row was measured; it loads and runs nothing."""
+    """Write the chart as a self-contained SVG, if its scenario was measured. Return the paths."""
     waits = {}
     for client in get_measured_libraries(results):
         summary = get_summary(results, SCENARIO, client, METRIC)

@@ -1,4 +1,4 @@
-"""The kinds of work that a client is given."""
+"""The workloads that a worker process can run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Many at work at once: as tasks, or as threads where the client blocks."""
+"""Run coroutines concurrently: as tasks, or in threads for a blocking library."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ THREAD_STACK_BYTES = 256 * 1024
 
 
 class TaskPool:
-    """Runs bodies side by side, lets them step aside, counts their errors."""
+    """Runs coroutines concurrently and counts their exceptions."""
 
     def __init__(self, adapter: LockAdapter) -> None:
         self._use_threads = adapter.is_blocking
         self.errors: Counter[str] = Counter()
 
     async def run(self, coroutines: Sequence[Coroutine[Any, Any, None]], timeout: float) -> int:
-        """Run all; how many had to be left behind after *timeout* seconds."""
+        """Run the coroutines and return how many were unfinished after `timeout` seconds."""
         if self._use_threads:
             return await self._run_threads(coroutines, timeout)
         tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
@@ -52,14 +52,14 @@ class TaskPool:
         return sum(thread.is_alive() for thread in threads)
 
     async def yield_control(self) -> None:
-        """Let every other one run that can."""
+        """Let other tasks or threads run."""
         if self._use_threads:
             time.sleep(0)  # noqa: ASYNC251 - a body in a thread is no task
         else:
             await asyncio.sleep(0)
 
     async def record_error(self, error: Exception) -> None:
-        """Count it, and do not spin on it."""
+        """Count the exception, then sleep briefly to avoid a busy loop."""
         self.errors[type(error).__name__] += 1
         if self._use_threads:
             time.sleep(ERROR_DELAY_S)  # noqa: ASYNC251
@@ -73,7 +73,7 @@ def _join_threads(threads: Sequence[threading.Thread], deadline: float) -> None:
 
 
 def run_synchronously(coroutine: Coroutine[Any, Any, None]) -> None:
-    """Run a body whose awaits all block instead: it ends in one step."""
+    """Run a coroutine that blocks instead of suspending, and so finishes in one step."""
     try:
         coroutine.send(None)
     except StopIteration:

@@ -1,4 +1,4 @@
-"""Tasks that compete for one name."""
+"""Workload in which all tasks compete for one lock."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ DRAIN_TIMEOUT_S = 5.0
 async def run_contended(
     adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
 ) -> dict[str, Any]:
-    """Everyone wants in again as soon as it is out; who was inside when is the result."""
-    # Another name: who is left behind in the warm-up may hold it for the rest of its ttl.
+    """Acquire and release one lock repeatedly from every task, recording each hold interval."""
+    # Warm up on a different lock, which an unfinished task may hold until its TTL expires.
     await _ContendedRun(
         adapter, _create_handles(adapter, config, f"{LOCK_NAME}-warm"), config, config.warm_up_s
     ).run()
@@ -53,7 +53,7 @@ class _ContendedRun:
     intervals: list[HoldInterval] = field(default_factory=list)
 
     async def run(self) -> list[float]:
-        """Until all have left; for how long those had asked, in ms, who never got in."""
+        """Run the tasks and return the wait in milliseconds of each one that is still waiting."""
         self.pool = TaskPool(self.adapter)
         self.requested_ns: list[int | None] = [None] * len(self.handles)
         self.start_ns = time.monotonic_ns()
@@ -78,7 +78,7 @@ class _ContendedRun:
                 lease = await acquire()
                 acquired_ns = now_ns()
                 self.requested_ns[index] = None
-                # Without this two holders in one process could never be seen side by side.
+                # Yield while holding the lock, or overlaps within one process would go undetected.
                 await self.pool.yield_control()
                 released_ns = now_ns()
                 self.intervals.append(HoldInterval(task_id, requested_ns, acquired_ns, released_ns))

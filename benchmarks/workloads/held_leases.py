@@ -1,4 +1,4 @@
-"""Leases that are held."""
+"""Workloads that hold many leases at once."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from ..harness.worker_process import ParentChannel, WorkerConfig
 ACQUIRE_BATCH_SIZE = 100
 TICK_S = 0.005
 SETTLE_TTLS = 1.2
-"""After so many ttls every lease has been extended, with whatever that needs."""
+"""After this many TTLs, every lease has been extended and has allocated the memory for that."""
 BUFFER_SHRINK_DELAY_S = 3.0
-"""After so long a server has taken back the room of buffers that are not used."""
+"""Time for the server to shrink its unused client buffers."""
 EXISTS_BATCH_SIZE = 1000
 PAGE_KB = 4
 
@@ -28,7 +28,7 @@ PAGE_KB = 4
 async def run_held_leases(
     adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
 ) -> dict[str, Any]:
-    """What holding costs: CPU, lateness of the loop, leases lost, memory."""
+    """Measure the CPU time, event loop lag, memory and lost leases while holding leases."""
     await _acquire_many(adapter, config, count=ACQUIRE_BATCH_SIZE, prefix="warm")
     before_kb = _get_resident_kb()
     leases = await _acquire_many(adapter, config)
@@ -54,7 +54,7 @@ async def run_held_leases(
 async def run_lock_memory(
     adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
 ) -> dict[str, Any]:
-    """Few names are held, then many: for who compares the server's memory."""
+    """Acquire many locks between the two server snapshots, to measure server memory per lock."""
     await _acquire_many(adapter, config, count=ACQUIRE_BATCH_SIZE, prefix="warm")
     await asyncio.sleep(BUFFER_SHRINK_DELAY_S)
     await channel.signal_ready()
@@ -67,7 +67,7 @@ async def run_lock_memory(
 async def run_client_memory(
     adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
 ) -> dict[str, Any]:
-    """What a lease weighs in the client, by the count of the allocator."""
+    """Measure client memory per lease with tracemalloc."""
     await _acquire_many(adapter, config, count=ACQUIRE_BATCH_SIZE, prefix="warm")
     await channel.signal_ready()
     gc.collect()
@@ -89,12 +89,12 @@ async def run_client_memory(
 async def _acquire_many(
     adapter: LockAdapter, config: WorkerConfig, count: int | None = None, prefix: str = "lease"
 ) -> list[tuple[str, Any]]:
-    """So many leases, each with its key; a hundred are asked for at a time."""
+    """Acquire `count` locks (default: `config.tasks`) in batches. Return (key, lease) pairs."""
     names = [f"{prefix}-{number}" for number in range(count or config.tasks)]
     leases: list[tuple[str, Any]] = []
     for start in range(0, len(names), ACQUIRE_BATCH_SIZE):
         batch = names[start : start + ACQUIRE_BATCH_SIZE]
-        # In threads too: an await that blocks is an await.
+        # This also works for blocking adapters, whose calls then run one after another.
         acquired = await asyncio.gather(
             *(adapter.create_handle(name, config.ttl_s).acquire() for name in batch)
         )
@@ -103,7 +103,7 @@ async def _acquire_many(
 
 
 async def _measure_loop_lag_ms(window_s: float) -> list[float]:
-    """How late the loop wakes a task that wants to be woken every 5 ms."""
+    """Sleep for 5 ms repeatedly and return how late each wake-up was, in milliseconds."""
     loop = asyncio.get_running_loop()
     end, lag_ms = loop.time() + window_s, []
     while (now := loop.time()) < end:
@@ -115,7 +115,7 @@ async def _measure_loop_lag_ms(window_s: float) -> list[float]:
 async def _count_lost(
     adapter: LockAdapter, config: WorkerConfig, leases: list[tuple[str, Any]]
 ) -> int:
-    """Leases that the client gave up, or that the server has not."""
+    """Count the leases that the client considers lost or whose key is missing on the server."""
     missing = await asyncio.to_thread(_check_keys_missing, config.port, [key for key, _ in leases])
     return sum(
         is_missing or not adapter.is_held(lease)

@@ -1,4 +1,4 @@
-"""Tasks that wait while one holds."""
+"""Workloads in which tasks wait for a lock that is never released."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HOLDER_TTL_S = 60.0
 async def run_idle_waiters(
     adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
 ) -> dict[str, Any]:
-    """What waiting costs while nothing happens."""
+    """Measure the cost of waiting while the lock stays held."""
     waiters = await _WaiterGroup.create(adapter, config)
     waiters.start()
     await asyncio.sleep(SETTLE_S)
@@ -37,7 +37,7 @@ async def run_idle_waiters(
 async def run_queue_memory(
     adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
 ) -> dict[str, Any]:
-    """Nobody waits, then all do: for who compares the server's memory."""
+    """Start the waiters between the two server snapshots, to measure server memory per waiter."""
     waiters = await _WaiterGroup.create(adapter, config)
     await channel.signal_ready()
     waiters.start()
@@ -47,7 +47,7 @@ async def run_queue_memory(
 
 
 class _WaiterGroup:
-    """Those who wait; none of them should get in."""
+    """Tasks that wait for a held lock. None of them should acquire it."""
 
     def __init__(self, adapter: LockAdapter, config: WorkerConfig) -> None:
         self.pool = TaskPool(adapter)
@@ -57,11 +57,11 @@ class _WaiterGroup:
 
     @classmethod
     async def create(cls, adapter: LockAdapter, config: WorkerConfig) -> _WaiterGroup:
-        """With one who holds for longer than anybody looks."""
+        """Acquire the lock for longer than the measurement lasts, and create the waiters."""
         holder = adapter.create_handle(LOCK_NAME, HOLDER_TTL_S)
         lease = await holder.acquire()
         waiters = cls(adapter, config)
-        waiters._holder_lease = lease  # Some let go of what is forgotten.
+        waiters._holder_lease = lease  # Some libraries release a garbage-collected lease.
         return waiters
 
     _holder_lease: object

@@ -1,4 +1,4 @@
-"""One server gets into trouble while tasks acquire, then release."""
+"""Workload in which one server of a quorum fails while tasks acquire and release locks."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from .concurrency import TaskPool
 
 DRAIN_TIMEOUT_S = 5.0
 HEALTHY_FRACTION = 0.4
-"""Of the window: so long they are at work before."""
+"""Length of the healthy phase, as a fraction of the measurement window."""
 
 
 async def run_node_failure(
     adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
 ) -> dict[str, Any]:
-    """The same work before and in trouble, over the same connections, the one beside the other."""
+    """Run the same cycles over the same connections, before and during the fault."""
     handles = [
         adapter.create_handle(f"own-{config.worker}-{number}", config.ttl_s)
         for number in range(config.tasks)
@@ -48,7 +48,7 @@ class _MeasurementPhase:
     pool: TaskPool = field(init=False)
 
     async def run(self, window_s: float) -> None:
-        """Until all have ended, or hung for too long."""
+        """Run until all tasks finish or the drain timeout expires."""
         self.pool = TaskPool(self.adapter)
         start_ns, start_cpu_s = time.monotonic_ns(), time.process_time()
         self._end_ns = start_ns + int(window_s * 1e9)
@@ -75,7 +75,7 @@ class _MeasurementPhase:
         acquire, release = handle
         now_ns = time.monotonic_ns
         requested_ns = now_ns()
-        # Once at least, as in the other work.
+        # Complete at least one cycle, as the uncontended workload does.
         while requested_ns < self._end_ns or not self.cycles:
             self._requested_ns[index] = requested_ns
             try:

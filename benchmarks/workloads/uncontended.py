@@ -1,4 +1,4 @@
-"""Tasks that acquire, then release, each its own name."""
+"""Workload in which each task acquires and releases its own lock."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ DRAIN_TIMEOUT_S = 5.0
 async def run_uncontended(
     adapter: LockAdapter, config: WorkerConfig, channel: ParentChannel
 ) -> dict[str, Any]:
-    """As many cycles as go into the window; nobody ever waits for another."""
+    """Run as many uncontended cycles as fit in the measurement window."""
     handles = [
         adapter.create_handle(f"own-{config.worker}-{number}", config.ttl_s)
         for number in range(config.tasks)
@@ -38,7 +38,7 @@ async def run_uncontended(
 async def _run_window(
     adapter: LockAdapter, handles: list[LockHandle], window_s: float
 ) -> tuple[TaskPool, list[int], int, float]:
-    """The crew, cycles of each until all had ended, cycles in the window, its true length."""
+    """Return the pool, total cycles per task, cycles within the window, and its actual length."""
     pool = TaskPool(adapter)
     counts = [0] * len(handles)
     start_ns = time.monotonic_ns()
@@ -61,7 +61,7 @@ async def _run_task(
 ) -> None:
     acquire, release = handle
     now_ns = time.monotonic_ns
-    # Once at least: a warm-up must have made every connection.
+    # Complete at least one cycle, so that the warm-up opens every connection.
     while now_ns() < end_ns or not counts[index]:
         try:
             await release(await acquire())

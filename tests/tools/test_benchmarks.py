@@ -1,4 +1,4 @@
-"""A smoke run of the benchmarks, and their check for overlapping holders."""
+"""Smoke tests for the benchmarks and their detection of overlapping holders."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def make_interval(who: str, entered: int, left: int, asked: int = 0) -> HoldInte
     ],
 )
 def test_overlaps_are_those_of_two_inside(stays: list[HoldInterval], overlaps: int) -> None:
-    """Not where one enters as another leaves; also a short stay inside a long one."""
+    """Adjacent intervals do not overlap, but an interval nested in a longer one does."""
     assert metrics.count_overlaps(stays) == overlaps
 
 
@@ -63,7 +63,7 @@ async def test_short_run_yields_a_file_of_results_of_the_right_shape(tmp_path: P
 
 
 async def test_run_without_a_lock_shows_overlaps() -> None:
-    """The control: a checker that finds none here would find none anywhere."""
+    """Control experiment: the overlap check must fail when there is no lock."""
     row = dataclasses.replace(SHORT_SCENARIO, clients=("none",))
     measured = await measure_scenario(row, "none", window_s=0.1, warm_up_s=0.0)
     assert measured.metrics["overlaps"] > 10

@@ -1,7 +1,7 @@
-"""redis-py's own tests of its async lock, out of its source distribution, run on the drop-in.
+"""Run redis-py's own asyncio lock tests against aiodlock's drop-in replacement.
 
-`nox -s redispy` fetches the distribution. The file is run as it is, first on redis-py's class, then
-on ours in its place; only its fixtures are these here.
+`nox -s redispy` downloads the source distribution. Its test file runs unmodified, first against
+redis-py's class and then against the drop-in. This module provides the fixtures.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from aiodlock.redispy import Lock
 from aiodlock.testing import LockServer, lock_server
 
 UPSTREAM_TEST_FILE = "tests/test_asyncio/test_lock.py"
-# They put a clock of their own into redis-py's module, and count its sleeps. What they say of the
-# wait stands in tests/integrations/test_redispy.py, for both classes. (Each is the beginning of a name.)
+# Name prefixes of tests that patch the clock in redis-py's module and count its sleeps.
+# tests/integrations/test_redispy.py covers the same waiting behavior for both classes.
 EXCLUDED_TESTS = ("test_blocking_timeout", "test_acquire_sleep_overrides")
 DROP_IN_ENV_VAR = "AIODLOCK_DROP_IN"
 
@@ -33,7 +33,7 @@ MakeRedis = Callable[..., Awaitable[Redis]]
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Before the file imports the class."""
+    """Substitute the drop-in class before the test file imports `Lock`."""
     config.addinivalue_line("markers", "onlynoncluster: needs no cluster")
     if os.environ.get(DROP_IN_ENV_VAR):
         redis.asyncio.lock.Lock = Lock  # type: ignore[misc]
@@ -65,7 +65,7 @@ async def r(create_redis: MakeRedis) -> Redis:
 
 
 def main(distribution: str) -> int:
-    """Run the file of that distribution on both classes; 0: all passed."""
+    """Run the distribution's lock tests against both classes. Return 0 if all of them pass."""
     with tempfile.TemporaryDirectory() as directory, tarfile.open(distribution) as archive:
         member = next(name for name in archive.getnames() if name.endswith(UPSTREAM_TEST_FILE))
         content = archive.extractfile(member)
