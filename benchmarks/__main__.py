@@ -50,7 +50,9 @@ def _run_report_command(argv: list[str]) -> None:
 def _run_measure_command(argv: list[str]) -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     names = ", ".join(scenario.name for scenario in SCENARIOS)
-    parser.add_argument("--rows", nargs="+", metavar="ROW", help=f"of {names}, or what they begin")
+    parser.add_argument(
+        "--scenarios", nargs="+", metavar="ROW", help=f"of {names}, or what they begin"
+    )
     parser.add_argument("--clients", nargs="+", metavar="CLIENT", help="only these")
     parser.add_argument("--rounds", type=int, help=f"default {DEFAULT_ROUNDS}; with --quick, 1")
     parser.add_argument("--quick", action="store_true", help="fewer clients, short windows")
@@ -59,7 +61,7 @@ def _run_measure_command(argv: list[str]) -> None:
     parser.add_argument("--page", type=Path, help="write the report into this page")
     options = parser.parse_args(argv)
     try:
-        scenarios = select_scenarios(options.rows) if options.rows else SCENARIOS
+        scenarios = select_scenarios(options.scenarios) if options.scenarios else SCENARIOS
     except ValueError as error:
         parser.error(str(error))
     plan = BenchmarkPlan(

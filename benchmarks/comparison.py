@@ -60,8 +60,7 @@ class TrialContext:
     name_counter: itertools.count[int] = field(default_factory=itertools.count)
 
     async def create_fresh_lock(self, ttl_s: float = TTL_S) -> tuple[str, LockHandle]:
-        """Return an unused lock name and its handle, after warming up the connection and scripts.
-        """
+        """Return an unused lock name and its handle, after warming up the connection and scripts."""
         for _ in range(2):
             handle = self.adapter.create_handle(f"trial-{next(self.name_counter)}", ttl_s)
             await handle.release(await handle.acquire())
@@ -194,7 +193,9 @@ async def run_trials(client: str, server: LockServer) -> dict[str, str]:
             await redis.flushall()
             async with ChaosProxy(server.port) as proxy:
                 adapter = CLIENTS[client].create_adapter()
-                await adapter.open(WorkerConfig(client, "cycles", (proxy.port,), WAITERS + 1, 0, 0))
+                await adapter.open(
+                    WorkerConfig(client, "uncontended", (proxy.port,), WAITERS + 1, 0, 0)
+                )
                 try:
                     outcomes[title] = await trial(TrialContext(adapter, proxy, redis))
                 finally:
@@ -211,21 +212,21 @@ def run_trials_on_new_server(client: str) -> dict[str, str]:
 
 DOCS_DIR: Final = Path(__file__).parents[1] / "docs"
 PAGE_PATH: Final = DOCS_DIR / "explanation" / "comparison.md"
-RESULTS_PATH: Final = DOCS_DIR / "benchmarks" / "behaviours.json"
-BEGIN_MARKER: Final = "<!-- behaviours: python -m benchmarks.comparison page -->"
-END_MARKER: Final = "<!-- end of behaviours -->"
+RESULTS_PATH: Final = DOCS_DIR / "benchmarks" / "comparison.json"
+BEGIN_MARKER: Final = "<!-- comparison: python -m benchmarks.comparison page -->"
+END_MARKER: Final = "<!-- end of comparison -->"
 SUBPROCESS_TIMEOUT_S: Final = 300.0
 
 
 def main(argv: list[str]) -> None:
     """Run the subcommand in `argv`."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.comparison", description=__doc__)
-    parser.add_argument("command", choices=("try", "one", "page"))
+    parser.add_argument("command", choices=("run", "trial", "page"))
     parser.add_argument("client", nargs="?")
     options = parser.parse_args(argv)
-    if options.command == "one":
+    if options.command == "trial":
         json.dump(run_trials_on_new_server(options.client), sys.stdout)
-    elif options.command == "try":
+    elif options.command == "run":
         RESULTS_PATH.write_text(json.dumps(_run_all_trials(), indent=1) + "\n")
     else:
         PAGE_PATH.write_text(render_page(PAGE_PATH.read_text()))
@@ -241,7 +242,7 @@ def render_page(page: str) -> str:
 
 def render_table(results: Mapping[str, Any]) -> str:
     """Render the results as a Markdown table with one row per library."""
-    environment_info = results["about"]
+    environment_info = results["environment"]
     rows = (
         (
             f"{get_library_label(client)} {_get_client_version(client, environment_info)}",
@@ -265,7 +266,7 @@ def _run_all_trials() -> dict[str, Any]:
     for client in ASYNC_CLIENTS:
         if reason := CLIENTS[client].get_skip_reason():
             raise SystemExit(f"{client}: {reason}")
-        command = [sys.executable, "-W", "ignore", "-m", "benchmarks.comparison", "one", client]
+        command = [sys.executable, "-W", "ignore", "-m", "benchmarks.comparison", "trial", client]
         process = subprocess.run(
             command, stdout=subprocess.PIPE, timeout=SUBPROCESS_TIMEOUT_S, check=True
         )
@@ -275,7 +276,7 @@ def _run_all_trials() -> dict[str, Any]:
         "server": asyncio.run(get_server_version()),
     }
     keys = ("date", "python", "packages", "server")
-    return {"about": {key: environment_info[key] for key in keys}, "outcomes": outcomes}
+    return {"environment": {key: environment_info[key] for key in keys}, "outcomes": outcomes}
 
 
 if __name__ == "__main__":

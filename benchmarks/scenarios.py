@@ -41,14 +41,14 @@ class Scenario:
 
 
 _AIODLOCK_ONLY: Final = ("aiodlock",)
-_BASE_CLIENTS: Final = ("aiodlock", "redis-py", "floor-own")
-_UVLOOP_CLIENTS: Final = ("aiodlock-uvloop", "redis-py-uvloop", "floor-own-uvloop")
+_BASE_CLIENTS: Final = ("aiodlock", "redis-py", "baseline-scripts")
+_UVLOOP_CLIENTS: Final = ("aiodlock-uvloop", "redis-py-uvloop", "baseline-scripts-uvloop")
 _PEER_CLIENTS: Final = (
     *("fifo", "python-redis-lock", "pottery", "coredis", "redis-lock-py", "node-redlock"),
 )
 _UNCONTENDED_CLIENTS: Final = (
     *_BASE_CLIENTS,
-    *("aiodlock-with", "raw", "floor", "floor-uvloop"),
+    *("aiodlock-with", "raw", "baseline", "baseline-uvloop"),
     *_PEER_CLIENTS,
     *_UVLOOP_CLIENTS,
 )
@@ -56,7 +56,7 @@ _CONTENDED_CLIENTS: Final = (
     *_BASE_CLIENTS,
     *("aiodlock-with", "fifo", "python-redis-lock", "redis-lock-py", "coredis", "drop-in"),
 )
-_HANDOFF_CLIENTS: Final = ("aiodlock", "redis-py", "floor-own", "fifo")
+_HANDOFF_CLIENTS: Final = ("aiodlock", "redis-py", "baseline-scripts", "fifo")
 _SHARED_LOCK_CLIENTS: Final = ("aiodlock", "reader", "writer", "semaphore")
 AIODLOCK_QUORUM_CLIENTS: Final = ("quorum", "quorum-fenced")
 """aiodlock's quorum clients, without and with fencing."""
@@ -64,7 +64,7 @@ QUORUM_PEERS: Final = ("aioredlock", "redlock-ng", "pottery")
 """The other Python libraries that support a quorum."""
 _ALL_QUORUM_CLIENTS: Final = (
     *AIODLOCK_QUORUM_CLIENTS,
-    *("floor-quorum", "floor-quorum-own"),
+    *("baseline-quorum", "baseline-quorum-scripts"),
     *QUORUM_PEERS,
     "node-redlock",
 )
@@ -75,110 +75,110 @@ def _make_fault_scenario(
 ) -> Scenario:
     """Create a scenario that measures one task before and after one of five servers fails."""
     return Scenario(
-        f"trouble-{fault}", f"1 task, a quorum of 5: {title}", "trouble", 1, clients,
+        f"fault-{fault}", f"1 task, a quorum of 5: {title}", "node_failure", 1, clients,
         window_s=4.0, quick_window_s=2.0, quorum_size=5, fault=fault, **options,
     )  # fmt: skip
 
 
 SCENARIOS: Final = (
     Scenario(
-        "cycle-1", "1 task, nobody else", "cycles", 1, (*_UNCONTENDED_CLIENTS, "floor-redis-py", "drop-in"),
-        quick_clients=(*_UNCONTENDED_CLIENTS, "floor-redis-py"),
+        "cycle-1", "1 task, nobody else", "uncontended", 1, (*_UNCONTENDED_CLIENTS, "baseline-redis-py", "drop-in"),
+        quick_clients=(*_UNCONTENDED_CLIENTS, "baseline-redis-py"),
     ),
-    Scenario("cycle-10", "10 tasks, own names", "cycles", 10, (*_BASE_CLIENTS, "fifo"), max_rounds=3),
+    Scenario("cycle-10", "10 tasks, own names", "uncontended", 10, (*_BASE_CLIENTS, "fifo"), max_rounds=3),
     Scenario(
-        "cycle-100", "100 tasks, own names", "cycles", 100,
-        (*_BASE_CLIENTS, *_UVLOOP_CLIENTS, "aiodlock-with", "raw", "floor", "fifo", "node-redlock"),
-        quick_clients=(*_BASE_CLIENTS, "raw", "floor", "fifo", "node-redlock"),
+        "cycle-100", "100 tasks, own names", "uncontended", 100,
+        (*_BASE_CLIENTS, *_UVLOOP_CLIENTS, "aiodlock-with", "raw", "baseline", "fifo", "node-redlock"),
+        quick_clients=(*_BASE_CLIENTS, "raw", "baseline", "fifo", "node-redlock"),
     ),
     Scenario(
-        "cycle-1000", "1000 tasks, own names", "cycles", 1000,
-        (*_BASE_CLIENTS, "aiodlock-with", "aiodlock-uvloop", "redis-py-pool", "floor", "fifo"),
+        "cycle-1000", "1000 tasks, own names", "uncontended", 1000,
+        (*_BASE_CLIENTS, "aiodlock-with", "aiodlock-uvloop", "redis-py-pool", "baseline", "fifo"),
         # A long window, because the 1000 cycles in progress at its end are not counted.
-        window_s=1.5, quick_clients=("aiodlock", "redis-py-pool", "floor-own"), quick_window_s=1.5,
+        window_s=1.5, quick_clients=("aiodlock", "redis-py-pool", "baseline-scripts"), quick_window_s=1.5,
     ),
-    Scenario("readers-1", "1 task, locks that several may hold", "cycles", 1, _SHARED_LOCK_CLIENTS, max_rounds=3),
+    Scenario("readers-1", "1 task, locks that several may hold", "uncontended", 1, _SHARED_LOCK_CLIENTS, max_rounds=3),
     Scenario(
-        "readers-100", "100 tasks, locks that several may hold", "cycles", 100,
+        "readers-100", "100 tasks, locks that several may hold", "uncontended", 100,
         (*_SHARED_LOCK_CLIENTS, "readers-together"), max_rounds=3,
     ),
-    Scenario("handoff-2", "2 tasks, one name", "compete", 2, _HANDOFF_CLIENTS, quick_clients=_HANDOFF_CLIENTS),
+    Scenario("handoff-2", "2 tasks, one name", "contended", 2, _HANDOFF_CLIENTS, quick_clients=_HANDOFF_CLIENTS),
     Scenario(
-        "handoff-10", "10 tasks, one name", "compete", 10, _HANDOFF_CLIENTS, quick_clients=_BASE_CLIENTS, max_rounds=3,
+        "handoff-10", "10 tasks, one name", "contended", 10, _HANDOFF_CLIENTS, quick_clients=_BASE_CLIENTS, max_rounds=3,
     ),
     Scenario(
-        "handoff-100", "100 tasks, one name", "compete", 100,
+        "handoff-100", "100 tasks, one name", "contended", 100,
         (*_CONTENDED_CLIENTS, "redis-py-pool", "aiodlock-uvloop"), window_s=2.0,
         quick_clients=(*_HANDOFF_CLIENTS, "python-redis-lock"), quick_window_s=1.0,
     ),
     Scenario(
-        "handoff-1000", "1000 tasks, one name", "compete", 1000,
-        ("aiodlock", "redis-py-pool", "floor-own", "fifo"), window_s=2.0, max_rounds=3,
+        "handoff-1000", "1000 tasks, one name", "contended", 1000,
+        ("aiodlock", "redis-py-pool", "baseline-scripts", "fifo"), window_s=2.0, max_rounds=3,
     ),
     Scenario(
-        "processes", "4 processes with 5 tasks each, one name", "compete", 5,
+        "processes", "4 processes with 5 tasks each, one name", "contended", 5,
         (*_CONTENDED_CLIENTS, "aiodlock-uvloop"), window_s=1.5, processes=4,
         quick_clients=_HANDOFF_CLIENTS, quick_window_s=1.0,
     ),
     Scenario(
-        "idle-10", "10 waiters, nothing happens", "wait", 10, ("aiodlock", "redis-py", "fifo"),
+        "idle-10", "10 waiters, nothing happens", "idle_waiters", 10, ("aiodlock", "redis-py", "fifo"),
         window_s=6.0, max_rounds=3,
     ),
     Scenario(
-        "idle-100", "100 waiters, nothing happens", "wait", 100,
+        "idle-100", "100 waiters, nothing happens", "idle_waiters", 100,
         ("aiodlock", "redis-py-pool", "fifo"), window_s=6.0,
         quick_clients=("aiodlock", "redis-py-pool"), quick_window_s=4.0,
     ),
     Scenario(
-        "idle-1000", "1000 waiters, nothing happens", "wait", 1000,
+        "idle-1000", "1000 waiters, nothing happens", "idle_waiters", 1000,
         ("aiodlock", "redis-py-pool"), window_s=6.0,
         quick_clients=("aiodlock",), quick_window_s=4.0,
     ),
     Scenario(
-        "leases-100", "100 leases held, ttl 3 s", "hold", 100,
-        ("aiodlock", "floor-own", "fifo"), window_s=4.0, ttl_s=3.0, max_rounds=3,
+        "leases-100", "100 leases held, ttl 3 s", "held_leases", 100,
+        ("aiodlock", "baseline-scripts", "fifo"), window_s=4.0, ttl_s=3.0, max_rounds=3,
     ),
     Scenario(
-        "leases-1000", "1000 leases held, ttl 3 s", "hold", 1000,
-        ("aiodlock", "floor-own", "fifo"), window_s=4.0, ttl_s=3.0, max_rounds=3,
+        "leases-1000", "1000 leases held, ttl 3 s", "held_leases", 1000,
+        ("aiodlock", "baseline-scripts", "fifo"), window_s=4.0, ttl_s=3.0, max_rounds=3,
     ),
     Scenario(
-        "leases-10000", "10,000 leases held, ttl 3 s", "hold", 10_000,
-        ("aiodlock", "floor-own"),
-        window_s=4.0, ttl_s=3.0, quick_clients=("aiodlock", "floor-own"), quick_window_s=4.0,
+        "leases-10000", "10,000 leases held, ttl 3 s", "held_leases", 10_000,
+        ("aiodlock", "baseline-scripts"),
+        window_s=4.0, ttl_s=3.0, quick_clients=("aiodlock", "baseline-scripts"), quick_window_s=4.0,
     ),
     Scenario(
-        "memory", "2000 leases held, allocations traced", "traced", 2000,
-        ("aiodlock", "floor-own", "fifo"), ttl_s=3.0, quick_clients=_AIODLOCK_ONLY, max_rounds=2,
+        "client-memory", "2000 leases held, allocations traced", "client_memory", 2000,
+        ("aiodlock", "baseline-scripts", "fifo"), ttl_s=3.0, quick_clients=_AIODLOCK_ONLY, max_rounds=2,
     ),
     Scenario(
-        "names", "1000 more names held, the server's memory", "names", 1000,
+        "lock-memory", "1000 more names held, the server's memory", "lock_memory", 1000,
         _HANDOFF_CLIENTS, ttl_s=60.0, quick_clients=_AIODLOCK_ONLY, max_rounds=2,
     ),
     Scenario(
-        "queue", "1000 more waiters on one name, the server's memory", "queue", 1000,
+        "queue-memory", "1000 more waiters on one name, the server's memory", "queue_memory", 1000,
         ("aiodlock", "redis-py-pool", "fifo"), quick_clients=_AIODLOCK_ONLY, max_rounds=2,
     ),
     Scenario(
-        "cluster", "2 processes with 5 tasks each, one name, a cluster of 3 nodes", "compete", 5,
+        "cluster", "2 processes with 5 tasks each, one name, a cluster of 3 nodes", "contended", 5,
         ("aiodlock", "redis-py"), window_s=2.0, processes=2, cluster_nodes=3,
         max_rounds=2,
     ),
     Scenario(
-        "quorum-3", "1 task, nobody else, a quorum of 3", "cycles", 1,
-        (*_ALL_QUORUM_CLIENTS, "floor-quorum-redis-py"), window_s=1.0, quorum_size=3,
+        "quorum-3", "1 task, nobody else, a quorum of 3", "uncontended", 1,
+        (*_ALL_QUORUM_CLIENTS, "baseline-quorum-redis-py"), window_s=1.0, quorum_size=3,
     ),
     Scenario(
-        "quorum-5", "1 task, nobody else, a quorum of 5", "cycles", 1,
-        (*_ALL_QUORUM_CLIENTS, "floor-quorum-redis-py"), window_s=1.0, quorum_size=5,
-        quick_clients=(*AIODLOCK_QUORUM_CLIENTS, "floor-quorum", "floor-quorum-own", QUORUM_PEERS[0]),
+        "quorum-5", "1 task, nobody else, a quorum of 5", "uncontended", 1,
+        (*_ALL_QUORUM_CLIENTS, "baseline-quorum-redis-py"), window_s=1.0, quorum_size=5,
+        quick_clients=(*AIODLOCK_QUORUM_CLIENTS, "baseline-quorum", "baseline-quorum-scripts", QUORUM_PEERS[0]),
     ),
     Scenario(
-        "quorum-tasks", "100 tasks, own names, a quorum of 5", "cycles", 100, _ALL_QUORUM_CLIENTS,
+        "quorum-tasks", "100 tasks, own names, a quorum of 5", "uncontended", 100, _ALL_QUORUM_CLIENTS,
         window_s=1.0, quorum_size=5, quick_clients=AIODLOCK_QUORUM_CLIENTS,
     ),
     Scenario(
-        "quorum-contest", "10 tasks, one name, a quorum of 5", "compete", 10,
+        "quorum-contended", "10 tasks, one name, a quorum of 5", "contended", 10,
         (*AIODLOCK_QUORUM_CLIENTS, *QUORUM_PEERS, "node-redlock"), window_s=2.0, quorum_size=5, max_rounds=3,
     ),
     _make_fault_scenario("stopped", "one stops (SIGSTOP)", _ALL_QUORUM_CLIENTS, quick_clients=AIODLOCK_QUORUM_CLIENTS),

@@ -133,7 +133,7 @@ def _make_quorum_thresholds(scenario: str, *, limit: float | None = None) -> tup
         Threshold(
             scenario, "cycle_ms", QUORUM_PEERS, limit=limit, target=MAX_PEER_RATIO, client=unfenced
         ),
-        Threshold(scenario, "cycle_ms", "floor-quorum", target=1.2, client=unfenced),
+        Threshold(scenario, "cycle_ms", "baseline-quorum", target=1.2, client=unfenced),
         Threshold(scenario, "client_cpu_us", QUORUM_PEERS, target=MAX_PEER_RATIO, client=unfenced),
         Threshold(scenario, "cycle_ms", unfenced, limit=2, client=fenced),
         *_require_zero_on_quorums(scenario, "errors"),
@@ -162,18 +162,18 @@ HEARTBEATS_PER_S: Final = 0.5
 
 THRESHOLDS: Final = (
     Threshold("cycle-1", "client_cpu_us", "redis-py", limit=0.6, target=0.5),
-    Threshold("cycle-1", "client_cpu_us", "floor-own", limit=1.5, target=1),
+    Threshold("cycle-1", "client_cpu_us", "baseline-scripts", limit=1.5, target=1),
     Threshold("cycle-1", "cycles_per_s", "redis-py", limit=1, at_least=True),
     *_require_zero("cycle-1", "errors"),
-    Threshold("cycle-100", "cycles_per_s", "floor-own", limit=0.4, target=0.55, at_least=True),
+    Threshold("cycle-100", "cycles_per_s", "baseline-scripts", limit=0.4, target=0.55, at_least=True),
     Threshold("cycle-100", "client_cpu_us", target=35),
     Threshold("cycle-100", "connections", limit=2, is_count=True),
     *_require_zero("cycle-100", "errors"),
-    Threshold("cycle-1000", "cycles_per_s", "floor-own", limit=0.4, target=0.5, at_least=True),
+    Threshold("cycle-1000", "cycles_per_s", "baseline-scripts", limit=0.4, target=0.5, at_least=True),
     Threshold("cycle-1000", "connections", limit=2, is_count=True),
     *_require_zero("cycle-1000", "errors"),
     Threshold("handoff-100", "handoff_median_ms", HANDOFF_PEERS, limit=1),
-    Threshold("handoff-100", "handoff_median_ms", "floor-own", target=1.1),
+    Threshold("handoff-100", "handoff_median_ms", "baseline-scripts", target=1.1),
     # Hand-off latency should stay nearly constant from 2 to 100 waiters.
     Threshold("handoff-100", "handoff_median_ms", "aiodlock", reference_scenario="handoff-2", limit=1.5),
     # Join the queue, confirm the hand-off, release.
@@ -181,24 +181,27 @@ THRESHOLDS: Final = (
     Threshold("handoff-100", "jain", limit=0.99, at_least=True, is_count=True),
     *_require_zero("handoff-100", "errors", "overlaps"),
     Threshold("processes", "handoff_median_ms", HANDOFF_PEERS, limit=1),
-    Threshold("processes", "handoff_median_ms", "floor-own", target=1.2),
+    Threshold("processes", "handoff_median_ms", "baseline-scripts", target=1.2),
     Threshold("processes", "jain", limit=0.98, at_least=True, is_count=True),
     *_require_zero("processes", "errors", "overlaps"),
     Threshold("idle-100", "sent_per_s", limit=0.6, target=HEARTBEATS_PER_S / 100, is_count=True),
     Threshold("idle-1000", "sent_per_s", limit=0.6, target=HEARTBEATS_PER_S / 1000, is_count=True),
     Threshold("idle-1000", "connections", limit=2, is_count=True),
     *_require_zero("idle-1000", "errors", "overlaps"),
-    Threshold("leases-10000", "client_cpu_s_per_s", "floor-own", limit=1.4),
+    Threshold("leases-10000", "client_cpu_s_per_s", "baseline-scripts", limit=1.4),
     Threshold("leases-10000", "client_cpu_s_per_s", target=0.35),
     Threshold("leases-10000", "lag_max_ms", limit=100, target=50),
     Threshold("leases-10000", "resident_kb", target=2.5),
     *_require_zero("leases-10000", "errors", "lost"),
-    Threshold("memory", "traced_kb", limit=8, target=2),
+    Threshold("client-memory", "traced_kb", limit=8, target=2),
     *_make_quorum_thresholds("quorum-3"),
     *_make_quorum_thresholds("quorum-5", limit=MAX_PEER_RATIO),
     Threshold("quorum-tasks", "client_cpu_us", QUORUM_PEERS, limit=MAX_PEER_RATIO, client="quorum"),
     Threshold("quorum-tasks", "connections", limit=2, is_count=True, client="quorum"),
     *_require_zero_on_quorums("quorum-tasks", "errors"),
-    *_require_zero_on_quorums("quorum-contest", "errors", "overlaps"),
-    *(gate for row in SCENARIOS if row.fault for gate in _make_fault_thresholds(row.name)),
+    *_require_zero_on_quorums("quorum-contended", "errors", "overlaps"),
+    *(
+        threshold for scenario in SCENARIOS if scenario.fault
+        for threshold in _make_fault_thresholds(scenario.name)
+    ),
 )  # fmt: skip

@@ -12,8 +12,7 @@ from typing import Any, Final, cast
 import hiredis
 from redis.asyncio import Connection
 
-from aiodlock._backends.redis.connection.protocol import LuaScript
-from aiodlock._backends.redis.connection.protocol import compute_sha1 as sha
+from aiodlock._backends.redis.connection.protocol import LuaScript, compute_sha1
 from aiodlock._backends.redis.keys import build_channel, build_channel_prefix, build_keys
 from aiodlock._core.clock import compute_extension_delay, compute_waiter_ttl
 from aiodlock._core.tokens import format_owner_token, generate_client_id
@@ -21,8 +20,6 @@ from aiodlock._core.tokens import format_owner_token, generate_client_id
 from ..harness.worker_process import WorkerConfig
 from .aiodlock import PREFIX
 from .base import BaseAdapter, LockHandle
-
-__all__ = ["COMPARE_AND_DELETE", "read_script", "sha"]
 
 COMPARE_AND_DELETE: Final = (
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"
@@ -166,7 +163,7 @@ class MinimalBaseline(BaseAdapter):
     def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         connection, digest, ttl_ms = (
             self._connection,
-            sha(COMPARE_AND_DELETE),
+            compute_sha1(COMPARE_AND_DELETE),
             str(int(ttl_s * 1000)),
         )
 
@@ -204,13 +201,13 @@ class ScriptBaseline:
 
     async def open(self, config: WorkerConfig) -> None:
         self._loop = asyncio.get_running_loop()
-        self._holder = f"floor:{generate_client_id()}"
+        self._holder = f"bench:{generate_client_id()}"
         self._client_id = self._holder.partition(":")[2]
         self._count = 0
         self._waiters: dict[str, asyncio.Future[None]] = {}
         self._early_handoffs: set[str] = set()
         self._lost: set[str] = set()
-        self._auto_extend = config.workload in ("hold", "traced")
+        self._auto_extend = config.workload in ("held_leases", "client_memory")
         self._tasks: set[asyncio.Task[None]] = set()
         self._connection = await self._connection_class.connect(
             config.port, write_immediately=config.tasks == 1
@@ -219,11 +216,11 @@ class ScriptBaseline:
         for name in ("acquire", "release", "extend"):
             await self._connection.request(pack_command(("SCRIPT", "LOAD", read_script(name))))
         self._acquire_sha, self._release_sha = (
-            sha(read_script("acquire")),
-            sha(read_script("release")),
+            compute_sha1(read_script("acquire")),
+            compute_sha1(read_script("release")),
         )
-        self._extend_sha = sha(read_script("extend"))
-        if config.workload == "compete":
+        self._extend_sha = compute_sha1(read_script("extend"))
+        if config.workload == "contended":
             self._subscriber = await RawConnection.connect(config.port, on_push=self._on_message)
             channel = build_channel(PREFIX, self._client_id)
             self._subscriber.transport.write(pack_command(("SUBSCRIBE", channel)))

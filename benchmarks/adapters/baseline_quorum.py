@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from aiodlock._backends.redis.connection.protocol import compute_sha1
 from aiodlock._backends.redis.keys import build_channel_prefix, build_keys
 from aiodlock._core.tokens import format_owner_token, generate_client_id
 
@@ -18,7 +19,6 @@ from .baseline import (
     RedisPyConnection,
     pack_command,
     read_script,
-    sha,
 )
 
 ReplyPredicate = Callable[[Any], bool]
@@ -83,7 +83,7 @@ class QuorumBaseline(BaseAdapter):
             for script in scripts:
                 await connection.request(pack_command(("SCRIPT", "LOAD", script)))
         self._quorum = QuorumConnection(connections, wait_for_all=self._wait_for_all)
-        self._holder = f"floor:{generate_client_id()}"
+        self._holder = f"bench:{generate_client_id()}"
         self._count = 0
 
     def _next_token(self) -> str:
@@ -105,7 +105,7 @@ class MinimalQuorumBaseline(QuorumBaseline):
         await self._connect(config, COMPARE_AND_DELETE)
 
     def create_handle(self, name: str, ttl_s: float) -> LockHandle:
-        digest, ttl_ms = sha(COMPARE_AND_DELETE), str(int(ttl_s * 1000))
+        digest, ttl_ms = compute_sha1(COMPARE_AND_DELETE), str(int(ttl_s * 1000))
 
         async def acquire() -> str:
             token = self._next_token()
@@ -128,7 +128,7 @@ class ScriptQuorumBaseline(QuorumBaseline):
     async def open(self, config: WorkerConfig) -> None:
         acquire, release = read_script("acquire"), read_script("release")
         await self._connect(config, acquire, release)
-        self._acquire_sha, self._release_sha = sha(acquire), sha(release)
+        self._acquire_sha, self._release_sha = compute_sha1(acquire), compute_sha1(release)
         self._client_id = self._holder.partition(":")[2]
 
     def create_handle(self, name: str, ttl_s: float) -> LockHandle:

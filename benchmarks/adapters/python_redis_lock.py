@@ -24,7 +24,7 @@ class PythonRedisLockAdapter:
         self._redis = Redis.from_url(
             config.url, max_connections=config.tasks + SPARE_CONNECTIONS, socket_timeout=None
         )
-        self._auto_renewal = config.workload in ("hold", "traced")
+        self._auto_renewal = config.workload in ("held_leases", "client_memory")
 
     def create_handle(self, name: str, ttl_s: float) -> LockHandle:
         lock = Lock(self._redis, name, expire=int(ttl_s), auto_renewal=self._auto_renewal)

@@ -8,11 +8,12 @@ from typing import Any
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.cluster import ClusterNode
 
+from aiodlock._backends.redis.connection.protocol import compute_sha1
 from aiodlock.redispy import Lock as DropIn
 
 from ..harness.worker_process import WorkerConfig
 from .base import BaseAdapter, LockHandle, RedisPyAdapter
-from .baseline import COMPARE_AND_DELETE, sha
+from .baseline import COMPARE_AND_DELETE
 
 
 class RedisPyLockAdapter(BaseAdapter):
@@ -46,7 +47,7 @@ class RawCommandsAdapter(RedisPyAdapter):
         await self._redis.script_load(COMPARE_AND_DELETE)
 
     def create_handle(self, name: str, ttl_s: float) -> LockHandle:
-        redis, digest, ttl_ms = self._redis, sha(COMPARE_AND_DELETE), int(ttl_s * 1000)
+        redis, digest, ttl_ms = self._redis, compute_sha1(COMPARE_AND_DELETE), int(ttl_s * 1000)
 
         async def acquire() -> str:
             token = uuid.uuid4().hex

@@ -1,34 +1,34 @@
-// redlock with ioredis on node: the same work and the same words as benchmarks/worker.py.
+// Worker for Node.js redlock with ioredis. Uses the workloads and protocol of benchmarks/worker.py.
 //
-//   node redlock.mjs <folder with node_modules> <order as JSON>
+//   node redlock.mjs <directory containing node_modules> <config as JSON>
 
 import { createRequire } from 'node:module';
 import { createInterface } from 'node:readline';
 import { writeSync } from 'node:fs';
 
 const [folder, text] = process.argv.slice(2);
-const order = JSON.parse(text);
+const config = JSON.parse(text);
 const require = createRequire(`${folder}/`);
 const Redis = require('ioredis');
 const Redlock = require('redlock');
 
 const DRAIN_MS = 5000;
 const SETTLE_MS = 1000;
-const CALM_PART = 0.4;
+const HEALTHY_FRACTION = 0.4;
 const HOLDER_TTL_MS = 60000;
 
-const servers = order.ports.map((port) => new Redis(port, '127.0.0.1'));
-// Who says nothing about a lost connection is ended by it.
+const servers = config.ports.map((port) => new Redis(port, '127.0.0.1'));
+// Without an error handler, a lost connection would terminate the process.
 for (const server of servers) server.on('error', () => {});
-// For ever, as the others wait; the pauses are its own: 200 ms, with up to 100 of jitter.
+// Retry indefinitely like the other clients, with the default delay (200 ms, up to 100 ms jitter).
 const redlock = new Redlock(servers, { retryCount: -1 });
-const ttlMs = order.ttl_s * 1000;
+const ttlMs = config.ttl_s * 1000;
 const errors = {};
 
-// Nanoseconds of the monotonic clock: Python's time.monotonic_ns is the same.
+// The same clock as Python's time.monotonic_ns().
 const nowNs = () => Number(process.hrtime.bigint());
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
-const turn = () => new Promise((resolve) => setImmediate(resolve));
+const yieldControl = () => new Promise((resolve) => setImmediate(resolve));
 const cpuSeconds = () => {
   const { user, system } = process.cpuUsage();
   return (user + system) / 1e6;
@@ -36,7 +36,7 @@ const cpuSeconds = () => {
 
 const lines = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 const write = (line) => {
-  // A pipe may take only a part of a long line at once.
+  // A pipe may accept only part of a long line per write.
   const bytes = Buffer.from(`${line}\n`);
   for (let at = 0; at < bytes.length; ) {
     try {
@@ -47,142 +47,147 @@ const write = (line) => {
   }
 };
 
-async function exchange(said, awaited) {
-  write(said);
+async function exchange(message, expected) {
+  write(message);
   const { value } = await lines.next();
-  if (value !== awaited) throw new Error(`said ${said}, heard ${value}`);
+  if (value !== expected) throw new Error(`Expected ${expected} after ${message}, got ${value}`);
 }
 
-async function failed(error) {
+async function recordError(error) {
   errors[error.name] = (errors[error.name] ?? 0) + 1;
   await sleep(1);
 }
 
-// Runs all, but no longer than that.
-const bounded = (bodies, ms) => Promise.race([Promise.all(bodies), sleep(ms)]);
+// Wait for all promises, for at most `ms` milliseconds.
+const waitAll = (promises, ms) => Promise.race([Promise.all(promises), sleep(ms)]);
 
-async function cycles() {
+async function runUncontended() {
   const run = async (windowS) => {
-    const counts = new Array(order.tasks).fill(0);
-    const beganNs = nowNs();
-    const endNs = beganNs + windowS * 1e9;
-    const repeat = async (place) => {
-      const name = `own-${order.worker}-${place}`;
+    const counts = new Array(config.tasks).fill(0);
+    const startNs = nowNs();
+    const endNs = startNs + windowS * 1e9;
+    const runTask = async (index) => {
+      const name = `own-${config.worker}-${index}`;
       while (nowNs() < endNs) {
         try {
           await (await redlock.lock(name, ttlMs)).unlock();
-          counts[place] += 1;
+          counts[index] += 1;
         } catch (error) {
-          await failed(error);
+          await recordError(error);
         }
       }
     };
     const sum = () => counts.reduce((a, b) => a + b, 0);
-    const watch = sleep(windowS * 1000).then(() => sum() / ((nowNs() - beganNs) / 1e9));
-    await bounded(counts.map((_, place) => repeat(place)), windowS * 1000 + DRAIN_MS);
-    return { cycles: sum(), cycles_per_s: await watch };
+    const rate = sleep(windowS * 1000).then(() => sum() / ((nowNs() - startNs) / 1e9));
+    await waitAll(counts.map((_, index) => runTask(index)), windowS * 1000 + DRAIN_MS);
+    return { cycles: sum(), cycles_per_s: await rate };
   };
-  await run(order.warm_up_s);
+  await run(config.warm_up_s);
   await exchange('ready', 'go');
-  const beganCpu = cpuSeconds();
-  const result = await run(order.window_s);
-  const cpu_s = cpuSeconds() - beganCpu;
+  const startCpu = cpuSeconds();
+  const result = await run(config.window_s);
+  const cpu_s = cpuSeconds() - startCpu;
   await exchange('done', 'end');
   return { ...result, cpu_s, errors };
 }
 
-async function trouble() {
-  const spell = async (windowS) => {
-    const told = { cycles: 0, seconds: 0, cpu_s: 0, longest_ms: 0 };
-    const beganCpu = cpuSeconds();
-    const beganNs = nowNs();
-    const endNs = beganNs + windowS * 1e9;
-    let askedNs = beganNs;
-    const repeat = async () => {
-      while (askedNs < endNs || told.cycles === 0) {
+async function runNodeFailure() {
+  const runPhase = async (windowS) => {
+    const phase = { cycles: 0, seconds: 0, cpu_s: 0, longest_ms: 0 };
+    const startCpu = cpuSeconds();
+    const startNs = nowNs();
+    const endNs = startNs + windowS * 1e9;
+    let requestedNs = startNs;
+    const runTask = async () => {
+      while (requestedNs < endNs || phase.cycles === 0) {
         try {
-          await (await redlock.lock(`own-${order.worker}-0`, ttlMs)).unlock();
-          told.cycles += 1;
+          await (await redlock.lock(`own-${config.worker}-0`, ttlMs)).unlock();
+          phase.cycles += 1;
         } catch (error) {
-          await failed(error);
+          await recordError(error);
         }
         const endedNs = nowNs();
-        told.longest_ms = Math.max(told.longest_ms, (endedNs - askedNs) / 1e6);
-        askedNs = endedNs;
+        phase.longest_ms = Math.max(phase.longest_ms, (endedNs - requestedNs) / 1e6);
+        requestedNs = endedNs;
       }
     };
-    await bounded([repeat()], windowS * 1000 + DRAIN_MS);
+    await waitAll([runTask()], windowS * 1000 + DRAIN_MS);
     const now = nowNs();
-    told.seconds = (now - beganNs) / 1e9;
-    told.cpu_s = cpuSeconds() - beganCpu;
-    told.longest_ms = Math.max(told.longest_ms, (now - askedNs) / 1e6);
-    return { ...told }; // A cycle that hangs may end later.
+    phase.seconds = (now - startNs) / 1e9;
+    phase.cpu_s = cpuSeconds() - startCpu;
+    phase.longest_ms = Math.max(phase.longest_ms, (now - requestedNs) / 1e6);
+    return { ...phase }; // Copy, because a hung cycle may still complete later.
   };
-  await spell(order.warm_up_s);
-  const calm = await spell(order.window_s * CALM_PART);
+  await runPhase(config.warm_up_s);
+  const healthy = await runPhase(config.window_s * HEALTHY_FRACTION);
   await exchange('ready', 'go');
-  const troubled = await spell(order.window_s);
+  const faulty = await runPhase(config.window_s);
   await exchange('done', 'end');
-  return { calm, troubled, errors };
+  return { healthy, faulty, errors };
 }
 
-async function compete() {
-  const who = (place) => `${order.worker}.${place}`;
+async function runContended() {
+  const getTaskId = (index) => `${config.worker}.${index}`;
   const run = async (name, windowS) => {
-    const stays = [];
-    const asked = new Array(order.tasks).fill(null);
-    const beganNs = nowNs();
-    const endNs = beganNs + windowS * 1e9;
-    const repeat = async (place) => {
-      for (let askedNs = nowNs(); askedNs < endNs; askedNs = nowNs()) {
-        asked[place] = askedNs;
+    const intervals = [];
+    const requested = new Array(config.tasks).fill(null);
+    const startNs = nowNs();
+    const endNs = startNs + windowS * 1e9;
+    const runTask = async (index) => {
+      for (let requestedNs = nowNs(); requestedNs < endNs; requestedNs = nowNs()) {
+        requested[index] = requestedNs;
         try {
           const lock = await redlock.lock(name, ttlMs);
-          const enteredNs = nowNs();
-          asked[place] = null;
-          await turn();
-          const leftNs = nowNs();
-          stays.push([who(place), askedNs, enteredNs, leftNs]);
+          const acquiredNs = nowNs();
+          requested[index] = null;
+          await yieldControl();
+          const releasedNs = nowNs();
+          intervals.push([getTaskId(index), requestedNs, acquiredNs, releasedNs]);
           await lock.unlock();
         } catch (error) {
-          await failed(error);
+          await recordError(error);
         }
       }
     };
-    await bounded(asked.map((_, place) => repeat(place)), windowS * 1000 + DRAIN_MS);
+    await waitAll(requested.map((_, index) => runTask(index)), windowS * 1000 + DRAIN_MS);
     const now = nowNs();
-    const unserved_ms = asked.filter((one) => one !== null).map((one) => (now - one) / 1e6);
-    return { began_ns: beganNs, ended_ns: endNs, stays, unserved_ms };
+    const unserved_ms = requested.filter((ns) => ns !== null).map((ns) => (now - ns) / 1e6);
+    return { start_ns: startNs, end_ns: endNs, intervals, unserved_ms };
   };
-  // Another name: who is left behind in the warm-up may hold it for the rest of its ttl.
-  await run('bench-warm', order.warm_up_s);
+  // Warm up on a different lock, which an unfinished task may hold until its TTL expires.
+  await run('bench-warm', config.warm_up_s);
   await exchange('ready', 'go');
-  const beganCpu = cpuSeconds();
-  const result = await run('bench', order.window_s);
-  const cpu_s = cpuSeconds() - beganCpu;
+  const startCpu = cpuSeconds();
+  const result = await run('bench', config.window_s);
+  const cpu_s = cpuSeconds() - startCpu;
   await exchange('done', 'end');
-  return { ...result, cpu_s, errors, everyone: asked_by(who) };
+  const task_ids = Array.from({ length: config.tasks }, (_, index) => getTaskId(index));
+  return { ...result, cpu_s, errors, task_ids };
 }
 
-const asked_by = (who) => Array.from({ length: order.tasks }, (_, place) => who(place));
-
-async function wait() {
+async function runIdleWaiters() {
   await redlock.lock('bench', HOLDER_TTL_MS);
-  let entered = 0;
-  for (let n = 0; n < order.tasks; n++) {
-    redlock.lock('bench', ttlMs).then(() => (entered += 1), failed);
+  let acquired = 0;
+  for (let n = 0; n < config.tasks; n++) {
+    redlock.lock('bench', ttlMs).then(() => (acquired += 1), recordError);
   }
   await sleep(SETTLE_MS);
   await exchange('ready', 'go');
-  const beganNs = nowNs();
-  const beganCpu = cpuSeconds();
-  await sleep(order.window_s * 1000);
-  const seconds = (nowNs() - beganNs) / 1e9;
-  const cpu_s = cpuSeconds() - beganCpu;
+  const startNs = nowNs();
+  const startCpu = cpuSeconds();
+  await sleep(config.window_s * 1000);
+  const seconds = (nowNs() - startNs) / 1e9;
+  const cpu_s = cpuSeconds() - startCpu;
   await exchange('done', 'end');
-  return { seconds, cpu_s, overlaps: entered, errors };
+  return { seconds, cpu_s, overlaps: acquired, errors };
 }
 
-const result = await { cycles, compete, wait, trouble }[order.workload]();
+const workloads = {
+  uncontended: runUncontended,
+  contended: runContended,
+  idle_waiters: runIdleWaiters,
+  node_failure: runNodeFailure,
+};
+const result = await workloads[config.workload]();
 write(JSON.stringify(result));
 process.exit(0);

@@ -68,11 +68,11 @@ class AdapterSpec:
 UVLOOP_REQUIREMENT: Final = ("uvloop", "uvloop")
 NO_WATCHDOG_REASON: Final = "does not extend by itself"
 NO_QUEUE_REASON: Final = "nobody waits here: it is no lock"
-_NO_WATCHDOG: Final = {"hold": NO_WATCHDOG_REASON, "traced": NO_WATCHDOG_REASON}
+_NO_WATCHDOG: Final = {"held_leases": NO_WATCHDOG_REASON, "client_memory": NO_WATCHDOG_REASON}
 _NO_QUEUE: Final = {
-    "compete": NO_QUEUE_REASON,
-    "wait": NO_QUEUE_REASON,
-    "queue": NO_QUEUE_REASON,
+    "contended": NO_QUEUE_REASON,
+    "idle_waiters": NO_QUEUE_REASON,
+    "queue_memory": NO_QUEUE_REASON,
     **_NO_WATCHDOG,
 }
 _SET_PROFILE: Final = CommandProfile(frozenset({"set"}))
@@ -207,41 +207,41 @@ CLIENTS: Final[dict[str, AdapterSpec]] = {
         isolation=isolated_install.REDLOCK,
         unsupported={
             **_NO_WATCHDOG,
-            "names": "the worker for node has no such work",
-            "queue": "the worker for node has no such work",
+            "lock_memory": "the worker for node has no such work",
+            "queue_memory": "the worker for node has no such work",
         },
     ),
-    "floor": _BASELINE,
-    "floor-uvloop": _with_uvloop(_BASELINE),
-    "floor-own": _SCRIPT_BASELINE,
-    "floor-redis-py": AdapterSpec(
+    "baseline": _BASELINE,
+    "baseline-uvloop": _with_uvloop(_BASELINE),
+    "baseline-scripts": _SCRIPT_BASELINE,
+    "baseline-redis-py": AdapterSpec(
         "floor, aiodlock's scripts over redis-py's connection",
         "baseline",
         "RedisPyScriptBaseline",
         unsupported=_NO_QUEUE,
     ),
-    "floor-own-uvloop": _with_uvloop(_SCRIPT_BASELINE),
-    "floor-quorum": AdapterSpec(
+    "baseline-scripts-uvloop": _with_uvloop(_SCRIPT_BASELINE),
+    "baseline-quorum": AdapterSpec(
         "floor of a quorum, trivial scripts",
         "baseline_quorum",
         "MinimalQuorumBaseline",
         unsupported=_NO_QUEUE,
         profile=_SET_PROFILE,
     ),
-    "floor-quorum-own": AdapterSpec(
+    "baseline-quorum-scripts": AdapterSpec(
         "floor of a quorum, aiodlock's scripts",
         "baseline_quorum",
         "ScriptQuorumBaseline",
         unsupported=_NO_QUEUE,
     ),
-    "floor-quorum-redis-py": AdapterSpec(
+    "baseline-quorum-redis-py": AdapterSpec(
         "floor of a quorum, aiodlock's scripts over redis-py's connections",
         "baseline_quorum",
         "ScriptQuorumBaseline",
         {"use_redis_py": True},
         unsupported=_NO_QUEUE,
     ),
-    "floor-quorum-all": AdapterSpec(
+    "baseline-quorum-all": AdapterSpec(
         "floor of a quorum, waiting for every server",
         "baseline_quorum",
         "MinimalQuorumBaseline",

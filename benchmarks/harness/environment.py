@@ -31,17 +31,17 @@ def describe_environment() -> dict[str, Any]:
             "load": os.getloadavg()[0],
         },
         "python": f"{platform.python_implementation()} {platform.python_version()}",
-        "gc": {"thresholds": gc.get_threshold(), "before each window": "collected"},
+        "gc": {"thresholds": gc.get_threshold(), "before_each_window": "collected"},
         "packages": _get_package_versions(),
-        "absent": {
+        "skipped": {
             name: reason for name, spec in CLIENTS.items() if (reason := spec.get_skip_reason())
         },
-        "apart": {
+        "isolated": {
             name: spec.isolation.reason
             for name, spec in CLIENTS.items()
             if spec.isolation is not None
         },
-        "left_out": EXCLUDED_PEERS,
+        "excluded": EXCLUDED_PEERS,
         "node": _run_command("node", "--version"),
     }
 

@@ -169,32 +169,34 @@ def compute_uncontended_metrics(raw: RawMeasurement) -> Metrics:
 
 def compute_node_failure_metrics(raw: RawMeasurement) -> Metrics:
     """Compare the healthy and faulty phases. A phase with no completed cycle counts as one."""
-    healthy, faulty = raw.single_report["calm"], raw.single_report["troubled"]
+    healthy, faulty = raw.single_report["healthy"], raw.single_report["faulty"]
     metrics = {
-        "calm_ms": healthy["seconds"] * 1e3 / max(1, healthy["cycles"]),
+        "healthy_ms": healthy["seconds"] * 1e3 / max(1, healthy["cycles"]),
         "cycle_ms": faulty["seconds"] * 1e3 / max(1, faulty["cycles"]),
-        "calm_cpu_us": _divide(healthy["cpu_s"] * 1e6, healthy["cycles"]),
+        "healthy_cpu_us": _divide(healthy["cpu_s"] * 1e6, healthy["cycles"]),
         "client_cpu_us": _divide(faulty["cpu_s"] * 1e6, faulty["cycles"]),
     }
     return {
         **metrics,
-        "cycle_ratio": _divide(metrics["cycle_ms"], metrics["calm_ms"]),
-        "cpu_ratio": _divide(metrics["client_cpu_us"], metrics["calm_cpu_us"]),
+        "cycle_ratio": _divide(metrics["cycle_ms"], metrics["healthy_ms"]),
+        "cpu_ratio": _divide(metrics["client_cpu_us"], metrics["healthy_cpu_us"]),
         "longest_ms": faulty["longest_ms"],
     }
 
 
 def compute_contended_metrics(raw: RawMeasurement) -> Metrics:
-    intervals = [HoldInterval(*interval) for report in raw.reports for interval in report["stays"]]
-    task_ids = [task_id for report in raw.reports for task_id in report["everyone"]]
+    intervals = [
+        HoldInterval(*interval) for report in raw.reports for interval in report["intervals"]
+    ]
+    task_ids = [task_id for report in raw.reports for task_id in report["task_ids"]]
     # The workers' windows differ by a few milliseconds, so use only their intersection.
-    start_ns = max(report["began_ns"] for report in raw.reports)
-    ended_ns = min(report["ended_ns"] for report in raw.reports)
-    in_window = [interval for interval in intervals if start_ns <= interval.acquired_ns < ended_ns]
+    start_ns = max(report["start_ns"] for report in raw.reports)
+    end_ns = min(report["end_ns"] for report in raw.reports)
+    in_window = [interval for interval in intervals if start_ns <= interval.acquired_ns < end_ns]
     handoffs_ms = compute_handoff_times_ms(in_window)
     unserved_ms = [wait_ms for report in raw.reports for wait_ms in report["unserved_ms"]]
     return {
-        "cycles_per_s": len(in_window) / (ended_ns - start_ns) * 1e9,
+        "cycles_per_s": len(in_window) / (end_ns - start_ns) * 1e9,
         "handoffs": len(handoffs_ms),
         "handoff_median_ms": compute_percentile(handoffs_ms, 50),
         "handoff_p99_ms": compute_percentile(handoffs_ms, 99),
@@ -243,12 +245,12 @@ def _compute_total_cycle_cost(raw: RawMeasurement, cycles: int) -> Metrics:
 
 
 METRIC_FUNCTIONS: Final[dict[str, Callable[[RawMeasurement], Metrics]]] = {
-    "cycles": compute_uncontended_metrics,
-    "compete": compute_contended_metrics,
-    "trouble": compute_node_failure_metrics,
-    "wait": compute_idle_waiter_metrics,
-    "hold": compute_held_lease_metrics,
-    "names": compute_lock_memory_metrics,
-    "queue": compute_queue_memory_metrics,
-    "traced": compute_client_memory_metrics,
+    "uncontended": compute_uncontended_metrics,
+    "contended": compute_contended_metrics,
+    "node_failure": compute_node_failure_metrics,
+    "idle_waiters": compute_idle_waiter_metrics,
+    "held_leases": compute_held_lease_metrics,
+    "lock_memory": compute_lock_memory_metrics,
+    "queue_memory": compute_queue_memory_metrics,
+    "client_memory": compute_client_memory_metrics,
 }

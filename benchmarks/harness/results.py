@@ -22,12 +22,12 @@ class RunResult:
         failure: The reason why the run failed, or an empty string.
     """
 
-    row: str
+    scenario: str
     client: str
     round: int
-    figures: dict[str, float] = field(default_factory=dict)
+    metrics: dict[str, float] = field(default_factory=dict)
     errors: dict[str, int] = field(default_factory=dict)
-    failed: str = ""
+    failure: str = ""
 
 
 class MetricSummary(NamedTuple):
@@ -49,9 +49,9 @@ class MetricSummary(NamedTuple):
 class BenchmarkResults:
     """All runs of a benchmark session, with its environment and parameters."""
 
-    about: dict[str, Any]
+    environment: dict[str, Any]
     parameters: dict[str, Any]
-    absent: dict[str, dict[str, str]]
+    skipped: dict[str, dict[str, str]]
     runs: list[RunResult]
 
     @property
@@ -62,9 +62,9 @@ class BenchmarkResults:
     def get_values(self, scenario: str, client: str, metric: str) -> dict[int, float]:
         """Return the values of a metric by round number."""
         return {
-            run.round: run.figures[metric]
+            run.round: run.metrics[metric]
             for run in self.runs
-            if (run.row, run.client) == (scenario, client) and metric in run.figures
+            if (run.scenario, run.client) == (scenario, client) and metric in run.metrics
         }
 
     def summarize(self, scenario: str, client: str, metric: str) -> MetricSummary | None:
@@ -86,11 +86,15 @@ class BenchmarkResults:
 
     def iter_scenarios(self) -> Iterator[str]:
         """Yield the names of the measured scenarios, in order."""
-        yield from dict.fromkeys(run.row for run in self.runs)
+        yield from dict.fromkeys(run.scenario for run in self.runs)
 
     def save(self, path: Path) -> None:
         """Write the results as JSON, with one run per line."""
-        header = {"about": self.about, "parameters": self.parameters, "absent": self.absent}
+        header = {
+            "environment": self.environment,
+            "parameters": self.parameters,
+            "skipped": self.skipped,
+        }
         lines = ",\n".join(json.dumps(_serialize_run(run)) for run in self.runs)
         text = json.dumps(header, indent=1)[:-2]
         path.write_text(f'{text},\n "runs": [\n{lines}\n]}}\n')
@@ -113,8 +117,8 @@ def compute_ratios(numerator: Mapping[int, float], denominator: Mapping[int, flo
 
 def _serialize_run(run: RunResult) -> dict[str, Any]:
     """Convert a run to a dictionary, rounding away digits that are only noise."""
-    metrics = {name: _round_significant(value) for name, value in run.figures.items()}
-    return {**asdict(run), "figures": metrics}
+    metrics = {name: _round_significant(value) for name, value in run.metrics.items()}
+    return {**asdict(run), "metrics": metrics}
 
 
 def _round_significant(value: float) -> float:

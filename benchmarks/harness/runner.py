@@ -80,7 +80,7 @@ async def _run_workers(
     window_s: float,
 ) -> RawMeasurement:
     """Start all workers together, and sample the servers before, during and after the window."""
-    measure_keys = scenario.workload in ("names", "queue")
+    measure_keys = scenario.workload in ("lock_memory", "queue_memory")
     for worker in workers:
         await worker.expect(READY, READY_TIMEOUT_S)
     before = [await monitor.take_snapshot(measure_keys=measure_keys) for monitor in monitors]
@@ -135,7 +135,7 @@ class BenchmarkPlan:
             "rounds": self.rounds,
             "quick": self.is_quick,
             "warm_up_s": self.warm_up_s,
-            "rows": {
+            "scenarios": {
                 scenario.name: {
                     "title": scenario.title,
                     "tasks": scenario.tasks,
@@ -175,7 +175,7 @@ async def run_benchmarks(
     for number, (round_number, scenario, client) in enumerate(steps, 1):
         elapsed_s = time.monotonic() - start_s
         if plan.is_quick and elapsed_s > QUICK_TIME_LIMIT_S:
-            result = RunResult(scenario.name, client, round_number, failed=TIME_LIMIT_MESSAGE)
+            result = RunResult(scenario.name, client, round_number, failure=TIME_LIMIT_MESSAGE)
         else:
             result = await _run_step(plan, scenario, client, round_number)
         if round_number > results.rounds > 0:
@@ -224,9 +224,9 @@ async def _run_step(
             scenario, client, window_s=plan.get_window_s(scenario), warm_up_s=plan.warm_up_s
         )
     except WorkerError as failure:
-        return RunResult(scenario.name, client, round_number, failed=str(failure))
+        return RunResult(scenario.name, client, round_number, failure=str(failure))
     except Exception as error:  # A server crash must not abort the remaining runs.
-        return RunResult(scenario.name, client, round_number, failed=repr(error))
+        return RunResult(scenario.name, client, round_number, failure=repr(error))
     return RunResult(scenario.name, client, round_number, measurement.metrics, measurement.errors)
 
 
@@ -238,10 +238,10 @@ PROGRESS_METRICS = (
 
 def format_progress(run: RunResult) -> str:
     """Summarize a run in one line."""
-    if run.failed:
-        return f"failed: {run.failed}"
+    if run.failure:
+        return f"failed: {run.failure}"
     metrics = [
-        f"{name} {run.figures[name]:.4g}" for name in PROGRESS_METRICS if name in run.figures
+        f"{name} {run.metrics[name]:.4g}" for name in PROGRESS_METRICS if name in run.metrics
     ]
     errors = [f"{name} x{count}" for name, count in run.errors.items()]
     return ", ".join(metrics + errors)

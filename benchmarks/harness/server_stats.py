@@ -79,8 +79,7 @@ class ServerMonitor:
         return sum(size or 0 for size in await pipeline.execute())
 
     async def _count_published(self) -> int:
-        """Return the number of messages published to other cluster nodes, or 0 without a cluster.
-        """
+        """Return the number of messages published to other cluster nodes, or 0 without a cluster."""
         if not (await self._redis.info("cluster"))["cluster_enabled"]:
             return 0
         cluster_info: dict[str, Any] = await self._redis.execute_command("CLUSTER INFO")  # type: ignore[no-untyped-call]

@@ -88,7 +88,7 @@ def _format_overview_rows(results: BenchmarkResults) -> Iterator[Sequence[str]]:
 
 COLUMNS: Final[dict[str, str]] = {
     "cycles_per_s": "cycles/s",
-    "calm_ms": "ms/cycle before",
+    "healthy_ms": "ms/cycle before",
     "cycle_ms": "ms/cycle",
     "cycle_ratio": "ms/cycle, in trouble / before",
     "longest_ms": "longest cycle ms",
@@ -163,7 +163,7 @@ def _render_details(title: str, parts: Iterable[str]) -> str:
 
 
 def _format_title(results: BenchmarkResults, scenario: str) -> str:
-    return f"{scenario}: {results.parameters['rows'][scenario]['title']}"
+    return f"{scenario}: {results.parameters['scenarios'][scenario]['title']}"
 
 
 def update_page(page: Path, results: BenchmarkResults) -> None:
@@ -183,7 +183,7 @@ def get_text_after_report(page: str) -> str:
 
 
 def _render_environment(results: BenchmarkResults) -> str:
-    environment_info, machine = results.about, results.about["machine"]
+    environment_info, machine = results.environment, results.environment["machine"]
     packages = ", ".join(
         f"{name} {version}" for name, version in environment_info["packages"].items()
     )
@@ -194,7 +194,7 @@ def _render_environment(results: BenchmarkResults) -> str:
             f"* {packages}"
             + (f", node {environment_info['node']}" if environment_info["node"] else ""),
             f"* server: {environment_info['server']}",
-            *_render_excluded_peers(environment_info.get("left_out", {})),
+            *_render_excluded_peers(environment_info.get("excluded", {})),
             f"* {rounds} {'round' if rounds == 1 else 'rounds'}, {environment_info['date']}",
             f"* commit {environment_info['commit']}",
         ]
@@ -247,7 +247,7 @@ def _format_reference(clients: Sequence[str]) -> str:
 
 def _render_scenario(results: BenchmarkResults, scenario: str) -> Iterator[str]:
     """Yield a scenario's tables, followed by notes on failed and skipped clients."""
-    clients = list(dict.fromkeys(run.client for run in results.runs if run.row == scenario))
+    clients = list(dict.fromkeys(run.client for run in results.runs if run.scenario == scenario))
     clients.sort(key=list(CLIENTS).index)
     measured = [client for client in clients if _get_metric_names(results, scenario, client)]
     columns = [
@@ -267,8 +267,8 @@ def _render_scenario(results: BenchmarkResults, scenario: str) -> Iterator[str]:
 
 
 def _get_metric_names(results: BenchmarkResults, scenario: str, client: str) -> set[str]:
-    runs = (run for run in results.runs if (run.row, run.client) == (scenario, client))
-    return {metric for run in runs for metric in run.figures}
+    runs = (run for run in results.runs if (run.scenario, run.client) == (scenario, client))
+    return {metric for run in runs for metric in run.metrics}
 
 
 def _format_client_cells(
@@ -301,9 +301,9 @@ def _format_node_cells(
 def _describe_failures(results: BenchmarkResults, scenario: str) -> Iterator[str]:
     """Yield a note for each run that failed or recorded exceptions."""
     for run in results.runs:
-        if run.row == scenario and run.failed:
-            yield f"{CLIENTS[run.client].label}, round {run.round}: {run.failed}"
-        if run.row == scenario and run.errors:
+        if run.scenario == scenario and run.failure:
+            yield f"{CLIENTS[run.client].label}, round {run.round}: {run.failure}"
+        if run.scenario == scenario and run.errors:
             errors = ", ".join(
                 f"{count} x {error_type}" for error_type, count in run.errors.items()
             )
@@ -311,7 +311,7 @@ def _describe_failures(results: BenchmarkResults, scenario: str) -> Iterator[str
 
 
 def _describe_skipped(results: BenchmarkResults, scenario: str) -> Iterator[str]:
-    for client, reason in results.absent.get(scenario, {}).items():
+    for client, reason in results.skipped.get(scenario, {}).items():
         yield f"{CLIENTS[client].label}: not measured, {reason}"
 
 

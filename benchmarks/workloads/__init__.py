@@ -16,12 +16,12 @@ from .uncontended import run_uncontended
 WORKLOADS: Final[
     dict[str, Callable[[LockAdapter, WorkerConfig, ParentChannel], Awaitable[dict[str, Any]]]]
 ] = {
-    "cycles": run_uncontended,
-    "compete": run_contended,
-    "trouble": run_node_failure,
-    "wait": run_idle_waiters,
-    "queue": run_queue_memory,
-    "hold": run_held_leases,
-    "names": run_lock_memory,
-    "traced": run_client_memory,
+    "uncontended": run_uncontended,
+    "contended": run_contended,
+    "node_failure": run_node_failure,
+    "idle_waiters": run_idle_waiters,
+    "queue_memory": run_queue_memory,
+    "held_leases": run_held_leases,
+    "lock_memory": run_lock_memory,
+    "client_memory": run_client_memory,
 }

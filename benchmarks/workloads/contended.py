@@ -31,10 +31,10 @@ async def run_contended(
     await channel.signal_done()
     return {
         "cpu_s": cpu_s,
-        "began_ns": run.start_ns,
-        "ended_ns": run.end_ns,
-        "everyone": [run.get_task_id(index) for index in range(config.tasks)],
-        "stays": run.intervals,
+        "start_ns": run.start_ns,
+        "end_ns": run.end_ns,
+        "task_ids": [run.get_task_id(index) for index in range(config.tasks)],
+        "intervals": run.intervals,
         "unserved_ms": unserved_ms,
         "errors": dict(run.pool.errors),
     }

@@ -31,8 +31,8 @@ async def run_node_failure(
     await faulty.run(config.window_s)
     await channel.signal_done()
     return {
-        "calm": healthy.to_dict(),
-        "troubled": faulty.to_dict(),
+        "healthy": healthy.to_dict(),
+        "faulty": faulty.to_dict(),
         "errors": dict(faulty.pool.errors),
     }
 
