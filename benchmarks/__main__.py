@@ -27,14 +27,12 @@ def main(argv: list[str]) -> None:
 def _run_report_command(argv: list[str]) -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks")
     commands = parser.add_subparsers(dest="command", required=True)
-    report_parser = commands.add_parser("report", help="print a file of results as Markdown")
+    report_parser = commands.add_parser("report", help="print saved results as Markdown")
     report_parser.add_argument("results", type=Path)
-    plot_parser = commands.add_parser("plot", help="draw a file of results")
+    plot_parser = commands.add_parser("plot", help="draw the chart for saved results")
     plot_parser.add_argument("results", type=Path)
     plot_parser.add_argument("directory", type=Path)
-    page_parser = commands.add_parser(
-        "page", help="write the report of a file of results into a page"
-    )
+    page_parser = commands.add_parser("page", help="update a documentation page from saved results")
     page_parser.add_argument("results", type=Path)
     page_parser.add_argument("page", type=Path)
     options = parser.parse_args(argv)
@@ -51,14 +49,25 @@ def _run_measure_command(argv: list[str]) -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     names = ", ".join(scenario.name for scenario in SCENARIOS)
     parser.add_argument(
-        "--scenarios", nargs="+", metavar="ROW", help=f"of {names}, or what they begin"
+        "--scenarios",
+        nargs="+",
+        metavar="NAME",
+        help=f"scenarios to run, by name or by the prefix before a dash: {names}",
     )
-    parser.add_argument("--clients", nargs="+", metavar="CLIENT", help="only these")
-    parser.add_argument("--rounds", type=int, help=f"default {DEFAULT_ROUNDS}; with --quick, 1")
-    parser.add_argument("--quick", action="store_true", help="fewer clients, short windows")
-    parser.add_argument("--out", type=Path, help="write the results here, as JSON")
-    parser.add_argument("--plots", type=Path, metavar="DIR", help="draw the results there")
-    parser.add_argument("--page", type=Path, help="write the report into this page")
+    parser.add_argument("--clients", nargs="+", metavar="CLIENT", help="measure only these clients")
+    parser.add_argument(
+        "--rounds",
+        type=int,
+        help=f"number of rounds (default: {DEFAULT_ROUNDS}, or 1 with --quick)",
+    )
+    parser.add_argument(
+        "--quick", action="store_true", help="use fewer clients and shorter windows"
+    )
+    parser.add_argument("--out", type=Path, help="save the results to this JSON file")
+    parser.add_argument(
+        "--plots", type=Path, metavar="DIR", help="write the chart to this directory"
+    )
+    parser.add_argument("--page", type=Path, help="update the report in this Markdown file")
     options = parser.parse_args(argv)
     try:
         scenarios = select_scenarios(options.scenarios) if options.scenarios else SCENARIOS
@@ -100,7 +109,7 @@ def _write_plots(results: BenchmarkResults, directory: Path) -> None:
     from .report.plots import write_plots
 
     for path in write_plots(results, directory):
-        _log_progress(f"drawn: {path}")
+        _log_progress(f"Wrote {path}")
 
 
 if __name__ == "__main__":

@@ -45,7 +45,7 @@ ROUNDS: Final = 3
 WAITERS: Final = 5
 ARRIVAL_INTERVAL_S: Final = 0.05
 SHORT_TTL_S: Final = 2.0
-ACQUIRED: Final = "got"
+ACQUIRED: Final = "acquired"
 NOT_ACQUIRED: Final = "`False`"
 RETURNED_NORMALLY: Final = (ACQUIRED, NOT_ACQUIRED)
 
@@ -73,7 +73,7 @@ class TrialContext:
     async def describe_final_state(self, name: str) -> str:
         """Wait for background cleanup, then report whether the lock is still held."""
         await asyncio.sleep(SETTLE_S)
-        return "left until its ttl" if await self.key_exists(name) else "free"
+        return "leaked" if await self.key_exists(name) else "released"
 
 
 async def try_cancelled_release(context: TrialContext) -> str:
@@ -89,7 +89,7 @@ async def try_cancelled_release(context: TrialContext) -> str:
         await asyncio.wait([release_task])
     await asyncio.sleep(SETTLE_S)
     leaked = [name for name in names if await context.key_exists(name)]
-    return "at some of them left until its ttl" if leaked else "free, each time"
+    return "sometimes leaked" if leaked else "always released"
 
 
 async def try_cancelled_acquire(context: TrialContext) -> str:
@@ -122,7 +122,9 @@ async def try_lost_release_reply(context: TrialContext) -> str:
     lease = await handle.acquire()
     context.proxy.drop_replies(1, name.encode(), close=True)
     outcome, _ = await _capture_outcome(handle.release(lease))
-    return f"{'no error' if outcome in RETURNED_NORMALLY else outcome}; {await context.describe_final_state(name)}"
+    if outcome in RETURNED_NORMALLY:
+        outcome = "no error"
+    return f"{outcome}; {await context.describe_final_state(name)}"
 
 
 async def try_waiter_order(context: TrialContext) -> str:
@@ -141,7 +143,7 @@ async def try_waiter_order(context: TrialContext) -> str:
         await first.release(lease)
         await asyncio.wait_for(asyncio.gather(*waiters), CALL_TIMEOUT_S)
         in_order += acquire_order == sorted(acquire_order)
-    return "in order of arrival" if in_order == ROUNDS else "in any order"
+    return "FIFO" if in_order == ROUNDS else "arbitrary"
 
 
 async def try_long_hold(context: TrialContext) -> str:
@@ -151,16 +153,16 @@ async def try_long_hold(context: TrialContext) -> str:
     await asyncio.sleep(3 * SHORT_TTL_S)
     is_extended = await context.key_exists(name)
     await _capture_outcome(handle.release(lease))
-    return "extended" if is_extended else "over after the ttl"
+    return "extended" if is_extended else "expired"
 
 
 TRIALS: Final[dict[str, Callable[[TrialContext], Awaitable[str]]]] = {
-    "release cancelled, at each of its steps": try_cancelled_release,
-    "acquire cancelled when already granted": try_cancelled_acquire,
-    "reply to acquire lost": try_lost_acquire_reply,
-    "reply to release lost": try_lost_release_reply,
-    "five waiters": try_waiter_order,
-    "work of three ttls": try_long_hold,
+    "Release cancelled at each step": try_cancelled_release,
+    "Acquire cancelled after the grant": try_cancelled_acquire,
+    "Acquire reply lost": try_lost_acquire_reply,
+    "Release reply lost": try_lost_release_reply,
+    "Order of five waiters": try_waiter_order,
+    "Held for three TTLs": try_long_hold,
 }
 """The trials, keyed by column heading."""
 
@@ -179,7 +181,7 @@ async def _capture_outcome(call: Awaitable[Any]) -> tuple[str, Any]:
     try:
         result = await asyncio.wait_for(call, CALL_TIMEOUT_S)
     except TimeoutError:
-        return f"nothing for {CALL_TIMEOUT_S:.0f} s", None
+        return f"hangs for {CALL_TIMEOUT_S:.0f} s", None
     except Exception as error:
         return f"`{type(error).__name__}`", None
     return (NOT_ACQUIRED if result is False else ACQUIRED), result
@@ -221,8 +223,11 @@ SUBPROCESS_TIMEOUT_S: Final = 300.0
 def main(argv: list[str]) -> None:
     """Run the subcommand in `argv`."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.comparison", description=__doc__)
-    parser.add_argument("command", choices=("run", "trial", "page"))
-    parser.add_argument("client", nargs="?")
+    commands = parser.add_subparsers(dest="command", required=True)
+    commands.add_parser("run", help="run the trials for every library and save the results")
+    trial_parser = commands.add_parser("trial", help="print the results of one library as JSON")
+    trial_parser.add_argument("client", choices=ASYNC_CLIENTS)
+    commands.add_parser("page", help="regenerate the table from the saved results")
     options = parser.parse_args(argv)
     if options.command == "trial":
         json.dump(run_trials_on_new_server(options.client), sys.stdout)
@@ -250,8 +255,8 @@ def render_table(results: Mapping[str, Any]) -> str:
         )
         for client, outcomes in results["outcomes"].items()
     )
-    caption = f"Tried on {environment_info['date'][:10]}, {environment_info['python']}, {environment_info['server']}."
-    return f"{format_table(('', *TRIALS), rows)}\n\n{caption}"
+    caption = "Tested on {date:.10} with {python} and {server}.".format_map(environment_info)
+    return f"{format_table(('Library', *TRIALS), rows)}\n\n{caption}"
 
 
 def _get_client_version(client: str, environment_info: Mapping[str, Any]) -> str:

@@ -75,118 +75,118 @@ def _make_fault_scenario(
 ) -> Scenario:
     """Create a scenario that measures one task before and after one of five servers fails."""
     return Scenario(
-        f"fault-{fault}", f"1 task, a quorum of 5: {title}", "node_failure", 1, clients,
+        f"fault-{fault}", f"1 task, quorum of 5: {title}", "node_failure", 1, clients,
         window_s=4.0, quick_window_s=2.0, quorum_size=5, fault=fault, **options,
     )  # fmt: skip
 
 
 SCENARIOS: Final = (
     Scenario(
-        "cycle-1", "1 task, nobody else", "uncontended", 1, (*_UNCONTENDED_CLIENTS, "baseline-redis-py", "drop-in"),
+        "cycle-1", "1 task, uncontended", "uncontended", 1, (*_UNCONTENDED_CLIENTS, "baseline-redis-py", "drop-in"),
         quick_clients=(*_UNCONTENDED_CLIENTS, "baseline-redis-py"),
     ),
-    Scenario("cycle-10", "10 tasks, own names", "uncontended", 10, (*_BASE_CLIENTS, "fifo"), max_rounds=3),
+    Scenario("cycle-10", "10 tasks, one lock each", "uncontended", 10, (*_BASE_CLIENTS, "fifo"), max_rounds=3),
     Scenario(
-        "cycle-100", "100 tasks, own names", "uncontended", 100,
+        "cycle-100", "100 tasks, one lock each", "uncontended", 100,
         (*_BASE_CLIENTS, *_UVLOOP_CLIENTS, "aiodlock-with", "raw", "baseline", "fifo", "node-redlock"),
         quick_clients=(*_BASE_CLIENTS, "raw", "baseline", "fifo", "node-redlock"),
     ),
     Scenario(
-        "cycle-1000", "1000 tasks, own names", "uncontended", 1000,
+        "cycle-1000", "1000 tasks, one lock each", "uncontended", 1000,
         (*_BASE_CLIENTS, "aiodlock-with", "aiodlock-uvloop", "redis-py-pool", "baseline", "fifo"),
         # A long window, because the 1000 cycles in progress at its end are not counted.
         window_s=1.5, quick_clients=("aiodlock", "redis-py-pool", "baseline-scripts"), quick_window_s=1.5,
     ),
-    Scenario("readers-1", "1 task, locks that several may hold", "uncontended", 1, _SHARED_LOCK_CLIENTS, max_rounds=3),
+    Scenario("readers-1", "1 task, shared locks", "uncontended", 1, _SHARED_LOCK_CLIENTS, max_rounds=3),
     Scenario(
-        "readers-100", "100 tasks, locks that several may hold", "uncontended", 100,
+        "readers-100", "100 tasks, shared locks", "uncontended", 100,
         (*_SHARED_LOCK_CLIENTS, "readers-together"), max_rounds=3,
     ),
-    Scenario("handoff-2", "2 tasks, one name", "contended", 2, _HANDOFF_CLIENTS, quick_clients=_HANDOFF_CLIENTS),
+    Scenario("handoff-2", "2 tasks, one lock", "contended", 2, _HANDOFF_CLIENTS, quick_clients=_HANDOFF_CLIENTS),
     Scenario(
-        "handoff-10", "10 tasks, one name", "contended", 10, _HANDOFF_CLIENTS, quick_clients=_BASE_CLIENTS, max_rounds=3,
+        "handoff-10", "10 tasks, one lock", "contended", 10, _HANDOFF_CLIENTS, quick_clients=_BASE_CLIENTS, max_rounds=3,
     ),
     Scenario(
-        "handoff-100", "100 tasks, one name", "contended", 100,
+        "handoff-100", "100 tasks, one lock", "contended", 100,
         (*_CONTENDED_CLIENTS, "redis-py-pool", "aiodlock-uvloop"), window_s=2.0,
         quick_clients=(*_HANDOFF_CLIENTS, "python-redis-lock"), quick_window_s=1.0,
     ),
     Scenario(
-        "handoff-1000", "1000 tasks, one name", "contended", 1000,
+        "handoff-1000", "1000 tasks, one lock", "contended", 1000,
         ("aiodlock", "redis-py-pool", "baseline-scripts", "fifo"), window_s=2.0, max_rounds=3,
     ),
     Scenario(
-        "processes", "4 processes with 5 tasks each, one name", "contended", 5,
+        "processes", "4 processes with 5 tasks each, one lock", "contended", 5,
         (*_CONTENDED_CLIENTS, "aiodlock-uvloop"), window_s=1.5, processes=4,
         quick_clients=_HANDOFF_CLIENTS, quick_window_s=1.0,
     ),
     Scenario(
-        "idle-10", "10 waiters, nothing happens", "idle_waiters", 10, ("aiodlock", "redis-py", "fifo"),
+        "idle-10", "10 idle waiters", "idle_waiters", 10, ("aiodlock", "redis-py", "fifo"),
         window_s=6.0, max_rounds=3,
     ),
     Scenario(
-        "idle-100", "100 waiters, nothing happens", "idle_waiters", 100,
+        "idle-100", "100 idle waiters", "idle_waiters", 100,
         ("aiodlock", "redis-py-pool", "fifo"), window_s=6.0,
         quick_clients=("aiodlock", "redis-py-pool"), quick_window_s=4.0,
     ),
     Scenario(
-        "idle-1000", "1000 waiters, nothing happens", "idle_waiters", 1000,
+        "idle-1000", "1000 idle waiters", "idle_waiters", 1000,
         ("aiodlock", "redis-py-pool"), window_s=6.0,
         quick_clients=("aiodlock",), quick_window_s=4.0,
     ),
     Scenario(
-        "leases-100", "100 leases held, ttl 3 s", "held_leases", 100,
+        "leases-100", "100 held leases, TTL 3 s", "held_leases", 100,
         ("aiodlock", "baseline-scripts", "fifo"), window_s=4.0, ttl_s=3.0, max_rounds=3,
     ),
     Scenario(
-        "leases-1000", "1000 leases held, ttl 3 s", "held_leases", 1000,
+        "leases-1000", "1000 held leases, TTL 3 s", "held_leases", 1000,
         ("aiodlock", "baseline-scripts", "fifo"), window_s=4.0, ttl_s=3.0, max_rounds=3,
     ),
     Scenario(
-        "leases-10000", "10,000 leases held, ttl 3 s", "held_leases", 10_000,
+        "leases-10000", "10,000 held leases, TTL 3 s", "held_leases", 10_000,
         ("aiodlock", "baseline-scripts"),
         window_s=4.0, ttl_s=3.0, quick_clients=("aiodlock", "baseline-scripts"), quick_window_s=4.0,
     ),
     Scenario(
-        "client-memory", "2000 leases held, allocations traced", "client_memory", 2000,
+        "client-memory", "client memory for 2000 held leases", "client_memory", 2000,
         ("aiodlock", "baseline-scripts", "fifo"), ttl_s=3.0, quick_clients=_AIODLOCK_ONLY, max_rounds=2,
     ),
     Scenario(
-        "lock-memory", "1000 more names held, the server's memory", "lock_memory", 1000,
+        "lock-memory", "server memory for 1000 held locks", "lock_memory", 1000,
         _HANDOFF_CLIENTS, ttl_s=60.0, quick_clients=_AIODLOCK_ONLY, max_rounds=2,
     ),
     Scenario(
-        "queue-memory", "1000 more waiters on one name, the server's memory", "queue_memory", 1000,
+        "queue-memory", "server memory for 1000 waiters on one lock", "queue_memory", 1000,
         ("aiodlock", "redis-py-pool", "fifo"), quick_clients=_AIODLOCK_ONLY, max_rounds=2,
     ),
     Scenario(
-        "cluster", "2 processes with 5 tasks each, one name, a cluster of 3 nodes", "contended", 5,
+        "cluster", "2 processes with 5 tasks each, one lock, 3-node cluster", "contended", 5,
         ("aiodlock", "redis-py"), window_s=2.0, processes=2, cluster_nodes=3,
         max_rounds=2,
     ),
     Scenario(
-        "quorum-3", "1 task, nobody else, a quorum of 3", "uncontended", 1,
+        "quorum-3", "1 task, uncontended, quorum of 3", "uncontended", 1,
         (*_ALL_QUORUM_CLIENTS, "baseline-quorum-redis-py"), window_s=1.0, quorum_size=3,
     ),
     Scenario(
-        "quorum-5", "1 task, nobody else, a quorum of 5", "uncontended", 1,
+        "quorum-5", "1 task, uncontended, quorum of 5", "uncontended", 1,
         (*_ALL_QUORUM_CLIENTS, "baseline-quorum-redis-py"), window_s=1.0, quorum_size=5,
         quick_clients=(*AIODLOCK_QUORUM_CLIENTS, "baseline-quorum", "baseline-quorum-scripts", QUORUM_PEERS[0]),
     ),
     Scenario(
-        "quorum-tasks", "100 tasks, own names, a quorum of 5", "uncontended", 100, _ALL_QUORUM_CLIENTS,
+        "quorum-tasks", "100 tasks, one lock each, quorum of 5", "uncontended", 100, _ALL_QUORUM_CLIENTS,
         window_s=1.0, quorum_size=5, quick_clients=AIODLOCK_QUORUM_CLIENTS,
     ),
     Scenario(
-        "quorum-contended", "10 tasks, one name, a quorum of 5", "contended", 10,
+        "quorum-contended", "10 tasks, one lock, quorum of 5", "contended", 10,
         (*AIODLOCK_QUORUM_CLIENTS, *QUORUM_PEERS, "node-redlock"), window_s=2.0, quorum_size=5, max_rounds=3,
     ),
-    _make_fault_scenario("stopped", "one stops (SIGSTOP)", _ALL_QUORUM_CLIENTS, quick_clients=AIODLOCK_QUORUM_CLIENTS),
-    _make_fault_scenario("refusing", "one refuses connections", AIODLOCK_QUORUM_CLIENTS, max_rounds=3),
-    _make_fault_scenario("read-only", "one is read-only", AIODLOCK_QUORUM_CLIENTS, max_rounds=3),
-    _make_fault_scenario("full", "one is full", AIODLOCK_QUORUM_CLIENTS, max_rounds=3),
-    _make_fault_scenario("password", "one wants a password", AIODLOCK_QUORUM_CLIENTS, max_rounds=3),
-    _make_fault_scenario("slow", "one answers 20 ms late", AIODLOCK_QUORUM_CLIENTS, max_rounds=3),
+    _make_fault_scenario("stopped", "one server is paused (SIGSTOP)", _ALL_QUORUM_CLIENTS, quick_clients=AIODLOCK_QUORUM_CLIENTS),
+    _make_fault_scenario("refusing", "one server refuses connections", AIODLOCK_QUORUM_CLIENTS, max_rounds=3),
+    _make_fault_scenario("read-only", "one server is read-only", AIODLOCK_QUORUM_CLIENTS, max_rounds=3),
+    _make_fault_scenario("full", "one server is out of memory", AIODLOCK_QUORUM_CLIENTS, max_rounds=3),
+    _make_fault_scenario("password", "one server requires a password", AIODLOCK_QUORUM_CLIENTS, max_rounds=3),
+    _make_fault_scenario("slow", "one server has 20 ms of latency", AIODLOCK_QUORUM_CLIENTS, max_rounds=3),
 )  # fmt: skip
 
 
@@ -199,9 +199,8 @@ def select_scenarios(patterns: Iterable[str]) -> tuple[Scenario, ...]:
     wanted = tuple(patterns)
     for pattern in wanted:
         if not any(_matches_pattern(scenario, pattern) for scenario in SCENARIOS):
-            raise ValueError(
-                f"no row {pattern!r}; there are {', '.join(scenario.name for scenario in SCENARIOS)}"
-            )
+            names = ", ".join(scenario.name for scenario in SCENARIOS)
+            raise ValueError(f"Unknown scenario {pattern!r}; choose from {names}")
     return tuple(
         scenario
         for scenario in SCENARIOS

@@ -34,7 +34,7 @@ async def run_workload(config: WorkerConfig) -> None:
         async with asyncio.timeout(CLOSE_TIMEOUT_S):
             await adapter.aclose()
     except Exception as error:  # The result is already sent, and closing is not measured.
-        print(f"closing: {error!r}", file=sys.stderr)  # noqa: T201
+        print(f"Failed to close the client: {error!r}", file=sys.stderr)  # noqa: T201
 
 
 def raise_open_file_limit() -> None:

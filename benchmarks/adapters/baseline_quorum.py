@@ -92,7 +92,7 @@ class QuorumBaseline(BaseAdapter):
 
     async def _require_majority(self, command: bytes, is_success: ReplyPredicate) -> None:
         if not await self._quorum.request(command, is_success):
-            raise RuntimeError(f"a majority said no to {command!r}")
+            raise RuntimeError(f"No majority accepted {command!r}")
 
     async def aclose(self) -> None:
         self._quorum.close()

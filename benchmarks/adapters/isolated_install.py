@@ -49,7 +49,7 @@ class IsolatedInstall:
             return None
         if self._failure_path.exists():
             return self._failure_path.read_text()
-        return "was not installed"
+        return "not installed"
 
     def get_version(self) -> str | None:
         if not self._is_installed:
@@ -65,13 +65,13 @@ class IsolatedInstall:
 
     @property
     def _failure_path(self) -> Path:
-        return self.path / "why-not.txt"
+        return self.path / "install-error.txt"
 
     def _install(self) -> str:
         """Run the installer and return a one-line error, or an empty string on success."""
         command = self._build_npm_command() if self.is_node else self._build_pip_command()
         if command is None:
-            return "node or npm is not on this machine"
+            return "node or npm was not found"
         try:
             process = subprocess.run(
                 command, capture_output=True, text=True, timeout=INSTALL_TIMEOUT_S, check=False
@@ -101,21 +101,21 @@ REDIS_LOCK_PY: Final = IsolatedInstall(
     "redis-lock-py",
     ("redis-lock-py>=1.3,<2",),
     "redis_lock/asyncio/__init__.py",
-    "its module has the name of python-redis-lock's",
+    "uses the same module name as python-redis-lock",
 )
 AIOREDLOCK: Final = IsolatedInstall(
     "aioredlock",
     ("aioredlock>=0.7.3,<0.8", "aioredis>=1.3.1,<2", "async-timeout>=4,<6", "attrs>=23"),
     "aioredlock/__init__.py",
-    "it needs aioredis 1, of before redis-py had asyncio",
+    "requires the legacy aioredis 1 client",
 )
 REDLOCK_NG: Final = IsolatedInstall(
     "redlock-ng",
     ("redlock-ng>=2.0.4,<3",),
     "redlock/client.py",
-    "it asks for redis-py below 6, although it works with the version here",
+    "pins redis-py below 6, although it works with newer versions",
 )
 REDLOCK: Final = IsolatedInstall(
-    "node", ("redlock@^4.2", "ioredis@^5"), "node_modules/redlock/package.json", "it is for node"
+    "node", ("redlock@^4.2", "ioredis@^5"), "node_modules/redlock/package.json", "runs on Node.js"
 )
 ISOLATED_INSTALLS: Final = (REDIS_LOCK_PY, AIOREDLOCK, REDLOCK_NG, REDLOCK)

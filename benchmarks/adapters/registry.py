@@ -66,8 +66,8 @@ class AdapterSpec:
 
 
 UVLOOP_REQUIREMENT: Final = ("uvloop", "uvloop")
-NO_WATCHDOG_REASON: Final = "does not extend by itself"
-NO_QUEUE_REASON: Final = "nobody waits here: it is no lock"
+NO_WATCHDOG_REASON: Final = "does not extend leases automatically"
+NO_QUEUE_REASON: Final = "does not support waiting"
 _NO_WATCHDOG: Final = {"held_leases": NO_WATCHDOG_REASON, "client_memory": NO_WATCHDOG_REASON}
 _NO_QUEUE: Final = {
     "contended": NO_QUEUE_REASON,
@@ -92,13 +92,13 @@ _REDIS_PY: Final = AdapterSpec(
     profile=_SET_PROFILE,
 )
 _BASELINE: Final = AdapterSpec(
-    "floor, trivial scripts",
+    "baseline, minimal commands",
     "baseline",
     "MinimalBaseline",
     unsupported=_NO_QUEUE,
     profile=_SET_PROFILE,
 )
-_SCRIPT_BASELINE: Final = AdapterSpec("floor, aiodlock's scripts", "baseline", "ScriptBaseline")
+_SCRIPT_BASELINE: Final = AdapterSpec("baseline, aiodlock's scripts", "baseline", "ScriptBaseline")
 
 CLIENTS: Final[dict[str, AdapterSpec]] = {
     "aiodlock": _AIODLOCK,
@@ -108,7 +108,7 @@ CLIENTS: Final[dict[str, AdapterSpec]] = {
         "aiodlock, reader", "aiodlock", "SharedLockAdapter", {"lock_type": "reader"}
     ),
     "readers-together": AdapterSpec(
-        "aiodlock, readers of one name",
+        "aiodlock, readers sharing one lock",
         "aiodlock",
         "SharedLockAdapter",
         {"lock_type": "reader", "name": "all"},
@@ -132,14 +132,14 @@ CLIENTS: Final[dict[str, AdapterSpec]] = {
     "redis-py-pool": replace(_REDIS_PY, label="redis-py Lock, larger pool", options=_LARGE_POOL),
     "redis-py-uvloop": _with_uvloop(_REDIS_PY),
     "drop-in": AdapterSpec(
-        "aiodlock.redispy, for redis-py's Lock",
+        "aiodlock.redispy drop-in Lock",
         "redis_py",
         "RedisPyLockAdapter",
         {"drop_in": True},
         unsupported=_NO_WATCHDOG,
     ),
     "raw": AdapterSpec(
-        "redis-py, two commands",
+        "redis-py, plain commands",
         "redis_py",
         "RawCommandsAdapter",
         _LARGE_POOL,
@@ -202,62 +202,62 @@ CLIENTS: Final[dict[str, AdapterSpec]] = {
         profile=_SET_PROFILE,
     ),
     "node-redlock": AdapterSpec(
-        "node redlock with ioredis",
+        "Node.js redlock with ioredis",
         "redlock.mjs",
         isolation=isolated_install.REDLOCK,
         unsupported={
             **_NO_WATCHDOG,
-            "lock_memory": "the worker for node has no such work",
-            "queue_memory": "the worker for node has no such work",
+            "lock_memory": "not implemented in the Node.js worker",
+            "queue_memory": "not implemented in the Node.js worker",
         },
     ),
     "baseline": _BASELINE,
     "baseline-uvloop": _with_uvloop(_BASELINE),
     "baseline-scripts": _SCRIPT_BASELINE,
     "baseline-redis-py": AdapterSpec(
-        "floor, aiodlock's scripts over redis-py's connection",
+        "baseline, aiodlock's scripts over redis-py's connection",
         "baseline",
         "RedisPyScriptBaseline",
         unsupported=_NO_QUEUE,
     ),
     "baseline-scripts-uvloop": _with_uvloop(_SCRIPT_BASELINE),
     "baseline-quorum": AdapterSpec(
-        "floor of a quorum, trivial scripts",
+        "quorum baseline, minimal commands",
         "baseline_quorum",
         "MinimalQuorumBaseline",
         unsupported=_NO_QUEUE,
         profile=_SET_PROFILE,
     ),
     "baseline-quorum-scripts": AdapterSpec(
-        "floor of a quorum, aiodlock's scripts",
+        "quorum baseline, aiodlock's scripts",
         "baseline_quorum",
         "ScriptQuorumBaseline",
         unsupported=_NO_QUEUE,
     ),
     "baseline-quorum-redis-py": AdapterSpec(
-        "floor of a quorum, aiodlock's scripts over redis-py's connections",
+        "quorum baseline, aiodlock's scripts over redis-py's connections",
         "baseline_quorum",
         "ScriptQuorumBaseline",
         {"use_redis_py": True},
         unsupported=_NO_QUEUE,
     ),
     "baseline-quorum-all": AdapterSpec(
-        "floor of a quorum, waiting for every server",
+        "quorum baseline, waiting for every server",
         "baseline_quorum",
         "MinimalQuorumBaseline",
         {"wait_for_all": True},
         unsupported=_NO_QUEUE,
         profile=_SET_PROFILE,
     ),
-    "none": AdapterSpec("no lock at all, which the checker must find", "no_lock", "NoLockAdapter"),
+    "none": AdapterSpec("no lock (control)", "no_lock", "NoLockAdapter"),
 }
 
 EXCLUDED_PEERS: Final = {
-    "aioredlock-py": "is for one server only, and its aioredis 2 cannot be imported on Python 3.11",
-    "configurable-redlock": "is pottery's AIORedlock with other arguments",
-    "pyredlock": "asks one server after the other, so it is slower than all that are measured",
-    "redlock": "blocks, and asks one server after the other: slower than all that are measured",
-    "redlock-plus": "blocks, and makes new threads for each question: slower still",
-    "redlock-py": "blocks, and asks one server after the other: slower than all that are measured",
+    "aioredlock-py": "supports only one server, and aioredis 2 fails to import on Python 3.11",
+    "configurable-redlock": "is pottery's AIORedlock with different arguments",
+    "pyredlock": "contacts servers sequentially and is slower than every measured library",
+    "redlock": "blocks, contacts servers sequentially and is slower than every measured library",
+    "redlock-plus": "blocks, starts new threads for each request and is slower still",
+    "redlock-py": "blocks, contacts servers sequentially and is slower than every measured library",
 }
 """Quorum libraries that were evaluated but are not benchmarked, each with a reason."""

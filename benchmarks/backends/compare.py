@@ -51,8 +51,8 @@ def make_aiodlock_factory(url: str) -> ClientFactory:
 def compare_clients(factories: Mapping[str, ClientFactory], *, waiters: int = 100) -> None:
     """Measure the clients and print a table, with ratios relative to the first client."""
     parser = argparse.ArgumentParser()
-    parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--waiters", type=int, default=waiters)
+    parser.add_argument("--rounds", type=int, default=7, help="number of rounds")
+    parser.add_argument("--waiters", type=int, default=waiters, help="length of the queue")
     args = parser.parse_args()
     times_ms = asyncio.run(_measure_all(factories, args.rounds, args.waiters))
     first = next(iter(factories))
@@ -67,8 +67,8 @@ def compare_clients(factories: Mapping[str, ClientFactory], *, waiters: int = 10
         for client, by_round in by_client.items()
     ]
     sys.stdout.write(
-        f"{format_table(('work', 'lock', 'ms', f'times {first}'), rows)}\n\n"
-        f"Median (least to most) of {args.rounds} rounds; "
+        f"{format_table(('Workload', 'Lock', 'ms', f'Relative to {first}'), rows)}\n\n"
+        f"Median (min to max) of {args.rounds} rounds; "
         f"load {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores.\n"
     )
 
@@ -78,9 +78,9 @@ async def _measure_all(
 ) -> dict[str, dict[str, dict[int, float]]]:
     """Return the times in milliseconds by workload, client and round."""
     workloads: dict[str, Callable[[LockFactory, LockFactory], Awaitable[float]]] = {
-        "a cycle": _measure_cycle,
-        "a hand-off": _measure_handoff,
-        f"{waiters} waiters, until the last holds": partial(_measure_queue, waiters=waiters),
+        "acquire and release": _measure_cycle,
+        "hand-off": _measure_handoff,
+        f"drain a queue of {waiters} waiters": partial(_measure_queue, waiters=waiters),
     }
     times_ms: dict[str, dict[str, dict[int, float]]] = defaultdict(lambda: defaultdict(dict))
     for round_number in range(-1, rounds):  # Round -1 only warms up the server.
@@ -133,7 +133,7 @@ async def _measure_queue(
         for index in range(waiters):
             tasks.create_task(wait(first_client if index % 2 else second_client))
             await asyncio.sleep(_ENQUEUE_DELAY_S)
-        assert not acquired_at, "two held the lock at once"
+        assert not acquired_at, "A waiter acquired the lock while it was held"
         released_at = time.perf_counter()
     return acquired_at[-1] - released_at
 

@@ -46,6 +46,6 @@ if __name__ == "__main__":
         compare_clients(
             {
                 "aiodlock": make_aiodlock_factory(server.url),
-                "etcd's own": partial(connect_etcd_lock_service, server.url),
+                "etcd lock service": partial(connect_etcd_lock_service, server.url),
             }
         )

@@ -12,7 +12,7 @@ from redis.asyncio import Redis
 from aiodlock.testing import LockServer
 
 SLOW_DELAY_S: Final = 0.02
-PASSWORD: Final = "nobody has been told"
+PASSWORD: Final = "unknown-to-clients"
 
 
 class ServerFault:

@@ -104,7 +104,7 @@ ProgressCallback = Callable[[str], None]
 SkipReasons = dict[str, dict[str, str]]
 QUICK_TIME_LIMIT_S: Final = 165.0
 """No run starts after this time, so `--quick` ends within four minutes even if a run hangs."""
-TIME_LIMIT_MESSAGE: Final = f"left out, since --quick begins nothing after {QUICK_TIME_LIMIT_S:g} s"
+TIME_LIMIT_MESSAGE: Final = f"skipped: --quick reached its {QUICK_TIME_LIMIT_S:g} s time limit"
 
 
 @dataclass(frozen=True)
@@ -152,7 +152,7 @@ class BenchmarkPlan:
 def install_isolated_peers(progress: ProgressCallback) -> None:
     """Install any missing libraries that cannot share the main environment."""
     for install in isolated_install.ISOLATED_INSTALLS:
-        progress(f"looking for {install.name}")
+        progress(f"Checking the installation of {install.name}")
         install.ensure_installed()
 
 

@@ -82,13 +82,13 @@ class ParentChannel:
 
     def send_result(self, result: dict[str, Any]) -> None:
         """Send the result, which is the worker's final message."""
-        print(json.dumps(result), flush=True)  # noqa: T201 - this is what stdout is for
+        print(json.dumps(result), flush=True)  # noqa: T201
 
     async def _exchange(self, message: str, expected: str) -> None:
         print(message, flush=True)  # noqa: T201
         reply = await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
         if reply.strip() != expected:
-            raise SystemExit(f"said {message!r}, heard {reply!r} instead of {expected!r}")
+            raise SystemExit(f"Expected {expected!r} after {message!r}, got {reply!r}")
 
 
 MAX_LINE_BYTES = 1 << 28
@@ -136,13 +136,13 @@ class WorkerProcess:
         Raises:
             WorkerError: The worker sent a different message, exited or timed out.
         """
-        line = await self._read_line(f"saying {message!r}", timeout)
+        line = await self._read_line(repr(message), timeout)
         if line != message:
-            raise WorkerError(f"said {line[:200]!r} instead of {message!r}")
+            raise WorkerError(f"expected {message!r}, got {line[:200]!r}")
 
     async def read_result(self, timeout: float) -> dict[str, Any]:
         """Wait up to `timeout` seconds for the worker's result."""
-        text = await self._read_line("its result", timeout)
+        text = await self._read_line("the result", timeout)
         result: dict[str, Any] = json.loads(text)
         return result
 
@@ -152,10 +152,10 @@ class WorkerProcess:
             async with asyncio.timeout(timeout):
                 line = await self._process.stdout.readline()
         except TimeoutError:
-            raise WorkerError(f"hung for {timeout:g} s before {description}") from None
+            raise WorkerError(f"timed out after {timeout:g} s waiting for {description}") from None
         if not line:
             await self._process.wait()
-            raise WorkerError(f"ended before {description}: {self._read_last_error()}")
+            raise WorkerError(f"exited before sending {description}: {self._read_last_error()}")
         return line.decode().rstrip("\n")
 
     def _read_last_error(self) -> str:

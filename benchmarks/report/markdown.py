@@ -24,13 +24,13 @@ def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 OVERVIEW_COLUMNS: Final = (
-    ("cycle-1", "client_cpu_us", "your CPU for one lock and release, µs"),
-    ("cycle-1", "server_cpu_us", "the server's CPU for it, µs"),
-    ("cycle-100", "cycles_per_s", "locks/s, 100 tasks, 100 names"),
-    ("handoff-100", "handoff_median_ms", "from one holder to the next, ms"),
-    ("handoff-100", "longest_wait_ms", "longest wait of 100, ms"),
-    ("handoff-100", "connections", "connections for 100 waiters"),
-    ("idle-100", "sent_per_s", "requests/s of a waiter"),
+    ("cycle-1", "client_cpu_us", "Client CPU per cycle (µs)"),
+    ("cycle-1", "server_cpu_us", "Server CPU per cycle (µs)"),
+    ("cycle-100", "cycles_per_s", "Cycles/s, 100 tasks on 100 locks"),
+    ("handoff-100", "handoff_median_ms", "Hand-off latency (ms)"),
+    ("handoff-100", "longest_wait_ms", "Longest wait, 100 tasks (ms)"),
+    ("handoff-100", "connections", "Connections, 100 waiters"),
+    ("idle-100", "sent_per_s", "Requests/s per waiter"),
 )
 """The scenario, metric and heading of each column of the overview table."""
 LIBRARIES: Final = (
@@ -43,7 +43,7 @@ LARGE_POOL_VARIANTS: Final = {"redis-py": "redis-py-pool"}
 
 def render_overview(results: BenchmarkResults) -> str:
     """Render a table of median values with one row per library."""
-    header = ("", *(heading for _, _, heading in OVERVIEW_COLUMNS))
+    header = ("Library", *(heading for _, _, heading in OVERVIEW_COLUMNS))
     return format_table(header, _format_overview_rows(results))
 
 
@@ -88,32 +88,32 @@ def _format_overview_rows(results: BenchmarkResults) -> Iterator[Sequence[str]]:
 
 COLUMNS: Final[dict[str, str]] = {
     "cycles_per_s": "cycles/s",
-    "healthy_ms": "ms/cycle before",
+    "healthy_ms": "ms/cycle, healthy",
     "cycle_ms": "ms/cycle",
-    "cycle_ratio": "ms/cycle, in trouble / before",
+    "cycle_ratio": "ms/cycle, faulty / healthy",
     "longest_ms": "longest cycle ms",
     "client_cpu_us": "client CPU µs/cycle",
-    "cpu_ratio": "client CPU, in trouble / before",
+    "cpu_ratio": "client CPU, faulty / healthy",
     "server_cpu_us": "server CPU µs/cycle",
     "handoff_median_ms": "hand-off ms, median",
     "handoff_p99_ms": "hand-off ms, p99",
     "longest_wait_ms": "longest wait ms",
-    "jain": "Jain",
+    "jain": "fairness (Jain)",
     "sent": "commands/cycle",
     "evalsha": "EVALSHA/cycle",
-    "calls": "calls/cycle, those in scripts too",
+    "calls": "calls/cycle, including scripts",
     "client_cpu_s_per_s": "client CPU s/s",
     "server_cpu_s_per_s": "server CPU s/s",
-    "sent_per_s": "commands/s each",
-    "lag_p99_ms": "loop late ms, p99",
-    "lag_max_ms": "loop late ms, most",
+    "sent_per_s": "commands/s per waiter or lease",
+    "lag_p99_ms": "loop lag ms, p99",
+    "lag_max_ms": "loop lag ms, max",
     "resident_kb": "resident kB/lease",
     "traced_kb": "traced kB/lease",
-    "keys_bytes": "bytes of keys each",
-    "server_bytes": "server's memory each, buffers too, bytes",
+    "keys_bytes": "key bytes per item",
+    "server_bytes": "server bytes per item, including buffers",
     "published_to_nodes": "messages between nodes/cycle",
     "connections": "connections",
-    "lost": "lost",
+    "lost": "lost leases",
     "overlaps": "overlaps",
     "errors": "errors",
 }
@@ -130,10 +130,10 @@ END_MARKER: Final = "<!-- end of report -->"
 THRESHOLD_LABELS: Final = {
     **COLUMNS,
     "client_cpu_us": "client CPU per cycle",
-    "cycle_ms": "time of a cycle",
-    "cycle_ratio": "time of a cycle, in trouble / before",
-    "handoff_median_ms": "hand-off",
-    "sent_per_s": "commands/s and waiter",
+    "cycle_ms": "cycle time",
+    "cycle_ratio": "cycle time, faulty / healthy",
+    "handoff_median_ms": "hand-off latency",
+    "sent_per_s": "commands/s per waiter",
 }
 
 
@@ -152,7 +152,7 @@ def render_docs_section(results: BenchmarkResults) -> str:
         for scenario in results.iter_scenarios()
     )
     details = _render_details(
-        "Every figure, the machine and the versions", [_render_environment(results), *sections]
+        "Full results and test environment", [_render_environment(results), *sections]
     )
     return f"{render_overview(results)}\n\n{details}"
 
@@ -193,17 +193,17 @@ def _render_environment(results: BenchmarkResults) -> str:
             f"* {machine['cpu']}, {machine['cores']} cores, {machine['kernel']}; {environment_info['python']}",
             f"* {packages}"
             + (f", node {environment_info['node']}" if environment_info["node"] else ""),
-            f"* server: {environment_info['server']}",
+            f"* Server: {environment_info['server']}",
             *_render_excluded_peers(environment_info.get("excluded", {})),
             f"* {rounds} {'round' if rounds == 1 else 'rounds'}, {environment_info['date']}",
-            f"* commit {environment_info['commit']}",
+            f"* Commit: {environment_info['commit']}",
         ]
     )
 
 
 def _render_excluded_peers(reasons: Mapping[str, str]) -> Iterator[str]:
     if reasons:
-        yield "* tried, and left out: " + "; ".join(
+        yield "* Evaluated but excluded: " + "; ".join(
             f"{name} {reason}" for name, reason in reasons.items()
         )
 
@@ -212,8 +212,8 @@ def render_thresholds(results: BenchmarkResults) -> Iterator[str]:
     """Yield the heading and table of limits and targets, if any apply."""
     evaluations = evaluate_thresholds(results, THRESHOLDS)
     if evaluations:
-        yield "### Gates"
-        header = ("row", "aiodlock's", "median", "spread", "gate", "", "aim", "")
+        yield "### Thresholds"
+        header = ("Scenario", "Metric", "Median", "Range", "Limit", "Status", "Target", "Status")
         yield format_table(
             header, (_format_threshold_cells(evaluation) for evaluation in evaluations)
         )
@@ -231,7 +231,7 @@ def _format_threshold_cells(evaluation: ThresholdResult) -> Sequence[str]:
         subject = f"{subject}, {CLIENTS[threshold.client].label.removeprefix('aiodlock, ')}"
     if threshold.reference_clients:
         suffix = f" in {threshold.reference_scenario}" if threshold.reference_scenario else ""
-        subject = f"{subject} / that of {_format_reference(threshold.reference_clients)}{suffix}"
+        subject = f"{subject}, relative to {_format_reference(threshold.reference_clients)}{suffix}"
     median = format_number(summary.median) if summary else "-"
     return (
         threshold.scenario, subject, median, _format_range(summary), bounds[0], evaluation.limit_status,
@@ -256,7 +256,7 @@ def _render_scenario(results: BenchmarkResults, scenario: str) -> Iterator[str]:
         if any(metric in _get_metric_names(results, scenario, client) for client in measured)
     ]
     if measured:
-        header = ("", *(COLUMNS[column] for column in columns))
+        header = ("Client", *(COLUMNS[column] for column in columns))
         yield format_table(
             header, (_format_client_cells(results, scenario, name, columns) for name in measured)
         )
@@ -283,7 +283,7 @@ def _render_cluster_table(
 ) -> Iterator[str]:
     """Yield a table of the cost per cycle on each cluster node, if the scenario has a cluster."""
     if any("node0_evalsha" in _get_metric_names(results, scenario, client) for client in clients):
-        header = ("each cycle", "node", *NODE_COLUMNS.values())
+        header = ("Client (per cycle)", "Node", *NODE_COLUMNS.values())
         yield format_table(header, _format_node_cells(results, scenario, clients))
 
 
@@ -294,7 +294,7 @@ def _format_node_cells(
         for node in range(CLUSTER_NODES):
             names = [f"node{node}_{metric}" for metric in NODE_COLUMNS]
             summaries = (results.summarize(scenario, client, name) for name in names)
-            role = "the name's" if node == 0 else "another"
+            role = "owns the lock" if node == 0 else "other"
             yield (CLIENTS[client].label, role, *map(_format_median_and_range, summaries))
 
 
@@ -312,7 +312,7 @@ def _describe_failures(results: BenchmarkResults, scenario: str) -> Iterator[str
 
 def _describe_skipped(results: BenchmarkResults, scenario: str) -> Iterator[str]:
     for client, reason in results.skipped.get(scenario, {}).items():
-        yield f"{CLIENTS[client].label}: not measured, {reason}"
+        yield f"{CLIENTS[client].label}: not measured ({reason})"
 
 
 def _format_median_and_range(summary: MetricSummary | None) -> str:

@@ -12,17 +12,17 @@ from .markdown import get_library_label, get_measured_libraries, get_summary
 FILE_NAME: Final = "longest-wait.svg"
 SCENARIO: Final = "handoff-100"
 METRIC: Final = "longest_wait_ms"
-TITLE: Final = "100 tasks want one lock: the longest wait"
+TITLE: Final = "Longest wait with 100 tasks competing for one lock"
 WIDTH, BAR_X, MAX_BAR_WIDTH, ROW_HEIGHT = 600, 184, 334, 36
 STYLE: Final = """
-    svg { --paper: #ffffff; --text: #1f2430; --ours: #15803d; --others: #98a1b3; }
+    svg { --paper: #ffffff; --text: #1f2430; --aiodlock: #15803d; --others: #98a1b3; }
     @media (prefers-color-scheme: dark) {
-      svg { --paper: #1b1f2a; --text: #eef1f7; --ours: #6fd08c; --others: #6b7488; }
+      svg { --paper: #1b1f2a; --text: #eef1f7; --aiodlock: #6fd08c; --others: #6b7488; }
     }
     text { font: 15px system-ui, -apple-system, "Segoe UI", "DejaVu Sans", sans-serif; fill: var(--text); }
     .head { font-weight: 600; font-size: 17px; }
     @media (max-width: 480px) { text { font-size: 17px; } }
-    .ours { fill: var(--ours); }
+    .aiodlock { fill: var(--aiodlock); }
     .others { fill: var(--others); }
 """  # noqa: E501
 
@@ -60,7 +60,7 @@ def _render_svg(waits: dict[str, float]) -> str:
             52 + ROW_HEIGHT * index,
             max(2, round(MAX_BAR_WIDTH * wait / max(waits.values()))),
         )
-        css_class = "ours" if client == "aiodlock" else "others"
+        css_class = "aiodlock" if client == "aiodlock" else "others"
         lines += [
             f'  <text x="24" y="{top + 19}">{escape(get_library_label(client))}</text>',
             f'  <rect class="{css_class}" x="{BAR_X}" y="{top}" width="{length}" height="26"/>',

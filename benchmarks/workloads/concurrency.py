@@ -54,7 +54,7 @@ class TaskPool:
     async def yield_control(self) -> None:
         """Let other tasks or threads run."""
         if self._use_threads:
-            time.sleep(0)  # noqa: ASYNC251 - a body in a thread is no task
+            time.sleep(0)  # noqa: ASYNC251 - runs in a thread, not on the event loop
         else:
             await asyncio.sleep(0)
 
@@ -78,4 +78,4 @@ def run_synchronously(coroutine: Coroutine[Any, Any, None]) -> None:
         coroutine.send(None)
     except StopIteration:
         return
-    raise RuntimeError("a client for threads has awaited something")
+    raise RuntimeError("A blocking adapter must not suspend")

@@ -76,7 +76,7 @@ def main(distribution: str) -> int:
 
 
 def _run(file: Path, *, use_drop_in: bool) -> int:
-    print(f"redis-py's tests on {'the drop-in' if use_drop_in else 'its own lock'}", flush=True)
+    print(f"Running redis-py's tests on {'the drop-in' if use_drop_in else 'its Lock'}", flush=True)
     options = ("-c", os.devnull, "-o", "asyncio_mode=auto", "--rootdir", file.parent)
     plugins = ("-p", "tests.tools.upstream_redispy", "-p", "no:valkey", "-p", "no:cacheprovider")
     deselected = [
