@@ -29,6 +29,12 @@ from .harness.runner import get_server_version
 from .harness.worker_process import WorkerConfig
 from .report.markdown import format_table, get_library_label
 
+DOCS_DIR: Final = Path(__file__).parents[1] / "docs"
+PAGE_PATH: Final = DOCS_DIR / "explanation" / "comparison.md"
+RESULTS_PATH: Final = DOCS_DIR / "benchmarks" / "comparison.json"
+BEGIN_MARKER: Final = "<!-- comparison: python -m benchmarks.comparison page -->"
+END_MARKER: Final = "<!-- end of comparison -->"
+SUBPROCESS_TIMEOUT_S: Final = 300.0
 ASYNC_CLIENTS: Final = (
     *("aiodlock", "redis-py", "fifo", "pottery", "coredis", "redis-lock-py"),
     *("aioredlock", "redlock-ng"),
@@ -210,14 +216,6 @@ def run_trials_on_new_server(client: str) -> dict[str, str]:
     """Start a server and run every trial for `client` against it."""
     with lock_server() as server:
         return asyncio.run(run_trials(client, server))
-
-
-DOCS_DIR: Final = Path(__file__).parents[1] / "docs"
-PAGE_PATH: Final = DOCS_DIR / "explanation" / "comparison.md"
-RESULTS_PATH: Final = DOCS_DIR / "benchmarks" / "comparison.json"
-BEGIN_MARKER: Final = "<!-- comparison: python -m benchmarks.comparison page -->"
-END_MARKER: Final = "<!-- end of comparison -->"
-SUBPROCESS_TIMEOUT_S: Final = 300.0
 
 
 def main(argv: list[str]) -> None:

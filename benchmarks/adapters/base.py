@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redis.asyncio import Redis
 
-from ..harness.worker_process import WorkerConfig
+if TYPE_CHECKING:  # worker_process imports this package.
+    from ..harness.worker_process import WorkerConfig
 
 
 class LockHandle(NamedTuple):

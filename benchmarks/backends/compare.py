@@ -90,9 +90,8 @@ async def _measure_all(
                     factories[client]() as first_client,
                     factories[client]() as second_client,
                 ):
-                    await _measure_queue(
-                        first_client, second_client, waiters=1
-                    )  # Opens the connections of both clients.
+                    # Open the connections of both clients before measuring.
+                    await _measure_queue(first_client, second_client, waiters=1)
                     elapsed_s = await workload(first_client, second_client)
                 if round_number >= 0:
                     times_ms[label][client][round_number] = elapsed_s * 1000
@@ -139,4 +138,5 @@ async def _measure_queue(
 
 
 def _format_median_and_range(values: Collection[float]) -> str:
-    return f"{format_number(statistics.median(values))} ({format_number(min(values))} to {format_number(max(values))})"
+    median, low, high = map(format_number, (statistics.median(values), min(values), max(values)))
+    return f"{median} ({low} to {high})"

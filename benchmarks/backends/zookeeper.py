@@ -23,9 +23,8 @@ async def connect_kazoo(port: int) -> AsyncIterator[LockFactory]:
     @asynccontextmanager
     async def hold(name: str) -> AsyncIterator[None]:
         lock = client.Lock(f"/kazoo/{name}")
-        lock.assured_path = (
-            name in created_paths
-        )  # Saves a request, as reusing the lock object would.
+        # Skip the request that creates the path, as a reused lock object would.
+        lock.assured_path = name in created_paths
         await loop.run_in_executor(executor, lock.acquire)
         created_paths.add(name)
         yield

@@ -9,8 +9,6 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
-from aiodlock.cli.demo import scenario
-
 from ..scenarios import Scenario
 from . import server_stats
 from .server_stats import CommandProfile, Metrics, ServerSnapshot
@@ -30,10 +28,11 @@ class HoldInterval(NamedTuple):
 
 def count_overlaps(intervals: Iterable[HoldInterval]) -> int:
     """Count acquisitions that began while another task held the lock. A correct lock has none."""
-    converted = (
-        scenario.Interval(0, interval.acquired_ns, interval.released_ns) for interval in intervals
-    )
-    return len(scenario.find_overlaps(converted))
+    overlaps, held_until_ns = 0, 0
+    for interval in sorted(intervals, key=lambda interval: interval.acquired_ns):
+        overlaps += interval.acquired_ns < held_until_ns
+        held_until_ns = max(held_until_ns, interval.released_ns)
+    return overlaps
 
 
 def compute_handoff_times_ms(intervals: Iterable[HoldInterval]) -> list[float]:

@@ -25,6 +25,16 @@ READY_TIMEOUT_S = 45.0
 DONE_TIMEOUT_S = 30.0
 RESULT_TIMEOUT_S = 15.0
 SERVER_OPTIONS = ("--maxclients", "12000")
+PROGRESS_METRICS = (
+    *("handoff_median_ms", "cycles_per_s", "cycle_ms", "client_cpu_us", "client_cpu_s_per_s"),
+    *("sent_per_s", "traced_kb", "server_bytes", "cycle_ratio", "longest_ms", "lost", "overlaps"),
+)
+QUICK_TIME_LIMIT_S: Final = 165.0
+"""No run starts after this time, so `--quick` ends within four minutes even if a run hangs."""
+TIME_LIMIT_MESSAGE: Final = f"skipped: --quick reached its {QUICK_TIME_LIMIT_S:g} s time limit"
+
+ProgressCallback = Callable[[str], None]
+SkipReasons = dict[str, dict[str, str]]
 
 
 async def measure_scenario(
@@ -98,13 +108,6 @@ async def _run_workers(
     reports = [await worker.read_result(RESULT_TIMEOUT_S) for worker in workers]
     snapshots = list(zip(before, after, strict=True))
     return RawMeasurement(scenario, CLIENTS[client].profile, snapshots, midway_connections, reports)
-
-
-ProgressCallback = Callable[[str], None]
-SkipReasons = dict[str, dict[str, str]]
-QUICK_TIME_LIMIT_S: Final = 165.0
-"""No run starts after this time, so `--quick` ends within four minutes even if a run hangs."""
-TIME_LIMIT_MESSAGE: Final = f"skipped: --quick reached its {QUICK_TIME_LIMIT_S:g} s time limit"
 
 
 @dataclass(frozen=True)
@@ -228,12 +231,6 @@ async def _run_step(
     except Exception as error:  # A server crash must not abort the remaining runs.
         return RunResult(scenario.name, client, round_number, failure=repr(error))
     return RunResult(scenario.name, client, round_number, measurement.metrics, measurement.errors)
-
-
-PROGRESS_METRICS = (
-    *("handoff_median_ms", "cycles_per_s", "cycle_ms", "client_cpu_us", "client_cpu_s_per_s"),
-    *("sent_per_s", "traced_kb", "server_bytes", "cycle_ratio", "longest_ms", "lost", "overlaps"),
-)
 
 
 def format_progress(run: RunResult) -> str:

@@ -20,6 +20,11 @@ from .environment import ROOT
 
 LOCK_NAME: Final = "bench"
 """The name of the lock in contended workloads."""
+MAX_LINE_BYTES = 1 << 28
+READY: Final = "ready"
+GO: Final = "go"
+DONE: Final = "done"
+END: Final = "end"
 
 
 @dataclass(frozen=True)
@@ -63,12 +68,6 @@ class WorkerConfig:
         return cls(**{**fields, "ports": tuple(fields["ports"])})
 
 
-READY: Final = "ready"
-GO: Final = "go"
-DONE: Final = "done"
-END: Final = "end"
-
-
 class ParentChannel:
     """The worker's end of the protocol. Waiting for the runner does not block the event loop."""
 
@@ -89,9 +88,6 @@ class ParentChannel:
         reply = await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
         if reply.strip() != expected:
             raise SystemExit(f"Expected {expected!r} after {message!r}, got {reply!r}")
-
-
-MAX_LINE_BYTES = 1 << 28
 
 
 class WorkerError(Exception):

@@ -10,19 +10,6 @@ from ..adapters import CLIENTS
 from ..harness.results import BenchmarkResults, MetricSummary
 from ..thresholds import THRESHOLDS, ThresholdResult, evaluate_thresholds
 
-
-def format_number(value: float) -> str:
-    """Format `value` with three significant digits, or as an integer from 100 upward."""
-    if value >= 100 or value == int(value):
-        return f"{value:.0f}"
-    return f"{value:.3g}"
-
-
-def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    lines = [header, ["---"] * len(header), *rows]
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
-
-
 OVERVIEW_COLUMNS: Final = (
     ("cycle-1", "client_cpu_us", "Client CPU per cycle (µs)"),
     ("cycle-1", "server_cpu_us", "Server CPU per cycle (µs)"),
@@ -39,53 +26,6 @@ LIBRARIES: Final = (
 )
 LARGE_POOL_VARIANTS: Final = {"redis-py": "redis-py-pool"}
 """Clients to show instead in scenarios for which the default connection pool is too small."""
-
-
-def render_overview(results: BenchmarkResults) -> str:
-    """Render a table of median values with one row per library."""
-    header = ("Library", *(heading for _, _, heading in OVERVIEW_COLUMNS))
-    return format_table(header, _format_overview_rows(results))
-
-
-def get_measured_libraries(results: BenchmarkResults) -> list[str]:
-    """Return the libraries that have at least one value in the overview table."""
-    return [
-        client
-        for client in LIBRARIES
-        if any(
-            get_summary(results, scenario, client, metric)
-            for scenario, metric, _ in OVERVIEW_COLUMNS
-        )
-    ]
-
-
-def get_summary(
-    results: BenchmarkResults, scenario: str, client: str, metric: str
-) -> MetricSummary | None:
-    """Return a metric's summary for `client`, falling back to its large-pool variant."""
-    variant = LARGE_POOL_VARIANTS.get(client, client)
-    return results.summarize(scenario, client, metric) or results.summarize(
-        scenario, variant, metric
-    )
-
-
-def get_library_label(client: str) -> str:
-    """Return the library's name without the variant, such as "larger pool"."""
-    return CLIENTS[client].label.partition(",")[0]
-
-
-def _format_overview_rows(results: BenchmarkResults) -> Iterator[Sequence[str]]:
-    for client in get_measured_libraries(results):
-        summaries = (
-            get_summary(results, scenario, client, metric)
-            for scenario, metric, _ in OVERVIEW_COLUMNS
-        )
-        yield (
-            get_library_label(client),
-            *(format_number(summary.median) if summary else "" for summary in summaries),
-        )
-
-
 COLUMNS: Final[dict[str, str]] = {
     "cycles_per_s": "cycles/s",
     "healthy_ms": "ms/cycle, healthy",
@@ -137,6 +77,63 @@ THRESHOLD_LABELS: Final = {
 }
 
 
+def format_number(value: float) -> str:
+    """Format `value` with three significant digits, or as an integer from 100 upward."""
+    if value >= 100 or value == int(value):
+        return f"{value:.0f}"
+    return f"{value:.3g}"
+
+
+def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = [header, ["---"] * len(header), *rows]
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+def render_overview(results: BenchmarkResults) -> str:
+    """Render a table of median values with one row per library."""
+    header = ("Library", *(heading for _, _, heading in OVERVIEW_COLUMNS))
+    return format_table(header, _format_overview_rows(results))
+
+
+def get_measured_libraries(results: BenchmarkResults) -> list[str]:
+    """Return the libraries that have at least one value in the overview table."""
+    return [
+        client
+        for client in LIBRARIES
+        if any(
+            get_summary(results, scenario, client, metric)
+            for scenario, metric, _ in OVERVIEW_COLUMNS
+        )
+    ]
+
+
+def get_summary(
+    results: BenchmarkResults, scenario: str, client: str, metric: str
+) -> MetricSummary | None:
+    """Return a metric's summary for `client`, falling back to its large-pool variant."""
+    variant = LARGE_POOL_VARIANTS.get(client, client)
+    return results.summarize(scenario, client, metric) or results.summarize(
+        scenario, variant, metric
+    )
+
+
+def get_library_label(client: str) -> str:
+    """Return the library's name without the variant, such as "larger pool"."""
+    return CLIENTS[client].label.partition(",")[0]
+
+
+def _format_overview_rows(results: BenchmarkResults) -> Iterator[Sequence[str]]:
+    for client in get_measured_libraries(results):
+        summaries = (
+            get_summary(results, scenario, client, metric)
+            for scenario, metric, _ in OVERVIEW_COLUMNS
+        )
+        yield (
+            get_library_label(client),
+            *(format_number(summary.median) if summary else "" for summary in summaries),
+        )
+
+
 def render_report(results: BenchmarkResults) -> str:
     """Render the full report, including the thresholds."""
     parts = [_render_environment(results), *render_thresholds(results)]
@@ -169,34 +166,23 @@ def _format_title(results: BenchmarkResults, scenario: str) -> str:
 def update_page(page: Path, results: BenchmarkResults) -> None:
     """Replace the text between the report markers in `page`."""
     text = page.read_text()
-    page.write_text(
-        f"{get_text_before_report(text)}{BEGIN_MARKER}\n\n{render_docs_section(results)}\n\n{END_MARKER}{get_text_after_report(text)}"
-    )
-
-
-def get_text_before_report(page: str) -> str:
-    return page.partition(BEGIN_MARKER)[0]
-
-
-def get_text_after_report(page: str) -> str:
-    return page.partition(END_MARKER)[2]
+    before, after = text.partition(BEGIN_MARKER)[0], text.partition(END_MARKER)[2]
+    report = render_docs_section(results)
+    page.write_text(f"{before}{BEGIN_MARKER}\n\n{report}\n\n{END_MARKER}{after}")
 
 
 def _render_environment(results: BenchmarkResults) -> str:
-    environment_info, machine = results.environment, results.environment["machine"]
-    packages = ", ".join(
-        f"{name} {version}" for name, version in environment_info["packages"].items()
-    )
+    environment, machine = results.environment, results.environment["machine"]
+    packages = ", ".join(f"{name} {version}" for name, version in environment["packages"].items())
     rounds = results.parameters["rounds"]
     return "\n".join(
         [
-            f"* {machine['cpu']}, {machine['cores']} cores, {machine['kernel']}; {environment_info['python']}",
-            f"* {packages}"
-            + (f", node {environment_info['node']}" if environment_info["node"] else ""),
-            f"* Server: {environment_info['server']}",
-            *_render_excluded_peers(environment_info.get("excluded", {})),
-            f"* {rounds} {'round' if rounds == 1 else 'rounds'}, {environment_info['date']}",
-            f"* Commit: {environment_info['commit']}",
+            f"* {machine['cpu']}, {machine['cores']} cores, {machine['kernel']}; {environment['python']}",
+            f"* {packages}" + (f", node {environment['node']}" if environment["node"] else ""),
+            f"* Server: {environment['server']}",
+            *_render_excluded_peers(environment.get("excluded", {})),
+            f"* {rounds} {'round' if rounds == 1 else 'rounds'}, {environment['date']}",
+            f"* Commit: {environment['commit']}",
         ]
     )
 
