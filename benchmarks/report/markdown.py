@@ -136,7 +136,7 @@ def _format_overview_rows(results: BenchmarkResults) -> Iterator[Sequence[str]]:
 
 def render_report(results: BenchmarkResults) -> str:
     """Render the full report, including the thresholds."""
-    parts = [_render_environment(results), *render_thresholds(results)]
+    parts = [*results.notes, _render_environment(results), *render_thresholds(results)]
     for scenario in results.iter_scenarios():
         parts += [f"### {_format_title(results, scenario)}", *_render_scenario(results, scenario)]
     return "\n\n".join(parts)
@@ -151,7 +151,7 @@ def render_docs_section(results: BenchmarkResults) -> str:
     details = _render_details(
         "Full results and test environment", [_render_environment(results), *sections]
     )
-    return f"{render_overview(results)}\n\n{details}"
+    return "\n\n".join([*results.notes, render_overview(results), details])
 
 
 def _render_details(title: str, parts: Iterable[str]) -> str:
