@@ -66,7 +66,7 @@ class TrialContext:
     name_counter: itertools.count[int] = field(default_factory=itertools.count)
 
     async def create_fresh_lock(self, ttl_s: float = TTL_S) -> tuple[str, LockHandle]:
-        """Return an unused lock name and its handle, after warming up the connection and scripts."""
+        """Return an unused lock name and its handle, after warming up the client."""
         for _ in range(2):
             handle = self.adapter.create_handle(f"trial-{next(self.name_counter)}", ttl_s)
             await handle.release(await handle.acquire())

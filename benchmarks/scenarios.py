@@ -82,29 +82,41 @@ def _make_fault_scenario(
 
 SCENARIOS: Final = (
     Scenario(
-        "cycle-1", "1 task, uncontended", "uncontended", 1, (*_UNCONTENDED_CLIENTS, "baseline-redis-py", "drop-in"),
+        "cycle-1", "1 task, uncontended", "uncontended", 1,
+        (*_UNCONTENDED_CLIENTS, "baseline-redis-py", "drop-in"),
         quick_clients=(*_UNCONTENDED_CLIENTS, "baseline-redis-py"),
     ),
-    Scenario("cycle-10", "10 tasks, one lock each", "uncontended", 10, (*_BASE_CLIENTS, "fifo"), max_rounds=3),
     Scenario(
-        "cycle-100", "100 tasks, one lock each", "uncontended", 100,
-        (*_BASE_CLIENTS, *_UVLOOP_CLIENTS, "aiodlock-with", "raw", "baseline", "fifo", "node-redlock"),
+        "cycle-10", "10 tasks, separate locks", "uncontended", 10, (*_BASE_CLIENTS, "fifo"),
+        max_rounds=3,
+    ),
+    Scenario(
+        "cycle-100", "100 tasks, separate locks", "uncontended", 100,
+        (*_BASE_CLIENTS, *_UVLOOP_CLIENTS, "aiodlock-with", "raw", "baseline", "fifo",
+        "node-redlock"),
         quick_clients=(*_BASE_CLIENTS, "raw", "baseline", "fifo", "node-redlock"),
     ),
     Scenario(
-        "cycle-1000", "1000 tasks, one lock each", "uncontended", 1000,
+        "cycle-1000", "1000 tasks, separate locks", "uncontended", 1000,
         (*_BASE_CLIENTS, "aiodlock-with", "aiodlock-uvloop", "redis-py-pool", "baseline", "fifo"),
         # A long window, because the 1000 cycles in progress at its end are not counted.
-        window_s=1.5, quick_clients=("aiodlock", "redis-py-pool", "baseline-scripts"), quick_window_s=1.5,
+        window_s=1.5, quick_clients=("aiodlock", "redis-py-pool", "baseline-scripts"),
+        quick_window_s=1.5,
     ),
-    Scenario("readers-1", "1 task, shared locks", "uncontended", 1, _SHARED_LOCK_CLIENTS, max_rounds=3),
+    Scenario(
+        "readers-1", "1 task, shared locks", "uncontended", 1, _SHARED_LOCK_CLIENTS, max_rounds=3,
+    ),
     Scenario(
         "readers-100", "100 tasks, shared locks", "uncontended", 100,
         (*_SHARED_LOCK_CLIENTS, "readers-together"), max_rounds=3,
     ),
-    Scenario("handoff-2", "2 tasks, one lock", "contended", 2, _HANDOFF_CLIENTS, quick_clients=_HANDOFF_CLIENTS),
     Scenario(
-        "handoff-10", "10 tasks, one lock", "contended", 10, _HANDOFF_CLIENTS, quick_clients=_BASE_CLIENTS, max_rounds=3,
+        "handoff-2", "2 tasks, one lock", "contended", 2, _HANDOFF_CLIENTS,
+        quick_clients=_HANDOFF_CLIENTS,
+    ),
+    Scenario(
+        "handoff-10", "10 tasks, one lock", "contended", 10, _HANDOFF_CLIENTS,
+        quick_clients=_BASE_CLIENTS, max_rounds=3,
     ),
     Scenario(
         "handoff-100", "100 tasks, one lock", "contended", 100,
@@ -149,7 +161,8 @@ SCENARIOS: Final = (
     ),
     Scenario(
         "client-memory", "client memory for 2000 held leases", "client_memory", 2000,
-        ("aiodlock", "baseline-scripts", "fifo"), ttl_s=3.0, quick_clients=_AIODLOCK_ONLY, max_rounds=2,
+        ("aiodlock", "baseline-scripts", "fifo"), ttl_s=3.0, quick_clients=_AIODLOCK_ONLY,
+        max_rounds=2,
     ),
     Scenario(
         "lock-memory", "server memory for 1000 held locks", "lock_memory", 1000,
@@ -171,22 +184,38 @@ SCENARIOS: Final = (
     Scenario(
         "quorum-5", "1 task, uncontended, quorum of 5", "uncontended", 1,
         (*_ALL_QUORUM_CLIENTS, "baseline-quorum-redis-py"), window_s=1.0, quorum_size=5,
-        quick_clients=(*AIODLOCK_QUORUM_CLIENTS, "baseline-quorum", "baseline-quorum-scripts", QUORUM_PEERS[0]),
+        quick_clients=(*AIODLOCK_QUORUM_CLIENTS, "baseline-quorum", "baseline-quorum-scripts",
+        QUORUM_PEERS[0]),
     ),
     Scenario(
-        "quorum-tasks", "100 tasks, one lock each, quorum of 5", "uncontended", 100, _ALL_QUORUM_CLIENTS,
+        "quorum-tasks", "100 tasks, separate locks, quorum of 5", "uncontended", 100,
+        _ALL_QUORUM_CLIENTS,
         window_s=1.0, quorum_size=5, quick_clients=AIODLOCK_QUORUM_CLIENTS,
     ),
     Scenario(
         "quorum-contended", "10 tasks, one lock, quorum of 5", "contended", 10,
-        (*AIODLOCK_QUORUM_CLIENTS, *QUORUM_PEERS, "node-redlock"), window_s=2.0, quorum_size=5, max_rounds=3,
+        (*AIODLOCK_QUORUM_CLIENTS, *QUORUM_PEERS, "node-redlock"), window_s=2.0, quorum_size=5,
+        max_rounds=3,
     ),
-    _make_fault_scenario("stopped", "one server is paused (SIGSTOP)", _ALL_QUORUM_CLIENTS, quick_clients=AIODLOCK_QUORUM_CLIENTS),
-    _make_fault_scenario("refusing", "one server refuses connections", AIODLOCK_QUORUM_CLIENTS, max_rounds=3),
-    _make_fault_scenario("read-only", "one server is read-only", AIODLOCK_QUORUM_CLIENTS, max_rounds=3),
-    _make_fault_scenario("full", "one server is out of memory", AIODLOCK_QUORUM_CLIENTS, max_rounds=3),
-    _make_fault_scenario("password", "one server requires a password", AIODLOCK_QUORUM_CLIENTS, max_rounds=3),
-    _make_fault_scenario("slow", "one server has 20 ms of latency", AIODLOCK_QUORUM_CLIENTS, max_rounds=3),
+    _make_fault_scenario(
+        "stopped", "one server is paused (SIGSTOP)", _ALL_QUORUM_CLIENTS,
+        quick_clients=AIODLOCK_QUORUM_CLIENTS,
+    ),
+    _make_fault_scenario(
+        "refusing", "one server refuses connections", AIODLOCK_QUORUM_CLIENTS, max_rounds=3,
+    ),
+    _make_fault_scenario(
+        "read-only", "one server is read-only", AIODLOCK_QUORUM_CLIENTS, max_rounds=3,
+    ),
+    _make_fault_scenario(
+        "full", "one server is out of memory", AIODLOCK_QUORUM_CLIENTS, max_rounds=3,
+    ),
+    _make_fault_scenario(
+        "password", "one server requires a password", AIODLOCK_QUORUM_CLIENTS, max_rounds=3,
+    ),
+    _make_fault_scenario(
+        "slow", "one server has 20 ms of latency", AIODLOCK_QUORUM_CLIENTS, max_rounds=3,
+    ),
 )  # fmt: skip
 
 

@@ -122,8 +122,10 @@ def _require_zero(scenario: str, *metrics: str, client: str = "aiodlock") -> tup
 
 def _require_zero_on_quorums(scenario: str, *metrics: str) -> tuple[Threshold, ...]:
     return tuple(
-        threshold for client in AIODLOCK_QUORUM_CLIENTS for threshold in _require_zero(scenario, *metrics, client=client)
-    )  # fmt: skip
+        threshold
+        for client in AIODLOCK_QUORUM_CLIENTS
+        for threshold in _require_zero(scenario, *metrics, client=client)
+    )
 
 
 def _make_quorum_thresholds(scenario: str, *, limit: float | None = None) -> tuple[Threshold, ...]:
@@ -165,17 +167,23 @@ THRESHOLDS: Final = (
     Threshold("cycle-1", "client_cpu_us", "baseline-scripts", limit=1.5, target=1),
     Threshold("cycle-1", "cycles_per_s", "redis-py", limit=1, at_least=True),
     *_require_zero("cycle-1", "errors"),
-    Threshold("cycle-100", "cycles_per_s", "baseline-scripts", limit=0.4, target=0.55, at_least=True),
+    Threshold(
+        "cycle-100", "cycles_per_s", "baseline-scripts", limit=0.4, target=0.55, at_least=True
+    ),
     Threshold("cycle-100", "client_cpu_us", target=35),
     Threshold("cycle-100", "connections", limit=2, is_count=True),
     *_require_zero("cycle-100", "errors"),
-    Threshold("cycle-1000", "cycles_per_s", "baseline-scripts", limit=0.4, target=0.5, at_least=True),
+    Threshold(
+        "cycle-1000", "cycles_per_s", "baseline-scripts", limit=0.4, target=0.5, at_least=True
+    ),
     Threshold("cycle-1000", "connections", limit=2, is_count=True),
     *_require_zero("cycle-1000", "errors"),
     Threshold("handoff-100", "handoff_median_ms", HANDOFF_PEERS, limit=1),
     Threshold("handoff-100", "handoff_median_ms", "baseline-scripts", target=1.1),
     # Hand-off latency should stay nearly constant from 2 to 100 waiters.
-    Threshold("handoff-100", "handoff_median_ms", "aiodlock", reference_scenario="handoff-2", limit=1.5),
+    Threshold(
+        "handoff-100", "handoff_median_ms", "aiodlock", reference_scenario="handoff-2", limit=1.5
+    ),
     # Join the queue, confirm the hand-off, release.
     Threshold("handoff-100", "evalsha", limit=3.2, is_count=True),
     Threshold("handoff-100", "jain", limit=0.99, at_least=True, is_count=True),
@@ -201,7 +209,9 @@ THRESHOLDS: Final = (
     *_require_zero_on_quorums("quorum-tasks", "errors"),
     *_require_zero_on_quorums("quorum-contended", "errors", "overlaps"),
     *(
-        threshold for scenario in SCENARIOS if scenario.fault
+        threshold
+        for scenario in SCENARIOS
+        if scenario.fault
         for threshold in _make_fault_thresholds(scenario.name)
     ),
-)  # fmt: skip
+)

@@ -159,6 +159,7 @@ def compute_metrics(raw: RawMeasurement) -> Measurement:
 
 
 def compute_uncontended_metrics(raw: RawMeasurement) -> Metrics:
+    """Return throughput and the cost per cycle."""
     cycles, cycles_per_s = raw.single_report["cycles"], raw.single_report["cycles_per_s"]
     metrics: Metrics = {"cycles_per_s": cycles_per_s}
     if raw.scenario.quorum_size and raw.scenario.tasks == 1:
@@ -184,6 +185,7 @@ def compute_node_failure_metrics(raw: RawMeasurement) -> Metrics:
 
 
 def compute_contended_metrics(raw: RawMeasurement) -> Metrics:
+    """Return throughput, hand-off latency, fairness and the cost per cycle."""
     intervals = [
         HoldInterval(*interval) for report in raw.reports for interval in report["intervals"]
     ]
@@ -208,10 +210,12 @@ def compute_contended_metrics(raw: RawMeasurement) -> Metrics:
 
 
 def compute_idle_waiter_metrics(raw: RawMeasurement) -> Metrics:
+    """Return the cost per second of waiting."""
     return {"overlaps": raw.single_report["overlaps"], **raw.compute_cost_per_second()}
 
 
 def compute_held_lease_metrics(raw: RawMeasurement) -> Metrics:
+    """Return the event loop lag, memory and cost per second of holding leases."""
     names = ("lost", "lag_p99_ms", "lag_max_ms", "resident_kb")
     return {
         **{metric: raw.single_report[metric] for metric in names},
@@ -220,14 +224,17 @@ def compute_held_lease_metrics(raw: RawMeasurement) -> Metrics:
 
 
 def compute_lock_memory_metrics(raw: RawMeasurement) -> Metrics:
+    """Return the server memory per held lock."""
     return {"lost": raw.single_report["lost"], **raw.compute_memory_per_item()}
 
 
 def compute_queue_memory_metrics(raw: RawMeasurement) -> Metrics:
+    """Return the server memory per waiter."""
     return {"overlaps": raw.single_report["overlaps"], **raw.compute_memory_per_item()}
 
 
 def compute_client_memory_metrics(raw: RawMeasurement) -> Metrics:
+    """Return the client memory per lease."""
     return {"traced_kb": raw.single_report["traced_kb"], "lost": raw.single_report["lost"]}
 
 

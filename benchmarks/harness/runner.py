@@ -53,9 +53,14 @@ async def measure_scenario(
         monitored = servers[:-1] if scenario.fault else servers
         monitors = [await stack.enter_async_context(ServerMonitor(item.port)) for item in monitored]
         config = WorkerConfig(
-            client=client, workload=scenario.workload, ports=ports, tasks=scenario.tasks, window_s=window_s,
-            warm_up_s=warm_up_s, ttl_s=scenario.ttl_s,
-        )  # fmt: skip
+            client=client,
+            workload=scenario.workload,
+            ports=ports,
+            tasks=scenario.tasks,
+            window_s=window_s,
+            warm_up_s=warm_up_s,
+            ttl_s=scenario.ttl_s,
+        )
         configs = [replace(config, worker=index) for index in range(scenario.processes)]
         workers = [await stack.enter_async_context(WorkerProcess(item)) for item in configs]
         raw = await _run_workers(workers, monitors, fault, scenario, client, window_s)

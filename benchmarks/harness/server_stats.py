@@ -79,7 +79,7 @@ class ServerMonitor:
         return sum(size or 0 for size in await pipeline.execute())
 
     async def _count_published(self) -> int:
-        """Return the number of messages published to other cluster nodes, or 0 without a cluster."""
+        """Return the number of messages published to other cluster nodes, if any."""
         if not (await self._redis.info("cluster"))["cluster_enabled"]:
             return 0
         cluster_info: dict[str, Any] = await self._redis.execute_command("CLUSTER INFO")  # type: ignore[no-untyped-call]
@@ -153,8 +153,12 @@ def compute_server_cost_per_cycle(
 
 
 def compute_server_cost_per_second(
-    before: ServerSnapshot, after: ServerSnapshot, seconds: float, clients: int, profile: CommandProfile
-) -> Metrics:  # fmt: skip
+    before: ServerSnapshot,
+    after: ServerSnapshot,
+    seconds: float,
+    clients: int,
+    profile: CommandProfile,
+) -> Metrics:
     """Return the server's CPU time per second and the command rate per waiter or lease."""
     sent = count_sent_commands(diff_command_calls(before, after), profile)
     return {

@@ -85,6 +85,7 @@ def format_number(value: float) -> str:
 
 
 def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Format a Markdown table."""
     lines = [header, ["---"] * len(header), *rows]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
@@ -174,10 +175,11 @@ def update_page(page: Path, results: BenchmarkResults) -> None:
 def _render_environment(results: BenchmarkResults) -> str:
     environment, machine = results.environment, results.environment["machine"]
     packages = ", ".join(f"{name} {version}" for name, version in environment["packages"].items())
+    hardware = "{cpu}, {cores} cores, {kernel}".format_map(machine)
     rounds = results.parameters["rounds"]
     return "\n".join(
         [
-            f"* {machine['cpu']}, {machine['cores']} cores, {machine['kernel']}; {environment['python']}",
+            f"* {hardware}; {environment['python']}",
             f"* {packages}" + (f", node {environment['node']}" if environment["node"] else ""),
             f"* Server: {environment['server']}",
             *_render_excluded_peers(environment.get("excluded", {})),
@@ -220,9 +222,15 @@ def _format_threshold_cells(evaluation: ThresholdResult) -> Sequence[str]:
         subject = f"{subject}, relative to {_format_reference(threshold.reference_clients)}{suffix}"
     median = format_number(summary.median) if summary else "-"
     return (
-        threshold.scenario, subject, median, _format_range(summary), bounds[0], evaluation.limit_status,
-        bounds[1], evaluation.target_status,
-    )  # fmt: skip
+        threshold.scenario,
+        subject,
+        median,
+        _format_range(summary),
+        bounds[0],
+        evaluation.limit_status,
+        bounds[1],
+        evaluation.target_status,
+    )
 
 
 def _format_reference(clients: Sequence[str]) -> str:
@@ -259,7 +267,7 @@ def _get_metric_names(results: BenchmarkResults, scenario: str, client: str) -> 
 
 def _format_client_cells(
     results: BenchmarkResults, scenario: str, client: str, columns: Sequence[str]
-) -> Sequence[str]:  # fmt: skip
+) -> Sequence[str]:
     summaries = (results.summarize(scenario, client, column) for column in columns)
     return (CLIENTS[client].label, *map(_format_median_and_range, summaries))
 
