@@ -199,6 +199,7 @@ THRESHOLDS: Final = (
     Threshold("leases-10000", "client_cpu_s_per_s", "baseline-scripts", limit=1.4),
     Threshold("leases-10000", "client_cpu_s_per_s", target=0.35),
     Threshold("leases-10000", "lag_max_ms", limit=100, target=50),
+    Threshold("leases-10000", "lag_max_no_gc_ms", limit=50),
     Threshold("leases-10000", "resident_kb", target=2.5),
     *_require_zero("leases-10000", "errors", "lost"),
     Threshold("client-memory", "traced_kb", limit=8, target=2),

@@ -216,7 +216,7 @@ def compute_idle_waiter_metrics(raw: RawMeasurement) -> Metrics:
 
 def compute_held_lease_metrics(raw: RawMeasurement) -> Metrics:
     """Return the event loop lag, memory and cost per second of holding leases."""
-    names = ("lost", "lag_p99_ms", "lag_max_ms", "resident_kb")
+    names = ("lost", "lag_p99_ms", "lag_max_ms", "lag_max_no_gc_ms", "resident_kb")
     return {
         **{metric: raw.single_report[metric] for metric in names},
         **raw.compute_cost_per_second(),

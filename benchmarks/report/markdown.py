@@ -47,6 +47,7 @@ COLUMNS: Final[dict[str, str]] = {
     "sent_per_s": "commands/s per waiter or lease",
     "lag_p99_ms": "loop lag ms, p99",
     "lag_max_ms": "loop lag ms, max",
+    "lag_max_no_gc_ms": "loop lag ms, max excluding GC",
     "resident_kb": "resident kB/lease",
     "traced_kb": "traced kB/lease",
     "keys_bytes": "key bytes per item",

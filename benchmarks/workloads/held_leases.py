@@ -37,7 +37,7 @@ async def run_held_leases(
     start_s, start_cpu_s = time.monotonic(), time.process_time()
     await asyncio.sleep(config.window_s)
     seconds, cpu_s = time.monotonic() - start_s, time.process_time() - start_cpu_s
-    lag_ms = await ticker
+    lag_ms, lag_no_gc_ms = await ticker
     resident_kb = _get_resident_kb() - before_kb
     await channel.signal_done()
     return {
@@ -46,6 +46,7 @@ async def run_held_leases(
         "lost": await _count_lost(adapter, config, leases),
         "lag_p99_ms": compute_percentile(lag_ms, 99),
         "lag_max_ms": max(lag_ms),
+        "lag_max_no_gc_ms": max(lag_no_gc_ms),
         "resident_kb": resident_kb / config.tasks,
         "errors": {},
     }
@@ -102,14 +103,29 @@ async def _acquire_many(
     return leases
 
 
-async def _measure_loop_lag_ms(window_s: float) -> list[float]:
-    """Sleep for 5 ms repeatedly and return how late each wake-up was, in milliseconds."""
+async def _measure_loop_lag_ms(window_s: float) -> tuple[list[float], list[float]]:
+    """Sleep for 5 ms repeatedly and return how late each wake-up was, in milliseconds.
+
+    The second list has the same values minus the time spent in garbage collection.
+    """
     loop = asyncio.get_running_loop()
-    end, lag_ms = loop.time() + window_s, []
-    while (now := loop.time()) < end:
-        await asyncio.sleep(TICK_S)
-        lag_ms.append((loop.time() - now - TICK_S) * 1e3)
-    return lag_ms
+    gc_s = 0.0
+
+    def time_collection(phase: str, _info: object) -> None:
+        nonlocal gc_s
+        gc_s += time.monotonic() if phase == "stop" else -time.monotonic()
+
+    end, lag_ms, lag_no_gc_ms = loop.time() + window_s, [], []
+    gc.callbacks.append(time_collection)
+    try:
+        while (now := loop.time()) < end:
+            gc_s = 0.0
+            await asyncio.sleep(TICK_S)
+            lag_ms.append((loop.time() - now - TICK_S) * 1e3)
+            lag_no_gc_ms.append(lag_ms[-1] - gc_s * 1e3)
+    finally:
+        gc.callbacks.remove(time_collection)
+    return lag_ms, lag_no_gc_ms
 
 
 async def _count_lost(
