@@ -50,8 +50,11 @@ markdown_extensions:
       anchor_linenums: true
   - pymdownx.inlinehilite
   - pymdownx.superfences
+  - pymdownx.details
+  - pymdownx.tabbed:
+      alternate_style: true
   - pymdownx.snippets:
-      base_path: [aiodlock/_backends/redis/lua, docs/examples, build/cli]
+      base_path: [aiodlock/_backends/redis/lua, docs/examples, build/cli, .]
       check_paths: true
 
 plugins:
@@ -78,62 +81,68 @@ plugins:
             line_length: 80
 
 nav:
-  - Start: index.md
-  - Use it:
-      - Tutorial: tutorial.md
-      - Do you need a lock?: explanation/do-you-need-a-lock.md
-      - Run a job on one instance: how-to/run-a-job-once.md
-      - Run each bot on one instance: how-to/share-names.md
-      - Elect a leader: how-to/elect-a-leader.md
-      - Cron and scheduled jobs: how-to/cron.md
-      - Stop double submits: how-to/run-once-and-keep-the-result.md
-      - Limit calls to an API: how-to/limit-concurrency.md
-      - Lock in a FastAPI route: how-to/fastapi.md
-      - Lock in Django and Celery: how-to/django-and-celery.md
-      - Lock in Taskiq, arq and SAQ: how-to/workers.md
-      - Locks in PostgreSQL: how-to/postgres.md
-      - Run it in a container: how-to/in-a-container.md
-      - Wait for a lock, or give up: how-to/wait-or-try.md
+  - Home: index.md
+  - Getting started:
+      - Installation: getting-started/installation.md
+      - Tutorial: getting-started/tutorial.md
+      - Examples: examples/index.md
+      - Migration from redis-py: getting-started/redis-py-migration.md
+      - Migration from Redisson: getting-started/redisson-migration.md
+      - Migration from other libraries: getting-started/other-libraries.md
+  - Primitives:
+      - Lock: primitives/lock.md
+      - Lease renewal: primitives/lease-renewal.md
+      - Fencing tokens: primitives/fencing-tokens.md
+      - Reentrant lock: primitives/reentrant-lock.md
+      - Multi-lock: primitives/multi-lock.md
+      - Read-write lock: primitives/read-write-lock.md
+      - Semaphore: primitives/semaphore.md
+      - Leader election: primitives/leader-election.md
+      - Singleton jobs: primitives/jobs.md
+      - Partitioner: primitives/partitioner.md
+      - Singleflight and idempotency: primitives/once.md
+      - Lease hand-over: primitives/hand-over.md
+  - Backends:
+      - Overview: backends/index.md
+      - Redis and Valkey: backends/redis.md
+      - Redlock: backends/redlock.md
+      - PostgreSQL: backends/postgresql.md
+      - etcd: backends/etcd.md
+      - ZooKeeper: backends/zookeeper.md
+  - Integrations:
+      - FastAPI: integrations/fastapi.md
+      - Django and Celery: integrations/django-and-celery.md
+      - Task queues: integrations/task-queues.md
+      - Cron and schedulers: integrations/schedulers.md
+      - Database migrations: integrations/database-migrations.md
+      - Testing with pytest: integrations/testing.md
+  - Operations:
+      - Logs, metrics and traces: operations/observability.md
+      - Lock administration: operations/administration.md
+      - Shell commands: operations/shell-commands.md
+      - Server diagnostics: operations/diagnostics.md
+      - Containers: operations/containers.md
+      - Scaling and limits: operations/scaling.md
+      - Troubleshooting: operations/troubleshooting.md
+  - Concepts:
+      - Pitfalls and alternatives: concepts/pitfalls.md
+      - Lock lifecycle: concepts/lock-lifecycle.md
+      - Safety guarantees: concepts/safety.md
+      - Fairness: concepts/fairness.md
+      - Redlock algorithm: concepts/redlock-algorithm.md
+      - Library comparison: concepts/comparison.md
+      - Benchmarks: benchmarks.md
+      - Verification: concepts/verification.md
+      - Architecture: concepts/architecture.md
+      - Design decisions: concepts/design-decisions.md
+  - Reference:
+      - API:
+          - Overview: reference/api/index.md
       - Options: reference/options.md
       - Errors: reference/errors.md
-      - Troubleshooting: reference/troubleshooting.md
-  - Inside and evidence:
-      - More recipes:
-          - Run long jobs: how-to/long-jobs.md
-          - Lock several names: how-to/several-names.md
-          - Let many read, and one write: how-to/readers-and-a-writer.md
-          - Let the database refuse late writes: how-to/fence-a-database-write.md
-          - Lock a shell command: how-to/command-line.md
-          - Hand a lock over to a worker: how-to/go-on-in-a-worker.md
-          - Migrate a database once: how-to/migrations.md
-          - Test your code: how-to/test-your-code.md
-          - Whole programs: examples/index.md
-      - In production:
-          - Choose a Redis client: how-to/redis-clients.md
-          - Check your server: how-to/check-a-server.md
-          - What the doctor finds: reference/doctor.md
-          - Logs, metrics and traces: how-to/watch-it-run.md
-          - See and break locks: how-to/see-and-break-locks.md
-          - Several servers (a quorum): how-to/several-nodes.md
-          - Lock on etcd: how-to/etcd.md
-          - Lock on ZooKeeper: how-to/zookeeper.md
-      - Move from another lock:
-          - From redis-py, by one line: how-to/move-from-redis-py.md
-          - From other libraries: how-to/move-from.md
-      - Reference:
-          - API: reference/api.md
-          - Command line: reference/command-line.md
-          - Keys and permissions: reference/keys.md
-          - Scripts: reference/scripts.md
-          - Glossary: reference/glossary.md
-      - How it works:
-          - From acquire to release: explanation/how-it-works.md
-          - Safety: explanation/safety.md
-          - Fairness: explanation/fairness.md
-          - A quorum, with its proof: explanation/quorum.md
-          - Why it is built so: explanation/decisions.md
-      - Evidence:
-          - Comparison of lock libraries: explanation/comparison.md
-          - Benchmarks: benchmarks.md
-          - How it is tested: explanation/how-it-is-tested.md
-          - Load and limits: explanation/scale.md
+      - Command line: reference/cli.md
+      - Doctor findings: reference/doctor.md
+      - Redis keys and permissions: reference/keys.md
+      - Lua scripts: reference/scripts.md
+      - Glossary: reference/glossary.md
+  - Changelog: changelog.md

@@ -94,7 +94,7 @@ def docs(session: nox.Session) -> None:
     """Generate the CLI reference, build the documentation in site/, and check its links."""
     session.install("-e", ".", "--group", "docs")
     Path("build/cli").mkdir(parents=True, exist_ok=True)
-    reference = Path("docs/reference/command-line.md").read_text("utf-8")
+    reference = Path("docs/reference/cli.md").read_text("utf-8")
     for command in re.findall(r"^## aiodlock (.+)$", reference, re.MULTILINE):
         with Path(f"build/cli/{command}.txt").open("w") as output:
             session.run("aiodlock", command, "--help", stdout=output, env={"COLUMNS": "80"})

@@ -1,6 +1,6 @@
 """Compare how lock libraries handle failures, using a real server behind a proxy.
 
-The results are shown in a table in docs/explanation/comparison.md.
+The results are shown in a table in docs/concepts/comparison.md.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from .harness.worker_process import WorkerConfig
 from .report.markdown import format_table, get_library_label
 
 DOCS_DIR: Final = Path(__file__).parents[1] / "docs"
-PAGE_PATH: Final = DOCS_DIR / "explanation" / "comparison.md"
+PAGE_PATH: Final = DOCS_DIR / "concepts" / "comparison.md"
 RESULTS_PATH: Final = DOCS_DIR / "benchmarks" / "comparison.json"
 BEGIN_MARKER: Final = "<!-- comparison: python -m benchmarks.comparison page -->"
 END_MARKER: Final = "<!-- end of comparison -->"

@@ -1,4 +1,4 @@
-"""Judges what the workers of one run wrote, against what docs/explanation/safety.md promises."""
+"""Judges what the workers of one run wrote, against what docs/concepts/safety.md promises."""
 
 from __future__ import annotations
 

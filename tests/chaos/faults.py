@@ -139,7 +139,7 @@ FaultInjector = Callable[[ChaosEnvironment], Awaitable[FaultScope]]
 class FaultType:
     name: str
     inject: FaultInjector
-    may_overlap: bool = False  # Whether docs/explanation/safety.md allows two valid leases.
+    may_overlap: bool = False  # Whether docs/concepts/safety.md allows two valid leases.
     needs_holder: bool = True  # Else it proves something, too, if it struck a waiter.
     needs_loss: bool = False  # It proves something only if somebody lost what it held.
 

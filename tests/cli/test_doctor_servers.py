@@ -619,7 +619,7 @@ async def test_quorum_of_nodes_that_are_not_independent_is_named(servers: list[L
 
 def read_documented_output() -> list[str]:
     """Its blocks of the command's output."""
-    page = (ROOT / "docs/how-to/check-a-server.md").read_text()
+    page = (ROOT / "docs/operations/diagnostics.md").read_text()
     blocks = re.findall(r"^```text\n(.*?)\n```$", page, re.DOTALL | re.MULTILINE)
     return [block for block in blocks if block.startswith("redis://")]
 

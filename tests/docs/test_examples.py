@@ -145,7 +145,7 @@ async def test_tick_of_three_crontabs_is_worked_on_by_one(server: LockServer) ->
     assert len(lines) == 4
 
 
-@pytest.mark.parametrize("page", ["how-to/cron.md", "examples/cron_job.py"])
+@pytest.mark.parametrize("page", ["integrations/schedulers.md", "examples/cron_job.py"])
 def test_lines_for_crontabs_are_understood_by_the_command_line(page: str) -> None:
     lines = re.findall(r"\* +aiodlock (run .*)", (ROOT / "docs" / page).read_text())
     assert lines

@@ -15,7 +15,7 @@ from tests.support.processes.base import PythonProcess, check_output, extract_co
 
 pytestmark = pytest.mark.deep
 
-PAGE = "how-to/workers.md"
+PAGE = "integrations/task-queues.md"
 WORK_SNIPPET = "asyncio.sleep(0.1)"
 BUFFERED_ENV = {"PYTHONUNBUFFERED": ""}  # Unbuffered, a log record can split a printed line.
 WORKER_COMMANDS = {
@@ -75,7 +75,7 @@ async def test_worker_goes_on_with_the_lease_of_a_request(
 ) -> None:
     """The files of the page on tickets: the second request is refused until the worker is done."""
     tasks, app, *_ = extract_code_blocks(
-        "how-to/go-on-in-a-worker.md", "## The request, and the worker"
+        "primitives/hand-over.md", "## The request, and the worker"
     )
     (tmp_path / "tasks.py").write_text(tasks.replace(conftest.DOCS_REDIS_URL, server.url))
     (tmp_path / "app.py").write_text(app)

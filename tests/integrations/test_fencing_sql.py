@@ -552,7 +552,7 @@ def test_error_survives_pickling_and_says_what_stands(stored: int | None, told: 
 
 
 def test_tables_are_those_that_the_how_to_shows() -> None:
-    page = Path(__file__).parents[2] / "docs/how-to/fence-a-database-write.md"
+    page = Path(__file__).parents[2] / "docs/primitives/fencing-tokens.md"
     assert fence.ddl in page.read_text()
 
 

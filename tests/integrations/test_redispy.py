@@ -326,7 +326,7 @@ async def test_errors_of_the_drop_in_name_the_lock(redis: Redis) -> None:
         assert error.value.lock_name == NAME
 
 
-# Where they differ: each is in the table of docs/how-to/move-from-redis-py.md.
+# Where they differ: each is in the table of docs/getting-started/redis-py-migration.md.
 
 
 @pytest.mark.parametrize(("lock_class", "kept"), [(RedisPyLock, False), (OurLock, True)])
