@@ -183,7 +183,7 @@ def test_demo_shows_what_it_promises(server: LockServer) -> None:
 @pytest.mark.parametrize(
     ("end", "code", "words"),
     [
-        (lambda demo: demo.type(b"\x03"), 130, "interrupted"),
+        (lambda demo: demo.send_keys(b"\x03"), 130, "interrupted"),
         (lambda demo: demo.process.terminate(), 143, ""),
         (lambda demo: demo.process.kill(), -signal.SIGKILL, ""),
     ],
