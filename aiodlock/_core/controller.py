@@ -1,15 +1,28 @@
-"""What stands behind a lease: one grant, from the answer that gave it until nothing of it is left.
+"""LeaseController, which extends and releases one lease and reports its loss.
 
-How to think about it: whatever ends a grant ends it here, and once. Time ends it
-(`expire_if_overdue`), the server does (`extend_once` finds another's value in the key), the user does
-(`release`), or the client closes. `LeaseStateMachine` says which came first; the rest then changes nothing.
+A lease ends here, and only once: it expires, the server rejects it, the user releases it, or the
+client closes. Whichever comes first decides its state, and later events do not change that, except
+that a release may reveal an earlier loss.
 
-Who keeps whom: the session keeps every hold, until the server cannot have anything of it any more.
-The user keeps the `Lease`, which keeps the hold, which keeps the blocks that entered it. Nobody
-keeps a task: one that was thrown away ends its blocks.
+The runtime keeps a controller until there is nothing left to remove from the server. The user keeps
+the `Lease`, which refers to the controller, which refers to the scopes that entered it. Nothing
+here keeps a task alive, so a task that is garbage-collected exits its scopes.
 
-All of it runs in the loop of the session, so nothing comes between two awaits. A request may come
-back when its hold is over; its answer then changes nothing that users can see.
+The ways to let go of a lease:
+
+    Method                Trigger                             Thread  Request sent
+    --------------------  ----------------------------------  ------  -----------------------------
+    release               Lease.release(), or client closing  loop    Release; a failure is raised
+    release_on_exit       The `async with` block ends         loop    Release; a failure is returned
+    schedule_release      The block's coroutine is destroyed  any     Release, if the loop runs
+    on_garbage_collected  The Lease is collected while held   any     None; the lock expires
+    abandon               Client closed, or the loop stopped  any     None; the lock expires
+    detach                Fork, or the loop is gone           any     None; the lock is untouched
+
+Handing a lease over and storing a result also end it, with their own request instead of a release.
+
+Everything else that changes state runs in the runtime's event loop, so code between two awaits is
+atomic.
 """
 
 from __future__ import annotations
@@ -40,7 +53,7 @@ from .errors import LOST_REASON_MESSAGES, LeaseLostError, LockError, LostReason,
 from .events import AcquisitionTracker
 from .options import ResolvedOptions
 from .scope import LeaseScope
-from .state import ExtendRequest, LeaseStateMachine
+from .state import ExtendRequest, LeaseState, LeaseStateMachine
 from .tasks import BackgroundTasks, get_current_task_or_none, get_running_loop_or_none
 from .tokens import Access
 
@@ -52,7 +65,7 @@ _RELEASE_RETRY_INTERVAL_S: Final = 1.0
 
 
 class LeaseContext(Protocol):
-    """The session, as far as a hold needs it."""
+    """The part of `ClientRuntime` that a controller uses."""
 
     backend: Backend
     unsupported: Mapping[str, str]
@@ -67,7 +80,7 @@ class LeaseContext(Protocol):
 
 
 class LeaseController:
-    """One grant of one name."""
+    """Manages one lease, from its acquisition until it is released or lost."""
 
     # What most grants never change stands here, and costs them nothing.
     is_finished = False
@@ -82,6 +95,7 @@ class LeaseController:
     """The lease, where its task may get it again."""
     scopes: tuple[LeaseScope, ...] = ()
     """Those that entered it and did not leave yet, the innermost last."""
+    _release_started = False  # Also set for a lost lease, whose state stays "lost".
     _scopes_exited: asyncio.Event | None = None
     _ended: asyncio.Event | None = None
     _ticket_expires_at = 0.0  # If it was handed over, and nobody has the ticket.
@@ -103,17 +117,15 @@ class LeaseController:
         self.value = granted.value
         self.options = options
         self.fencing_token = granted.fencing_token
-        self.state_machine = LeaseStateMachine(
-            granted.deadline, options.auto_extend, options.max_hold
-        )
+        self._machine = LeaseStateMachine(granted.deadline, options.auto_extend, options.max_hold)
         self.cancel_on_loss = options.on_lost == "cancel"
         self.loop = context.loop
         if options.hold_at_least is not None:
             # Count from now, not from the request: the reply may have been slow.
             self._cooldown_until = clock.now() + options.hold_at_least
         if tracker is not None:
-            self.state_machine.tracker = tracker
-            tracker.on_acquired(granted.fencing_token, self.state_machine.remaining)
+            self._machine.tracker = tracker
+            tracker.on_acquired(granted.fencing_token, self._machine.remaining)
 
     @property
     def background(self) -> BackgroundTasks:
@@ -134,17 +146,38 @@ class LeaseController:
             "lock_fencing_token": self.fencing_token,
         }
 
-    # Its time.
+    # State and deadline
+
+    @property
+    def state(self) -> LeaseState:
+        """The current state, which is "lost" after the deadline even if nothing noticed it yet."""
+        machine = self._machine
+        return "lost" if machine.is_active and machine.remaining <= 0 else machine.state
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the lease has not been marked as lost or released. Ignores the clock."""
+        return self._machine.is_active
+
+    @property
+    def lost_reason(self) -> LostReason | None:
+        """Why the lease was marked as lost, or None if it was not."""
+        return self._machine.reason
+
+    @property
+    def remaining(self) -> float:
+        """Seconds until the deadline; negative once it has passed."""
+        return self._machine.deadline - clock.now()
 
     @property
     def deadline(self) -> float:
         """Instant on our clock until which it may be believed in."""
-        return self.state_machine.deadline
+        return self._machine.deadline
 
     @property
     def is_held(self) -> bool:
         """Whether it may still be believed in, by the clock."""
-        return self.state_machine.is_active and self.state_machine.remaining > 0
+        return self._machine.is_active and self._machine.remaining > 0
 
     @property
     def is_held_indefinitely(self) -> bool:
@@ -152,22 +185,26 @@ class LeaseController:
         return self.options.auto_extend and self.options.max_hold is None and self.is_held
 
     def needs_extension(self) -> bool:
-        """Whether the watchdog is to go on: also for a block that a closing client waits for."""
-        state_machine = self.state_machine
-        is_in_use = state_machine.is_active or (
-            state_machine.reason is LostReason.CLOSED
-            and state_machine.remaining > 0
-            and bool(self.scopes)
+        """Return whether the watchdog should keep extending the lease.
+
+        That includes a lease whose block is still exiting while the client closes.
+        """
+        machine = self._machine
+        if self.is_finished or self._release_started:
+            return False
+        if machine.max_hold_reached or machine.is_rejected:
+            return False
+        return machine.is_active or (
+            machine.reason is LostReason.CLOSED and machine.remaining > 0 and bool(self.scopes)
         )
-        return is_in_use and not state_machine.is_final and not self.is_finished
 
     def check(self, min_left: float = 0.0) -> None:
         """As `Lease.check`."""
-        if not self.state_machine.is_active:
+        if not self._machine.is_active:
             raise self._make_ended_error()
-        remaining = self.state_machine.remaining
+        remaining = self._machine.remaining
         if remaining <= 0:
-            reason = self.state_machine.classify_expiry()
+            reason = self._machine.classify_expiry()
             if get_running_loop_or_none() is self.loop:  # In a thread, only the answer is given.
                 self.mark_lost(reason)
             raise self.make_lost_error(reason)
@@ -176,9 +213,9 @@ class LeaseController:
 
     def expire_if_overdue(self, *, cancel_scopes: bool = True) -> bool:
         """Lose it if its deadline is over: is it open still?"""
-        if self.state_machine.is_active and self.state_machine.remaining <= 0:
-            self.mark_lost(self.state_machine.classify_expiry(), cancel_scopes=cancel_scopes)
-        return self.state_machine.is_active
+        if self._machine.is_active and self._machine.remaining <= 0:
+            self.mark_lost(self._machine.classify_expiry(), cancel_scopes=cancel_scopes)
+        return self._machine.is_active
 
     async def extend(self, ttl: float) -> float:
         """As `Lease.extend`."""
@@ -187,12 +224,12 @@ class LeaseController:
         timeout_at = started_at + self.options.request_timeout
         while True:
             self.check()
-            if self.state_machine.is_final:
+            if self._machine.max_hold_reached:
                 return self.deadline - started_at
             try:
                 await self.extend_once(ttl, timeout=min(timeout_at, self.deadline) - clock.now())
             except TransientError as error:
-                self.state_machine.mark_at_risk()
+                self.mark_at_risk()
                 self.check()
                 if clock.now() + _EXTEND_RETRY_DELAY_S >= timeout_at:
                     raise error.to_public_error(
@@ -204,8 +241,8 @@ class LeaseController:
                 return self.deadline - started_at
 
     async def extend_once(self, ttl: float, *, timeout: float) -> None:
-        """Ask once for *ttl* seconds from now; the answer moves the deadline, or ends the hold."""
-        request = self.state_machine.begin_extension(ttl)
+        """Send one extension request. The response moves the deadline or ends the lease."""
+        request = self._machine.begin_extension(ttl)
         (response,) = await self._context.backend.extend(
             (self,), ttl_ms=request.ttl_ms, timeout=timeout
         )
@@ -213,14 +250,29 @@ class LeaseController:
             raise response
         self.apply_extension(response, request)
 
+    def begin_extension(self, ttl: float) -> ExtendRequest:
+        """Record that an extension is being sent, and return what to request."""
+        return self._machine.begin_extension(ttl)
+
+    def mark_at_risk(self) -> None:
+        """Record that an extension failed."""
+        self._machine.mark_at_risk()
+
+    def simulate_outage(self, seconds: float) -> None:
+        """Act as if the server had been unreachable for `seconds`. Used by `aiodlock.testing`."""
+        self._machine.deadline -= seconds
+        if self.options.auto_extend:
+            self.begin_extension(self.options.ttl)
+            self.mark_at_risk()
+
     def apply_extension(self, response: float | NotOwned, request: ExtendRequest) -> None:
         """The answer to an extension that was asked for."""
-        if self.state_machine.is_active and not self.expire_if_overdue():
+        if self._machine.is_active and not self.expire_if_overdue():
             return  # The answer came after the deadline: users were told that it is over.
         if isinstance(response, NotOwned):
-            self.mark_lost(self.state_machine.on_extend_rejected(response.value))
+            self.mark_lost(self._machine.on_extend_rejected(response.value))
         else:
-            self.state_machine.complete_extension(response, is_last=request.is_last)
+            self._machine.complete_extension(response, is_last=request.is_last)
 
     async def downgrade(self) -> None:
         """As `Lease.downgrade`."""
@@ -238,7 +290,7 @@ class LeaseController:
                 f"the downgrade of {self.name!r} was not answered", name=self.name
             ) from error.original_error
         if not_owned is not None:
-            self.mark_lost(self.state_machine.on_extend_rejected(not_owned.value))
+            self.mark_lost(self._machine.on_extend_rejected(not_owned.value))
         self.check()
 
     async def guard(self, connection: object) -> None:
@@ -263,38 +315,44 @@ class LeaseController:
             if not_owned is None:
                 return
             self.mark_lost(
-                self.state_machine.on_extend_rejected(not_owned.value), cancel_scopes=cancel_scopes
+                self._machine.on_extend_rejected(not_owned.value), cancel_scopes=cancel_scopes
             )
         raise self._make_ended_error()
 
-    # Its end.
+    # Loss and release
 
     def mark_lost(self, reason: LostReason, *, cancel_scopes: bool = True) -> None:
-        """Once: tell the blocks, and whoever waits for it."""
-        if not self.state_machine.mark_lost(reason):
+        """Mark the lease as lost and notify its scopes and waiters, unless it already ended."""
+        if not self._machine.mark_lost(reason):
             return
         fields = {**self.log_fields, "lock_reason": reason.name}
         _log.info("lost the lease of %r: %s", self.name, LOST_REASON_MESSAGES[reason], extra=fields)
         self._notify_ended()
         if reason is not LostReason.CLOSED:
             self._context.stop_extending(self)
-        if cancel_scopes and self.cancel_on_loss:
+        if cancel_scopes:
+            self.cancel_scopes()
+
+    def cancel_scopes(self) -> None:
+        """Cancel the blocks that entered the lease, unless it has `on_lost="raise"`."""
+        # Once the release has started, the block is exiting and could not undo the cancellation.
+        if self.cancel_on_loss and not self._release_started:
             for scope in self.scopes:
                 scope.cancel()
 
     async def wait_lost(self) -> LostReason | None:
         """As `Lease.wait_lost`."""
-        if self.state_machine.is_active:
+        if self._machine.is_active:
             self.check_loop()
             if self._ended is None:
                 self._ended = asyncio.Event()
             await self._ended.wait()
-        return self.state_machine.reason
+        return self._machine.reason
 
     def mark_released(self) -> None:
-        """It is not held any more from now on, whatever the server will say; nothing extends it."""
-        self.state_machine.is_final = True
-        if self.state_machine.mark_released():
+        """Treat the lease as released and never extend it again, whatever the server replies."""
+        self._release_started = True
+        if self._machine.mark_released():
             self._notify_ended()
 
     def set_cooldown(self, until: float) -> None:
@@ -340,14 +398,14 @@ class LeaseController:
             ) from error.original_error
         self._unstored_result = None
         if not_owned is not None:
-            raise self.make_lost_error(self.state_machine.classify_loss(not_owned.value))
+            raise self.make_lost_error(self._machine.classify_loss(not_owned.value))
         self.is_finished = True
         self._context.unregister(self)
-        if self.state_machine.tracker is not None:
-            self.state_machine.tracker.on_released()
+        if self._machine.tracker is not None:
+            self._machine.tracker.on_released()
 
     async def release_on_exit(self) -> Exception | None:
-        """Release it at the end of a block; why that failed, if it did."""
+        """Release the lease at the end of a block. Return the error if that failed."""
         if self.is_finished:
             return None
         try:
@@ -355,13 +413,13 @@ class LeaseController:
         except (TransientError, LockError) as error:
             return error
         if _was_not_owned(released):  # It was lost before, and nobody noticed.
-            self.state_machine.on_release_rejected(released.value)
+            self._machine.on_release_rejected(released.value)
         return None
 
     def schedule_release(self) -> None:
-        """The block's coroutine is destroyed: the loop, if it still runs, finishes the work.
+        """Release the lease from the event loop, because the block's coroutine is being destroyed.
 
-        Whoever collects the garbage may do so in any thread, and in the midst of anything of ours.
+        The garbage collector may call this in any thread, in the middle of any other method.
         """
 
         def start_release() -> None:
@@ -371,34 +429,34 @@ class LeaseController:
         if self.is_finished:  # Also in a forked child, where the loop is the parent's.
             return
         if self.loop.is_running():
-            if self.state_machine.remaining > 0:
+            if self._machine.remaining > 0:
                 self.mark_released()
             self.loop.call_soon_threadsafe(start_release)
         else:
             self.abandon()
 
     def on_garbage_collected(self) -> None:
-        """Nobody has its lease any more, so nothing extends it. In any thread."""
+        """Stop extending the lease, because its `Lease` is gone. Safe in any thread."""
 
         def expire() -> None:
             self._context.stop_extending(self)
             self._context.unregister(self)
-            self.state_machine.mark_lost(LostReason.EXPIRED)
+            self._machine.mark_lost(LostReason.EXPIRED)
 
         if not self.loop.is_closed():
             self.loop.call_soon_threadsafe(expire)
 
     def abandon(self) -> None:
-        """Nothing can be sent any more: it stands until its ttl is over, or is the parent's."""
+        """Leave the lease to expire, because no more requests can be sent."""
         self.is_finished = True
         self.mark_lost(LostReason.CLOSED, cancel_scopes=False)
         self._context.stop_extending(self)
         self._context.unregister(self)
 
     def detach(self) -> None:
-        """In a forked child, or after its loop: no task, timer or future is touched."""
+        """End the lease locally without touching tasks, timers or futures of its event loop."""
         self.is_finished = True
-        self.state_machine.mark_lost(LostReason.CLOSED)
+        self._machine.mark_lost(LostReason.CLOSED)
 
     # The blocks that entered it.
 
@@ -410,7 +468,7 @@ class LeaseController:
     def enter_scope(self, scope: LeaseScope, *, reentrant: bool = False) -> None:
         """*scope* begins; a second one only *reentrant*."""
         self.check_loop()
-        if not self.state_machine.is_active:
+        if not self._machine.is_active:
             raise self._make_ended_error()
         if self.scopes and not reentrant:
             raise RuntimeError(f"this lease of {self.name!r} is entered already")
@@ -438,17 +496,22 @@ class LeaseController:
 
     def make_lost_error(self, reason: LostReason | None = None) -> LeaseLostError:
         """Why it is lost, or what *reason* says."""
-        reason = reason or self.state_machine.reason
+        reason = reason or self._machine.reason
         assert reason is not None
         return LeaseLostError(name=self.name, fencing_token=self.fencing_token, reason=reason)
 
     def add_loss_note(self, error: BaseException) -> None:
         """Say on *error*, which comes out in place of the loss, that there was one."""
-        if self.state_machine.reason is not None and not isinstance(error, LeaseLostError):
+        if self._machine.reason is not None and not isinstance(error, LeaseLostError):
             error.add_note(f"aiodlock: {self.make_lost_error()}")
 
+    def emit_job_failed(self, error: BaseException) -> None:
+        """Notify the observer that the job under this lease failed, unless the lease has ended."""
+        if self._machine.is_active and self._machine.tracker is not None:
+            self._machine.tracker.on_job_failed(error, self.remaining)
+
     def _make_ended_error(self) -> RuntimeError | LeaseLostError:
-        if self.state_machine.state == "released":
+        if self._machine.state == "released":
             return RuntimeError(f"this lease of {self.name!r} was released")
         return self.make_lost_error()
 
@@ -458,10 +521,10 @@ class LeaseController:
 
     def _emit_release_event(self, released: Released | None) -> None:
         """Tell an observer of the end; None: no answer, or nobody waited for it."""
-        tracker = self.state_machine.tracker
+        tracker = self._machine.tracker
         assert tracker is not None
-        if released is not None and _was_not_owned(released) and self.state_machine.remaining > 0:
-            tracker.on_lost(self.state_machine.classify_loss(released.value))
+        if released is not None and _was_not_owned(released) and self._machine.remaining > 0:
+            tracker.on_lost(self._machine.classify_loss(released.value))
         else:
             tracker.on_released()
 
@@ -508,7 +571,7 @@ class LeaseController:
                 await self.background.run_shielded(retry, "releasing", self.name)
             raise
         finally:
-            if has_caller and self.state_machine.tracker is not None:
+            if has_caller and self._machine.tracker is not None:
                 self._emit_release_event(released)
 
 

@@ -67,21 +67,13 @@ class Lease:
     @property
     def state(self) -> LeaseState:
         """`held`, `at_risk` (an extension failed), `lost` or `released`; by the clock, no I/O."""
-        state_machine = self._controller.state_machine
-        return (
-            "lost"
-            if state_machine.is_active and state_machine.remaining <= 0
-            else state_machine.state
-        )
+        return self._controller.state
 
     @property
     def remaining(self) -> float:
         """Seconds to the deadline, a little less than the server has; 0 when it is over."""
-        return (
-            max(0.0, self._controller.state_machine.remaining)
-            if self._controller.state_machine.is_active
-            else 0.0
-        )
+        controller = self._controller
+        return max(0.0, controller.remaining) if controller.is_active else 0.0
 
     @property
     def is_held(self) -> bool:

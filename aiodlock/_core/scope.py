@@ -216,7 +216,7 @@ def _report_failures(
     lost_errors = [
         controller.make_lost_error()
         for controller in controllers
-        if controller.state_machine.reason is not None
+        if controller.lost_reason is not None
     ]
     if error is None and lost_errors:
         for other in lost_errors[1:]:

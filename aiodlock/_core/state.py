@@ -1,4 +1,4 @@
-"""Until when a lease may be believed in, in which state it is; pure, but for reading the clock."""
+"""The state and deadline of a lease. Performs no I/O, and is private to `LeaseController`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ class LeaseStateMachine:
     reason: LostReason | None = None
     is_active = True
     """Whether it was neither lost nor released, as far as anybody noticed."""
-    is_final = False  # No extension is to follow: max_hold, or it is not ours.
+    max_hold_reached = False
+    """Whether the last extension that `max_hold` allows has been granted."""
+    is_rejected = False
+    """Whether the server reported that the lock is no longer owned by this lease."""
     _extension_pending = False  # An extension went out, and none was answered since.
 
     def __init__(self, deadline: float, auto_extend: bool, max_hold: float | None) -> None:
@@ -55,9 +58,9 @@ class LeaseStateMachine:
         return ExtendRequest(max(1, math.floor(max_ttl * 1000)), is_last=True)
 
     def complete_extension(self, deadline: float, *, is_last: bool) -> None:
-        """An extension was answered; a deadline never moves back."""
+        """Record a successful extension. The deadline never moves backward."""
         self._extension_pending = False
-        self.is_final = self.is_final or is_last
+        self.max_hold_reached = self.max_hold_reached or is_last
         self._confirmed_deadline = max(self._confirmed_deadline, deadline)
         self.deadline = min(self._confirmed_deadline, self._max_hold_deadline)
         if self.state == "at_risk":
@@ -99,8 +102,8 @@ class LeaseStateMachine:
             self.state, self.reason = "lost", self.classify_loss(current_value)
 
     def on_extend_rejected(self, current_value: str | None) -> LostReason:
-        """An extension found *current_value* in the key: none is to follow."""
-        self.is_final = True
+        """Record that the lock now stores `current_value`, and return the reason for the loss."""
+        self.is_rejected = True
         return self.classify_loss(current_value)
 
     def classify_loss(self, current_value: str | None) -> LostReason:
@@ -110,8 +113,8 @@ class LeaseStateMachine:
         return LostReason.DELETED if self.remaining > 0 else LostReason.EXPIRED
 
     def classify_expiry(self) -> LostReason:
-        """Why the deadline is over, by what was under way then."""
-        if self.is_final or self._max_hold_deadline <= self._confirmed_deadline:
+        """Return why the deadline passed, judging by what was in progress at the time."""
+        if self.max_hold_reached or self._max_hold_deadline <= self._confirmed_deadline:
             return LostReason.MAX_HOLD
         if not self._auto_extend and not self._extension_pending:
             return LostReason.EXPIRED

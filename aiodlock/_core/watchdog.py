@@ -64,7 +64,7 @@ class Watchdog:
         if not (hold.options.auto_extend and hold.needs_extension()):
             self._watch_deadline(hold)
             self._cancel_if_idle()
-        elif hold.state_machine.remaining > 10 * _SCHEDULING_DELAY_S:
+        elif hold.remaining > 10 * _SCHEDULING_DELAY_S:
             self._unscheduled[hold] = None
             if self._scheduling_timer is None:
                 self._scheduling_timer = self._loop.call_later(
@@ -119,14 +119,14 @@ class Watchdog:
                 self.watch(hold)
                 continue
             self._in_flight.add(hold)
-            request = hold.state_machine.begin_extension(hold.options.ttl)
+            request = hold.begin_extension(hold.options.ttl)
             if hold in self._failures:
                 # Retry it alone, in case it is the reason why its batch failed.
                 batches.append({hold: request})
                 continue
             # The most urgent lease sets the timeout of a batch, so only group leases whose
             # remaining times are within a factor of two.
-            key = request.ttl_ms, math.frexp(hold.state_machine.remaining)[1]
+            key = request.ttl_ms, math.frexp(hold.remaining)[1]
             if key not in latest or len(latest[key]) >= self._store.max_extend_batch:
                 latest[key] = {}
                 batches.append(latest[key])
@@ -148,7 +148,7 @@ class Watchdog:
         """Extend a batch with one request, and remove each lease from it once it is handled."""
         holds = list(batch)
         # Wait for only half of the remaining time, to leave room for a retry.
-        timeout = min(hold.state_machine.remaining for hold in holds) / 2
+        timeout = min(hold.remaining for hold in holds) / 2
         replies = await self._store.extend(holds, ttl_ms=batch[holds[0]].ttl_ms, timeout=timeout)
         for hold, reply in zip(holds, replies, strict=True):
             if not isinstance(reply, LockError | TransientError):
@@ -218,21 +218,17 @@ class Watchdog:
 
     def _schedule_extension(self, hold: LeaseController, age: float = 0.0) -> None:
         """Schedule a lease for a third of the time that it had left `age` seconds ago."""
-        delay = (
-            clock.compute_extension_delay(hold.state_machine.remaining + age, random.random()) - age
-        )
+        delay = clock.compute_extension_delay(hold.remaining + age, random.random()) - age
         self._schedule(hold, clock.compute_due_step(self._loop.time(), delay))
 
     def _schedule_retry(self, hold: LeaseController) -> None:
         """Back off exponentially, but leave time for more attempts before the deadline."""
         failures = self._failures[hold] = self._failures.get(hold, 0) + 1
         backoff = clock.compute_backoff(failures, initial_s=_RETRY_FIRST_S, max_s=_RETRY_MAX_S)
-        step = clock.compute_due_step(
-            self._loop.time(), min(backoff, hold.state_machine.remaining / 4)
-        )
+        step = clock.compute_due_step(self._loop.time(), min(backoff, hold.remaining / 4))
         self._schedule(hold, max(step, self._current_step() + 1))
         self._watch_deadline(hold)
-        hold.state_machine.mark_at_risk()
+        hold.mark_at_risk()
 
     def _schedule(self, hold: LeaseController, step: int) -> None:
         hold.due_step = step
@@ -270,7 +266,7 @@ class Watchdog:
         self._cancel_deadline_timer(hold)
         if hold.expire_if_overdue():
             self._deadline_timers[hold] = self._loop.call_later(
-                hold.state_machine.remaining, self._watch_deadline, hold, context=Context()
+                hold.remaining, self._watch_deadline, hold, context=Context()
             )
 
     def _cancel_deadline_timer(self, hold: LeaseController) -> None:

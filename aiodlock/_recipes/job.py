@@ -144,7 +144,7 @@ class JobRunner:
 
     async def _call_work(self, lease: Lease) -> None:
         await self._work(lease)
-        if self._every is None and get_controller(lease).state_machine.reason is not None:
+        if self._every is None and get_controller(lease).lost_reason is not None:
             lease.check()  # A leader that returns because its lease was lost has not finished.
 
     async def _run_once(self, lease: Lease) -> None:
@@ -167,7 +167,7 @@ class JobRunner:
             timeout_error.__cause__, error = error, timeout_error
         controller = get_controller(lease)
         is_interrupted = was_cancelled and cancelled is not None
-        if isinstance(error, LeaseLostError) and not controller.state_machine.is_active:
+        if isinstance(error, LeaseLostError) and not controller.is_active:
             is_interrupted = True  # It found the loss by itself.
         elif error is not None and not (
             is_interrupted and isinstance(error, asyncio.CancelledError)
@@ -176,7 +176,7 @@ class JobRunner:
         if not is_interrupted:
             self._schedule_next_run(controller, started_at, has_failed=error is not None)
             self._has_succeeded = error is None
-        elif controller.state_machine.reason not in (None, LostReason.CLOSED):
+        elif controller.lost_reason not in (None, LostReason.CLOSED):
             # Back off, in case the work itself causes the loss by blocking the event loop.
             self._schedule_next_run(controller, started_at, has_failed=True)
         if cancelled is not None:
@@ -217,10 +217,9 @@ def log_job_interrupted(lost_error: LeaseLostError) -> None:
 
 
 def _report_failure(controller: LeaseController, error: BaseException) -> None:
-    fields, state_machine = controller.log_fields, controller.state_machine
+    fields = controller.log_fields
     _log.error("the work of %r failed: %s", controller.name, error, exc_info=error, extra=fields)
-    if state_machine.is_active and state_machine.tracker is not None:
-        state_machine.tracker.on_job_failed(error, state_machine.remaining)
+    controller.emit_job_failed(error)
 
 
 def _get_task_error(task: asyncio.Task[object]) -> BaseException | None:

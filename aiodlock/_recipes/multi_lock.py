@@ -220,7 +220,7 @@ async def _roll_back(
     if releases and isinstance(error, asyncio.CancelledError) and not is_loss_cancellation:
         await controllers[0].background.run_shielded(asyncio.wait(releases), "releasing")
     for controller in controllers:
-        if is_loss_cancellation and controller.state_machine.reason is not None:
+        if is_loss_cancellation and controller.lost_reason is not None:
             raise controller.make_lost_error()
         controller.add_loss_note(error)
 

@@ -48,7 +48,7 @@ class ReentrantLease(Lease):
     async def release(self) -> bool:
         if not self._controller.is_finished:
             self._controller.check_loop()
-        if len(self._entries) > 1 and self._controller.state_machine.state != "released":
+        if len(self._entries) > 1 and self._controller.state != "released":
             self._entries.pop()
             return False
         self._entries.clear()
@@ -82,7 +82,7 @@ class ReentrantLease(Lease):
         """That of a block which is left, unless it is undone: is it held for nothing more?"""
         if scope in self._entries:
             self._entries.remove(scope)
-        if self._controller.state_machine.is_active:
+        if self._controller.is_active:
             return not self._entries
         # Nobody enters a lost one; but a closing client extends it until every block is left.
         return len(self._scopes) == 1

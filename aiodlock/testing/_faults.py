@@ -115,19 +115,12 @@ async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIt
     runtime, seconds = _get_runtime(locks), validate_seconds("seconds", seconds, minimum=0)
     controllers, release = _list_held_controllers(runtime), runtime.backend.release
     with _simulate_outage(runtime, "outage simulated by server_unreachable()"):
-        lost = [
-            controller
-            for controller in controllers
-            if controller.state_machine.remaining <= seconds
-        ]
+        lost = [controller for controller in controllers if controller.remaining <= seconds]
         for controller in controllers:
-            controller.state_machine.deadline -= seconds
-            if controller.options.auto_extend:
-                controller.state_machine.begin_extension(controller.options.ttl)
-                controller.state_machine.mark_at_risk()
-            # Its watchdog sleeps by the old deadline.
+            controller.simulate_outage(seconds)
+            # The watchdog is still scheduled for the original deadline.
             runtime.loop.call_later(
-                max(0, controller.state_machine.remaining) + _POLL_INTERVAL_S,
+                max(0, controller.remaining) + _POLL_INTERVAL_S,
                 controller.expire_if_overdue,
             )
         runtime.loop.call_soon(_cancel_scopes, lost)
@@ -183,7 +176,6 @@ async def _revoke_leases(
 
     for controller in controllers:
         controller.mark_lost(reason, cancel_scopes=False)
-        controller.state_machine.is_final = False  # From now on it says that the release has begun.
     if controllers:
         release_task = controllers[0].background.start(release_all(), "releasing")
         # The caller may be in one of those blocks, and be cancelled. Bound: each request has one.
@@ -193,10 +185,7 @@ async def _revoke_leases(
 
 def _cancel_scopes(controllers: Sequence[LeaseController]) -> None:
     for controller in controllers:
-        # A block that is being left could not take the cancel back.
-        if controller.cancel_on_loss and not controller.state_machine.is_final:
-            for scope in controller.scopes:
-                scope.cancel()
+        controller.cancel_scopes()
 
 
 @contextlib.contextmanager

@@ -242,7 +242,7 @@ async def test_lease_whose_password_changed_does_not_notice(server: LockServer) 
             redis = Redis(port=server.port, credential_provider=provider)
             async with redis, LockClient(redis) as locks:
                 async with locks.lock("a").acquire(wait_timeout=5) as lease:
-                    validity = get_controller(lease).state_machine
+                    controller = get_controller(lease)
                     waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
                     await wait_until(lambda: has_waiters(locks, 1))
                     for _ in range(3):
@@ -250,8 +250,8 @@ async def test_lease_whose_password_changed_does_not_notice(server: LockServer) 
                         await redis_servers.execute_command(
                             server, "CLIENT", "KILL", "USER", user.name
                         )
-                        before = validity.deadline
-                        await wait_until(lambda: validity.deadline > before)  # noqa: B023
+                        before = controller.deadline
+                        await wait_until(lambda: controller.deadline > before)  # noqa: B023
                     assert lease.is_held
                     assert await lease.extend() > 0
                 async with await waiting as next_lease:

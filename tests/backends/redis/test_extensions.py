@@ -235,7 +235,7 @@ async def test_lease_with_little_time_hurries_nobody(
     """It shares no call with those that may wait longer."""
     async with hold_leases(locks, 3) as leases:
         hasty = get_controller(leases[1])
-        hasty.state_machine.deadline = _clock.now() + 1
+        hasty._machine.deadline = _clock.now() + 1
         store, times = hasty._context.backend, []
         extend = store.extend
 
