@@ -42,13 +42,12 @@ class Watchdog:
     alive the context variables of the caller that happened to start them.
     """
 
-    def __init__(self, store: Backend) -> None:
-        self._store = store
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
         self._loop = asyncio.get_running_loop()
         self._unscheduled: dict[LeaseController, None] = {}  # An ordered set.
-        self._scheduled: dict[
-            int, dict[LeaseController, None]
-        ] = {}  # By the time step when they are due.
+        # Keyed by the time step when the leases are due.
+        self._scheduled: dict[int, dict[LeaseController, None]] = {}
         self._in_flight: set[LeaseController] = set()
         self._failures: dict[LeaseController, int] = {}  # Consecutive failed extensions.
         self._deadline_timers: dict[LeaseController, asyncio.TimerHandle] = {}
@@ -59,28 +58,28 @@ class Watchdog:
         self._task: asyncio.Task[None] | None = None
         self._all_tasks: set[asyncio.Task[None]] = set()
 
-    def watch(self, hold: LeaseController) -> None:
+    def watch(self, controller: LeaseController) -> None:
         """Schedule the next extension of a lease or, if there is none, watch its deadline."""
-        if not (hold.options.auto_extend and hold.needs_extension()):
-            self._watch_deadline(hold)
+        if not (controller.options.auto_extend and controller.needs_extension()):
+            self._watch_deadline(controller)
             self._cancel_if_idle()
-        elif hold.remaining > 10 * _SCHEDULING_DELAY_S:
-            self._unscheduled[hold] = None
+        elif controller.remaining > 10 * _SCHEDULING_DELAY_S:
+            self._unscheduled[controller] = None
             if self._scheduling_timer is None:
                 self._scheduling_timer = self._loop.call_later(
                     _SCHEDULING_DELAY_S, self._schedule_pending, context=Context()
                 )
         else:
-            self._schedule_extension(hold)
+            self._schedule_extension(controller)
 
-    def stop(self, hold: LeaseController) -> asyncio.Task[None] | None:
+    def stop(self, controller: LeaseController) -> asyncio.Task[None] | None:
         """Stop watching a lease. If it was the last one, cancel the task and return it."""
-        self._unscheduled.pop(hold, None)
-        if hold.due_step is not None:
-            self._unschedule(hold)
-        self._in_flight.discard(hold)
+        self._unscheduled.pop(controller, None)
+        if controller.due_step is not None:
+            self._unschedule(controller)
+        self._in_flight.discard(controller)
         if self._deadline_timers or self._failures:
-            self._clear_failures(hold)
+            self._clear_failures(controller)
         return None if self._task is None else self._cancel_if_idle()
 
     async def aclose(self) -> None:
@@ -113,31 +112,31 @@ class Watchdog:
         """Remove the due leases from the schedule and group those that can share a request."""
         batches: list[_Batch] = []
         latest: dict[tuple[int, int], _Batch] = {}
-        for hold in self._check_due_leases():
-            self._unschedule(hold)
-            if not hold.needs_extension():
-                self.watch(hold)
+        for controller in self._check_due_leases():
+            self._unschedule(controller)
+            if not controller.needs_extension():
+                self.watch(controller)
                 continue
-            self._in_flight.add(hold)
-            request = hold.begin_extension(hold.options.ttl)
-            if hold in self._failures:
+            self._in_flight.add(controller)
+            request = controller.begin_extension(controller.options.ttl)
+            if controller in self._failures:
                 # Retry it alone, in case it is the reason why its batch failed.
-                batches.append({hold: request})
+                batches.append({controller: request})
                 continue
             # The most urgent lease sets the timeout of a batch, so only group leases whose
             # remaining times are within a factor of two.
-            key = request.ttl_ms, math.frexp(hold.remaining)[1]
-            if key not in latest or len(latest[key]) >= self._store.max_extend_batch:
+            key = request.ttl_ms, math.frexp(controller.remaining)[1]
+            if key not in latest or len(latest[key]) >= self._backend.max_extend_batch:
                 latest[key] = {}
                 batches.append(latest[key])
-            latest[key][hold] = request
+            latest[key][controller] = request
         return batches
 
     def _start_batch(self, batch: _Batch) -> asyncio.Task[None]:
         def reschedule_unanswered(_: object) -> None:
-            for hold in batch:
-                self._in_flight.discard(hold)
-                self.watch(hold)
+            for controller in batch:
+                self._in_flight.discard(controller)
+                self.watch(controller)
 
         child = self._create_task(self._extend(batch), "aiodlock watchdog batch")
         # A `finally` block would not run if the child is cancelled before its first step.
@@ -146,20 +145,22 @@ class Watchdog:
 
     async def _extend(self, batch: _Batch) -> None:
         """Extend a batch with one request, and remove each lease from it once it is handled."""
-        holds = list(batch)
+        controllers = list(batch)
         # Wait for only half of the remaining time, to leave room for a retry.
-        timeout = min(hold.remaining for hold in holds) / 2
-        replies = await self._store.extend(holds, ttl_ms=batch[holds[0]].ttl_ms, timeout=timeout)
-        for hold, reply in zip(holds, replies, strict=True):
+        timeout = min(controller.remaining for controller in controllers) / 2
+        replies = await self._backend.extend(
+            controllers, ttl_ms=batch[controllers[0]].ttl_ms, timeout=timeout
+        )
+        for controller, reply in zip(controllers, replies, strict=True):
             if not isinstance(reply, LockError | TransientError):
-                hold.apply_extension(reply, batch[hold])
-                self._clear_failures(hold)
-            del batch[hold]
-            self._in_flight.discard(hold)
-            if isinstance(reply, LockError | TransientError) and hold.needs_extension():
-                self._schedule_retry(hold)
+                controller.apply_extension(reply, batch[controller])
+                self._clear_failures(controller)
+            del batch[controller]
+            self._in_flight.discard(controller)
+            if isinstance(reply, LockError | TransientError) and controller.needs_extension():
+                self._schedule_retry(controller)
             else:
-                self.watch(hold)
+                self.watch(controller)
 
     # Starting and stopping the task
 
@@ -213,32 +214,32 @@ class Watchdog:
 
     def _schedule_pending(self) -> None:
         pending, self._unscheduled, self._scheduling_timer = self._unscheduled, {}, None
-        for hold in pending:
-            self._schedule_extension(hold, age=_SCHEDULING_DELAY_S)
+        for controller in pending:
+            self._schedule_extension(controller, age=_SCHEDULING_DELAY_S)
 
-    def _schedule_extension(self, hold: LeaseController, age: float = 0.0) -> None:
+    def _schedule_extension(self, controller: LeaseController, age: float = 0.0) -> None:
         """Schedule a lease for a third of the time that it had left `age` seconds ago."""
-        delay = clock.compute_extension_delay(hold.remaining + age, random.random()) - age
-        self._schedule(hold, clock.compute_due_step(self._loop.time(), delay))
+        delay = clock.compute_extension_delay(controller.remaining + age, random.random()) - age
+        self._schedule(controller, clock.compute_due_step(self._loop.time(), delay))
 
-    def _schedule_retry(self, hold: LeaseController) -> None:
+    def _schedule_retry(self, controller: LeaseController) -> None:
         """Back off exponentially, but leave time for more attempts before the deadline."""
-        failures = self._failures[hold] = self._failures.get(hold, 0) + 1
+        failures = self._failures[controller] = self._failures.get(controller, 0) + 1
         backoff = clock.compute_backoff(failures, initial_s=_RETRY_FIRST_S, max_s=_RETRY_MAX_S)
-        step = clock.compute_due_step(self._loop.time(), min(backoff, hold.remaining / 4))
-        self._schedule(hold, max(step, self._current_step() + 1))
-        self._watch_deadline(hold)
-        hold.mark_at_risk()
+        step = clock.compute_due_step(self._loop.time(), min(backoff, controller.remaining / 4))
+        self._schedule(controller, max(step, self._current_step() + 1))
+        self._watch_deadline(controller)
+        controller.mark_at_risk()
 
-    def _schedule(self, hold: LeaseController, step: int) -> None:
-        hold.due_step = step
-        self._scheduled.setdefault(step, {})[hold] = None
+    def _schedule(self, controller: LeaseController, step: int) -> None:
+        controller.due_step = step
+        self._scheduled.setdefault(step, {})[controller] = None
         self._set_wakeup_timer(step)
 
-    def _unschedule(self, hold: LeaseController) -> None:
-        step, hold.due_step = hold.due_step, None
+    def _unschedule(self, controller: LeaseController) -> None:
+        step, controller.due_step = controller.due_step, None
         if step is not None:
-            del self._scheduled[step][hold]
+            del self._scheduled[step][controller]
             if not self._scheduled[step]:
                 del self._scheduled[step]
 
@@ -252,27 +253,27 @@ class Watchdog:
         now = self._current_step()
         steps = sorted(step for step in self._scheduled if step <= now)
         # Iterate over a copy, because reporting a loss removes leases from the schedule.
-        due = [hold for step in steps for hold in self._scheduled[step]]
-        for hold in due:
+        due = [controller for step in steps for controller in self._scheduled[step]]
+        for controller in due:
             try:
-                hold.expire_if_overdue()
+                controller.expire_if_overdue()
             except Exception as error:  # One failure must not affect the other leases.
-                message = f"failed to report the loss of lease {hold.name!r}"
+                message = f"failed to report the loss of lease {controller.name!r}"
                 self._loop.call_exception_handler({"message": message, "exception": error})
-        return [hold for hold in due if hold.due_step is not None]
+        return [controller for controller in due if controller.due_step is not None]
 
-    def _watch_deadline(self, hold: LeaseController) -> None:
+    def _watch_deadline(self, controller: LeaseController) -> None:
         """Report the lease as lost at its deadline, which may move in the meantime."""
-        self._cancel_deadline_timer(hold)
-        if hold.expire_if_overdue():
-            self._deadline_timers[hold] = self._loop.call_later(
-                hold.remaining, self._watch_deadline, hold, context=Context()
+        self._cancel_deadline_timer(controller)
+        if controller.expire_if_overdue():
+            self._deadline_timers[controller] = self._loop.call_later(
+                controller.remaining, self._watch_deadline, controller, context=Context()
             )
 
-    def _cancel_deadline_timer(self, hold: LeaseController) -> None:
-        if (timer := self._deadline_timers.pop(hold, None)) is not None:
+    def _cancel_deadline_timer(self, controller: LeaseController) -> None:
+        if (timer := self._deadline_timers.pop(controller, None)) is not None:
             timer.cancel()
 
-    def _clear_failures(self, hold: LeaseController) -> None:
-        self._failures.pop(hold, None)
-        self._cancel_deadline_timer(hold)
+    def _clear_failures(self, controller: LeaseController) -> None:
+        self._failures.pop(controller, None)
+        self._cancel_deadline_timer(controller)
