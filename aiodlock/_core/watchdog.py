@@ -6,6 +6,10 @@ the first lease is due, so a short lock never starts it, and is cancelled when n
 The task never waits for the server. Each batch of extensions runs in a child task, and a lease that
 may expire has a deadline timer, so an unresponsive server delays neither other extensions nor the
 report of a lost lease.
+
+`asyncio.run()` cancels tasks only once. If a lease is never released, its client is never closed,
+and an extension falls due while other tasks clean up, the task starts after that cancellation.
+asyncio then reports that it was destroyed while pending. Closing the client prevents this.
 """
 
 from __future__ import annotations
@@ -202,10 +206,6 @@ class Watchdog:
 
     def _create_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         task = self._loop.create_task(work, name=name, context=Context())
-        # `asyncio.run()` cancels tasks only once. If a lease that is never released becomes due
-        # while other tasks clean up, this task starts too late for that and is destroyed with the
-        # loop. That is harmless, since the lease expires, and asyncio has no public way to say so.
-        task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001
         self._all_tasks.add(task)
         task.add_done_callback(self._all_tasks.discard)
         return task
