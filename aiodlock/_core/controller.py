@@ -212,8 +212,8 @@ class LeaseController:
             raise self.make_lost_error(LostReason.TOO_LITTLE_TIME)
 
     def expire_if_overdue(self, *, cancel_scopes: bool = True) -> bool:
-        """Lose it if its deadline is over: is it open still?"""
-        if self._machine.is_active and self._machine.remaining <= 0:
+        """Mark the lease as lost if its deadline has passed. Return whether it is still active."""
+        if self._machine.is_active and self._machine.deadline <= clock.now():
             self.mark_lost(self._machine.classify_expiry(), cancel_scopes=cancel_scopes)
         return self._machine.is_active
 
