@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
@@ -203,6 +204,15 @@ class TransientError(Exception):
     def original_error(self) -> BaseException:
         """What was seen first."""
         return self.__cause__ or self
+
+
+@contextlib.contextmanager
+def translate_errors(message: str, *, name: str) -> Iterator[None]:
+    """Raise a `TransientError` from the block as a public error that starts with `message`."""
+    try:
+        yield
+    except TransientError as error:
+        raise error.to_public_error(message, name=name) from error.original_error
 
 
 class NoMajorityError(TransientError):

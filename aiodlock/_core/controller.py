@@ -48,6 +48,7 @@ from .backend import (
     SupportsGuard,
     SupportsHandOver,
     TransientError,
+    translate_errors,
 )
 from .errors import LOST_REASON_MESSAGES, LeaseLostError, LockError, LostReason, NotAllowedError
 from .events import AcquisitionTracker
@@ -228,13 +229,13 @@ class LeaseController:
                 return self.deadline - started_at
             try:
                 await self.extend_once(ttl, timeout=min(timeout_at, self.deadline) - clock.now())
-            except TransientError as error:
+            except TransientError:
                 self.mark_at_risk()
                 self.check()
                 if clock.now() + _EXTEND_RETRY_DELAY_S >= timeout_at:
-                    raise error.to_public_error(
-                        f"the lease of {self.name!r} could not be extended", name=self.name
-                    ) from error.original_error
+                    message = f"the lease of {self.name!r} could not be extended"
+                    with translate_errors(message, name=self.name):
+                        raise
                 await asyncio.sleep(_EXTEND_RETRY_DELAY_S)
             else:
                 self.check()
@@ -281,14 +282,10 @@ class LeaseController:
         self.check_loop()
         self.check()
         self.acquisition.is_downgraded = True  # It may be so from now on.
-        try:
+        with translate_errors(f"the downgrade of {self.name!r} was not answered", name=self.name):
             not_owned = await cast(SupportsDowngrade, self._context.backend).downgrade(
                 self.acquisition, timeout=self.options.request_timeout
             )
-        except TransientError as error:
-            raise error.to_public_error(
-                f"the downgrade of {self.name!r} was not answered", name=self.name
-            ) from error.original_error
         if not_owned is not None:
             self.mark_lost(self._machine.on_extend_rejected(not_owned.value))
         self.check()
@@ -304,14 +301,12 @@ class LeaseController:
         # The caller learns of a loss by the error. A cancel besides would hit its rollback.
         cancel_scopes = self.task is not get_current_task_or_none()
         if self.expire_if_overdue(cancel_scopes=cancel_scopes):
-            try:
+            with translate_errors(
+                f"the lease of {self.name!r} could not be guarded", name=self.name
+            ):
                 not_owned = await cast(SupportsGuard, self._context.backend).guard(
                     self, connection, timeout=self.options.request_timeout
                 )
-            except TransientError as error:
-                raise error.to_public_error(
-                    f"the lease of {self.name!r} could not be guarded", name=self.name
-                ) from error.original_error
             if not_owned is None:
                 return
             self.mark_lost(
@@ -366,11 +361,12 @@ class LeaseController:
         self.check_loop()
         try:
             return (await self._release()).removed
-        except TransientError as error:
-            raise error.to_public_error(
-                f"the release of {self.name!r} was not answered; it may stand until its ttl ends",
-                name=self.name,
-            ) from error.original_error
+        except TransientError:  # Build the message only on failure, because this is a hot path.
+            message = (
+                f"the release of {self.name!r} was not answered; it may stand until its ttl ends"
+            )
+            with translate_errors(message, name=self.name):
+                raise
 
     async def end_lease(self, request: HandOverRequest | OnceResult) -> None:
         """End it by more than a release; where that fails, a release is still to follow.
@@ -390,12 +386,10 @@ class LeaseController:
             self._ticket_expires_at = clock.now() + request.ticket_ttl_ms / 1000
         else:
             self._unstored_result = request
-        try:
+        with translate_errors(
+            f"the end of the lease of {self.name!r} was not answered", name=self.name
+        ):
             not_owned = await backend.end_lease(self, request, timeout=self.options.request_timeout)
-        except TransientError as error:
-            raise error.to_public_error(
-                f"the end of the lease of {self.name!r} was not answered", name=self.name
-            ) from error.original_error
         self._unstored_result = None
         if not_owned is not None:
             raise self.make_lost_error(self._machine.classify_loss(not_owned.value))

@@ -9,7 +9,13 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from . import tokens
-from .backend import NOT_A_LOCK, Acquisition, LockSnapshot, TransientError, make_wrong_type_error
+from .backend import (
+    NOT_A_LOCK,
+    Acquisition,
+    LockSnapshot,
+    make_wrong_type_error,
+    translate_errors,
+)
 from .errors import LockTimeout
 from .lease import Lease, get_controller
 from .options import UNSET, ResolvedOptions, Unset, resolve_wait_timeout
@@ -252,12 +258,8 @@ class Lock:
         return snapshot
 
     async def _translate_errors(self, call: Awaitable[_T]) -> _T:
-        try:
+        with translate_errors(f"no usable answer about the lock {self._name!r}", name=self._name):
             return await call
-        except TransientError as error:
-            raise error.to_public_error(
-                f"no usable answer about the lock {self._name!r}", name=self._name
-            ) from error.original_error
 
 
 class AcquireContextManager(Coroutine[Any, Any, Lease]):
