@@ -1,11 +1,10 @@
--- Claims a name with a fencing token that is larger than the stored one.
+-- Claim a resource if the fencing token is greater than the stored one.
 --
--- KEYS  1 fence (string "<fencing token>/<id of the claim>"; lives for ever)
--- ARGV  1 fencing token, in decimal without leading zeros
---       2 id of this claim, so that a copy sent again after a lost reply is no second claim
+-- KEYS[1]  fence (string): "<fencing token>/<claim ID>"; never expires
+-- ARGV[1]  fencing token, in decimal without leading zeros
+-- ARGV[2]  claim ID, which identifies a retry of the same claim after a lost reply
 --
--- Returns  nil: claimed
---          the stored token: it is as large, or larger
+-- Returns nil if the claim succeeded, or else the stored token, which is equal or greater.
 
 local stored = redis.call('GET', KEYS[1])
 if stored then
@@ -16,7 +15,7 @@ if stored then
   if not token then
     return redis.error_reply('ERR the fence key holds something that is not a fence')
   end
-  -- As text: above 2^53 numbers of Lua are not exact.
+  -- Compare as strings, because Lua numbers are not exact above 2^53.
   if #token > #ARGV[1] or (#token == #ARGV[1] and token >= ARGV[1]) then
     return token
   end

@@ -1,10 +1,10 @@
--- Claims a name for ever, or for a time, if nobody has.
+-- Claim a name, permanently or for a limited time, unless it is already claimed.
 --
--- KEYS  1 once (string: id of the claim)
--- ARGV  1 id of this claim, so that a copy sent again after a lost reply gets the same answer
---       2 ms for which the claim stands; 0: for ever
+-- KEYS[1]  claim (string): the claim ID
+-- ARGV[1]  claim ID, so that a retry after a lost reply gets the same result
+-- ARGV[2]  TTL of the claim in ms, or 0 for no expiry
 --
--- Returns  1: claimed by this   0: claimed before
+-- Returns 1 if this claim succeeded, or 0 if another claim came first.
 
 local stored = redis.call('GET', KEYS[1])
 if stored then

@@ -1,11 +1,13 @@
--- Runs commands if a fencing token still stands; nothing comes between the check and them.
+-- Atomically check that a fencing token is still the current one, and run commands.
 --
--- KEYS  1 fence (string "<fencing token>/<id of the claim>")
--- ARGV  1 fencing token
---       2 words of the first command, then these words; the same for each further command
+-- KEYS[1]    fence (string): "<fencing token>/<claim ID>"
+-- ARGV[1]    fencing token
+-- ARGV[2..]  for each command: its length (name plus arguments), its name, and its arguments
 --
--- Returns  {1, reply of each command}: all were run; an error ends the script, without undoing
---          {0, the stored token or nil}: nothing was run
+-- Returns:
+--   {1, {reply of each command}}  All commands ran.
+--   {0, stored token or nil}      The token is not the current one. No command ran.
+-- If a command fails, the script ends with that error. Earlier commands are not rolled back.
 
 local stored = redis.call('GET', KEYS[1])
 local token = stored and string.match(stored, '^(%d+)/')
@@ -14,7 +16,6 @@ if token ~= ARGV[1] then
 end
 local replies = {}
 local i = 2
--- Bounded by the number of words.
 while i <= #ARGV do
   local arg_count = tonumber(ARGV[i])
   replies[#replies + 1] = redis.call(unpack(ARGV, i + 1, i + arg_count))

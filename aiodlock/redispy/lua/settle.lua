@@ -1,13 +1,15 @@
--- Gives a claimed lock the token and the expiry that were asked for.
+-- Replace the claim that claim.lua stored with the token and TTL that the caller requested.
 --
--- KEYS  1 lock (string: a token)
--- ARGV  1 claim
---       2 token
---       3 ms that it lives from now; nothing: for ever
+-- KEYS[1]  lock (string)
+-- ARGV[1]  claim
+-- ARGV[2]  token
+-- ARGV[3]  TTL in ms, or "" for no expiry
 --
--- Returns  1: done, also if an earlier copy of this request did it
---          2: the token stands there; an earlier copy wrote it, if the claim has not expired since
---          0: the claim is gone
+-- Returns:
+--   1  The key held the claim, and now holds the token.
+--   2  The key already holds the token. An earlier attempt wrote it, unless the claim has expired
+--      and another client uses the same token.
+--   0  The claim is gone.
 
 local value = redis.pcall('GET', KEYS[1])
 if value == ARGV[1] then

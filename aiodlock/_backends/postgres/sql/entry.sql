@@ -1,10 +1,14 @@
--- What clients call. Names have a version, so that old and new clients can share the tables.
+-- Entry points for clients. Function names include a version, so that old and new clients can share
+-- the tables.
 
--- Runs some calls in one transaction. Each is a row: verb, name, owner token or value, seat, two
--- times in ms, a text. They come in the order of their names, so two clients cannot deadlock.
--- _answers is a JSON array with an answer for each, and at its end the kept results by name.
--- A row that stays locked makes all fail soon. With _skips, only its calls answer [blocked].
--- _schema is the quoted name of this procedure's schema; the caller's search path is ignored.
+-- Run a batch of calls in one transaction.
+--
+-- _schema   Quoted name of this procedure's schema. The caller's search path is ignored.
+-- _calls    One row per call, with the operation, lock name, owner token or lease value, seat, two
+--           durations in ms, and a payload. Rows are sorted by lock name to prevent deadlocks.
+-- _skips    If false, a row that stays locked fails the whole batch after 200 ms. If true, calls
+--           whose row is locked are skipped and return ["blocked"].
+-- _answers  Output. A JSON array with one reply per call, followed by the cached results by name.
 CREATE OR REPLACE PROCEDURE aiodlock_v1(
   _schema text, _calls text[], _skips bool, INOUT _answers json
 ) LANGUAGE plpgsql AS $$
@@ -12,38 +16,39 @@ DECLARE
   _must_last bool;
   _settings text;
 BEGIN
-  -- Each statement must see what was committed while we waited for a row. Only a procedure can
-  -- make sure of that in one request and without a session, which a pooler would not keep.
+  -- Each statement must see what was committed while it waited for a row lock. Only a procedure can
+  -- switch the isolation level within one request, without session state that a pooler would lose.
   IF current_setting('transaction_isolation') <> 'read committed' THEN
     COMMIT;
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
   END IF;
-  -- Plans are kept, and one that was made for an empty table must still do for a full one.
+  -- Plans are cached, so a plan created for an empty table must also be fast on a large one.
   _settings := set_config('enable_seqscan', 'off', true)
     || set_config('enable_bitmapscan', 'off', true)
     || set_config('plan_cache_mode', 'force_generic_plan', true)
-    -- A call that was given up must not act much later.
+    -- Limit lock waits, so that a call that the client has abandoned cannot take effect much later.
     || set_config('lock_timeout', CASE WHEN _skips THEN '2s' ELSE '200ms' END, true)
     || set_config('search_path', _schema || ', pg_temp', true)
     || set_config('client_min_messages', 'error', true);
 
   SELECT * INTO _answers, _must_last FROM aiodlock_v1_dispatch(_calls, _skips);
 
-  -- A crash may forget a poll or a plain release: what is left then ends by itself. Never a grant.
-  -- A retry that finds its work done has still locked a row, which is a write. So its commit waits
-  -- until the standby also has the earlier attempt.
+  -- A poll or a plain release may be lost in a crash, because the leftover state expires. A grant
+  -- must be durable. A retry that finds its work already done has still locked a row, which is a
+  -- write, so its commit also waits until the standby has the earlier attempt.
   IF NOT _must_last THEN
     _settings := set_config('synchronous_commit', 'off', true);
   ELSIF current_setting('synchronous_commit') IN ('off', 'local') THEN
     _settings := set_config('synchronous_commit', 'on', true);
   END IF;
-  -- The client treats any warning as an unconfirmed commit, so send those of the commit only.
+  -- The client treats any warning as an unconfirmed commit, so enable warnings only for the commit.
   _settings := set_config('client_min_messages', 'warning', true);
-  COMMIT;  -- Before the answer is sent: a client that does not read it must not keep rows locked.
+  -- Commit before replying, so that a client that does not read the reply cannot keep rows locked.
+  COMMIT;
 END $$;
 
--- Runs the calls of aiodlock_v1. This is a separate function because the type of _row can only be
--- resolved after the search path is set. _must_last says whether the commit must be durable.
+-- Run the calls of aiodlock_v1. This is a separate function because the type of _row can only be
+-- resolved after the search path is set. _must_last is set to true if the commit must be durable.
 CREATE OR REPLACE FUNCTION aiodlock_v1_dispatch(
   _calls text[], _skips bool, OUT _answers json, OUT _must_last bool
 ) LANGUAGE plpgsql AS $$
@@ -66,7 +71,7 @@ BEGIN
       END IF;
     END IF;
 
-    -- The hot path: a plain lock that nobody waits for. What follows it would do the same.
+    -- Fast path for releasing an exclusive lock with no waiters. Only an optimization.
     IF _call[1] = 'release' AND _call[4:6] = '{"",0,0}' THEN
       UPDATE aiodlock_lease SET ends = 'epoch' WHERE name = _call[2] AND seat = '' AND waiters = 0
         AND starts_with(value, _call[3] || '/') AND ends > clock_timestamp();
@@ -76,10 +81,11 @@ BEGIN
       END IF;
     END IF;
 
-    WHILE _call[1] NOT IN ('inspect', 'names') LOOP  -- Twice for a new name.
+    WHILE _call[1] NOT IN ('inspect', 'names') LOOP  -- Runs twice if the row must be created.
       SELECT * INTO _row FROM aiodlock_lease WHERE name = _call[2] AND seat = '' FOR NO KEY UPDATE;
       EXIT WHEN FOUND;
-      INSERT INTO aiodlock_lease (name, purge_at, waiters, kind)  -- It may have been deleted by hand.
+      -- Count existing waiters, in case the row was deleted manually.
+      INSERT INTO aiodlock_lease (name, purge_at, waiters, kind)
       SELECT _call[2], aiodlock_v1_tomorrow(), count(*), coalesce(min(aiodlock_v1_kind(token)), '')
       FROM aiodlock_waiter WHERE name = _call[2]
       ON CONFLICT DO NOTHING;
@@ -103,26 +109,28 @@ BEGIN
         WHEN 'hand_over' THEN aiodlock_v1_hand_over(_row, _call[3], _call[5]::int8, _call[7])
         WHEN 'keep' THEN aiodlock_v1_keep(_row, _call[3], _call[5]::int8, _call[7])
         WHEN 'inspect' THEN aiodlock_v1_inspect(_call[2], _call[7] IS NOT NULL)
-        WHEN 'names' THEN aiodlock_v1_names(left(_call[2], -1))  -- Without the closing brace.
+        WHEN 'names' THEN aiodlock_v1_names(left(_call[2], -1))  -- Strip the closing brace.
       END;
       _must_last := true;
     END IF;
     _replies := _replies || _reply;
   END LOOP;
 
-  IF _cached_names IS NOT NULL THEN  -- Once for all who wait for it: it may be large.
+  IF _cached_names IS NOT NULL THEN  -- Results can be large, so send each only once per batch.
     SELECT json_object_agg(about, result) INTO _results
     FROM aiodlock_note WHERE about = ANY (_cached_names);
   END IF;
   _answers := to_json(array_append(_replies, _results));
   IF _new_name_count > 0 OR _row.name IS NOT NULL AND random() < 0.02 THEN
-    PERFORM aiodlock_v1_purge(10 + 2 * _new_name_count);  -- Last, for it locks names out of order.
+    -- Purge last, because it locks rows out of name order.
+    PERFORM aiodlock_v1_purge(10 + 2 * _new_name_count);
   END IF;
 END $$;
 
--- The guard, in the user's transaction. True: this grant stands, and no other is made until the
--- transaction ends. NULL: the row is locked, but an old snapshot cannot tell whose it is now.
--- The SET clause restores the caller's search path on return.
+-- Guard a lease inside the user's transaction, so that the lock cannot be granted to another owner
+-- until the transaction ends. Return true if the lease is still held, and false if it is not.
+-- Return NULL if the row is now locked but the transaction's snapshot may be too old to show its
+-- owner. The SET clause restores the caller's search path on return.
 CREATE OR REPLACE FUNCTION aiodlock_v1_guard(_schema text, _name text, _value text)
 RETURNS bool LANGUAGE plpgsql SET search_path = pg_catalog AS $$
 DECLARE
@@ -136,8 +144,8 @@ BEGIN
     RETURN false;
   END IF;
   PERFORM pg_try_advisory_xact_lock_shared(aiodlock_v1_guard_id(_name, _seat));
-  -- A row lock has no TTL, and by default the server notices a dead machine after two hours. Make
-  -- that 30 s until the transaction ends, but keep any stricter setting.
+  -- A row lock has no TTL, and by default the server takes two hours to detect a dead client
+  -- machine. Reduce that to 30 s until the transaction ends, but keep any stricter setting.
   PERFORM set_config(setting, most::text, true)
   FROM (VALUES ('tcp_keepalives_idle', 10), ('tcp_keepalives_interval', 5),
                ('tcp_keepalives_count', 4), ('tcp_user_timeout', 30000)) limits (setting, most)
@@ -145,27 +153,28 @@ BEGIN
   IF current_setting('transaction_isolation') <> 'read committed' THEN
     RETURN NULL;
   END IF;
-  -- Look again: this row lock gets past updates, and shows the row as it was before them.
+  -- Read the row again. FOR KEY SHARE does not wait for updates, so its result may be stale.
   RETURN EXISTS (
     SELECT FROM aiodlock_lease
     WHERE name = _name AND seat = _seat AND value = _value AND ends > clock_timestamp());
 END $$;
 
--- pg_locks does not list row locks, so a guard also takes a shared advisory lock with this key. It
--- is only a marker for operators, and excludes nobody.
+-- Return the advisory lock key that marks a guard. pg_locks does not list row locks, so a guard
+-- also takes a shared advisory lock with this key. The marker is for inspection only and blocks
+-- nothing.
 CREATE OR REPLACE FUNCTION aiodlock_v1_guard_id(_name text, _seat text)
 RETURNS int8 LANGUAGE sql STABLE AS $$
   SELECT hashtextextended(current_schema() || ' ' || _name || _seat, 0)
 $$;
 
--- The advisory locks that may be such markers, with their server processes.
+-- Return the advisory locks that could be guard markers, with the IDs of their server processes.
 CREATE OR REPLACE FUNCTION aiodlock_v1_guards() RETURNS TABLE (id int8, pid int) LANGUAGE sql AS $$
   SELECT (classid::int8 << 32) | objid::int8, pid FROM pg_locks
   WHERE locktype = 'advisory' AND objsubid = 1 AND pid IS NOT NULL
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 $$;
 
--- Deletes so many notes that have ended, and names that nobody got for a day.
+-- Delete up to _most expired results and tombstones, and up to _most locks unused for a day.
 CREATE OR REPLACE FUNCTION aiodlock_v1_purge(_most int) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   _name text;
@@ -185,15 +194,19 @@ BEGIN
   END LOOP;
 END $$;
 
--- [seen, null, null, the time in microseconds, the last fencing token, how many hold, how many
---  wait, 200 holders as [value, seconds left, reads], 200 waiters as [token, waited, alive for],
---  the server processes that still guard a lease that has ended]
+-- Return a snapshot of a lock as a JSON array. Waiters and guards are listed only if _tells_queue.
+--
+--   ["seen", null, null, server time in microseconds, last fencing token,
+--    number of holders, number of waiters,
+--    up to 200 holders as [value, remaining seconds, whether it is a reader],
+--    up to 200 waiters as [owner token, seconds waited, seconds until it expires],
+--    IDs of the server processes that still guard an expired lease]
 CREATE OR REPLACE FUNCTION aiodlock_v1_inspect(_name text, _tells_queue bool)
 RETURNS json LANGUAGE plpgsql AS $$
 BEGIN
   RETURN (
     WITH holder AS (SELECT * FROM aiodlock_lease WHERE name = _name AND ends > clock_timestamp()),
-    -- Where all waiters have died, no call comes that would remove them.
+    -- Hide long-expired waiters. If all waiters have died, no call arrives to remove them.
     waiter AS (SELECT * FROM aiodlock_waiter WHERE name = _name AND ends > now() - interval '6 s')
     SELECT json_build_array(
       'seen', NULL, NULL, aiodlock_v1_now_us(),
@@ -203,14 +216,15 @@ BEGIN
             FROM holder ORDER BY ends LIMIT 200),
       ARRAY(SELECT json_build_array(token, -aiodlock_v1_left_s(came), aiodlock_v1_left_s(ends))
             FROM waiter WHERE _tells_queue ORDER BY place LIMIT 200),
-      -- Reading pg_locks is costly, so only the command line asks for it.
+      -- Reading pg_locks is expensive, so only the CLI requests it.
       ARRAY(SELECT DISTINCT pid FROM aiodlock_v1_guards() WHERE _tells_queue AND id IN (
               SELECT aiodlock_v1_guard_id(name, seat) FROM aiodlock_lease
               WHERE name = _name AND ends <= clock_timestamp())
             ORDER BY pid)));
 END $$;
 
--- [seen, null, null, the names that begin so and are held, guarded or waited for]. Names are ASCII.
+-- Return ["seen", null, null, names], listing the locks whose names start with _begin and that are
+-- held, guarded or have waiters. The range comparison relies on stored names being ASCII.
 CREATE OR REPLACE FUNCTION aiodlock_v1_names(_begin text) RETURNS json LANGUAGE plpgsql AS $$
 BEGIN
   RETURN json_build_array('seen', NULL, NULL, ARRAY(

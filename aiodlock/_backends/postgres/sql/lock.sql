@@ -1,15 +1,22 @@
--- The calls about one name, whose row (_row) is locked. Each may be repeated. Each answers with
--- a JSON array: a word, a value, the messages that it sent, and then whatever else it has to say.
+-- Operations on one lock. The caller has locked its main row and passes it as _row. Every operation
+-- is safe to retry. Each returns a JSON array with a status, a value, the notifications that it
+-- sent, and any further details. Trailing items may be omitted.
 
--- One poll: takes the name, or queues for it, or keeps its place. With _alive_ms 0 it does not
--- queue. _wish is NULL, 'result' (none is to be there), or the value of a ticket.
+-- Acquire the lock, or join its queue, or refresh the caller's queue entry.
 --
---   [ours, its value]
---   [refused, the value that ends first, told, its seconds left, place, waiters, fencing token,
---    whether that value has ended but is guarded]
---   [kept]  there is a result          [taken]    the name is locked as another kind
---   [late, value]  no such ticket      [guarded]  the ticket is good, but not yet
---   [given up]  a late copy, which nobody waits for
+-- _alive_ms  Waiter TTL, or 0 to not join the queue.
+-- _wish      NULL to acquire normally, 'result' to acquire only if no result is cached, or a ticket
+--            value to adopt a lease that was handed over.
+--
+-- Returns one of
+--   ["ours", lease value]  Acquired.
+--   ["refused", value of the holder that expires first, notifications, its remaining seconds,
+--    queue position, number of waiters, last fencing token, whether it has expired but is guarded]
+--   ["kept"]               A result is cached.
+--   ["taken"]              The name is in use as another type of lock.
+--   ["late", lock value]   The lock does not hold the ticket.
+--   ["guarded"]            The ticket is valid, but a transaction still guards the old lease.
+--   ["given up"]           This is a delayed request of an acquisition that was already released.
 CREATE OR REPLACE FUNCTION aiodlock_v1_acquire(
   _row aiodlock_lease, _token text, _seat text, _ttl_ms int8, _alive_ms int8, _wish text
 ) RETURNS json LANGUAGE plpgsql AS $$
@@ -19,7 +26,8 @@ BEGIN
   IF EXISTS (SELECT FROM aiodlock_note WHERE about = _token) THEN
     RETURN '["given up"]';
   END IF;
-  IF _seat <> '' OR split_part(_row.value, '/', 1) = _token THEN  -- It may hold already.
+  -- The caller may already be a holder.
+  IF _seat <> '' OR split_part(_row.value, '/', 1) = _token THEN
     UPDATE aiodlock_lease SET ends = greatest(ends, aiodlock_v1_after(_ttl_ms))
     WHERE name = _row.name AND seat = _seat AND ends > clock_timestamp()
     RETURNING value INTO _value;
@@ -56,7 +64,7 @@ BEGIN
   RETURN aiodlock_v1_wait(_row, _token, _ttl_ms, _alive_ms);
 END $$;
 
--- The rest of a poll, where somebody holds or waits.
+-- Continue aiodlock_v1_acquire for a lock that has holders or waiters.
 CREATE OR REPLACE FUNCTION aiodlock_v1_wait(
   _row aiodlock_lease, _token text, _ttl_ms int8, _alive_ms int8
 ) RETURNS json LANGUAGE plpgsql AS $$
@@ -74,11 +82,12 @@ BEGIN
       UPDATE aiodlock_lease SET waiters = waiters + 1 WHERE name = _row.name AND seat = '';
     END IF;
   END IF;
-  IF _row.ends <= clock_timestamp() THEN  -- It is free, or several may hold it.
+  IF _row.ends <= clock_timestamp() THEN  -- The lock is free, or is a shared lock.
     IF (aiodlock_v1_head(_row.name)).token <> _token THEN
       _notified := aiodlock_v1_let_in(_row.name);
     END IF;
-    UPDATE aiodlock_lease SET ends = aiodlock_v1_after(_ttl_ms)  -- It was let in with the others.
+    -- If the caller was just admitted along with other waiters, give it the full TTL.
+    UPDATE aiodlock_lease SET ends = aiodlock_v1_after(_ttl_ms)
     WHERE name = _row.name AND seat IN ('', _token) AND value = ANY (_notified)
       AND split_part(value, '/', 1) = _token
     RETURNING value INTO _value;
@@ -96,21 +105,23 @@ BEGIN
   SELECT * INTO _row FROM aiodlock_lease WHERE name = _row.name AND seat = '';
   RETURN json_build_array(
     'refused', _first_to_expire.value, _notified,
-    -- What has ended is guarded. Nobody tells of the end of a transaction, so the head asks often.
+    -- An expired holder that remains is guarded. The end of a guarding transaction sends no
+    -- notification, so report 50 ms to make the first waiter poll frequently.
     CASE WHEN _first_to_expire.ends > clock_timestamp()
       THEN aiodlock_v1_left_s(_first_to_expire.ends) ELSE 0.05 END,
-    -- Only the head acts on its place: to count the others would make long queues slow.
+    -- Only the first waiter needs its exact position. Counting would make long queues slow.
     CASE WHEN _alive_ms = 0 THEN -1 WHEN _head = _token THEN 0 ELSE 1 END,
     _row.waiters, _row.fence, _first_to_expire.ends <= now());
 END $$;
 
--- The value that holds a plain lock, else NULL.
+-- Return the value of an exclusive lock's current lease, or NULL if the lock is free.
 CREATE OR REPLACE FUNCTION aiodlock_v1_holder(_row aiodlock_lease) RETURNS text LANGUAGE sql AS $$
   SELECT CASE WHEN _row.ends > clock_timestamp() THEN _row.value END
 $$;
 
--- Gives an acquisition up, waiting or granted. With _keep_ms the name stays taken, by _nobody.
--- Answers [ours, null, told] or [not ours, the holder, told].
+-- Release a lock or leave its queue. If _keep_ms is positive, start a cooldown of that length under
+-- the cooldown token _nobody. If _tombstone_ms is positive, reject delayed requests for that long.
+-- Return ["ours", null, notifications] or ["not ours", lock value, notifications].
 CREATE OR REPLACE FUNCTION aiodlock_v1_release(
   _row aiodlock_lease, _token text, _seat text, _keep_ms int8, _tombstone_ms int8, _nobody text
 ) RETURNS json LANGUAGE plpgsql AS $$
@@ -142,7 +153,8 @@ BEGIN
   RETURN json_build_array('not ours', aiodlock_v1_holder(_row), _notified);
 END $$;
 
--- Makes exactly this grant last. It and the next two answer [ours] or [not ours, the holder].
+-- Extend the lease whose value is _value, never shortening it.
+-- Return ["ours"] or ["not ours", lock value].
 CREATE OR REPLACE FUNCTION aiodlock_v1_extend(
   _row aiodlock_lease, _value text, _seat text, _ttl_ms int8
 ) RETURNS json LANGUAGE plpgsql AS $$
@@ -155,7 +167,8 @@ BEGIN
   RETURN json_build_array('not ours', aiodlock_v1_holder(_row));
 END $$;
 
--- Lets a lease wait for whoever comes with its ticket.
+-- Replace a lease with a ticket that another process can adopt within _within_ms.
+-- Return ["ours"] or ["not ours", lock value].
 CREATE OR REPLACE FUNCTION aiodlock_v1_hand_over(
   _row aiodlock_lease, _value text, _within_ms int8, _ticket text
 ) RETURNS json LANGUAGE plpgsql AS $$
@@ -169,8 +182,9 @@ BEGIN
   RETURN '["ours"]';
 END $$;
 
--- Ends a run and keeps its result. The queue is emptied, so that nobody is handed the lock and
--- runs again; all are told to ask.
+-- Cache the result of a `once` call for _keep_ms, and release the lock. All waiters are removed and
+-- woken, so that none of them is handed the lock and repeats the work.
+-- Return ["ours", null, notifications] or ["not ours", lock value].
 CREATE OR REPLACE FUNCTION aiodlock_v1_keep(
   _row aiodlock_lease, _value text, _keep_ms int8, _result text
 ) RETURNS json LANGUAGE plpgsql AS $$

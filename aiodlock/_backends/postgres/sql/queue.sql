@@ -1,10 +1,10 @@
--- Who gets a name next. Three row locks decide it, the same that foreign keys use:
+-- Granting and queueing. Three row lock modes coordinate access, as they do for foreign keys.
 --
---   FOR NO KEY UPDATE  every call, first of all: one at a time for each name
---   FOR KEY SHARE      the guard, in the user's transaction: it is in the way of the next line only
---   FOR UPDATE         a grant; with SKIP LOCKED, so a guard makes it fail, not wait
+--   FOR NO KEY UPDATE  Taken first by every operation, to serialize the operations on one lock.
+--   FOR KEY SHARE      Taken by a guard in the user's transaction. Conflicts only with FOR UPDATE.
+--   FOR UPDATE         Taken by a grant, with SKIP LOCKED so that it fails at once if guarded.
 --
--- Times are clock_timestamp(), for now() is older than the wait for the row.
+-- Expiry uses clock_timestamp(), because now() is fixed before any wait for a row lock.
 
 CREATE OR REPLACE FUNCTION aiodlock_v1_now_us() RETURNS int8 LANGUAGE sql AS $$
   SELECT (date_part('epoch', clock_timestamp()) * 1e6)::int8
@@ -18,13 +18,15 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_left_s(_ends timestamptz) RETURNS float8 
   SELECT date_part('epoch', _ends - clock_timestamp())
 $$;
 
--- When a name that is used now may be purged. In whole hours, for that column has an index.
+-- Return the time at which a lock that is used now may be purged. It is rounded to whole hours, so
+-- that the indexed column purge_at rarely changes.
 CREATE OR REPLACE FUNCTION aiodlock_v1_tomorrow() RETURNS timestamptz LANGUAGE sql AS $$
   SELECT to_timestamp((floor(date_part('epoch', now()) / 3600) + 25) * 3600)
 $$;
 
--- Makes a holder, if the name is free (or waits for this ticket) and not guarded. Returns its
--- value, else NULL. The clock keeps fencing tokens growing after the row was purged.
+-- Grant the lock if it is not guarded, and is free or holds _ticket. Return the lease value, or
+-- NULL. Fencing tokens are at least the current time, so they keep increasing after the row is
+-- purged.
 CREATE OR REPLACE FUNCTION aiodlock_v1_grant(
   _name text, _token text, _ends timestamptz, _ticket text = NULL
 ) RETURNS text LANGUAGE plpgsql AS $$
@@ -46,7 +48,8 @@ BEGIN
   RETURN _token || '/' || _fence;
 END $$;
 
--- Whether nobody holds, guards or waits. If so, only the row of the name is left.
+-- Remove expired holders, and return whether the lock has no holders, guards or waiters. If so,
+-- only its main row remains.
 CREATE OR REPLACE FUNCTION aiodlock_v1_clear(_name text) RETURNS bool LANGUAGE plpgsql AS $$
 BEGIN
   PERFORM aiodlock_v1_sweep(_name);
@@ -68,7 +71,8 @@ BEGIN
   END IF;
 END $$;
 
--- The first live waiter. The dead ones before it leave; one further back may only be slow.
+-- Return the first live waiter, removing the expired waiters ahead of it. An expired waiter further
+-- back keeps its position, as it may just be slow.
 CREATE OR REPLACE FUNCTION aiodlock_v1_head(_name text, OUT _head aiodlock_waiter)
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -81,15 +85,17 @@ BEGIN
   END IF;
 END $$;
 
--- A message to a waiter: its value, or with the fencing token 0 only that it is to ask again.
+-- Notify a waiter and return the message. The message is the waiter's new lease value, or has the
+-- fencing token 0 to make the waiter poll again.
 CREATE OR REPLACE FUNCTION aiodlock_v1_tell(_value text) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
   PERFORM pg_notify('aiodlock_' || split_part(_value, ':', 2), _value);
   RETURN _value;
 END $$;
 
--- Hands the name to the waiters who may have it now, in their order. Returns the messages.
--- With _wakes, a head who cannot have it is told to ask: so it learns how long that will take.
+-- Hand the lock off to the waiters that can have it now, in order and at most 50. Return the
+-- notifications that were sent. If _wakes is true and no waiter is admitted, wake the first waiter
+-- so that it learns how long it has to wait.
 CREATE OR REPLACE FUNCTION aiodlock_v1_let_in(_name text, _wakes bool = false)
 RETURNS text[] LANGUAGE plpgsql AS $$
 DECLARE
@@ -100,12 +106,13 @@ BEGIN
   FOR _admitted_count IN 0..50 LOOP
     _head := aiodlock_v1_head(_name);
     EXIT WHEN _head.token IS NULL;
-    -- It holds for as long as it counts as alive. More than 6 s: the clock was set back.
+    -- The lease lasts until the waiter would expire, capped at 6 s in case the clock was set back.
     _value := CASE WHEN _admitted_count < 50 THEN
       aiodlock_v1_grant(_name, _head.token, least(_head.ends, aiodlock_v1_after(6000))) END;
     IF _value IS NULL THEN
       EXIT WHEN NOT (_admitted_count = 50 OR _admitted_count = 0 AND _wakes);
-      RETURN _notified || aiodlock_v1_tell(_head.token || '/0');  -- Its poll goes on from here.
+      -- The waiter's poll continues the work.
+      RETURN _notified || aiodlock_v1_tell(_head.token || '/0');
     END IF;
     PERFORM aiodlock_v1_leave(_name, _head.token);
     _notified := _notified || aiodlock_v1_tell(_value);

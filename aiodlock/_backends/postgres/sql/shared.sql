@@ -1,16 +1,17 @@
--- Names that several may hold. An owner token ends with what it asks for: r to read, w to write,
--- s and a number for one of so many permits. That of a plain lock has no such tail.
+-- Read-write locks and semaphores. The suffix of an owner token gives the type of access, which is
+-- "r" for a reader, "w" for a writer, or "s" and the number of permits for a semaphore. The owner
+-- token of an exclusive lock has no suffix.
 
 CREATE OR REPLACE FUNCTION aiodlock_v1_tail(_token text) RETURNS text LANGUAGE sql IMMUTABLE AS $$
   SELECT ltrim(split_part(_token, ':', 3), '0123456789')
 $$;
 
--- '' for a plain lock, r for readers and writers, s for a semaphore.
+-- Return the lock type, which is '' (exclusive), 'r' (read-write) or 's' (semaphore).
 CREATE OR REPLACE FUNCTION aiodlock_v1_kind(_token text) RETURNS text LANGUAGE sql IMMUTABLE AS $$
   SELECT replace(left(aiodlock_v1_tail(_token), 1), 'w', 'r')
 $$;
 
--- Deletes the seats that have ended. A guarded one stays, and still counts as a holder.
+-- Delete the rows of expired holders. A guarded row remains, and still counts as a holder.
 CREATE OR REPLACE FUNCTION aiodlock_v1_sweep(_name text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   DELETE FROM aiodlock_lease WHERE ctid = ANY (ARRAY(
@@ -18,7 +19,8 @@ BEGIN
     FOR UPDATE SKIP LOCKED));
 END $$;
 
--- Gives a seat, if the newcomer and all holders allow one more. Returns its value, else NULL.
+-- Add a holder if its own limit and those of all current holders allow one more. Return the lease
+-- value, or NULL.
 CREATE OR REPLACE FUNCTION aiodlock_v1_seat(_name text, _token text, _ends timestamptz)
 RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
@@ -40,7 +42,7 @@ BEGIN
   RETURN _value;
 END $$;
 
--- A writer only reads from now on. Answers [ours, null, who was told] or [not ours, null].
+-- Downgrade a writer to a reader. Return ["ours", null, notifications] or ["not ours", null].
 CREATE OR REPLACE FUNCTION aiodlock_v1_downgrade(_name text, _token text)
 RETURNS json LANGUAGE plpgsql AS $$
 BEGIN

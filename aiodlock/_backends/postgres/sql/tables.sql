@@ -1,19 +1,19 @@
--- The tables. Columns that change often are in no index, and pages are half empty: so an update
--- stays on its page, and needs no VACUUM.
+-- Columns that change often are not indexed, and pages are kept half empty. This allows heap-only
+-- tuple (HOT) updates, whose old row versions are reclaimed without VACUUM.
 
--- One row for each name (seat ''), which is also the lease of a plain lock. Each reader, writer or
--- permit has a row more, whose seat is its owner token.
+-- Each lock has a main row, whose seat is ''. That row also stores the lease of an exclusive lock.
+-- Each holder of a read-write lock or semaphore has an extra row, whose seat is its owner token.
 CREATE TABLE IF NOT EXISTS aiodlock_lease (
   name text COLLATE "C",
   seat text COLLATE "C" DEFAULT '',
-  value text NOT NULL DEFAULT '',  -- owner token/fencing token
+  value text NOT NULL DEFAULT '',  -- "<owner token>/<fencing token>"
   ends timestamptz NOT NULL DEFAULT 'epoch',
-  -- Of a seat only:
-  most int,  -- how many holders it allows, itself included
-  -- Of the name only:
-  kind text NOT NULL DEFAULT '',  -- see aiodlock_v1_kind
-  fence int8 NOT NULL DEFAULT 0,  -- the last fencing token
-  waiters int NOT NULL DEFAULT 0,  -- kept here, so that no poll has to count them
+  -- Used only in the rows of shared holders.
+  most int,  -- Maximum number of holders, including this one. NULL for a reader.
+  -- Used only in the main row.
+  kind text NOT NULL DEFAULT '',  -- Lock type. See aiodlock_v1_kind.
+  fence int8 NOT NULL DEFAULT 0,  -- Last fencing token.
+  waiters int NOT NULL DEFAULT 0,  -- Stored so that polls do not have to count the waiters.
   purge_at timestamptz,
   PRIMARY KEY (name, seat)
 ) WITH (fillfactor = 50);
@@ -23,18 +23,19 @@ CREATE TABLE IF NOT EXISTS aiodlock_waiter (
   name text COLLATE "C" NOT NULL,
   place int8 GENERATED ALWAYS AS IDENTITY,
   came timestamptz NOT NULL DEFAULT clock_timestamp(),
-  ends timestamptz NOT NULL,  -- until when it counts as alive
+  ends timestamptz NOT NULL,  -- The waiter expires at this time unless it polls again.
   UNIQUE (name, place)
 ) WITH (fillfactor = 50);
 
--- By name, the result of a run. By owner token, a tombstone: that acquisition was given up.
+-- Cached results of `once` calls, keyed by lock name, and tombstones, keyed by owner token. A
+-- tombstone rejects delayed requests of an acquisition that was already released.
 CREATE TABLE IF NOT EXISTS aiodlock_note (
   about text COLLATE "C" PRIMARY KEY,
   result text,
   ends timestamptz NOT NULL
 );
 
--- IF NOT EXISTS alone would lock tables that are in use, also where there is nothing to do.
+-- CREATE INDEX IF NOT EXISTS locks the table even if the index exists, so check first.
 DO $$ BEGIN
   IF to_regclass(quote_ident(current_schema()) || '.aiodlock_note_ends') IS NULL THEN
     CREATE INDEX IF NOT EXISTS aiodlock_lease_purge_at ON aiodlock_lease (purge_at);

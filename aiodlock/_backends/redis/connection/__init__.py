@@ -1,1 +1,1 @@
-"""What knows servers and connections, but no locks."""
+"""Redis connections, routing and script execution. Contains no lock logic."""

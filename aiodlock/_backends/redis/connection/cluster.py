@@ -1,4 +1,4 @@
-"""Over which connection requests go on a cluster: one for each primary that holds a name."""
+"""Request routing for Redis Cluster, with one multiplexed connection per primary in use."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from .router import PrimaryRouter
 
 
 class ClusterNodeSource:
-    """The connections of one node, which a client of redis-py for clusters keeps."""
+    """Adapts a redis-py `ClusterNode` to the `ConnectionSource` interface."""
 
     def __init__(self, node: ClusterNode) -> None:
         self._node = node
@@ -41,10 +41,10 @@ class ClusterNodeSource:
 
 
 class ClusterRouter:
-    """Follows redis-py's map of slots, and has it drawn anew where it turned out to be wrong.
+    """Routes requests by redis-py's slot map, and refreshes the map when it may be stale.
 
-    Messages come by plain publish over any node: a sharded one would need a channel, and a
-    subscription, in the slot of every name, where one inbox for each client is enough.
+    Notifications use ordinary pub/sub on any node, so each client needs only one subscription.
+    Sharded pub/sub would need a channel and a subscription in the slot of every lock.
     """
 
     has_one_primary = False
@@ -55,15 +55,16 @@ class ClusterRouter:
         self._cluster = cluster
         self._on_lost = on_lost
         self._request_timeout = request_timeout
-        self._primaries: dict[str, PrimaryRouter] = {}  # Bound: one for each node ever seen.
-        self._needs_refresh = True  # The map may be wrong; at first there is none.
+        self._primaries: dict[str, PrimaryRouter] = {}  # At most one per node ever seen.
+        self._needs_refresh = True  # The slot map is not loaded yet, or may be stale.
         self._is_closed = False
-        self._last_failed_node: str | None = None  # The node to be asked last.
+        self._last_failed_node: str | None = None  # A refresh queries this node last.
         self._refresh_task: asyncio.Task[Exception | None] | None = None
-        self._last_error: Exception | None = None  # Of the last drawing; the next may have no time.
+        # The error of the last refresh, reported if the next refresh times out.
+        self._last_error: Exception | None = None
 
     def get_multiplexer(self, key: str) -> Multiplexer | None:
-        # Even in doubt: where the map is wrong, the node says MOVED, or its link is lost.
+        # A stale map is safe to use: the node replies with MOVED, or the connection is lost.
         primary = self._primaries.get(self.get_node_name(key))
         return None if primary is None else primary.get_multiplexer(key)
 
@@ -106,7 +107,8 @@ class ClusterRouter:
         return ClusterNodeSource(node)
 
     def invalidate(self, key: str) -> None:
-        # A partitioned primary keeps its connections and never learns where to redirect them.
+        # A partitioned primary keeps its connections open but never learns of its replacement, so
+        # it cannot redirect clients.
         self._mark_node_failed(self.get_node_name(key))
         if not self._is_closed:
             self._start_refresh()
@@ -150,11 +152,10 @@ class ClusterRouter:
         return self._primaries[node.name]
 
     def _mark_node_failed(self, node: str) -> None:
-        """Perhaps *node* is no primary any more; it is not the one to ask."""
+        """Mark the slot map as stale, because `node` may no longer be a primary."""
         self._needs_refresh, self._last_failed_node = True, node or None
 
     def _on_connection_lost(self, node: str) -> None:
-        """The connection to *node* was lost."""
         self._mark_node_failed(node)
         self._on_lost()
 
@@ -166,7 +167,7 @@ class ClusterRouter:
         return self._refresh_task
 
     async def _refresh_slots(self, timeout: float) -> Exception | None:
-        """Draw the map, once for all who ask at the same time: what went wrong?"""
+        """Refresh the slot map and return the error, if any. Concurrent callers share a refresh."""
         refresh_task = self._start_refresh()
         await asyncio.wait((refresh_task,), timeout=timeout)
         if not refresh_task.done() or refresh_task.cancelled():
@@ -174,14 +175,14 @@ class ClusterRouter:
         return refresh_task.result()
 
     async def _fetch_slots(self) -> Exception | None:
-        """Never raises: several may wait for this, or nobody."""
+        """Load the slot map. Errors are returned, because the task may have no caller left."""
         try:
             async with asyncio.timeout(self._request_timeout):
                 await self._cluster.initialize()
                 await self._cluster.nodes_manager.initialize(
                     last_failed_node_name=self._last_failed_node
                 )
-        except Exception as error:  # Also what the user's credentials raise.
+        except Exception as error:  # Includes whatever a credential provider raises.
             self._last_error = error
             return _unwrap_error(error)
         self._needs_refresh, self._last_error = False, None
@@ -189,7 +190,7 @@ class ClusterRouter:
 
 
 def _unwrap_error(error: Exception) -> Exception:
-    """What redis-py wrapped, where that is the server's refusal; else a failure like any other."""
+    """Return the authentication or permission error behind `error`, or else a `TransientError`."""
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, AUTH_ERRORS):

@@ -1,4 +1,8 @@
-"""Gets a script call answered, over whichever connection can do it."""
+"""Script execution, with retries, cluster redirects and hedged requests.
+
+A hedged request is a second copy of a call, sent over a separate connection when the multiplexed
+connection is unresponsive.
+"""
 
 from __future__ import annotations
 
@@ -34,25 +38,29 @@ from .protocol import (
 from .router import ConnectionRouter
 
 _RETRY_DELAY_S: Final = 0.05
-# Callers further back would time out before their turn.
+# Limits the queue for a borrowed connection. Further callers would time out before their turn.
 _MAX_BORROWERS: Final = 100
 _SKIPPED_ERROR: Final = TransientError("it is not needed any more")
-# Sent as text: a server that lost its scripts needs it, and this user may be forbidden to send it.
+# Always sent with EVAL, to check that the user may run it. EVAL is needed whenever the server has
+# lost its script cache.
 _PROBE: Final = LuaScript("probe", use_eval=True)
 
 
 class _PermissionProbeCall(SimpleScriptCall):
-    """Its reply has one item."""
+    """A call to `probe.lua`."""
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
         return len(reply) == 1
 
 
 class ScriptExecutor:
-    """Sends calls over the link of their key; past it where it is silent, or sends us away.
+    """Sends script calls over the multiplexer for their key.
+
+    Uses a borrowed connection instead if the multiplexer is unresponsive or a cluster node
+    redirects the call.
 
     Args:
-        probe_once: Whether it gives up asking what we may do at the first refusal.
+        probe_once: Do not retry the permission check after a transient error.
     """
 
     def __init__(
@@ -74,10 +82,9 @@ class ScriptExecutor:
         self._loop = asyncio.get_running_loop()
         self._verified_nodes: set[str] = set()
         self._probes: dict[str, asyncio.Task[object]] = {}
-        self._probe_errors: dict[
-            str, TransientError
-        ] = {}  # By node: what its last probe met, last of all.
-        # One borrowed connection at a time: the pool may have room for no more.
+        # The most recent error of each node's permission check.
+        self._probe_errors: dict[str, TransientError] = {}
+        # Borrow one connection at a time, because the pool may not have more to spare.
         self._borrow_mutex = asyncio.Lock()
         self._borrower_count = 0
 
@@ -89,16 +96,18 @@ class ScriptExecutor:
         retry: bool = False,
         on_error: Callable[[TransientError], object] | None = None,
     ) -> Any:
-        """What the script returned, from one try; from as many as there is time for, if it insists.
+        """Run a script and return its reply.
 
         Args:
-            call: What is asked.
-            timeout: Seconds.
-            retry: Whether it tries again after a NoAnswer.
-            on_error: Is then told of it.
+            call: The script call.
+            timeout: Time limit in seconds, including retries.
+            retry: Whether to retry after a `TransientError` while time remains.
+            on_error: Called with each error that leads to a retry.
 
         Raises:
-            NoAnswer, NotAllowedError, WrongLockTypeError: As a store does.
+            TransientError: No usable reply arrived in time. The script may still have run.
+            NotAllowedError: The server rejected the login or denied a required command.
+            WrongLockTypeError: The key holds other data or a different type of lock.
         """
         deadline = self._loop.time() + timeout
         while True:
@@ -117,9 +126,10 @@ class ScriptExecutor:
             await asyncio.sleep(_RETRY_DELAY_S)
 
     def try_submit(self, call: ScriptCall, deadline: float) -> asyncio.Future[Any] | None:
-        """Send *call* now, without a pause; the future brings a reply, or an exception.
+        """Submit `call` without waiting, and return a future for the reply or the error.
 
-        None: its link cannot carry it now. `execute` finds out why, and does what is needed.
+        An error is the future's result; it is not raised. Return None if the multiplexer is
+        missing, is unresponsive or needs a permission check. Use `execute` in that case.
         """
         multiplexer = self._router.get_multiplexer(call.key)
         if (
@@ -131,7 +141,7 @@ class ScriptExecutor:
         return multiplexer.submit(call, deadline, self._start_hedged_request)
 
     async def _connect_and_submit(self, call: ScriptCall, deadline: float) -> Any:
-        """The same, with all that it takes."""
+        """Connect and check permissions if necessary, then return the reply or the error."""
         multiplexer = await self._ensure_multiplexer(call, deadline)
         if call.acquires_lock and not multiplexer.permissions_verified:
             await self._check_permissions(call, deadline)
@@ -152,15 +162,16 @@ class ScriptExecutor:
             return self._router.get_multiplexer(call.key) or await self._router.ensure_multiplexer(
                 call.key, timeout
             )
-        except CLIENT_ERRORS as error:  # A NoAnswer is fit to be raised as it is.
+        except CLIENT_ERRORS as error:  # A TransientError needs no translation.
             raise translate_error(error, call.name) from error
 
     async def _bypass_multiplexer(
         self, call: ScriptCall, multiplexer: Multiplexer, deadline: float
     ) -> Any:
-        """The reply from elsewhere, in half of the time; None: let the silent link try.
+        """Try `call` on a borrowed connection, using at most half of the remaining time.
 
-        It may only be slow, and there may be no room for another connection.
+        Return None if there is no reply. The caller then falls back to the multiplexer, which may
+        just be slow while the pool has no connection to spare.
         """
         if not call.can_hedge or self._borrower_count >= _MAX_BORROWERS:
             return None
@@ -172,7 +183,7 @@ class ScriptExecutor:
         return reply if is_reply else None
 
     async def _check_permissions(self, call: ScriptCall, deadline: float) -> None:
-        """Once for each node: may we do what locks need? Refused, it is asked again next time."""
+        """Check that the user may run the required commands. Success is cached for each node."""
         node = self._router.get_node_name(call.key)
         if node in self._verified_nodes:
             return
@@ -189,7 +200,7 @@ class ScriptExecutor:
             probe.add_done_callback(lambda _: self._probes.pop(node, None))
         await asyncio.wait((probe,), timeout=deadline - self._loop.time())
         if not probe.done() or probe.cancelled():
-            # It goes on for longer than some of those who wait for it.
+            # The probe is shared, so it keeps running after this caller's deadline.
             raise copy_error(self._probe_errors[node], call.name)
         error = probe.result()
         if isinstance(error, LockError | TransientError):
@@ -199,7 +210,7 @@ class ScriptExecutor:
         self._verified_nodes.add(node)
 
     async def _run_probe(self, probe_call: ScriptCall, node: str) -> Exception | None:
-        """Why we may not do what locks need, for all who wait for it."""
+        """Run the permission check and return its error, if any, for all waiting callers."""
         try:
             (publish_error,) = await self.execute(
                 probe_call,
@@ -218,7 +229,7 @@ class ScriptExecutor:
             self._background.start(self._run_hedged_request(call), "asking again about", call.name)
 
     async def _run_hedged_request(self, call: ScriptCall) -> None:
-        """Answer *call* from elsewhere, unless its own reply comes first."""
+        """Send `call` on a borrowed connection, unless the original request completes first."""
         reply = await self._execute_on_borrowed(
             call, call.deadline, should_skip=lambda: not call.is_awaited
         )
@@ -237,9 +248,9 @@ class ScriptExecutor:
         redirect: AskError | None = None,
         should_skip: Callable[[], bool] = lambda: False,
     ) -> Any:
-        """One try over a connection of its own: the reply, or why there is none.
+        """Make one attempt on a borrowed connection, and return the reply or the error.
 
-        It goes to the primary of the key, or to where a node of a cluster has *on_sent* it *on*.
+        The request goes to the node named by `redirect` if given, or else to the key's primary.
         """
         router = self._router
         self._borrower_count += 1
@@ -255,7 +266,8 @@ class ScriptExecutor:
                     return _SKIPPED_ERROR
                 borrowed = await BorrowedConnection.borrow(source)
                 try:
-                    # Again, with no pause before it is sent: the caller may have left meanwhile.
+                    # Check again just before sending, because the caller may have been cancelled
+                    # while the connection was being opened.
                     return (
                         _SKIPPED_ERROR
                         if should_skip()
@@ -269,7 +281,7 @@ class ScriptExecutor:
             self._borrower_count -= 1
 
     async def _handle_error_reply(self, call: ScriptCall, reply: Exception, deadline: float) -> Any:
-        """The reply from where *reply* sends us; else *reply* as the trouble that it is."""
+        """Recover from a cluster redirect or TRYAGAIN, or else raise the translated error."""
         if isinstance(reply, AskError):
             redirected_reply = await self._execute_on_borrowed(call, deadline, redirect=reply)
             if not isinstance(redirected_reply, Exception):
@@ -293,7 +305,7 @@ async def _execute_on_connection(
     redirect: AskError | None,
     router: ConnectionRouter,
 ) -> Any:
-    """The reply over *borrowed*. A node to which the slot is still moving wants ASKING first."""
+    """Send `call` on `borrowed` and return the reply. Send ASKING first after an ASK redirect."""
     asking = pack_command("ASKING") if redirect and not isinstance(redirect, MovedError) else b""
 
     async def exchange(*, use_eval: bool) -> Any:

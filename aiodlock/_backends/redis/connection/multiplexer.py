@@ -1,13 +1,14 @@
-"""Many callers, one connection.
+"""Multiplexing of concurrent script calls over one Redis connection.
 
-How to think about it: replies come in the order of the requests, so a link is a queue of callers
-who wait. A caller hands its call over without a pause, and gets a future. If it leaves, its place
-in the queue stays, and disturbs nobody. What one turn of the event loop asks leaves in few writes.
+Redis replies in request order, so pending calls form a FIFO queue. Submitting a call returns a
+future without blocking. A cancelled call stays in the queue until its reply arrives, so later
+replies still match their calls. Requests made in the same event loop iteration are batched into a
+few writes.
 
-Time is judged for all at once, by one timer. A request that is late says little: the server may be
-slow, or the loop stood still. A link on which nothing at all was heard for `request_timeout` is
-dropped, and the next call makes a new one. Nobody can know then what was done: so every script may
-be run again.
+One timer checks the deadlines of all calls. A single late reply does not close the connection,
+because the server may be slow or the event loop may have been blocked. The connection is closed
+after `request_timeout` without any reply, and the next call opens a new one. The outcome of the
+pending calls is then unknown, so every script must be safe to retry.
 """
 
 from __future__ import annotations
@@ -26,20 +27,21 @@ from ...._core.tasks import cancel_and_wait
 from .protocol import BorrowedConnection, LuaScript, ScriptCall, is_error_reply
 from .transport import StreamTransport, get_raw_transport
 
-# A timer that is later than this says that the loop stood still, not the server.
+# A timer that fires more than this late indicates that the event loop was blocked.
 _LOOP_STALL_S: Final = 0.05
 _TIMER_RESOLUTION_S: Final = 0.005
-# So many requests are written before the loop's turn is over: the server begins while we go on. (Of
-# 8 to 100, 32 gave the most cycles per second with 100 and with 1000 tasks.)
+# Flush after this many requests, so that the server can start on them before the loop iteration
+# ends. Among sizes from 8 to 100, 32 gave the best throughput with both 100 and 1000 tasks.
 _WRITE_BATCH_SIZE: Final = 32
 _NOT_ENOUGH_DATA: Final = object()
 
 
 class Multiplexer(asyncio.Protocol):
-    """One connection: few writes for many callers, replies in order.
+    """Pipelines script calls over one connection, and matches the replies to the calls.
 
-    Bound: as many requests wait here as there are callers, plus what was abandoned within the
-    last `request_timeout`: a connection that is silent for longer is given up.
+    The queue holds one request per waiting caller, plus abandoned requests that have no reply yet.
+    The connection is closed if the server sends nothing for `request_timeout`, which clears the
+    queue.
     """
 
     def __init__(
@@ -50,11 +52,9 @@ class Multiplexer(asyncio.Protocol):
     ) -> None:
         self.connection_id = borrowed.connection_id
         self.has_replied = False
-        self.fatal_error: Exception | None = None  # What the server said that ended it.
-        self.permissions_verified = (
-            False  # Its node was asked once whether we may do what locks need.
-        )
-        self.is_suspect = False  # A request ran out of time, and nothing was heard since.
+        self.fatal_error: Exception | None = None  # The reply that caused the connection to close.
+        self.permissions_verified = False  # The node has passed the permission check.
+        self.is_suspect = False  # A request is overdue, and no reply has arrived since.
         self._borrowed = borrowed
         self._request_timeout = request_timeout
         self._on_lost = on_lost
@@ -65,11 +65,11 @@ class Multiplexer(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_at = 0.0
         self._last_reply_at = self._loop.time()
-        self._waiting_since = self._last_reply_at  # Since when a reply could have come.
+        self._waiting_since = self._last_reply_at  # The start of the current wait for replies.
         self._has_grace = True
         self.close_task: asyncio.Task[None] | None = None
         self._is_write_paused = False
-        # Not imported by name, so that `check_internals` gets to report its absence.
+        # Looked up here rather than imported, so that `check_internals` can report it missing.
         parser = redis_connection.BaseParser  # type: ignore[attr-defined]
         self._reader = hiredis.Reader(replyError=parser.parse_error, notEnoughData=_NOT_ENOUGH_DATA)
         self._transport = get_raw_transport(borrowed.connection) or StreamTransport(
@@ -82,10 +82,10 @@ class Multiplexer(asyncio.Protocol):
     def submit(
         self, call: ScriptCall, deadline: float, on_overdue: Callable[[ScriptCall], None]
     ) -> asyncio.Future[Any]:
-        """Hand *call* over, without a pause; the future brings a reply, or an exception.
+        """Queue `call` for sending, and return a future whose result is the reply or the error.
 
-        If it may be repeated, *on_overdue* is called once when half of the time is over and the
-        connection was silent since: it may find the answer elsewhere, and `resolve` the call.
+        If the call allows hedging and no reply at all has arrived halfway to `deadline`,
+        `on_overdue` is called once. It can send the call over another connection and `resolve` it.
         """
         if call.future is not None:
             call = call.copy_for_retry()
@@ -104,7 +104,7 @@ class Multiplexer(asyncio.Protocol):
         return reply
 
     def abort(self, cause: Exception | str) -> None:
-        """Give the connection up; whoever waits for a reply learns that there is none."""
+        """Close the connection, and resolve each pending call with its fallback or an error."""
         if self.close_task is not None:
             return
         if self._timer is not None:
@@ -116,7 +116,7 @@ class Multiplexer(asyncio.Protocol):
         self._on_lost(self)
 
     def _enqueue(self, call: ScriptCall, packed: bytes) -> None:
-        """Alone, it is written at once; among others with them, in this turn of the loop."""
+        """Write a request at once if no other is pending, or else add it to the next batch."""
         self._pending.append(call)
         self._write_buffer.append(packed)
         buffered_count = len(self._write_buffer)
@@ -126,7 +126,7 @@ class Multiplexer(asyncio.Protocol):
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        """Send what is unwritten: at once, but for a transport that is full."""
+        """Write the buffered requests, unless the transport has paused writing."""
         if not self._write_buffer or self._is_write_paused or self.close_task is not None:
             return
         if self._transport.is_closing():
@@ -143,7 +143,7 @@ class Multiplexer(asyncio.Protocol):
             await cancel_and_wait(*self._transport.tasks)
         await self._borrowed.release()
 
-    # What the transport calls.
+    # asyncio.Protocol callbacks.
 
     def data_received(self, data: bytes) -> None:
         try:
@@ -160,11 +160,11 @@ class Multiplexer(asyncio.Protocol):
         self._flush()
 
     def connection_lost(self, error: Exception | None) -> None:
-        # Whoever disconnects it by redis-py waits for that protocol to hear of the end.
+        # redis-py's `disconnect` waits until its own protocol is notified.
         self._original_protocol.connection_lost(error)
         self.abort(error or "the server closed it")
 
-    # Replies, and time.
+    # Replies and timeouts.
 
     def _on_replies(self, replies: Iterable[Any]) -> None:
         self._last_reply_at = self._loop.time()
@@ -184,24 +184,23 @@ class Multiplexer(asyncio.Protocol):
             try:
                 call.on_reply(self.connection_id, reply)
             except Exception as error:
-                call.resolve(
-                    _make_connection_error(error)
-                )  # Nothing else would: it is not outstanding any more.
+                # The call has left the queue, so `abort` would not resolve it.
+                call.resolve(_make_connection_error(error))
                 raise
             call.resolve(reply)
 
     def _handle_invalid_reply(self, call: ScriptCall, reply: Any) -> bool:
-        """Deal with what is no answer; False: it is an error for the caller."""
+        """Handle an error or a malformed reply. Return False if the caller should receive it."""
         if isinstance(reply, NoScriptError) and not call.uses_eval:
-            # Never for a caller who left: an abandoned acquire must not arrive after its release.
+            # Never resend an abandoned call: an acquire could then arrive after its release.
             if call.is_awaited:
                 self._resend_with_script(call)
             return True
         if isinstance(reply, Exception) and not _requires_reconnect(reply):
             return False
-        # New credentials, or a new primary, come with a new connection only; and something between
-        # us and the server may have lost the thread. What the calls behind it asked for may have
-        # been done: they get no answer.
+        # Only a new connection picks up new credentials or a new primary, and a malformed reply may
+        # mean that a proxy has mixed up the replies. The remaining pending calls fail, although the
+        # server may have run them.
         connection_error = (
             _make_connection_error(reply)
             if isinstance(reply, Exception)
@@ -213,16 +212,16 @@ class Multiplexer(asyncio.Protocol):
         return True
 
     def _resend_with_script(self, call: ScriptCall) -> None:
-        """With the text once per script; the rest go by its digest behind it."""
+        """Resend `call` after NOSCRIPT. One call per script uses EVAL; the rest use EVALSHA."""
         call.uses_eval = call.script not in self._loading_scripts
         self._loading_scripts.add(call.script)
         self._enqueue(call, call.encode_request(self.connection_id, use_eval=call.uses_eval))
 
     def _schedule_timer(self, when: float) -> None:
-        """Let `_on_timer` run at *when*: one timer for all requests."""
+        """Set the timer that all requests share to fire at `when`."""
         if self._timer is not None:
             self._timer.cancel()
-        # Kept by us: uvloop's timers do not tell, where they are due at once.
+        # Record the time here, because uvloop's handle does not expose it if it is already due.
         self._timer_due_at = when
         self._timer = self._loop.call_at(when, self._on_timer)
 
@@ -231,8 +230,8 @@ class Multiplexer(asyncio.Protocol):
         now = self._loop.time()
         loop_stalled = now - self._timer_due_at > _LOOP_STALL_S
         if loop_stalled and self._has_grace:
-            # The loop stood still, not the server: replies may lie unread in the socket, and
-            # requests unwritten. Once: a loop that is always late must time out as well.
+            # The event loop was blocked, so replies may be unread and requests unsent. Allow extra
+            # time, but only once, so that requests still time out on a loop that is always late.
             self._has_grace = False
             self._waiting_since = now
             self._schedule_timer(now + _LOOP_STALL_S)
@@ -241,7 +240,7 @@ class Multiplexer(asyncio.Protocol):
             self._check_timeouts(now)
 
     def _check_timeouts(self, now: float) -> None:
-        """Answer who ran out of time; drop a connection that is silent."""
+        """Handle overdue calls, and close the connection if the server is unresponsive."""
         if not self._pending:
             return
         for call in self._pending:
@@ -252,7 +251,7 @@ class Multiplexer(asyncio.Protocol):
             self.abort(f"no reply for {self._request_timeout:g} s")
         else:
             overdue_times = (call.overdue_at for call in self._pending if call.is_awaited)
-            # Thousands of deadlines a moment apart are one look.
+            # Enforce a minimum delay, so that one pass handles many closely spaced deadlines.
             self._schedule_timer(
                 max(now + _TIMER_RESOLUTION_S, min([unresponsive_at, *overdue_times]))
             )
@@ -269,10 +268,10 @@ class Multiplexer(asyncio.Protocol):
 
 
 def _requires_reconnect(reply: Exception) -> bool:
-    """Whether *reply* says that this connection, or its server, is not the right one any more."""
+    """Return whether the error means that this connection can no longer be used."""
     if isinstance(reply, AuthenticationError | ReadOnlyError) or not is_error_reply(reply):
         return True
-    # What a demoted primary of a cluster says to a connection that may read from replicas.
+    # A demoted cluster primary returns this error on a connection that allows replica reads.
     return "non local key" in str(reply)
 
 

@@ -1,4 +1,4 @@
-"""What is said over one connection: taking it from the pool, packing scripts, naming errors."""
+"""Borrowed connections, RESP encoding of script calls, and translation of Redis errors."""
 
 from __future__ import annotations
 
@@ -31,16 +31,17 @@ from ...._core.errors import LockError, NotAllowedError
 from ...._core.tasks import get_running_loop_or_none
 
 _log = logging.getLogger("aiodlock")
-_connection_ids = itertools.count(1)  # Of connections; none is used twice.
+_connection_ids = itertools.count(1)  # IDs are never reused within a process.
 
-# What the server says when it forbids a script, or something inside one (6.2 has other words).
+# Matches the errors for a denied script or a denied command within one. Redis 6.2 words them
+# differently from later versions.
 _DENIED_PATTERN: Final = re.compile(
     r"NOPERM|ACL failure|user executing the script can't|unknown command|no permissions"
 )
 
 
-# Parts of a login that redis-py does not take for it: the number of a database in the URL, and the
-# version of the protocol.
+# Matches handshake failures that redis-py does not report as authentication errors: an invalid
+# database number or an unsupported protocol version.
 _LOGIN_ERROR_PATTERN: Final = re.compile(
     r"DB index is out of range|SELECT is not allowed|\bHELLO\b"
 )
@@ -49,24 +50,24 @@ AUTH_ERRORS: Final = (NoPermissionError, AuthenticationError, AuthorizationError
 
 
 class ConnectionSource(Protocol):
-    """Where connections come from: a pool of redis-py, or a node of its cluster."""
+    """A provider of connections, such as a redis-py connection pool or cluster node."""
 
     def get_available_connection(self) -> Connection:
-        """One that nobody uses, connected or not; raises where there is no room for more."""
+        """Return an idle connection, which may be disconnected. Raise if the pool is full."""
 
     async def ensure_connection(self, connection: Connection) -> None:
-        """Make it ready for a command."""
+        """Connect `connection` if necessary, so that it is ready for a command."""
 
     async def release(self, connection: Connection) -> None:
-        """It is free again."""
+        """Return `connection` to the pool."""
 
 
 class BorrowedConnection:
-    """A connection that is ours until `release`.
+    """A pooled connection that is reserved for exclusive use until `release` is called.
 
-    redis-py wraps each send and read in a timeout, and a first failure in retries with pauses,
-    which costs more than a lease does. Our own timers bound requests, so both are put aside.
-    (On 3.11 its timeout around a send may also swallow a cancel.)
+    redis-py's socket timeout and retries are disabled while the connection is borrowed. They cost
+    more than the lock operation itself, and callers enforce their own deadlines. On Python 3.11,
+    redis-py's timeout around a send can also swallow a cancellation.
     """
 
     def __init__(self, source: ConnectionSource) -> None:
@@ -79,18 +80,18 @@ class BorrowedConnection:
 
     @classmethod
     async def borrow(cls, source: ConnectionSource) -> BorrowedConnection:
-        """A connected one; the caller bounds the time.
+        """Borrow a connection from `source` and connect it. The caller must apply a timeout.
 
         Raises:
-            TransientError: For whatever a part of the user's raised: a provider of credentials, a pool.
-            RedisError, OSError: What redis-py or the operating system said.
+            TransientError: User code, such as a credential provider or a custom pool, raised an
+                exception.
+            RedisError, OSError: The connection failed.
         """
         try:
             borrowed = cls(source)
             try:
-                await (
-                    borrowed.disconnect()
-                )  # A new login: its last user may have left it in another database.
+                # Reconnect, because the previous user may have selected another database.
+                await borrowed.disconnect()
                 await source.ensure_connection(borrowed.connection)
                 await borrowed.switch_to_resp2()
             except BaseException:
@@ -103,14 +104,14 @@ class BorrowedConnection:
             raise TransientError(describe_error(error)) from error
 
     async def release(self) -> None:
-        """Disconnected: nobody else can know which replies are still on their way.
+        """Disconnect, because replies may still be in flight, and return the connection.
 
-        What a part of the user's raises then, or a pool that was reset, is logged: we go on.
+        Errors from user code or from a pool that was reset are logged, not raised.
         """
         if get_running_loop_or_none() is None:
-            return  # Its task is destroyed, after its loop: nothing can be given back.
+            return  # The task is being garbage-collected after its event loop has closed.
         self.connection.socket_timeout, self.connection.retry = self._saved_settings
-        # redis-py would log it in anew, behind our back, if its credentials have changed.
+        # Otherwise redis-py would reconnect to re-authenticate if the credentials have changed.
         self.connection.set_re_auth_token(None)
         try:
             try:
@@ -121,24 +122,26 @@ class BorrowedConnection:
             _log.warning("the pool did not take a connection back: %s", describe_error(error))
 
     async def disconnect(self) -> None:
-        """Disconnect; whoever reads learns of it."""
+        """Close the socket, which makes any pending read fail."""
         await self.connection.disconnect(nowait=True)
 
     def send(self, packed: bytes) -> Coroutine[Any, Any, None]:
         return self.connection.send_packed_command((packed,), check_health=False)
 
     async def switch_to_resp2(self) -> None:
-        """In RESP3 other users can have something pushed here, by CLIENT TRACKING.
+        """Switch the connection to RESP2, which has no push messages between replies.
 
-        It would come between our replies, and we might begin to read in the midst of it. (To log in
-        by RESP2 is no way out: a password that the server does not ask for is refused there.)
+        In RESP3, another client can redirect CLIENT TRACKING pushes to this connection, and the
+        multiplexer could start reading in the middle of one. Connecting with RESP2 from the start
+        is not an option, because its login fails if a password is given that the server does not
+        require.
         """
         if str(self.connection.protocol) != "2":
             await self.send(pack_command("HELLO", "2"))
-            # Before 6.2, redis-py takes what is pushed for a reply, also while it logs in. So there
-            # may be some before the right one. Bound: the time that the caller has.
+            # Before version 6.2, redis-py mistakes pushes for replies, even during login, so other
+            # replies may precede this one. The caller's timeout bounds the loop.
             while not _is_resp2_hello_reply(reply := await self.read()):
-                # An error may be one of those too: behind it we do not know where a reply begins.
+                # An error may also come from a push. The start of the next reply is then unknown.
                 if isinstance(reply, Exception):
                     raise (
                         reply
@@ -147,7 +150,7 @@ class BorrowedConnection:
                     )
 
     async def read(self) -> Any:
-        """The next reply or message, an error reply as its exception."""
+        """Return the next reply or message. An error reply is returned as an exception object."""
         try:
             return await self.connection.read_response(
                 disable_decoding=True, disconnect_on_error=False
@@ -159,13 +162,13 @@ class BorrowedConnection:
 
 
 def _is_resp2_hello_reply(reply: Any) -> bool:
-    """Whether it is the answer to `HELLO 2`."""
+    """Return whether `reply` is the reply to `HELLO 2`."""
     return isinstance(reply, list) and (b"proto", 2) in itertools.pairwise(reply)
 
 
 def is_error_reply(error: Exception) -> bool:
-    """Whether *error* is a reply of the server's, and not the end of a connection."""
-    # LOADING, NOAUTH and others are replies, although their classes say otherwise.
+    """Return whether `error` is an error reply from the server, not a connection failure."""
+    # redis-py raises subclasses of ConnectionError for some replies, such as LOADING and NOAUTH.
     is_connection_subclass = (
         isinstance(error, RedisConnectionError) and type(error) is not RedisConnectionError
     )
@@ -174,7 +177,7 @@ def is_error_reply(error: Exception) -> bool:
 
 @contextmanager
 def wrap_as_redis_error() -> Iterator[None]:
-    """Whatever is raised in this block, as by a provider of credentials, is redis-py's error."""
+    """Re-raise errors from user code, such as a credential provider, as `ConnectionError`."""
     try:
         yield
     except CLIENT_ERRORS:
@@ -188,18 +191,19 @@ _INCLUDE_PATTERN: Final = re.compile(r"^-- include (\w+)\n", re.MULTILINE)
 
 
 def expand_includes(source: str) -> str:
-    """*source* of a script, with the file `NAME.lua` in place of each line `-- include NAME`."""
+    """Return `source` with each line `-- include NAME` replaced by the file `NAME.lua`."""
     return _INCLUDE_PATTERN.sub(
         lambda include: (_LUA_DIR / f"{include[1]}.lua").read_text("utf-8"), source
     )
 
 
 class LuaScript:
-    """A Lua script, packed.
+    """A Lua script, with its EVAL and EVALSHA commands encoded in advance.
 
     Args:
-        min_reply_length: So many at least are in its reply, which is a list.
-        use_eval: Never by its digest: to see whether the text may be sent.
+        name: The file name in the `lua` directory, without the extension.
+        min_reply_length: The minimum number of items in a valid reply.
+        use_eval: Always send the source with EVAL, to check that the user may run EVAL.
     """
 
     def __init__(self, name: str, *, min_reply_length: int = 1, use_eval: bool = False) -> None:
@@ -213,91 +217,91 @@ class LuaScript:
 
 
 def compute_sha1(source: str) -> str:
-    """By which EVALSHA knows the script *source*."""
+    """Return the SHA-1 digest that identifies a script in EVALSHA."""
     return hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()
 
 
 class ScriptCall:
-    """One script call. Copies of it may go over several connections, each with its number."""
+    """Base class for a script call, which may be sent more than once on different connections."""
 
     script: LuaScript
     name: str
-    """Whom it is about, for errors."""
+    """The lock name, for error messages."""
     key: str
-    """What it is routed by."""
+    """The key that determines which node receives the call."""
     can_hedge = True
-    """Whether a copy may go over another connection while the first is not answered."""
+    """Whether a copy may be sent on another connection while the first awaits its reply."""
     acquires_lock = False
-    """Whether it may get a lock, which somebody must then be allowed to release."""
+    """Whether the call can acquire a lock, and so requires the permission check first."""
 
-    # What a link knows of the copy that it carries.
+    # State of one attempt, managed by the multiplexer.
     future: asyncio.Future[Any] | None = None
-    uses_eval = False  # Sent with the text of the script, for the server did not know it.
-    fallback: object = None  # What to settle for, if no reply of its own comes.
+    uses_eval = False  # Resent with EVAL after a NOSCRIPT error.
+    fallback: object = None  # An inconclusive hedged reply, used if this attempt gets no reply.
     on_overdue: Callable[[Any], None] | None = None
     started_at = 0.0
     overdue_at = 0.0
     deadline = 0.0
 
     def copy_for_retry(self) -> Self:
-        """Another copy: the one that was sent before may still be out there."""
+        """Return a copy for a new attempt, because the previous one may still be pending."""
         copied = copy.copy(self)
         copied.uses_eval, copied.fallback, copied.on_overdue = False, None, None
         return copied
 
     @property
     def is_awaited(self) -> bool:
-        """Whether its caller is there, and has no answer."""
+        """Whether the caller is still waiting for a reply."""
         return self.future is not None and not self.future.done()
 
     def resolve(self, reply: object) -> None:
-        """Answer, unless the caller has left."""
+        """Deliver `reply`, unless the call is already resolved or cancelled."""
         if self.future is not None and not self.future.done():
             self.future.set_result(reply)
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
-        """How many bulk strings stand behind the script, and they, for connection *connection_id*.
+        """Return the number of arguments that follow the script, and their RESP encoding.
 
-        The number of keys, the keys, the arguments.
+        The arguments are the key count, the keys, and the script's own arguments.
         """
         raise NotImplementedError
 
     def encode_request(self, connection_id: int, *, use_eval: bool = False) -> bytes:
-        """The whole of it, packed for connection *connection_id*."""
+        """Return the complete RESP command to send on the given connection."""
         count, args = self.encode_args(connection_id)
         script = self.script.packed_eval if use_eval else self.script.packed_evalsha
         return b"*%d\r\n%b%b" % (2 + count, script, args)
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
-        """Whether the script gives such a reply."""
+        """Return whether `reply` has the shape that the script returns."""
         return len(reply) >= self.script.min_reply_length
 
     def make_invalid_reply_error(self, reply: Any) -> TransientError:
-        """What to say of one that does not: something on the way may have lost the thread."""
+        """Return the error for a malformed reply, such as one that a proxy has mixed up."""
         return TransientError(
             f"a reply that is none of the script {self.script.name}: {reply!r:.60}"
         )
 
     def to_single_key_call(self) -> ScriptCall | None:
-        """What to ask instead while a cluster moves the slot, and takes scripts with one key only.
+        """Return a single-key substitute to use while a cluster migrates the slot.
 
-        None: to wait is better.
+        Return None if the call should wait for the migration to finish instead.
         """
         return None
 
     def is_conclusive(self, reply: Any) -> bool:
-        """Whether a copy's reply is the answer, while the first copy has none."""
+        """Return whether a hedged reply can be used without waiting for the original reply."""
         return True
 
     def on_sent(self, connection_id: int) -> None:
-        """A copy goes out."""
+        """Record that an attempt is being sent on the given connection."""
 
     def on_reply(self, connection_id: int, reply: Any) -> None:
-        """A copy was answered, although the caller may have left."""
+        """Record the reply to an attempt. Called even if the caller is no longer waiting."""
 
 
 class SimpleScriptCall(ScriptCall):
-    """One that is made too seldom for its packing to matter."""
+    """A call that encodes its arguments on every send, for infrequent operations."""
 
     def __init__(self, script: LuaScript, name: str, keys: Sequence[str], *args: str) -> None:
         self.script, self.name, self.key = script, name, keys[0]
@@ -308,38 +312,38 @@ class SimpleScriptCall(ScriptCall):
 
 
 def pack_args(*args: str) -> bytes:
-    """*args* as RESP bulk strings, without the count before them."""
+    """Encode `args` as RESP bulk strings, without an array header."""
     return b"".join([pack_bulk(arg) for arg in args])
 
 
 def pack_bulk(arg: str) -> bytes:
-    """*arg* as a RESP bulk string."""
+    """Encode `arg` as a RESP bulk string."""
     data = arg.encode(errors="surrogateescape")
     return b"$%d\r\n%b\r\n" % (len(data), data)
 
 
 def pack_command(*args: str) -> bytes:
-    """*args* as one RESP command."""
+    """Encode `args` as one RESP command."""
     return b"*%d\r\n" % len(args) + pack_args(*args)
 
 
 def decode_text(reply: bytes | str) -> str:
-    """A reply as text that `pack_args` turns into the same bytes, UTF-8 or not."""
+    """Decode a reply so that `pack_args` restores the same bytes, even if they are not UTF-8."""
     return reply if isinstance(reply, str) else reply.decode(errors="surrogateescape")
 
 
 def decode_optional_text(reply: bytes | str | None) -> str | None:
-    """The same for a reply that may be nil."""
+    """Decode a reply like `decode_text`, but return None for nil."""
     return None if reply is None else decode_text(reply)
 
 
 def parse_pttl(pttl_ms: int) -> float | None:
-    """What the server says of a key, in seconds; None: it never expires, or is not there."""
+    """Convert a PTTL reply to seconds. Return None if the key has no TTL or does not exist."""
     return None if pttl_ms < 0 else pttl_ms / 1000
 
 
 def translate_error(error: BaseException, name: str) -> LockError | TransientError:
-    """The exception that *error* (an error reply, or a failure to connect) is to us."""
+    """Return the aiodlock exception for an error reply or a connection failure."""
     message = describe_error(error)
     if isinstance(error, AuthenticationError) or (
         isinstance(error, ResponseError) and _LOGIN_ERROR_PATTERN.search(message)
@@ -357,7 +361,7 @@ def translate_error(error: BaseException, name: str) -> LockError | TransientErr
 
 
 def _describe_login_error(message: str) -> str:
-    """What the server said of a login, or what the login needs."""
+    """Return the server's login error, with a hint for common configuration mistakes."""
     if "HELLO must be called" in message or "Authentication required" in message:
         return "it wants a password; a URL has it as in redis://:PASSWORD@HOST"
     if "HELLO" in message:
@@ -366,19 +370,22 @@ def _describe_login_error(message: str) -> str:
 
 
 def describe_error(error: BaseException) -> str:
-    """What *error* says, to stand within a sentence."""
+    """Return a description of `error` that can be embedded in another message."""
     message, type_name = str(error).rstrip("."), type(error).__name__
     if type(error) is TimeoutError and not message:
-        return "no answer in time"  # A timer of ours that ended says nothing by itself.
+        return "no answer in time"  # asyncio's TimeoutError has no message.
     if isinstance(error, (TransientError, *CLIENT_ERRORS)):
         return message or type_name
-    return (
-        f"{type_name}: {message}" if message else type_name
-    )  # As Python shows it: "'id'" alone says nothing.
+    # Include the type, because a message such as a KeyError's "'id'" is meaningless alone.
+    return f"{type_name}: {message}" if message else type_name
 
 
 def make_timeout_error(subject: str, previous_error: Exception | None) -> TransientError:
-    """No *subject* in time; with what the try *previous_error* met, for the last has no time to meet it."""
+    """Return an error for a timeout while waiting for `subject`.
+
+    The message includes `previous_error`, because the last attempt often times out before it
+    encounters the real cause.
+    """
     if previous_error is None:
         return TransientError(f"no {subject} in time")
     timeout_error = TransientError(
@@ -393,7 +400,7 @@ def make_timeout_error(subject: str, previous_error: Exception | None) -> Transi
 
 
 def copy_error(error: LockError | TransientError, name: str) -> LockError | TransientError:
-    """*error*, for one of several who share it: with the name that this one asked for."""
+    """Return a copy of a shared error, labelled with the lock name of one caller."""
     copied: LockError | TransientError
     if isinstance(error, LockError):
         copied = type(error)(str(error), name=name)
@@ -403,6 +410,5 @@ def copy_error(error: LockError | TransientError, name: str) -> LockError | Tran
     return copied
 
 
-# Whatever redis-py or the operating system says when a connection fails. (TimeoutError, of our own
-# timers, is an OSError.)
+# The exceptions that a failed connection can raise. OSError includes asyncio's TimeoutError.
 CLIENT_ERRORS: Final = (RedisError, RedisClusterException, OSError)

@@ -1,4 +1,4 @@
-"""One subscriber per client: brings the messages that wake its waiters."""
+"""The pub/sub subscription on which a client receives notifications for its waiters."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ _log = logging.getLogger("aiodlock")
 
 _MIN_RETRY_DELAY_S: Final = 0.05
 _MAX_RETRY_DELAY_S: Final = 5.0
-# After more cuts the pause does not grow: 0.2 s, and so 5 connections a second at most.
+# Caps the backoff after a deliberate resubscribe at 0.2 s, or about 5 connections per second.
 _MAX_RESUBSCRIBE_BACKOFF_STEPS: Final = 2
-# So many messages at most are read in one turn of the loop: anybody may publish, and very many.
+# Yield to the event loop after this many messages, because any client can flood the channel.
 _MAX_MESSAGES_PER_ITERATION: Final = 100
-# And so many bytes of each, for it may be long: what it is about stands first.
+# Truncate longer messages. The part that identifies the waiter comes first.
 _MAX_MESSAGE_BYTES: Final = 1000
 
 
 class Subscriber:
-    """A subscription that is kept while somebody needs it: made anew when it was lost.
+    """Maintains a subscription to one channel, and reconnects for as long as it is needed.
 
-    Without it waiting goes on by polling: nothing here is fatal to a waiter.
+    Failures are never fatal to waiters, which fall back to polling.
     """
 
     def __init__(
@@ -49,7 +49,8 @@ class Subscriber:
         is_needed: Callable[[], bool],
     ) -> None:
         self.is_subscribed = False
-        self.is_current = False  # There is a subscription, or one under way, that was not cut.
+        # A subscription is active or starting, and `resubscribe` has not cancelled it.
+        self.is_current = False
         self._get_source = get_source
         self._channel = channel
         self._request_timeout = request_timeout
@@ -65,33 +66,33 @@ class Subscriber:
         self._is_closed = False
 
     def start(self) -> None:
-        """Subscribe, if that is not done or under way."""
+        """Start the subscription task, unless it is already running."""
         if self._is_closed:
             return
         if self._task is None or self._task.done():
             self._task = asyncio.get_running_loop().create_task(self._run(), name="aiodlock inbox")
 
     def check_health(self) -> None:
-        """A message is missing: ask whether the server still hears us; one question at a time."""
+        """Ping the server after a missed message. At most one ping is in flight."""
         if self.is_subscribed and self._pong is None:
             loop = asyncio.get_running_loop()
             self._pong = loop.create_future()
             self._ping_task = loop.create_task(self._ping(self._pong), name="aiodlock inbox probe")
 
     async def resubscribe(self) -> None:
-        """Give this subscription up, for a new one: soon, for it did not fail."""
+        """Replace the subscription. The backoff is short, because this is not a failure."""
         self.is_current = False
         self._failure_count = min(self._failure_count, _MAX_RESUBSCRIBE_BACKOFF_STEPS)
         if self._borrowed is not None:
             await self._borrowed.disconnect()
 
     async def aclose(self) -> None:
-        """Every task has ended; the connection is back in the pool."""
+        """Stop the background tasks and return the connection to the pool."""
         self._is_closed = True
         await cancel_and_wait(self._ping_task, self._task)
 
     async def _run(self) -> None:
-        """Until nobody needs it any more; pauses grow to `_MAX_RETRY_DELAY_S` while it cannot be had."""
+        """Keep subscribing while needed, with backoff of up to `_MAX_RETRY_DELAY_S`."""
         loop = asyncio.get_running_loop()
         while self._is_needed():
             if self._failure_count:
@@ -102,14 +103,19 @@ class Subscriber:
                 )
             started_at = loop.time()
             was_healthy, cause = await self._run_subscription()
-            # One that is cut again and again must not be had anew again and again.
+            # Reset the backoff only after a long-lived subscription, to avoid a reconnect storm.
             was_stable = was_healthy and loop.time() - started_at > _MAX_RETRY_DELAY_S
             self._failure_count = 1 if was_stable else self._failure_count + 1
             if not was_healthy:
                 self._on_failure(str(cause) or type(cause).__name__)
 
     async def _run_subscription(self) -> tuple[bool, BaseException]:
-        """One subscription to its end: did it stand, or did we cut it; and why is it over."""
+        """Subscribe and read messages until the connection ends.
+
+        Returns:
+            Whether the subscription was established or deliberately closed, and the error that
+            ended it.
+        """
         self.is_current = True
         try:
             async with asyncio.timeout(self._request_timeout):
@@ -127,18 +133,19 @@ class Subscriber:
                 for _ in range(_MAX_MESSAGES_PER_ITERATION):
                     self._handle_reply(await borrowed.read())
                 await asyncio.sleep(0)
-        except Exception as error:  # Something between us and the server may have lost the thread.
+        # Includes errors from malformed replies, such as a faulty proxy may send.
+        except Exception as error:
             return self.is_subscribed or not self.is_current, error
         finally:
             self.is_subscribed = self.is_current = False
-            self._resolve_pong()  # Or the question would cut the next connection.
+            self._resolve_pong()  # Otherwise a pending ping would close the next connection.
             if self._borrowed is not None:
                 borrowed, self._borrowed = self._borrowed, None
                 await borrowed.release()
 
     def _handle_reply(self, reply: Any) -> None:
         is_message = isinstance(reply, list) and reply[0] in (b"message", "message")
-        # Another client may have its invalidations sent here, by CLIENT TRACKING.
+        # Check the channel: another client can redirect CLIENT TRACKING invalidations here.
         if is_message and decode_text(reply[1]) == self._channel:
             self._on_message(decode_text(reply[2][:_MAX_MESSAGE_BYTES]))
         else:
@@ -146,14 +153,14 @@ class Subscriber:
 
     def _resolve_pong(self) -> None:
         pong = self._pong
-        # The loop is closed where this task is destroyed after it.
+        # The loop is already closed if the task is garbage-collected after shutdown.
         if pong is not None and not pong.done() and not pong.get_loop().is_closed():
             pong.set_result(None)
 
     async def _ping(self, pong: asyncio.Future[None]) -> None:
         try:
             async with asyncio.timeout(self._request_timeout):
-                # One that was cut a moment ago: redis-py would connect it anew, behind our back.
+                # If the connection was just closed, sending would make redis-py silently reconnect.
                 if self._borrowed is not None and self._borrowed.connection.is_connected:
                     await self._borrowed.send(pack_command("PING"))
                 await pong

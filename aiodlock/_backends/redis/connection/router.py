@@ -1,4 +1,4 @@
-"""Over which connection the requests about a key go."""
+"""The interface for routing requests to connections, and its single-server implementation."""
 
 from __future__ import annotations
 
@@ -14,50 +14,57 @@ from ...._core.tasks import cancel_and_wait
 from .multiplexer import Multiplexer
 from .protocol import CLIENT_ERRORS, BorrowedConnection, ConnectionSource, make_timeout_error
 
-# The longest pause before a connection is tried again: a last try of 0.1 s has room for it.
+# The maximum reconnect backoff. Short enough to fit into a final attempt of 0.1 s.
 _MAX_RECONNECT_DELAY_S: Final = 0.05
 
 
 class ConnectionRouter(Protocol):
-    """Knows the primary of every key, and the connections to the primaries."""
+    """Maps each key to its primary, and manages the connections to the primaries."""
 
     has_one_primary: bool
-    """Whether all keys are on one server, so that a call may have those of several names."""
+    """Whether all keys are on one server, so that one call can cover several locks."""
 
     def get_multiplexer(self, key: str) -> Multiplexer | None:
-        """The connection that carries requests about *key*, if it is there now."""
+        """Return the multiplexer for `key`, or None if it is not connected."""
 
     async def ensure_multiplexer(self, key: str, timeout: float) -> Multiplexer:
-        """The same, made if need be; what goes wrong comes out as redis-py says it."""
+        """Return the multiplexer for `key`, connecting if necessary.
+
+        Errors from redis-py propagate untranslated.
+        """
 
     def get_node_name(self, key: str) -> str:
-        """Which primary has *key*, as far as is known."""
+        """Return the name of the last known primary for `key`."""
 
     async def get_source(self, key: str) -> ConnectionSource:
-        """Where a connection can be borrowed, now that the link of *key* is silent."""
+        """Return a source of extra connections for `key`, whose multiplexer is unresponsive."""
 
     async def get_redirect_source(self, error: AskError) -> ConnectionSource:
-        """Where a request that was answered with *error* (MOVED or ASK) belongs."""
+        """Return a source of connections to the node that a MOVED or ASK error names."""
 
     def invalidate(self, key: str) -> None:
-        """Look for a new primary of *key*, because the current one says the cluster is down."""
+        """Look for a new primary for `key`, because the current one reported CLUSTERDOWN."""
 
     async def verify_primary(self, borrowed: BorrowedConnection) -> None:
         """Raise redis-py's `ConnectionError` if a borrowed connection's server was replaced."""
 
     async def get_pubsub_source(self, timeout: float) -> ConnectionSource:
-        """Where the connection for messages comes from; asked anew after each loss.
+        """Return the source of the pub/sub connection. Called for every new subscription.
 
-        Where all keys are on one server, not before there is a connection for requests: if the
-        address is moved between the two, nobody must listen at the old server, and ask the new one.
+        With a single primary, open the request connection first. Otherwise, if the address moved to
+        another server in between, the client would subscribe on the old server and send requests to
+        the new one.
         """
 
     async def aclose(self) -> None:
-        """Every task has ended, and every connection is given back."""
+        """Stop the background tasks and return all connections to their pools."""
 
 
 class PrimaryRouter:
-    """One server, with its link: made anew when it was lost and one is needed, once for all."""
+    """Routes all requests to one server, over a multiplexer that is reconnected on demand.
+
+    Concurrent callers share one connection attempt.
+    """
 
     has_one_primary = True
 
@@ -70,7 +77,7 @@ class PrimaryRouter:
         self._on_lost = on_lost
         self._connect_task: asyncio.Task[BaseException | None] | None = None
         self._failure_count = 0
-        self._last_error: Exception | None = None  # What the last try to connect, or to ask, met.
+        self._last_error: Exception | None = None  # The last connection error or fatal reply.
         self._is_closed = False
         self._close_tasks: set[asyncio.Task[None]] = set()
 
@@ -89,7 +96,7 @@ class PrimaryRouter:
         if not connect_task.done() or connect_task.cancelled():
             raise make_timeout_error("connection", self._last_error)
         error = connect_task.result() or TransientError("the connection was lost at once")
-        # Many raise the same one, and each would add to its traceback.
+        # Several callers raise the same exception object, so its traceback would keep growing.
         raise error.with_traceback(None)
 
     def get_node_name(self, key: str) -> str:
@@ -104,7 +111,7 @@ class PrimaryRouter:
         ) from error
 
     def invalidate(self, key: str) -> None:
-        """There is nothing to doubt."""
+        """Do nothing: there is no other server to route to."""
 
     async def verify_primary(self, borrowed: BorrowedConnection) -> None:
         """Do nothing: only the server itself can report that it was replaced."""
@@ -123,9 +130,10 @@ class PrimaryRouter:
             await asyncio.wait(tuple(self._close_tasks))
 
     async def _connect(self) -> BaseException | None:
-        """Never raises: several may wait for this, or nobody.
+        """Open the multiplexer. Errors are returned, because the task may have no caller left.
 
-        Paced, for every waiter has a pace of its own: thousands would storm a server that comes up.
+        The backoff here is shared by all callers. With only their individual backoffs, thousands of
+        waiters would flood a server that is restarting.
         """
         try:
             if self._failure_count:
@@ -149,10 +157,11 @@ class PrimaryRouter:
         return Multiplexer(borrowed, self._request_timeout, self._on_multiplexer_lost)
 
     async def _borrow_connection(self) -> BorrowedConnection:
-        """A connection, in `request_timeout`; the first try has a quarter of it.
+        """Borrow a connection within `request_timeout`, retrying after a quarter of that time.
 
-        From 3.12 on, asyncio books a write to a transport that was lost under its descriptor. A
-        new socket with that number then hears nothing; to give it up clears the books.
+        The retry works around an asyncio problem in Python 3.12 and later. A write to a lost
+        transport leaves its file descriptor registered with the event loop, and a new socket that
+        reuses the descriptor receives no events. Closing that socket clears the registration.
         """
         try:
             async with asyncio.timeout(self._request_timeout / 4):

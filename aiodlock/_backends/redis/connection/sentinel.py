@@ -1,9 +1,9 @@
-"""Follow the primary that the Sentinels name.
+"""Tracking of the current primary through Redis Sentinel.
 
-redis-py asks the Sentinels only when it connects, and a replaced primary accepts writes until it is
-demoted: about 10 s after a planned failover, and indefinitely in a partition. So a reply counts
-only if the Sentinels, asked at most `_MAX_CHECK_AGE_S` before it arrived, named no other server. While no
-Sentinel responds, the last known primary stays in use.
+redis-py queries the Sentinels only when it connects, and a replaced primary accepts writes until it
+is demoted: for about 10 s after a planned failover, and indefinitely in a partition. A reply is
+therefore accepted only if a check that started at most `_MAX_CHECK_AGE_S` before the reply arrived
+found no other primary. While no Sentinel responds, the last known primary stays in use.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class _SentinelReport(NamedTuple):
 
 
 class _RecordedSentinel(NamedTuple):
-    """A stand-in for a Sentinel client that repeats one reply."""
+    """A stand-in for a Sentinel client that replays a recorded reply."""
 
     masters: dict[str, Any]
 
@@ -60,7 +60,7 @@ class _RecordedSentinel(NamedTuple):
 
 @asynccontextmanager
 async def _timeout_while_running(seconds: float) -> AsyncIterator[None]:
-    """Time out after *seconds*, not counting time during which the event loop was blocked.
+    """Time out after `seconds`, not counting time during which the event loop was blocked.
 
     Otherwise a blocked loop would look like a Sentinel outage, which leaves replies unchecked.
     """
@@ -83,10 +83,10 @@ async def _timeout_while_running(seconds: float) -> AsyncIterator[None]:
 
 
 class SentinelMonitor:
-    """Track the primary of one service by asking all its Sentinels concurrently.
+    """Tracks the primary of one service by querying all its Sentinels concurrently.
 
-    At most one check runs at a time, and one query per Sentinel. A slow query outlives its check
-    for up to `_QUERY_TIMEOUT_S`, and its report still counts.
+    At most one check runs at a time, and one query per Sentinel. A slow query can outlive its check
+    and run for up to `_QUERY_TIMEOUT_S`; its report is still used.
     """
 
     def __init__(self, manager: Sentinel, service: str) -> None:
@@ -102,28 +102,28 @@ class SentinelMonitor:
         self._has_warned = False
 
     def covers(self, instant: float) -> bool:
-        """Return whether the last check is recent enough for a reply received at *instant*."""
+        """Return whether the last check is recent enough for a reply received at `instant`."""
         return instant - self._checked_at < _MAX_CHECK_AGE_S
 
     def is_primary(self, connection: Connection) -> bool:
-        """Return whether *connection* leads to the last known primary."""
+        """Return whether `connection` leads to the last known primary."""
         return (connection.host, connection.port) == self.address
 
     def invalidate(self) -> None:
-        """Make the next `resolve` ask the Sentinels."""
+        """Make the next call to `resolve` query the Sentinels."""
         self._checked_at = -math.inf
 
     def start_check(self) -> asyncio.Task[None]:
-        """Ask the Sentinels, unless a check is already running. The task never raises."""
+        """Start a check unless one is running, and return its task. The task never raises."""
         if self._check_task is None or self._check_task.done():
             self._check_task = self.loop.create_task(self._check(), name="aiodlock sentinel check")
         return self._check_task
 
     async def resolve(self) -> HostPort:
-        """Return the primary's address, asking the Sentinels first if the last check is too old.
+        """Return the primary's address, querying the Sentinels if the last check is too old.
 
         Raises:
-            MasterNotFoundError: No Sentinel has named a primary yet.
+            MasterNotFoundError: No Sentinel has reported a primary yet.
         """
         called_at = clock.now()
         if self.address is None or not self.covers(called_at):
@@ -137,7 +137,7 @@ class SentinelMonitor:
         return self.address
 
     async def verify_primary(self, connection: Connection) -> None:
-        """Raise redis-py's `ConnectionError` if the server of *connection* has been replaced."""
+        """Raise redis-py's `ConnectionError` if the server of `connection` has been replaced."""
         await self.resolve()
         if not self.is_primary(connection):
             raise RedisConnectionError(_PRIMARY_REPLACED_MESSAGE)
@@ -158,7 +158,7 @@ class SentinelMonitor:
         self._warn_if_unreachable()
 
     async def _query_majority(self, started_at: float) -> None:
-        """Query each Sentinel once, and return when a majority has reported or all have ended."""
+        """Query each Sentinel once, until a majority has reported or all queries have finished."""
         unqueried = list(self._manager.sentinels)
         while True:
             unqueried = [sentinel for sentinel in unqueried if not self._start_query(sentinel)]
@@ -172,7 +172,7 @@ class SentinelMonitor:
         return count > len(self._manager.sentinels) // 2
 
     def _start_query(self, sentinel: Redis) -> bool:
-        """Query *sentinel*, or return False if its previous query is still running."""
+        """Query `sentinel`, or return False if its previous query is still running."""
         if sentinel in self._queries and not self._queries[sentinel].done():
             return False
         self._queries[sentinel] = self.loop.create_task(
@@ -202,7 +202,7 @@ class SentinelMonitor:
                 "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._service
             )
             state |= {"ip": decode_text(host), "port": int(port)}
-        # A primary that seems to be down has still replaced its predecessor.
+        # Ignore the down flags: even if the new primary is down, the old one must not be used.
         state |= {"is_sdown": False, "is_odown": False}
         # Let redis-py read the reply, so that `min_other_sentinels`, `force_master_ip` and
         # subclasses that translate addresses keep working.
@@ -246,7 +246,7 @@ class SentinelMonitor:
 
 
 class SentinelSource:
-    """The connections of a Sentinel pool, connected to the primary that a monitor names."""
+    """Provides connections from a Sentinel pool to the primary that the monitor reports."""
 
     def __init__(self, pool: SentinelConnectionPool, monitor: SentinelMonitor) -> None:
         self._pool: Any = pool
@@ -271,9 +271,9 @@ class SentinelSource:
 
 
 class SentinelMultiplexer(Multiplexer):
-    """A link that polls the Sentinels, and closes when they name another primary.
+    """A multiplexer that polls the Sentinels, and closes when they report another primary.
 
-    After the event loop was blocked, replies are withheld until the Sentinels have been asked
+    After the event loop was blocked, replies are withheld until the Sentinels have been queried
     again. There is at most one withheld reply per outstanding request.
     """
 
@@ -286,7 +286,7 @@ class SentinelMultiplexer(Multiplexer):
     ) -> None:
         super().__init__(borrowed, request_timeout, on_lost)
         self._monitor = monitor
-        self._withheld: deque[tuple[float, list[Any]]] = deque()  # With the time of arrival.
+        self._withheld: deque[tuple[float, list[Any]]] = deque()  # (arrival time, replies)
         self._poll_timer = self._loop.call_soon(self._poll)
 
     def abort(self, cause: Exception | str) -> None:
@@ -343,7 +343,7 @@ class SentinelRouter(PrimaryRouter):
             await self._monitor.aclose()
 
     async def _borrow_connection(self) -> BorrowedConnection:
-        # Nothing polls without a link. A lost connection often means a failover, so ask now.
+        # Polling stops while disconnected, and a lost connection often means a failover.
         self._monitor.start_check()
         return await super()._borrow_connection()
 
@@ -354,7 +354,7 @@ class SentinelRouter(PrimaryRouter):
 
 
 def uses_sentinel(client: Redis | RedisCluster) -> TypeGuard[Redis]:
-    """Return whether *client* comes from `Sentinel.master_for`."""
+    """Return whether `client` comes from `Sentinel.master_for`."""
     pool = getattr(client, "connection_pool", None)
     return isinstance(pool, SentinelConnectionPool) and pool.is_master
 
@@ -364,7 +364,9 @@ _monitors: Final[weakref.WeakKeyDictionary[object, SentinelMonitor]] = weakref.W
 
 @asynccontextmanager
 async def borrow_primary_connection(client: Redis) -> AsyncIterator[Connection]:
-    """Lend a connection to the current primary, for APIs that cannot be closed and so never poll.
+    """Borrow a connection to the current primary, checking the Sentinels on demand.
+
+    This is for APIs that have no `aclose` method and therefore cannot poll in the background.
 
     Raises:
         redis.ConnectionError: The primary is unreachable, or was replaced before the block ended.
@@ -373,7 +375,8 @@ async def borrow_primary_connection(client: Redis) -> AsyncIterator[Connection]:
     monitor = _monitors.get(pool)
     if monitor is None or monitor.loop is not asyncio.get_running_loop():
         monitor = _monitors[pool] = SentinelMonitor(pool.sentinel_manager, pool.service_name)
-    await monitor.resolve()  # First, so that waiting for the Sentinels occupies no connection.
+    # Resolve first, so that no connection is held while waiting for the Sentinels.
+    await monitor.resolve()
     source = SentinelSource(pool, monitor)
     connection = source.get_available_connection()
     try:
@@ -388,7 +391,7 @@ async def borrow_primary_connection(client: Redis) -> AsyncIterator[Connection]:
 
 
 async def execute_on_primary(client: Redis, command: str, *arguments: Any) -> Any:
-    """Run a command on the current primary, with the retry policy of *client*."""
+    """Run a command on the current primary, with the retry policy of `client`."""
 
     async def execute() -> Any:
         async with borrow_primary_connection(client) as connection:

@@ -1,8 +1,9 @@
-"""Bytes out, replies in, over a connection that redis-py has opened and logged in.
+"""Low-level I/O on a connection that redis-py has opened and authenticated.
 
-redis-py's own streams cost as much as a lease does: a task that reads, a coroutine for each send.
-So we take its transport over. Where there is none (fakeredis), or where somebody has replaced how a
-connection sends or reads (a tap, a tracer), redis-py's streams are used.
+redis-py's streams need a reader task and a coroutine per write, which costs as much CPU time as the
+rest of a lock operation. The multiplexer therefore takes over the asyncio transport. It falls back
+to the streams if there is no transport (fakeredis), or if the connection's I/O methods are
+overridden, for example for tracing.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ _IO_METHODS: Final = ("send_packed_command", "read_response")
 
 
 def get_raw_transport(connection: Connection) -> asyncio.Transport | None:
-    """Its transport, if we may take that over."""
+    """Return the asyncio transport of `connection`, or None if it cannot be taken over."""
     connection_class = type(connection)
     is_unpatched = all(
         getattr(connection_class, name) is getattr(Connection, name) for name in _IO_METHODS
@@ -29,7 +30,10 @@ def get_raw_transport(connection: Connection) -> asyncio.Transport | None:
 
 
 class StreamTransport:
-    """In place of a transport: two tasks. Bound: what is unsent has callers who wait."""
+    """A fallback transport that runs a reader task and a writer task on redis-py's streams.
+
+    The write queue holds only the multiplexer's pending requests, which bounds its size.
+    """
 
     def __init__(
         self,

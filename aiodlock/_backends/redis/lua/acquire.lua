@@ -1,19 +1,29 @@
--- One idempotent poll of one acquisition: takes the lock, or queues for it, or keeps its place.
+-- Acquire an exclusive lock, or join its queue, or refresh the caller's queue entry. Idempotent.
 --
--- KEYS  1 lock (string)   2 fence (string)   3 queue (zset)   4 alive (zset)
--- ARGV  1 owner token
---       2 ttl of the lock, ms
---       3 alive, ms: how long the caller counts as a live waiter after this poll; 0: do not queue
---       4 what every inbox channel begins with
+-- KEYS[1]  lock (string): "<owner token>/<fencing token>"
+-- KEYS[2]  fence (string): the last fencing token; expires after one day (86400 s)
+-- KEYS[3]  queue (zset): owner tokens of the waiters, scored by arrival time in microseconds
+-- KEYS[4]  alive (zset): owner tokens of the waiters, scored by the time in ms at which they expire
+--          unless they poll again. Also holds tombstones, "!<owner token>", which reject delayed
+--          requests of an acquisition that was already released.
+-- ARGV[1]  owner token: "<label>:<client ID>:<number>"
+-- ARGV[2]  lock TTL in ms
+-- ARGV[3]  waiter TTL in ms, or 0 to not join the queue
+-- ARGV[4]  channel prefix; each client subscribes to this prefix followed by its client ID
 --
--- Returns  granted     {1, fencing token, ms left, 1 if it was ours before this poll else 0}
---          refused     {0, value in the lock or "", its ms left (-1: no TTL), the caller's place
---                       in the queue (0 = head, -1 = not in it), waiters}
---          not yet     the same with "" and -2: more waiters are dead than one call drops; ask again
---          tombstoned  {-1}: this acquisition was given up
---          an error    WRONGTYPE: several may hold the name, and somebody waits for it so
+-- Returns:
+--   {1, fencing token, remaining ms, 1 if the caller already held the lock else 0}
+--       Acquired.
+--   {0, lock value, its remaining ms (-1 if no TTL), queue position, number of waiters}
+--       Not acquired. The position is 0 for the first waiter and -1 if the caller is not queued.
+--   {0, "", -2, queue position, number of waiters}
+--       The lock is free, but more waiters have expired than one call removes. Poll again.
+--   {-1}
+--       The acquisition has a tombstone.
+--   WRONGTYPE error
+--       The name is in use as a read-write lock or a semaphore.
 
--- Free and alone: the hot path. (The fence key lives a day, 86400 s.)
+-- Fast path: the lock is free and has no waiters or tombstones.
 if redis.call('EXISTS', KEYS[1], KEYS[3], KEYS[4]) == 0 then
   local time = redis.call('TIME')
   local fencing_token = time[1] * 1000000 + time[2]
@@ -37,7 +47,8 @@ end
 
 local value = redis.call('GET', KEYS[1])
 
--- Already ours, after a hand-off or a lost reply: confirm the grant and set the full TTL.
+-- The caller already holds the lock, because a release handed it off to the caller or an earlier
+-- reply was lost. Confirm the grant and set the full TTL.
 if value and string.sub(value, 1, #token + 1) == token .. '/' then
   redis.call('ZREM', KEYS[3], token)
   redis.call('ZREM', KEYS[4], token)
@@ -53,7 +64,7 @@ local time = redis.call('TIME')
 local now_us = time[1] * 1000000 + time[2]
 local now_ms = math.floor(now_us / 1000)
 
--- Every key is looked at before any is written: one of another type must not stop us half-way.
+-- Read every key before writing any, so that a WRONGTYPE error cannot leave a partial update.
 local queue_score = redis.call('ZSCORE', KEYS[3], token)
 local last_fencing_token = tonumber(redis.call('GET', KEYS[2]) or 0) or 0
 
@@ -68,9 +79,9 @@ local function set_waiter_deadline(member, deadline_ms)
   redis.call('ZADD', KEYS[4], string.format('%.0f', deadline_ms), member)
 end
 
--- The earliest live waiter with the end of its liveness, ms. Drops the dead ones before it; behind
--- 50 of them it takes the next one, dead or not: while a script runs, the server does nothing else.
--- A liveness more than 6000 ms ahead was written before the clock stepped back.
+-- Return the first live waiter and its deadline in ms, removing the expired waiters ahead of it.
+-- A script blocks the server, so after 50 removals return the next waiter even if it has expired.
+-- A deadline that is missing (evicted) or over 6000 ms away (the clock was set back) is reset.
 local function first_live_waiter()
   for n = 0, 50 do
     local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]
@@ -90,8 +101,9 @@ local function first_live_waiter()
   end
 end
 
--- Entries of `alive` whose time is over and that stand for no waiter: old tombstones, and what an
--- evicted queue left. A dead waiter further back keeps its place: it may only be slow.
+-- Remove up to 50 expired entries of `alive` that are not in the queue: old tombstones and
+-- leftovers of an evicted queue. An expired waiter behind the first keeps its position, as it may
+-- just be slow.
 local function purge_stale_entries()
   for _, member in ipairs(redis.call('ZRANGEBYSCORE', KEYS[4], '-inf', now_ms, 'LIMIT', 0, 50)) do
     if not redis.call('ZSCORE', KEYS[3], member) then
@@ -100,14 +112,14 @@ local function purge_stale_entries()
   end
 end
 
--- Whoever wrote to `alive`, and never shorter: a tombstone may need it for longer.
+-- Give `alive` a TTL of at least 12 s. Never shorten the TTL, because tombstones need a longer one.
 local function extend_alive_ttl()
   if redis.call('PTTL', KEYS[4]) < 12000 then
     redis.call('PEXPIRE', KEYS[4], 12000)
   end
 end
 
--- My liveness comes first: a live waiter must not drop itself.
+-- Refresh the caller's deadline first, so that the caller is not removed as an expired waiter.
 if waiter_ttl_ms > 0 then
   set_waiter_deadline(token, now_ms + waiter_ttl_ms)
 end
@@ -130,7 +142,7 @@ if not value then
     extend_alive_ttl()
     return redis.error_reply('WRONGTYPE The name is locked as something else')
   end
-  -- Free, but not mine to take: hand it to the head, who may not know yet.
+  -- The lock is free, but another waiter is first in the queue. Hand the lock off to that waiter.
   value = head .. '/' .. next_fencing_token()
   redis.call('SET', KEYS[1], value, 'PX', head_deadline_ms - now_ms)
   redis.call('ZREM', KEYS[3], head)

@@ -1,8 +1,13 @@
--- Takes over a lease that waits for whoever comes with its ticket. It never takes a free lock.
+-- Adopt a lease that was handed over with a ticket. Never acquires a free lock.
 --
--- KEYS, ARGV 1 to 4 and what it returns: as acquire.lua, which goes on where no such lease waits: an
---       earlier copy of this call may have got it
--- ARGV  5 value of the ticket: owner token/0fencing token
+-- If the lock holds a value other than the ticket, continue with acquire.lua, which detects whether
+-- an earlier attempt of this call has already adopted the lease.
+--
+-- KEYS[1..4]  as in acquire.lua
+-- ARGV[1..4]  as in acquire.lua
+-- ARGV[5]     ticket value: "<owner token>/0<fencing token>"
+--
+-- Returns the same replies as acquire.lua, or {0, "", 0, -1, 0} if the lock is free.
 
 local current_value = redis.call('GET', KEYS[1])
 if not current_value then

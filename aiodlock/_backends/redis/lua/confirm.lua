@@ -1,14 +1,17 @@
--- On a node of a quorum: makes the lock live at least ttl again, if it is ours, and gives it the
--- fencing token that the quorum agreed on. What the node itself made is not enough: the largest
--- counter of a majority may be smaller than one that an earlier majority had.
+-- Extend a lock on one node of a quorum, and store the fencing token that the quorum agreed on.
 --
--- KEYS  1 lock (string)   2 fence (string)
--- ARGV  1 owner token
---       2 ttl, ms
---       3 fencing token; 0: leave the node's own (a quorum without fencing)
+-- Without this step, the largest fencing token of a later majority could be smaller than one that
+-- an earlier majority issued. Never shortens the TTL.
 --
--- Returns  ours      {1, ms left}
---          not ours  {0, value in the lock or nil}; nothing was changed
+-- KEYS[1]  lock (string)
+-- KEYS[2]  fence (string)
+-- ARGV[1]  owner token
+-- ARGV[2]  TTL in ms
+-- ARGV[3]  agreed fencing token, or 0 to keep the node's own (a quorum without fencing)
+--
+-- Returns:
+--   {1, remaining ms}       Confirmed.
+--   {0, lock value or nil}  The caller does not hold the lock. Nothing was changed.
 
 local value = redis.call('GET', KEYS[1])
 local owner_prefix = ARGV[1] .. '/'
@@ -16,9 +19,9 @@ if not value or string.sub(value, 1, #owner_prefix) ~= owner_prefix then
   return {0, value}
 end
 
--- Written where something changes only: a server without memory for more refuses any SET.
+-- Write only values that change, because a server that is out of memory rejects every SET.
 if ARGV[3] ~= '0' then
-  -- The fence key lives a day, 86400 s; a larger number in it stays.
+  -- Never lower the fence key. It expires after one day (86400 s).
   if (tonumber(redis.call('GET', KEYS[2]) or 0) or 0) < tonumber(ARGV[3]) then
     redis.call('SET', KEYS[2], ARGV[3], 'EX', 86400)
   end

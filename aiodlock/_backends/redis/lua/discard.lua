@@ -1,10 +1,14 @@
--- Deletes the lock, if it is ours: a release for the time in which a cluster moves the slot and
--- refuses scripts with several keys. It wakes nobody: waiters find the lock free when they poll.
+-- Delete the lock if the caller holds it, without touching any other key.
 --
--- KEYS  1 lock (string)
--- ARGV  1 owner token
+-- Used instead of release.lua while a cluster migrates the slot and rejects multi-key scripts.
+-- Waiters are not notified; they find the lock free at their next poll.
 --
--- Returns  {1 if the lock was ours else 0, value in the lock now or nil}
+-- KEYS[1]  lock (string)
+-- ARGV[1]  owner token
+--
+-- Returns:
+--   {1, nil}                Deleted.
+--   {0, lock value or nil}  The caller does not hold the lock.
 
 local value = redis.call('GET', KEYS[1])
 if value and string.sub(value, 1, #ARGV[1] + 1) == ARGV[1] .. '/' then

@@ -1,20 +1,20 @@
--- Makes each lock live at least ttl again, if exactly that grant of it still stands.
+-- Extend one or more locks, each only if it still has the expected value. Never shortens a TTL.
 --
--- One key for each lock on purpose: while a cluster moves a slot, scripts with absent side keys are
--- refused. Several locks share a call only where all keys are on one server.
+-- Uses only one key per lock, because a cluster that is migrating a slot rejects multi-key scripts
+-- if some of the keys do not exist. Locks are batched only when all keys are on one server.
 --
--- KEYS  1.. locks (strings)
--- ARGV  1 ttl, ms
---       2.. for each lock its value: owner token/fencing token
+-- KEYS[n]      lock (string)
+-- ARGV[1]      TTL in ms
+-- ARGV[n + 1]  expected value of KEYS[n]: "<owner token>/<fencing token>"
 --
--- Returns  for each lock two items
---          ours      1, ms left
---          not ours  0, value in the lock or nil (or why it cannot be read); it was not changed
+-- Returns a flat list with two items per lock:
+--   1, remaining ms                  Extended.
+--   0, lock value, nil or an error   Not held by the caller, or not readable. Nothing was changed.
 
 local ttl_ms = tonumber(ARGV[1])
 local reply = {}
 for n, lock in ipairs(KEYS) do
-  -- By pcall: a key of the wrong type must not keep the other locks from living on.
+  -- Use pcall so that one key of the wrong type does not stop the other locks from being extended.
   local value = redis.pcall('GET', lock)
   if value == ARGV[n + 1] then
     local remaining_ms = redis.call('PTTL', lock)

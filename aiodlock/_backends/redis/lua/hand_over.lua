@@ -1,14 +1,15 @@
--- Lets a lease wait for whoever comes with its ticket, in place of its holder.
+-- Replace a lease with a ticket, so that another process can adopt it (see adopt.lua).
 --
--- The ticket's value has an owner token of its own, which is in no message.
+-- The ticket has a new owner token, because the lease's token may have been published in a message.
 --
--- KEYS  1 lock (string)
--- ARGV  1 value of the lease: owner token/fencing token
---       2 value of its ticket: another owner token/0fencing token
---       3 how long it waits, ms: the life of the lock becomes shorter or longer
+-- KEYS[1]  lock (string)
+-- ARGV[1]  lease value: "<owner token>/<fencing token>"
+-- ARGV[2]  ticket value: "<new owner token>/0<fencing token>"
+-- ARGV[3]  ticket TTL in ms; replaces the lock's TTL, whether shorter or longer
 --
--- Returns  {1, nil}: it waits, by this call or by an earlier copy of it
---          {0, value in the lock or nil}: it is not ours; nothing was changed
+-- Returns:
+--   {1, nil}                The ticket was stored, by this call or by an earlier attempt.
+--   {0, lock value or nil}  The caller does not hold the lock. Nothing was changed.
 
 local value = redis.call('GET', KEYS[1])
 if value == ARGV[1] then

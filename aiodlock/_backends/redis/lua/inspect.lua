@@ -1,24 +1,29 @@
--- What stands under a name, whatever it is locked as; changes nothing.
+-- Return a snapshot of a lock of any type. Read-only.
 --
--- KEYS  1 lock   2 fence   3 queue   4 alive   5 grants
--- ARGV  1 1: tell the first 100 waiters one by one, too; 0: do not
+-- KEYS[1..5]  lock, fence, queue, alive and grants, as in shared_acquire.lua
+-- ARGV[1]     1 to list the first 100 waiters, else 0
 --
--- Returns  1 TIME in us
---          2 the last fencing token, or nil
---          3 the type of the lock's key, if that is there and no lock, else ""
---          4 how many hold
---          5 how many wait
---          6 how many holders are told, at most 200
---          then for each of those, the first to end first: owner token/fencing token (or what
---          another library wrote), ms left (-1: no TTL), 1 if it is a writer that only reads now else
---          0; then for each waiter that is told, the first to come first: owner token, when it came
---          in us, until when it counts as alive in ms or nil
+-- Returns a flat list:
+--   1. server time in microseconds
+--   2. last fencing token, or nil
+--   3. Redis type of the lock key if it holds something other than a lock, else ""
+--   4. number of holders
+--   5. number of waiters
+--   6. number of holders listed below, at most 200
+-- Then three items per holder, in order of expiry:
+--   - "<owner token>/<fencing token>", or the value that another library wrote
+--   - remaining ms (-1 if no TTL)
+--   - 1 for a writer that was downgraded to a reader, else 0
+-- Then three items per waiter, in order of arrival:
+--   - owner token
+--   - arrival time in microseconds
+--   - time in ms at which the waiter expires, or nil
 
 local time = redis.call('TIME')
 local now_us = time[1] * 1000000 + time[2]
 local now_ms = math.floor(now_us / 1000)
 
--- The reply; false also where the key is of another type. Any other error is the script's.
+-- Run a read command, returning false if the key has the wrong type. Other errors end the script.
 local function safe_read(...)
   local reply = redis.pcall(...)
   if type(reply) ~= 'table' or not reply.err then
@@ -38,7 +43,7 @@ if value then
 elseif redis.call('EXISTS', KEYS[1]) == 1 then
   local first_member = safe_read('ZRANGE', KEYS[1], 0, 0)
   if not first_member then
-    -- By pcall: to know the type is not worth a permission.
+    -- Use pcall so that users do not need permission for TYPE.
     snapshot[3] = redis.pcall('TYPE', KEYS[1]).ok or 'unknown type'
   elseif not string.match(first_member[1], ':%d+[rws]%d*$') then
     snapshot[3] = 'zset'

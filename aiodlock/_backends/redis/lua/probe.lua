@@ -1,10 +1,12 @@
--- Does whatever the other scripts do, to a key that nobody uses, without effect: who may not do
--- all of it must not get a lock that it cannot extend, hand on or release.
+-- Check that the user may run the commands that the other scripts need. Changes no data.
 --
--- KEYS  1 a key beside the lock
--- ARGV  1 the caller's own inbox
+-- A client that lacks a permission must not acquire a lock that it then cannot extend, hand off or
+-- release.
 --
--- Returns  {why publishing is refused, or ""}; any other refusal is an error
+-- KEYS[1]  an unused key in the same slot as the lock
+-- ARGV[1]  the caller's own channel
+--
+-- Returns {""}, or {error message} if PUBLISH is denied. Any other denied command raises an error.
 
 redis.call('TIME')
 redis.call('EXISTS', KEYS[1])

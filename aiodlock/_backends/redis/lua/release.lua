@@ -1,23 +1,26 @@
--- Gives an acquisition up, waiting or granted: it leaves the queue; its lock goes to the next.
+-- Release an exclusive lock or leave its queue, and hand a free lock off to the next waiter.
 --
--- KEYS  1 lock (string)   2 fence (string)   3 queue (zset)   4 alive (zset)
--- ARGV  1 owner token (or the whole value, for a lock that another library wrote)
---       2 1: leave a tombstone that refuses late copies of this acquisition for 60 s; 0: do not
---       3 what every inbox channel begins with
---       4 the caller's client id: its own waiters hear of a hand-off by this reply, not by message
+-- KEYS[1..4]  lock, fence, queue and alive, as in acquire.lua
+-- ARGV[1]     owner token, or the whole value of a lock that another library wrote
+-- ARGV[2]     1 to leave a tombstone that rejects delayed requests of this acquisition for 60 s,
+--             else 0
+-- ARGV[3]     channel prefix
+-- ARGV[4]     the caller's client ID; its own waiters learn of a hand-off from the reply instead of
+--             a message
 --
--- Returns  {1, value in the lock now or nil}: it was ours
---          {2, the same}: it was free; where somebody waited, it is handed on
---          {0, value in the lock}: it is another's
+-- Returns:
+--   {1, new lock value or nil}  Released. The value is set if the lock was handed off.
+--   {2, new lock value or nil}  The lock was already free. The value is set if it was handed off.
+--   {0, lock value}             Another owner holds the lock.
 
--- A key of the wrong type must not keep us in the queue: the error is returned at the end.
+-- The caller must leave the queue even if the lock key has the wrong type, so defer that error.
 local value = redis.pcall('GET', KEYS[1])
 local type_error = type(value) == 'table' and value.err and value
 local token = ARGV[1]
 local is_owned = value and not type_error
   and (value == token or string.sub(value, 1, #token + 1) == token .. '/')
 
--- Nobody waits: the hot path.
+-- Fast path: there are no waiters, and no tombstone is needed.
 if ARGV[2] == '0' and redis.call('EXISTS', KEYS[3], KEYS[4]) == 0 then
   if is_owned then
     redis.call('DEL', KEYS[1])
@@ -26,7 +29,8 @@ if ARGV[2] == '0' and redis.call('EXISTS', KEYS[3], KEYS[4]) == 0 then
   return type_error or {value and 0 or 2, value}
 end
 
--- A side key of the wrong type must not keep the lock, either: nobody can be waiting there.
+-- Release the lock even if one of the other keys has the wrong type. No client can queue in that
+-- case, so skip the hand-off.
 local last_fencing_token = redis.pcall('GET', KEYS[2])
 for _, reply in ipairs({last_fencing_token, redis.pcall('ZSCORE', KEYS[3], token),
                         redis.pcall('ZSCORE', KEYS[4], token)}) do
@@ -51,13 +55,13 @@ if ARGV[2] == '1' then
     redis.call('PEXPIRE', KEYS[4], 60000)
   end
 end
--- A free lock goes on to the hand-off: its head may be leaving, and the next one not know it.
+-- A lock that is already free still goes through the hand-off. The caller may have been the first
+-- waiter, and the next waiter would not notice that its turn has come.
 if not is_owned and (value or type_error) then
   return type_error or {0, value}
 end
 
--- The earliest live waiter; drops the dead ones before it, at most 50: while a script runs, the
--- server does nothing else.
+-- Hand off to the first live waiter. A script blocks the server, so remove at most 50 expired ones.
 for _ = 1, 50 do
   local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]
   if not head then
@@ -65,7 +69,7 @@ for _ = 1, 50 do
   end
   local deadline_ms = math.min(
     tonumber(redis.call('ZSCORE', KEYS[4], head) or now_ms + 6000), now_ms + 6000)
-  -- One who would share the name cannot be handed a lock: it enters when it polls.
+  -- This script cannot grant a shared lock. Such a waiter acquires it at its next poll.
   if deadline_ms > now_ms and string.match(head, ':%d+[rws]%d*$') then
     break
   end
@@ -76,11 +80,11 @@ for _ = 1, 50 do
       string.format('%.0f', math.max((tonumber(last_fencing_token or 0) or 0) + 1, now_us))
     redis.call('SET', KEYS[2], fencing_str, 'EX', 86400)
     value = head .. '/' .. fencing_str
-    -- The waiter may have died, so the lock lasts only seconds until acquire.lua confirms it.
+    -- The waiter may have died, so the lock lasts at most 6 s until acquire.lua confirms it.
     redis.call('SET', KEYS[1], value, 'PX', string.format('%.0f', deadline_ms - now_ms))
     local client_id = string.match(head, '^[^:]*:([^:]*)')
     if client_id ~= ARGV[4] then
-      -- By pcall: a channel that we may not use must not undo the hand-off.
+      -- Use pcall so that a denied PUBLISH does not fail the release after the hand-off.
       redis.pcall('PUBLISH', ARGV[3] .. client_id, head)
     end
     return {is_owned and 1 or 2, value}
@@ -88,8 +92,8 @@ for _ = 1, 50 do
 end
 
 redis.call('DEL', KEYS[1])
--- Where somebody still waits, the next poll goes on. The newest waiter is the likeliest to live,
--- so wake that one.
+-- If waiters remain, the next poll continues the work. Wake the newest waiter, which is the most
+-- likely to be alive.
 local newest = redis.call('ZRANGE', KEYS[3], -1, -1)[1]
 if newest then
   local client_id = string.match(newest, '^[^:]*:([^:]*)')

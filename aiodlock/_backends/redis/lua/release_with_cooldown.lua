@@ -1,19 +1,22 @@
--- Gives a lease up, but lets its name stay taken for a while: by nobody, for whom nothing can be
--- asked any more, so that a repeated or late copy of this or of any request changes nothing.
+-- Release a lease and start a cooldown, during which no client can acquire the lock.
 --
--- It hands nothing over and leaves the queue as it is: waiters find the lock free when they poll.
+-- The owner token is replaced with a cooldown token that belongs to no acquisition, so retried or
+-- delayed requests cannot change the lock. There is no hand-off and the queue is unchanged: waiters
+-- find the lock free when they poll after the cooldown.
 --
--- KEYS  1 lock (string)   2 alive (zset), or not there: leave a tombstone that refuses late copies
---       of this acquisition for 60 s
--- ARGV  1 owner token
---       2 what stands there in its place from now on
---       3 how long from now on, ms: the life of the lock becomes shorter or longer
+-- KEYS[1]  lock (string)
+-- KEYS[2]  alive (zset), optional. If given, leave a tombstone that rejects delayed requests of
+--          this acquisition for 60 s.
+-- ARGV[1]  owner token
+-- ARGV[2]  cooldown token
+-- ARGV[3]  cooldown in ms from now; replaces the lock's TTL, whether shorter or longer
 --
--- Returns  {1, nil}: it was ours
---          {2, nil}: it is free
---          {0, value in the lock}: it is another's, or nobody's already; it was not changed
+-- Returns:
+--   {1, nil}         Released.
+--   {2, nil}         The lock was already free.
+--   {0, lock value}  The lock has another owner or is already in cooldown. It was not changed.
 
--- A key of the wrong type must not keep the tombstone away: the error is returned at the end.
+-- The tombstone must be written even if the lock key has the wrong type, so defer that error.
 local value = redis.pcall('GET', KEYS[1])
 local owner_prefix = ARGV[1] .. '/'
 
@@ -36,6 +39,6 @@ if string.sub(value, 1, #owner_prefix) ~= owner_prefix then
   return {0, value}
 end
 redis.call('PEXPIRE', KEYS[1], ARGV[3])
--- By pcall: a server without memory for more refuses any SET, but its life is right all the same.
+-- Use pcall because a server that is out of memory rejects SET. The TTL is already correct.
 redis.pcall('SET', KEYS[1], ARGV[2] .. string.sub(value, #owner_prefix), 'KEEPTTL')
 return {1, false}

@@ -1,10 +1,11 @@
--- A poll by one who wants the result of a run, and is to run only where there is none.
+-- Return the cached result of a `once` call if there is one. Otherwise continue with acquire.lua.
 --
--- KEYS  1 to 4 as acquire.lua   5 result (string)
--- ARGV  as acquire.lua
+-- KEYS[1..4]  as in acquire.lua
+-- KEYS[5]     result (string)
+-- ARGV[1..4]  as in acquire.lua
 --
--- Returns  {3, result}: the caller waits no more
---          else as acquire.lua
+-- Returns {3, result} and removes the caller from the queue if a result is cached. Otherwise
+-- returns the same replies as acquire.lua.
 
 local result = redis.call('GET', KEYS[5])
 if result then

@@ -1,27 +1,34 @@
--- One idempotent poll of one acquisition of a name that several may hold: enters, or queues for it,
--- or keeps its place.
+-- Acquire a read-write lock or semaphore, or join its queue, or refresh the caller's queue entry.
+-- Idempotent.
 --
--- An owner token ends with what it asks for: r to read, w to write, s<permits> a permit. Each asks
--- for a limit to the number of holders (r: none, w: 1), and may enter when that limit, with those of
--- all holders, leaves room for one more.
+-- The suffix of an owner token sets a limit on the number of holders: "r" (reader) has no limit,
+-- "w" (writer) has 1, and "s<N>" (semaphore) has N. A caller is admitted if one more holder would
+-- exceed neither its own limit nor that of any current holder.
 --
--- KEYS  1 lock (zset: owner token, end of its life in ms)   2 fence (string)   3 queue (zset)
---       4 alive (zset)   5 grants (zset: owner token, fencing token; "+" with the owner token of a
---       writer that reads now)
--- ARGV  1 owner token
---       2 ttl, ms
---       3 alive, ms: how long the caller counts as a live waiter after this poll; 0: do not queue
---       4 what every inbox channel begins with
---       5 r, if it is there: a writer that only reads from now on
+-- KEYS[1]     lock (zset): owner tokens of the holders, scored by expiry time in ms
+-- KEYS[2..4]  fence, queue and alive, as in acquire.lua
+-- KEYS[5]     grants (zset): owner tokens of the holders, scored by fencing token. An extra member
+--             "+<owner token>" marks a writer that was downgraded to a reader.
+-- ARGV[1]     owner token
+-- ARGV[2]     lease TTL in ms
+-- ARGV[3]     waiter TTL in ms, or 0 to not join the queue
+-- ARGV[4]     channel prefix
+-- ARGV[5]     optional: "r" if the caller is a writer that was downgraded to a reader
 --
--- Returns  granted     {1, fencing token, ms left, 1 if it was ours before this poll else 0}
---          refused     {0, token/fencing token of the holder that ends first, its ms left, the
---                       caller's place in the queue (0 = head, -1 = not in it), waiters}
---          not yet     the same with "" and -2: there is more to do than one call does, ask again
---          tombstoned  {-1}: this acquisition was given up
---          an error    WRONGTYPE: the name is locked as something else
+-- Returns:
+--   {1, fencing token, remaining ms, 1 if the caller already held the lock else 0}
+--       Acquired.
+--   {0, "<owner token>/<fencing token>", remaining ms, queue position, number of waiters}
+--       Not acquired. The value and the time describe the holder that expires first. The position
+--       is 0 for the first waiter and -1 if the caller is not queued.
+--   {0, "", -2, queue position, number of waiters}
+--       The call reached its work limit. Poll again.
+--   {-1}
+--       The acquisition has a tombstone.
+--   WRONGTYPE error
+--       The name is in use as another type of lock, or holds other data.
 
--- Free and alone: the hot path. (The fence key lives a day, 86400 s.)
+-- Fast path: there are no holders, waiters or tombstones.
 if redis.call('EXISTS', KEYS[1], KEYS[3], KEYS[4], KEYS[5]) == 0 then
   local time = redis.call('TIME')
   local fencing_token = time[1] * 1000000 + time[2]
@@ -49,7 +56,7 @@ local token, ttl_ms, waiter_ttl_ms, channel_prefix =
 local is_downgraded = ARGV[5] == 'r'
 local own_client_id = nil
 
--- Every key is looked at before any is written: one of another type must not stop us half-way.
+-- Read every key before writing any, so that a WRONGTYPE error cannot leave a partial update.
 if redis.call('ZSCORE', KEYS[4], '!' .. token) then
   return {-1}
 end
@@ -62,7 +69,8 @@ local time = redis.call('TIME')
 local now_us = time[1] * 1000000 + time[2]
 local now_ms = math.floor(now_us / 1000)
 
--- Already ours, after a hand-off or a lost reply: confirm the grant and set the full TTL.
+-- The caller already holds the lock, because a release handed it off to the caller or an earlier
+-- reply was lost. Confirm the grant and set the full TTL.
 if expires_at_ms and granted_token and tonumber(expires_at_ms) > now_ms then
   redis.call('ZREM', KEYS[3], token)
   redis.call('ZREM', KEYS[4], token)
@@ -79,7 +87,7 @@ if expires_at_ms and granted_token and tonumber(expires_at_ms) > now_ms then
   return {1, tonumber(granted_token), remaining_ms, 1}
 end
 if expires_at_ms and not granted_token then
-  redis.call('ZREM', KEYS[1], token)  -- The grants were evicted: it cannot be told which one it was.
+  redis.call('ZREM', KEYS[1], token)  -- `grants` was evicted, so the fencing token is unknown.
 end
 
 -- include shared_admit
@@ -92,7 +100,7 @@ if max_holders == 0 then
   return wrong_type_error()
 end
 
--- My liveness comes first: a live waiter must not drop itself.
+-- Refresh the caller's deadline first, so that the caller is not removed as an expired waiter.
 if queue_score and waiter_ttl_ms > 0 then
   set_waiter_deadline(token, now_ms + waiter_ttl_ms)
 end
@@ -101,15 +109,16 @@ if is_queue_empty and not own_fencing_str and has_room_for(token) then
   own_fencing_str = add_holder(token, ttl_ms)
 end
 commit_grants()
--- Not before: whoever is dead stands for no kind.
+-- Check the first waiter's lock type only now, so that an expired waiter cannot cause a conflict.
 local first_waiter = not is_queue_empty and redis.call('ZRANGE', KEYS[3], 0, 0)[1]
 if first_waiter and not own_fencing_str and not is_truncated
   and max_holders_for(first_waiter) == 0 then
   return wrong_type_error()
 end
 
--- Entries of `alive` whose time is over and that stand for no waiter: old tombstones, and what an
--- evicted queue left. A dead waiter further back keeps its place: it may only be slow.
+-- Remove up to 50 expired entries of `alive` that are not in the queue: old tombstones and
+-- leftovers of an evicted queue. An expired waiter behind the first keeps its position, as it may
+-- just be slow.
 for _, member in ipairs(redis.call('ZRANGEBYSCORE', KEYS[4], '-inf', now_ms, 'LIMIT', 0, 50)) do
   if not redis.call('ZSCORE', KEYS[3], member) then
     redis.call('ZREM', KEYS[4], member)

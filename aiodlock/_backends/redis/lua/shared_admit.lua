@@ -1,15 +1,17 @@
--- The middle of shared_acquire.lua and shared_release.lua, no script by itself: it drops holders whose
--- life is over, and defines who may enter, and what entering is. It has the keys of those two, and
--- their locals token, ttl_ms, reads, last, now_us, now_ms, inboxes and own_client_id.
+-- Admission logic that shared_acquire.lua and shared_release.lua include. Not a standalone script.
+--
+-- Removes expired holders, and defines the functions that admit waiters. Uses KEYS[1..5] of the
+-- including script, and its locals token, ttl_ms, is_downgraded, last_fencing_token, now_us,
+-- now_ms, channel_prefix and own_client_id.
 
--- What holds no owner tokens is not ours to purge.
+-- Never remove members from a sorted set that holds something other than owner tokens.
 local first_holder = redis.call('ZRANGE', KEYS[1], 0, 0)[1]
 if first_holder and not string.match(first_holder, ':%d+[rws]%d*$') then
   return redis.error_reply('WRONGTYPE The key holds something else')
 end
 
--- Holders whose life is over, at most 50: while a script runs, the server does nothing else.
--- `is_cut`: this call may have left something to do.
+-- A script blocks the server, so remove at most 50 expired holders. `is_truncated` records that
+-- this call reached a work limit and may have left work undone.
 local expired = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now_ms, 'LIMIT', 0, 50)
 local is_truncated = #expired == 50
 for _, member in ipairs(expired) do
@@ -19,7 +21,8 @@ end
 
 local is_semaphore = string.match(token, ':%d+s%d+$') ~= nil
 
--- How many holders it bears, itself included; 0: it has no place among holders of our kind.
+-- Return how many holders `member` allows, including itself. Return 0 if it belongs to a different
+-- type of lock than the caller.
 local function max_holders_for(member)
   local kind, permits = string.match(member, '([rws])(%d*)$', -11)
   if not kind or (kind == 's') ~= is_semaphore then
@@ -37,15 +40,15 @@ end
 
 local holder_count = redis.call('ZCARD', KEYS[1])
 if holder_count == 0 then
-  redis.call('DEL', KEYS[5])  -- What an evicted lock left.
+  redis.call('DEL', KEYS[5])  -- Stale grants remain if the lock key was evicted.
 end
 
--- The strictest holder, and how many holders it bears.
+-- The holder with the lowest limit, and that limit.
 local strictest, max_holders = nil, math.huge
 
 local function recompute_limit()
   strictest, max_holders = nil, math.huge
-  -- Of readers and writers the first one tells for all: a writer is alone.
+  -- In a read-write lock, checking one holder is enough, because a writer is always alone.
   for _, holder in ipairs(redis.call('ZRANGE', KEYS[1], 0, is_semaphore and -1 or 0)) do
     local limit = max_holders_for(holder)
     if limit < max_holders then
@@ -54,9 +57,10 @@ local function recompute_limit()
   end
 end
 
--- Where more than 10 permits are held, a note in the grants spares us from reading all holders: '<'
--- with the owner token of the strictest, scored minus the last fencing token. Older versions of
--- this script write no note: once they let somebody in, the last fencing token is another.
+-- With more than 10 permits held, avoid reading every holder by caching the strictest one in
+-- `grants`. The entry is "<" followed by its owner token, and its score is the negated last fencing
+-- token. A script version without this cache invalidates the entry whenever it admits a holder,
+-- because the last fencing token changes.
 local cache_entry = is_semaphore and holder_count > 10
   and redis.call('ZRANGE', KEYS[5], 0, 0, 'WITHSCORES') or {}
 local uses_cache = cache_entry[1] and tonumber(cache_entry[2]) == -last_fencing_token
@@ -71,7 +75,7 @@ local function has_room_for(member)
   if holder_count >= max_holders_for(member) then
     return false
   end
-  -- The one in the note may have left; the others bear as many, or more.
+  -- The cached holder may have left, in which case the real limit may be higher.
   if uses_cache and holder_count >= max_holders
     and not redis.call('ZSCORE', KEYS[1], strictest) then
     uses_cache = false
@@ -103,12 +107,13 @@ end
 
 local function set_waiter_deadline(member, deadline_ms)
   redis.call('ZADD', KEYS[4], string.format('%.0f', deadline_ms), member)
-  if redis.call('PTTL', KEYS[4]) < 12000 then  -- A tombstone may need it for longer.
+  if redis.call('PTTL', KEYS[4]) < 12000 then  -- Never shorten the TTL that a tombstone needs.
     redis.call('PEXPIRE', KEYS[4], 12000)
   end
 end
 
--- Until when it counts as live. More than 6000 ms ahead was written before the clock stepped back.
+-- Return the time in ms at which the waiter expires. A deadline that is missing (evicted) or over
+-- 6000 ms away (the clock was set back) is reset.
 local function get_waiter_deadline(member)
   local deadline_ms = tonumber(redis.call('ZSCORE', KEYS[4], member) or now_ms + 6001)
   if deadline_ms > now_ms + 6000 then
@@ -120,24 +125,24 @@ end
 
 local local_waiters, own_fencing_str = {}, nil
 
--- Waiters of our own client (tokens in `told`) hear by the reply, the others by message.
+-- Wake a waiter. The caller's own waiters are collected for the reply; the others get a message.
 local function notify(member)
   local client_id = string.match(member, '^[^:]*:([^:]*)')
   if client_id == own_client_id then
     local_waiters[#local_waiters + 1] = member
   else
-    -- By pcall: a channel that we may not use must not undo a hand-off.
+    -- Use pcall so that a denied PUBLISH does not fail the call after a hand-off.
     redis.pcall('PUBLISH', channel_prefix .. client_id, member)
   end
 end
 
--- The waiters who may enter, by arrival: only the head may, so that nobody is overtaken. At most 20
--- are let in or, being dead, dropped. Returns whether nobody is left in the queue.
+-- Admit waiters in order of arrival, stopping at the first one that does not fit. At most 20
+-- waiters are admitted or removed per call. Return true if the queue was found to be empty.
 local function admit_waiters()
   for _ = 1, 20 do
     local head = redis.call('ZRANGE', KEYS[3], 0, 0)[1]
     local deadline_ms = head and get_waiter_deadline(head)
-    -- A holder in the queue (after a failover) has what it waits for, for longer perhaps.
+    -- After a failover, a holder may also be queued. Admitting it again could shorten its lease.
     if head and (deadline_ms <= now_ms or redis.call('ZSCORE', KEYS[1], head)) then
       redis.call('ZREM', KEYS[3], head)
       redis.call('ZREM', KEYS[4], head)
@@ -153,8 +158,8 @@ local function admit_waiters()
   is_truncated = true
 end
 
--- What this call left, the poll of any waiter does. The newest waiter is the likeliest to live,
--- so wake that one.
+-- Any waiter's poll continues the work that this call left undone. Wake the newest waiter, which is
+-- the most likely to be alive.
 local function wake_newest_if_truncated()
   local newest = is_truncated and redis.call('ZRANGE', KEYS[3], -1, -1)[1]
   if newest then
@@ -162,8 +167,8 @@ local function wake_newest_if_truncated()
   end
 end
 
--- Grants are done with: the strictest holder and their last number are kept, and both keys live as
--- long as the longest of them, never shorter than they did.
+-- Store the strictest holder and the last fencing token. Extend the TTLs of `lock` and `grants` to
+-- cover the longest new lease, without ever shortening them.
 local function commit_grants()
   local is_cache_stale = max_ttl_ms > 0 or (cache_entry[1] and not uses_cache)
   if is_cache_stale and holder_count > 10
@@ -171,7 +176,7 @@ local function commit_grants()
     for _, old_entry in ipairs(redis.call('ZRANGEBYSCORE', KEYS[5], '-inf', '(0')) do
       redis.call('ZREM', KEYS[5], old_entry)
     end
-    -- By pcall: a server without memory for it must not refuse the whole call.
+    -- The cache is optional, so use pcall in case the server is out of memory.
     redis.pcall('ZADD', KEYS[5], string.format('%.0f', -last_fencing_token), '<' .. strictest)
   end
   if max_ttl_ms == 0 then

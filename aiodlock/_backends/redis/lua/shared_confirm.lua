@@ -1,14 +1,17 @@
--- On a node of a quorum: makes one holder live at least ttl again, if it is there, and gives it the
--- fencing token that the quorum agreed on, as confirm.lua does for a lock.
+-- Extend one holder of a shared lock on one node of a quorum, and store the fencing token that the
+-- quorum agreed on. The counterpart of confirm.lua. Never shortens the lease.
 --
--- KEYS  1 lock (zset)   2 fence (string)   3 grants (zset)
--- ARGV  1 owner token
---       2 ttl, ms
---       3 fencing token; 0: leave the node's own (a quorum without fencing)
---       4 1: a writer that only reads from now on; 0: as it was
+-- KEYS[1]  lock (zset)
+-- KEYS[2]  fence (string)
+-- KEYS[3]  grants (zset)
+-- ARGV[1]  owner token
+-- ARGV[2]  TTL in ms
+-- ARGV[3]  agreed fencing token, or 0 to keep the node's own (a quorum without fencing)
+-- ARGV[4]  1 to downgrade a writer to a reader, else 0
 --
--- Returns  ours      {1, ms left}
---          not ours  {0}; its grant, if that was left, is gone too
+-- Returns:
+--   {1, remaining ms}  Confirmed.
+--   {0}                The caller is not a holder. Any leftover entry in `grants` was removed.
 
 local expires_at_ms = redis.call('ZSCORE', KEYS[1], ARGV[1])
 local granted_token = redis.call('ZSCORE', KEYS[3], ARGV[1])
@@ -16,14 +19,14 @@ local time = redis.call('TIME')
 local now_ms = time[1] * 1000 + math.floor(time[2] / 1000)
 
 if not expires_at_ms or tonumber(expires_at_ms) <= now_ms or not granted_token then
-  redis.call('ZREM', KEYS[3], ARGV[1], '+' .. ARGV[1])  -- No release will ask for it here.
+  redis.call('ZREM', KEYS[3], ARGV[1], '+' .. ARGV[1])  -- No release will be sent to this node.
   return {0}
 end
 
--- A server without memory for more refuses what follows, unless a script has begun to write.
+-- A no-op write. Once a script has written, a server that is out of memory accepts the rest.
 redis.call('ZREM', KEYS[1], '')
 if ARGV[3] ~= '0' then
-  -- The fence key lives a day, 86400 s; a larger number in it stays.
+  -- Never lower the fence key. It expires after one day (86400 s).
   if (tonumber(redis.call('GET', KEYS[2]) or 0) or 0) < tonumber(ARGV[3]) then
     redis.call('SET', KEYS[2], ARGV[3], 'EX', 86400)
   end

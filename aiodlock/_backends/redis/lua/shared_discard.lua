@@ -1,9 +1,11 @@
--- Deletes one holder: a release for the time in which a cluster moves the slot and refuses scripts
--- with several keys. It wakes nobody: waiters find that there is room when they poll.
+-- Remove one holder of a shared lock, without touching any other key.
 --
--- KEYS  1 lock (zset)
--- ARGV  1 owner token
+-- Used instead of shared_release.lua while a cluster migrates the slot and rejects multi-key
+-- scripts. Waiters are not notified; they find the free capacity at their next poll.
 --
--- Returns  {1 if it was ours else 0}
+-- KEYS[1]  lock (zset)
+-- ARGV[1]  owner token
+--
+-- Returns {1} if the holder was removed, else {0}.
 
 return {redis.call('ZREM', KEYS[1], ARGV[1])}

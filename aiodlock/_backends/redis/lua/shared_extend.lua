@@ -1,12 +1,14 @@
--- Makes one holder live at least ttl again, if exactly that grant of it still stands.
+-- Extend one holder of a shared lock, if its fencing token still matches. Never shortens the lease.
 --
--- KEYS  1 lock (zset)   2 grants (zset)
--- ARGV  1 owner token
---       2 ttl, ms
---       3 fencing token
+-- KEYS[1]  lock (zset)
+-- KEYS[2]  grants (zset)
+-- ARGV[1]  owner token
+-- ARGV[2]  TTL in ms
+-- ARGV[3]  fencing token
 --
--- Returns  ours      {1, ms left}
---          not ours  {0}; nothing was changed
+-- Returns:
+--   {1, remaining ms}  Extended.
+--   {0}                The caller does not hold this lease. Nothing was changed.
 
 local expires_at_ms = redis.call('ZSCORE', KEYS[1], ARGV[1])
 local granted_token = redis.call('ZSCORE', KEYS[2], ARGV[1])
@@ -21,7 +23,7 @@ end
 local remaining_ms, ttl_ms = expires_at_ms - now_ms, tonumber(ARGV[2])
 if remaining_ms < ttl_ms then
   remaining_ms = ttl_ms
-  -- A server without memory for more refuses ZADD, unless a script has begun to write.
+  -- A no-op write. Once a script has written, a server that is out of memory accepts its ZADD.
   redis.call('ZREM', KEYS[1], '')
   redis.call('ZADD', KEYS[1], string.format('%.0f', now_ms + ttl_ms), ARGV[1])
   for _, key in ipairs(KEYS) do

@@ -1,31 +1,33 @@
--- Gives an acquisition of a name that several may hold up, waiting or granted; of a writer, also
--- only its right to write. Waiters who may enter now do.
+-- Release a shared lock, leave its queue, or downgrade a writer. Then admit the waiters that fit.
 --
--- KEYS  1 lock (zset)   2 fence (string)   3 queue (zset)   4 alive (zset)   5 grants (zset); as in
---       shared_acquire.lua
--- ARGV  1 owner token
---       2 1: leave a tombstone that refuses late copies of this acquisition for 60 s; 0: do not;
---         r: go on as a reader
---       3 what every inbox channel begins with
---       4 the caller's client id: its own waiters hear of a hand-off by this reply, not by message
+-- KEYS[1..5]  lock, fence, queue, alive and grants, as in shared_acquire.lua
+-- ARGV[1]     owner token
+-- ARGV[2]     0 to release
+--             1 to release and leave a tombstone that rejects delayed requests of this acquisition
+--               for 60 s
+--             r to downgrade a writer to a reader
+-- ARGV[3]     channel prefix
+-- ARGV[4]     the caller's client ID; its own waiters learn of a hand-off from the reply instead of
+--             a message
 --
--- Returns  {1 if it was ours (r: is ours) else 0, then the owner token of each of the caller's
---           waiters that must be woken}
+-- Returns a list: 1 if the caller was a holder else 0, followed by the owner tokens of the calling
+-- client's waiters that must be woken.
 
 local token, channel_prefix, own_client_id = ARGV[1], ARGV[3], ARGV[4]
 
--- Nobody waits: the hot path.
+-- Fast path: a plain release with no waiters.
 if ARGV[2] == '0' and redis.call('EXISTS', KEYS[3], KEYS[4]) == 0 then
   local removed = redis.call('ZREM', KEYS[1], token)
   redis.pcall('ZREM', KEYS[5], token, '+' .. token)
   return {removed}
 end
 
--- A key of the wrong type must not keep us in the queue.
+-- Use pcall because the caller must leave the queue even if the lock key has the wrong type.
 local expires_at_ms = redis.pcall('ZSCORE', KEYS[1], token)
 local was_owned = type(expires_at_ms) == 'string' and 1 or 0
 
--- A side key of the wrong type must not keep the lock, either: nobody can be waiting there.
+-- Release the lock even if one of the other keys has the wrong type. No client can queue in that
+-- case, so skip the hand-off.
 local last_fencing_token = redis.pcall('GET', KEYS[2])
 local granted_token = redis.pcall('ZSCORE', KEYS[5], token)
 for _, reply in ipairs({last_fencing_token, granted_token, redis.pcall('ZSCORE', KEYS[3], token),
@@ -53,7 +55,7 @@ if ARGV[2] == '1' then
     redis.call('PEXPIRE', KEYS[4], 60000)
   end
 end
--- From here on a lock of the wrong type is an error: we are out of the queue.
+-- The caller has left the queue, so a lock key of the wrong type may now raise an error.
 if ARGV[2] ~= 'r' then
   redis.call('ZREM', KEYS[1], token)
   redis.call('ZREM', KEYS[5], token, '+' .. token)
@@ -62,7 +64,7 @@ elseif granted_token and was_owned == 1 and tonumber(expires_at_ms) > now_ms the
 else
   was_owned = 0
 end
-local ttl_ms, is_downgraded = nil, false  -- Nobody polls here.
+local ttl_ms, is_downgraded = nil, false  -- shared_admit.lua needs these only when acquiring.
 
 -- include shared_admit
 

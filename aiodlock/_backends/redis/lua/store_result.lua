@@ -1,16 +1,19 @@
--- Ends a run: keeps its result, frees the lock, and makes all who wait ask again, at once.
+-- Cache the result of a `once` call, release the lock, and wake the waiters.
 --
--- The queue is emptied, so that nobody in it is handed the lock, and runs again. Who waits for the
--- lock itself joins anew.
+-- The queue is deleted, so that no waiter is handed the lock and repeats the work. Waiters that
+-- want the lock rather than the result rejoin the queue at their next poll.
 --
--- KEYS  1 lock (string)   2 queue (zset)   3 result (string)
--- ARGV  1 value of the lease: owner token/fencing token
---       2 result; it begins with what only this run has
---       3 how long it is kept, ms
---       4 what every inbox channel begins with
+-- KEYS[1]  lock (string)
+-- KEYS[2]  queue (zset)
+-- KEYS[3]  result (string)
+-- ARGV[1]  lease value: "<owner token>/<fencing token>"
+-- ARGV[2]  result, with a prefix that is unique to this run
+-- ARGV[3]  result TTL in ms
+-- ARGV[4]  channel prefix
 --
--- Returns  {1, nil}: it is kept, by this call or by an earlier copy of it
---          {0, value in the lock or nil}: the lease is not ours; nothing was changed
+-- Returns:
+--   {1, nil}                The result was stored, by this call or by an earlier attempt.
+--   {0, lock value or nil}  The caller does not hold the lock. Nothing was changed.
 
 local value = redis.call('GET', KEYS[1])
 if value ~= ARGV[1] then
@@ -20,13 +23,13 @@ if value ~= ARGV[1] then
   return {0, value}
 end
 
--- Further back they ask by themselves, within 2 s: while a script runs, the server does nothing else.
+-- A script blocks the server, so wake only the first 300 waiters. The others poll within 2 s.
 local waiters = redis.call('ZRANGE', KEYS[2], 0, 299)
 redis.call('SET', KEYS[3], ARGV[2], 'PX', ARGV[3])
 redis.call('DEL', KEYS[1], KEYS[2])
 for _, waiter in ipairs(waiters) do
   local client_id = string.match(waiter, '^[^:]*:([^:]*)')
-  -- By pcall: the result is kept already.
+  -- Use pcall so that a denied PUBLISH does not fail the call after the result was stored.
   redis.pcall('PUBLISH', ARGV[4] .. client_id, waiter)
 end
 return {1, false}
