@@ -12,6 +12,7 @@ from ._core.errors import (
     NotAllowedError,
     QuorumError,
     ServerUnreachable,
+    UnsupportedFeatureError,
     WrongLockTypeError,
 )
 from ._core.events import (
@@ -69,6 +70,7 @@ __all__ = [
     "ServerUnreachable",
     "Term",
     "Unset",
+    "UnsupportedFeatureError",
     "Vote",
     "WriteLock",
     "WrongLockTypeError",

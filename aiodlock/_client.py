@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Self, TypeVar,
 
 from . import _backends
 from ._core import clock, tokens
-from ._core.backend import BackendFactory
-from ._core.events import EventDispatcher, LockKind, Observer, validate_observer
+from ._core.backend import BackendFactory, Feature
+from ._core.events import EventDispatcher, Observer, validate_observer
 from ._core.lease import Lease
 from ._core.lock import AcquireContextManager, Lock
 from ._core.options import (
@@ -92,7 +92,8 @@ class LockClient:
 
     Args:
         redis: A `redis.asyncio.Redis` (also of Sentinel's `master_for`) or `RedisCluster` of
-            yours, which stays yours to close.
+            yours, which stays yours to close. `BackendFactory` is private: `from_url` and `quorum`
+            pass one.
         prefix: What every key and channel begins with; at most 128 bytes, without `{` and `}`.
         ttl: Seconds that a lease lasts unless it is extended; at least 0.01.
         wait_timeout: Seconds that acquiring may take; None: for ever; 0: one request.
@@ -107,7 +108,7 @@ class LockClient:
 
     def __init__(
         self,
-        redis: Redis | RedisCluster,
+        redis: Redis | RedisCluster | BackendFactory,
         *,
         prefix: str = "aiodlock:",
         ttl: float = 30.0,
@@ -167,7 +168,7 @@ class LockClient:
                 is not supported. The message says what to install.
         """
         return cls(
-            _backends.create_factory(url),  # type: ignore[arg-type]
+            _backends.create_factory(url),
             prefix=prefix,
             ttl=ttl,
             wait_timeout=wait_timeout,
@@ -217,7 +218,7 @@ class LockClient:
         if not isinstance(fencing, bool):
             raise TypeError(f"fencing must be True or False; got {fencing!r}")
         return cls(
-            QuorumFactory(servers, fencing=fencing),  # type: ignore[arg-type]
+            QuorumFactory(servers, fencing=fencing),
             prefix=prefix,
             ttl=ttl,
             wait_timeout=wait_timeout,
@@ -261,6 +262,7 @@ class LockClient:
 
         Raises:
             TypeError, ValueError: An argument is not what is allowed.
+            UnsupportedFeatureError: `hold_at_least` is given and the backend is ZooKeeper.
         """
         options = self._resolve_options(
             ttl=ttl,
@@ -374,11 +376,12 @@ class LockClient:
             LeaseLostError: Too late. ADOPTED: another has the lease by this ticket; leave it to
                 him. EXPIRED: the ticket's time is over, or its adopter is done; acquire the lock.
             ServerUnreachable, NotAllowedError, RuntimeError: As for `Lock.acquire`.
-            TypeError, ValueError: An argument is not what is allowed; or the client is a quorum.
+            TypeError, ValueError: An argument is not what is allowed.
+            UnsupportedFeatureError: The backend is a quorum, etcd or ZooKeeper.
 
         Cancellation: the ticket stays good, or the name is free.
         """
-        self._require_feature("ticket")
+        self._factory.require(Feature.HAND_OVER, "adopt()")
         parsed_ticket = Ticket.parse(ticket)
         options = self._resolve_options(
             ttl=ttl,
@@ -429,12 +432,13 @@ class LockClient:
             WrongLockTypeError: The key holds other data or a different type of lock.
             RuntimeError: The client is closed, or bound to another event loop.
             TypeError, ValueError: An argument is not what is allowed; at once, not when awaited.
+            UnsupportedFeatureError: `every` is given and the backend is ZooKeeper.
 
         Cancellation: the work is cancelled and waited for, then the name is free at once: a run
         that was cut off is not done.
         """
         if every is not None:
-            self._require_feature("every")
+            self._factory.require(Feature.COOLDOWN, "run(every=...)")
         options = self._resolve_options(ttl=ttl, wait_timeout=None, max_hold=max_hold)
         if max_hold is not None:
             options = options._replace(max_hold=max_hold + options.ttl)
@@ -475,7 +479,8 @@ class LockClient:
             wait_timeout: Seconds that entering may wait for the server; as for `lock`.
 
         Raises:
-            TypeError, ValueError: An argument is not what is allowed; or the store has no readers.
+            TypeError, ValueError: An argument is not what is allowed.
+            UnsupportedFeatureError: The backend is etcd or ZooKeeper.
 
         Entering raises what *names* or `Lock.acquire` does. What waiting cannot mend later cancels
         the block and comes out of it: `WrongLockTypeError` of the group's name, `RuntimeError` of a
@@ -483,10 +488,8 @@ class LockClient:
 
         Cancellation: as at any end of the block, each *serve* is cancelled and waited for.
         """
-        if reason := self._factory.unsupported.get("reader"):
-            raise ValueError(
-                f"partition() needs a store with readers, to count its members: {reason}"
-            )
+        # Members register as readers, which is how the group counts them.
+        self._factory.require(Feature.READ_WRITE, "partition()")
         group = PartitionGroup(
             self._get_runtime, name, self._resolve_options(ttl=ttl, wait_timeout=wait_timeout)
         )
@@ -518,9 +521,11 @@ class LockClient:
 
         Raises:
             TypeError, ValueError: An argument is not what is allowed.
+            UnsupportedFeatureError: The backend is etcd or ZooKeeper.
         """
+        self._factory.require(Feature.READ_WRITE, "reader()")
         return ReadLock(
-            self._get_runtime, *self._resolve_shared_arguments("reader", name, options), READ_POLICY
+            self._get_runtime, *self._resolve_shared_arguments(name, options), READ_POLICY
         )
 
     def writer(self, name: str, **options: Unpack[SharedLockOptions]) -> WriteLock:
@@ -532,10 +537,12 @@ class LockClient:
 
         Raises:
             TypeError, ValueError: An argument is not what is allowed.
+            UnsupportedFeatureError: The backend is etcd or ZooKeeper.
         """
+        self._factory.require(Feature.READ_WRITE, "writer()")
         return WriteLock(
             self._get_runtime,
-            *self._resolve_shared_arguments("writer", name, options),
+            *self._resolve_shared_arguments(name, options),
             WRITE_POLICY,
         )
 
@@ -550,12 +557,12 @@ class LockClient:
             options: As those of `lock`.
 
         Raises:
-            TypeError, ValueError: An argument is not what is allowed; or the client is a quorum.
+            TypeError, ValueError: An argument is not what is allowed.
+            UnsupportedFeatureError: The backend is a quorum, etcd or ZooKeeper.
         """
         permits = validate_permits(permits)
-        return Semaphore(
-            self._get_runtime, *self._resolve_shared_arguments("semaphore", name, options), permits
-        )
+        self._factory.require(Feature.SEMAPHORE, "semaphore()")
+        return Semaphore(self._get_runtime, *self._resolve_shared_arguments(name, options), permits)
 
     def locked(
         self, template: str, **options: Unpack[LockOptions]
@@ -611,7 +618,8 @@ class LockClient:
             options: Those of `reader`.
 
         Raises:
-            TypeError, ValueError: As for `locked`; or the client is a quorum; or JSON cannot
+            UnsupportedFeatureError: The backend is a quorum, etcd or ZooKeeper.
+            TypeError, ValueError: As for `locked`; or JSON cannot
                 restore the declared return type, and neither dumps nor loads is given. At a call:
                 a field is None or empty (write `{field!r}` to allow that) or a masked secret; or
                 the function has run and its result cannot be serialized.
@@ -620,11 +628,9 @@ class LockClient:
         kept then. If the server is unavailable when the function returns, the caller gets the
         result, and storing it is retried until the lease expires or the client is closed.
         """
-        self._require_feature("once")
+        self._factory.require(Feature.ONCE, "once()")
         keep = validate_seconds("keep", keep, minimum=0.1, maximum=clock.MAX_TTL_S)
-        _, resolved_options = self._resolve_shared_arguments(
-            "lock", "options are checked here", options
-        )
+        _, resolved_options = self._resolve_shared_arguments("options are checked here", options)
 
         def make_lock(name: str) -> Lock:
             return Lock(
@@ -690,16 +696,10 @@ class LockClient:
         state = "closed" if self._is_closed else "new" if self._runtime is None else "open"
         return f"<LockClient {state} prefix={self._prefix!r}>"
 
-    def _require_feature(self, feature: str) -> None:
-        """Go on only if the store has *feature*."""
-        if feature in self._factory.unsupported:
-            raise ValueError(self._factory.unsupported[feature])
-
     def _resolve_shared_arguments(
-        self, kind: LockKind, name: str, options: SharedLockOptions
+        self, name: str, options: SharedLockOptions
     ) -> tuple[str, ResolvedOptions]:
         """Validate and return the name and options of a read-write lock or semaphore."""
-        self._require_feature(kind)
         unknown = options.keys() - SharedLockOptions.__annotations__.keys()
         if unknown:
             raise TypeError(f"got an unexpected keyword argument {min(unknown)!r}")
@@ -729,7 +729,7 @@ class LockClient:
         if retry is not None and not isinstance(retry, Backoff):
             raise TypeError(f"retry must be a Backoff or None; got {retry!r}")
         if hold_at_least is not None:
-            self._require_feature("hold_at_least")
+            self._factory.require(Feature.COOLDOWN, "hold_at_least")
         return ResolvedOptions(
             ttl=ttl,
             wait_timeout=resolve_wait_timeout(wait_timeout, self._wait_timeout),
@@ -814,8 +814,8 @@ class LockClient:
         self._runtime = self._close_task = None
 
 
-def _make_backend_factory(redis: object) -> BackendFactory:
-    """What opens the store on *redis*; our other constructors bring their own."""
+def _make_backend_factory(redis: Redis | RedisCluster | BackendFactory) -> BackendFactory:
+    """Wrap a redis-py client in a factory. Return a factory unchanged."""
     if isinstance(redis, BackendFactory):
         return redis
     # Imported only now: redis-py takes half a second, and no event loop is to wait for the scripts.

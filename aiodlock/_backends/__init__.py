@@ -1,14 +1,15 @@
-"""Where leases live: one folder for each sort of store, imported only when a URL names it."""
+"""The backends, one package each. A package is imported only when a URL selects it."""
 
 from __future__ import annotations
 
-import importlib
-from typing import Final
+from typing import Final, Literal, assert_never
 
 from .._core.backend import BackendFactory
 
-# By the scheme of a URL, the folder whose `opener.of_url` reads it. Every other URL is for Redis.
-_BACKEND_PACKAGES: Final[dict[str, str]] = {
+_Package = Literal["redis", "postgres", "etcd", "zookeeper"]
+
+# By URL scheme. Every other URL goes to Redis.
+_BACKEND_PACKAGES: Final[dict[str, _Package]] = {
     "zookeeper": "zookeeper",
     "zookeepers": "zookeeper",
     "postgres": "postgres",
@@ -19,16 +20,31 @@ _BACKEND_PACKAGES: Final[dict[str, str]] = {
 
 
 def create_factory(url: str) -> BackendFactory:
-    """What opens the store at *url*.
+    """Return the factory for the backend that the scheme of `url` selects.
 
     Raises:
-        TypeError, ValueError: It is not the URL of a store. The words have no part of it.
-        RuntimeError: The store needs a package that is not installed.
+        TypeError, ValueError: The URL is invalid. The message never includes any part of it.
+        RuntimeError: The backend needs a package that is not installed.
     """
-    factory: BackendFactory = importlib.import_module(
-        f"{__name__}.{_get_backend_package(url)}.factory"
-    ).from_url(url)
-    return factory
+    match package := _get_backend_package(url):
+        case "redis":
+            from .redis import factory as redis
+
+            return redis.from_url(url)
+        case "postgres":
+            from .postgres import factory as postgres
+
+            return postgres.from_url(url)
+        case "etcd":
+            from .etcd import factory as etcd
+
+            return etcd.from_url(url)
+        case "zookeeper":
+            from .zookeeper import factory as zookeeper
+
+            return zookeeper.from_url(url)
+        case _:
+            assert_never(package)
 
 
 def is_redis_url(url: str) -> bool:
@@ -36,7 +52,7 @@ def is_redis_url(url: str) -> bool:
     return _get_backend_package(url) == "redis"
 
 
-def _get_backend_package(url: object) -> str:
+def _get_backend_package(url: object) -> _Package:
     # SQLAlchemy writes a driver behind the scheme: `postgresql+asyncpg://`.
     scheme = str(url).partition("://")[0].partition("+")[0]
     return _BACKEND_PACKAGES.get(scheme, "redis")

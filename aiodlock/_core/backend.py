@@ -1,38 +1,64 @@
-"""What the rooms above ask of a place where leases live."""
+"""The interface that every backend implements, and the records that it exchanges with the core.
+
+`Backend` has the required operations, and each optional group of operations is a `Supports*` mixin.
+A `BackendFactory` lists the features that its backend lacks, so that a client can reject them
+before it has an event loop.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import enum
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, Final, Literal, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, Protocol
 
-from .errors import LockError, QuorumError, ServerUnreachable, WrongLockTypeError
+from .errors import (
+    LockError,
+    QuorumError,
+    ServerUnreachable,
+    UnsupportedFeatureError,
+    WrongLockTypeError,
+)
 from .tokens import Access, Ticket, parse_access, parse_value
+
+# The type of `Acquisition.backend_state`. The core never reads that state, so it omits the type
+# argument. `typing.TypeVar` accepts a default only since Python 3.13.
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    StateT = TypeVar("StateT", default=Any)
+else:
+    from typing import TypeVar
+
+    StateT = TypeVar("StateT")
 
 NOT_A_LOCK: Final = "(a key that is not a lock)"
 """In place of what stands in a key that holds something else."""
 
 
-class Acquisition:
-    """One wish for one name, over all its tries, from the first request to the release.
+class Acquisition(Generic[StateT]):
+    """State of one lock acquisition, from the first request through retries to release.
 
-    `is_shared`: several may hold the name, as the tail of the token says; `is_downgraded`: it is a
-    writer that has downgraded. `release_pending`: its release was not answered in time, and goes on.
+    The backend maintains `was_sent`, `needs_release` and `backend_state`; the core sets the rest.
 
-    `handed_over`: what a hand-over without an answer may have made of it; released with it.
-
-    The store fills the rest. `was_sent`: an acquire has left (over a quorum: to a majority).
-    `needs_release`: something of it may be on a server, or come there, so that it must be released.
-    `backend_state` is for whatever else the store knows of it.
+    Attributes:
+        is_shared: The lock can have several holders, as the token's suffix indicates.
+        is_downgraded: The holder is a writer that has downgraded to a reader.
+        release_pending: The release timed out and is being retried in the background.
+        handed_over: The ticket that an unconfirmed hand-over may have stored. It is released
+            together with this acquisition.
+        was_sent: An acquire request was sent (on a quorum, to a majority of the nodes).
+        needs_release: The server may have, or may still receive, state that must be released.
+        backend_state: The backend's own data. None until the first request.
     """
 
     is_downgraded = False
     release_pending = False
-    handed_over: Acquisition | None = None
+    handed_over: Acquisition[StateT] | None = None
     needs_release = False
-    backend_state: Any = None
+    backend_state: StateT | None = None
 
     def __init__(
         self, name: str, token: str, is_shared: bool = False, *, was_sent: bool = False
@@ -42,15 +68,20 @@ class Acquisition:
         self.is_shared = is_shared
         self.was_sent = was_sent
 
+    def get_state(self) -> StateT:
+        """Return `backend_state`, which must have been set by an earlier request."""
+        assert self.backend_state is not None
+        return self.backend_state
 
-class LeaseRef(Protocol):
-    """A grant, as the store knows it: `value` is what stands for it there."""
 
-    acquisition: Acquisition
+class LeaseRef(Protocol[StateT]):
+    """A lease as a backend sees it. `value` identifies the lease on the server."""
+
+    acquisition: Acquisition[StateT]
     value: str
 
 
-class TicketAcquisition(Acquisition):
+class TicketAcquisition(Acquisition[StateT]):
     """Of a lease that waits for whoever has its *ticket*."""
 
     def __init__(self, name: str, token: str, ticket: Ticket) -> None:
@@ -58,15 +89,15 @@ class TicketAcquisition(Acquisition):
         self.ticket = ticket
 
 
-class OnceAcquisition(Acquisition):
+class OnceAcquisition(Acquisition[StateT]):
     """To make a result, unless another run did so: `CachedResultFound` comes out then."""
 
 
 class Granted(NamedTuple):
     """The lock is ours until *deadline* at least (on our clock).
 
-    `value` is what stands for it on any store, as `list_names.value_of` writes it; `fencing_token` is
-    None over a quorum without fencing.
+    `value` is what stands for it on any store, as `tokens.format_value` writes it;
+    `fencing_token` is None over a quorum without fencing.
     """
 
     value: str
@@ -94,15 +125,8 @@ class NotOwned(NamedTuple):
     value: str | None
 
 
-class HandOverRequest(NamedTuple):
-    """The end of a lease that waits for so many ms as *ticket* from then on."""
-
-    ticket: str
-    ticket_ttl_ms: int
-
-
 class OnceResult(NamedTuple):
-    """The end of a run whose result is kept, for so many ms; it has something of this run only."""
+    """The serialized result of a `once()` call, unique to that call, and how long to cache it."""
 
     text: str
     ttl_ms: int
@@ -165,8 +189,8 @@ class LockSnapshot(NamedTuple):
     """What stands under a name, whatever it is locked as.
 
     `holders` begins with the first to end, `queue`, if that was asked for, with the first to come;
-    there are more where `holder_count`, or `waiters`, is more. `foreign_type` is the type of a key that is
-    in the lock's place.
+    there are more where `holder_count`, or `waiters`, is more. `foreign_type` is the type of a
+    key that is in the lock's place.
 
     Over a quorum all of it is what a majority has, and `votes` is by node what stands there, or why
     that is not known; `undecided`: who does not answer could make a majority of what others have.
@@ -239,139 +263,195 @@ class Waiter(Protocol):
         """Something changed: poll."""
 
 
-class Backend(Protocol):
-    """Where leases live.
+class Backend(ABC, Generic[StateT]):
+    """The lock operations of one type of server, bound to one event loop.
 
-    `acquire` and `extend` are one try, the others are repeated until answered; each is bounded by
-    *within* seconds. `extend` raises nothing, for it has an answer for each lease.
+    `acquire` and `extend` make one attempt. The other requests are retried until the server
+    responds. Each takes at most `timeout` seconds.
 
     Raises:
-        TransientError: Try again while there is time.
-        NotAllowedError, WrongLockTypeError: Trying again is no use.
+        TransientError: There was no usable response. The caller may retry.
+        NotAllowedError: The server denied a required command.
+        WrongLockTypeError: The key holds other data or a different type of lock.
     """
 
     @property
-    def has_queue(self) -> bool:
-        """Whether waiters queue here: it is a `SupportsQueue` then."""
-
-    @property
+    @abstractmethod
     def max_extend_batch(self) -> int:
-        """How many leases, at most, one call extends."""
+        """The maximum number of leases in one call to `extend`."""
 
+    @abstractmethod
     async def acquire(
-        self, acquisition: Acquisition, *, ttl_ms: int, waiter_ttl_ms: int, timeout: float
-    ) -> Granted | Refused: ...
+        self, acquisition: Acquisition[StateT], *, ttl_ms: int, waiter_ttl_ms: int, timeout: float
+    ) -> Granted | Refused:
+        """Try to acquire the lock. If refused, stay in its queue, if any, for `waiter_ttl_ms`."""
 
+    @abstractmethod
     async def extend(
-        self, leases: Sequence[LeaseRef], *, ttl_ms: int, timeout: float
+        self, leases: Sequence[LeaseRef[StateT]], *, ttl_ms: int, timeout: float
     ) -> Sequence[float | NotOwned | LockError | TransientError]:
-        """For each the new deadline, what stands in the key, or why that is not known."""
+        """Extend leases. Return a new deadline, `NotOwned` or an error for each; never raise."""
 
+    @abstractmethod
     async def release(
         self,
-        acquisition: Acquisition,
+        acquisition: Acquisition[StateT],
         *,
         timeout: float,
         cooldown_until: float | None = None,
         retry: bool = True,
     ) -> Released:
-        """Give up; repeated until answered, for *timeout* seconds in all, if it *retry*.
+        """Release the lock or leave its queue. Make only one attempt if `retry` is false.
 
-        Before *cooldown_until* (an instant on our clock) the name stays taken until then, by nobody.
+        Nobody can acquire the lock before `cooldown_until`, a time on the local clock.
         """
 
+    @abstractmethod
+    async def force_release(
+        self, name: str, token: str, *, is_shared: bool, timeout: float
+    ) -> Released:
+        """Remove a holder or waiter of any client, without notifying it.
+
+        `token` is its owner token. For a cooldown or another library's lock, it is the whole
+        stored value. A failed request is not repeated after this method returns.
+        """
+
+    @abstractmethod
     async def inspect(
         self, name: str, *, timeout: float, include_waiters: bool = False
     ) -> LockSnapshot:
-        """What stands under *name*, with the waiters one by one if *include_waiters*."""
+        """Return the state of a lock, with a record for each waiter if `include_waiters`."""
 
+    @abstractmethod
     def remove_waiter(self, token: str) -> None:
-        """*token* waits no longer: news of it changes nothing."""
+        """Stop delivering notifications for an owner token."""
 
+    @abstractmethod
     async def aclose(self) -> None:
-        """Give back the connections; every task has ended."""
+        """Close the connections and wait for all of the backend's tasks to end."""
 
 
-class SupportsQueue(Backend, Protocol):
-    """A store in which waiters queue, and are handed the lock."""
+class SupportsQueue(Backend[StateT]):
+    """A backend that queues waiters and notifies them when it is their turn."""
 
     @property
+    @abstractmethod
     def is_subscribed(self) -> bool:
-        """Whether messages reach our waiters now."""
+        """Whether notifications currently reach this client's waiters."""
 
+    @abstractmethod
     def add_waiter(self, token: str, waiter: Waiter) -> None:
-        """Tell *waiter* what concerns *token*."""
+        """Wake `waiter` whenever there is a notification for `token`."""
 
+    @abstractmethod
     def subscribe(self, token: str) -> None:
-        """Hear the messages of other clients, for as long as *token* waits."""
+        """Receive notifications from other clients for as long as `token` is waiting."""
 
 
-class SupportsDowngrade(Backend, Protocol):
-    """A store that has readers and writers."""
+class SupportsDowngrade(Backend[StateT]):
+    """A backend that implements `Feature.READ_WRITE`."""
 
-    async def downgrade(self, acquisition: Acquisition, *, timeout: float) -> NotOwned | None:
-        """A writer only reads from now on, if it holds; repeated until answered."""
-
-
-class SupportsHandOver(Backend, Protocol):
-    """A store that has tickets, or keeps results."""
-
-    async def end_lease(
-        self, lease: LeaseRef, request: HandOverRequest | OnceResult, *, timeout: float
+    @abstractmethod
+    async def downgrade(
+        self, acquisition: Acquisition[StateT], *, timeout: float
     ) -> NotOwned | None:
-        """End a grant by more than a release; repeated until answered."""
+        """Turn a write lock into a read lock, if it is still held."""
 
 
-class SupportsGuard(Backend, Protocol):
-    """A store that is in the user's own database."""
+class SupportsHandOver(Backend[StateT]):
+    """A backend that implements `Feature.HAND_OVER`."""
 
+    @abstractmethod
+    async def hand_over(
+        self, lease: LeaseRef[StateT], ticket: str, *, ttl_ms: int, timeout: float
+    ) -> NotOwned | None:
+        """Replace a lease with a ticket that can be adopted for `ttl_ms`, if it is still held."""
+
+
+class SupportsResults(Backend[StateT]):
+    """A backend that implements `Feature.ONCE`."""
+
+    @abstractmethod
+    async def store_result(
+        self, lease: LeaseRef[StateT], result: OnceResult, *, timeout: float
+    ) -> NotOwned | None:
+        """Atomically cache a result and release the lease, if it is still held."""
+
+
+class SupportsGuard(Backend[StateT]):
+    """A backend that implements `Feature.GUARD`."""
+
+    @abstractmethod
     async def guard(
-        self, lease: LeaseRef, connection: object, *, timeout: float
+        self, lease: LeaseRef[StateT], connection: object, *, timeout: float
     ) -> NotOwned | None:
-        """Hold the next grant back until the transaction of *connection* ends, if this stands."""
+        """Delay the next grant until the transaction of `connection` ends, if the lease is held."""
 
 
-class SupportsDiagnostics(Backend, Protocol):
-    """A store that serves `ls`, `show` and `doctor` itself. On Redis they ask node by node."""
+class SupportsDiagnostics(Backend[StateT]):
+    """A backend that serves the `ls`, `show` and `doctor` commands."""
 
+    @abstractmethod
     def key_for(self, name: str) -> str:
-        """Under what an operator finds *name* with the server's own tools."""
+        """Return the key under which the server's own tools show a lock."""
 
+    @abstractmethod
     async def list_names(self, name_prefix: str, *, timeout: float) -> Collection[str]:
-        """Those that begin so, and are held or waited for; idle ones among them do no harm."""
+        """Return the matching names that have holders or waiters. May include idle locks."""
 
+    @abstractmethod
     async def diagnose(self, *, ttl: float, timeout: float) -> Sequence[tuple[str, str]]:
-        """What it promises to locks with that *ttl*, and what endangers them.
+        """Check the server's guarantees and risks for locks with this TTL.
 
-        Each is the id of a kind of finding in a `diagnostics.toml`, and what was seen.
+        Return pairs of a finding's ID in `diagnostics.toml` and the observed details.
         """
 
 
+class Feature(enum.Enum):
+    """A feature that not every backend supports."""
+
+    READ_WRITE = enum.auto()
+    SEMAPHORE = enum.auto()
+    HAND_OVER = enum.auto()
+    ONCE = enum.auto()
+    COOLDOWN = enum.auto()
+    GUARD = enum.auto()
+
+
+GUARD_UNSUPPORTED_REASON: Final = (
+    "it requires locks in PostgreSQL; protect the write with aiodlock.fencing.SqlFence instead"
+)
+
+
 class BackendFactory(ABC):
-    """One sort of store, as a user named it: by a URL, or by clients of his."""
+    """The configuration of a backend. Outlives event loops and forks."""
 
-    unsupported: Mapping[str, str] = {}
-    """What it does not have, with the reason, for people.
+    unsupported: Mapping[Feature, str] = {}
+    """The features that the backend lacks, each with the reason and an alternative."""
 
-    One of "reader", "writer", "semaphore", "ticket", "once", "hold_at_least" and "every".
-    """
+    def require(self, feature: Feature, operation: str) -> None:
+        """Raise `UnsupportedFeatureError`, naming `operation`, if the backend lacks `feature`."""
+        if feature in self.unsupported:
+            raise UnsupportedFeatureError(
+                f"{operation} is not supported by this backend: {self.unsupported[feature]}"
+            )
 
     @property
     @abstractmethod
     def address(self) -> str:
-        """Where it is, for people: never a password."""
+        """The server's address for use in messages. Never includes a password."""
 
     @abstractmethod
     def create_backend(self, *, prefix: str, client_id: str, request_timeout: float) -> Backend:
-        """The store, for the running event loop; it connects when it is first asked."""
+        """Create a backend for the running event loop. It connects on its first request."""
 
-    # An opener that keeps nothing but an address needs none of these.
+    # A factory that holds only an address does not need to override these.
 
     def reset(self) -> None:  # noqa: B027
-        """Its event loop was closed under it: what is ours is made anew."""
+        """Replace the resources that the factory owns, after their event loop was closed."""
 
     def after_fork(self) -> object:  # noqa: B027
-        """In a forked child: what is the parent's, and must be kept from being closed."""
+        """Return the parent's resources, which a forked child must keep alive and never close."""
 
     async def aclose(self) -> None:  # noqa: B027
-        """Close what is ours; its store is closed. It may be opened again."""
+        """Close the factory's resources, after its backend is closed. The factory stays usable."""

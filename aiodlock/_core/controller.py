@@ -32,21 +32,23 @@ import contextlib
 import logging
 import random
 import weakref
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Final, Protocol, cast
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol
 
 from . import clock, tokens
 from .backend import (
     Acquisition,
     Backend,
+    BackendFactory,
+    Feature,
     Granted,
-    HandOverRequest,
     NotOwned,
     OnceResult,
     Released,
     SupportsDowngrade,
     SupportsGuard,
     SupportsHandOver,
+    SupportsResults,
     TransientError,
     translate_errors,
 )
@@ -69,7 +71,7 @@ class LeaseContext(Protocol):
     """The part of `ClientRuntime` that a controller uses."""
 
     backend: Backend
-    unsupported: Mapping[str, str]
+    factory: BackendFactory
     background: BackgroundTasks
     loop: asyncio.AbstractEventLoop
 
@@ -281,9 +283,11 @@ class LeaseController:
             raise RuntimeError(f"only a writer can downgrade; this is a lease of {self.name!r}")
         self.check_loop()
         self.check()
+        backend = self._context.backend
+        assert isinstance(backend, SupportsDowngrade)  # Checked by LockClient.writer().
         self.acquisition.is_downgraded = True  # It may be so from now on.
         with translate_errors(f"the downgrade of {self.name!r} was not answered", name=self.name):
-            not_owned = await cast(SupportsDowngrade, self._context.backend).downgrade(
+            not_owned = await backend.downgrade(
                 self.acquisition, timeout=self.options.request_timeout
             )
         if not_owned is not None:
@@ -292,11 +296,9 @@ class LeaseController:
 
     async def guard(self, connection: object) -> None:
         """As `Lease.guard`."""
-        if not hasattr(self._context.backend, "guard"):
-            raise RuntimeError(
-                "guard() is for locks in PostgreSQL; on this store, protect the write with "
-                "aiodlock.fencing.SqlFence"
-            )
+        self._context.factory.require(Feature.GUARD, "guard()")
+        backend = self._context.backend
+        assert isinstance(backend, SupportsGuard)
         self.check_loop()
         # The caller learns of a loss by the error. A cancel besides would hit its rollback.
         cancel_scopes = self.task is not get_current_task_or_none()
@@ -304,7 +306,7 @@ class LeaseController:
             with translate_errors(
                 f"the lease of {self.name!r} could not be guarded", name=self.name
             ):
-                not_owned = await cast(SupportsGuard, self._context.backend).guard(
+                not_owned = await backend.guard(
                     self, connection, timeout=self.options.request_timeout
                 )
             if not_owned is None:
@@ -368,29 +370,44 @@ class LeaseController:
             with translate_errors(message, name=self.name):
                 raise
 
-    async def end_lease(self, request: HandOverRequest | OnceResult) -> None:
-        """End it by more than a release; where that fails, a release is still to follow.
+    async def hand_over(self, ticket: str, ttl_ms: int) -> None:
+        """Replace the lease with a ticket. If this fails, the caller must still release the lease.
 
         Raises:
-            LeaseLostError, ServerUnreachable, NotAllowedError: It may have been done.
+            UnsupportedFeatureError: The backend has no tickets. The lease is unchanged.
+            LeaseLostError, ServerUnreachable, NotAllowedError: The ticket may have been stored.
         """
-        backend = cast(SupportsHandOver, self._context.backend)
-        if isinstance(request, HandOverRequest) and "ticket" in self._context.unsupported:
-            raise RuntimeError(self._context.unsupported["ticket"])
+        self._context.factory.require(Feature.HAND_OVER, "hand_over()")
+        backend, timeout = self._context.backend, self.options.request_timeout
+        assert isinstance(backend, SupportsHandOver)
+        self.acquisition.handed_over = Acquisition(self.name, tokens.parse_owner_token(ticket))
+        self._ticket_expires_at = clock.now() + ttl_ms / 1000
+        await self._end_with(backend.hand_over(self, ticket, ttl_ms=ttl_ms, timeout=timeout))
+
+    async def store_result(self, result: OnceResult) -> None:
+        """Cache a result and end the lease. If this fails, the caller must still release the lease.
+
+        Raises:
+            LeaseLostError, ServerUnreachable, NotAllowedError: The result may have been stored.
+        """
+        self._unstored_result = result
+        await self._end_with(self._send_result(result))
+
+    async def _send_result(self, result: OnceResult) -> NotOwned | None:
+        backend = self._context.backend
+        assert isinstance(backend, SupportsResults)  # Checked by LockClient.once().
+        not_owned = await backend.store_result(self, result, timeout=self.options.request_timeout)
+        self._unstored_result = None
+        return not_owned
+
+    async def _end_with(self, request: Awaitable[NotOwned | None]) -> None:
+        """End the lease with a request that takes the place of a release."""
         self.mark_released()
         self._context.stop_extending(self)
-        if isinstance(request, HandOverRequest):
-            self.acquisition.handed_over = Acquisition(
-                self.name, tokens.parse_owner_token(request.ticket)
-            )
-            self._ticket_expires_at = clock.now() + request.ticket_ttl_ms / 1000
-        else:
-            self._unstored_result = request
         with translate_errors(
             f"the end of the lease of {self.name!r} was not answered", name=self.name
         ):
-            not_owned = await backend.end_lease(self, request, timeout=self.options.request_timeout)
-        self._unstored_result = None
+            not_owned = await request
         if not_owned is not None:
             raise self.make_lost_error(self._machine.classify_loss(not_owned.value))
         self.is_finished = True
@@ -525,11 +542,7 @@ class LeaseController:
     async def _retry_result(self) -> None:
         """Store an unconfirmed result, because a plain release would let the function run again."""
         if self._unstored_result is not None:
-            backend = cast(SupportsHandOver, self._context.backend)
-            await backend.end_lease(
-                self, self._unstored_result, timeout=self.options.request_timeout
-            )
-            self._unstored_result = None
+            await self._send_result(self._unstored_result)
 
     async def _release(self, *, has_caller: bool = True) -> Released:
         """Give it up, however often the caller is cancelled; without an answer it goes on."""

@@ -111,6 +111,14 @@ class WrongLockTypeError(LockError):
     """The lock's key holds something that is not a lock."""
 
 
+class UnsupportedFeatureError(ValueError, RuntimeError):
+    """The client's backend does not support the requested feature.
+
+    The message gives the reason and an alternative. Nothing was sent to the server. This is a
+    programming error, so it is not a `LockError`.
+    """
+
+
 class CachedResultFound(Exception):
     """Told to observers where `once` found a result, so that nobody had to get the lock."""
 

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from typing import Self
 
 from . import clock, tokens
-from .backend import HandOverRequest
 from .controller import LeaseController
 from .errors import LockError, LostReason
 from .scope import LeaseScope
@@ -154,8 +153,9 @@ class Lease:
         Raises:
             LeaseLostError: It is not ours any more. Let it leave the transaction's block.
             ServerUnreachable, NotAllowedError: The client's own request failed.
-            RuntimeError: The store is another one; no transaction is open, or one that cannot see
-                the lease; it was released, or belongs to another event loop.
+            UnsupportedFeatureError: The backend is not PostgreSQL.
+            RuntimeError: No transaction is open, or it cannot see the lease; or the lease was
+                released or belongs to another event loop.
             TypeError: *connection* is none of those.
             Exception: What the database's library raises.
 
@@ -207,8 +207,9 @@ class Lease:
             LeaseLostError: It expired, or someone else has it.
             ServerUnreachable: No answer in time; the lease is released.
             NotAllowedError: The server forbids it.
-            RuntimeError: It was released, belongs to another event loop, is reentrant, is one of
-                several, or the client is a quorum.
+            RuntimeError: It was released, belongs to another event loop, or is reentrant or
+                shared.
+            UnsupportedFeatureError: The backend is a quorum, etcd or ZooKeeper.
             TypeError, ValueError: within is not what is allowed.
 
         Cancellation: nobody has the ticket, so the lease is released.
@@ -223,7 +224,7 @@ class Lease:
         controller.check()
         ticket = Ticket.create(controller.name, self.holder, self.fencing_token)
         try:
-            await controller.end_lease(HandOverRequest(ticket.value, clock.to_milliseconds(within)))
+            await controller.hand_over(ticket.value, clock.to_milliseconds(within))
         except (LockError, asyncio.CancelledError):
             # Nobody has the ticket, so nothing is to wait for it.
             cancelled = await controller.background.run_shielded(

@@ -9,13 +9,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from . import tokens
-from .backend import (
-    NOT_A_LOCK,
-    Acquisition,
-    LockSnapshot,
-    make_wrong_type_error,
-    translate_errors,
-)
+from .backend import NOT_A_LOCK, LockSnapshot, make_wrong_type_error, translate_errors
 from .errors import LockTimeout
 from .lease import Lease, get_controller
 from .options import UNSET, ResolvedOptions, Unset, resolve_wait_timeout
@@ -235,10 +229,13 @@ class Lock:
             if parsed and not tokens.is_cooldown(current_value)
             else current_value
         )
-        acquisition = Acquisition(self._name, token, is_shared=self._policy.is_shared)
-        backend = self._get_runtime().backend
-        timeout = self._options.request_timeout
-        released = await self._translate_errors(backend.release(acquisition, timeout=timeout))
+        request = self._get_runtime().backend.force_release(
+            self._name,
+            token,
+            is_shared=self._policy.is_shared,
+            timeout=self._options.request_timeout,
+        )
+        released = await self._translate_errors(request)
         # It stood a moment ago, and an earlier copy of this release was not answered.
         return released.removed or released.was_retried
 

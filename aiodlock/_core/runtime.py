@@ -14,7 +14,7 @@ from .acquire import (
     RetryAcquireLoop,
     make_closed_error,
 )
-from .backend import Acquisition, Backend, BackendFactory, TransientError
+from .backend import Acquisition, Backend, BackendFactory, SupportsQueue, TransientError
 from .controller import LeaseController, retry_release_in_background
 from .errors import LostReason
 from .events import EventDispatcher
@@ -37,7 +37,7 @@ class ClientRuntime:
         self, backend: Backend, holder: str, dispatcher: EventDispatcher, factory: BackendFactory
     ) -> None:
         self.backend = backend
-        self.unsupported = factory.unsupported
+        self.factory = factory
         self.loop = asyncio.get_running_loop()
         self.is_closing = False
         self.background = BackgroundTasks()
@@ -45,7 +45,9 @@ class ClientRuntime:
         self._holder = holder
         self._dispatcher = dispatcher
         self.outage_logger = OutageLogger(factory.address)
-        self._acquire_loop_class = QueuedAcquireLoop if backend.has_queue else RetryAcquireLoop
+        self._acquire_loop_class = (
+            QueuedAcquireLoop if isinstance(backend, SupportsQueue) else RetryAcquireLoop
+        )
         self._secret_numbers = tokens.generate_secret_numbers()
         # By name. Bound: those of which the server may still have something.
         self._controllers: dict[str, tuple[LeaseController, ...]] = {}

@@ -1,7 +1,6 @@
 # noqa: N999 - PyInstaller finds it by this name
 """What PyInstaller puts into a program beside our modules: the Lua scripts, among others."""
 
-from PyInstaller.utils.hooks import collect_data_files, collect_submodules  # type: ignore[import-untyped]
+from PyInstaller.utils.hooks import collect_data_files  # type: ignore[import-untyped]
 
 datas = collect_data_files("aiodlock")
-hiddenimports = collect_submodules("aiodlock._backends")  # A store is imported by its name.

@@ -54,7 +54,9 @@ class OnceRunner:
                 stored, result = self._serialize(name, lease.fencing_token, await function())
                 lease.check()
                 try:
-                    await get_controller(lease).end_lease(OnceResult(stored, self._result_ttl_ms))
+                    await get_controller(lease).store_result(
+                        OnceResult(stored, self._result_ttl_ms)
+                    )
                 except (ServerUnreachable, NotAllowedError) as error:
                     _log.warning(
                         "Could not store the result of %r; retrying until its lease expires: %s",

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NoReturn
@@ -18,7 +19,7 @@ from typing import Any, Final, NoReturn
 from aiodlock import LockClient, LostReason
 from aiodlock._core import clock
 from aiodlock._core.acquire import AcquireLoop, QueuedAcquireLoop
-from aiodlock._core.backend import Acquisition, Backend, BackendFactory, TransientError
+from aiodlock._core.backend import Backend, BackendFactory, TransientError
 from aiodlock._core.controller import LeaseController
 from aiodlock._core.runtime import ClientRuntime
 from aiodlock._core.tasks import wait_shielded
@@ -53,7 +54,7 @@ async def lose_lease(locks: LockClient, name: str, *, wait_timeout: float = 2.0)
             raise TimeoutError(f"this client has no lease of {name!r}; it holds {held_names[:10]}")
         await asyncio.sleep(_POLL_INTERVAL_S)
     runtime.loop.call_soon(_cancel_scopes, controllers)
-    await _revoke_leases(controllers, LostReason.DELETED, runtime.backend.release)
+    await _revoke_leases(controllers, LostReason.DELETED, runtime.backend.force_release)
 
 
 @contextlib.asynccontextmanager
@@ -77,9 +78,9 @@ async def paused(locks: LockClient, *, cancel_after: float = 0.5) -> AsyncIterat
     """
     runtime = _get_runtime(locks)
     cancel_after = validate_seconds("cancel_after", cancel_after, minimum=0)
-    controllers, release = _list_held_controllers(runtime), runtime.backend.release
+    controllers, release = _list_held_controllers(runtime), runtime.backend.force_release
     other_client = LockClient(
-        _BorrowedFactory(locks._factory),  # type: ignore[arg-type]
+        _BorrowedFactory(locks._factory),
         prefix=locks._prefix,
         ttl=locks._ttl,
         wait_timeout=locks._wait_timeout,
@@ -113,7 +114,7 @@ async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIt
         TypeError, ValueError: An argument is not what is allowed.
     """
     runtime, seconds = _get_runtime(locks), validate_seconds("seconds", seconds, minimum=0)
-    controllers, release = _list_held_controllers(runtime), runtime.backend.release
+    controllers, release = _list_held_controllers(runtime), runtime.backend.force_release
     with _simulate_outage(runtime, "outage simulated by server_unreachable()"):
         lost = [controller for controller in controllers if controller.remaining <= seconds]
         for controller in controllers:
@@ -171,8 +172,12 @@ async def _revoke_leases(
 
     async def release_all() -> None:
         for acquisition in acquisitions:
-            copy = Acquisition(acquisition.name, acquisition.token, is_shared=acquisition.is_shared)
-            await release(copy, timeout=controllers[0].options.request_timeout)
+            await release(
+                acquisition.name,
+                acquisition.token,
+                is_shared=acquisition.is_shared,
+                timeout=controllers[0].options.request_timeout,
+            )
 
     for controller in controllers:
         controller.mark_lost(reason, cancel_scopes=False)
@@ -213,13 +218,22 @@ def _simulate_outage(runtime: ClientRuntime, message: str) -> Iterator[None]:
             setattr(owner, method, replacement)
             stack.callback(delattr, owner, method)
 
-        patch(backend, "extend", extend)
-        for method in ("acquire", "release", "inspect", "downgrade", "end_lease"):
-            patch(backend, method, fail)
+        for method in _list_request_methods(backend):
+            patch(backend, method, extend if method == "extend" else fail)
         for acquire_loop in acquire_loops:
             stack.callback(acquire_loop.wake)
             patch(acquire_loop, "wake", lambda: None)
         yield
+
+
+def _list_request_methods(backend: Backend) -> set[str]:
+    """Return the names of the interface methods with which `backend` contacts its server."""
+    return {
+        name
+        for base in type(backend).__mro__
+        for name in getattr(base, "__abstractmethods__", ())
+        if inspect.iscoroutinefunction(getattr(base, name)) and name != "aclose"
+    }
 
 
 class _BorrowedFactory(BackendFactory):

@@ -39,7 +39,15 @@ from aiodlock import (
 )
 from tests.contract.harness import BackendHarness
 from tests.support.cancellation import CancelMode, cancel_at_every_step
-from tests.support.internals import Acquisition, Refused, _client, _clock, _tokens, get_controller
+from tests.support.internals import (
+    Acquisition,
+    Refused,
+    SupportsQueue,
+    _client,
+    _clock,
+    _tokens,
+    get_controller,
+)
 from tests.support.polling import HANG_TIMEOUT_S, wait_for_cancellation, wait_until
 from tests.support.timing import (
     RESOLUTION_S,
@@ -1059,7 +1067,7 @@ async def assert_key_outlives_deadline(harness: BackendHarness, lease: Lease) ->
 
 def has_queue(locks: LockClient) -> bool:
     assert locks._runtime is not None
-    return locks._runtime.backend.has_queue
+    return isinstance(locks._runtime.backend, SupportsQueue)
 
 
 def receives_wakeups(locks: LockClient) -> bool:
@@ -1067,7 +1075,7 @@ def receives_wakeups(locks: LockClient) -> bool:
     assert locks._runtime is not None
     backend: Any = locks._runtime.backend
     return bool(
-        not backend.has_queue
+        not has_queue(locks)
         or backend.is_subscribed
         or not getattr(backend, "_subscribed_tokens", True)
     )

@@ -261,7 +261,7 @@ def test_arguments_are_checked() -> None:
     with pytest.raises(TypeError, match="once\\(\\) takes async functions"):
         locks.once("n", keep=1)(len)  # type: ignore[arg-type]
     quorum = LockClient.quorum([f"memory://{n}" for n in "abc"])
-    with pytest.raises(ValueError, match="not over a quorum"):
+    with pytest.raises(ValueError, match="a quorum cannot cache results"):
         quorum.once("n", keep=1)
 
 

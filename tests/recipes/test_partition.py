@@ -487,11 +487,3 @@ def test_bad_argument_of_a_share_is_refused_at_once(
 async def test_share_without_names_cannot_be_entered(locks: LockClient) -> None:
     with pytest.raises(TypeError, match="only for owner"):
         await locks.partition("bots").__aenter__()
-
-
-def test_store_without_readers_refuses_a_share(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "aiodlock._core.backend.BackendFactory.unsupported", {"reader": "it has none"}
-    )
-    with pytest.raises(ValueError, match=r"partition\(\) needs .* it has none"):
-        LockClient.from_url("redis://unused").partition("bots")

@@ -41,12 +41,17 @@ from aiodlock._core.acquire import QueuedAcquireLoop
 from aiodlock._core.backend import (
     NOT_A_LOCK,
     Acquisition,
+    Feature,
     HolderRecord,
     LockSnapshot,
     NotOwned,
     Refused,
     Released,
+    SupportsDowngrade,
+    SupportsGuard,
+    SupportsHandOver,
     SupportsQueue,
+    SupportsResults,
     TransientError,
 )
 from aiodlock._core.clock import MAX_TTL_S

@@ -27,6 +27,8 @@ from ..._core.backend import (
     NotOwned,
     Refused,
     Released,
+    SupportsDiagnostics,
+    SupportsQueue,
     TransientError,
     Waiter,
 )
@@ -77,8 +79,7 @@ class _LocalWaiters:
         )
 
 
-class EtcdBackend:
-    has_queue = True
+class EtcdBackend(SupportsQueue[EtcdContender], SupportsDiagnostics[EtcdContender]):
     max_extend_batch = 1
 
     def __init__(self, gateway: EtcdGateway, prefix: str, request_timeout: float) -> None:
@@ -123,11 +124,16 @@ class EtcdBackend:
                 self._waiters[promoted_token].wake()  # It may have a key now.
 
     async def acquire(
-        self, acquisition: Acquisition, *, ttl_ms: int, waiter_ttl_ms: int, timeout: float
+        self,
+        acquisition: Acquisition[EtcdContender],
+        *,
+        ttl_ms: int,
+        waiter_ttl_ms: int,
+        timeout: float,
     ) -> Granted | Refused:
         name, token, requested_at = acquisition.name, acquisition.token, clock.now()
         contender = acquisition.backend_state = acquisition.backend_state or self._create_contender(
-            acquisition
+            name, token
         )
         local_waiters, waiter = _LocalWaiters(), self._waiters.get(token)
         if waiter is not None:
@@ -214,10 +220,10 @@ class EtcdBackend:
         return local_waiters.last_refusal
 
     async def extend(
-        self, leases: Sequence[LeaseRef], *, ttl_ms: int, timeout: float
+        self, leases: Sequence[LeaseRef[EtcdContender]], *, ttl_ms: int, timeout: float
     ) -> Sequence[float | NotOwned | LockError | TransientError]:
         (acquisition,) = [lease.acquisition for lease in leases]
-        contender: EtcdContender = acquisition.backend_state
+        contender = acquisition.get_state()
 
         async def extend() -> float | NotOwned:
             # A short lease cannot wait for `request_timeout` to find out that a member is silent.
@@ -231,18 +237,16 @@ class EtcdBackend:
 
     async def release(
         self,
-        acquisition: Acquisition,
+        acquisition: Acquisition[EtcdContender],
         *,
         timeout: float,
         cooldown_until: float | None = None,
         retry: bool = True,
     ) -> Released:
-        contender: EtcdContender = acquisition.backend_state or self._create_contender(acquisition)
+        contender = acquisition.get_state()
 
         async def release() -> Released:
             async with contender.mutex:
-                if acquisition.backend_state is None:
-                    return await contender.break_lock()
                 released = await contender.release(cooldown_until)
             if released.removed and contender.lease is not None and cooldown_until is not None:
                 revoke = partial(self._revoke, acquisition.name, contender.lease.id)
@@ -267,6 +271,17 @@ class EtcdBackend:
                     contender, expires_at, partial(attempt, self._request_timeout)
                 )
             raise
+
+    async def force_release(
+        self, name: str, token: str, *, is_shared: bool, timeout: float
+    ) -> Released:
+        contender = self._create_contender(name, token)
+
+        async def break_lock() -> Released:
+            async with contender.mutex:  # An attempt that timed out may still be running.
+                return await contender.break_lock()
+
+        return await retry_request(partial(self._request, "release", name, break_lock), timeout)
 
     async def _revoke(self, name: str, lease_id: str) -> None:
         await self._request(
@@ -308,9 +323,9 @@ class EtcdBackend:
             await self._gateway.aclose()
         await asyncio.sleep(0)  # Sockets close in the next turn of the loop.
 
-    def _create_contender(self, acquisition: Acquisition) -> EtcdContender:
-        path = build_path(self._prefix, acquisition.name)
-        return EtcdContender(self._gateway, self._lease_pool, path, acquisition.token)
+    def _create_contender(self, name: str, token: str) -> EtcdContender:
+        path = build_path(self._prefix, name)
+        return EtcdContender(self._gateway, self._lease_pool, path, token)
 
     async def _request(
         self, category: str, name: str, step: Callable[[], Coroutine[Any, Any, _T]], timeout: float

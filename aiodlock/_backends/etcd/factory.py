@@ -6,7 +6,7 @@ import ssl
 from collections.abc import Mapping
 from typing import Final
 
-from ..._core.backend import BackendFactory
+from ..._core.backend import GUARD_UNSUPPORTED_REASON, BackendFactory, Feature
 from ..urls import ParsedUrl, parse_url
 from .backend import EtcdBackend
 from .connection import EtcdGateway
@@ -18,15 +18,12 @@ _TLS_OPTIONS: Final = ("cacert", "cert", "key")  # As etcdctl calls them.
 class EtcdFactory(BackendFactory):
     """The members of one cluster."""
 
-    unsupported: Mapping[str, str] = {
-        ability: f"on etcd there is no {what}: use lock(), all(), election() or run(), or Redis"
-        for ability, what in {
-            "reader": "read-write lock",
-            "writer": "read-write lock",
-            "semaphore": "semaphore",
-            "ticket": "hand_over() or adopt()",
-            "once": "once()",
-        }.items()
+    unsupported: Mapping[Feature, str] = {
+        Feature.READ_WRITE: "the etcd backend has no read-write locks; use Redis or PostgreSQL",
+        Feature.SEMAPHORE: "the etcd backend has no semaphores; use Redis or PostgreSQL",
+        Feature.HAND_OVER: "the etcd backend cannot transfer leases; use Redis or PostgreSQL",
+        Feature.ONCE: "the etcd backend cannot cache results; use Redis or PostgreSQL",
+        Feature.GUARD: GUARD_UNSUPPORTED_REASON,
     }
 
     def __init__(self, url: ParsedUrl) -> None:

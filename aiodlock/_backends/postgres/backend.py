@@ -13,7 +13,6 @@ from ..._core import clock, tokens
 from ..._core.backend import (
     Acquisition,
     Granted,
-    HandOverRequest,
     HolderRecord,
     LeaseRef,
     LockSnapshot,
@@ -21,6 +20,12 @@ from ..._core.backend import (
     OnceResult,
     Refused,
     Released,
+    SupportsDiagnostics,
+    SupportsDowngrade,
+    SupportsGuard,
+    SupportsHandOver,
+    SupportsQueue,
+    SupportsResults,
     TicketAcquisition,
     TransientError,
     Waiter,
@@ -37,7 +42,14 @@ from ..._core.errors import (
 from ..inflight import retry_request
 from ..sql_adapters import create_sql_adapter
 from .batching import MAX_BATCH_SIZE, RequestBatcher
-from .commands import AcquireCall, AcquisitionCall, ProcedureCall, ReleaseCall, build_key
+from .commands import (
+    AcquireCall,
+    AcquisitionCall,
+    AcquisitionState,
+    ProcedureCall,
+    ReleaseCall,
+    build_key,
+)
 from .connection import PostgresDatabase
 from .diagnostics import diagnose
 from .wakeups import HeadWaiterPoller
@@ -45,10 +57,16 @@ from .wakeups import HeadWaiterPoller
 _log = logging.getLogger("aiodlock")
 
 
-class PostgresBackend:
+class PostgresBackend(
+    SupportsQueue[AcquisitionState],
+    SupportsDowngrade[AcquisitionState],
+    SupportsHandOver[AcquisitionState],
+    SupportsResults[AcquisitionState],
+    SupportsGuard[AcquisitionState],
+    SupportsDiagnostics[AcquisitionState],
+):
     """Every kind of lock, over one connection; extensions that fail there move to a second."""
 
-    has_queue = True
     max_extend_batch = MAX_BATCH_SIZE
 
     def __init__(
@@ -68,7 +86,12 @@ class PostgresBackend:
         self._extend_batcher = self._batcher
 
     async def acquire(
-        self, acquisition: Acquisition, *, ttl_ms: int, waiter_ttl_ms: int, timeout: float
+        self,
+        acquisition: Acquisition[AcquisitionState],
+        *,
+        ttl_ms: int,
+        waiter_ttl_ms: int,
+        timeout: float,
     ) -> Granted | Refused:
         call, needed_release = (
             AcquireCall(self._prefix, acquisition, ttl_ms, waiter_ttl_ms),
@@ -99,7 +122,7 @@ class PostgresBackend:
         raise _make_acquire_error(acquisition, *reply)
 
     async def extend(
-        self, leases: Sequence[LeaseRef], *, ttl_ms: int, timeout: float
+        self, leases: Sequence[LeaseRef[AcquisitionState]], *, ttl_ms: int, timeout: float
     ) -> list[float | NotOwned | LockError | TransientError]:
         deadline = clock.compute_deadline(clock.now(), ttl_ms)
         calls = [self._build_lease_call(lease, "extend", ttl_ms) for lease in leases]
@@ -117,7 +140,7 @@ class PostgresBackend:
 
     async def release(
         self,
-        acquisition: Acquisition,
+        acquisition: Acquisition[AcquisitionState],
         *,
         timeout: float,
         cooldown_until: float | None = None,
@@ -135,40 +158,59 @@ class PostgresBackend:
             await self.release(
                 acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
             )
-        return Released(reply[0] == "ours", reply[1], acquisition.backend_state.release_count > 1)
+        return Released(reply[0] == "ours", reply[1], acquisition.get_state().release_count > 1)
 
-    async def downgrade(self, acquisition: Acquisition, *, timeout: float) -> NotOwned | None:
+    async def force_release(
+        self, name: str, token: str, *, is_shared: bool, timeout: float
+    ) -> Released:
+        target: Acquisition[AcquisitionState] = Acquisition(name, token, is_shared)
+        status, current_value, *_ = await self._request_with_retry(
+            lambda: ReleaseCall(self._prefix, target, None), timeout
+        )
+        return Released(status == "ours", current_value, target.get_state().release_count > 1)
+
+    async def downgrade(
+        self, acquisition: Acquisition[AcquisitionState], *, timeout: float
+    ) -> NotOwned | None:
         reply = await self._request_with_retry(
             lambda: AcquisitionCall("downgrade", self._prefix, acquisition), timeout
         )
         return _parse_not_owned(reply)
 
-    async def end_lease(
-        self, lease: LeaseRef, request: HandOverRequest | OnceResult, *, timeout: float
+    async def hand_over(
+        self, lease: LeaseRef[AcquisitionState], ticket: str, *, ttl_ms: int, timeout: float
     ) -> NotOwned | None:
-        operation, (payload, duration_ms), acquisition = "hand_over", request, lease.acquisition
-        if isinstance(request, OnceResult):
-            operation, payload = (
-                "keep",
-                b64encode(payload.encode(errors="surrogateescape")).decode(),
-            )
-        acquisition.backend_state.release_count += (
-            1  # Unless it is answered, a release may find that it was done.
-        )
+        return await self._end_lease(lease, "hand_over", ttl_ms, ticket, timeout)
+
+    async def store_result(
+        self, lease: LeaseRef[AcquisitionState], result: OnceResult, *, timeout: float
+    ) -> NotOwned | None:
+        payload = b64encode(result.text.encode(errors="surrogateescape")).decode()
+        return await self._end_lease(lease, "keep", result.ttl_ms, payload, timeout)
+
+    async def _end_lease(
+        self,
+        lease: LeaseRef[AcquisitionState],
+        operation: str,
+        duration_ms: int,
+        payload: str,
+        timeout: float,
+    ) -> NotOwned | None:
+        acquisition, state = lease.acquisition, lease.acquisition.get_state()
+        # Without a response, a later release may find that this request already ended the lease.
+        state.release_count += 1
         reply = await self._request_with_retry(
             lambda: self._build_lease_call(lease, operation, duration_ms, payload), timeout
         )
-        acquisition.backend_state.release_count -= 1
+        state.release_count -= 1
         acquisition.handed_over = None
-        if (
-            acquisition.backend_state.pending_acquires
-        ):  # A late copy of its acquire must find a tombstone.
+        if state.pending_acquires:  # A delayed acquire request must find a tombstone.
             with suppress(TransientError):
                 await self.release(acquisition, timeout=timeout)
         return _parse_not_owned(reply)
 
     async def guard(
-        self, lease: LeaseRef, connection: object, *, timeout: float
+        self, lease: LeaseRef[AcquisitionState], connection: object, *, timeout: float
     ) -> NotOwned | None:
         async def check_ownership() -> NotOwned | None:
             reply = await self._request_with_retry(
@@ -279,7 +321,11 @@ class PostgresBackend:
     # Asking.
 
     def _build_lease_call(
-        self, lease: LeaseRef, operation: str, duration_ms: int = 0, payload: str | None = None
+        self,
+        lease: LeaseRef[AcquisitionState],
+        operation: str,
+        duration_ms: int = 0,
+        payload: str | None = None,
     ) -> AcquisitionCall:
         return AcquisitionCall(
             operation, self._prefix, lease.acquisition, lease.value, duration_ms, payload
@@ -302,7 +348,7 @@ def _parse_not_owned(reply: list[Any]) -> NotOwned | None:
 
 
 def _make_acquire_error(
-    acquisition: Acquisition, status: str, value: str | None = None
+    acquisition: Acquisition[AcquisitionState], status: str, value: str | None = None
 ) -> Exception:
     """What comes out of an acquire that was neither granted nor refused."""
     if status == "kept":

@@ -77,7 +77,7 @@ class AcquisitionCall(ProcedureCall):
         self,
         operation: str,
         prefix: str,
-        acquisition: Acquisition,
+        acquisition: Acquisition[AcquisitionState],
         value: str | None = None,
         duration_ms: int = 0,
         payload: str | None = None,
@@ -95,7 +95,11 @@ class AcquireCall(AcquisitionCall):
     sent_at = 0.0
 
     def __init__(
-        self, prefix: str, acquisition: Acquisition, ttl_ms: int, waiter_ttl_ms: int
+        self,
+        prefix: str,
+        acquisition: Acquisition[AcquisitionState],
+        ttl_ms: int,
+        waiter_ttl_ms: int,
     ) -> None:
         super().__init__("acquire", prefix, acquisition, duration_ms=ttl_ms)
         self.secondary_ms = waiter_ttl_ms
@@ -124,7 +128,9 @@ class AcquireCall(AcquisitionCall):
 class ReleaseCall(AcquisitionCall):
     """Leaves a tombstone where an acquire may still arrive."""
 
-    def __init__(self, prefix: str, acquisition: Acquisition, cooldown_until: float | None) -> None:
+    def __init__(
+        self, prefix: str, acquisition: Acquisition[AcquisitionState], cooldown_until: float | None
+    ) -> None:
         super().__init__("release", prefix, acquisition)
         self._cooldown_until = cooldown_until
 

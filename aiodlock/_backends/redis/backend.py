@@ -12,13 +12,16 @@ from ..._core.backend import (
     NOT_A_LOCK,
     Acquisition,
     Granted,
-    HandOverRequest,
     LeaseRef,
     LockSnapshot,
     NotOwned,
     OnceResult,
     Refused,
     Released,
+    SupportsDowngrade,
+    SupportsHandOver,
+    SupportsQueue,
+    SupportsResults,
     TransientError,
     Waiter,
 )
@@ -29,13 +32,15 @@ from .commands import (
     ACQUIRE_CALLS,
     CLEANUP_INCOMPLETE,
     AcquireCall,
+    AcquisitionState,
     ClientContext,
     DowngradeCall,
-    build_end_lease_call,
+    build_hand_over_call,
+    build_store_result_call,
     select_release_call,
 )
 from .connection.executor import ScriptExecutor
-from .connection.protocol import decode_optional_text, translate_error
+from .connection.protocol import ScriptCall, decode_optional_text, translate_error
 from .connection.pubsub import Subscriber
 from .connection.router import ConnectionRouter
 from .inspection import InspectCall
@@ -49,14 +54,17 @@ _MAX_EXTEND_BATCH: Final = 100
 _MAX_UNCONFIRMED_RELEASES: Final = 1000
 
 
-class RedisBackend:
+class RedisBackend(
+    SupportsQueue[AcquisitionState],
+    SupportsDowngrade[AcquisitionState],
+    SupportsHandOver[AcquisitionState],
+    SupportsResults[AcquisitionState],
+):
     """Redis or Valkey, over one connection to each primary and one for messages.
 
     Args:
         router_factory: Makes the router, given what to call when a connection was lost.
     """
-
-    has_queue = True
 
     def __init__(
         self,
@@ -76,7 +84,7 @@ class RedisBackend:
         self._waiters: dict[str, Waiter] = {}  # Bound: as many as acquire.
         self._subscribed_tokens: set[str] = set()
         self._notified_tokens: set[str] = set()  # Woken waiters that have not been refused since.
-        self._unconfirmed_releases: dict[str, Acquisition] = {}  # Their releases were not answered.
+        self._unconfirmed_releases: dict[str, Acquisition[AcquisitionState]] = {}
         self._background = BackgroundTasks()
         self._router = router_factory(self._on_connection_lost)
         channel = build_channel(prefix, client_id)
@@ -109,7 +117,12 @@ class RedisBackend:
         return self._subscriber.is_subscribed
 
     async def acquire(
-        self, acquisition: Acquisition, *, ttl_ms: int, waiter_ttl_ms: int, timeout: float
+        self,
+        acquisition: Acquisition[AcquisitionState],
+        *,
+        ttl_ms: int,
+        waiter_ttl_ms: int,
+        timeout: float,
     ) -> Granted | Refused:
         call = ACQUIRE_CALLS.get(type(acquisition), AcquireCall)(
             acquisition, self._context, ttl_ms, waiter_ttl_ms
@@ -126,13 +139,13 @@ class RedisBackend:
             if was_notified:
                 self._notified_tokens.discard(token)
             if waiter_ttl_ms == 0:  # Nothing is left of it, unless a copy is still on its way.
-                acquisition.needs_release = bool(acquisition.backend_state.pending_connection_ids)
+                acquisition.needs_release = bool(acquisition.get_state().pending_connection_ids)
         elif reply[3] and token in self._waiters and token not in self._notified_tokens:
             self._subscriber.check_health()  # It held already: a message should have told it.
         return result
 
     async def extend(
-        self, leases: Sequence[LeaseRef], *, ttl_ms: int, timeout: float
+        self, leases: Sequence[LeaseRef[AcquisitionState]], *, ttl_ms: int, timeout: float
     ) -> list[float | NotOwned | LockError | TransientError]:
         deadline = clock.compute_deadline(clock.now(), ttl_ms)
         results = await self._extend_batcher.extend(leases, ttl_ms, timeout)
@@ -142,7 +155,10 @@ class RedisBackend:
         ]
 
     def _convert_extend_result(
-        self, lease: LeaseRef, result: tuple[int, Any] | LockError | TransientError, deadline: float
+        self,
+        lease: LeaseRef[AcquisitionState],
+        result: tuple[int, Any] | LockError | TransientError,
+        deadline: float,
     ) -> float | NotOwned | LockError | TransientError:
         if isinstance(result, tuple):
             is_owned, current_value = result
@@ -157,7 +173,7 @@ class RedisBackend:
 
     async def release(
         self,
-        acquisition: Acquisition,
+        acquisition: Acquisition[AcquisitionState],
         *,
         timeout: float,
         cooldown_until: float | None = None,
@@ -174,8 +190,8 @@ class RedisBackend:
                 False, NOT_A_LOCK, self._context.get_state(acquisition).release_count > 1
             )
         except TransientError:
-            # For a message it is released again: not if that frees a name that stays taken, or the
-            # lock of another, which `break_lock` did not reach.
+            # A later hand-off triggers another release. That must not cut a cooldown short, and it
+            # cannot happen to an acquisition that was never sent.
             if cooldown_until is None and acquisition.was_sent:
                 self._track_unconfirmed_release(acquisition)
             raise
@@ -186,7 +202,19 @@ class RedisBackend:
             )
         return call.parse_reply(reply)
 
-    async def downgrade(self, acquisition: Acquisition, *, timeout: float) -> NotOwned | None:
+    async def force_release(
+        self, name: str, token: str, *, is_shared: bool, timeout: float
+    ) -> Released:
+        target: Acquisition[AcquisitionState] = Acquisition(name, token, is_shared)
+        call = select_release_call(is_shared=is_shared, cooldown_until=None)(target, self._context)
+        try:
+            return call.parse_reply(await self._executor.execute(call, timeout, retry=True))
+        except WrongLockTypeError:
+            return Released(False, NOT_A_LOCK, target.get_state().release_count > 1)
+
+    async def downgrade(
+        self, acquisition: Acquisition[AcquisitionState], *, timeout: float
+    ) -> NotOwned | None:
         call = DowngradeCall(acquisition, self._context)
         try:
             reply = await self._executor.execute(call, timeout, retry=True)
@@ -194,10 +222,19 @@ class RedisBackend:
             return NotOwned(NOT_A_LOCK)
         return None if reply[0] else NotOwned(None)
 
-    async def end_lease(
-        self, lease: LeaseRef, request: HandOverRequest | OnceResult, *, timeout: float
+    async def hand_over(
+        self, lease: LeaseRef[AcquisitionState], ticket: str, *, ttl_ms: int, timeout: float
     ) -> NotOwned | None:
-        call = build_end_lease_call(lease, request, self._context)
+        return await self._end_lease(lease, build_hand_over_call(lease, ticket, ttl_ms), timeout)
+
+    async def store_result(
+        self, lease: LeaseRef[AcquisitionState], result: OnceResult, *, timeout: float
+    ) -> NotOwned | None:
+        return await self._end_lease(lease, build_store_result_call(lease, result), timeout)
+
+    async def _end_lease(
+        self, lease: LeaseRef[AcquisitionState], call: ScriptCall, timeout: float
+    ) -> NotOwned | None:
         state = self._context.get_state(lease.acquisition)
         state.release_count += 1  # Unless it is answered, a release may find that it was done.
         try:
@@ -206,9 +243,8 @@ class RedisBackend:
             return NotOwned(NOT_A_LOCK)
         state.release_count -= 1
         lease.acquisition.handed_over = None
-        if (
-            is_owned and state.pending_connection_ids
-        ):  # A late copy of its acquire must find a tombstone.
+        # A delayed acquire request must find a tombstone.
+        if is_owned and state.pending_connection_ids:
             with suppress(TransientError):
                 await self.release(lease.acquisition, timeout=timeout)
         return None if is_owned else NotOwned(decode_optional_text(current_value))
@@ -236,7 +272,7 @@ class RedisBackend:
         await self._background.drain()
         await self._router.aclose()
 
-    def _track_unconfirmed_release(self, acquisition: Acquisition) -> None:
+    def _track_unconfirmed_release(self, acquisition: Acquisition[AcquisitionState]) -> None:
         """It may be handed the lock after this, and is to be released again then."""
         self._unconfirmed_releases[acquisition.token] = acquisition
         if len(self._unconfirmed_releases) > _MAX_UNCONFIRMED_RELEASES:

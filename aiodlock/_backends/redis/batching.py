@@ -11,7 +11,7 @@ from redis.exceptions import ClusterCrossSlotError, ResponseError
 from ..._core import clock
 from ..._core.backend import LeaseRef, TransientError
 from ..._core.errors import LockError
-from .commands import SharedExtendCall
+from .commands import AcquisitionState, SharedExtendCall
 from .connection.executor import ScriptExecutor
 from .connection.protocol import LuaScript, ScriptCall, pack_args
 
@@ -25,9 +25,9 @@ class ExtendCall(ScriptCall):
 
     script = EXTEND
 
-    def __init__(self, leases: Sequence[LeaseRef], ttl_ms: int) -> None:
-        acquisition = leases[0].acquisition
-        self.name, self.key = acquisition.name, acquisition.backend_state.keys.lock
+    def __init__(self, leases: Sequence[LeaseRef[AcquisitionState]], ttl_ms: int) -> None:
+        self._states = [lease.acquisition.get_state() for lease in leases]
+        self.name, self.key = leases[0].acquisition.name, self._states[0].keys.lock
         self._leases = leases
         self._ttl_ms = ttl_ms
         self._sent_indexes: dict[int, list[int]] = {}  # By connection.
@@ -39,14 +39,14 @@ class ExtendCall(ScriptCall):
         """Of which leases nothing is known, and something is to be."""
         return [
             index
-            for index, lease in enumerate(self._leases)
-            if index not in self.results and not lease.acquisition.backend_state.release_count
+            for index, state in enumerate(self._states)
+            if index not in self.results and not state.release_count
         ]
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
         indexes = self._sent_indexes[connection_id] = self.pending_indexes
         leases = [self._leases[index] for index in indexes]
-        keys = [lease.acquisition.backend_state.keys.lock for lease in leases]
+        keys = [self._states[index].keys.lock for index in indexes]
         args = (str(len(keys)), *keys, str(self._ttl_ms), *(lease.value for lease in leases))
         return len(args), pack_args(*args)
 
@@ -75,7 +75,7 @@ class ExtendBatcher:
         self.max_batch = max_batch
 
     async def extend(
-        self, leases: Sequence[LeaseRef], ttl_ms: int, timeout: float
+        self, leases: Sequence[LeaseRef[AcquisitionState]], ttl_ms: int, timeout: float
     ) -> list[tuple[int, Any] | LockError | TransientError]:
         """For each 1 with the ms left, 0 with what stands in the key, or why that is not known."""
         is_shared = any(lease.acquisition.is_shared for lease in leases)
@@ -105,13 +105,13 @@ class ExtendBatcher:
         return [results.get(index, error or _RELEASED_ERROR) for index in range(len(leases))]
 
     async def _extend_each(
-        self, leases: Sequence[LeaseRef], ttl_ms: int, timeout: float
+        self, leases: Sequence[LeaseRef[AcquisitionState]], ttl_ms: int, timeout: float
     ) -> list[tuple[int, Any] | LockError | TransientError]:
         results = await asyncio.gather(*(self.extend([lease], ttl_ms, timeout) for lease in leases))
         return [result for (result,) in results]
 
     async def _extend_shared(
-        self, lease: LeaseRef, ttl_ms: int, timeout: float
+        self, lease: LeaseRef[AcquisitionState], ttl_ms: int, timeout: float
     ) -> tuple[int, Any] | LockError | TransientError:
         call = SharedExtendCall(lease.acquisition, lease.value, ttl_ms=ttl_ms)
         try:

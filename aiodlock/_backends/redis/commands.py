@@ -16,7 +16,6 @@ from ..._core import clock, tokens
 from ..._core.backend import (
     Acquisition,
     Granted,
-    HandOverRequest,
     LeaseRef,
     OnceAcquisition,
     OnceResult,
@@ -102,9 +101,9 @@ class ClientContext:
     def get_keys(self, name: str) -> LockKeys:
         return _pack_keys(self._prefix, name, is_shared=False)[0]
 
-    def get_state(self, acquisition: Acquisition) -> AcquisitionState:
+    def get_state(self, acquisition: Acquisition[AcquisitionState]) -> AcquisitionState:
         """That of *acquisition*, made by its first call."""
-        state: AcquisitionState | None = acquisition.backend_state
+        state = acquisition.backend_state
         if state is None:
             keys, packed = _pack_keys(self._prefix, acquisition.name, acquisition.is_shared)
             state = acquisition.backend_state = AcquisitionState(
@@ -119,7 +118,11 @@ class AcquireCall(ScriptCall):
     acquires_lock = True
 
     def __init__(
-        self, acquisition: Acquisition, context: ClientContext, ttl_ms: int, waiter_ttl_ms: int
+        self,
+        acquisition: Acquisition[AcquisitionState],
+        context: ClientContext,
+        ttl_ms: int,
+        waiter_ttl_ms: int,
     ) -> None:
         self._state = state = context.get_state(acquisition)
         self.script = SHARED_ACQUIRE if acquisition.is_shared else ACQUIRE
@@ -176,7 +179,7 @@ class ReleaseCall(ScriptCall):
 
     script = RELEASE
 
-    def __init__(self, acquisition: Acquisition, context: ClientContext) -> None:
+    def __init__(self, acquisition: Acquisition[AcquisitionState], context: ClientContext) -> None:
         self._state = acquisition.backend_state or context.get_state(acquisition)
         self.name, self.key = acquisition.name, self._state.keys.lock
         self.acquisition = acquisition
@@ -243,7 +246,11 @@ class ReleaseWithCooldownCall(ReleaseCall):
     script = RELEASE_WITH_COOLDOWN
 
     def __init__(
-        self, acquisition: Acquisition, context: ClientContext, *, cooldown_until: float
+        self,
+        acquisition: Acquisition[AcquisitionState],
+        context: ClientContext,
+        *,
+        cooldown_until: float,
     ) -> None:
         super().__init__(acquisition, context)
         self._cooldown_until = cooldown_until
@@ -295,8 +302,10 @@ class ConfirmCall(SimpleScriptCall):
 
     can_hedge = False
 
-    def __init__(self, acquisition: Acquisition, *, ttl_ms: int, fencing_token: int) -> None:
-        keys = acquisition.backend_state.keys
+    def __init__(
+        self, acquisition: Acquisition[AcquisitionState], *, ttl_ms: int, fencing_token: int
+    ) -> None:
+        keys = acquisition.get_state().keys
         args = acquisition.token, str(ttl_ms), str(fencing_token)
         super().__init__(CONFIRM, acquisition.name, [keys.lock, keys.fence], *args)
 
@@ -328,7 +337,7 @@ class DowngradeCall(ScriptCall):
 
     script = SHARED_RELEASE
 
-    def __init__(self, acquisition: Acquisition, context: ClientContext) -> None:
+    def __init__(self, acquisition: Acquisition[AcquisitionState], context: ClientContext) -> None:
         state = context.get_state(acquisition)
         self.name, self.key = acquisition.name, state.keys.lock
         self._packed_args = state.packed_args + READ_FLAG + context.packed_identity
@@ -354,9 +363,11 @@ class _SharedHolderCall(SimpleScriptCall):
 class SharedExtendCall(_SharedHolderCall):
     """For one holder: they seldom fall due together."""
 
-    def __init__(self, acquisition: Acquisition, value: str, *, ttl_ms: int) -> None:
+    def __init__(
+        self, acquisition: Acquisition[AcquisitionState], value: str, *, ttl_ms: int
+    ) -> None:
         fencing_token = str(tokens.parse_fencing_token(value))
-        keys: LockKeys = acquisition.backend_state.keys
+        keys = acquisition.get_state().keys
         args = acquisition.token, str(ttl_ms), fencing_token
         super().__init__(SHARED_EXTEND, acquisition.name, [keys.lock, keys.grants], *args)
 
@@ -370,8 +381,10 @@ class SharedConfirmCall(_SharedHolderCall):
 
     can_hedge = False
 
-    def __init__(self, acquisition: Acquisition, *, ttl_ms: int, fencing_token: int) -> None:
-        keys: LockKeys = acquisition.backend_state.keys
+    def __init__(
+        self, acquisition: Acquisition[AcquisitionState], *, ttl_ms: int, fencing_token: int
+    ) -> None:
+        keys = acquisition.get_state().keys
         read_flag = str(int(acquisition.is_downgraded))
         args = acquisition.token, str(ttl_ms), str(fencing_token), read_flag
         super().__init__(
@@ -396,11 +409,11 @@ class _ExtraArgAcquireCall(AcquireCall):
 class AdoptCall(_ExtraArgAcquireCall):
     """Takes only what waits for this ticket."""
 
-    _acquisition: TicketAcquisition
+    _acquisition: TicketAcquisition[AcquisitionState]
 
     def __init__(
         self,
-        acquisition: TicketAcquisition,
+        acquisition: TicketAcquisition[AcquisitionState],
         context: ClientContext,
         ttl_ms: int,
         waiter_ttl_ms: int,
@@ -427,7 +440,11 @@ class RunOnceCall(_ExtraArgAcquireCall):
     """Takes the lock only where no result is kept."""
 
     def __init__(
-        self, acquisition: OnceAcquisition, context: ClientContext, ttl_ms: int, waiter_ttl_ms: int
+        self,
+        acquisition: OnceAcquisition[AcquisitionState],
+        context: ClientContext,
+        ttl_ms: int,
+        waiter_ttl_ms: int,
     ) -> None:
         super().__init__(acquisition, context, ttl_ms, waiter_ttl_ms)
         self.script = RUN_ONCE
@@ -453,17 +470,17 @@ ACQUIRE_CALLS: Final[dict[type[Acquisition], Callable[..., AcquireCall]]] = {
 """Those that differ."""
 
 
-def build_end_lease_call(
-    lease: LeaseRef, request: HandOverRequest | OnceResult, context: ClientContext
-) -> ScriptCall:
-    """What ends that grant in that way."""
-    name, value = lease.acquisition.name, lease.value
-    keys = context.get_keys(name)
-    if isinstance(request, HandOverRequest):
-        args = value, request.ticket, str(request.ticket_ttl_ms)
-        return SimpleScriptCall(HAND_OVER, name, [keys.lock], *args)
+def build_hand_over_call(lease: LeaseRef[AcquisitionState], ticket: str, ttl_ms: int) -> ScriptCall:
+    """Build the call that replaces a lease with a ticket."""
+    name, keys = lease.acquisition.name, lease.acquisition.get_state().keys
+    return SimpleScriptCall(HAND_OVER, name, [keys.lock], lease.value, ticket, str(ttl_ms))
+
+
+def build_store_result_call(lease: LeaseRef[AcquisitionState], result: OnceResult) -> ScriptCall:
+    """Build the call that caches a result and releases the lease."""
+    name, keys = lease.acquisition.name, lease.acquisition.get_state().keys
     channel_prefix = build_channel_prefix(keys.lock.partition("{")[0])
-    args = value, request.text, str(request.ttl_ms)
+    args = lease.value, result.text, str(result.ttl_ms)
     return SimpleScriptCall(
         STORE_RESULT, name, [keys.lock, keys.queue, keys.result], *args, channel_prefix
     )

@@ -20,7 +20,7 @@ from redis.asyncio.client import Pipeline
 from redis.asyncio.sentinel import SentinelConnectionPool
 from redis.exceptions import RedisError
 
-from ..._core.backend import BackendFactory
+from ..._core.backend import GUARD_UNSUPPORTED_REASON, BackendFactory, Feature
 from .backend import RedisBackend
 from .compat import check_cluster_support, check_internals
 from .connection.cluster import ClusterRouter
@@ -171,6 +171,8 @@ class RedisFactory(BackendFactory):
         TypeError, ValueError: Locks cannot be kept there.
     """
 
+    unsupported: Mapping[Feature, str] = {Feature.GUARD: GUARD_UNSUPPORTED_REASON}
+
     def __init__(self, redis: object, *, client_factory: Callable[[], Redis] | None = None) -> None:
         self.redis: Redis | RedisCluster = validate_client(redis)
         self._client_factory = client_factory  # None: the user's.
@@ -267,13 +269,14 @@ def validate_quorum_nodes(nodes: object) -> list[RedisFactory]:
 class QuorumFactory(BackendFactory):
     """Leases on a majority of independent servers."""
 
-    unsupported: Mapping[str, str] = {
-        "semaphore": (
-            "a semaphore is unsound over a quorum: each holder needs a majority of the nodes "
-            "only, so that more than `permits` of them can have one; use one server"
+    unsupported: Mapping[Feature, str] = {
+        Feature.SEMAPHORE: (
+            "a semaphore is unsound over a quorum, because more than `permits` holders can each "
+            "get a majority of the nodes; use one server"
         ),
-        "ticket": "over a quorum no lease can be handed over, and none adopted; use one server",
-        "once": "once() keeps results on one server, not over a quorum",
+        Feature.HAND_OVER: "a quorum cannot transfer leases; use one server",
+        Feature.ONCE: "a quorum cannot cache results; use one server",
+        Feature.GUARD: GUARD_UNSUPPORTED_REASON,
     }
 
     def __init__(self, node_factories: list[RedisFactory], *, fencing: bool) -> None:

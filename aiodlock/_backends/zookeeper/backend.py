@@ -23,6 +23,8 @@ from ..._core.backend import (
     NotOwned,
     Refused,
     Released,
+    SupportsDiagnostics,
+    SupportsQueue,
     TransientError,
     Waiter,
 )
@@ -44,8 +46,7 @@ _IDLE_TIMEOUT_S: Final = 10.0
 _DEFAULT_TTL_MS: Final = 30_000
 
 
-class ZooKeeperBackend:
-    has_queue = True
+class ZooKeeperBackend(SupportsQueue[ZooKeeperContender], SupportsDiagnostics[ZooKeeperContender]):
     is_subscribed = (
         True  # Events come with the answers; the end of a connection wakes all who watch.
     )
@@ -67,10 +68,15 @@ class ZooKeeperBackend:
         self._is_closed = False
 
     async def acquire(
-        self, acquisition: Acquisition, *, ttl_ms: int, waiter_ttl_ms: int, timeout: float
+        self,
+        acquisition: Acquisition[ZooKeeperContender],
+        *,
+        ttl_ms: int,
+        waiter_ttl_ms: int,
+        timeout: float,
     ) -> Granted | Refused:
-        contender: ZooKeeperContender = acquisition.backend_state or ZooKeeperContender(
-            acquisition, self._requests, self._wake_waiter
+        contender = acquisition.backend_state or ZooKeeperContender(
+            acquisition.token, self._requests, self._wake_waiter
         )
         acquisition.backend_state = contender
         acquisition.was_sent = acquisition.needs_release = True
@@ -99,10 +105,12 @@ class ZooKeeperBackend:
             raise TransientError("earlier requests are not answered yet") from None
 
     async def extend(
-        self, leases: Sequence[LeaseRef], *, ttl_ms: int, timeout: float
+        self, leases: Sequence[LeaseRef[ZooKeeperContender]], *, ttl_ms: int, timeout: float
     ) -> Sequence[float | NotOwned | LockError | TransientError]:
-        async def extend(acquisition: Acquisition) -> float | NotOwned | LockError | TransientError:
-            contender: ZooKeeperContender = acquisition.backend_state
+        async def extend(
+            acquisition: Acquisition[ZooKeeperContender],
+        ) -> float | NotOwned | LockError | TransientError:
+            contender = acquisition.get_state()
             try:
                 return await self._request(acquisition.name, contender.extend(ttl_ms), timeout)
             except (LockError, TransientError) as error:
@@ -112,15 +120,13 @@ class ZooKeeperBackend:
 
     async def release(
         self,
-        acquisition: Acquisition,
+        acquisition: Acquisition[ZooKeeperContender],
         *,
         timeout: float,
         cooldown_until: float | None = None,
         retry: bool = True,
     ) -> Released:
-        if acquisition.backend_state is None:
-            return await self._break_lock(acquisition, timeout)
-        contender: ZooKeeperContender = acquisition.backend_state
+        contender = acquisition.get_state()
         contender.is_abandoned = True
         if (
             cooldown_until is not None
@@ -136,16 +142,17 @@ class ZooKeeperBackend:
             return await self._request_with_retry(acquisition.name, contender.release, timeout)
         return await self._request(acquisition.name, contender.release(), timeout)
 
-    async def _break_lock(self, acquisition: Acquisition, timeout: float) -> Released:
-        """Delete the node of another client, which is found as one of ours that is in doubt."""
-        contender = ZooKeeperContender(acquisition, self._requests, self._wake_waiter)
+    async def force_release(
+        self, name: str, token: str, *, is_shared: bool, timeout: float
+    ) -> Released:
+        contender = ZooKeeperContender(token, self._requests, self._wake_waiter)
 
         async def release() -> Released:
-            contender.attach(LockQueue(self._get_any_session(), self.key_for(acquisition.name)))
-            contender.is_in_doubt = True
+            contender.attach(LockQueue(self._get_any_session(), self.key_for(name)))
+            contender.is_in_doubt = True  # Makes the contender search for its znode by token.
             return await contender.release()
 
-        return await self._request_with_retry(acquisition.name, release, timeout)
+        return await self._request_with_retry(name, release, timeout)
 
     async def inspect(
         self, name: str, *, timeout: float, include_waiters: bool = False

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from ..._core import clock, tokens
-from ..._core.backend import Acquisition, Granted, NotOwned, Refused, Released, TransientError
+from ..._core.backend import Granted, NotOwned, Refused, Released, TransientError
 from ..inflight import InflightRequests
 from . import protocol
 from .lock_queue import LockQueue, LockZnode, parse_znode
@@ -30,7 +30,7 @@ _MAX_SEQUENCE: Final = 2_000_000_000
 
 
 class ZooKeeperContender:
-    """Where *acquisition* stands. *wake_waiter* tells its waiter to ask again."""
+    """The znode of one owner token. `wake_waiter` makes that token's waiter poll."""
 
     queue: LockQueue | None = None
     """Where something of it may be."""
@@ -45,11 +45,11 @@ class ZooKeeperContender:
 
     def __init__(
         self,
-        acquisition: Acquisition,
+        token: str,
         requests: InflightRequests,
         wake_waiter: Callable[[str], None],
     ) -> None:
-        self._token = acquisition.token
+        self._token = token
         self.znode_prefix = f"{self._token}|"
         """How the name of its node begins."""
         self._requests = requests

@@ -7,27 +7,28 @@ import ssl
 from collections.abc import Mapping
 from typing import Final
 
-from ..._core.backend import BackendFactory, SupportsQueue
+from ..._core.backend import GUARD_UNSUPPORTED_REASON, BackendFactory, Feature
 from ..urls import ParsedUrl, parse_url
 from .backend import ZooKeeperBackend
 
 _EXAMPLE_URL: Final = "zookeeper://user:password@a:2181,b:2181,c:2181/path"
 # What ZooKeeper's `PathUtils.validatePath` takes.
 _PATH_PATTERN: Final = re.compile(r"(/(?!\.\.?(/|$))[ -.0-~\xa0-\ud7ff\uf900-\uffef]+)*")
-_EPHEMERAL_REASON: Final = "on ZooKeeper a lock ends with its process"
+_EPHEMERAL_REASON: Final = "a ZooKeeper lock cannot outlive its process; use Redis or PostgreSQL"
 
 
 class ZooKeeperFactory(BackendFactory):
     """The servers of one ensemble."""
 
-    unsupported: Mapping[str, str] = {
-        "reader": "ZooKeeper has no readers here; use lock(), or Redis",
-        "writer": "ZooKeeper has no writers and readers here; use lock(), or Redis",
-        "semaphore": "ZooKeeper has no semaphores here; use lock(), or Redis",
-        "once": "once() keeps no results on ZooKeeper; use lock(), or Redis",
-        "ticket": f"{_EPHEMERAL_REASON}, so no lease can be handed over or adopted; use Redis",
-        "hold_at_least": f"{_EPHEMERAL_REASON}, so hold_at_least cannot be kept; leave it out, or use Redis",
-        "every": f"{_EPHEMERAL_REASON}, so run(every=...) cannot be kept; loop in the work, or use Redis",
+    unsupported: Mapping[Feature, str] = {
+        Feature.READ_WRITE: (
+            "the ZooKeeper backend has no read-write locks; use Redis or PostgreSQL"
+        ),
+        Feature.SEMAPHORE: "the ZooKeeper backend has no semaphores; use Redis or PostgreSQL",
+        Feature.HAND_OVER: _EPHEMERAL_REASON,
+        Feature.ONCE: "the ZooKeeper backend cannot cache results; use Redis or PostgreSQL",
+        Feature.COOLDOWN: _EPHEMERAL_REASON,
+        Feature.GUARD: GUARD_UNSUPPORTED_REASON,
     }
 
     def __init__(self, url: ParsedUrl) -> None:
@@ -40,7 +41,7 @@ class ZooKeeperFactory(BackendFactory):
 
     def create_backend(
         self, *, prefix: str, client_id: str, request_timeout: float
-    ) -> SupportsQueue:
+    ) -> ZooKeeperBackend:
         return ZooKeeperBackend(
             self._url, self._tls, prefix=prefix, request_timeout=request_timeout
         )

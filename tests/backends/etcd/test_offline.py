@@ -43,7 +43,7 @@ def test_other_kinds_are_refused_with_a_sentence() -> None:
         ("once", {"keep": 1}),
         ("adopt", {}),
     ]:
-        with pytest.raises(ValueError, match=r"on etcd there is no .*: use lock"):
+        with pytest.raises(ValueError, match=r"not supported .*etcd.*; use Redis"):
             getattr(locks, method)("a", **options)
 
 

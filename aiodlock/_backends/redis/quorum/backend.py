@@ -34,12 +34,14 @@ from ...._core.backend import (
     NotOwned,
     Refused,
     Released,
+    SupportsDowngrade,
     TransientError,
 )
 from ...._core.errors import LockError, NotAllowedError, WrongLockTypeError
 from ...._core.tasks import BackgroundTasks
 from ..commands import (
     AcquireCall,
+    AcquisitionState,
     ClientContext,
     ConfirmCall,
     ReleaseCall,
@@ -68,7 +70,7 @@ _MIN_SPLIT_TIMEOUT_S: Final = 0.3
 _MIN_CONFIRM_TIMEOUT_S: Final = 0.05
 
 
-class QuorumBackend:
+class QuorumBackend(SupportsDowngrade[QuorumContender]):
     """Servers that know nothing of each other; a lease is what stands on a majority of them.
 
     Nobody queues here: each server would have a queue of its own, in another order.
@@ -78,7 +80,6 @@ class QuorumBackend:
         fencing: Whether a second round makes the fencing tokens grow from grant to grant.
     """
 
-    has_queue = False
     max_extend_batch = 1
 
     def __init__(
@@ -109,10 +110,17 @@ class QuorumBackend:
         self._duplicate_node_message = ""  # Says which node is another one by another address.
 
     async def acquire(
-        self, acquisition: Acquisition, *, ttl_ms: int, waiter_ttl_ms: int, timeout: float
+        self,
+        acquisition: Acquisition[QuorumContender],
+        *,
+        ttl_ms: int,
+        waiter_ttl_ms: int,
+        timeout: float,
     ) -> Granted | Refused:
         """One try. Whoever is not granted the lock is to release what stands on a minority."""
-        contender = acquisition.backend_state = QuorumContender(acquisition, len(self._nodes))
+        contender = acquisition.backend_state = QuorumContender(
+            acquisition.name, acquisition.token, len(self._nodes), is_shared=acquisition.is_shared
+        )
         acquisition.needs_release = True
         sent_at = clock.now()
         # Once, for all to be heard: two addresses may turn out to be one server.
@@ -159,19 +167,19 @@ class QuorumBackend:
         return Granted(value, contender.fencing_token, confirmed)
 
     async def extend(
-        self, leases: Sequence[LeaseRef], *, ttl_ms: int, timeout: float
+        self, leases: Sequence[LeaseRef[QuorumContender]], *, ttl_ms: int, timeout: float
     ) -> list[float | NotOwned | LockError | TransientError]:
         return await asyncio.gather(*(self._extend_one(lease, ttl_ms, timeout) for lease in leases))
 
     async def _extend_one(
-        self, lease: LeaseRef, ttl_ms: int, timeout: float
+        self, lease: LeaseRef[QuorumContender], ttl_ms: int, timeout: float
     ) -> float | NotOwned | LockError | TransientError:
         """Extended on a majority; then those who lost it are given it again.
 
         They count from the next round only. A round without a majority heals nothing: another may
         have held the lock meanwhile.
         """
-        contender: QuorumContender = lease.acquisition.backend_state
+        contender = lease.acquisition.get_state()
         if self._duplicate_node_message:
             return TransientError(self._duplicate_node_message)
         try:
@@ -184,24 +192,39 @@ class QuorumBackend:
 
     async def release(
         self,
-        acquisition: Acquisition,
+        acquisition: Acquisition[QuorumContender],
         *,
         timeout: float,
         cooldown_until: float | None = None,
         retry: bool = True,
     ) -> Released:
-        """Sent to every node where something may stand; the slow ones are not waited for.
+        if acquisition.backend_state is None:  # No attempt reached this backend.
+            return Released(False, None, False)
+        return await self._release(acquisition.backend_state, timeout, cooldown_until, retry=retry)
 
-        Each has the time of a request, also where the caller has less.
+    async def force_release(
+        self, name: str, token: str, *, is_shared: bool, timeout: float
+    ) -> Released:
+        if tokens.is_cooldown(token):
+            # The nodes can store different fencing tokens, so match the owner token alone.
+            token, is_shared = tokens.parse_owner_token(token), False
+        contender = QuorumContender(name, token, len(self._nodes), is_shared=is_shared)
+        for node_state in contender.node_states:
+            node_state.needs_release = True
+        return await self._release(contender, timeout, None, retry=True)
+
+    async def _release(
+        self,
+        contender: QuorumContender,
+        timeout: float,
+        cooldown_until: float | None,
+        *,
+        retry: bool,
+    ) -> Released:
+        """Release on every node that may have the lease, without waiting for slow nodes.
+
+        Each node gets the full request timeout, even if `timeout` is shorter.
         """
-        contender: QuorumContender | None = acquisition.backend_state
-        if contender is None:  # Who breaks a lock is not its holder, also where it is ours.
-            if tokens.is_cooldown(acquisition.token):
-                # The nodes can store different fencing tokens, so match the owner token alone.
-                acquisition = Acquisition(
-                    acquisition.name, tokens.parse_owner_token(acquisition.token)
-                )
-            contender = QuorumContender.for_other_owner(acquisition, len(self._nodes))
         was_released, contender.is_released = contender.is_released, True
         make_call = select_release_call(
             is_shared=contender.is_shared, cooldown_until=cooldown_until
@@ -234,9 +257,11 @@ class QuorumBackend:
         # Undecided: nobody can say that it was not ours.
         return Released(outcome != "no", current_value, was_retried)
 
-    async def downgrade(self, acquisition: Acquisition, *, timeout: float) -> NotOwned | None:
+    async def downgrade(
+        self, acquisition: Acquisition[QuorumContender], *, timeout: float
+    ) -> NotOwned | None:
         """Readers get a majority once one of the nodes that they need knows of it."""
-        contender: QuorumContender = acquisition.backend_state
+        contender = acquisition.get_state()
         for node_state in contender.node_states:
             node_state.acquisition.is_downgraded = True
         result = await _retry_round(partial(self._confirm, contender, 0), timeout)
@@ -473,7 +498,7 @@ def _on_inspect_reply(
 
 
 def _build_confirm_call(
-    contender: QuorumContender, acquisition: Acquisition, ttl_ms: int
+    contender: QuorumContender, acquisition: Acquisition[AcquisitionState], ttl_ms: int
 ) -> ConfirmCall | SharedConfirmCall:
     fencing_token = contender.fencing_token
     if not contender.is_shared:

@@ -6,13 +6,13 @@ import asyncio
 from typing import Any
 
 from ...._core.backend import Acquisition
-from ..commands import AcquireCall
+from ..commands import AcquireCall, AcquisitionState
 
 
 class NodeState:
     """An acquisition on one node."""
 
-    def __init__(self, acquisition: Acquisition) -> None:
+    def __init__(self, acquisition: Acquisition[AcquisitionState]) -> None:
         self.acquisition = acquisition
         self.needs_release = False
         """Whether it stands there, or is on its way there, as far as is known."""
@@ -55,19 +55,10 @@ class NodeState:
 class QuorumContender:
     """The parts, and what the quorum agreed on."""
 
-    def __init__(self, acquisition: Acquisition, node_count: int) -> None:
-        name, token, is_shared = acquisition.name, acquisition.token, acquisition.is_shared
+    def __init__(self, name: str, token: str, node_count: int, *, is_shared: bool) -> None:
         self.is_shared = is_shared
         self.node_states = [
             NodeState(Acquisition(name, token, is_shared=is_shared)) for _ in range(node_count)
         ]
         self.fencing_token = 0  # 0: none, or none yet.
         self.is_released = False  # It is released: nothing may be taken for it any more.
-
-    @classmethod
-    def for_other_owner(cls, acquisition: Acquisition, node_count: int) -> QuorumContender:
-        """That of somebody else, for whoever breaks his lock."""
-        contender = cls(acquisition, node_count)
-        for node_state in contender.node_states:
-            node_state.needs_release = True
-        return contender
