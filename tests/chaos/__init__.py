@@ -1,4 +1,5 @@
-"""Real processes on real servers that compete for one name while faults strike them.
+"""Chaos tests: real processes contend for one lock on real servers while faults are injected.
 
-`python -m tests.chaos --seed 7 --seconds 120` runs every plan. Read `plans`, `worker`, `verdict`.
+`python -m tests.chaos --seed 7 --seconds 120` runs every plan. To learn how the tests work, read
+`config`, `worker` and `checker`.
 """

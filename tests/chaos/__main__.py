@@ -1,4 +1,4 @@
-"""``python -m tests.chaos [--seconds N] [--seed S] [--plan NAME ...]``."""
+"""Run chaos plans against real Redis servers and print a report for each plan."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.chaos.report import format_report
 from tests.chaos.runner import run_plan
 
 MIN_PLAN_DURATION_S = 3.0
-"""What a plan gets, however little there is for all."""
+"""Minimum duration of each plan, regardless of `--seconds`."""
 
 
 def main() -> int:
@@ -34,7 +34,7 @@ def main() -> int:
 
 
 def run_and_report(plan: ChaosPlan, seed: int, seconds: float) -> bool:
-    """Run it and print its report; the journals of a run that failed stay."""
+    """Run a plan, print its report and return whether it passed. Keep the journals if not."""
     folder = Path(tempfile.mkdtemp(prefix=f"aiodlock-{plan.name}-"))
     passed = False
     try:

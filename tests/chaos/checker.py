@@ -1,4 +1,4 @@
-"""Judges what the workers of one run wrote, against what docs/concepts/safety.md promises."""
+"""Checks the workers' journals against the guarantees in docs/concepts/safety.md."""
 
 from __future__ import annotations
 
@@ -15,26 +15,26 @@ from tests.chaos.worker_pool import TTLS_S
 from tests.support.internals import NS_PER_S, _clock
 
 WAITER_TTL_S = _clock.compute_waiter_ttl(max(TTLS_S))
-# Invariant 7, without the round trip.
+# The liveness bound after a holder or waiter dies, excluding the round trip.
 MAX_RECOVERY_S = max(*TTLS_S, WAITER_TTL_S) + 2 * _clock.compute_poll_interval(WAITER_TTL_S)
 SLACK_S = 1.5
-"""What a busy machine may add to a bound, where nothing measures how busy it is."""
+"""Allowance for a busy machine, added to bounds for which loop lag is not measured."""
 CLOCK_SLACK_NS = NS_PER_S // 50
-"""By how much the wall clock may be set right during a run."""
+"""Allowance for wall clock adjustments during a run."""
 NOTIFICATION_SLACK_S = 0.25
-"""How late a body may be told, beside the time in which its loop did not run."""
+"""Maximum delay in notifying a holder of a lost lease, excluding event loop lag."""
 
 
 @dataclass
 class RunHistory:
-    """What is known of a run when it is over.
+    """Everything recorded during a run.
 
     Attributes:
-        injected: Every fault, in order.
-        faults_ended_ns: The instant after which nothing was injected.
-        stuck: Workers that did not end when told to.
-        leftovers: Keys that were still there.
-        wall_offset_ns: How far the wall clock is ahead of the journals'.
+        injected: The injected faults, in order.
+        faults_ended_ns: The time at which fault injection stopped.
+        stuck: Workers that did not exit on request.
+        leftovers: Keys that remained in Redis.
+        wall_offset_ns: The wall clock minus the clock used in the journals.
     """
 
     injected: list[InjectedFault]
@@ -105,7 +105,7 @@ def check_history(history: RunHistory) -> CheckResult:
 
 
 def find_violations(history: RunHistory) -> Iterator[str]:
-    """All that each grant, each worker, the resource and the keys are to be at the end."""
+    """Yield the violations in the grants, the workers, the counter and the leftover keys."""
     for pair in find_token_regressions(history.holds, history.injected):
         yield f"a fencing token went back: {_format_pair(history, *pair)}"
     for hold in find_revoked(history.holds, history.injected):
@@ -125,7 +125,7 @@ def find_violations(history: RunHistory) -> Iterator[str]:
 
 
 def find_overlaps(holds: Iterable[HoldInterval]) -> Iterator[tuple[HoldInterval, HoldInterval]]:
-    """Each two stays that have some time in common; *holds* by entry."""
+    """Yield each pair of overlapping intervals. `holds` must be sorted by entry time."""
     active: list[HoldInterval] = []
     for hold in holds:
         active = [earlier for earlier in active if earlier.leave_ns > hold.enter_ns]
@@ -134,15 +134,16 @@ def find_overlaps(holds: Iterable[HoldInterval]) -> Iterator[tuple[HoldInterval,
 
 
 def estimate_grant_ns(hold: HoldInterval, wall_offset_ns: int) -> int:
-    """When the server granted it: its fencing token is that instant by the wall clock, in us.
+    """Estimate when the server granted the lock, from the fencing token.
 
-    It came to the holder later, so that the server may have forgotten it before it was entered.
+    The token is the server's wall clock time in microseconds. The holder learns of the grant later,
+    so the server may already have lost the key when the holder enters.
     """
     return min(hold.enter_ns, max(hold.requested_ns, _fencing_token(hold) * 1000 - wall_offset_ns))
 
 
 def may_have_lost_data(injected: list[InjectedFault], since_ns: int, until_ns: int) -> bool:
-    """Whether the server may have forgotten then who holds."""
+    """Return whether a fault may have deleted the lock key during the given period."""
     return any(
         fault.fault_type.may_overlap and fault.end_ns >= since_ns and fault.begin_ns <= until_ns
         for fault in injected
@@ -150,7 +151,7 @@ def may_have_lost_data(injected: list[InjectedFault], since_ns: int, until_ns: i
 
 
 def is_overlap_allowed(first: HoldInterval, second: HoldInterval, history: RunHistory) -> bool:
-    """Whether the server forgot the older grant after it was made, before the newer one."""
+    """Return whether the server may have lost data between the two grants."""
     older, newer = sorted((first, second), key=_fencing_token)
     since_ns = estimate_grant_ns(older, history.wall_offset_ns) - CLOCK_SLACK_NS
     until_ns = estimate_grant_ns(newer, history.wall_offset_ns) + CLOCK_SLACK_NS
@@ -160,10 +161,10 @@ def is_overlap_allowed(first: HoldInterval, second: HoldInterval, history: RunHi
 def find_token_regressions(
     holds: Iterable[HoldInterval], injected: list[InjectedFault]
 ) -> Iterator[tuple[HoldInterval, HoldInterval]]:
-    """Stays whose fencing token is not larger than that of one that entered before.
+    """Yield (earlier, later) pairs of holds whose fencing tokens do not increase.
 
-    All servers of a run share one clock, so a fence key that was lost is no excuse; a grant that
-    was forgotten on its way to the holder, and overtaken by the next one, is.
+    All servers in a run share one clock, so tokens must increase even if the counter key is lost.
+    The only exception is a grant that was lost and overtaken while its reply was in flight.
     """
     largest: HoldInterval | None = None
     for hold in holds:
@@ -187,7 +188,7 @@ def find_revoked(
     holds: Iterable[HoldInterval], injected: list[InjectedFault]
 ) -> Iterator[HoldInterval]:
     for hold in holds:
-        # The library says so at a release only while the deadline is not over.
+        # A release reports these reasons only if the lease deadline has not passed.
         was_taken_after = (
             hold.end_reason not in REVOKED_REASONS and hold.exit_reason in REVOKED_REASONS
         )
@@ -200,7 +201,7 @@ def find_revoked(
 
 
 def notification_delay_s(hold: HoldInterval, logs: list[WorkerLog]) -> float:
-    """How long after its deadline a body was still at work, but for the time its loop stood."""
+    """Return how long the body ran past its lease deadline, excluding event loop lag."""
     if hold.body_ended_ns <= hold.deadline_ns or hold.end_reason in ("killed", "open"):
         return 0.0
     lag_ns = logs[hold.worker].lag_ns(hold.deadline_ns, hold.body_ended_ns)
@@ -208,9 +209,10 @@ def notification_delay_s(hold: HoldInterval, logs: list[WorkerLog]) -> float:
 
 
 def find_idle_gaps(history: RunHistory) -> Iterator[tuple[int, float]]:
-    """(since, seconds) of each time in which the lock was free, or a dead one's, while some wait.
+    """Yield (start in ns, duration in s) for each period in which no live worker held the lock.
 
-    Counted from when the last fault in it was over: until then nobody may be able to get it.
+    A period starts no earlier than the end of its last fault, because the lock may be unavailable
+    until then.
     """
     ends = sorted([history.started_ns, *(fault.end_ns for fault in history.injected)])
     free_since = history.started_ns
@@ -224,7 +226,10 @@ def find_idle_gaps(history: RunHistory) -> Iterator[tuple[int, float]]:
 
 
 def measure_recovery_waits(history: RunHistory) -> dict[tuple[int, int], float]:
-    """How long, after the last fault, each patient task waited for its first grant then."""
+    """Return each task's wait for its first grant after the last fault, in seconds.
+
+    Only tasks without a timeout are included. The keys are (worker, task).
+    """
     first: dict[tuple[int, int], float] = {}
     for wait in sorted(history.waits, key=lambda wait: wait.end_ns):
         task_id = (wait.worker, wait.task)
@@ -240,7 +245,7 @@ def measure_recovery_waits(history: RunHistory) -> dict[tuple[int, int], float]:
 
 
 def find_starved_tasks(history: RunHistory) -> Iterator[str]:
-    """Patient tasks of the living that waited longer than all others' turns take."""
+    """Report tasks without a timeout that waited longer than one turn for every other task."""
     live_workers = [log.worker for log in history.logs if log.is_closed]
     bound_s = MAX_RECOVERY_S + SLACK_S + len(history.logs) * len(TTLS_S) * MAX_SLOW_SECTION_S
     waited = measure_recovery_waits(history)

@@ -1,7 +1,4 @@
-"""The plans: which servers there are, which faults strike them.
-
-What a worker process is told to do.
-"""
+"""Worker configuration and chaos plans, which pair a server topology with fault types."""
 
 from __future__ import annotations
 
@@ -25,12 +22,12 @@ REQUEST_TIMEOUT_S = 0.6
 
 @dataclass(frozen=True)
 class ServerAddresses:
-    """Where the locks are: one of *urls*, *sentinels* and *cluster* says it.
+    """How to reach the servers. Exactly one of the attributes is set.
 
     Attributes:
-        urls: One for each client of a process.
-        sentinels: Ports.
-        cluster: Ports.
+        urls: One URL for each client in a worker process.
+        sentinels: Ports of the Sentinels.
+        cluster: Ports of the cluster nodes.
     """
 
     urls: tuple[str, ...] = ()
@@ -52,7 +49,7 @@ class ServerAddresses:
         return clients
 
     async def _open_redis(self, stack: AsyncExitStack) -> Redis | RedisCluster:
-        # Not for the others, who would start twice as slowly: these import pytest, and for TLS.
+        # These slow imports (pytest and TLS support) would double every worker's startup time.
         from aiodlock.testing import lock_server
         from tests.support.servers.redis import LocalCluster, SentinelDeployment
 
@@ -67,12 +64,12 @@ class ServerAddresses:
 
 @dataclass(frozen=True)
 class WorkerConfig:
-    """What one worker process is to do.
+    """The configuration of one worker process.
 
     Attributes:
-        folder: Where its journal and the resource are.
-        seed: Of its chances, together with its number.
-        ttl: Seconds.
+        folder: The directory for the journal and the fenced counter.
+        seed: The random seed, which is combined with the worker's number.
+        ttl: The lock's TTL in seconds.
     """
 
     servers: ServerAddresses
@@ -95,11 +92,11 @@ class WorkerConfig:
 
 @dataclass(frozen=True)
 class ChaosPlan:
-    """One set-up with the faults that strike it.
+    """A server topology and the faults to inject into it.
 
     Attributes:
-        topology: "server" is one, with a proxy before it for every second client.
-        server_args: Of that one.
+        topology: "server" is a single server, which every second client reaches through a proxy.
+        server_args: Command-line arguments for the single server.
     """
 
     name: str
@@ -145,7 +142,7 @@ NETWORK_FAULTS = (
         for name, begin in PROXY_FAULTS.items()
     ),
 )
-# Everything on one server after which no two may hold.
+# The single-server faults that must never lead to two holders.
 SAFE_FAULTS = (
     *(KILL, PAUSE, PAUSE_BRIEFLY),
     *(SERVER_PAUSE, SERVER_PAUSE_BRIEFLY, SCRIPT_FLUSH, CLIENT_KILL, RESTART_PERSISTENT),

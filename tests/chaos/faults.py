@@ -1,4 +1,4 @@
-"""What can strike whom: each fault is a coroutine that returns when it is over."""
+"""Faults for the chaos tests. Each fault is a coroutine that returns when the fault ends."""
 
 from __future__ import annotations
 
@@ -32,22 +32,23 @@ SHORT_FAULT_S = 0.3
 PROXY_FAULT_TIMEOUT_S = 1.0
 TARGET_HOLDER_PROBABILITY = 0.7
 FIND_HOLDER_TIMEOUT_NS = 2 * NS_PER_S
-# Longer than a hand-off plus a short body, so that faults aim at a holder in a slow body. The key
-# also names a waiter that has not confirmed its grant yet, and has no lease to lose.
+# Longer than a hand-off plus a short body, so that faults target a holder in a slow body. Otherwise
+# the key could name a waiter that has not confirmed its grant and has no lease to lose.
 FIND_HOLDER_POLL_S = 0.12
 FIND_HOLDER_ATTEMPTS = 20
 
 
 @dataclass(frozen=True)
 class FaultScope:
-    """Whom a fault concerns.
+    """The clients that a fault affected.
 
     Attributes:
-        worker: This process alone.
-        proxied: Those behind the proxy alone.
-        missed: Nobody: it did not come to pass.
-        since_ns: When it struck, if it took aim first.
-        was_holder: Redis named it as the holder while it was stopped, perhaps before it knew.
+        worker: If set, only this worker was affected.
+        proxied: Only the clients behind the proxy were affected.
+        missed: The fault had no effect.
+        since_ns: When the fault began, if it first had to wait for a target.
+        was_holder: Redis listed the stopped worker as the holder, even if the worker did not know
+            yet.
     """
 
     worker: int | None = None
@@ -67,7 +68,7 @@ ALL, PROXIED, NOBODY = FaultScope(), FaultScope(proxied=True), FaultScope(missed
 
 @dataclass
 class ChaosEnvironment:
-    """Where faults strike; a plan has some of it."""
+    """The workers and servers of a run. The plan's topology decides which fields are set."""
 
     name: str
     pool: WorkerPool
@@ -83,7 +84,7 @@ class ChaosEnvironment:
 
     @property
     def active_proxy(self) -> ChaosProxy:
-        """To the server, for every second client."""
+        """The proxy through which every second client reaches the server."""
         assert self.proxy is not None
         return self.proxy
 
@@ -96,7 +97,7 @@ class ChaosEnvironment:
         return str(await execute_command(self.server, "GET", self.keys.lock) or "")
 
     def find_worker(self, value: str, *, proxied: bool = False) -> ChaosWorker | None:
-        """The living worker whom *value* names; with *proxied*, by its second client only."""
+        """Return the live worker that owns `value`. With `proxied`, match only proxied clients."""
         number, _, client = value.partition(":")[0].removeprefix("w").partition(".")
         if proxied and client != "1":
             return None
@@ -106,7 +107,7 @@ class ChaosEnvironment:
         return self.find_worker(await self.get_lock_value())
 
     async def wait_for_stable_holder(self, *, proxied: bool = False) -> ChaosWorker | None:
-        """A holder that has been one for a moment already, if one comes."""
+        """Wait for a worker that holds the lock on two consecutive polls, or return None."""
         deadline_ns, previous = now_ns() + FIND_HOLDER_TIMEOUT_NS, ""
         while now_ns() < deadline_ns:
             value = await self.get_lock_value()
@@ -118,7 +119,7 @@ class ChaosEnvironment:
         return None
 
     async def pause_victim(self) -> tuple[ChaosWorker, bool]:
-        """A holder's worker mostly, else any, stopped; whether it is the holder's."""
+        """Pause a worker, usually the holder. Return it and whether it holds the lock."""
         if self.rng.random() < TARGET_HOLDER_PROBABILITY:
             for _ in range(FIND_HOLDER_ATTEMPTS):
                 if (worker := await self.wait_for_stable_holder()) is None:
@@ -139,14 +140,14 @@ FaultInjector = Callable[[ChaosEnvironment], Awaitable[FaultScope]]
 class FaultType:
     name: str
     inject: FaultInjector
-    may_overlap: bool = False  # Whether docs/concepts/safety.md allows two valid leases.
-    needs_holder: bool = True  # Else it proves something, too, if it struck a waiter.
-    needs_loss: bool = False  # It proves something only if somebody lost what it held.
+    may_overlap: bool = False  # docs/concepts/safety.md allows two holders after this fault.
+    needs_holder: bool = True  # If False, affecting a waiter also counts as coverage.
+    needs_loss: bool = False  # Counts as covered only if a holder lost its lease.
 
 
 @dataclass(frozen=True)
 class InjectedFault:
-    """A fault that was injected: from when to when."""
+    """The time span and scope of one injected fault."""
 
     fault_type: FaultType
     begin_ns: int
@@ -167,14 +168,14 @@ def interval_bounds(interval: HoldInterval | WaitInterval) -> tuple[int, int]:
 
 
 async def inject_fault(fault_type: FaultType, env: ChaosEnvironment) -> InjectedFault:
-    """Have it strike, once all workers are at it: one that starts is neither holder nor waiter."""
+    """Inject a fault once all workers are ready, since a starting worker cannot be affected."""
     await env.pool.wait_ready()
     begin_ns = now_ns()
     scope = await fault_type.inject(env)
     return InjectedFault(fault_type, max(begin_ns, scope.since_ns), now_ns(), scope)
 
 
-# Workers.
+# Worker faults
 
 
 async def kill_worker(env: ChaosEnvironment) -> FaultScope:
@@ -193,7 +194,7 @@ async def pause_worker(max_duration_s: float, env: ChaosEnvironment) -> FaultSco
     return FaultScope(worker=worker.number, since_ns=since_ns, was_holder=was_holder)
 
 
-# The server.
+# Server faults
 
 
 async def pause_server(max_duration_s: float, env: ChaosEnvironment) -> FaultScope:
@@ -208,7 +209,7 @@ async def pause_server(max_duration_s: float, env: ChaosEnvironment) -> FaultSco
 
 
 async def restart_server(env: ChaosEnvironment) -> FaultScope:
-    """SIGKILL, and a new one on the same port; with or without memory, as the plan has it."""
+    """Kill and restart the server on the same port. The plan decides whether data persists."""
     await env.wait_for_stable_holder()
     since_ns = now_ns()
     env.server.kill()
@@ -234,14 +235,14 @@ async def flush_all(env: ChaosEnvironment) -> FaultScope:
 
 
 async def delete_keys(env: ChaosEnvironment) -> FaultScope:
-    """Some of the name's keys are gone, the lock's among them."""
+    """Delete the lock key and a random subset of its auxiliary keys."""
     others = [env.keys.fence, env.keys.queue, env.keys.alive]
     side_keys = env.rng.sample(others, env.rng.randrange(4))
     return ALL if await execute_command(env.server, "DEL", env.keys.lock, *side_keys) else NOBODY
 
 
 async def evict(env: ChaosEnvironment) -> FaultScope:
-    """The server has no memory left, and throws out what was not used lately."""
+    """Lower `maxmemory` until the server evicts the lock key."""
 
     async def count_evicted() -> int:
         return int((await get_info(env.server, "stats"))["evicted_keys"])
@@ -257,11 +258,11 @@ async def evict(env: ChaosEnvironment) -> FaultScope:
     return ALL if await count_evicted() > before else NOBODY
 
 
-# The way between, behind the proxy.
+# Network faults, injected by the proxy
 
 
 async def reset_connections(env: ChaosEnvironment) -> FaultScope:
-    """All, or those of one kind."""
+    """Reset the command connections, the subscriber connections, or both."""
     connection_types: list[Literal["commands", "inbox"] | None] = [None, "commands", "inbox"]
     return (
         PROXIED if env.active_proxy.kill_connections(env.rng.choice(connection_types)) else NOBODY
@@ -273,7 +274,7 @@ async def half_open_subscribers(env: ChaosEnvironment) -> FaultScope:
 
 
 async def black_hole(env: ChaosEnvironment) -> FaultScope:
-    """Nothing gets through for longer than some ttls; then it is lost, or all comes at once."""
+    """Block all traffic for up to `LONG_FAULT_S`, then either drop it or deliver it at once."""
     await env.wait_for_stable_holder(proxied=True)
     since_ns = now_ns()
     env.active_proxy.black_hole()
@@ -287,9 +288,9 @@ async def black_hole(env: ChaosEnvironment) -> FaultScope:
 async def inject_proxy_fault(
     start_fault: Callable[[ChaosProxy, float], FaultRule], env: ChaosEnvironment
 ) -> FaultScope:
-    """Until it has struck as often as it is to, or for long enough.
+    """Apply a proxy rule until it is exhausted or `PROXY_FAULT_TIMEOUT_S` has passed.
 
-    *start_fault* is told by how much to delay: by up to longer than a request may take.
+    `start_fault` receives a random delay in seconds, which may exceed the request timeout.
     """
     fault = start_fault(env.active_proxy, env.rng.uniform(0.1, 1.2))
     with contextlib.suppress(TimeoutError):
@@ -301,11 +302,11 @@ async def inject_proxy_fault(
     return PROXIED if fault.hits else NOBODY
 
 
-# A master with its replica.
+# Sentinel faults
 
 
 async def fail_over(env: ChaosEnvironment) -> FaultScope:
-    """The Sentinels swap the two, both well."""
+    """Run a planned failover while the master and the replica are both healthy."""
     assert env.sentinel is not None
     master = await env.sentinel.get_master()
     await env.sentinel.fail_over()
@@ -315,7 +316,7 @@ async def fail_over(env: ChaosEnvironment) -> FaultScope:
 
 
 async def fail_over_unreplicated(env: ChaosEnvironment) -> FaultScope:
-    """The replica has heard nothing for a moment when the master dies or hangs."""
+    """Interrupt replication briefly, then kill or pause the master."""
     deployment = env.sentinel
     assert deployment is not None
     master, replica = await deployment.get_master(), await deployment.get_replica()
@@ -324,17 +325,17 @@ async def fail_over_unreplicated(env: ChaosEnvironment) -> FaultScope:
     kill_or_pause(master, env.rng.choice(["SIGSTOP", "SIGKILL"]))
     await deployment.wait_for_failover(master)
     ensure_running([master])
-    # The Sentinels would do this too, after ten seconds.
+    # The Sentinels would also do this, but only after ten seconds.
     await execute_command(master, "REPLICAOF", HOST, replica.port)
     await wait_until_healthy(deployment.find_problem)
     return ALL
 
 
-# A cluster.
+# Cluster faults
 
 
 async def move_slot(env: ChaosEnvironment) -> FaultScope:
-    """The name's slot goes to another primary, in steps with work between them."""
+    """Migrate the lock's slot to another primary, pausing between the steps."""
     assert env.cluster is not None
     cluster, slot = env.cluster, lock_slot(env.name)
     source = await cluster.get_primary(slot)

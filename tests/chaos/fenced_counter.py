@@ -1,8 +1,11 @@
-"""A counter in a file that many processes work on, guarded by fencing tokens in two ways.
+"""A file-based counter that processes share, protected by fencing tokens in two ways.
 
-The file is a list of operations. Each is one line appended at once, so all processes agree on
-their order, and one that is killed or stopped at any instant leaves no half of one; whether an
-operation took effect follows from those before it.
+The "claim-first" counter requires a holder to claim its token before reading. The "loose" counter
+checks the token only on writes.
+
+The file is a log with one atomically appended line per operation. All processes therefore see the
+same order, and a killed or stopped process never leaves a partial operation. Replaying the log
+determines whether an operation took effect.
 """
 
 from __future__ import annotations
@@ -15,15 +18,15 @@ from pathlib import Path
 
 @dataclass
 class CounterState:
-    """What the operations so far amount to.
+    """The result of replaying the log so far.
 
     Attributes:
-        claimed_token: The largest fencing token that claimed first.
-        value: The counter under claim-first.
-        commits: How many of its writes took effect.
-        loose_token: The largest fencing token that wrote, where only writes are checked.
-        loose_value: The counter there.
-        loose_commits: How many of its writes took effect.
+        claimed_token: The highest fencing token that has been claimed.
+        value: The value of the claim-first counter.
+        commits: The number of accepted writes to the claim-first counter.
+        loose_token: The highest fencing token that has written to the loose counter.
+        loose_value: The value of the loose counter.
+        loose_commits: The number of accepted writes to the loose counter.
     """
 
     claimed_token: int = 0
@@ -35,12 +38,12 @@ class CounterState:
     outcomes: Counter[str] = field(default_factory=Counter)
 
     def apply(self, line: bytes) -> bool:
-        """Do one operation, if its token allows it; whether it did."""
+        """Apply one operation if its token is accepted, and return whether it was."""
         operation, *fields = line.split()
         numbers = list(map(int, fields))
         applied = getattr(self, f"_{operation.decode()}")(
             *numbers[:-1]
-        )  # The last one tells copies apart.
+        )  # The last number only makes the line unique.
         self.outcomes[f"{operation.decode()} {'done' if applied else 'refused'}"] += 1
         return bool(applied)
 
@@ -77,11 +80,11 @@ class CounterState:
 
 
 class StaleTokenError(Exception):
-    """The resource has seen a larger fencing token."""
+    """A higher fencing token has already been claimed."""
 
 
 class FencedCounter:
-    """One process' view of it: `claim`, `read`, `write`, each with the section's token."""
+    """One process's handle on the counter. Call `claim`, `read` and `write` in that order."""
 
     def __init__(self, path: Path) -> None:
         self.state = CounterState()
@@ -94,17 +97,17 @@ class FencedCounter:
         self._execute("claim", token)
 
     def read(self, token: int) -> tuple[int, int]:
-        """Both counters; the second needs no token."""
+        """Return the values of the claim-first counter and the loose counter."""
         self._execute("read", token)
         return self.state.value, self.state.loose_value
 
     def write(self, token: int, value: int, loose_value: int) -> None:
-        """Set both counters, each by its own rule; raises if claim-first refuses."""
+        """Write both counters. Raise `StaleTokenError` if the claim-first write is rejected."""
         self._append("loose", token, loose_value)
         self._execute("write", token, value)
 
     def catch_up(self) -> CounterState:
-        """Read what all processes did meanwhile."""
+        """Replay the operations that were appended since the last call and return the state."""
         self._replay(None)
         return self.state
 
@@ -122,7 +125,7 @@ class FencedCounter:
         return line
 
     def _replay(self, own_line: bytes | None) -> bool:
-        """Apply every operation up to the end; whether *own_line*, which is among them, was done."""
+        """Replay the log to its end and return whether `own_line` took effect."""
         was_applied = False
         while chunk := os.pread(self._file, 1 << 20, self._offset):
             self._offset += len(chunk)

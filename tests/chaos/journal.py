@@ -1,7 +1,7 @@
-"""What each worker process did when, in a file that outlives a SIGKILL.
+"""Per-worker event logs that survive a SIGKILL.
 
-One line an event, each written at once: a process that is killed or stopped has said all that it
-did before. The instants are nanoseconds of the library's clock, which all processes share.
+Each event is one unbuffered line, so the journal is complete up to the moment a process is killed
+or stopped. Timestamps are nanoseconds on the library's clock, which all processes share.
 """
 
 from __future__ import annotations
@@ -36,16 +36,17 @@ class JournalWriter:
 
 @dataclass(frozen=True, slots=True)
 class HoldInterval(Interval):
-    """One stay inside the section; it ends at the holder's own deadline at the latest.
+    """One execution of the critical section. The interval ends no later than the lease deadline.
 
     Attributes:
-        requested_ns: When its acquisition began.
-        deadline_ns: The last deadline that its body saw.
-        body_ended_ns: When its body was at an end, by itself or by what it was told.
-        end_reason: `done`, `cancelled`, `lost:<reason>`; `killed` or `open` where it never left.
-        task: Which task of the worker.
-        exit_reason: What came out of the block, if not nothing.
-        exit_ns: When it did.
+        requested_ns: When the acquisition began.
+        deadline_ns: The last lease deadline that the body saw.
+        body_ended_ns: When the body finished or was interrupted.
+        end_reason: `done`, `cancelled` or `lost:<reason>`. If the body never ended, `killed` or
+            `open`.
+        task: The number of the task within its worker.
+        exit_reason: The error that the `async with` block raised, if any.
+        exit_ns: When the block raised that error.
     """
 
     requested_ns: int = 0
@@ -58,7 +59,7 @@ class HoldInterval(Interval):
 
     @property
     def was_lost(self) -> bool:
-        """Whether the holder was told so, but for a lease that nobody was to extend."""
+        """Whether the holder saw its lease lost, other than by expiry without extension."""
         reasons = {self.end_reason, self.exit_reason} - {"lost:EXPIRED"}
         return any(reason.startswith("lost:") for reason in reasons)
 
@@ -74,12 +75,12 @@ class WaitInterval:
 
 @dataclass
 class WorkerLog:
-    """All that one worker wrote.
+    """The parsed journal of one worker.
 
     Attributes:
-        outcomes: How often acquisitions and sections ended in which way.
-        lags: When its loop did not run: (from, to).
-        is_closed: Whether it ended as told to, with nothing left behind.
+        outcomes: The number of acquisitions and critical sections with each outcome.
+        lags: The (start, end) periods in which the event loop did not run.
+        is_closed: Whether the worker shut down on request.
     """
 
     worker: int
@@ -92,7 +93,7 @@ class WorkerLog:
     is_closed: bool = False
 
     def lag_ns(self, start_ns: int, end_ns: int) -> int:
-        """How long, between two instants, its loop did not run."""
+        """Return how long the event loop did not run between `start_ns` and `end_ns`."""
         return sum(
             max(0, min(lag_end_ns, end_ns) - max(lag_start_ns, start_ns))
             for lag_start_ns, lag_end_ns in self.lags
@@ -106,7 +107,7 @@ def journal_path(folder: Path, worker: int) -> Path:
 def read_journal(path: Path, worker: int, *, killed_ns: int | None = None) -> WorkerLog:
     parser = _JournalParser(WorkerLog(worker))
     if path.exists():
-        *lines, _ = path.read_text().split("\n")  # The last one ends nothing, or is being written.
+        *lines, _ = path.read_text().split("\n")  # The last item is empty or incomplete.
         for line in lines:
             parser.parse_line(line)
     parser.finish(killed_ns)
@@ -114,20 +115,20 @@ def read_journal(path: Path, worker: int, *, killed_ns: int | None = None) -> Wo
 
 
 class _JournalParser:
-    """Takes down lines; knows who waits or is inside at the moment."""
+    """Builds a `WorkerLog` line by line, tracking which tasks are waiting or holding."""
 
     def __init__(self, log: WorkerLog) -> None:
         self.log = log
         self._waiting: dict[int, int] = {}
-        self._holding: dict[int, tuple[int, int, int, int]] = {}  # asked, enter, token, deadline
+        # Task -> (request time, entry time, fencing token, deadline).
+        self._holding: dict[int, tuple[int, int, int, int]] = {}
 
     def parse_line(self, line: str) -> None:
-        """One line, of the section or of what is around it."""
         if not self._parse_lock_event(line.split(" ")):
             self._parse_worker_event(line.split(" "))
 
     def _parse_lock_event(self, fields: list[str]) -> bool:
-        """Whether it is one of an acquisition or of the section that follows."""
+        """Parse an acquisition or critical section event. Return False for any other event."""
         match fields:
             case ["want", task, instant]:
                 self._waiting[int(task)] = int(instant)
@@ -162,7 +163,7 @@ class _JournalParser:
                 raise ValueError(f"not a line of a worker: {fields}")
 
     def finish(self, killed_ns: int | None) -> None:
-        """No more lines: whoever is inside or waits does so until the kill, or for ever."""
+        """End the open intervals at `killed_ns`, or at `NEVER_NS` if there was no kill."""
         end_ns = NEVER_NS if killed_ns is None else killed_ns
         for task in tuple(self._holding):
             deadline_ns = self._holding[task][3]

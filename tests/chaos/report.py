@@ -1,4 +1,4 @@
-"""What is printed of a run."""
+"""Formats the result of a chaos run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ MAX_PROBLEMS_SHOWN = 12
 
 
 def format_report(result: PlanResult) -> str:
-    """A table of the faults, a line of figures, and what is wrong."""
+    """Return the summary statistics, a table of faults and the list of problems."""
     check = result.check
     summary = (
         f"{result.seconds:.1f} s, {check.grants} grants; "

@@ -1,4 +1,4 @@
-"""Runs one plan: servers, workers, faults until each has struck somebody, calm, the verdict."""
+"""Runs one plan: starts servers and workers, injects faults, and checks the history."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ from tests.support.servers import redis as redis_servers
 WORKERS = 3
 FAULT_GAP_RANGE_S = (0.1, 0.5)
 SETTLE_TIMEOUT_S = 20.0
-# The queue's life; a tombstone's is 60 s, too long to wait for.
+# The cleanup check waits for the queue to expire, but not for tombstones, which last 60 s.
 QUEUE_TTL_S = 12.0
 TOMBSTONE_TTL_S = 60.0
 FENCE_TTL_S = 86_400.0
 MAX_OVERTIME_S = 40.0
-"""For how long after its time a plan goes on that has not proved yet what it is to prove."""
+"""Maximum extra time for a plan whose faults have not all been exercised yet."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,7 @@ class PlanResult:
 
     @property
     def problems(self) -> list[str]:
-        """What is wrong; a fault that struck nobody proves nothing."""
+        """The violations, plus any fault type that never affected a client."""
         unexercised = [
             stats.fault_type.name for stats in self.fault_stats if not stats.is_exercised
         ]
@@ -82,10 +82,10 @@ async def run_plan(
     folder: Path | None = None,
     until: Callable[[Path], bool] = lambda _: True,
 ) -> PlanResult:
-    """Run *plan* with faults for *seconds*, and longer where that has not proved all.
+    """Run `plan`, injecting faults for at least `seconds`.
 
-    It ends once each fault has struck somebody, and *until* has seen enough in the folder with the
-    journals. They stay in *folder*, if there is one.
+    Injection continues for up to `MAX_OVERTIME_S` more, until every fault type has affected a
+    client and `until(folder)` is true. If `folder` is given, the journals are kept there.
     """
     timeout_s = (
         seconds + MAX_OVERTIME_S + READY_TIMEOUT_S + SETTLE_TIMEOUT_S + FINISH_TIMEOUT_S + 60
@@ -131,7 +131,7 @@ async def run_plan(
 async def _inject_faults(
     plan: ChaosPlan, env: ChaosEnvironment, seconds: float, until: Callable[[], bool]
 ) -> list[InjectedFault]:
-    """Each kind in turn, in an order of chance; then those that have struck nobody yet."""
+    """Inject all fault types in random rounds, then repeat those not yet exercised."""
     injected: list[InjectedFault] = []
     started_at = time.monotonic()
     pending: list[FaultType] = []
@@ -193,7 +193,7 @@ async def _wait_for_recovery(pool: WorkerPool, faults_ended_ns: int) -> None:
 
 
 async def _find_leftover_keys(env: ChaosEnvironment) -> list[str]:
-    """What is still there when the last TTL is over, or will be for longer than it may."""
+    """Return the keys that outlive the queue's TTL or that have a missing or excessive TTL."""
     deadline = time.monotonic() + QUEUE_TTL_S + SLACK_S
     primaries = [await env.sentinel.get_master()] if env.sentinel is not None else env.servers
     while True:
@@ -214,7 +214,7 @@ async def _find_leftover_keys(env: ChaosEnvironment) -> list[str]:
 async def _start_environment(
     plan: ChaosPlan, seed: int, create_pool: Callable[[ServerAddresses], WorkerPool]
 ) -> AsyncIterator[ChaosEnvironment]:
-    """The servers of a plan, and workers that are at it."""
+    """Start the plan's servers and workers, and wait until the workers are ready."""
     async with contextlib.AsyncExitStack() as stack:
         proxy = deployment = cluster = None
         if plan.topology == "server":

@@ -1,4 +1,4 @@
-"""A short part of ``nox -s chaos``: real processes, real faults, a checker that can turn red."""
+"""Short runs of the `nox -s chaos` plans, and tests of the history checker."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ from tests.support.internals import NS_PER_S
 pytestmark = pytest.mark.deep
 
 SEED = 11
-# Seconds of faults; one that has hit nobody by then gets more.
+# Seconds of fault injection. A run is extended until every fault has affected a client.
 SHORT_DURATIONS_S = {"kept": 4.0, "forget": 3.0, "failover": 1.0, "move": 2.0}
-# Half a minute on a busy machine; test_sentinel.py has one such failover.
+# A planned failover takes 30 s on a busy machine, and test_sentinel.py already covers one.
 SLOW_FAULTS = {FAILOVER}
 
 
@@ -55,10 +55,10 @@ def tell(capsys: pytest.CaptureFixture[str]) -> Callable[[PlanResult], None]:
 
 @pytest.mark.parametrize("name", SHORT_DURATIONS_S)
 async def test_workers_keep_what_is_promised(name: str, tell: Callable[[PlanResult], None]) -> None:
-    """Each fault of the plan hits somebody, and nothing comes of it but what safety.md names.
+    """Every fault affects a client, and the only anomalies are those that safety.md allows.
 
-    Where the server forgets who holds, two do at some time: the workers tell of it, and the checker
-    sees it, which would call it wrong under any other fault.
+    The "forget" plan must produce an overlap. This shows that the journals and the checker can
+    detect one, which would be a violation under any other plan.
     """
     kinds = tuple(kind for kind in PLANS[name].fault_types if kind not in SLOW_FAULTS)
     plan = dataclasses.replace(PLANS[name], fault_types=kinds)
@@ -70,19 +70,19 @@ async def test_workers_keep_what_is_promised(name: str, tell: Callable[[PlanResu
 
 
 def has_overlap(folder: Path) -> bool:
-    """Whether two who have left were inside at once."""
+    """Return whether the journals contain two completed holds that overlap."""
     diaries = [journal.read_journal(path, 0) for path in folder.glob("worker-*") if not path.suffix]
     stays = (stay for diary in diaries for stay in diary.holds if stay.end_reason != "open")
     return any(find_overlaps(sorted(stays, key=lambda stay: stay.enter_ns)))
 
 
-# The checker, on histories made by hand.
+# Checker tests with hand-written histories
 
 
 def make_interval(
     worker: int, enter: float, leave: float, token: int, **more: object
 ) -> HoldInterval:
-    """One who asked half a second before it entered, and left of its own will."""
+    """Return a hold that was requested 0.5 s before `enter` and ended normally."""
     enter_ns, leave_ns = round(enter * NS_PER_S), round(leave * NS_PER_S)
     fields: dict[str, Any] = {
         "requested_ns": enter_ns - NS_PER_S // 2,
@@ -93,21 +93,21 @@ def make_interval(
 
 
 def make_fault(kind: FaultType, begin: float, end: float, scope: FaultScope = ALL) -> InjectedFault:
-    """One that struck from *begin* to *end*, in seconds."""
+    """Return a fault that lasts from `begin` to `end`, in seconds."""
     return InjectedFault(kind, round(begin * NS_PER_S), round(end * NS_PER_S), scope)
 
 
 def make_run(
     *stays: HoldInterval, struck: Sequence[InjectedFault] = (), is_quiet: bool = False
 ) -> RunHistory:
-    """A run of two workers, ten seconds long, whose only tasks are served to the end."""
+    """Return a ten-second history of two workers that both acquire after the last fault."""
     calm_ns, over_ns = 10 * NS_PER_S, 11 * NS_PER_S
     diaries = [WorkerLog(number, is_ready=True, is_closed=True) for number in range(2)]
     for stay in stays:
         diaries[stay.worker].holds.append(stay)
     for diary in diaries:
         diary.waits.append(WaitInterval(diary.worker, 0, calm_ns, calm_ns + 1, was_granted=True))
-    if not is_quiet:  # The times in which nobody is inside are not what most tests are about.
+    if not is_quiet:  # Add regular holds so that idle gaps are not reported.
         diaries[0].holds += [
             make_interval(0, second + 0.9, second + 0.95, 1_000_000 + second, task=2)
             for second in range(11)
@@ -115,9 +115,9 @@ def make_run(
     return RunHistory([*struck], diaries, CounterState(), 0, calm_ns, over_ns)
 
 
-# Tokens say in us when they were granted.
+# A fencing token is the time of the grant in microseconds.
 OVERLAPPING_INTERVALS = (make_interval(0, 0.2, 0.4, 200_000), make_interval(1, 0.3, 0.35, 300_000))
-# The older was granted at 0.1 s, and was on its way to its holder for another 0.1 s.
+# The older lease was granted at 0.1 s and reached its holder 0.1 s later.
 LATE_INTERVALS = (
     make_interval(0, 0.2, 0.4, 100_000, requested_ns=0),
     make_interval(1, 0.3, 0.35, 260_000, requested_ns=0),
@@ -130,7 +130,7 @@ DATA_LOSS_FAULT = make_fault(FLUSHALL, 0.25, 0.26)
 HISTORIES: dict[str, tuple[Sequence[HoldInterval], Sequence[InjectedFault], str]] = {
     "one after the other": ((make_interval(0, 0.2, 0.3, 1), make_interval(1, 0.3, 0.4, 2)), (), ""),
     "overlap": (OVERLAPPING_INTERVALS, (), "two hold at once"),
-    # After these the server still knows who holds.
+    # These faults lose no data, so they do not excuse an overlap.
     **{
         f"overlap, {kind.name}": (
             OVERLAPPING_INTERVALS,
@@ -166,7 +166,7 @@ HISTORIES: dict[str, tuple[Sequence[HoldInterval], Sequence[InjectedFault], str]
         [make_fault(FLUSHALL, 0.29, 0.29)],
         "two hold at once",
     ),
-    # Two came after the loss: that pair has no excuse.
+    # Two of the grants came after the data loss, so their overlap is a violation.
     "overlap of three": (
         (*OVERLAPPING_INTERVALS, make_interval(1, 0.31, 0.33, 310_000)),
         *(
@@ -212,7 +212,7 @@ def test_body_that_is_told_late_is_red_unless_its_loop_stood_still() -> None:
 
 
 def test_time_without_a_holder_is_red_when_it_is_too_long() -> None:
-    """With waiters, and no fault in it; one that ended later begins it anew."""
+    """A fault during the gap restarts the measurement."""
     stays = make_interval(0, 0.2, 0.3, 1), make_interval(1, 5.0, 10.9, 2)
     [problem] = check_history(make_run(*stays, is_quiet=True)).violations
     assert problem.startswith("nobody got the lock for 4.70 s")
@@ -221,7 +221,7 @@ def test_time_without_a_holder_is_red_when_it_is_too_long() -> None:
 
 
 def test_whatever_is_left_undone_is_red() -> None:
-    """A patient task never served, a stay without an end, an error, a process, a key, an update."""
+    """Covers a starved task, an open hold, an error, a stuck worker, a key and a lost update."""
     assert waits_indefinitely(0)
     run = make_run(make_interval(0, 0.2, 0.3, 1, why="open"))
     run.logs[1].waits[:] = [WaitInterval(1, 0, 0, 20 * NS_PER_S, was_granted=False)]
@@ -246,18 +246,18 @@ def test_whatever_is_left_undone_is_red() -> None:
 def test_fault_that_hit_nobody_whom_it_was_to_hit_proves_nothing(
     hit_holder: int, hit_waiter: int, losses: int, is_proved: bool
 ) -> None:
-    """A server that is away for longer than a ttl is to make a holder lose its lease."""
+    """A server pause that exceeds the TTL must make a holder lose its lease."""
     assert SERVER_PAUSE.needs_loss
     assert FaultStats(SERVER_PAUSE, 1, hit_holder, hit_waiter, losses).is_exercised is is_proved
 
 
-# The journal and the resource.
+# Fenced counter tests
 
 
 async def test_write_only_check_loses_an_update_that_claim_first_keeps(
     make_client: MakeClient, redis: Redis, tmp_path: Path
 ) -> None:
-    """The server forgets; both sections read before either writes, with tokens in order."""
+    """After data loss, two holders both read before either writes, in token order."""
     resource = FencedCounter(tmp_path / "resource")
 
     async def read_in_section(locks: LockClient) -> tuple[Lease, int, int]:
@@ -270,7 +270,7 @@ async def test_write_only_check_loses_an_update_that_claim_first_keeps(
         await redis.flushall()
         new = await read_in_section(others)
         for lease, value, loose in (old, new):
-            lease.check()  # Neither has been told that two hold.
+            lease.check()  # Both holders still consider their leases valid.
             with contextlib.suppress(StaleTokenError):
                 resource.write(lease.fencing_token, value + 1, loose + 1)
     assert (resource.state.loose_commits, resource.state.loose_lost_updates) == (2, 1)

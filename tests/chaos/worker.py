@@ -1,6 +1,7 @@
-"""One worker process: tasks of every style that compete for one name until told to finish.
+"""A worker process whose tasks contend for one lock, each with a different acquire style.
 
-`python -m tests.chaos.worker <order>`; the line `finish` on stdin ends it, the end of stdin kills.
+Run as `python -m tests.chaos.worker <config as JSON>`. The line `finish` on stdin shuts the worker
+down cleanly, and closing stdin makes it exit immediately.
 """
 
 from __future__ import annotations
@@ -37,19 +38,19 @@ LAG_TICK_S = 0.01
 LAG_THRESHOLD_S = 0.005
 MAX_IDLE_S = 0.01
 SLOW_EVERY = 20
-"""One section in so many lasts some ttls: somebody is in one most of the time."""
+"""One in this many critical sections is slow, so a slow one is running most of the time."""
 MAX_SLOW_SECTION_S = 2.5
 
 
 @dataclass(frozen=True)
 class AcquireStyle:
-    """How a task acquires, and what it does of what users are told to do.
+    """How a task acquires and uses the lock.
 
     Attributes:
-        cancel_after_s: It is cancelled after a random time up to this (`asyncio.timeout`).
-        wait_timeout: Of each acquisition.
-        uses_try_acquire: By `try_acquire`.
-        checks_lease: It calls `check()` before it writes.
+        cancel_after_s: Upper bound of the random `asyncio.timeout` around each attempt.
+        wait_timeout: The wait timeout of each acquisition.
+        uses_try_acquire: Whether to call `try_acquire` instead of `acquire`.
+        checks_lease: Whether to call `check()` before writing.
     """
 
     options: dict[str, Any]
@@ -78,7 +79,7 @@ def waits_indefinitely(task: int) -> bool:
 
 
 def is_proxied(task: int) -> bool:
-    """Whether it uses the second client, which is the one behind a proxy if there is one."""
+    """Return whether `task` uses the second client, which connects through the proxy if any."""
     return task % 2 == 1
 
 
@@ -97,14 +98,14 @@ EXPECTED_ERRORS = (
 
 
 def classify_error(error: Exception) -> str:
-    """*error* as one word."""
+    """Return a one-word label for `error`, for use in the journal."""
     if isinstance(error, LeaseLostError):
         return f"lost:{error.reason.name}"
     return type(error).__name__
 
 
 class ChaosWorkload:
-    """What all tasks of this process share."""
+    """Runs the tasks of one worker process and holds their shared state."""
 
     def __init__(self, config: WorkerConfig) -> None:
         self.config = config
@@ -154,7 +155,7 @@ class ChaosWorkload:
                 )
 
     async def _monitor_lag(self) -> None:
-        """Note when the loop does not run: what it is told then comes late."""
+        """Record event loop lag, which the checker subtracts from notification delays."""
         while True:
             due = _clock.now() + LAG_TICK_S
             await asyncio.sleep(LAG_TICK_S)
@@ -162,13 +163,13 @@ class ChaosWorkload:
                 self.writer.write("lag", to_ns(due), to_ns(woke))
 
     def _choose_duration_s(self, rng: random.Random) -> float:
-        """How long a section is to last: mostly short, now and then some ttls."""
+        """Return a duration for the critical section: usually short, sometimes several TTLs."""
         if self.faults_ended or rng.randrange(SLOW_EVERY):
             return rng.uniform(0, TICK_S)
         return min(MAX_SLOW_SECTION_S, self.config.ttl * rng.uniform(0.5, 4.0))
 
     def _read_commands(self) -> None:
-        """Do what the parent says; without a parent there is nothing to do."""
+        """Read commands from the parent process, and exit when the parent is gone."""
         for command in sys.stdin:
             self.faults_ended = True
             self.should_stop = self.should_stop or command == "finish\n"
@@ -179,7 +180,7 @@ class ChaosWorkload:
 
 
 class LockAttempt:
-    """One acquisition and the section that follows; says each step before or after it is made."""
+    """One acquisition and its critical section, with each step written to the journal."""
 
     def __init__(
         self, workload: ChaosWorkload, task: int, style: AcquireStyle, work_s: float
@@ -200,7 +201,7 @@ class LockAttempt:
         elif (context := await lock.try_acquire(wait_timeout=self._style.wait_timeout)) is None:
             raise NotAcquiredError
         async with context as lease:
-            # Before the check: if it passes, the lease was held at this instant.
+            # Read the clock first. If the check then passes, the lease was held at this time.
             enter_ns = now_ns()
             lease.check()
             self._deadline_ns = lease_deadline_ns(lease)
@@ -217,7 +218,8 @@ class LockAttempt:
                 raise
             finally:
                 body_ended_ns = now_ns()
-                # The lease's own, for the last extension may have come since the last look.
+                # Read the deadline again, because the lease may have been extended since the last
+                # poll.
                 self._writer.write(
                     "leave", self._task, body_ended_ns, lease_deadline_ns(lease), reason
                 )
@@ -226,7 +228,7 @@ class LockAttempt:
         self._writer.write("quit" if self._is_waiting else "exit", self._task, now_ns(), reason)
 
     async def _update_counter(self, lease: Lease) -> None:
-        """Read, work, write: an update that is lost if another did so meanwhile."""
+        """Do a slow read-modify-write, which would lose an update without mutual exclusion."""
         self._resource.claim(lease.fencing_token)
         value, loose_value = self._resource.read(lease.fencing_token)
         end = _clock.now() + self._work_s

@@ -1,4 +1,4 @@
-"""The worker processes of one run: started, stopped, killed, told to finish."""
+"""Starts, pauses, kills and shuts down the worker processes of a run."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class ChaosWorker:
         return self.log
 
     def pause(self) -> None:
-        """SIGSTOP; when this returns it does nothing more."""
+        """Send SIGSTOP and, on Linux, wait until the process has stopped."""
         self._process.send_signal(signal.SIGSTOP)
         if sys.platform == "linux":
             os.waitid(os.P_PID, self._process.pid, os.WSTOPPED | os.WNOWAIT)
@@ -62,7 +62,7 @@ class ChaosWorker:
 
     def kill(self) -> None:
         if self.is_running:
-            self.pause()  # So that the instant is one at which it did nothing any more.
+            self.pause()  # Ensures that the worker does nothing after the recorded time.
             self.killed_ns = now_ns()
         self.close()
 
@@ -129,7 +129,7 @@ class WorkerPool:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def finish(self) -> list[int]:
-        """Have the living end by themselves; returns the numbers of those that did not."""
+        """Ask the live workers to shut down, and return the numbers of those that did not."""
         self.broadcast("finish")
         deadline = time.monotonic() + FINISH_TIMEOUT_S
         while stuck := [
@@ -142,7 +142,7 @@ class WorkerPool:
         return []
 
     def broadcast(self, command: str) -> None:
-        """Have the living do so: "calm" (no more slow sections) or "finish"."""
+        """Send "calm" (no more slow critical sections) or "finish" to the live workers."""
         for worker in self.live_workers:
             if worker.is_running:
                 worker.send_command(command)

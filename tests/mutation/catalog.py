@@ -1,7 +1,8 @@
-"""The rules of the design, each with the faults that put it out: `cases.txt`, read.
+"""Reads `cases.txt`, which lists the design rules and the mutations that break each rule.
 
-`python -m tests.mutation.catalog` takes each fault into the code and runs the test that noticed it last time.
-Where that one is green, or gone, it looks for another in all quick tests, and writes it down.
+`python -m tests.mutation.catalog` applies each mutation and runs its recorded test. If that test
+passes or no longer exists, the command searches the quick tests for one that fails and records it
+in `cases.txt`.
 """
 
 from __future__ import annotations
@@ -15,21 +16,21 @@ CATALOG_PATH: Final = Path(__file__).with_name("cases.txt")
 
 
 class MutationCase(NamedTuple):
-    """A fault, and the test that fails by it; None: the test applies its own."""
+    """A mutation and the test that detects it. `mutation` is None if the test applies its own."""
 
     mutation: SourceMutation | None
     test: str
 
 
 class DesignRule(NamedTuple):
-    """A sentence of the design, and what shows that the tests hold it."""
+    """A design rule and the cases that show that the tests enforce it."""
 
     description: str
     cases: tuple[MutationCase, ...]
 
 
 def parse_catalog(text: str) -> list[DesignRule]:
-    """A paragraph for each rule: the sentence, a test, a file, and its lines as in a diff."""
+    """Parse one paragraph per rule: a description, then test IDs, file paths and diff lines."""
     return [_parse_rule(*paragraph.splitlines()) for paragraph in text.strip("\n").split("\n\n")]
 
 
@@ -58,7 +59,7 @@ def _parse_rule(description: str, *lines: str) -> DesignRule:
 
 
 def format_catalog(rules: list[DesignRule]) -> str:
-    """The text of which `parse_catalog` makes them."""
+    """Format `rules` as text that `parse_catalog` can read."""
     lines = []
     for description, cases in rules:
         lines += ["", description]
@@ -82,7 +83,7 @@ CASES: Final = [proof for rule in RULES for proof in rule.cases if proof.mutatio
 
 
 def main() -> None:
-    """Run every fault; write down another test where one is not noticed."""
+    """Run every case, and look for another test for each undetected mutation."""
     from tests.mutation import runner
 
     replacements = {}

@@ -1,4 +1,4 @@
-"""Code with one text changed, to see that a test notices."""
+"""Applies a text replacement to Python, Lua or SQL code in the running process."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ ROOT: Final = Path(__file__).parents[2]
 
 
 class SourceMutation(NamedTuple):
-    """One change of one file, for as long as it is ``apply()``: this process runs the spoilt one.
+    """A text replacement in one source file, which is active inside `apply()`.
 
     Attributes:
         file: Path of the file, relative to the repository root.
-        old: Text that occurs exactly once in it.
-        new: What stands there instead.
+        old: Text that occurs exactly once in the file.
+        new: The replacement text.
     """
 
     file: str
@@ -63,7 +63,7 @@ class SourceMutation(NamedTuple):
 
 @contextmanager
 def _file_changed(file: Path, text: str) -> Iterator[None]:
-    """Make `Path.read_text` return *text* for *file*."""
+    """Make `Path.read_text` return `text` for `file`."""
     original = Path.read_text
 
     def read_text(path: Path, *args: Any, **kwargs: Any) -> str:
@@ -75,7 +75,7 @@ def _file_changed(file: Path, text: str) -> Iterator[None]:
 
 @contextmanager
 def _patch_module(file: Path, mutated: str, offset: int) -> Iterator[None]:
-    """With the function in which the change at *offset* is, or else the constant."""
+    """Patch the function that contains `offset`, or else the module constant there."""
     name = ".".join(file.with_suffix("").parts)
     module = importlib.import_module(name)
     module_code = compile(mutated, f"<mutant of {file}>", "exec", dont_inherit=True)
@@ -98,7 +98,7 @@ def _patch_module(file: Path, mutated: str, offset: int) -> Iterator[None]:
 
 
 def _unwrap_function(attribute: Any) -> FunctionType:
-    """What runs, below a property, a static method or a decorator that wraps."""
+    """Return the function underneath a property, static method or wrapping decorator."""
     function: FunctionType = inspect.unwrap(
         getattr(attribute, "fget", getattr(attribute, "__func__", attribute))
     )
@@ -106,13 +106,13 @@ def _unwrap_function(attribute: Any) -> FunctionType:
 
 
 def _last_line(code: CodeType) -> int:
-    """Of the code itself, or of what is inside it."""
+    """Return the last line number of `code`, including nested code objects."""
     nested_lines = [_last_line(part) for part in code.co_consts if isinstance(part, CodeType)]
     return max([line for _, _, line in code.co_lines() if line] + nested_lines)
 
 
 def _iter_functions(code: CodeType) -> Iterator[CodeType]:
-    """Those of a module, and of its classes."""
+    """Yield the code objects of a module's functions and methods."""
     for part in code.co_consts:
         if isinstance(part, CodeType) and part.co_flags & inspect.CO_OPTIMIZED:
             yield part
@@ -122,7 +122,7 @@ def _iter_functions(code: CodeType) -> Iterator[CodeType]:
 
 @contextmanager
 def _patch_script(original: str, mutated: str) -> Iterator[None]:
-    """Whoever calls a script of which the file is a part calls the spoilt one."""
+    """Patch every loaded Lua script that contains the text `original`."""
     with ExitStack() as stack:
         for script in _loaded_scripts():
             if original in script.source:
@@ -149,7 +149,7 @@ def _loaded_modules() -> list[Any]:
 
 
 def _loaded_scripts() -> set[LuaScript]:
-    """Those that the stores of this process call."""
+    """Return the Lua scripts of all imported aiodlock modules."""
     return {
         value
         for module in _loaded_modules()
@@ -159,15 +159,15 @@ def _loaded_scripts() -> set[LuaScript]:
 
 
 def script_sources() -> dict[str, str]:
-    """The scripts as they are sent now, by name."""
+    """Return the source of each script by name, including any active mutation."""
     return {script.name: script.source for script in _loaded_scripts()}
 
 
 def script_source(name: str) -> str:
-    """A script as it is sent now."""
+    """Return the source of a script, including any active mutation."""
     return script_sources()[name]
 
 
 def script_sha(name: str) -> bytes:
-    """What its calls contain, for the rules of the proxy."""
+    """Return the current SHA-1 digest of a script, for matching its calls in proxy rules."""
     return compute_sha1(script_source(name)).encode()

@@ -1,4 +1,4 @@
-"""Runs our tests in processes of their own, with at most one fault each."""
+"""Runs tests in subprocesses, with one mutation applied at a time."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ from _pytest.runner import runtestprotocol
 from tests.mutation.catalog import MutationCase
 from tests.mutation.mutant import ROOT, SourceMutation
 
-# Most of a test's time is waiting, so that there may be more processes than cores.
+# The tests mostly wait, so there can be more processes than cores.
 PROCESSES: Final = 6
 TEST_TIMEOUT_S: Final = 20.0
 TOTAL_TIMEOUT_S: Final = 900.0
-# What a fault raises that is none, but a slip in its text.
+# These errors indicate a mistake in the mutation's text rather than a detected bug.
 _INVALID_MUTATION_ERRORS: Final = {"NameError", "AttributeError", "ImportError", "TypeError"}
 
 _RAISED_ERRORS: Final = pytest.StashKey[list[BaseException]]()
 
 
 class MutationResult(NamedTuple):
-    """What the test of a fault came to; that it passes without one is seen where it runs itself.
+    """The result of running a test with a mutation. The normal suite runs it without one.
 
     Attributes:
-        errors: The types of what failed, with their bases.
-        text: The first line of that.
+        errors: The names of the raised exception types and their base classes.
+        text: A short description of the first error.
     """
 
     errors: list[str]
@@ -44,15 +44,16 @@ class MutationResult(NamedTuple):
 
     @property
     def is_detected(self) -> bool:
-        """Whether the fault, and no slip in its text, turns the test red."""
+        """Whether the test failed because of the mutation, rather than a mistake in its text."""
         return bool(self.errors) and not _INVALID_MUTATION_ERRORS & set(self.errors)
 
 
 def run_cases(cases: Sequence[MutationCase]) -> list[MutationResult]:
-    """Run the test of each of these proofs with its fault.
+    """Run each case's test with its mutation applied.
 
     Raises:
-        AssertionError: A process failed as a whole, or did not end.
+        AssertionError: A pytest process failed.
+        subprocess.TimeoutExpired: The processes did not finish within `TOTAL_TIMEOUT_S`.
     """
     tests: dict[str, list[int]] = {}
     for number, case in enumerate(cases):
@@ -66,7 +67,7 @@ def run_cases(cases: Sequence[MutationCase]) -> list[MutationResult]:
             numbers = [number for test in batch for number in test]
             cases_file.write_text(json.dumps([(number, cases[number]) for number in numbers]))
             files = {f"tests/{cases[number].test.partition('::')[0]}" for number in numbers}
-            # Whole files, for pytest stops at a test that there is not.
+            # Pass whole files, because pytest aborts if a test ID does not exist.
             process = subprocess.Popen(
                 _pytest_command("-m", "", "--faults", str(cases_file), *sorted(files)),
                 cwd=ROOT,
@@ -90,7 +91,7 @@ def run_cases(cases: Sequence[MutationCase]) -> list[MutationResult]:
 
 
 def find_detecting_test(case: MutationCase) -> str | None:
-    """The first of the quick tests that fails by the fault; None: there is none."""
+    """Return the first quick test that fails with the mutation, or None if all pass."""
     with tempfile.TemporaryDirectory() as directory:
         cases_file = Path(directory, "fault.json")
         cases_file.write_text(json.dumps([(0, case)]))
@@ -103,26 +104,26 @@ def find_detecting_test(case: MutationCase) -> str | None:
 
 
 def _pytest_command(*arguments: str) -> list[str]:
-    # A native traceback, for CPython 3.11 may fail to parse what pytest would show.
+    # Use native tracebacks, because CPython 3.11 can fail to parse the source for pytest's own.
     plugin = ("-p", "tests.mutation.runner", "-p", "no:cacheprovider", "-q", "--tb=native")
     return [sys.executable, "-m", "pytest", *plugin, "--timeout=0", *arguments]
 
 
-# From here on a plugin of the process with the faults.
+# The rest of this module is a pytest plugin that runs in the subprocesses.
 
 
 class HangError(Exception):
-    """A test with a fault hangs."""
+    """A test exceeded its time limit with the mutation applied."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """How the process is told what to do."""
+    """Add the options that name the JSON file of cases."""
     parser.addoption("--faults")
     parser.addoption("--faults-in-all")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """One fault for all tests."""
+    """With `--faults-in-all`, apply one mutation for the whole session."""
     if path := config.getoption("--faults-in-all"):
         ((_, (mutation, _)),) = json.loads(Path(path).read_text())
         stack = ExitStack()
@@ -132,7 +133,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtestloop(session: pytest.Session) -> bool | None:
-    """Each test with each of its faults."""
+    """With `--faults`, run each case and write the results back to the JSON file."""
     if not (path := session.config.getoption("--faults")):
         return None
     items = {item.nodeid: item for item in session.items if isinstance(item, pytest.Function)}
@@ -147,13 +148,13 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call() -> Generator[None, None, None]:
-    """No test hangs for ever."""
+    """Raise `HangError` in a test that runs for longer than `TEST_TIMEOUT_S`."""
 
     def on_alarm(signum: int, frame: FrameType | None) -> None:
         raise HangError(f"it hangs for {TEST_TIMEOUT_S} s")
 
     previous_handler = signal.signal(signal.SIGALRM, on_alarm)
-    # Again and again, for the loop may take an exception for that of a callback.
+    # Repeat the alarm, because the event loop swallows an exception that is raised in a callback.
     signal.setitimer(signal.ITIMER_REAL, TEST_TIMEOUT_S, 1.0)
     try:
         return (yield)
@@ -162,7 +163,7 @@ def pytest_runtest_call() -> Generator[None, None, None]:
         signal.signal(signal.SIGALRM, previous_handler)
 
 
-# Nor does its end: the alarm may have broken off the callback that a fixture waits for.
+# Teardown can also hang, if the alarm interrupted a callback that a fixture is waiting for.
 pytest_runtest_teardown = pytest_runtest_call
 
 
@@ -170,7 +171,7 @@ pytest_runtest_teardown = pytest_runtest_call
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[Any]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Keep what was raised, at the end of a test's fixtures too."""
+    """Collect the exceptions from setup, call and teardown."""
     if call.excinfo is not None:
         item.stash.setdefault(_RAISED_ERRORS, []).append(call.excinfo.value)
     return (yield)
@@ -202,9 +203,9 @@ def _run_mutated(item: pytest.Function | None, mutation: SourceMutation) -> tupl
 
 
 def exception_type_names(error: BaseException) -> list[str]:
-    """The names of an error's types, those within a group too."""
+    """Return the names of an error's type and base classes, flattening exception groups."""
     if isinstance(error, BaseExceptionGroup):
         return [name for inner in error.exceptions for name in exception_type_names(inner)]
-    if isinstance(error, pytest.fail.Exception):  # As `raises` does where nothing was raised.
+    if isinstance(error, pytest.fail.Exception):  # For example, from `pytest.raises`.
         return ["AssertionError"]
     return [cls.__name__ for cls in type(error).__mro__]

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.deep, pytest.mark.mutation, pytest.mark.timeout(0)]
 
 @pytest.fixture(scope="module")
 def ran(request: pytest.FixtureRequest) -> dict[MutationCase, MutationResult]:
-    """What each fault that was asked for came to."""
+    """Run the selected cases and return their results."""
     asked = [
         item.callspec.params["proof"]
         for item in request.session.items
@@ -26,7 +26,6 @@ def ran(request: pytest.FixtureRequest) -> dict[MutationCase, MutationResult]:
 def test_rule_that_is_put_out_is_noticed(
     ran: dict[MutationCase, MutationResult], proof: MutationCase
 ) -> None:
-    """And not by a slip of the fault's own."""
     assert ran[proof].is_detected, ran[proof]
 
 
@@ -55,7 +54,7 @@ CONTROL_CASES = {
 
 
 def test_fault_that_changes_nothing_or_is_none_is_told() -> None:
-    """The negative control of the runs: only the first of these counts as noticed."""
+    """Negative control: only the first of the control cases counts as detected."""
     ran = run_cases(list(CONTROL_CASES))
     assert [outcome.is_detected for outcome in ran] == [True, False, False, False, False]
     for outcome, expected in zip(ran, CONTROL_CASES.values(), strict=True):

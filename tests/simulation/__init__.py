@@ -1,1 +1,1 @@
-"""Whole clients of aiodlock on a virtual clock, replayable by seed."""
+"""Deterministic simulation of real aiodlock clients on a virtual clock and network."""

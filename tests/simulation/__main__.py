@@ -1,4 +1,4 @@
-"""Runs many seeds, or one with its history, or the mutants."""
+"""Entry point for `python -m tests.simulation`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What one simulation is about, drawn from its seed."""
+"""Simulation parameters, generated from the seed."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ class SimulationConfig:
     faults: list[str]
     mean_fault_interval_s: float
     rate_share: float = MAX_CLOCK_DRIFT
-    clock_skew_s: float = 0.0  # Of the servers, when all begins.
-    fencing_share: float = 1.0  # Of the hosts over a quorum.
-    restarts_early: bool = False  # A server that lost its keys comes back at once.
+    clock_skew_s: float = 0.0  # Maximum offset between the server clocks at the start.
+    fencing_share: float = 1.0  # Fraction of quorum clients that use fencing tokens.
+    restarts_early: bool = False  # Restart a node immediately after it loses its data.
 
     @classmethod
     def random_single_server(
         cls, rng: random.Random, *, rate_share: float, faults: Sequence[str] | None
     ) -> SimulationConfig:
-        """One server."""
+        """Return a random configuration with one server."""
         hosts = rng.randint(2, 4)
         is_fault_free = rng.random() < 0.25
         until_s = 2 + 4 * rng.random()
         options = WorkloadOptions(
             **_random_options(rng, 0.7, (0.1, 0.3, 1.0, 3.0, 10.0, 30.0)), until_s=until_s
         )
-        # A few kinds at a time: all at once drown each other.
+        # Use only a few fault types per run, because many at once mask each other.
         chosen = rng.sample(sorted(FAULTS), rng.randint(1, 6))
         return cls(
             hosts,
@@ -50,7 +50,7 @@ class SimulationConfig:
     def random_quorum(
         cls, rng: random.Random, *, rate_share: float, faults: Sequence[str] | None
     ) -> SimulationConfig:
-        """Three servers, or five."""
+        """Return a random configuration with three or five servers."""
         hosts = rng.randint(2, 4)
         is_fault_free = rng.random() < 0.15
         options = WorkloadOptions(

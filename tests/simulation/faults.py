@@ -1,6 +1,7 @@
-"""Faults by lot that a quorum of servers bears.
+"""Random faults in the simulated connections, servers and client hosts.
 
-Faults by lot: of connections, of the server, of hosts.
+Each public method of an injector, except `plan`, injects one type of fault and returns whether the
+fault could be applied.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _SERVER_ERRORS: Final = (
 
 @dataclass(frozen=True, eq=False)
 class ServerNode:
-    """A server in its place: with the network around it, watched by its referee."""
+    """A simulated server together with its network and its script checker."""
 
     name: str
     server: SimulatedServer
@@ -43,11 +44,11 @@ class ServerNode:
 
 
 class FaultInjector:
-    """Breaks things until its time is over, then lets everything be well."""
+    """Injects random faults until the workload ends, then restores normal operation."""
 
     def __init__(self, simulation: Simulation) -> None:
         self.injected: Counter[str] = Counter()
-        self.hits: Counter[str] = Counter()  # While somebody whom it concerns held or waited.
+        self.hits: Counter[str] = Counter()  # Faults that affected a holder or a waiter.
         self._config = simulation.config
         self._scheduler = simulation.scheduler
         self._nodes = list(simulation.nodes.values())
@@ -79,16 +80,15 @@ class FaultInjector:
             process.host.resume()
 
     def _record_fault(self, fault: str, duration_s: float, host: object = None) -> None:
-        """Those on *host*, or all; for so long what is asked may go unanswered."""
+        """Record that requests may fail for `duration_s` on `host` (None means all hosts)."""
         if any(host in (None, active_host) for active_host in self._checker.active_hosts()):
             self.hits[fault] += 1
         self._checker.on_fault(duration_s)
 
     def _choose_node(self) -> ServerNode:
-        """One server, by lot if there are more."""
         return self._nodes[0] if len(self._nodes) == 1 else self._rng.choice(self._nodes)
 
-    # Connections.
+    # Connection faults
 
     def _choose_connection(
         self, fault: str, duration_s: float, node: ServerNode | None = None
@@ -114,7 +114,7 @@ class FaultInjector:
         return connection is not None
 
     def stall(self) -> bool:
-        """A connection takes long, in one direction or both; nothing is lost."""
+        """Delay a connection in one or both directions without losing data."""
         connection = self._choose_connection("stall", 2.0)
         if connection is not None:
             duration_s = self._rng.choice((0.2, 2.0, 10.0)) * self._rng.random()
@@ -126,7 +126,7 @@ class FaultInjector:
         return connection is not None
 
     def late_news(self) -> bool:
-        """One host: its requests go nowhere, while its messages are later still."""
+        """Drop one host's requests, and delay its notifications until after the outage."""
         process, node = self._choose_process(), self._choose_node()
         if process is None:
             return False
@@ -151,7 +151,7 @@ class FaultInjector:
         return self._degrade_network("uneven", conditions)
 
     def refuse(self) -> bool:
-        """New connections are refused for a while, or never answered."""
+        """Refuse or drop most new connections for a while."""
         conditions = self._choose_node().network.conditions
         conditions.refuse_probability, conditions.drop_probability = self._rng.choice(
             ((0.8, 0), (0, 0.8))
@@ -164,7 +164,7 @@ class FaultInjector:
         self._scheduler.call_later(duration_s, conditions.reset)
         return True
 
-    # The server.
+    # Server faults
 
     def pause_server(self) -> bool:
         duration_s = self._rng.choice((0.1, 1.0, 4.0)) * self._rng.random()
@@ -173,7 +173,7 @@ class FaultInjector:
         return True
 
     def refusals(self) -> bool:
-        """For a while it answers each script with an error that a server in trouble has."""
+        """Make every script fail for a while with an error such as OOM or READONLY."""
         duration_s = 0.05 + self._rng.choice((0.2, 2.0)) * self._rng.random()
         self._record_fault("refusals", duration_s + 2.0)
         node = self._choose_node()
@@ -189,7 +189,7 @@ class FaultInjector:
         return self._crash("crash_empty", self._choose_node(), dict, loses_data=True)
 
     def failover(self) -> bool:
-        """What takes its place has the keys of a moment ago, without the last writes."""
+        """Replace the server with a replica that is missing the most recent writes."""
         node = self._choose_node()
         stale_keys = node.server.model.dump()
         self._scheduler.call_later(
@@ -227,7 +227,7 @@ class FaultInjector:
         node.script_checker.on_restore()
 
     def script_flush(self) -> bool:
-        """Again and again for a while: which scripts are known changes within a request."""
+        """Flush the script cache repeatedly, so that some flushes happen during a request."""
         self._record_fault("script_flush", 0.0)
         node = self._choose_node()
         for n in range(20):
@@ -242,7 +242,7 @@ class FaultInjector:
         return connection is not None
 
     def evict(self) -> bool:
-        """A side key goes; rarely the lock itself, which breaks it."""
+        """Evict an auxiliary key or, rarely, the lock key itself, which breaks the lock."""
         suffix = self._rng.choices(_KEY_SUFFIXES, (4, 4, 4, 1))[0]
         key = f"{PREFIX}{{{self._rng.choice(self._config.options.names)}}}{suffix}"
         node = self._choose_node()
@@ -267,14 +267,14 @@ class FaultInjector:
         node.server.clock_offset_us += int(step_s * 1e6)
         return True
 
-    # Hosts.
+    # Host faults
 
     def _choose_process(self) -> ClientProcess | None:
         alive = [process for process in self._processes if not process.is_finished]
         return self._rng.choice(alive) if alive else None
 
     def stop_host(self) -> bool:
-        """For less than a ttl, or for more."""
+        """Stop a host for up to 1.5 times the TTL."""
         return self._pause_host("stop_host", suspend=False)
 
     def suspend_host(self) -> bool:
@@ -302,7 +302,7 @@ class FaultInjector:
             for connection in node.network.live_connections():
                 if connection.host is process.host:
                     connection.down.kill()
-                    # The kernel closes its sockets, unless the whole machine went.
+                    # The kernel closes the process's sockets, unless the whole machine failed.
                     if self._rng.random() < 0.5:
                         connection.up.send(None)
                     else:
@@ -316,13 +316,14 @@ FAULTS: Final[dict[str, Callable[[FaultInjector], bool]]] = {
 
 
 class QuorumFaultInjector(FaultInjector):
-    """The same for a quorum, within what it bears.
+    """Injects only the faults that a quorum tolerates.
 
-    At most a minority is down at a time; who lost its keys is away until each lease that it knew is
-    over, and its clock has passed what every other clock showed by then.
+    At most a minority of the nodes is down at a time. A node that lost its data stays down until
+    all of its leases have expired and its clock has passed the time that every other clock showed
+    at that point.
     """
 
-    all_up_at = 0.0  # When everybody is back.
+    all_up_at = 0.0  # Time at which every node is running again.
 
     def crash(self) -> bool:
         return self._can_lose_node() and super().crash()
@@ -358,7 +359,7 @@ class QuorumFaultInjector(FaultInjector):
         return duration_s
 
 
-# What loses keys that nobody knows to be lost, or sets a clock back, a quorum does not bear.
+# A quorum does not tolerate silent data loss or a clock that steps backwards.
 _UNTOLERATED_FAULTS: Final = {"failover", "evict", "flushall", "step", "late_news"}
 QUORUM_FAULTS: Final[dict[str, Callable[[QuorumFaultInjector], bool]]] = {
     name: getattr(QuorumFaultInjector, name)

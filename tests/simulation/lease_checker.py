@@ -1,7 +1,4 @@
-"""Holds each lease over a quorum against what the design promises to users.
-
-Holds each lease against what the design promises to users.
-"""
+"""Checks the leases that clients observe against the library's guarantees."""
 
 from __future__ import annotations
 
@@ -18,17 +15,18 @@ from tests.simulation.script_checker import (
 )
 from tests.support.redis.model import RedisModel
 
-# Two holders at once for less than this is how floats differ.
+# Shorter overlaps are floating-point rounding errors.
 _EPSILON_S: Final = 1e-6
 _DEADLINE_REASONS: Final = ("EXPIRED", "UNREACHABLE", "LOOP_STALLED")
-# The clean-up of a cancelled acquisition is waited for for 1 s.
+# A cancelled acquisition waits up to 1 s for its cleanup.
 _MAX_CANCEL_DELAY_S: Final = 1.5
-# A body hears of its deadline within that time.
+# The body of an `async with` block must be cancelled this soon after the lease deadline.
 _MAX_LOSS_DELAY_S: Final = 0.05
-# In good times whom a lock was handed hears of it within that time; with a Backoff, it polls.
+# Without faults, a waiter learns of a hand-off this quickly, unless it polls with a Backoff.
 _MAX_HANDOFF_DELAY_S: Final = 0.1
 _BACKOFF_S: Final = 1.0
-# In good times nothing of an acquisition is left so long after its end; else what is, lingers.
+# Without faults, an acquisition's server state is removed this soon after the acquisition ends.
+# After a fault, the state may linger.
 MAX_CLEANUP_S: Final = 0.5
 _MAX_LINGER_S: Final = 1000.0
 
@@ -43,11 +41,11 @@ class AcquireAttempt:
 
     def __post_init__(self) -> None:
         self.since = self.host.scheduler.now
-        self.since_on_host = self.host.now()  # By its clock.
-        self.stopped_s = self.host.stopped_s  # How long its host had stood still before.
+        self.since_on_host = self.host.now()  # On the host's clock.
+        self.stopped_s = self.host.stopped_s  # Total time the host was stopped before this attempt.
 
     def max_duration_s(self) -> float | None:
-        """How long it may take in true time; None: as long as it likes."""
+        """Return the attempt's time limit in true time, or None if it has no limit."""
         if self.wait_timeout is None:
             return None
         return self.wait_timeout + self.request_timeout + self.host.stopped_s - self.stopped_s + 0.5
@@ -55,13 +53,13 @@ class AcquireAttempt:
 
 @dataclass(eq=False)
 class LeaseRecord:
-    """One lease, as long as its holder may believe in it; in true time."""
+    """The period, in true time, during which a holder may treat its lease as valid."""
 
     attempt: AcquireAttempt
     token: str
     fencing_token: int
     has_scope: bool
-    polls: bool  # Its lock has a Backoff: messages do not wake it.
+    polls: bool  # The lock uses a Backoff, so notifications do not wake its waiters.
     auto_extends: bool
     until: float | None = None
 
@@ -80,14 +78,14 @@ class LeaseRecord:
 
 
 class LeaseChecker:
-    """Who waits, who holds, who has left; writes down each breach.
+    """Tracks waiters and holders, and reports violations of the guarantees.
 
     Args:
-        script_checkers: What is known of each server.
+        script_checkers: One checker per server.
     """
 
     def __init__(self, scheduler: Scheduler, *script_checkers: ScriptChecker) -> None:
-        self.attempts: list[AcquireAttempt] = []  # Under way.
+        self.attempts: list[AcquireAttempt] = []  # Attempts in progress.
         self.leases: list[LeaseRecord] = []
         self.script_checkers = script_checkers
         self._faults_until = -1.0
@@ -97,7 +95,7 @@ class LeaseChecker:
             checker.is_held = self._is_held
 
     def on_fault(self, duration_s: float) -> None:
-        """For so long what is asked may go unanswered."""
+        """Record that requests may go unanswered for the next `duration_s` seconds."""
         now = self._scheduler.now
         self._faults_until = max(self._faults_until, now + duration_s)
         for deadlines in self._cleanup_deadlines.values():
@@ -107,7 +105,7 @@ class LeaseChecker:
     def stepped_back_s(self) -> float:
         return max(checker.stepped_back_s for checker in self.script_checkers)
 
-    # What the users did.
+    # Events reported by the workload
 
     def on_break(self, key: str) -> None:
         for checker in self.script_checkers:
@@ -117,7 +115,7 @@ class LeaseChecker:
         self.attempts.append(attempt)
 
     def end_attempt(self, attempt: AcquireAttempt, outcome: str) -> None:
-        """It came out with a lease, or without; it must have been in time."""
+        """Record the end of an attempt and check that it was neither too early nor too late."""
         self.attempts.remove(attempt)
         elapsed_s, max_duration_s = self._scheduler.now - attempt.since, attempt.max_duration_s()
         if attempt.cancelled_at is not None:
@@ -127,7 +125,7 @@ class LeaseChecker:
                 _MAX_CANCEL_DELAY_S + stopped_s,
             )
         elif outcome == "cancelled" and max_duration_s is not None:
-            max_duration_s += _MAX_CANCEL_DELAY_S  # By the loss of the lease around it.
+            max_duration_s += _MAX_CANCEL_DELAY_S  # The enclosing lease was lost.
         if outcome != "got":
             self.expect_cleanup(attempt.host, attempt.name, attempt.since)
         waited_s = attempt.host.now() - attempt.since_on_host
@@ -144,7 +142,7 @@ class LeaseChecker:
             )
 
     def begin_lease(self, lease: LeaseRecord) -> None:
-        """It has the lease; in good times it heard of its grant at once."""
+        """Record a new lease. Without faults, the holder must learn of the grant promptly."""
         self.leases.append(lease)
         delay_s = self._scheduler.now - self._granted_at(lease)
         max_delay_s = _MAX_HANDOFF_DELAY_S + (_BACKOFF_S if lease.polls else 0.0)
@@ -152,7 +150,7 @@ class LeaseChecker:
             self._scheduler.report_violation("heard", f"{lease} {delay_s:.3f} s after its grant")
 
     def end_lease(self, lease: LeaseRecord, deadline: float) -> None:
-        """It was given up now, or its deadline (of its host's clock) was before."""
+        """End the lease now, or at `deadline` (on its host's clock) if that was earlier."""
         if lease.until is None:
             lease.until = min(self._scheduler.now, lease.host.to_true_time(deadline))
 
@@ -203,9 +201,9 @@ class LeaseChecker:
         self.attempts = [attempt for attempt in self.attempts if attempt.host is not host]
 
     def check_orphans(self) -> None:
-        """What stands in a server is somebody's, or was until a moment ago."""
+        """Check that every token on a server belongs to a current or very recent acquisition."""
         for checker in self.script_checkers:
-            checker.model.delete()  # Nothing; but the model reads its clock.
+            checker.model.delete()  # Deletes nothing, but makes the model read its clock.
             for lock in checker.locks:
                 token_counts = _count_tokens_by_host(checker.model, lock)
                 for host in self._scheduler.hosts:
@@ -232,10 +230,10 @@ class LeaseChecker:
     def _open_leases(self) -> list[LeaseRecord]:
         return [lease for lease in self.leases if lease.until is None]
 
-    # At the end.
+    # Checks at the end of the run
 
     def check_overlaps(self) -> None:
-        """No two holders of one name at once, unless a fault broke the lock of the first."""
+        """Check that the leases on a lock never overlap, unless a fault broke the earlier one."""
         by_name: dict[str, list[LeaseRecord]] = {}
         for lease in self.leases:
             by_name.setdefault(lease.name, []).append(lease)
@@ -258,7 +256,7 @@ class LeaseChecker:
             )
 
     def check_waits(self, healthy_since: float, max_delay_s: float) -> None:
-        """Invariant 7: once nothing fails any more, a waiter gets what is not held."""
+        """Check liveness: after the last fault, a waiter acquires a free lock in time."""
         for lease in self.leases:
             others = [
                 other.until or 0.0
@@ -287,7 +285,7 @@ class LeaseChecker:
         )
 
     def _granted_at(self, lease: LeaseRecord) -> float:
-        """When the only server granted it."""
+        """Return the time at which the server granted the lease."""
         return self.script_checkers[0].granted_at(lease.value, lease.requested_at)
 
 
@@ -299,16 +297,16 @@ def _count_tokens_by_host(model: RedisModel, lock: str) -> Counter[str]:
 
 
 class QuorumLeaseChecker(LeaseChecker):
-    """The same where servers are nodes: what a minority of them loses breaks no lease."""
+    """Lease checker for a quorum, where data loss on a minority must not break a lease."""
 
     def __init__(self, scheduler: Scheduler, *script_checkers: ScriptChecker) -> None:
         super().__init__(scheduler, *script_checkers)
         self._latest_fenced: dict[
             str, LeaseRecord
-        ] = {}  # By name: the last lease that has a fencing token.
+        ] = {}  # The latest lease with a fencing token, by lock name.
 
     def begin_lease(self, lease: LeaseRecord) -> None:
-        """Its fencing token is larger than that of every lease there was."""
+        """Also check that the fencing token is greater than all earlier ones."""
         super().begin_lease(lease)
         if not lease.fencing_token:
             return
@@ -318,7 +316,7 @@ class QuorumLeaseChecker(LeaseChecker):
         self._latest_fenced[lease.name] = lease
 
     def check_orphans(self) -> None:
-        """Nor does a try leave anything that failed."""
+        """Also check that failed attempts leave no keys behind."""
         super().check_orphans()
         for node in self.script_checkers:
             for lock in node.locks:
@@ -341,7 +339,7 @@ class QuorumLeaseChecker(LeaseChecker):
         return any(host.is_dead and host.name == label for host in self._scheduler.hosts)
 
     def check_revived(self) -> None:
-        """A lease that another has followed is over: no majority says again that it stands."""
+        """Check that no majority confirms a lease after a later lease has begun."""
         majority = len(self.script_checkers) // 2 + 1
         for n, first in enumerate(self.leases):
             later = [other for other in self.leases[n + 1 :] if other.name == first.name]
@@ -361,5 +359,5 @@ class QuorumLeaseChecker(LeaseChecker):
         return is_lost or super()._may_be_revoked(lease)
 
     def _granted_at(self, lease: LeaseRecord) -> float:
-        """When its holder learnt of it: before, it was no lease."""
+        """Return the time at which the holder saw a majority, which is when the lease began."""
         return lease.since

@@ -1,4 +1,4 @@
-"""The rules of the design, put out one at a time: the referee must notice each."""
+"""Deliberate bugs that the simulation must detect, which shows that its checkers work."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from tests.support.internals import (
 
 
 class SimulationMutant(NamedTuple):
-    """One rule put out, while it is ``apply()``; or a world worse than the design says."""
+    """A bug that is active inside `apply()`, or a configuration that breaks an assumption."""
 
     name: str
-    simulate_kwargs: dict[str, Any]  # What `simulate` is told, above all the faults that matter.
+    simulate_kwargs: dict[str, Any]  # Arguments for `simulate`, mainly the relevant faults.
     apply: Callable[[], AbstractContextManager[Any]] = nullcontext
-    first_seed: int = 0  # The seeds before this one notice nothing, and take their time.
+    first_seed: int = 0  # Skips earlier seeds that are known not to detect the mutant.
     source_change: mutant.SourceMutation | None = None
 
 
@@ -51,7 +51,7 @@ def attribute_mutant(
 
 
 def do_nothing(*_: object) -> None:
-    """In place of what should be done."""
+    """Stand in for a method that a mutant disables."""
 
 
 _DEADLINE_FROM_REPLY: Final = (
@@ -217,10 +217,10 @@ _SHARED_LOCK_MUTANTS: Final = (
     ),
 )
 
-# Who holds for longer than the ttl, and extends by hand at most.
+# Workloads that hold a lock for longer than its TTL, without the watchdog.
 _HOLD_PAST_TTL: Final = {"ttl_s": 1.0, "hold_s": 3.0, "auto_extend_share": 0.0, "cancel_share": 0.0}
 _HOLD_PAST_LONG_TTL: Final = _HOLD_PAST_TTL | {"ttl_s": 10.0, "hold_s": 30.0}
-# Who breaks locks that are held for long.
+# A workload that often breaks long-held locks.
 _FREQUENT_BREAKS: Final = {"ttl_s": 3.0, "hold_s": 1.0, "auto_extend_share": 1.0, "breaks": 6}
 _QUORUM_BACKEND: Final = "aiodlock/_backends/redis/quorum/backend.py"
 
@@ -334,7 +334,7 @@ _QUORUM_MUTANTS: Final = (
     SimulationMutant(
         "clocks run 3 % apart", {"faults": (), "rate_share": 0.03, "options": _HOLD_PAST_LONG_TTL}
     ),
-    # What the guarantee rests on: without it, it does not stand.
+    # The quorum guarantee assumes delayed restarts, so it must fail without them.
     SimulationMutant(
         "who lost its keys comes back at once", {"faults": ("crash_empty",), "restarts_early": True}
     ),

@@ -1,4 +1,4 @@
-"""Connections between hosts and the server: ordered, late, cut, silent."""
+"""Simulated TCP connections that can be delayed, cut or silently dropped."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ class NetworkConditions:
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self.max_delay_s = 0.001
-        self.slow_probability = 0.0  # Of messages that take up to a hundred times as long.
+        self.slow_probability = 0.0  # Chance that a message takes up to 100 times longer.
         self.refuse_probability = 0.0
-        self.drop_probability = 0.0  # Of connects that are never answered.
+        self.drop_probability = 0.0  # Chance that a connection attempt gets no response.
 
     def choose_delay_s(self) -> float:
         longest = self.max_delay_s * (100 if self._rng.random() < self.slow_probability else 1)
@@ -37,7 +37,7 @@ class NetworkConditions:
 
 
 class OneWayPipe:
-    """One direction of a connection: in order, each message late by its own delay."""
+    """One direction of a connection. Messages arrive in order, each after a random delay."""
 
     def __init__(
         self, scheduler: Scheduler, conditions: NetworkConditions, on_receive: Callable[[Any], None]
@@ -50,7 +50,7 @@ class OneWayPipe:
         self._stalled_until = 0.0
 
     def send(self, payload: object) -> None:
-        """Data, or the end; data may come in two parts."""
+        """Send data or an end-of-stream marker. Data may be split into two segments."""
         if isinstance(payload, bytes) and (cut := self._conditions.choose_split(len(payload))):
             self.send_whole(payload[:cut])
             payload = payload[cut:]
@@ -66,7 +66,7 @@ class OneWayPipe:
         self._scheduler.call_at(at, self._deliver, payload)
 
     def stall(self, duration_s: float) -> None:
-        """What is sent from now on arrives after that time; nothing is lost."""
+        """Hold back new messages until `duration_s` has passed, without losing any."""
         self._stalled_until = self._scheduler.now + duration_s
 
     def kill(self) -> None:
@@ -81,12 +81,12 @@ class ConnectionPeer(Protocol):
     def receive(self, data: bytes) -> None: ...
 
     def on_disconnect(self) -> None:
-        """The other end has closed, or the connection broke."""
+        """Handle a connection that was closed by the client or broke."""
 
 
 class ConnectionListener(Protocol):
     def accept(self, connection: SimulatedConnection) -> ConnectionPeer | None:
-        """The server's end; None: nobody listens."""
+        """Return the server side of the connection, or None if the server is down."""
 
 
 class SimulatedConnection:
@@ -122,10 +122,10 @@ class SimulatedConnection:
         else:
             self.host.deliver(self.transport.on_disconnect, data)
 
-    # What chaos does to it.
+    # Fault injection
 
     def cut(self, rng: random.Random, *, keep_requests: bool) -> None:
-        """It breaks: replies on their way are lost, and requests too unless *keep_requests*."""
+        """Break the connection, losing in-flight replies and, optionally, requests."""
         self.down.kill()
         if not keep_requests:
             self.up.kill()
@@ -134,7 +134,7 @@ class SimulatedConnection:
         self.host.scheduler.call_later(0.02 + rng.random() * 0.5, self._notify_server)
 
     def black_hole(self, *, up: bool, down: bool) -> None:
-        """Half-open: nobody is told."""
+        """Drop all traffic in the given directions without notifying either side."""
         for pipe, is_dropped in ((self.up, up), (self.down, down)):
             if is_dropped:
                 pipe.kill()
@@ -167,7 +167,7 @@ class SimulatedTransport(asyncio.Transport):
             self._protocol.data_received(data)
 
     def on_disconnect(self, error: Exception | None) -> None:
-        """The other side closed (None), or the connection broke."""
+        """Handle a broken connection, or a clean close by the server if `error` is None."""
         if self._is_closing:
             return
         if error is None:
@@ -183,7 +183,7 @@ class SimulatedTransport(asyncio.Transport):
         self.write(b"".join(list_of_data))
 
     def close(self) -> None:
-        """What was written is on its way still, and may arrive late."""
+        """Close the transport. Data that was already written may still reach the server."""
         if self._is_closing:
             return
         self._is_closing = True
@@ -214,7 +214,7 @@ class SimulatedNetwork:
         self.scheduler = scheduler
         self.conditions = conditions
         self.connections: list[SimulatedConnection] = []
-        self._partitions: dict[str, tuple[float, str]] = {}  # By host: until when, and how.
+        self._partitions: dict[str, tuple[float, str]] = {}  # Host name -> (end time, outcome).
         self._server = server
         self._connection_count = 0
 
@@ -227,7 +227,7 @@ class SimulatedNetwork:
         return self.connections
 
     def partition(self, host: SimulatedHost, duration_s: float, *, outcome: str) -> None:
-        """No new connection from there: each is "refused", or "swallowed"."""
+        """Block new connections from `host`. The `outcome` is "refused" or "swallowed"."""
         self._partitions[host.name] = (self.scheduler.now + duration_s, outcome)
 
     def heal(self) -> None:
@@ -279,7 +279,7 @@ class SimulatedNetwork:
         connected: asyncio.Future[None],
         error: ConnectionRefusedError | None,
     ) -> None:
-        if connected.done():  # It was given up meanwhile.
+        if connected.done():  # The client cancelled the connection attempt.
             if connection.peer is not None:
                 connection.up.send(None)
         elif error is None:

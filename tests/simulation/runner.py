@@ -1,7 +1,4 @@
-"""Many seeds on every core, with what they add up to.
-
-One simulation, from its seed to its verdict.
-"""
+"""Run the simulation for one seed, for many seeds in parallel, or against the mutants."""
 
 from __future__ import annotations
 
@@ -46,16 +43,28 @@ class SimulationResult:
 def simulate(
     seed: int,
     *,
-    trace: bool = False,  # The verdict brings the whole history.
-    rate_share: float = MAX_CLOCK_DRIFT,  # How far the rate of a clock may be off.
-    faults: Sequence[str] | None = None,  # Of these, in place of the seed's own choice.
-    stops_early: bool = False,  # The first breach is enough.
+    trace: bool = False,
+    rate_share: float = MAX_CLOCK_DRIFT,
+    faults: Sequence[str] | None = None,
+    stops_early: bool = False,
     is_quorum: bool = False,
     is_shared: bool = False,
-    restarts_early: bool = False,  # A node that lost its keys comes back at once, which it must not.
-    options: Mapping[str, Any] = MappingProxyType({}),  # In place of what the seed draws.
+    restarts_early: bool = False,
+    options: Mapping[str, Any] = MappingProxyType({}),
 ) -> SimulationResult:
-    """The verdict on one seed, from which all chance is drawn; the same in every process."""
+    """Run one simulation. The result depends only on the arguments.
+
+    Args:
+        seed: The source of all randomness.
+        trace: Include the full event history in the result.
+        rate_share: Maximum relative error of each clock's rate.
+        faults: Fault types to inject. By default, the seed selects them.
+        stops_early: Stop at the first violation.
+        is_quorum: Simulate a quorum instead of a single server.
+        is_shared: Simulate read-write locks and semaphores.
+        restarts_early: Restart a node immediately after it loses its data, which is unsafe.
+        options: Overrides for the `WorkloadOptions` that the seed generates.
+    """
     with deterministic_environment(seed) as unraisable:
         rng = random.Random(f"setting {seed}")
         simulation_class = (
@@ -71,7 +80,7 @@ def simulate(
             simulation.run()
         except LivelockError as error:
             simulation.scheduler.report_violation("end", str(error))
-        except Exception:  # Of the world, or of a rule put out; a task's comes out elsewhere.
+        except Exception:  # From the harness or a mutant. Task errors are reported separately.
             simulation.scheduler.report_violation("error", traceback.format_exc(limit=-3))
         simulation.check_garbage(unraisable)
         history, injector = simulation.history, simulation.injector
@@ -81,14 +90,15 @@ def simulate(
             [str(event) for event in history.events] if trace else [],
         )
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", RuntimeWarning)  # Of what killed hosts never began.
+            # Killed hosts leave unawaited coroutines.
+            warnings.simplefilter("ignore", RuntimeWarning)
             if simulation.close():
                 del simulation
                 gc.collect()
     return result
 
 
-# Within so many seeds each mutant must be caught.
+# Each mutant must be detected within this many seeds.
 SEEDS_PER_MUTANT: Final = 200
 _CHUNK_SIZE: Final = 5
 
@@ -155,7 +165,7 @@ class SimulationSummary:
 
 @contextmanager
 def process_pool(count: int) -> Iterator[multiprocessing.pool.Pool]:
-    """Processes of their own, which hash as every other run does."""
+    """Yield a pool of fresh processes with a fixed hash seed."""
     before = os.environ.get("PYTHONHASHSEED")
     os.environ["PYTHONHASHSEED"] = "0"
     try:
@@ -175,7 +185,7 @@ def run_seeds(
     run_seed: Callable[[int], SimulationResult] = simulate,
     on_failed: Callable[[SimulationResult], object] = lambda _: None,
 ) -> SimulationSummary:
-    """The seeds from *first* on; one that failed is told of at once."""
+    """Run `count` seeds starting at `first`, calling `on_failed` as each failure occurs."""
     summary = SimulationSummary()
     for result in pool.imap(run_seed, range(first, first + count), chunksize=_CHUNK_SIZE):
         summary.add(result)
@@ -257,6 +267,6 @@ def _detect_all_mutants(processes: int) -> int:
 
 
 def _init_worker() -> None:
-    """What a process has from the beginning is no garbage to look at again and again."""
+    """Freeze the objects created at startup so that later garbage collections skip them."""
     gc.collect()
     gc.freeze()

@@ -1,7 +1,4 @@
-"""The course of one simulation over a quorum of servers.
-
-The course of one simulation over one server: trouble, then calm, then nothing may be left.
-"""
+"""The phases of a simulation: a workload with faults, recovery, and the final checks."""
 
 from __future__ import annotations
 
@@ -30,9 +27,9 @@ from tests.simulation.server import SimulatedServer
 from tests.simulation.workload import ClientProcess, create_client, create_redis
 
 _SAMPLE_INTERVAL_S: Final = 0.5
-# After everybody has left: longer than any key but the fences.
+# Longer than the TTL of every key except the fencing counters.
 _KEY_EXPIRY_WAIT_S: Final = 400.0
-# A day, and what slow clocks or such that were set back may add.
+# One day, plus a margin for clocks that run slowly or were set back.
 _FENCE_EXPIRY_WAIT_S: Final = 86_400.0 * 1.05
 
 
@@ -64,7 +61,7 @@ class Simulation:
         self.injector.plan()
         self._sample()
         self.scheduler.run(until=options.until_s)
-        # The longest wait there is, then each of at most 12 waiters holds for at most 6 ttls.
+        # Allow for the longest wait, plus 12 waiters that each hold the lock for up to 6 TTLs.
         timeout_s = 60 + 12 * (6 * options.ttl_s + 10)
         is_finished = self.scheduler.run(
             until=options.until_s + timeout_s, is_finished=self._should_stop
@@ -80,7 +77,7 @@ class Simulation:
         self._check_keys()
 
     def check_garbage(self, unraisable: list[str]) -> None:
-        """What is destroyed is destroyed in silence, but for what killed hosts left."""
+        """Report unhandled errors, including those from finalizers, except on killed hosts."""
         gc.collect()
         for process in self.processes:
             for error in process.host.errors:
@@ -90,7 +87,7 @@ class Simulation:
             self.scheduler.report_violation("ignored", message)
 
     def close(self) -> bool:
-        """Destroy what hosts left that were killed, or did not come to their end."""
+        """Shut down all event loops. Return whether any host was killed or did not finish."""
         for host in self.scheduler.hosts:
             for task in asyncio.all_tasks(host.loop):
                 task._log_destroy_pending = False  # type: ignore[attr-defined]
@@ -200,7 +197,7 @@ def _format_task_location(task: asyncio.Task[Any]) -> str:
     return f"{frames[0].f_code.co_qualname}:{frames[0].f_lineno}" if frames else "?"
 
 
-# What a newcomer needs beside the ttl that may stand, and a pause between its tries.
+# Time allowed for a new client in addition to the remaining TTL and one retry delay.
 _NEWCOMER_SLACK_S: Final = 0.5
 
 
@@ -212,7 +209,7 @@ class QuorumSimulation(Simulation):
     checker: QuorumLeaseChecker
 
     def _check_at_end(self) -> None:
-        """No lease came back to life; who comes now gets the lock when the last ttl is over."""
+        """Check that no lease was revived, and that a new client acquires within one TTL."""
         self.checker.check_revived()
         self._has_newcomers = True
         self.scheduler.run(until=max(self.scheduler.now, self.injector.all_up_at) + 0.1)

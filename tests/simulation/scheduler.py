@@ -1,6 +1,7 @@
-"""Puts the clock, the chance, the client ids of aiodlock under the seed.
+"""Virtual time, simulated hosts, and the patches that make aiodlock deterministic.
 
-True time, which gives each host its turn.
+"True time" is the scheduler's clock. Each host has its own clock, with an offset and a rate error.
+A "turn" is one iteration of a host's event loop.
 """
 
 from __future__ import annotations
@@ -24,15 +25,15 @@ from unittest import mock
 
 from tests.support.internals import _acquire, _clock, _controller, _tokens, _watchdog
 
-# What a simulation of one server calls it.
+# The server's name in a single-server simulation.
 SINGLE_SERVER: Final = "server"
-# Rates differ by so much at most: less than the drift that aiodlock allows for.
+# Maximum relative error of a clock's rate. This is within aiodlock's drift allowance.
 MAX_CLOCK_DRIFT: Final = 0.0045
-# What the turns of a loop that follow at once cost, in true seconds. One that spins is seen.
+# True time consumed by one burst of consecutive turns. The two limits detect a busy loop.
 _TURN_S: Final = 30e-6
 _MAX_TURNS_PER_BURST: Final = 20
 _MAX_BURSTS: Final = 5
-# A simulation of some dozens of seconds takes a few thousand turns.
+# A typical simulation needs only a few thousand turns.
 MAX_TURNS: Final = 200_000
 
 
@@ -61,7 +62,7 @@ class EventHistory:
 
 
 class LivelockError(Exception):
-    """The simulation did not come to its end."""
+    """The simulation exceeded its limit on event loop iterations."""
 
 
 class HostClock:
@@ -77,7 +78,7 @@ class HostClock:
 
 
 class HostLoop(asyncio.BaseEventLoop):
-    """An event loop that the world turns, on its host's clock; there is no I/O in it."""
+    """An event loop without I/O that runs on its host's clock, driven by the scheduler."""
 
     _clock_resolution: float
     _ready: Any
@@ -90,14 +91,14 @@ class HostLoop(asyncio.BaseEventLoop):
         super().__init__()
         self.host = host
         self._selector = _NoSelector()
-        self._clock_resolution = 1e-6  # More than a float loses on its way through a clock.
+        self._clock_resolution = 1e-6  # Exceeds the rounding error of clock conversions.
         self._thread_id = threading.get_ident()
 
     def time(self) -> float:
         return self.host.monotonic()
 
     def run_ready(self) -> int:
-        """Run what is ready, with what that makes ready in turn: how many turns it took."""
+        """Run ready callbacks, including any that they schedule. Return the number of turns."""
         asyncio._set_running_loop(self)
         try:
             turns = 0
@@ -109,7 +110,7 @@ class HostLoop(asyncio.BaseEventLoop):
             asyncio._set_running_loop(None)
 
     def due_at(self) -> float | None:
-        """On this loop's clock; None: nothing is planned. -inf: something is ready."""
+        """Return the loop time of the next callback: -inf if one is ready, None if idle."""
         if self._ready:
             return float("-inf")
         timers = self._scheduled
@@ -122,7 +123,7 @@ class HostLoop(asyncio.BaseEventLoop):
         return [repr(timer) for timer in self._scheduled if not timer._cancelled]
 
     def shut_down(self) -> None:
-        """No more turns: its host is gone."""
+        """Discard all pending callbacks and close the loop."""
         self._thread_id = None
         self._ready.clear()
         self._scheduled.clear()
@@ -132,10 +133,10 @@ class HostLoop(asyncio.BaseEventLoop):
         return await self.host.connect(args[0], args[1])
 
     def _process_events(self, events: object) -> None:
-        """There are none."""
+        """Do nothing, because there are no I/O events."""
 
     def _write_to_self(self) -> None:
-        """Nobody sleeps in a selector."""
+        """Do nothing, because the loop never blocks in a selector."""
 
 
 class _NoSelector:
@@ -143,21 +144,21 @@ class _NoSelector:
         return []
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing, because there is nothing to close."""
 
 
 class SimulatedHost:
-    """A machine with one process of a user's: it may be stopped, suspended, killed."""
+    """A machine that runs one client process and can be stopped, suspended or killed."""
 
     def __init__(self, scheduler: Scheduler, name: str, clock: HostClock) -> None:
         self.scheduler = scheduler
         self.name = name
         self.is_dead = False
         self.stopped_until = 0.0
-        self.stopped_s = 0.0  # In all, in true time.
+        self.stopped_s = 0.0  # Total time spent stopped, in true time.
         self.errors: list[str] = []
-        self._bursts = 0  # In a row, after which something was ready still.
-        # By what makes the protocol, and the name of the server.
+        self._bursts = 0  # Consecutive bursts that reached the turn limit.
+        # Called with a protocol factory and the server name.
         self.connect: Callable[[Callable[[], asyncio.Protocol], str], Any]
         self._clock = clock
         self._suspended_s = 0.0
@@ -166,23 +167,23 @@ class SimulatedHost:
         self.loop.set_exception_handler(self._record_error)
 
     def now(self) -> float:
-        """The clock of deadlines, which goes on while the machine sleeps."""
+        """Return the time used for lease deadlines, which advances during a suspend."""
         return self._clock.to_local(self.scheduler.now)
 
     def monotonic(self) -> float:
-        """The clock of timers, which does not."""
+        """Return the time used for timers, which does not advance during a suspend."""
         return self._clock.to_local(self.scheduler.now) - self._suspended_s
 
     def to_true_time(self, at: float) -> float:
         return self._clock.to_true_time(at)
 
     def deliver(self, callback: Callable[..., object], *args: Any) -> None:
-        """Something arrived from outside; it waits while the host is stopped."""
+        """Schedule a callback for a network event. It is delayed while the host is stopped."""
         if not self.is_dead:
             self.loop.call_soon(callback, *args)
 
     def stop(self, duration_s: float, *, suspend: bool) -> None:
-        """It stands still, as by SIGSTOP; or sleeps, in which time timers do not go on."""
+        """Stop the host as SIGSTOP would. With `suspend`, also freeze its timer clock."""
         self.stopped_until = max(self.stopped_until, self.scheduler.now + duration_s)
         self.stopped_s += duration_s
         if suspend:
@@ -195,7 +196,7 @@ class SimulatedHost:
         self.is_dead = True
 
     def due_at(self) -> float | None:
-        """When it wants its next turn, in true time."""
+        """Return the true time of the host's next turn, or None if it is idle or dead."""
         if self.is_dead:
             return None
         at = self.loop.due_at()
@@ -205,10 +206,10 @@ class SimulatedHost:
         return max(earliest, self._clock.to_true_time(at + self._suspended_s))
 
     def run_ready(self) -> int:
-        """How many turns of its loop it took.
+        """Run one burst of the event loop and return the number of turns.
 
         Raises:
-            LivelockError: It is never idle.
+            LivelockError: The loop never becomes idle.
         """
         self._busy_until = self.scheduler.now + _TURN_S
         turns = self.loop.run_ready()
@@ -223,10 +224,10 @@ class SimulatedHost:
 
 
 class Scheduler:
-    """Moves time to the next event, for the network and for every host.
+    """Advances virtual time to the next network event or host turn.
 
-    Order: events by their time, those of one time as they were planned; hosts that are due at one
-    time by lot. Within a host asyncio's own order stands, for it promises that.
+    Simultaneous events run in the order they were scheduled, and simultaneous hosts run in random
+    order. Callbacks within a host keep the order that asyncio guarantees.
     """
 
     def __init__(self, seed: int, history: EventHistory) -> None:
@@ -252,10 +253,10 @@ class Scheduler:
         self.record("BREACH", rule, message)
 
     def run(self, *, until: float, is_finished: Callable[[], bool] = lambda: False) -> bool:
-        """Until that true time, or until it is over: was it over?
+        """Run until true time `until` or until `is_finished()`. Return `is_finished()`.
 
         Raises:
-            LivelockError: It took too many turns.
+            LivelockError: The simulation took too many turns.
         """
         while not is_finished():
             if not self._step(until):
@@ -293,7 +294,7 @@ class Scheduler:
 
 
 class SeededRandom(random.Random):
-    """What aiodlock draws from: in place of its modules `random` and `secrets`."""
+    """A seeded replacement for the `random` and `secrets` modules inside aiodlock."""
 
     def token_hex(self, count: int) -> str:
         return f"{self.getrandbits(count * 8):0{count * 2}x}"
@@ -303,16 +304,17 @@ class SeededRandom(random.Random):
 
 
 def host_now() -> float:
-    """The clock of deadlines of the host whose loop runs."""
+    """Return the deadline clock of the host whose event loop is running."""
     loop = asyncio._get_running_loop()
     return loop.host.now() if isinstance(loop, HostLoop) else 0.0
 
 
 @contextmanager
 def deterministic_environment(seed: int) -> Iterator[list[str]]:
-    """What aiodlock does depends on *seed* only; brings what was raised where nobody listens.
+    """Make aiodlock's behavior depend only on `seed`, including the iteration order of sets.
 
-    Sets of waits and of leases are walked in an order that the process does not choose.
+    Yields:
+        A list that collects the messages of unraisable exceptions.
     """
     rng = SeededRandom(f"product {seed}")
     errors: list[str] = []
@@ -332,7 +334,7 @@ def deterministic_environment(seed: int) -> Iterator[list[str]]:
                 "__hash__",
                 lambda wait: _stable_hash(wait.acquisition.token),
             ),
-            # Its token changes from try to try.
+            # The token changes with each attempt, so it cannot serve as the hash.
             (
                 _acquire.RetryAcquireLoop,
                 "__hash__",
@@ -344,7 +346,7 @@ def deterministic_environment(seed: int) -> Iterator[list[str]]:
         ):
             stack.enter_context(mock.patch.object(owner, name, value))
         stack.enter_context(warnings.catch_warnings())
-        warnings.simplefilter("ignore", ResourceWarning)  # Users here do throw leases away.
+        warnings.simplefilter("ignore", ResourceWarning)  # The workload abandons leases on purpose.
         stack.callback(gc.enable)
         gc.disable()
         yield errors

@@ -1,4 +1,4 @@
-"""Holds each script call against the rules of the protocol."""
+"""Checks every script call on a simulated server against the protocol's invariants."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.support.redis.model import RedisModel
 
 @dataclass
 class _WaiterState:
-    number: int  # By arrival.
+    number: int  # Arrival order.
     expires_at_ms: int
-    has_lapsed: bool = False  # It was dead for a while: it may have lost its place, or not.
+    has_lapsed: bool = False  # Its entry expired at some point, so it may have lost its position.
 
 
 @dataclass
 class _LockState:
-    """What the referee knows of one name, from the script calls alone."""
+    """The state of one lock, reconstructed from the script calls."""
 
     waiters: dict[str, _WaiterState] = field(default_factory=dict)
     value: str | None = None
@@ -29,31 +29,31 @@ class _LockState:
     last_fencing_token: int = 0
     fence_was_lost: bool = False
     has_stepped_back: bool = False
-    is_tainted: bool = False  # Keys went, or the clock stepped: its order proves nothing.
+    is_tainted: bool = False  # Queue order is not checked after data loss or a clock step.
     released: dict[str, float] = field(default_factory=dict)
-    # When what happened: a lock was broken; the clock stepped; tombstones went.
+    # Times at which the lock was broken, and at which its tombstones may have been lost.
     breaks: list[float] = field(default_factory=list)
     tombstones_lost_at: list[float] = field(default_factory=list)
 
 
 class ScriptChecker:
-    """Knows what the server did, from the calls alone, and what went wrong by nature.
+    """Checks one server's script calls, allowing for the effects of injected faults.
 
     Args:
-        node: What the server is called, if it is one of a quorum: there its keys are not the lock,
-            so that to lose them breaks nothing, and its counter begins anew.
+        node: The server's name if it is part of a quorum. Data loss on a single node does not break
+            the lock, and resets that node's fencing counter.
     """
 
     def __init__(self, scheduler: Scheduler, model: RedisModel, *, node: str = "") -> None:
         self.model = model
         self.node = node
-        self.lost_at: list[float] = []  # When keys of a node went.
-        self.first_granted_at: dict[str, float] = {}  # When each owner token first stood here.
-        self.confirmed: list[tuple[float, str]] = []  # When which owner token was, on a node.
-        self.grants: dict[str, float] = {}  # By value: when the server made it.
-        self.stepped_back_s = 0.0  # In all: keys live so much longer.
-        self.broken: set[str] = set()  # Keys of locks that a user has told to break.
-        self.is_held: Callable[[str], bool]  # Whether somebody holds by that token.
+        self.lost_at: list[float] = []  # Times at which this quorum node lost keys.
+        self.first_granted_at: dict[str, float] = {}  # Owner token -> time of its first grant.
+        self.confirmed: list[tuple[float, str]] = []  # (time, owner token) of each confirmation.
+        self.grants: dict[str, float] = {}  # Lock value -> time of the grant.
+        self.stepped_back_s = 0.0  # Total of backward clock steps, which delay expiry.
+        self.broken: set[str] = set()  # Keys of the locks on which break_lock() was called.
+        self.is_held: Callable[[str], bool]  # Whether an owner token has an open lease.
         self._scheduler = scheduler
         self._event_prefix = (node,) if node else ()
         self._states: dict[str, _LockState] = {}
@@ -64,7 +64,7 @@ class ScriptChecker:
         return list(self._states)
 
     def is_broken(self, lock: str, value: str, requested_at: float, until: float) -> bool:
-        """Whether something that breaks a lock by its nature befell the grant *value*."""
+        """Return whether a fault or `break_lock()` may have revoked the grant `value`."""
         state = self._states.get(lock)
         if state is None:
             return False
@@ -74,10 +74,10 @@ class ScriptChecker:
     def granted_at(self, value: str, requested_at: float) -> float:
         return self.grants.get(value, requested_at)
 
-    # What chaos tells.
+    # Events reported by the fault injector
 
     def on_keys_lost(self, key: str | None) -> None:
-        """Keys were lost against the rules: *key*, or all of them."""
+        """Record that a fault deleted `key`, or all keys if `key` is None."""
         if self.node:
             self.lost_at.append(self._scheduler.now)
         for lock, state in self._states.items():
@@ -97,7 +97,7 @@ class ScriptChecker:
                 state.tombstones_lost_at.append(self._scheduler.now)
 
     def on_restore(self) -> None:
-        """The server began anew, with keys of before: what stands there is no new grant."""
+        """Reload the lock values after a restart, so that they do not count as new grants."""
         dump = self.model.dump()
         for lock, state in self._states.items():
             entry = dump.get(lock.encode())
@@ -107,7 +107,7 @@ class ScriptChecker:
                 state.expires_at_ms = entry.expires_at_ms or 0
 
     def on_clock_step(self, step_s: float) -> None:
-        """In a moment: what has expired by now is gone for good."""
+        """Prepare for a clock step. Keys that have already expired stay expired."""
         self.on_restore()
         self.stepped_back_s += max(0.0, -step_s)
         for state in self._states.values():
@@ -117,12 +117,12 @@ class ScriptChecker:
             state.breaks.append(self._scheduler.now)
             state.tombstones_lost_at.append(self._scheduler.now)
 
-    # What the server did.
+    # Events reported by the server
 
     def on_script(
         self, script: str, keys: list[bytes], args: list[bytes], reply: list[Any] | None
     ) -> None:
-        """A script ran, and *reply* is what it answered."""
+        """Check a script call that has just run. The `reply` is None if the script failed."""
         if script in ("probe", "inspect") or reply is None:
             return
         if script == "extend":
@@ -137,7 +137,7 @@ class ScriptChecker:
             script, *self._event_prefix, shorten_token(token), *_format_reply(reply)
         )
         if reply[0] == -1:
-            return  # A tombstone: nothing was looked at.
+            return  # The script found a tombstone and returned without touching the lock.
         if script == "confirm":
             self._check_confirmed(state, keys, token, is_owned=reply[0] == 1)
             return
@@ -145,7 +145,7 @@ class ScriptChecker:
         if script in ("release", "release_with_cooldown"):
             state.waiters.pop(token, None)
             self._check_break(state, lock, token)
-            # Who was broken while it waited for the news is no ghost when it polls again.
+            # A waiter whose grant was broken before it was notified may legitimately poll again.
             if lock not in self.broken:
                 state.released[token] = self._scheduler.now
         may_release = script in ("release", "release_with_cooldown", "discard")
@@ -157,7 +157,7 @@ class ScriptChecker:
     def _check_confirmed(
         self, state: _LockState, keys: list[bytes], token: str, *, is_owned: bool
     ) -> None:
-        """It changes a fencing token at most, and only the owner's own."""
+        """Check that a confirmation keeps the owner and never lowers the TTL or the counter."""
         lock, fence = keys
         raw_value = self.model.get_string(lock)
         value = None if raw_value is None else raw_value.decode()
@@ -182,7 +182,7 @@ class ScriptChecker:
         self._check_ttls(keys)
 
     def _check_delayed_acquire(self, state: _LockState, script: str, token: str) -> None:
-        """A tombstone keeps what was given up from coming back, unless it was lost."""
+        """Check that a tombstone, unless lost, rejects an acquire that arrives after release."""
         at = state.released.get(token)
         if script != "acquire" or at is None:
             return
@@ -192,9 +192,9 @@ class ScriptChecker:
             )
 
     def _check_break(self, state: _LockState, lock: str, token: str) -> None:
-        """Who releases what its holder believes in breaks it, or is mad."""
+        """Check that only `break_lock()` releases a lock that its holder is still using."""
         if lock in self.broken:
-            # By whom does not show; in a simulation with breaks each release may be one.
+            # The script call does not identify its caller, so any release could be the break.
             state.breaks.append(self._scheduler.now)
         elif self.is_held(token):
             self._scheduler.report_violation(
@@ -204,7 +204,7 @@ class ScriptChecker:
     def _check_lock_key(
         self, state: _LockState, lock: str, caller: str, *, may_release: bool = False
     ) -> None:
-        """What the script that *caller* called has made of the lock's key."""
+        """Check how the script called by `caller` changed the lock key."""
         raw_value = self.model.get_string(lock.encode())
         value = None if raw_value is None else raw_value.decode()
         before, is_expired = state.value, self.model.now_ms > state.expires_at_ms
@@ -305,7 +305,7 @@ def parse_owner(value: str) -> str:
 
 
 def _is_cooldown_for(before: str | None, value: str) -> bool:
-    """Whether *value* is what a release of *before* writes for a name that stays taken."""
+    """Return whether `value` is the cooldown marker written when `before` is released."""
     if before is None:
         return False
     token, _, fencing_token = before.rpartition("/")
@@ -313,12 +313,12 @@ def _is_cooldown_for(before: str | None, value: str) -> bool:
 
 
 def is_cooldown_value(value: str) -> bool:
-    """Whether the name only stays taken: there is no acquisition of number 0."""
+    """Return whether `value` is a cooldown marker, which has acquisition number 0."""
     return parse_owner(value).endswith(":0")
 
 
 def shorten_token(token: str) -> str:
-    """A token (or a value) for people: host, client, number."""
+    """Abbreviate an owner token or lock value for display as `host:client:number`."""
     if not token:
         return "nobody"
     host, client_id, number = token.split(":")

@@ -1,4 +1,4 @@
-"""A Redis of ours behind the network: the model of the scripts, RESP, messages, crashes."""
+"""A simulated Redis server that serves the Python model of the scripts over RESP."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.redis.model import KeyDump, ServerError
 from tests.support.redis.shared_model import SharedRedisModel
 
 RespValue: TypeAlias = "int | bytes | str | ServerError | list[RespValue] | None"
-# Told of each script that ran: its name, keys, arguments, reply (None: an error).
+# Called after each script with its name, keys, arguments and reply (None after an error).
 OnScript: TypeAlias = Callable[[str, list[bytes], list[bytes], "list[Any] | None"], None]
 
 _SCRIPTS: Final = (
@@ -29,7 +29,7 @@ _SCRIPTS: Final = (
         "confirm",
     ),
 )
-# Somewhere in 2023; true time 0 of every simulation.
+# The Unix time (in 2023) at which every simulation starts.
 _EPOCH_US: Final = 1_700_000_000_000_000
 _SHARED_SCRIPTS: Final = tuple(
     f"shared_{name}" for name in ("acquire", "extend", "release", "discard")
@@ -40,17 +40,17 @@ _DIGESTS: Final = {
 
 
 class SimulatedServer:
-    """One server: it may be paused, crash with or without what it knew, lose scripts or keys.
+    """A server that can pause, crash with or without data loss, and lose scripts or keys.
 
     Args:
-        rate: Of its clock.
-        ahead_us: How far its wall clock is ahead when all begins.
+        rate: Speed of the server's clock relative to true time.
+        ahead_us: Initial offset of the server's wall clock, in microseconds.
     """
 
     def __init__(self, scheduler: Scheduler, *, rate: float, ahead_us: int = 0) -> None:
         self.is_up = True
         self.clock_offset_us = ahead_us
-        self.script_error: str | None = None  # What it answers to every script, while it does.
+        self.script_error: str | None = None  # While set, every script fails with this error.
         self.on_script: OnScript
         self._scheduler = scheduler
         self._rate = rate
@@ -73,10 +73,10 @@ class SimulatedServer:
     def is_paused(self) -> bool:
         return self._scheduler.now < self._paused_until
 
-    # What chaos does to it.
+    # Fault injection
 
     def pause(self, duration_s: float) -> None:
-        """As by SIGSTOP: the kernel still takes what arrives."""
+        """Pause the server as SIGSTOP would. Incoming data is buffered."""
         self._paused_until = max(self._paused_until, self._scheduler.now + duration_s)
         self._scheduler.call_at(self._paused_until, self._drain_backlog)
 
@@ -85,7 +85,7 @@ class SimulatedServer:
         self._drain_backlog()
 
     def crash(self, *, notify_clients: bool) -> None:
-        """Every connection is lost; *notify_clients*: the clients hear of it, else they find out."""
+        """Lose all connections: reset them if `notify_clients`, otherwise leave them half-open."""
         self.is_up = False
         self._backlog.clear()
         for peer in self._peers.values():
@@ -112,10 +112,10 @@ class SimulatedServer:
         if peer is not None:
             peer.connection.close_from_server(None)
 
-    # What arrives.
+    # Request handling
 
     def receive(self, peer: ServerPeer, data: bytes | None) -> None:
-        """Data of a connection, or its end (None); in order, also while paused."""
+        """Handle data or a disconnect (None), queueing it in order while the server is paused."""
         if self.is_paused or self._backlog:
             self._backlog.append((peer, data))
         else:
@@ -201,7 +201,7 @@ class ServerPeer:
         self.connection.down.send(type_byte + _encode_reply(parts)[1:])
 
 
-# A reply that went out already.
+# Returned by a command that has already sent its reply.
 _ALREADY_SENT: Final = "said"
 _HELLO: Final[list[RespValue]] = [b"server", b"redis", b"proto", 3]
 

@@ -1,7 +1,7 @@
-"""Readers, writers and permits of whole clients: who was inside when.
+"""Simulation of read-write locks and semaphores.
 
-Held against the history is the rule of entry. The server keeps what it knows here, and its clock
-does not step, so that nothing excuses two holders who exclude each other.
+The check compares the number of concurrent holders with each holder's limit. The server never loses
+data and its clock never steps, so any conflicting overlap is a violation.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.simulation.scheduler import SimulatedHost
 from tests.simulation.workload import ClientProcess
 from tests.support.internals import get_controller
 
-# What loses keys, or moves the server's clock, breaks any lock.
+# Data loss or a step of the server's clock can break any lock.
 UNTOLERATED_FAULTS: Final = ("crash_empty", "failover", "evict", "flushall", "step")
 SHARED_FAULTS: Final = sorted(set(FAULTS) - set(UNTOLERATED_FAULTS))
 _EPSILON_S: Final = 1e-6
@@ -31,10 +31,10 @@ _EPSILON_S: Final = 1e-6
 
 @dataclass(eq=False)
 class HoldInterval:
-    """Somebody inside, as long as he may believe in it; in true time.
+    """The period, in true time, during which a holder may treat its lease as valid.
 
     Attributes:
-        max_holders: How many holders he bears, himself included.
+        max_holders: The number of concurrent holders that this holder allows, including itself.
     """
 
     host: SimulatedHost
@@ -50,14 +50,14 @@ class HoldInterval:
 
 
 class PassiveChecker(LeaseChecker):
-    """Nobody tells this one who waits and who holds."""
+    """A checker that receives no lease events and treats every live host as active."""
 
     def active_hosts(self) -> list[SimulatedHost]:
         return [host for host in self._scheduler.hosts if not host.is_dead]
 
 
 class SharedLockProcess(ClientProcess):
-    """Its tasks read and write, or take permits."""
+    """A client process whose tasks acquire read locks, write locks or permits."""
 
     def __init__(self, *args: Any, permits: int | None, tasks: int) -> None:
         super().__init__(*args, tasks=tasks, closes_at=None)
@@ -124,7 +124,7 @@ class SharedLockSimulation(Simulation):
         self._uses_read_write_lock = rng.random() < 0.6
         super().__init__(seed, config, rng)
         for node in self.nodes.values():
-            node.server.on_script = lambda *_: None  # Its referee knows locks of one holder only.
+            node.server.on_script = lambda *_: None  # ScriptChecker handles only exclusive locks.
 
     @staticmethod
     def create_config(
@@ -145,7 +145,7 @@ class SharedLockSimulation(Simulation):
         )
 
     def _check_at_end(self) -> None:
-        """At nobody's entry more were inside than any of them bears."""
+        """Check that no holder's limit was exceeded and that fencing tokens are unique."""
         holds = [hold for process in self.processes for hold in process.holds]
         active: list[HoldInterval] = []
         for hold in sorted(holds, key=lambda hold: hold.since):

@@ -1,4 +1,4 @@
-"""Whole clients on a virtual clock: no seed breaks a rule, and each rule put out is noticed."""
+"""Simulation tests: no seed violates an invariant, and every mutant is detected."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.deep
 
 
 class SimulationSuite(NamedTuple):
-    """So many seeds, in which each fault hits somebody, and all this happens so often at least."""
+    """A range of seeds, with the faults and minimum event counts that it must cover."""
 
     seeds: int
     simulates: Callable[[int], SimulationResult]
@@ -60,16 +60,15 @@ SUITES: Final = {
 
 @pytest.fixture(scope="module")
 def pool() -> Iterator[multiprocessing.pool.Pool]:
-    """Processes that simulate."""
     with runner.process_pool(2) as processes:
         yield processes
 
 
 @pytest.mark.parametrize("world", SUITES)
 def test_clients_under_chaos_keep_every_rule(world: str, pool: multiprocessing.pool.Pool) -> None:
-    """A seed that fails comes with the command that replays it; what never happens is not tested.
+    """Also check coverage: every fault hits a client, and every expected event occurs.
 
-    The same seeds in each run: a test that fails by chance helps nobody.
+    The seeds are fixed to keep the test deterministic. A failure shows the replay command.
     """
     seeds, simulates, faults, ways = SUITES[world]
     tally = runner.run_seeds(0, seeds, pool, simulates)
@@ -80,7 +79,7 @@ def test_clients_under_chaos_keep_every_rule(world: str, pool: multiprocessing.p
 
 @pytest.fixture(scope="module")
 def caught(pool: multiprocessing.pool.Pool) -> dict[str, MutantResult]:
-    """Who noticed which mutant."""
+    """Run every mutant and return the results by mutant name."""
     return {
         one.mutant: one for one in pool.imap_unordered(runner.detect_mutant, range(len(MUTANTS)))
     }
@@ -90,14 +89,13 @@ def caught(pool: multiprocessing.pool.Pool) -> dict[str, MutantResult]:
 def test_referee_with_one_rule_put_out_notices(
     mutant: str, caught: dict[str, MutantResult]
 ) -> None:
-    """Each rule is there because something breaks without it."""
     assert caught[mutant].rule is not None, f"not within {caught[mutant].seeds} seeds"
 
 
 def test_lease_whose_nodes_differ_lasts_as_long_as_the_shortest() -> None:
-    """Chance seldom leads there: an extension that failed made one node's life longer.
+    """A failed extension leaves one node with a longer TTL. Random seeds rarely reach this.
 
-    Three nodes: the first extended to 10 s, the second to 3 s, the third is down.
+    Of the three nodes, the first is extended to 10 s, the second to 3 s, and the third is down.
     """
     with deterministic_environment(0):
         setting = SimulationConfig.random_quorum(random.Random(0), rate_share=0.0, faults=[])
@@ -127,7 +125,7 @@ def test_lease_whose_nodes_differ_lasts_as_long_as_the_shortest() -> None:
 
 @pytest.mark.parametrize("world", [(), ("--quorum",)], ids=["one", "quorum"])
 def test_seed_in_another_process_has_the_same_history(world: tuple[str, ...]) -> None:
-    """A replay shows what happened, whatever the process hashes by; and no other seed does."""
+    """The history depends on the simulation seed but not on PYTHONHASHSEED."""
 
     def history(seed: int, hash_seed: str) -> str:
         arguments = ("-m", "tests.simulation", *world, "--seed", str(seed))

@@ -1,7 +1,4 @@
-"""The process on one host: a client with tasks that lock.
-
-What a task does with locks: every way in, every way out, drawn by lot.
-"""
+"""Simulated client processes, whose tasks acquire, use and release locks at random."""
 
 from __future__ import annotations
 
@@ -36,7 +33,7 @@ from tests.support.compat import MINIMAL_HANDSHAKE_OPTIONS
 from tests.support.internals import get_controller
 
 PREFIX: Final = "aiodlock:"
-# What a client that closes under us may say.
+# Matches the errors that are expected when the client is closed during an operation.
 _CLOSED_ERROR_PATTERN: Final = re.compile("closed|was released")
 
 
@@ -49,12 +46,12 @@ class WorkloadOptions:
     retry_share: float
     auto_extend_share: float
     hold_s: float
-    breaks: int  # How often somebody breaks a lock: its share of about 20.
+    breaks: int  # Weight of break_lock() among the operations. The other weights total 20.
     protocol: int
-    until_s: float  # No act begins later.
-    nodes: tuple[str, ...] = (SINGLE_SERVER,)  # More than one: a quorum.
+    until_s: float  # No operation starts after this time.
+    nodes: tuple[str, ...] = (SINGLE_SERVER,)  # More than one node means a quorum.
     fencing: bool = True
-    extends_wildly: bool = False  # Beyond the lock's own ttl; while it is being released.
+    extends_wildly: bool = False  # Also extend beyond the lock's TTL and during release.
 
     @property
     def max_ttl_s(self) -> float:
@@ -80,7 +77,7 @@ class LockChoice:
     def choose_random(
         cls, process: ClientProcess, rng: random.Random, *, is_nested: bool
     ) -> LockChoice:
-        """One by lot; *is_nested*: of a holder, who must not wait for another for long."""
+        """Create a lock with random options. Nested locks use short waits to avoid deadlock."""
         options = process.options
         name = rng.choice(options.names)
         ttl_s = options.ttl_s * rng.choice((1.0, 1.0, 0.5, 2.0))
@@ -114,7 +111,7 @@ class LockChoice:
 
 
 class LockOperation:
-    """One acquisition with what follows, or a look, or a blow; it may be cut off at any moment."""
+    """One acquisition, inspection or break of a lock, which may be cancelled at any point."""
 
     def __init__(
         self, process: ClientProcess, rng: random.Random, *, is_nested: bool = False
@@ -130,10 +127,10 @@ class LockOperation:
         self._record: LeaseRecord | None = None
         self._lease: Lease | None = None
         self._deadline_before_extend = math.inf
-        self._late_extend_task: asyncio.Task[None] | None = None  # Kept, as asyncio does not.
+        self._late_extend_task: asyncio.Task[None] | None = None  # Keeps the task alive.
 
     async def run(self) -> None:
-        """To its end, which must be one of those that are allowed."""
+        """Run a random action and check that its outcome is allowed."""
         actions: tuple[tuple[Callable[[], Awaitable[None]], int], ...] = (
             (self._use_context_manager, 8),
             (self._use_shared_lock_object, 4),
@@ -166,7 +163,7 @@ class LockOperation:
             self._host.scheduler.history.counts[f"outcome {outcome}"] += 1
 
     async def _run_with_random_cancel(self, action: Callable[[], Awaitable[None]]) -> None:
-        """By a cancel, a timeout or a scope, at some moment; or not."""
+        """Run `action`, sometimes interrupted by `Task.cancel()`, a timeout or a cancel scope."""
         if self._rng.random() >= self._process.options.cancel_share:
             return await action()
         delay_s = self._rng.choice((0.002, 0.02, 0.5, 3.0)) * self._rng.random()
@@ -193,7 +190,7 @@ class LockOperation:
         if task is not None:
             task.cancel()
 
-    # The ways.
+    # Actions
 
     async def _use_context_manager(self) -> None:
         self._begin_attempt(self._choice.wait_timeout)
@@ -201,7 +198,7 @@ class LockOperation:
             await self._run_body(lease)
 
     async def _use_shared_lock_object(self) -> None:
-        """By a lock that all tasks of the process share."""
+        """Acquire through a `Lock` object that all tasks in the process share."""
         if not self._is_nested:
             self._choice = self._process.shared_choices.setdefault(self._choice.name, self._choice)
         self._begin_attempt(self._choice.wait_timeout)
@@ -236,7 +233,7 @@ class LockOperation:
         await self._choice.lock.break_lock()
 
     async def _run_body(self, lease: Lease, *, has_scope: bool = True) -> None:
-        """Hold it for a while, as users do; what comes after its end is no work under the lock."""
+        """Use the lease for a random time, then report the end of the critical section."""
         self._on_acquired(lease, has_scope=has_scope)
         try:
             for _ in range(self._rng.randint(1, 3)):
@@ -253,13 +250,13 @@ class LockOperation:
         return self._choice.ttl_s if self._rng.random() < 0.1 else self._process.options.hold_s
 
     async def _extend(self, lease: Lease, ttl: float | None) -> None:
-        # An answer that comes after the loss moves the deadline of what is lost already.
+        # Save the deadline, because a reply that arrives after the lease is lost still moves it.
         self._deadline_before_extend = get_controller(lease).deadline
         with suppress(ServerUnreachable):
             await lease.extend(ttl)
 
     async def _extend_late(self, lease: Lease) -> None:
-        """By another task, which is not told that this one leaves."""
+        """Extend the lease from another task, racing with the release."""
         with suppress(ServerUnreachable, LeaseLostError, RuntimeError):
             await lease.extend()
 
@@ -277,7 +274,7 @@ class LockOperation:
             self._has_nested = True
             await LockOperation(self._process, self._rng, is_nested=True).run()
 
-    # What the referee is told.
+    # Reporting to the checker
 
     def _begin_attempt(self, wait_timeout: float | None) -> None:
         request_timeout = self._process.options.request_timeout_s
@@ -317,7 +314,7 @@ class LockOperation:
         self._checker.end_lease(record, get_controller(lease).deadline)
         if cancels_body:
             self._checker.check_loss_delay(record, get_controller(lease).deadline)
-        # Whose body outlasts the closing of its client leaves its lease to the ttl.
+        # If the body outlives its client, the lease is left to expire.
         may_linger = was_dropped or self._process.is_closing
         self._checker.expect_cleanup(
             record.host, record.name, record.requested_at, may_linger=may_linger
@@ -339,11 +336,11 @@ class LockOperation:
             )
 
 
-# Of one task: more only take longer.
+# Per task. More operations would only make the run slower.
 _MAX_OPERATIONS: Final = 15
 
 OBSERVER: Observer | None = None
-"""Of every client, where a test wants to listen."""
+"""The observer for every simulated client. Tests can patch this to receive events."""
 
 
 class ClientProcess:
@@ -376,7 +373,7 @@ class ClientProcess:
         self.checker.remove_host(self.host)
 
     def record(self, kind: str, *details: object) -> None:
-        """Write it into the history; what is destroyed after the end does not count."""
+        """Add an event to the history, unless the process has already finished."""
         if not self.is_finished:
             self.host.scheduler.record(kind, self.host.name, *details)
 
@@ -394,7 +391,7 @@ class ClientProcess:
         self.is_finished = True
 
     async def _run(self) -> None:
-        """One session; two where the client is closed in the middle, and entered again."""
+        """Run the client, and run it again if the first run closes it early."""
         servers = [create_redis(node, self.options) for node in self.options.nodes]
         self.client = create_client(servers, self.options, label=self.host.name)
         await self._run_client(self._closes_at)
@@ -420,7 +417,7 @@ class ClientProcess:
             task.result()
 
     def _end_unscoped_leases(self) -> None:
-        """A client that closes releases leases that no block holds."""
+        """End the leases held outside `async with`, which closing the client releases."""
         for record, lease in self.open_leases.items():
             if not record.has_scope:
                 self.checker.end_lease(record, get_controller(lease).deadline)

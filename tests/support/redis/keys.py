@@ -1,4 +1,4 @@
-"""What is left in Redis: the keys that a test looks at from outside."""
+"""Helpers for checking which keys remain in Redis."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from redis.asyncio import Redis
 async def leftover_keys(
     redis: Redis, prefix: str = "aiodlock:", *, ignore_tombstones: bool = False
 ) -> list[str]:
-    """The keys that should not be there once nobody holds or waits, sorted.
+    """Return the sorted keys that should not exist once there are no holders or waiters.
 
     Args:
-        redis: A client with ``decode_responses=True``.
-        prefix: The lock client's.
-        ignore_tombstones: Leave out an ``:alive`` key that has nothing else in it.
+        redis: A client with `decode_responses=True`.
+        prefix: The lock client's key prefix.
+        ignore_tombstones: Omit `:alive` keys that contain only tombstones.
     """
     keys = [key for key in await _scan_keys(redis, prefix) if not key.endswith(":fence")]
     if ignore_tombstones:
@@ -22,12 +22,12 @@ async def leftover_keys(
 
 
 async def is_clean(redis: Redis, *, ignore_tombstones: bool = False) -> bool:
-    """Whether nothing is left: nobody holds or waits."""
+    """Return whether no holder or waiter has left a key behind."""
     return await leftover_keys(redis, ignore_tombstones=ignore_tombstones) == []
 
 
 async def get_ttls(redis: Redis, prefix: str = "aiodlock:") -> dict[str, int]:
-    """Milliseconds left of every key, the fence keys too; -1: it has no TTL, which is a bug."""
+    """Return every key's TTL in milliseconds, including fence keys. -1 means no TTL."""
     return {key: int(await redis.pttl(key)) for key in await _scan_keys(redis, prefix)}
 
 

@@ -1,10 +1,11 @@
-"""One server in plain Python: what each script should answer, publish or leave in the keys.
+"""A pure-Python model of the Lua scripts: their replies, messages and effects on keys.
 
-It is written from the design of the protocol, not from the Lua, and the differential test compares
-the two. There is no I/O in it: the caller gives the clock, so a simulation may use it as a server.
+The model follows the protocol design rather than the Lua source, and the differential test compares
+the two. It does no I/O and takes its clock from the caller, so the simulation can use it as a
+server.
 
-What it leaves out, since no client of ours does it: arguments that are not what the scripts' heads
-say, queue members that are no owner tokens, fencing tokens beyond 2**53 or not in decimal.
+Inputs that aiodlock never produces are not modelled: arguments that do not match a script's header,
+queue members that are not owner tokens, and fencing tokens that exceed 2**53 or are not decimal.
 """
 
 from __future__ import annotations
@@ -25,28 +26,28 @@ MAX_WAITER_TTL_MS: Final = 6_000
 SIDE_KEY_TTL_MS: Final = 12_000
 TOMBSTONE_TTL_MS: Final = 60_000
 FENCE_TTL_MS: Final = 86_400_000
-# How many dead waiters, old tombstones or ended holders one call clears away.
+# Maximum number of expired waiters, tombstones or holders that one call removes.
 MAX_PURGED: Final = 50
-# How many waiters one look tells.
+# Maximum number of waiters that one inspection returns.
 MAX_WAITERS_LISTED: Final = 100
-# How many hear of a result.
+# Maximum number of waiters that are notified of a stored result.
 MAX_WAITERS_NOTIFIED: Final = 300
 
-# The owner token of one who shares a name.
+# Matches the owner token of a reader, a writer or a semaphore permit.
 _SHARED_TOKEN: Final = re.compile(rb":\d+[rws]\d*\Z")
 _DECIMAL: Final = re.compile(rb"\s*[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\s*")
 
 
 class ServerError(Exception):
-    """An error reply; its text is what the server says."""
+    """An error reply from the server."""
 
 
 class KeyDump(NamedTuple):
-    """What stands in one key.
+    """The contents of one key.
 
     Attributes:
-        value: A string; or a zset's members with their scores, in its order; or a list's items.
-        expires_at_ms: When its life is over, on the server's clock; None: it has no TTL.
+        value: A string, a sorted set's (member, score) pairs in order, or a list's items.
+        expires_at_ms: The expiry time on the server's clock, or None if the key has no TTL.
     """
 
     value: PlainValue
@@ -54,16 +55,16 @@ class KeyDump(NamedTuple):
 
 
 def _discard_message(channel: bytes, text: bytes) -> None:
-    """Hears what is published."""
+    """Ignore a published message."""
 
 
 class RedisModel:
-    """A server with our scripts, empty at first.
+    """An initially empty model server that runs the exclusive lock scripts.
 
     Args:
-        now_us: The server's clock, read once in each call. It may step back.
-        on_publish: Gets the channel and the text of each message. A `ServerError` that it raises
-            is the server's refusal to publish.
+        now_us: The server's clock, which is read once per call and may step backwards.
+        on_publish: Called with the channel and text of each message. It can raise `ServerError` to
+            simulate a rejected PUBLISH.
     """
 
     def __init__(self, now_us: Callable[[], int], on_publish: OnPublish = _discard_message) -> None:
@@ -88,49 +89,49 @@ class RedisModel:
         self.now_ms = 0
 
     def run(self, script: str, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
-        """What the script *script* (its file's name without ``.lua``) answers.
+        """Run `script` (a file name without `.lua`) and return its reply.
 
         Raises:
-            ServerError: It answers with an error.
+            ServerError: The script returned an error.
         """
         self._read_clock()
         return self._scripts[script](keys, args)
 
-    # What others do to the keys.
+    # Commands from other clients
 
     def set(self, key: bytes, value: bytes, *, px: int | None = None) -> None:
-        """SET, with PX or without a TTL."""
+        """Run SET, with an optional TTL in milliseconds."""
         self._read_clock()
         self.put(key, value, px)
 
     def delete(self, *keys: bytes) -> int:
-        """DEL; an eviction, too. How many there were."""
+        """Run DEL, or simulate an eviction. Return the number of keys deleted."""
         self._read_clock()
         return sum(self.drop(key) for key in keys)
 
     def flushall(self) -> None:
-        """FLUSHALL; also a restart."""
+        """Run FLUSHALL, or simulate a restart without persistence."""
         self._entries.clear()
 
     def set_list(self, key: bytes, item: bytes) -> None:
-        """DEL with RPUSH: puts a value of a type that is none of ours in the key."""
+        """Replace the key with a list, a type that the scripts never use."""
         self._entries[key] = _Entry((item,), None)
 
     def zadd(self, key: bytes, scores: Mapping[bytes, float]) -> None:
-        """ZADD, as a script of another version might."""
+        """Run ZADD, as a script from another library version might."""
         self._read_clock()
         for member, score in scores.items():
             self.add_member(key, member, score)
 
     def pexpire(self, key: bytes, ttl_ms: int) -> None:
-        """PEXPIRE."""
+        """Run PEXPIRE."""
         self._read_clock()
         self.set_ttl(key, ttl_ms)
 
-    # For whoever compares.
+    # Snapshots
 
     def dump(self) -> dict[bytes, KeyDump]:
-        """Every key that stands now."""
+        """Return all keys that have not expired."""
         self._read_clock()
         return {
             key: KeyDump(_to_plain(entry.value), entry.expires_at_ms)
@@ -139,13 +140,13 @@ class RedisModel:
         }
 
     def load(self, dumped: Mapping[bytes, KeyDump]) -> None:
-        """Let exactly those keys stand: the other half of `dump`."""
+        """Replace all keys with a snapshot from `dump`."""
         self._entries = {
             key: _Entry(_from_plain(value), expires_at_ms)
             for key, (value, expires_at_ms) in dumped.items()
         }
 
-    # The scripts.
+    # Scripts
 
     def _acquire(self, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
         token, ttl_ms, waiter_ttl_ms, channel_prefix = args[0], int(args[1]), int(args[2]), args[3]
@@ -157,7 +158,7 @@ class RedisModel:
         value = state.value()
         if value is not None and _is_owned_by(token, value):
             return state.confirm(token, value, ttl_ms)
-        # Whatever could be of another type is looked at before anything is written.
+        # Check the key types first, so that a WRONGTYPE error leaves no partial write.
         is_queued = state.is_queued(token)
         state.last_fencing_token()
         if waiter_ttl_ms:
@@ -169,7 +170,7 @@ class RedisModel:
                 return [1, state.grant(token, ttl_ms), ttl_ms, 0]
             assert head is not None
             if head_remaining_ms <= 0:
-                value = b""  # There are more dead ones: the caller asks again.
+                value = b""  # More expired waiters remain, so the caller must try again.
             elif _SHARED_TOKEN.search(head):
                 self.remove_member(state.alive, token)
                 state.extend_alive_ttl(SIDE_KEY_TTL_MS)
@@ -208,7 +209,8 @@ class RedisModel:
         if not leaves_tombstone and not self.exists(state.queue, state.alive):
             return state.finish_release(value, type_error, is_owned=is_owned)
         if error := state.side_key_error(token):
-            # Nobody can be waiting there, and what is ours goes all the same.
+            # A key of the wrong type cannot contain waiters. Release the lock anyway if it is
+            # owned.
             return state.finish_release(value, error, is_owned=is_owned)
         state.remove_waiter(token)
         if leaves_tombstone:
@@ -273,7 +275,10 @@ class RedisModel:
         return reply
 
     def _list_holders(self, lock: bytes, grants: bytes) -> tuple[bytes, int, list[Reply]]:
-        """The type of what is no lock; how many hold; value, ms left and mark of those told."""
+        """Return the key's type if it is not a lock, the holder count, and the holders.
+
+        Each holder is [value, remaining milliseconds, downgraded flag].
+        """
         value = self._get_value(lock)
         if value is None:
             return b"", 0, []
@@ -282,7 +287,7 @@ class RedisModel:
         return b"list", 0, []
 
     def _get_zset_or_empty(self, key: bytes) -> _SortedSet:
-        """The zset; an empty one where something else stands."""
+        """Return the sorted set, or an empty one if the key is missing or has another type."""
         value = self._get_value(key)
         return value if isinstance(value, _SortedSet) else _EMPTY_SET
 
@@ -293,7 +298,7 @@ class RedisModel:
         return [self.publish(channel, b"")]
 
     def _confirm(self, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
-        """On a node of a quorum: its fencing token never falls, and nothing is made anew."""
+        """Confirm a grant on a quorum node, never lowering the counter or recreating the lock."""
         (lock, fence), (token, ttl_ms, fencing_token) = keys, args
         value = self.get_string(lock)
         if value is None or not _is_owned_by(token, value):
@@ -304,7 +309,7 @@ class RedisModel:
             self.replace_value(lock, b"%s/%s" % (token, fencing_token))
         return [1, self.extend_ttl(lock, int(ttl_ms))]
 
-    # Leases that are handed over, and results that are kept.
+    # Hand-over and cached results
 
     def _hand_over(self, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
         (lock,), (value, ticket, ticket_ttl_ms) = keys, args
@@ -320,7 +325,7 @@ class RedisModel:
             return [0, b"", 0, -1, 0]
         if value != ticket or state.has_tombstone(token):
             return self._acquire(keys, args[:4])
-        fencing_token = state._next_fencing_token()  # Who adopts never waits.
+        fencing_token = state._next_fencing_token()  # Adoption bypasses the queue.
         self.put(state.lock, b"%s/%d" % (token, fencing_token), ttl_ms)
         return [1, fencing_token, ttl_ms, 0]
 
@@ -345,7 +350,7 @@ class RedisModel:
             self.publish(channel_prefix + _parse_client_id(waiter), waiter)
         return [1, None]
 
-    # The server's own commands, as far as the scripts need them.
+    # Redis commands that the scripts use
 
     def get_string(self, key: bytes) -> bytes | None:
         value = self._get_value(key)
@@ -354,7 +359,7 @@ class RedisModel:
         raise _wrong_type_error()
 
     def get_zset(self, key: bytes) -> _SortedSet:
-        """The zset; an empty one that stands nowhere if there is none. Only to be read."""
+        """Return the sorted set, or an empty one if the key is missing. Do not modify it."""
         value = self._get_value(key)
         if value is None:
             return _EMPTY_SET
@@ -370,7 +375,7 @@ class RedisModel:
         self._entries[key] = _Entry(value, expires_at_ms)
 
     def replace_value(self, key: bytes, value: bytes) -> None:
-        """With the life that it has."""
+        """Replace the value and keep the TTL."""
         self._entries[key].value = value
 
     def drop(self, key: bytes) -> bool:
@@ -392,7 +397,7 @@ class RedisModel:
             self._entries.pop(key, None)
 
     def ttl_left_ms(self, key: bytes) -> int:
-        """-1: no TTL; -2: no key."""
+        """Return the TTL as PTTL does: -1 if the key has no TTL, -2 if it does not exist."""
         entry = self._get_entry(key)
         if entry is None:
             return -2
@@ -404,7 +409,7 @@ class RedisModel:
             entry.expires_at_ms = self.now_ms + ttl_ms
 
     def extend_ttl(self, key: bytes, ttl_ms: int) -> int:
-        """Never a shorter life; what is left, ms."""
+        """Extend the TTL, never shortening it. Return the remaining milliseconds."""
         remaining_ms = self.ttl_left_ms(key)
         if remaining_ms >= ttl_ms:
             return remaining_ms
@@ -412,7 +417,7 @@ class RedisModel:
         return ttl_ms
 
     def publish(self, channel: bytes, text: bytes) -> bytes:
-        """Why it was refused, or b""."""
+        """Publish a message. Return the error text if it was rejected, or else empty bytes."""
         try:
             self._on_publish(channel, text)
         except ServerError as error:
@@ -436,7 +441,7 @@ class RedisModel:
 
 
 class _LockKeys:
-    """The four keys of one name, for the length of one script."""
+    """Operations on the four keys of an exclusive lock during one script call."""
 
     __slots__ = ("_server", "alive", "fence", "lock", "queue")
 
@@ -448,7 +453,7 @@ class _LockKeys:
         return self._server.get_string(self.lock)
 
     def value_or_error(self) -> tuple[bytes | None, ServerError | None]:
-        """The error is kept for later: it must not keep anybody in the queue."""
+        """Return the value or its type error, so that a release can dequeue before raising."""
         try:
             return self.value(), None
         except ServerError as error:
@@ -473,37 +478,37 @@ class _LockKeys:
         return b"!" + token in self._server.get_zset(self.alive).scores
 
     def last_fencing_token(self) -> float:
-        """0 where the key is gone, or is no number."""
+        """Return the fencing counter, or 0 if it is missing or not a number."""
         return _parse_number(self._server.get_string(self.fence)) or 0
 
-    # The lock.
+    # Lock key
 
     def grant(self, token: bytes, ttl_ms: int) -> int:
-        """*token* holds, for *ttl_ms*; its fencing token."""
+        """Grant the lock to `token` for `ttl_ms` and return the fencing token."""
         fencing_token = self._next_fencing_token()
         self.remove_waiter(token)
         self._server.put(self.lock, b"%s/%d" % (token, fencing_token), ttl_ms)
         return fencing_token
 
     def hand_off(self, head: bytes, ttl_ms: int) -> bytes:
-        """*head* holds, although it did not ask; the lock's new value."""
+        """Grant the lock to the waiter `head` and return the lock's new value."""
         self.grant(head, ttl_ms)
         value = self.value()
         assert value is not None
         return value
 
     def notify(self, channel_prefix: bytes, head: bytes) -> None:
-        """A refused message is one that is lost: the head finds out when it polls."""
+        """Notify a waiter. If PUBLISH is rejected, the waiter finds out at its next poll."""
         self._server.publish(channel_prefix + _parse_client_id(head), head)
 
     def wake_newest(self, channel_prefix: bytes) -> None:
-        """The waiter that came last polls at once."""
+        """Notify the newest waiter so that it polls immediately."""
         newest = self._server.get_zset(self.queue).last()
         if newest is not None:
             self.notify(channel_prefix, newest)
 
     def confirm(self, token: bytes, value: bytes, ttl_ms: int) -> Reply:
-        """It is *token*'s already, perhaps without its knowing."""
+        """Extend a grant that `token` already has but may not know about."""
         self.remove_waiter(token)
         remaining_ms = self._server.extend_ttl(self.lock, ttl_ms)
         fencing_token = _parse_number(value[len(token) + 1 :])
@@ -513,7 +518,7 @@ class _LockKeys:
     def finish_release(
         self, value: bytes | None, type_error: ServerError | None, *, is_owned: bool
     ) -> Reply:
-        """The end of a release that hands the lock to nobody."""
+        """Complete a release without a hand-off."""
         if is_owned:
             self._server.drop(self.lock)
             return [1, None]
@@ -532,10 +537,10 @@ class _LockKeys:
         self._server.put(self.fence, b"%d" % fencing_token, FENCE_TTL_MS)
         return fencing_token
 
-    # The queue.
+    # Wait queue
 
     def enqueue(self, token: bytes, *, is_queued: bool) -> None:
-        """Behind everybody, unless it has a place."""
+        """Append `token` unless it is already queued, and reset the queue's TTL."""
         if not is_queued:
             highest = self._server.get_zset(self.queue).max_score()
             self._server.add_member(self.queue, token, max(highest + 1, self._server.now_us))
@@ -553,13 +558,13 @@ class _LockKeys:
         self.extend_alive_ttl(TOMBSTONE_TTL_MS)
 
     def extend_alive_ttl(self, ttl_ms: int) -> None:
-        """Whoever needs the key: never a shorter life than it has."""
+        """Extend the TTL of the `alive` key, never shortening it."""
         self._server.extend_ttl(self.alive, ttl_ms)
 
     def first_live_waiter(self) -> tuple[bytes | None, int]:
-        """The first waiter that is not dead, and the ms it lives on; drops those before it.
+        """Drop expired waiters from the front. Return the next one and its remaining ms.
 
-        Behind 50 dead ones comes the next waiter, dead or not.
+        After `MAX_PURGED` expired waiters, the next waiter is returned even if it has expired.
         """
         for _ in range(MAX_PURGED):
             head, remaining_ms = self._head()
@@ -569,9 +574,10 @@ class _LockKeys:
         return self._head()
 
     def pop_live_waiter(self) -> tuple[bytes | None, int]:
-        """The same for a release, which leaves the lock free behind 50 dead ones.
+        """Remove the first live waiter for a hand-off. Return it and its remaining ms.
 
-        And before one who would share it: a lock cannot be handed to that one.
+        Returns (None, 0), which leaves the lock free, if there is no waiter, after `MAX_PURGED`
+        expired waiters, or if the next waiter wants a shared lock.
         """
         for _ in range(MAX_PURGED):
             head, remaining_ms = self._head(refresh=False)
@@ -583,7 +589,7 @@ class _LockKeys:
         return None, 0
 
     def purge(self) -> None:
-        """Old tombstones go, and what an evicted queue left; a waiter keeps its place."""
+        """Remove expired tombstones and expired entries that are no longer in the queue."""
         waiters = self._server.get_zset(self.queue).scores
         for member in self._server.get_zset(self.alive).range_by_score(
             self._server.now_ms, MAX_PURGED
@@ -592,13 +598,14 @@ class _LockKeys:
                 self._server.remove_member(self.alive, member)
 
     def _head(self, *, refresh: bool = True) -> tuple[bytes | None, int]:
-        """The head with the ms it lives on: at most 6 s, whatever is known of it."""
+        """Return the first waiter and its remaining ms, capped at `MAX_WAITER_TTL_MS`."""
         head = self._server.get_zset(self.queue).first()
         if head is None:
             return None, 0
         deadline_ms = self._server.get_zset(self.alive).scores.get(head)
         if deadline_ms is None or deadline_ms - self._server.now_ms > MAX_WAITER_TTL_MS:
-            # An eviction took it, or the clock stepped back since: as if it had polled just now.
+            # The entry was evicted or the clock stepped back. Treat the waiter as if it just
+            # polled.
             if refresh:
                 self.refresh_waiter(head, MAX_WAITER_TTL_MS)
             return head, MAX_WAITER_TTL_MS
@@ -606,7 +613,7 @@ class _LockKeys:
 
 
 class _SortedSet:
-    """A zset: members by score, those of one score by their bytes."""
+    """A Redis sorted set, ordered by score and then by member."""
 
     __slots__ = ("scores",)
 
@@ -632,7 +639,7 @@ class _SortedSet:
         return max(self.scores.values(), default=0)
 
     def range_by_score(self, score: float, limit: int) -> list[bytes]:
-        """The members with at most *score*, at most so many."""
+        """Return up to `limit` members whose score is at most `score`."""
         return [member for member, member_score in self if member_score <= score][:limit]
 
     def _score_pairs(self) -> Iterator[tuple[float, bytes]]:
@@ -665,7 +672,7 @@ def _wrong_type_error() -> ServerError:
 
 
 def _is_owned_by(token: bytes, value: bytes) -> bool:
-    """Whether the lock's *value* says that *token* holds."""
+    """Return whether the lock value `value` belongs to `token`."""
     return value.startswith(token + b"/")
 
 

@@ -1,7 +1,4 @@
-"""One name that several may hold, worked by single script calls with hand-made owner tokens.
-
-One name on a real server, worked by single script calls with hand-made owner tokens.
-"""
+"""Drivers that call the Lua scripts directly on a real server, with fixed owner tokens."""
 
 from __future__ import annotations
 
@@ -19,7 +16,7 @@ from tests.support.proxy import ChaosProxy
 
 PREFIX = "aiodlock:"
 
-# Three clients. Their tokens begin alike on purpose: `...:1` must not pass for `...:12`.
+# Three clients. TOKEN_A is a prefix of TOKEN_C on purpose: `...:1` must not match `...:12`.
 CLIENT_1, CLIENT_2, CLIENT_3 = (
     f"{label}:{digit * 32}" for label, digit in (("a", "1"), ("b", "2"), ("c", "3"))
 )
@@ -32,7 +29,7 @@ TOKEN_A, TOKEN_B, TOKEN_C, TOKEN_D = (
 
 
 class GrantReply(NamedTuple):
-    """An acquire that was granted."""
+    """The reply to a successful acquire."""
 
     fencing_token: int
     ttl_left_ms: int
@@ -40,7 +37,7 @@ class GrantReply(NamedTuple):
 
 
 class RefusalReply(NamedTuple):
-    """An acquire that was refused."""
+    """The reply to an acquire that was refused."""
 
     value: str
     ttl_left_ms: int
@@ -49,7 +46,7 @@ class RefusalReply(NamedTuple):
 
 
 class LockKeyState(NamedTuple):
-    """What stands in the four keys; `ttls_ms` has those that exist, -1: without a TTL."""
+    """The contents of an exclusive lock's keys. `ttls_ms` omits missing keys; -1 means no TTL."""
 
     value: str | None
     fencing_token: int | None
@@ -59,16 +56,16 @@ class LockKeyState(NamedTuple):
 
     @property
     def holder(self) -> str | None:
-        """The owner token in the lock's key."""
+        """The owner token stored in the lock key."""
         return None if self.value is None else self.value.partition("/")[0]
 
 
 class BaseScriptDriver:
-    """What there is for each kind of name: polls, clocks, lives that end.
+    """Operations common to exclusive and shared locks.
 
     Args:
-        redis: A client with ``decode_responses=True``.
-        name: The name, or another one for a second world on the same server.
+        redis: A client with `decode_responses=True`.
+        name: The lock name. Drivers with different names can share a server.
     """
 
     _acquire_script: ClassVar[str]
@@ -82,7 +79,7 @@ class BaseScriptDriver:
     async def acquire(
         self, token: str, *, ttl_ms: int = 30_000, waiter_ttl_ms: int = 6_000
     ) -> GrantReply | RefusalReply | None:
-        """One poll; ``None``: the token has a tombstone."""
+        """Run the acquire script once. Return None if the token has a tombstone."""
         args = token, str(ttl_ms), str(waiter_ttl_ms), self._channel_prefix
         reply = await self._run_script(self._acquire_script, self.all_keys, *args)
         if reply[0] == -1:
@@ -95,7 +92,7 @@ class BaseScriptDriver:
     async def expect_granted(
         self, token: str, *, ttl_ms: int = 30_000, waiter_ttl_ms: int = 6_000
     ) -> GrantReply:
-        """A poll that must be granted."""
+        """Run the acquire script and assert that it grants the lock."""
         reply = await self.acquire(token, ttl_ms=ttl_ms, waiter_ttl_ms=waiter_ttl_ms)
         assert isinstance(reply, GrantReply), f"{token} was refused: {reply}"
         return reply
@@ -103,18 +100,18 @@ class BaseScriptDriver:
     async def expect_refused(
         self, token: str, *, ttl_ms: int = 30_000, waiter_ttl_ms: int = 6_000
     ) -> RefusalReply:
-        """A poll that must be refused."""
+        """Run the acquire script and assert that it refuses the lock."""
         reply = await self.acquire(token, ttl_ms=ttl_ms, waiter_ttl_ms=waiter_ttl_ms)
         assert isinstance(reply, RefusalReply), f"{token} was not refused: {reply}"
         return reply
 
     async def now_ms(self) -> int:
-        """The server's clock."""
+        """Return the server's time in milliseconds."""
         seconds, micros = await self.redis.time()
         return int(seconds) * 1000 + int(micros) // 1000
 
     async def expire_waiters(self, *tokens: str) -> None:
-        """As if the liveness of these waiters had passed a moment ago."""
+        """Move the deadlines of these waiters into the past."""
         past = await self.now_ms() - 1
         await self.redis.zadd(self.keys.alive, dict.fromkeys(tokens, past))
 
@@ -123,19 +120,19 @@ class BaseScriptDriver:
 
 
 class ScriptDriver(BaseScriptDriver):
-    """The scripts of locks, called for one name; what they answer, and what they leave."""
+    """Runs the exclusive lock scripts for one lock and reads the resulting keys."""
 
     _acquire_script = "acquire"
 
     async def extend(self, value: str, *, ttl_ms: int = 30_000) -> int | str | None:
-        """The ms left; or what stands in the key instead of *value*, if anything does."""
+        """Return the remaining ms, or the key's current value if it is not `value`."""
         is_owned, reply = await self._run_script("extend", (self.keys.lock,), str(ttl_ms), value)
         return int(reply) if is_owned else reply
 
     async def release(
         self, token: str, *, tombstone: bool = False, client_id: str = "nobody"
     ) -> tuple[bool, str | None]:
-        """Whether the lock was the token's, and what stands in the key now."""
+        """Release the lock. Return whether the script reported success, and the new value."""
         args = token, str(int(tombstone)), self._channel_prefix, client_id
         removed, value = await self._run_script("release", self.keys, *args)
         return bool(removed), value
@@ -143,14 +140,14 @@ class ScriptDriver(BaseScriptDriver):
     async def hand_off(
         self, holder: str, waiter: str, *, tombstone: bool = False, client_id: str = "nobody"
     ) -> str:
-        """The holder's release, which must hand the lock to *waiter*; the new value."""
+        """Release as `holder`, assert a hand-off to `waiter`, and return the new value."""
         removed, value = await self.release(holder, tombstone=tombstone, client_id=client_id)
         assert removed, f"{holder} did not hold"
         assert (value or "").startswith(f"{waiter}/"), f"handed to {value}, not to {waiter}"
         return str(value)
 
     async def state(self) -> LockKeyState:
-        """All four keys, read in one transaction."""
+        """Read all four keys in one transaction."""
         lock, fence, queue, alive = self.keys
         async with self.redis.pipeline(transaction=True) as pipe:
             pipe.get(lock)
@@ -165,24 +162,24 @@ class ScriptDriver(BaseScriptDriver):
             None if last_fencing_token is None else int(last_fencing_token),
             list(waiters),
             {member: int(score) for member, score in deadlines},
-            # -2: no such key.
+            # PTTL returns -2 for a missing key.
             {k: ttl for k, ttl in zip(self.keys._fields, ttls, strict=True) if ttl != -2},
         )
 
     async def expire_lock(self) -> None:
-        """As if the holder's time were over."""
+        """Delete the lock key, as if its TTL had expired."""
         await self.redis.delete(self.keys.lock)
 
 
 class ScriptHarness(NamedTuple):
-    """A name worked by hand, and a client behind a proxy that hears messages and waits for it."""
+    """A script driver plus a subscribed `LockClient` that connects through a proxy."""
 
     driver: ScriptDriver
     proxy: ChaosProxy
     locks: LockClient
 
     async def start_waiter(self, ttl: float = 30.0, position: int = 0) -> asyncio.Task[Lease]:
-        """A task of `locks` that stands in the queue."""
+        """Start an acquire task on `locks` and wait until it is queued at `position`."""
         waiting = asyncio.create_task(self.locks.lock("name", ttl=ttl).acquire())
 
         async def is_queued() -> bool:
@@ -193,12 +190,12 @@ class ScriptHarness(NamedTuple):
 
 
 def parse_client_id(token: str) -> str:
-    """The part of an owner token that names its client's inbox."""
+    """Return the client ID in an owner token, which identifies the notification channel."""
     return token.split(":")[1]
 
 
 class SharedKeyState(NamedTuple):
-    """What stands in the keys; `ttls_ms` has those that exist, -1: without a TTL."""
+    """The contents of a shared lock's keys. `ttls_ms` omits missing keys; -1 means no TTL."""
 
     holders: dict[str, int]
     grants: dict[str, int]
@@ -208,7 +205,7 @@ class SharedKeyState(NamedTuple):
 
 
 class SharedScriptDriver(BaseScriptDriver):
-    """The scripts of shares, called for one name; what they answer, and what they leave."""
+    """Runs the shared lock scripts for one lock and reads the resulting keys."""
 
     _acquire_script = "shared_acquire"
 
@@ -217,31 +214,31 @@ class SharedScriptDriver(BaseScriptDriver):
         self.all_keys = (*self.keys, self.keys.grants)
 
     async def acquire_all(self, *tokens: str, ttl_ms: int = 30_000) -> list[int]:
-        """Polls that must all be granted; their fencing tokens."""
+        """Acquire with each token, assert success, and return the fencing tokens."""
         return [(await self.expect_granted(token, ttl_ms=ttl_ms)).fencing_token for token in tokens]
 
     async def enqueue(self, *tokens: str) -> None:
-        """Polls that must all be refused."""
+        """Queue each token, asserting that its acquire is refused."""
         for token in tokens:
             await self.expect_refused(token)
 
     async def release(
         self, token: str, *, mode: str = "0", client_id: str = "nobody"
     ) -> tuple[bool, list[str]]:
-        """Whether it held, and which of the client's own waiters entered."""
+        """Return whether `token` was a holder, and the admitted waiters of `client_id`."""
         args = token, mode, self._channel_prefix, client_id
         reply = await self._run_script("shared_release", self.all_keys, *args)
         return bool(reply[0]), reply[1:]
 
     async def extend(self, token: str, fencing_token: int, *, ttl_ms: int = 30_000) -> int | None:
-        """The ms left; None: that grant does not stand."""
+        """Return the remaining ms, or None if the grant no longer exists."""
         keys = self.keys.lock, self.keys.grants
         args = token, str(ttl_ms), str(fencing_token)
         is_owned, *remaining_ms = await self._run_script("shared_extend", keys, *args)
         return int(remaining_ms[0]) if is_owned else None
 
     async def state(self) -> SharedKeyState:
-        """All five keys, read in one transaction."""
+        """Read all five keys in one transaction."""
         lock, _, queue, alive = self.keys
         async with self.redis.pipeline(transaction=True) as pipe:
             for key in (lock, self.keys.grants, queue, alive):
@@ -259,16 +256,16 @@ class SharedScriptDriver(BaseScriptDriver):
         return SharedKeyState(holders, grants, list(waiters), deadlines, ttls_ms)
 
     async def holders(self) -> list[str]:
-        """Their owner tokens, sorted."""
+        """Return the holders' owner tokens, sorted."""
         return sorted((await self.state()).holders)
 
     async def expire_holders(self, *tokens: str) -> None:
-        """As if the lives of these holders had ended a moment ago."""
+        """Move the expiry times of these holders into the past."""
         past = await self.now_ms() - 1
         await self.redis.zadd(self.keys.lock, dict.fromkeys(tokens, past), xx=True)
 
     async def refresh_waiter(self, token: str, waiter_ttl_ms: int) -> None:
-        """As if this waiter had polled a moment ago."""
+        """Refresh a waiter's deadline, as if it had just polled."""
         deadline_ms = await self.now_ms() + waiter_ttl_ms
         await self.redis.zadd(self.keys.alive, {token: deadline_ms})
         await self.redis.pexpire(self.keys.alive, 12_000)
@@ -276,7 +273,7 @@ class SharedScriptDriver(BaseScriptDriver):
 
 
 def queue_length_is(redis: Redis, count: int) -> Callable[[], Awaitable[bool]]:
-    """For `until`: whether so many wait for the name `x`."""
+    """Return a `wait_until` condition that is true when lock `x` has `count` waiters."""
 
     async def has_length() -> bool:
         return int(await redis.zcard("aiodlock:{x}:queue")) == count

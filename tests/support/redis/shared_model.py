@@ -1,4 +1,4 @@
-"""The model's server with the scripts of names that several may hold, written from their design."""
+"""Extends the Redis model with the scripts for read-write locks and semaphores."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from tests.support.redis.model import (
     _parse_client_id,
 )
 
-# How many holders one look tells.
+# Maximum number of holders that one inspection returns.
 MAX_HOLDERS_LISTED: Final = 200
-# How many waiters one call takes out of the queue, to let them in or to drop them.
+# Maximum number of waiters that one call admits or drops.
 MAX_ADMITTED: Final = 20
-# With more permits than that inside, it is noted which of them is the strictest.
+# A semaphore with more holders than this caches the holder with the lowest limit.
 LIMIT_CACHE_THRESHOLD: Final = 10
 _ACCESS_SUFFIX: Final = re.compile(rb":\d+(?:(r)|(w)|s(\d+))$")
 
 
 class SharedRedisModel(RedisModel):
-    """A server that knows all of our scripts."""
+    """A model server that supports both the exclusive and the shared lock scripts."""
 
     def __init__(self, now_us: Callable[[], int], on_publish: OnPublish = _discard_message) -> None:
         super().__init__(now_us, on_publish)
@@ -50,7 +50,7 @@ class SharedRedisModel(RedisModel):
             return [1, state.add_holder(token, ttl_ms), ttl_ms, 0]
         if state.has_tombstone(token):
             return [-1]
-        # Whatever could be of another type is looked at before anything is written.
+        # Check the key types first, so that a WRONGTYPE error leaves no partial write.
         state.check_key_types()
         is_queued = state.is_queued(token)
         if state.holds(token):
@@ -164,7 +164,7 @@ class SharedRedisModel(RedisModel):
 
 
 class _SharedLockKeys(_LockKeys):
-    """The five keys of one name, for the length of one script that *token* asks for."""
+    """Operations on the five keys of a shared lock during one script call by `token`."""
 
     __slots__ = (
         "_cached_limit",
@@ -189,14 +189,14 @@ class _SharedLockKeys(_LockKeys):
         self.grants = keys[4]
         self.token = token
         self.is_downgraded = is_downgraded
-        self.is_truncated = False  # There may be more to do than one call does.
-        # The strictest holder, and how many it bears.
+        self.is_truncated = False  # The call reached a work limit, so work may remain.
+        # The holder with the lowest limit on concurrent holders, and that limit.
         self._strictest: bytes | None = None
         self._max_holders = math.inf
         self._cached_limit: tuple[bytes, float] | None = None
         self._is_cache_valid = False
 
-    # Who holds.
+    # Holders
 
     def check_key_types(self) -> None:
         for key in (self.lock, self.grants, self.queue):
@@ -246,7 +246,7 @@ class _SharedLockKeys(_LockKeys):
         return [1, self.fencing_token(self.token), remaining_ms, 1]
 
     def extend_holder(self, ttl_ms: int) -> int:
-        """Never a shorter life; what is left, ms."""
+        """Extend the caller's lease, never shortening it. Return the remaining milliseconds."""
         now_ms = self._server.now_ms
         expires_at_ms = self.expires_at_ms(self.token)
         assert expires_at_ms is not None
@@ -258,14 +258,14 @@ class _SharedLockKeys(_LockKeys):
         return ttl_ms
 
     def remove_holder(self, member: bytes) -> int:
-        """Whether it was there, dead or alive."""
+        """Remove a holder. Return 1 if it was present, even if expired, and 0 otherwise."""
         existed = self.expires_at_ms(member) is not None
         self._server.remove_member(self.lock, member)
         try:
             self._server.remove_member(self.grants, member)
             self._server.remove_member(self.grants, b"+" + member)
         except ServerError:
-            pass  # Nobody can be kept there.
+            pass  # A key of another type cannot contain a grant.
         return int(existed)
 
     def remove_if_not_granted(self, member: bytes) -> None:
@@ -282,10 +282,10 @@ class _SharedLockKeys(_LockKeys):
             self._server.drop(self.grants)
         self._load_limit()
 
-    # Who may enter.
+    # Admission
 
     def max_holders_for(self, member: bytes) -> float:
-        """How many holders it bears; 0: it is of another kind than the caller."""
+        """Return how many holders `member` allows, or 0 if its lock type is not the caller's."""
         match = _ACCESS_SUFFIX.search(member)
         if match is None or bool(match[3]) != self.is_semaphore():
             return 0
@@ -306,7 +306,10 @@ class _SharedLockKeys(_LockKeys):
         return bool(match[3])
 
     def _load_limit(self) -> None:
-        """It counts if nobody has entered since: its score is minus the last fencing token."""
+        """Load the holder limit from the cache if it is valid, or else recompute it.
+
+        The cache entry's score is the negated last fencing token, so any new grant invalidates it.
+        """
         if self.is_semaphore() and len(self._server.get_zset(self.lock)) > LIMIT_CACHE_THRESHOLD:
             self._cached_limit = next(iter(self._server.get_zset(self.grants)), None)
         self._is_cache_valid = (
@@ -318,7 +321,7 @@ class _SharedLockKeys(_LockKeys):
             self._recompute_limit()
 
     def _recompute_limit(self) -> None:
-        """The smallest of those inside; of readers and writers, the first stands for all."""
+        """Find the lowest limit. For a read-write lock, the first holder represents all."""
         members = [member for member, _ in self._server.get_zset(self.lock)]
         self._strictest, self._max_holders = None, math.inf
         for member in members if self.is_semaphore() else members[:1]:
@@ -338,7 +341,7 @@ class _SharedLockKeys(_LockKeys):
         return holder_count < min(self._max_holders, limit)
 
     def cache_strictest(self, *, has_admitted: bool) -> None:
-        """For the next call, which then need not look at all who are inside."""
+        """Cache the strictest holder so that the next call need not scan all holders."""
         last = self.last_fencing_token()
         is_new = has_admitted or (self._cached_limit is not None and not self._is_cache_valid)
         is_large = len(self._server.get_zset(self.lock)) > LIMIT_CACHE_THRESHOLD
@@ -372,7 +375,7 @@ class _SharedLockKeys(_LockKeys):
     def admit_waiters(
         self, channel_prefix: bytes, *, own_client_id: bytes | None, own_ttl_ms: int
     ) -> dict[bytes, int]:
-        """Head after head while there is room; who entered, with its fencing token."""
+        """Admit waiters in order while there is room. Return their fencing tokens by owner."""
         admitted: dict[bytes, int] = {}
         for _ in range(MAX_ADMITTED):
             head, remaining_ms = self._head()
@@ -394,7 +397,7 @@ class _SharedLockKeys(_LockKeys):
     def wake_newest_if_truncated(
         self, channel_prefix: bytes, *, own_client_id: bytes | None = None
     ) -> bytes | None:
-        """By message, but for a waiter of our own client: that one is returned."""
+        """Wake the newest waiter if work remains, or return it if it is the caller's client's."""
         newest = self._server.get_zset(self.queue).last()
         if newest is None or not self.is_truncated:
             return None

@@ -1,4 +1,4 @@
-"""What goes over the wire, seen from outside: connections counted, writes noted, scripts named."""
+"""Helpers for observing and disrupting the traffic between a client and Redis."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from tests.support.internals import LuaScript, compute_sha1
 from tests.support.proxy import ChaosProxy, FaultRule
 
 INDEFINITE_DELAY_S = 60.0
-"""Longer than any test: a stall of this length never ends while it runs."""
+"""A delay that is longer than any test."""
 
 
 def original_script_sha(script: str) -> bytes:
-    """The digest by which ``EVALSHA`` names a script of ours, as it stands in a request."""
+    """Return the SHA-1 digest of the unmutated script, as sent in `EVALSHA`."""
     return compute_sha1(LuaScript(script).source).encode()
 
 
 def stall_replies(proxy: ChaosProxy, script: str = "", n: int = 1) -> FaultRule:
-    """The next *n* replies to *script* never come, nor what is behind them on that connection.
+    """Block the next `n` replies to `script`, and all later replies on those connections.
 
-    This is how TCP loses a reply without closing: dropping one reply and passing the next, as
-    ``drop_replies`` without ``close`` does, is no fault that a connection can have.
+    This is how TCP loses a reply while the connection stays open. A real connection cannot drop one
+    reply and deliver the next, as `drop_replies` does without `close`.
     """
     return proxy.delay_replies(
         INDEFINITE_DELAY_S, original_script_sha(script) if script else b"EVALSHA", n
@@ -40,7 +40,7 @@ def drop_script_replies(proxy: ChaosProxy, script: str = "", n: int = 1) -> Faul
 
 
 class Stopwatch:
-    """How long something took; as a context manager or read while it runs."""
+    """A context manager that measures elapsed time. It can also be read while running."""
 
     def __enter__(self) -> Self:
         self.started_at = time.monotonic()
@@ -55,7 +55,7 @@ class Stopwatch:
 
 
 class RequestLog(Counter[str]):
-    """Put in the place of ``proxy.requests``: also keeps the order and the times of arrival."""
+    """A replacement for `proxy.requests` that also records the order and time of requests."""
 
     def __init__(self) -> None:
         self.entries: list[tuple[float, str]] = []
@@ -76,11 +76,11 @@ def log_requests(proxy: ChaosProxy) -> RequestLog:
 
 
 class ConnectionSpy:
-    """What the connections of one pool do: redis-py's own, noted as they go by.
+    """Records the activity of the connections in a redis-py pool.
 
     Attributes:
-        writes: What each call that writes to a socket carried, in order.
-        connects: How many times a socket was opened, or tried to be.
+        writes: The data of each socket write, in order.
+        connects: The number of connection attempts.
         max_open: The largest number of connections that were open at once.
     """
 
@@ -119,13 +119,13 @@ class ConnectionSpy:
 
 
 def create_spied_client(url: str, spy: ConnectionSpy, **options: Any) -> Redis:
-    """A client of redis-py on *url* whose connections *spy* sees; the caller closes it."""
+    """Return a redis-py client whose connections `spy` records. The caller must close it."""
     pool = ConnectionPool.from_url(url, connection_class=spy.connection_class, **options)
     return Redis.from_pool(pool)
 
 
 async def run_concurrently(cases: Mapping[str, Awaitable[object]]) -> None:
-    """Run them all in this loop at the same time, each to its end; a failure says whose it is."""
+    """Run all cases concurrently to completion, labelling each failure with its case name."""
     results = await asyncio.gather(*cases.values(), return_exceptions=True)
     failures = []
     for case, result in zip(cases, results, strict=True):
