@@ -24,6 +24,8 @@ CLOCK_SLACK_NS = NS_PER_S // 50
 NOTIFICATION_SLACK_S = 0.25
 """Maximum delay in notifying a holder of a lost lease, excluding event loop lag."""
 
+REVOKED_REASONS = ("lost:STOLEN", "lost:DELETED")
+
 
 @dataclass
 class RunHistory:
@@ -179,9 +181,6 @@ def find_token_regressions(
             yield largest, hold
         if largest is None or _fencing_token(hold) > _fencing_token(largest):
             largest = hold
-
-
-REVOKED_REASONS = ("lost:STOLEN", "lost:DELETED")
 
 
 def find_revoked(

@@ -289,13 +289,6 @@ class LeaseChecker:
         return self.script_checkers[0].granted_at(lease.value, lease.requested_at)
 
 
-def _count_tokens_by_host(model: RedisModel, lock: str) -> Counter[str]:
-    value = model.get_string(lock.encode())
-    tokens = [] if value is None or is_cooldown_value(value.decode()) else [value]
-    tokens += model.get_zset(f"{lock}:queue".encode()).scores
-    return Counter(token.decode().partition(":")[0] for token in tokens)
-
-
 class QuorumLeaseChecker(LeaseChecker):
     """Lease checker for a quorum, where data loss on a minority must not break a lease."""
 
@@ -361,3 +354,10 @@ class QuorumLeaseChecker(LeaseChecker):
     def _granted_at(self, lease: LeaseRecord) -> float:
         """Return the time at which the holder saw a majority, which is when the lease began."""
         return lease.since
+
+
+def _count_tokens_by_host(model: RedisModel, lock: str) -> Counter[str]:
+    value = model.get_string(lock.encode())
+    tokens = [] if value is None or is_cooldown_value(value.decode()) else [value]
+    tokens += model.get_zset(f"{lock}:queue".encode()).scores
+    return Counter(token.decode().partition(":")[0] for token in tokens)

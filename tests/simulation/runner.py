@@ -26,6 +26,10 @@ from tests.simulation.scenario import QuorumSimulation, Simulation
 from tests.simulation.scheduler import MAX_CLOCK_DRIFT, LivelockError, deterministic_environment
 from tests.simulation.shared_locks import SharedLockSimulation
 
+# Each mutant must be detected within this many seeds.
+SEEDS_PER_MUTANT: Final = 200
+_CHUNK_SIZE: Final = 5
+
 
 @dataclass
 class SimulationResult:
@@ -38,69 +42,6 @@ class SimulationResult:
     injected: Counter[str]
     hits: Counter[str]
     trace: list[str] = field(default_factory=list)
-
-
-def simulate(
-    seed: int,
-    *,
-    trace: bool = False,
-    rate_share: float = MAX_CLOCK_DRIFT,
-    faults: Sequence[str] | None = None,
-    stops_early: bool = False,
-    is_quorum: bool = False,
-    is_shared: bool = False,
-    restarts_early: bool = False,
-    options: Mapping[str, Any] = MappingProxyType({}),
-) -> SimulationResult:
-    """Run one simulation. The result depends only on the arguments.
-
-    Args:
-        seed: The source of all randomness.
-        trace: Include the full event history in the result.
-        rate_share: Maximum relative error of each clock's rate.
-        faults: Fault types to inject. By default, the seed selects them.
-        stops_early: Stop at the first violation.
-        is_quorum: Simulate a quorum instead of a single server.
-        is_shared: Simulate read-write locks and semaphores.
-        restarts_early: Restart a node immediately after it loses its data, which is unsafe.
-        options: Overrides for the `WorkloadOptions` that the seed generates.
-    """
-    with deterministic_environment(seed) as unraisable:
-        rng = random.Random(f"setting {seed}")
-        simulation_class = (
-            QuorumSimulation if is_quorum else SharedLockSimulation if is_shared else Simulation
-        )
-        config = simulation_class.create_config(rng, rate_share=rate_share, faults=faults)
-        config = replace(
-            config, options=replace(config.options, **options), restarts_early=restarts_early
-        )
-        simulation = simulation_class(seed, config, rng)
-        simulation.stops_early = stops_early
-        try:
-            simulation.run()
-        except LivelockError as error:
-            simulation.scheduler.report_violation("end", str(error))
-        except Exception:  # From the harness or a mutant. Task errors are reported separately.
-            simulation.scheduler.report_violation("error", traceback.format_exc(limit=-3))
-        simulation.check_garbage(unraisable)
-        history, injector = simulation.history, simulation.injector
-        result = SimulationResult(
-            *(seed, history.violations, history.digest(), simulation.scheduler.turns),
-            *(simulation.scheduler.now, history.counts, injector.injected, injector.hits),
-            [str(event) for event in history.events] if trace else [],
-        )
-        with warnings.catch_warnings():
-            # Killed hosts leave unawaited coroutines.
-            warnings.simplefilter("ignore", RuntimeWarning)
-            if simulation.close():
-                del simulation
-                gc.collect()
-    return result
-
-
-# Each mutant must be detected within this many seeds.
-SEEDS_PER_MUTANT: Final = 200
-_CHUNK_SIZE: Final = 5
 
 
 class MutantResult(NamedTuple):
@@ -161,6 +102,64 @@ class SimulationSummary:
             lines += [f"    {violation}" for violation in result.violations[:3]]
             lines.append(f"    python -m tests.simulation --seed {result.seed} --trace")
         return "\n".join(lines)
+
+
+def simulate(
+    seed: int,
+    *,
+    trace: bool = False,
+    rate_share: float = MAX_CLOCK_DRIFT,
+    faults: Sequence[str] | None = None,
+    stops_early: bool = False,
+    is_quorum: bool = False,
+    is_shared: bool = False,
+    restarts_early: bool = False,
+    options: Mapping[str, Any] = MappingProxyType({}),
+) -> SimulationResult:
+    """Run one simulation. The result depends only on the arguments.
+
+    Args:
+        seed: The source of all randomness.
+        trace: Include the full event history in the result.
+        rate_share: Maximum relative error of each clock's rate.
+        faults: Fault types to inject. By default, the seed selects them.
+        stops_early: Stop at the first violation.
+        is_quorum: Simulate a quorum instead of a single server.
+        is_shared: Simulate read-write locks and semaphores.
+        restarts_early: Restart a node immediately after it loses its data, which is unsafe.
+        options: Overrides for the `WorkloadOptions` that the seed generates.
+    """
+    with deterministic_environment(seed) as unraisable:
+        rng = random.Random(f"setting {seed}")
+        simulation_class = (
+            QuorumSimulation if is_quorum else SharedLockSimulation if is_shared else Simulation
+        )
+        config = simulation_class.create_config(rng, rate_share=rate_share, faults=faults)
+        config = replace(
+            config, options=replace(config.options, **options), restarts_early=restarts_early
+        )
+        simulation = simulation_class(seed, config, rng)
+        simulation.stops_early = stops_early
+        try:
+            simulation.run()
+        except LivelockError as error:
+            simulation.scheduler.report_violation("end", str(error))
+        except Exception:  # From the harness or a mutant. Task errors are reported separately.
+            simulation.scheduler.report_violation("error", traceback.format_exc(limit=-3))
+        simulation.check_garbage(unraisable)
+        history, injector = simulation.history, simulation.injector
+        result = SimulationResult(
+            *(seed, history.violations, history.digest(), simulation.scheduler.turns),
+            *(simulation.scheduler.now, history.counts, injector.injected, injector.hits),
+            [str(event) for event in history.events] if trace else [],
+        )
+        with warnings.catch_warnings():
+            # Killed hosts leave unawaited coroutines.
+            warnings.simplefilter("ignore", RuntimeWarning)
+            if simulation.close():
+                del simulation
+                gc.collect()
+    return result
 
 
 @contextmanager

@@ -32,6 +32,9 @@ _KEY_EXPIRY_WAIT_S: Final = 400.0
 # One day, plus a margin for clocks that run slowly or were set back.
 _FENCE_EXPIRY_WAIT_S: Final = 86_400.0 * 1.05
 
+# Time allowed for a new client in addition to the remaining TTL and one retry delay.
+_NEWCOMER_SLACK_S: Final = 0.5
+
 
 class Simulation:
     create_config = SimulationConfig.random_single_server
@@ -192,15 +195,6 @@ class Simulation:
                         )
 
 
-def _format_task_location(task: asyncio.Task[Any]) -> str:
-    frames = task.get_stack(limit=1)
-    return f"{frames[0].f_code.co_qualname}:{frames[0].f_lineno}" if frames else "?"
-
-
-# Time allowed for a new client in addition to the remaining TTL and one retry delay.
-_NEWCOMER_SLACK_S: Final = 0.5
-
-
 class QuorumSimulation(Simulation):
     create_config = SimulationConfig.random_quorum
     checker_class = QuorumLeaseChecker
@@ -235,3 +229,8 @@ class QuorumSimulation(Simulation):
             self.scheduler.record("newcomer", name)
         for server in servers:
             await server.aclose()
+
+
+def _format_task_location(task: asyncio.Task[Any]) -> str:
+    frames = task.get_stack(limit=1)
+    return f"{frames[0].f_code.co_qualname}:{frames[0].f_lineno}" if frames else "?"

@@ -17,6 +17,10 @@ RespValue: TypeAlias = "int | bytes | str | ServerError | list[RespValue] | None
 # Called after each script with its name, keys, arguments and reply (None after an error).
 OnScript: TypeAlias = Callable[[str, list[bytes], list[bytes], "list[Any] | None"], None]
 
+# The Unix time (in 2023) at which every simulation starts.
+_EPOCH_US: Final = 1_700_000_000_000_000
+
+
 _SCRIPTS: Final = (
     *(
         "acquire",
@@ -29,14 +33,16 @@ _SCRIPTS: Final = (
         "confirm",
     ),
 )
-# The Unix time (in 2023) at which every simulation starts.
-_EPOCH_US: Final = 1_700_000_000_000_000
 _SHARED_SCRIPTS: Final = tuple(
     f"shared_{name}" for name in ("acquire", "extend", "release", "discard")
 )
 _DIGESTS: Final = {
     compute_sha1(LuaScript(name).source).encode(): name for name in _SCRIPTS + _SHARED_SCRIPTS
 }
+
+# Returned by a command that has already sent its reply.
+_ALREADY_SENT: Final = "said"
+_HELLO: Final[list[RespValue]] = [b"server", b"redis", b"proto", 3]
 
 
 class SimulatedServer:
@@ -199,11 +205,6 @@ class ServerPeer:
     def push(self, parts: list[RespValue]) -> None:
         type_byte = b">" if self.protocol == 3 else b"*"
         self.connection.down.send(type_byte + _encode_reply(parts)[1:])
-
-
-# Returned by a command that has already sent its reply.
-_ALREADY_SENT: Final = "said"
-_HELLO: Final[list[RespValue]] = [b"server", b"redis", b"proto", 3]
 
 
 def _encode_reply(reply: RespValue) -> bytes:

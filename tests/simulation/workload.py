@@ -36,6 +36,12 @@ PREFIX: Final = "aiodlock:"
 # Matches the errors that are expected when the client is closed during an operation.
 _CLOSED_ERROR_PATTERN: Final = re.compile("closed|was released")
 
+# Per task. More operations would only make the run slower.
+_MAX_OPERATIONS: Final = 15
+
+OBSERVER: Observer | None = None
+"""The observer for every simulated client. Tests can patch this to receive events."""
+
 
 @dataclass(frozen=True)
 class WorkloadOptions:
@@ -334,13 +340,6 @@ class LockOperation:
                 min(self._deadline_before_extend, get_controller(self._lease).deadline),
                 has_max_hold=self._choice.has_max_hold,
             )
-
-
-# Per task. More operations would only make the run slower.
-_MAX_OPERATIONS: Final = 15
-
-OBSERVER: Observer | None = None
-"""The observer for every simulated client. Tests can patch this to receive events."""
 
 
 class ClientProcess:

@@ -60,6 +60,16 @@ class LockKeyState(NamedTuple):
         return None if self.value is None else self.value.partition("/")[0]
 
 
+class SharedKeyState(NamedTuple):
+    """The contents of a shared lock's keys. `ttls_ms` omits missing keys; -1 means no TTL."""
+
+    holders: dict[str, int]
+    grants: dict[str, int]
+    queue: list[str]
+    waiter_deadlines: dict[str, int]
+    ttls_ms: dict[str, int]
+
+
 class BaseScriptDriver:
     """Operations common to exclusive and shared locks.
 
@@ -171,39 +181,6 @@ class ScriptDriver(BaseScriptDriver):
         await self.redis.delete(self.keys.lock)
 
 
-class ScriptHarness(NamedTuple):
-    """A script driver plus a subscribed `LockClient` that connects through a proxy."""
-
-    driver: ScriptDriver
-    proxy: ChaosProxy
-    locks: LockClient
-
-    async def start_waiter(self, ttl: float = 30.0, position: int = 0) -> asyncio.Task[Lease]:
-        """Start an acquire task on `locks` and wait until it is queued at `position`."""
-        waiting = asyncio.create_task(self.locks.lock("name", ttl=ttl).acquire())
-
-        async def is_queued() -> bool:
-            return len((await self.driver.state()).queue) == position + 1
-
-        await wait_until(is_queued)
-        return waiting
-
-
-def parse_client_id(token: str) -> str:
-    """Return the client ID in an owner token, which identifies the notification channel."""
-    return token.split(":")[1]
-
-
-class SharedKeyState(NamedTuple):
-    """The contents of a shared lock's keys. `ttls_ms` omits missing keys; -1 means no TTL."""
-
-    holders: dict[str, int]
-    grants: dict[str, int]
-    queue: list[str]
-    waiter_deadlines: dict[str, int]
-    ttls_ms: dict[str, int]
-
-
 class SharedScriptDriver(BaseScriptDriver):
     """Runs the shared lock scripts for one lock and reads the resulting keys."""
 
@@ -270,6 +247,29 @@ class SharedScriptDriver(BaseScriptDriver):
         await self.redis.zadd(self.keys.alive, {token: deadline_ms})
         await self.redis.pexpire(self.keys.alive, 12_000)
         await self.redis.pexpire(self.keys.queue, 12_000)
+
+
+class ScriptHarness(NamedTuple):
+    """A script driver plus a subscribed `LockClient` that connects through a proxy."""
+
+    driver: ScriptDriver
+    proxy: ChaosProxy
+    locks: LockClient
+
+    async def start_waiter(self, ttl: float = 30.0, position: int = 0) -> asyncio.Task[Lease]:
+        """Start an acquire task on `locks` and wait until it is queued at `position`."""
+        waiting = asyncio.create_task(self.locks.lock("name", ttl=ttl).acquire())
+
+        async def is_queued() -> bool:
+            return len((await self.driver.state()).queue) == position + 1
+
+        await wait_until(is_queued)
+        return waiting
+
+
+def parse_client_id(token: str) -> str:
+    """Return the client ID in an owner token, which identifies the notification channel."""
+    return token.split(":")[1]
 
 
 def queue_length_is(redis: Redis, count: int) -> Callable[[], Awaitable[bool]]:
