@@ -21,9 +21,21 @@ MIN_PLAN_DURATION_S = 3.0
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=180.0, help="of faults, for all plans")
-    parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
-    parser.add_argument("--plan", nargs="+", choices=PLANS, default=list(PLANS), metavar="NAME")
+    parser.add_argument(
+        "--seconds",
+        type=float,
+        default=180.0,
+        help="total duration of fault injection, divided among the plans",
+    )
+    parser.add_argument("--seed", type=int, default=random.randrange(1_000_000), help="random seed")
+    parser.add_argument(
+        "--plan",
+        nargs="+",
+        choices=PLANS,
+        default=list(PLANS),
+        metavar="NAME",
+        help="plans to run: %(choices)s (default: all of them)",
+    )
     args = parser.parse_args()
     print(f"seed {args.seed}", flush=True)
     seconds = max(MIN_PLAN_DURATION_S, args.seconds / len(args.plan))
@@ -42,7 +54,7 @@ def run_and_report(plan: ChaosPlan, seed: int, seconds: float) -> bool:
         print(format_report(result), flush=True)
         passed = not result.problems
     except Exception:
-        print(f"\n{plan.name}: WRONG:\n{traceback.format_exc()}", flush=True)
+        print(f"\n{plan.name}: FAILED:\n{traceback.format_exc()}", flush=True)
     finally:
         if passed:
             shutil.rmtree(folder)

@@ -81,14 +81,14 @@ def check_history(history: RunHistory) -> CheckResult:
     gaps = list(find_idle_gaps(history))
     return CheckResult(
         violations=[
-            *(f"two hold at once: {_format_pair(history, *pair)}" for pair in forbidden),
+            *(f"two holders at once: {_format_pair(history, *pair)}" for pair in forbidden),
             *(
-                f"told {seconds:.2f} s after its deadline: {_format_hold(history, hold)}"
+                f"notified {seconds:.2f} s after the deadline: {_format_hold(history, hold)}"
                 for seconds, hold in late
                 if seconds > NOTIFICATION_SLACK_S
             ),
             *(
-                f"nobody got the lock for {seconds:.2f} s from {_format_time(history, since)}"
+                f"the lock was not acquired for {seconds:.2f} s from {_format_time(history, since)}"
                 for since, seconds in gaps
                 if seconds > MAX_RECOVERY_S + SLACK_S
             ),
@@ -109,21 +109,21 @@ def check_history(history: RunHistory) -> CheckResult:
 def find_violations(history: RunHistory) -> Iterator[str]:
     """Yield the violations in the grants, the workers, the counter and the leftover keys."""
     for pair in find_token_regressions(history.holds, history.injected):
-        yield f"a fencing token went back: {_format_pair(history, *pair)}"
+        yield f"fencing token did not increase: {_format_pair(history, *pair)}"
     for hold in find_revoked(history.holds, history.injected):
-        yield f"taken from its holder: {_format_hold(history, hold)}"
+        yield f"lease revoked before its deadline: {_format_hold(history, hold)}"
     for hold in history.holds:
         if hold.end_reason == "open":
-            yield f"never left: {_format_hold(history, hold)}"
+            yield f"critical section never ended: {_format_hold(history, hold)}"
     if not history.holds:
-        yield "nobody ever got the lock"
+        yield "the lock was never acquired"
     yield from find_starved_tasks(history)
     for log in history.logs:
         yield from (f"worker {log.worker}: {error}" for error in log.errors)
-    yield from (f"worker {number} did not end" for number in history.stuck)
-    yield from (f"left in Redis: {key}" for key in history.leftovers)
+    yield from (f"worker {number} did not exit" for number in history.stuck)
+    yield from (f"leftover key: {key}" for key in history.leftovers)
     if history.resource.lost_updates:
-        yield f"the resource lost {history.resource.lost_updates} updates under claim-first"
+        yield f"the claim-first counter lost {history.resource.lost_updates} updates"
 
 
 def find_overlaps(holds: Iterable[HoldInterval]) -> Iterator[tuple[HoldInterval, HoldInterval]]:
@@ -250,10 +250,11 @@ def find_starved_tasks(history: RunHistory) -> Iterator[str]:
     waited = measure_recovery_waits(history)
     tasks = {wait.task for wait in history.waits if waits_indefinitely(wait.task)}
     for task_id in itertools.product(live_workers, tasks):
+        label = f"worker {task_id[0]}, task {task_id[1]}"
         if task_id not in waited:
-            yield f"worker {task_id[0]}, task {task_id[1]} never got the lock after the last fault"
+            yield f"{label} never acquired the lock after the last fault"
         elif waited[task_id] > bound_s:
-            yield f"worker {task_id[0]}, task {task_id[1]} waited {waited[task_id]:.1f} s after the last fault"
+            yield f"{label} waited {waited[task_id]:.1f} s after the last fault"
 
 
 def _fencing_token(hold: HoldInterval) -> int:
@@ -267,7 +268,8 @@ def _overlap_s(first: HoldInterval, second: HoldInterval) -> float:
 
 def _format_pair(history: RunHistory, first: HoldInterval, second: HoldInterval) -> str:
     nearby_faults = [
-        f"{fault.fault_type.name} {_format_time(history, fault.begin_ns)} to {_format_time(history, fault.end_ns)}"
+        f"{fault.fault_type.name} {_format_time(history, fault.begin_ns)} "
+        f"to {_format_time(history, fault.end_ns)}"
         for fault in history.injected
         if fault.begin_ns < second.leave_ns and fault.end_ns > first.enter_ns - NS_PER_S
     ]
@@ -281,8 +283,9 @@ def _format_hold(history: RunHistory, hold: HoldInterval) -> str:
         f"worker {hold.worker} task {hold.task} from {_format_time(history, hold.enter_ns)} "
         f"to {_format_time(history, hold.leave_ns)} token {hold.fencing_token} ({hold.end_reason}, "
         f"granted {_format_time(history, estimate_grant_ns(hold, history.wall_offset_ns))}, "
-        f"deadline {_format_time(history, hold.deadline_ns)}, told {_format_time(history, hold.body_ended_ns)}, "
-        f"asked {_format_time(history, hold.requested_ns)})"
+        f"deadline {_format_time(history, hold.deadline_ns)}, "
+        f"body ended {_format_time(history, hold.body_ended_ns)}, "
+        f"requested {_format_time(history, hold.requested_ns)})"
     )
 
 

@@ -123,7 +123,7 @@ RESTART_PERSISTENT = FaultType("restart, AOF always", faults.restart_server)
 RESTART_EMPTY = FaultType("restart, empty", faults.restart_server, may_overlap=True)
 FAILOVER = FaultType("fail over", faults.fail_over, may_overlap=True)
 FAILOVER_UNREPLICATED = FaultType(
-    "fail over, not copied", faults.fail_over_unreplicated, may_overlap=True
+    "fail over, unreplicated", faults.fail_over_unreplicated, may_overlap=True
 )
 MOVE_SLOT = FaultType("move the slot", faults.move_slot)
 PROXY_FAULTS: dict[str, Callable[[ChaosProxy, float], FaultRule]] = {
@@ -135,7 +135,7 @@ PROXY_FAULTS: dict[str, Callable[[ChaosProxy, float], FaultRule]] = {
 }
 NETWORK_FAULTS = (
     FaultType("reset connections", faults.reset_connections, needs_holder=False),
-    FaultType("half-open inboxes", faults.half_open_subscribers, needs_holder=False),
+    FaultType("half-open subscribers", faults.half_open_subscribers, needs_holder=False),
     FaultType("black hole", faults.black_hole),
     *(
         FaultType(name, partial(faults.inject_proxy_fault, begin), needs_holder=False)

@@ -114,7 +114,7 @@ class FencedCounter:
     def _execute(self, operation: str, token: int, *numbers: int) -> None:
         if not self._replay(self._append(operation, token, *numbers)):
             raise StaleTokenError(
-                f"{operation} with {token}: {self.state.claimed_token} has claimed"
+                f"{operation} rejected: token {token} is stale (claimed: {self.state.claimed_token})"
             )
 
     def _append(self, operation: str, *numbers: int) -> bytes:

@@ -160,7 +160,7 @@ class _JournalParser:
             case ["closed"]:
                 self.log.is_closed = True
             case _:
-                raise ValueError(f"not a line of a worker: {fields}")
+                raise ValueError(f"invalid journal line: {fields}")
 
     def finish(self, killed_ns: int | None) -> None:
         """End the open intervals at `killed_ns`, or at `NEVER_NS` if there was no kill."""

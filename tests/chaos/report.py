@@ -13,19 +13,19 @@ def format_report(result: PlanResult) -> str:
     summary = (
         f"{result.seconds:.1f} s, {check.grants} grants; "
         f"overlaps {check.overlaps_allowed} allowed (longest {check.longest_overlap_s:.2f} s), "
-        f"{check.overlaps_forbidden} not; longest gap {check.longest_gap_s:.2f} s, "
+        f"{check.overlaps_forbidden} forbidden; longest gap {check.longest_gap_s:.2f} s, "
         f"longest wait after the faults {check.longest_wait_s:.2f} s, "
-        f"told at most {check.max_notification_delay_s:.3f} s late"
+        f"longest notification delay {check.max_notification_delay_s:.3f} s"
     )
     state = check.resource
     refused = sum(n for label, n in state.outcomes.items() if label.endswith("refused"))
     resource = (
         f"{refused} refused, {state.lost_updates} updates lost "
-        f"(where only writes are checked: {state.loose_lost_updates})"
+        f"(with write-only checks: {state.loose_lost_updates})"
     )
     lines = [
         f"\n{result.plan.name}: {summary}",
-        f"  resource: {resource}",
+        f"  fenced counter: {resource}",
         "  " + ", ".join(f"{label} {n}" for label, n in sorted(check.outcomes.items())),
     ]
     if result.fault_stats:
@@ -35,7 +35,7 @@ def format_report(result: PlanResult) -> str:
         columns = (count.injected, count.hit_holder, count.hit_waiter, count.losses)
         lines.append(f"  {count.fault_type.name:28}" + "".join(f" {n:11}" for n in columns))
     problems = result.problems
-    lines += [f"  WRONG: {problem}" for problem in problems[:MAX_PROBLEMS_SHOWN]]
+    lines += [f"  FAILED: {problem}" for problem in problems[:MAX_PROBLEMS_SHOWN]]
     if len(problems) > MAX_PROBLEMS_SHOWN:
         lines.append(f"  ... {len(problems) - MAX_PROBLEMS_SHOWN} more")
     return "\n".join(lines)

@@ -70,7 +70,7 @@ class PlanResult:
         ]
         return [
             *self.check.violations,
-            *(f"not proved: {name} hit nobody whom it was to hit" for name in unexercised),
+            *(f"fault not exercised: {name} never affected its target" for name in unexercised),
         ]
 
 
@@ -204,7 +204,7 @@ async def _find_leftover_keys(env: ChaosEnvironment) -> list[str]:
                 for key, ttl_ms in (await get_ttls(redis)).items():
                     max_ttl_s = FENCE_TTL_S if key.endswith(":fence") else TOMBSTONE_TTL_S
                     if not 0 < ttl_ms <= max_ttl_s * 1000 and ttl_ms != -2:
-                        keys.append(f"{key} for {ttl_ms} ms")
+                        keys.append(f"{key} with a TTL of {ttl_ms} ms")
         if not keys or time.monotonic() > deadline:
             return keys
         await asyncio.sleep(0.1)

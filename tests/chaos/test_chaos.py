@@ -128,63 +128,67 @@ STOLEN_INTERVALS = [
 ]
 DATA_LOSS_FAULT = make_fault(FLUSHALL, 0.25, 0.26)
 HISTORIES: dict[str, tuple[Sequence[HoldInterval], Sequence[InjectedFault], str]] = {
-    "one after the other": ((make_interval(0, 0.2, 0.3, 1), make_interval(1, 0.3, 0.4, 2)), (), ""),
-    "overlap": (OVERLAPPING_INTERVALS, (), "two hold at once"),
+    "no overlap": ((make_interval(0, 0.2, 0.3, 1), make_interval(1, 0.3, 0.4, 2)), (), ""),
+    "overlap": (OVERLAPPING_INTERVALS, (), "two holders at once"),
     # These faults lose no data, so they do not excuse an overlap.
     **{
         f"overlap, {kind.name}": (
             OVERLAPPING_INTERVALS,
             [make_fault(kind, 0.25, 0.26)],
-            "two hold at once",
+            "two holders at once",
         )
         for kind in (KILL, PAUSE, RESTART_PERSISTENT, MOVE_SLOT)
     },
-    "overlap over a loss of memory": (OVERLAPPING_INTERVALS, [DATA_LOSS_FAULT], ""),
-    "overlap over an empty restart": (
+    "overlap across data loss": (OVERLAPPING_INTERVALS, [DATA_LOSS_FAULT], ""),
+    "overlap across an empty restart": (
         OVERLAPPING_INTERVALS,
         [make_fault(RESTART_EMPTY, 0.25, 0.26)],
         "",
     ),
-    "overlap after a loss": (
+    "overlap after data loss": (
         OVERLAPPING_INTERVALS,
         [make_fault(FLUSHALL, 0.05, 0.1)],
-        "two hold at once",
+        "two holders at once",
     ),
-    "overlap before a loss": (
+    "overlap before data loss": (
         OVERLAPPING_INTERVALS,
         [make_fault(FLUSHALL, 0.34, 0.36)],
-        "two hold at once",
+        "two holders at once",
     ),
-    "overlap, forgotten on its way": (LATE_INTERVALS, [make_fault(FLUSHALL, 0.15, 0.15)], ""),
-    "overlap, not yet granted": (
+    "overlap, data loss while the reply is in flight": (
+        LATE_INTERVALS,
+        [make_fault(FLUSHALL, 0.15, 0.15)],
+        "",
+    ),
+    "overlap, data loss before both grants": (
         LATE_INTERVALS,
         [make_fault(FLUSHALL, 0.05, 0.05)],
-        "two hold at once",
+        "two holders at once",
     ),
-    "overlap, both granted": (
+    "overlap, data loss after both grants": (
         LATE_INTERVALS,
         [make_fault(FLUSHALL, 0.29, 0.29)],
-        "two hold at once",
+        "two holders at once",
     ),
     # Two of the grants came after the data loss, so their overlap is a violation.
     "overlap of three": (
         (*OVERLAPPING_INTERVALS, make_interval(1, 0.31, 0.33, 310_000)),
         *(
             [DATA_LOSS_FAULT],
-            "two hold at once: worker 1 task 0 from 0.3000 to 0.3500 token 300000",
+            "two holders at once: worker 1 task 0 from 0.3000 to 0.3500 token 300000",
         ),
     ),
     **{
         f"token {token} after 2": (
             *((make_interval(0, 0.2, 0.3, 2), make_interval(1, 0.4, 0.5, token)), ()),
-            "a fencing token went back",
+            "fencing token did not increase",
         )
         for token in (1, 2)
     },
-    "told of a thief by an extension": (STOLEN_INTERVALS[:1], (), "taken from its holder"),
-    "told of a thief at the release": (STOLEN_INTERVALS[1:], (), "taken from its holder"),
-    "told of a thief, forgotten": (STOLEN_INTERVALS[:1], [DATA_LOSS_FAULT], ""),
-    "told of a thief at the release, forgotten": (STOLEN_INTERVALS[1:], [DATA_LOSS_FAULT], ""),
+    "stolen, seen on extend": (STOLEN_INTERVALS[:1], (), "lease revoked before its deadline"),
+    "stolen, seen on release": (STOLEN_INTERVALS[1:], (), "lease revoked before its deadline"),
+    "stolen after data loss, seen on extend": (STOLEN_INTERVALS[:1], [DATA_LOSS_FAULT], ""),
+    "stolen after data loss, seen on release": (STOLEN_INTERVALS[1:], [DATA_LOSS_FAULT], ""),
 }
 
 
@@ -206,7 +210,7 @@ def test_body_that_is_told_late_is_red_unless_its_loop_stood_still() -> None:
     )
     run = make_run(late)
     [problem] = check_history(run).violations
-    assert problem.startswith("told 1.00 s after its deadline")
+    assert problem.startswith("notified 1.00 s after the deadline")
     run.logs[1].lags.append((NS_PER_S // 4, NS_PER_S * 125 // 100))
     assert check_history(run).violations == []
 
@@ -215,7 +219,7 @@ def test_time_without_a_holder_is_red_when_it_is_too_long() -> None:
     """A fault during the gap restarts the measurement."""
     stays = make_interval(0, 0.2, 0.3, 1), make_interval(1, 5.0, 10.9, 2)
     [problem] = check_history(make_run(*stays, is_quiet=True)).violations
-    assert problem.startswith("nobody got the lock for 4.70 s")
+    assert problem.startswith("the lock was not acquired for 4.70 s")
     struck = [make_fault(KILL, 2.0, 2.5)]
     assert check_history(make_run(*stays, struck=struck, is_quiet=True)).violations == []
 
@@ -229,13 +233,13 @@ def test_whatever_is_left_undone_is_red() -> None:
     run.stuck, run.leftovers = [1], ["a key"]
     run.resource.commits += 1
     first, *others = check_history(run).violations
-    assert first.startswith("never left: worker 0")
+    assert first.startswith("critical section never ended: worker 0")
     assert others == [
-        "worker 1, task 0 never got the lock after the last fault",
+        "worker 1, task 0 never acquired the lock after the last fault",
         "worker 0: an exception",
-        "worker 1 did not end",
-        "left in Redis: a key",
-        "the resource lost 1 updates under claim-first",
+        "worker 1 did not exit",
+        "leftover key: a key",
+        "the claim-first counter lost 1 updates",
     ]
 
 

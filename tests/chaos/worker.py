@@ -128,7 +128,7 @@ class ChaosWorkload:
             lag.cancel()
             await asyncio.wait((lag,))
         if leaked := await leaks.find_leaked_tasks(Counter()):
-            self.writer.write("error", f"tasks left: {dict(leaked)}")
+            self.writer.write("error", f"leaked tasks: {dict(leaked)}")
         self.writer.write("closed")
 
     async def _contend(self, task: int, clients: list[LockClient]) -> None:

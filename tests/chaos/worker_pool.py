@@ -48,7 +48,7 @@ class ChaosWorker:
         self.log = journal.read_journal(self._path, self.number, killed_ns=self.killed_ns)
         if self.killed_ns is None and self._process.poll():
             stderr_text = self._path.with_suffix(".stderr").read_text(errors="replace")
-            self.log.errors.append(f"it ended by itself: {stderr_text[-2000:]}")
+            self.log.errors.append(f"exited unexpectedly: {stderr_text[-2000:]}")
         return self.log
 
     def pause(self) -> None:
@@ -125,7 +125,7 @@ class WorkerPool:
         while not all(worker.read_log().is_ready for worker in self.live_workers):
             for worker in self.live_workers:
                 assert not worker.log.errors, worker.log.errors
-            assert time.monotonic() < deadline, "the workers were not ready in time"
+            assert time.monotonic() < deadline, "timed out waiting for the workers to start"
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def finish(self) -> list[int]:

@@ -89,9 +89,9 @@ def main() -> None:
     replacements = {}
     for case, result in zip(CASES, runner.run_cases(CASES), strict=True):
         if not result.is_detected:
-            print(f"{case}\n  not noticed: {result.text or 'it passed'}", flush=True)
+            print(f"{case}\n  not detected: {result.text or 'the test passed'}", flush=True)
             replacements[case] = test = runner.find_detecting_test(case)
-            print(f"  now by {test}", flush=True)
+            print(f"  now detected by {test}", flush=True)
     rules = [
         DesignRule(
             rule.description,
@@ -101,7 +101,7 @@ def main() -> None:
     ]
     CATALOG_PATH.write_text(format_catalog(rules))
     print(
-        f"{len(RULES)} rules, {len(CASES)} faults, {len(replacements)} of them not noticed as before"
+        f"{len(RULES)} rules, {len(CASES)} mutations, {len(replacements)} needed a different test"
     )
 
 

@@ -48,8 +48,8 @@ class SourceMutation(NamedTuple):
         are set up while it is applied.
         """
         original = self.path.read_text()
-        assert original.count(self.old) == 1, f"no such text: {self}"
-        assert self.old != self.new, f"no change: {self}"
+        assert original.count(self.old) == 1, f"text must occur exactly once: {self}"
+        assert self.old != self.new, f"mutation changes nothing: {self}"
         mutated = original.replace(self.old, self.new)
         if self.file.endswith(".lua"):
             patch = _patch_script(expand_includes(original), expand_includes(mutated))

@@ -69,7 +69,7 @@ def run_cases(cases: Sequence[MutationCase]) -> list[MutationResult]:
             files = {f"tests/{cases[number].test.partition('::')[0]}" for number in numbers}
             # Pass whole files, because pytest aborts if a test ID does not exist.
             process = subprocess.Popen(
-                _pytest_command("-m", "", "--faults", str(cases_file), *sorted(files)),
+                _pytest_command("-m", "", "--mutation-cases", str(cases_file), *sorted(files)),
                 cwd=ROOT,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
@@ -93,9 +93,9 @@ def run_cases(cases: Sequence[MutationCase]) -> list[MutationResult]:
 def find_detecting_test(case: MutationCase) -> str | None:
     """Return the first quick test that fails with the mutation, or None if all pass."""
     with tempfile.TemporaryDirectory() as directory:
-        cases_file = Path(directory, "fault.json")
+        cases_file = Path(directory, "case.json")
         cases_file.write_text(json.dumps([(0, case)]))
-        options = ("--maxfail=1", "--faults-in-all", str(cases_file))
+        options = ("--maxfail=1", "--session-mutation", str(cases_file))
         completed = subprocess.run(
             _pytest_command(*options), cwd=ROOT, capture_output=True, text=True, check=False
         )
@@ -118,13 +118,13 @@ class HangError(Exception):
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options that name the JSON file of cases."""
-    parser.addoption("--faults")
-    parser.addoption("--faults-in-all")
+    parser.addoption("--mutation-cases", help="JSON file of mutation cases to run")
+    parser.addoption("--session-mutation", help="JSON file with one mutation to apply to all tests")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """With `--faults-in-all`, apply one mutation for the whole session."""
-    if path := config.getoption("--faults-in-all"):
+    """With `--session-mutation`, apply one mutation for the whole session."""
+    if path := config.getoption("--session-mutation"):
         ((_, (mutation, _)),) = json.loads(Path(path).read_text())
         stack = ExitStack()
         stack.enter_context(SourceMutation(*mutation).apply())
@@ -133,8 +133,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtestloop(session: pytest.Session) -> bool | None:
-    """With `--faults`, run each case and write the results back to the JSON file."""
-    if not (path := session.config.getoption("--faults")):
+    """With `--mutation-cases`, run each case and write the results back to the JSON file."""
+    if not (path := session.config.getoption("--mutation-cases")):
         return None
     items = {item.nodeid: item for item in session.items if isinstance(item, pytest.Function)}
     results = [
@@ -151,7 +151,7 @@ def pytest_runtest_call() -> Generator[None, None, None]:
     """Raise `HangError` in a test that runs for longer than `TEST_TIMEOUT_S`."""
 
     def on_alarm(signum: int, frame: FrameType | None) -> None:
-        raise HangError(f"it hangs for {TEST_TIMEOUT_S} s")
+        raise HangError(f"the test timed out after {TEST_TIMEOUT_S} s")
 
     previous_handler = signal.signal(signal.SIGALRM, on_alarm)
     # Repeat the alarm, because the event loop swallows an exception that is raised in a callback.

@@ -40,15 +40,15 @@ CONTROL_CASES = {
         CONTROL_TEST,
     ): "",
     MutationCase(
-        SourceMutation("aiodlock/_core/state.py", "a line that there is not", ""), CONTROL_TEST
-    ): "no such text",
+        SourceMutation("aiodlock/_core/state.py", "text that is not in the file", ""), CONTROL_TEST
+    ): "must occur exactly once",
     MutationCase(
-        SourceMutation("aiodlock/_core/state.py", CONTROL_SNIPPET, "self.there_is_not"),
+        SourceMutation("aiodlock/_core/state.py", CONTROL_SNIPPET, "self.missing_attribute"),
         CONTROL_TEST,
-    ): "there_is_not",
+    ): "missing_attribute",
     MutationCase(
         SourceMutation("aiodlock/_core/state.py", CONTROL_SNIPPET, "deadline"),
-        f"{CONTROL_TEST}_not",
+        f"{CONTROL_TEST}_missing",
     ): "no such test",
 }
 

@@ -338,7 +338,7 @@ class QuorumFaultInjector(FaultInjector):
         duration_s = 0.2 + self._rng.choice((0.3, 3.0)) * self._rng.random()
         self._record_fault("partition", duration_s + 2.0, process.host)
         node.network.partition(
-            process.host, duration_s, outcome=self._rng.choice(("refused", "swallowed"))
+            process.host, duration_s, outcome=self._rng.choice(("refused", "dropped"))
         )
         for connection in node.network.live_connections():
             if connection.host is process.host:

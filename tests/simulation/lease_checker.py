@@ -126,7 +126,7 @@ class LeaseChecker:
             )
         elif outcome == "cancelled" and max_duration_s is not None:
             max_duration_s += _MAX_CANCEL_DELAY_S  # The enclosing lease was lost.
-        if outcome != "got":
+        if outcome != "acquired":
             self.expect_cleanup(attempt.host, attempt.name, attempt.since)
         waited_s = attempt.host.now() - attempt.since_on_host
         if (
@@ -134,11 +134,11 @@ class LeaseChecker:
             and waited_s < (attempt.wait_timeout or 0) - _EPSILON_S
         ):
             self._scheduler.report_violation(
-                "in time", f"{outcome} after {waited_s:.3f} s of {attempt.wait_timeout} s"
+                "timing", f"{outcome} after only {waited_s:.3f} s of {attempt.wait_timeout} s"
             )
         if max_duration_s is not None and elapsed_s > max_duration_s:
             self._scheduler.report_violation(
-                "in time", f"{outcome} after {elapsed_s:.3f} s, at most {max_duration_s:.3f} s"
+                "timing", f"{outcome} after {elapsed_s:.3f} s, limit is {max_duration_s:.3f} s"
             )
 
     def begin_lease(self, lease: LeaseRecord) -> None:
@@ -147,7 +147,9 @@ class LeaseChecker:
         delay_s = self._scheduler.now - self._granted_at(lease)
         max_delay_s = _MAX_HANDOFF_DELAY_S + (_BACKOFF_S if lease.polls else 0.0)
         if delay_s > max_delay_s and self._is_healthy_since(lease.requested_at):
-            self._scheduler.report_violation("heard", f"{lease} {delay_s:.3f} s after its grant")
+            self._scheduler.report_violation(
+                "hand-off", f"{lease} began {delay_s:.3f} s after the server granted it"
+            )
 
     def end_lease(self, lease: LeaseRecord, deadline: float) -> None:
         """End the lease now, or at `deadline` (on its host's clock) if that was earlier."""
@@ -157,7 +159,7 @@ class LeaseChecker:
     def check_unreachable(self, attempt: AcquireAttempt) -> None:
         if self._is_healthy_since(attempt.since):
             self._scheduler.report_violation(
-                "unreachable", f"{attempt.host.name} heard nothing, though all was well"
+                "unreachable", f"{attempt.host.name} got ServerUnreachable without a fault"
             )
 
     def check_loss_delay(self, lease: LeaseRecord, deadline: float) -> None:
@@ -165,28 +167,34 @@ class LeaseChecker:
         delay_s = self._scheduler.now - lease.host.to_true_time(deadline) - stopped_s
         if delay_s > _MAX_LOSS_DELAY_S:
             self._scheduler.report_violation(
-                "told", f"{lease} ran on for {delay_s:.3f} s after its deadline"
+                "late cancel", f"the body of {lease} ran for {delay_s:.3f} s after its deadline"
             )
 
     def check_loss(
         self, lease: LeaseRecord, reason: str, deadline: float, *, has_max_hold: bool
     ) -> None:
         is_expired = lease.host.now() >= deadline
-        description = f"{lease} {reason}"
+        description = f"{lease} was lost as {reason}"
         if reason in ("STOLEN", "DELETED") and not self._may_be_revoked(lease):
-            self._scheduler.report_violation("lost", f"{description}, and nothing broke it")
+            self._scheduler.report_violation(
+                "lease loss", f"{description}, but nothing broke the lock"
+            )
         elif reason in (*_DEADLINE_REASONS, "MAX_HOLD") and not is_expired:
-            self._scheduler.report_violation("lost", f"{description} before its deadline")
+            self._scheduler.report_violation("lease loss", f"{description} before its deadline")
         elif reason == "LOOP_STALLED" and lease.host.stopped_s == lease.stopped_s:
-            self._scheduler.report_violation("lost", f"{description}, though its host did not stop")
+            self._scheduler.report_violation(
+                "lease loss", f"{description}, but its host was never stopped"
+            )
         elif reason == "MAX_HOLD" and not has_max_hold:
-            self._scheduler.report_violation("lost", f"{description} without one")
+            self._scheduler.report_violation(
+                "lease loss", f"{description}, but max_hold is not set"
+            )
         elif (
             reason in _DEADLINE_REASONS
             and lease.auto_extends
             and self._is_healthy_since(lease.requested_at)
         ):
-            self._scheduler.report_violation("lost", f"{description}, though all was well")
+            self._scheduler.report_violation("lease loss", f"{description} without a fault")
 
     def expect_cleanup(
         self, host: SimulatedHost, name: str, since: float, *, may_linger: bool = False
@@ -218,7 +226,7 @@ class LeaseChecker:
         )
         if token_count > known:
             self._scheduler.report_violation(
-                "orphan", f"{host.name} has {token_count} in {node}{lock}, and knows of {known}"
+                "orphan", f"{host.name} has {token_count} tokens in {node}{lock}, expected {known}"
             )
 
     def active_hosts(self) -> list[SimulatedHost]:
@@ -252,7 +260,7 @@ class LeaseChecker:
         self._scheduler.record("overlap", first, second)
         if not self._is_broken(first, max(first.since, second.since)):
             self._scheduler.report_violation(
-                "two holders", f"{first} and {second} for {overlap_s:.6f} s"
+                "two holders", f"{first} and {second} overlap for {overlap_s:.6f} s"
             )
 
     def check_waits(self, healthy_since: float, max_delay_s: float) -> None:
@@ -266,7 +274,7 @@ class LeaseChecker:
             waited_s = lease.since - max([lease.requested_at, healthy_since, *others])
             if waited_s > max_delay_s:
                 self._scheduler.report_violation(
-                    "7 live", f"{lease} waited {waited_s:.3f} s for a lock nobody held"
+                    "liveness", f"{lease} waited {waited_s:.3f} s for a free lock"
                 )
 
     def _is_held(self, token: str) -> bool:
@@ -305,7 +313,9 @@ class QuorumLeaseChecker(LeaseChecker):
             return
         last = self._latest_fenced.get(lease.name)
         if last is not None and lease.fencing_token <= last.fencing_token:
-            self._scheduler.report_violation("6 fencing", f"{lease} after {last}")
+            self._scheduler.report_violation(
+                "fencing", f"the token of {lease} is not greater than that of {last}"
+            )
         self._latest_fenced[lease.name] = lease
 
     def check_orphans(self) -> None:
@@ -324,7 +334,7 @@ class QuorumLeaseChecker(LeaseChecker):
         overdue_s = self._scheduler.now - since - MAX_CLEANUP_S
         if overdue_s > 0 and not self._belongs_to_dead_host(token):
             self._scheduler.report_violation(
-                "orphan", f"{shorten_token(token)}, a try, stands in {node.node}{lock}"
+                "orphan", f"failed attempt {shorten_token(token)} remains in {node.node}{lock}"
             )
 
     def _belongs_to_dead_host(self, token: str) -> bool:
@@ -343,7 +353,9 @@ class QuorumLeaseChecker(LeaseChecker):
                 for node in self.script_checkers
             ]
             if sum(confirmations) >= majority:
-                self._scheduler.report_violation("revived", f"{first} after {later[0]}")
+                self._scheduler.report_violation(
+                    "revived", f"{first} was confirmed after {later[0]} began"
+                )
 
     def _may_be_revoked(self, lease: LeaseRecord) -> bool:
         is_lost = any(

@@ -29,7 +29,7 @@ class NetworkConditions:
         roll = self._rng.random()
         if roll < self.refuse_probability:
             return "refused"
-        return "swallowed" if roll < self.refuse_probability + self.drop_probability else "made"
+        return "dropped" if roll < self.refuse_probability + self.drop_probability else "connected"
 
     def reset(self) -> None:
         self.max_delay_s = 0.001
@@ -227,7 +227,7 @@ class SimulatedNetwork:
         return self.connections
 
     def partition(self, host: SimulatedHost, duration_s: float, *, outcome: str) -> None:
-        """Block new connections from `host`. The `outcome` is "refused" or "swallowed"."""
+        """Block new connections from `host`. The `outcome` is "refused" or "dropped"."""
         self._partitions[host.name] = (self.scheduler.now + duration_s, outcome)
 
     def heal(self) -> None:
@@ -244,13 +244,13 @@ class SimulatedNetwork:
         until, partition_outcome = self._partitions.get(host.name, (0.0, ""))
         if self.scheduler.now < until:
             outcome = partition_outcome
-        if outcome != "swallowed":
+        if outcome != "dropped":
             self.scheduler.call_later(
                 self.conditions.choose_delay_s(),
                 self._accept,
                 connection,
                 connected,
-                outcome == "made",
+                outcome == "connected",
             )
         await connected
         connection.transport.on_connect()

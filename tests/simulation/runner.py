@@ -79,13 +79,13 @@ class SimulationSummary:
             for fault, count in sorted(self.injected.items())
         ]
         event_types = (
-            "got",
+            "acquired",
             "acquire",
             "release",
             "release_with_cooldown",
             "grant",
             "publish",
-            "cut off",
+            "cancel",
             "overlap",
         )
         lines.append(
@@ -98,7 +98,7 @@ class SimulationSummary:
             ", ".join(f"{event_type[8:]}: {self.counts[event_type]}" for event_type in outcomes)
         )
         for result in sorted(self.failed, key=lambda result: result.seed):
-            lines.append(f"seed {result.seed}: {len(result.violations)} breaches")
+            lines.append(f"seed {result.seed}: {len(result.violations)} violations")
             lines += [f"    {violation}" for violation in result.violations[:3]]
             lines.append(f"    python -m tests.simulation --seed {result.seed} --trace")
         return "\n".join(lines)
@@ -143,7 +143,7 @@ def simulate(
         try:
             simulation.run()
         except LivelockError as error:
-            simulation.scheduler.report_violation("end", str(error))
+            simulation.scheduler.report_violation("livelock", str(error))
         except Exception:  # From the harness or a mutant. Task errors are reported separately.
             simulation.scheduler.report_violation("error", traceback.format_exc(limit=-3))
         simulation.check_garbage(unraisable)
@@ -213,7 +213,7 @@ def main(arguments: list[str]) -> int:
         result = run_seed(args.seed, trace=args.trace)
         for line in result.trace:
             print(line)
-        print(f"seed {result.seed}: history {result.digest}, breaches: {result.violations}")
+        print(f"seed {result.seed}: history {result.digest}, violations: {result.violations}")
         return int(bool(result.violations))
     started_at = time.perf_counter()
     with process_pool(args.workers) as pool:
@@ -221,28 +221,39 @@ def main(arguments: list[str]) -> int:
     elapsed_s = time.perf_counter() - started_at
     print(summary)
     print(
-        f"{summary.seeds} seeds from {args.first} in {elapsed_s:.0f} s: {summary.seeds / elapsed_s:.1f} per "
-        f"second in {args.workers} processes, {summary.turns} turns; {len(summary.failed)} failed"
+        f"{summary.seeds} seeds from {args.first} in {elapsed_s:.0f} s "
+        f"({summary.seeds / elapsed_s:.1f} per second, {args.workers} processes), "
+        f"{summary.turns} event loop turns; {len(summary.failed)} failed"
     )
     return int(bool(summary.failed))
 
 
 def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=1000, help="how many (%(default)s)")
-    parser.add_argument("--first", type=int, default=0, help="the first one (%(default)s)")
-    parser.add_argument("--seed", type=int, help="only this one")
-    parser.add_argument("--trace", action="store_true", help="print its history")
+    parser.add_argument(
+        "--seeds", type=int, default=1000, help="number of seeds to run (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--first", type=int, default=0, help="first seed to run (default: %(default)s)"
+    )
+    parser.add_argument("--seed", type=int, help="run only this seed")
+    parser.add_argument("--trace", action="store_true", help="with --seed, print the event history")
     parser.add_argument(
         "--faults",
         nargs="+",
         choices=sorted({*FAULTS, *QUORUM_FAULTS}),
-        help="of these (those that the seed draws)",
+        help="fault types to inject (default: chosen by the seed)",
     )
-    parser.add_argument("--quorum", action="store_true", help="of 3 or 5 servers, not of one")
-    parser.add_argument("--shared", action="store_true", help="readers, writers and permits")
-    parser.add_argument("--mutants", action="store_true", help="see that each mutant is caught")
-    parser.add_argument("--workers", type=int, default=os.cpu_count() or 1)
+    parser.add_argument("--quorum", action="store_true", help="simulate a quorum of 3 or 5 servers")
+    parser.add_argument(
+        "--shared", action="store_true", help="simulate read-write locks and semaphores"
+    )
+    parser.add_argument(
+        "--mutants", action="store_true", help="check that every mutant is detected"
+    )
+    parser.add_argument(
+        "--workers", type=int, default=os.cpu_count() or 1, help="number of worker processes"
+    )
     return parser
 
 
@@ -255,13 +266,13 @@ def _detect_all_mutants(processes: int) -> int:
         results = list(pool.imap(detect_mutant, range(len(MUTANTS))))
     for result in results:
         summary = (
-            f"{result.rule:<12} seed {result.seed:<4} {result.violation[:80]}"
+            f"{result.rule:<15} seed {result.seed:<4} {result.violation[:80]}"
             if result.rule
             else "MISSED"
         )
-        print(f"{result.mutant:<44} {summary}")
+        print(f"{result.mutant:<56} {summary}")
     missed = [result for result in results if result.rule is None]
-    print(f"{len(results) - len(missed)} of {len(results)} mutants caught")
+    print(f"{len(results) - len(missed)} of {len(results)} mutants detected")
     return int(bool(missed))
 
 

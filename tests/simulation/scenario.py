@@ -72,7 +72,9 @@ class Simulation:
         if self.stops_early and self.history.violations:
             return
         if not is_finished:
-            self.scheduler.report_violation("end", f"hung: {self._describe_pending_tasks()}")
+            self.scheduler.report_violation(
+                "hang", f"tasks did not finish: {self._describe_pending_tasks()}"
+            )
             return
         self._check_leaks()
         self.checker.check_overlaps()
@@ -87,7 +89,7 @@ class Simulation:
                 if not process.host.is_dead:
                     self.scheduler.report_violation("error", f"{process.host.name}: {error}")
         for message in unraisable:
-            self.scheduler.report_violation("ignored", message)
+            self.scheduler.report_violation("unraisable", message)
 
     def close(self) -> bool:
         """Shut down all event loops. Return whether any host was killed or did not finish."""
@@ -176,10 +178,10 @@ class Simulation:
                 continue
             for task in asyncio.all_tasks(process.host.loop):
                 self.scheduler.report_violation(
-                    "left", f"{process.host.name}: task {task.get_name()}"
+                    "leak", f"{process.host.name}: task {task.get_name()}"
                 )
             for timer in process.host.loop.timers():
-                self.scheduler.report_violation("left", f"{process.host.name}: {timer}")
+                self.scheduler.report_violation("leak", f"{process.host.name}: {timer}")
 
     def _check_keys(self) -> None:
         for after_s, allowed_suffix in (
@@ -191,7 +193,7 @@ class Simulation:
                 for key in node.server.model.dump():
                     if not key.decode().endswith(allowed_suffix):
                         self.scheduler.report_violation(
-                            "left", f"{key.decode()} after {after_s:g} s"
+                            "leak", f"{key.decode()} still exists after {after_s:g} s"
                         )
 
 
@@ -215,10 +217,10 @@ class QuorumSimulation(Simulation):
             timeout_s = options.max_ttl_s * 1.01 + Backoff().maximum + _NEWCOMER_SLACK_S
             if not self.scheduler.run(until=started_at + timeout_s, is_finished=task.done):
                 self.scheduler.report_violation(
-                    "7 live", f"a newcomer waits for {timeout_s:.3f} s for {name!r}"
+                    "liveness", f"a new client did not acquire {name!r} in {timeout_s:.3f} s"
                 )
             elif error := task.exception():
-                self.scheduler.report_violation("7 live", f"a newcomer had {error!r}")
+                self.scheduler.report_violation("liveness", f"a new client failed with {error!r}")
             task.cancel()
             self.scheduler.run(until=self.scheduler.now + 1.0)
 

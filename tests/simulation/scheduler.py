@@ -215,7 +215,7 @@ class SimulatedHost:
         turns = self.loop.run_ready()
         self._bursts = self._bursts + 1 if turns == _MAX_TURNS_PER_BURST else 0
         if self._bursts > _MAX_BURSTS:
-            raise LivelockError(f"the loop of {self.name} spins")
+            raise LivelockError(f"the event loop of {self.name} never becomes idle")
         return turns
 
     def _record_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -250,7 +250,7 @@ class Scheduler:
 
     def report_violation(self, rule: str, message: str) -> None:
         self.history.violations.append(f"{rule}: {message} (at {self.now:.6f})")
-        self.record("BREACH", rule, message)
+        self.record("VIOLATION", rule, message)
 
     def run(self, *, until: float, is_finished: Callable[[], bool] = lambda: False) -> bool:
         """Run until true time `until` or until `is_finished()`. Return `is_finished()`.
@@ -276,7 +276,7 @@ class Scheduler:
             return True
         assert host is not None
         if self.turns > MAX_TURNS:
-            raise LivelockError(f"{MAX_TURNS} turns of loops, at {self.now:.3f} s")
+            raise LivelockError(f"exceeded {MAX_TURNS} event loop turns at {self.now:.3f} s")
         self.now = max(self.now, at)
         self.turns += host.run_ready()
         return True

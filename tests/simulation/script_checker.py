@@ -166,15 +166,15 @@ class ScriptChecker:
             state.value is None or parse_owner(state.value) != parse_owner(value)
         ):
             self._scheduler.report_violation(
-                "2 owner", f"{shorten_token(value)} was confirmed over {state.value}"
+                "ownership", f"{shorten_token(value)} was confirmed, but the key held {state.value}"
             )
         if value is not None and expires_at_ms < state.expires_at_ms:
             self._scheduler.report_violation(
-                "1 ttl", f"that of {shorten_token(value)} was cut by a confirmation"
+                "ttl", f"a confirmation shortened the TTL of {shorten_token(value)}"
             )
         counter = int(self.model.get_string(fence) or 0)
         if counter < state.last_fencing_token:
-            self._scheduler.report_violation("6 fencing", f"the counter fell to {counter}")
+            self._scheduler.report_violation("fencing", f"the counter decreased to {counter}")
         state.value, state.expires_at_ms = value, expires_at_ms
         state.last_fencing_token = counter
         if is_owned:
@@ -188,7 +188,7 @@ class ScriptChecker:
             return
         if not _any_between(state.tombstones_lost_at, at, self._scheduler.now):
             self._scheduler.report_violation(
-                "late copy", f"{shorten_token(token)} came back after its release"
+                "tombstone", f"{shorten_token(token)} was accepted after its release"
             )
 
     def _check_break(self, state: _LockState, lock: str, token: str) -> None:
@@ -198,7 +198,7 @@ class ScriptChecker:
             state.breaks.append(self._scheduler.now)
         elif self.is_held(token):
             self._scheduler.report_violation(
-                "2 owner", f"{shorten_token(token)} was released under its holder"
+                "ownership", f"{shorten_token(token)} was released while still in use"
             )
 
     def _check_lock_key(
@@ -215,8 +215,8 @@ class ScriptChecker:
                 and not (may_release and parse_owner(before) == caller)
             ):
                 self._scheduler.report_violation(
-                    "2 owner",
-                    f"{shorten_token(before)} was ended by a call of {shorten_token(caller)}",
+                    "ownership",
+                    f"{shorten_token(before)} was removed by a call from {shorten_token(caller)}",
                 )
             if value is not None and not _is_cooldown_for(before, value):
                 self._check_grant(state, value, caller)
@@ -231,7 +231,7 @@ class ScriptChecker:
         may_regress = state.fence_was_lost and state.has_stepped_back
         if fencing_token <= state.last_fencing_token and not may_regress:
             self._scheduler.report_violation(
-                "6 fencing", f"{fencing_token} after {state.last_fencing_token}"
+                "fencing", f"token {fencing_token} was issued after {state.last_fencing_token}"
             )
         state.last_fencing_token = fencing_token
         grantee = state.waiters.pop(token, None)
@@ -240,14 +240,14 @@ class ScriptChecker:
         now_ms = self.model.now_ms
         if grantee is not None and grantee.expires_at_ms <= now_ms and token != caller:
             self._scheduler.report_violation(
-                "4 order", f"granted to {shorten_token(token)}, which is dead"
+                "queue order", f"granted to the expired waiter {shorten_token(token)}"
             )
         earlier = self._first_live_waiter(state)
         if earlier is None:
             return
         if grantee is None or state.waiters[earlier].number < grantee.number:
             self._scheduler.report_violation(
-                "4 order", f"{shorten_token(token)} overtook {shorten_token(earlier)}"
+                "queue order", f"{shorten_token(token)} overtook {shorten_token(earlier)}"
             )
 
     def _first_live_waiter(self, state: _LockState) -> str | None:
@@ -280,7 +280,7 @@ class ScriptChecker:
         queue = model.get_zset(keys[2]).scores
         if state.value is not None and parse_owner(state.value).encode() in queue:
             self._scheduler.report_violation(
-                "3 holder", f"{shorten_token(state.value)} waits although it holds"
+                "queued holder", f"{shorten_token(state.value)} is both holder and waiter"
             )
         if (
             state.value is None
@@ -288,7 +288,8 @@ class ScriptChecker:
             and (waiting := self._first_live_waiter(state))
         ):
             self._scheduler.report_violation(
-                "5 free", f"the lock was left free while {shorten_token(waiting)} waits"
+                "missed hand-off",
+                f"the lock was left free while {shorten_token(waiting)} is waiting",
             )
         if state.is_tainted and not queue and not model.get_zset(keys[3]).scores:
             state.is_tainted = False
@@ -297,7 +298,7 @@ class ScriptChecker:
     def _check_ttls(self, keys: list[bytes]) -> None:
         for key in keys:
             if self.model.ttl_left_ms(key) == -1:
-                self._scheduler.report_violation("1 ttl", f"{key.decode()} has none")
+                self._scheduler.report_violation("ttl", f"{key.decode()} has no TTL")
 
 
 def parse_owner(value: str) -> str:

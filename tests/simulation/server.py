@@ -41,7 +41,7 @@ _DIGESTS: Final = {
 }
 
 # Returned by a command that has already sent its reply.
-_ALREADY_SENT: Final = "said"
+_ALREADY_SENT: Final = "already sent"
 _HELLO: Final[list[RespValue]] = [b"server", b"redis", b"proto", 3]
 
 
@@ -158,7 +158,7 @@ class SimulatedServer:
         if command == b"HELLO":
             peer.protocol = int(parts[1])
             return _HELLO if peer.protocol == 3 else [*_HELLO[:-1], 2]
-        raise AssertionError(f"no client of ours sends {parts!r}")
+        raise AssertionError(f"unexpected command: {parts!r}")
 
     def _run(self, sha: bytes, parts: list[bytes]) -> RespValue:
         count = int(parts[2])

@@ -74,7 +74,7 @@ class SharedLockProcess(ClientProcess):
         assert task is not None
         cancel_after_s = rng.random() * 0.5 if rng.random() < 0.2 else 1e9
         timer = self.host.loop.call_later(cancel_after_s, task.cancel)
-        outcome = "got"
+        outcome = "acquired"
         try:
             await self._hold(rng)
         except LockError as error:
@@ -152,11 +152,11 @@ class SharedLockSimulation(Simulation):
             active = [other for other in active if other.until > hold.since + _EPSILON_S]
             if hold.until > hold.since + _EPSILON_S:
                 active.append(hold)
-                self.history.counts[f"{len(active)} inside"] += 1
+                self.history.counts[f"{len(active)} holders"] += 1
                 if len(active) > (max_holders := min(other.max_holders for other in active)):
                     self.scheduler.report_violation(
-                        "entry", f"{len(active)} inside, one bears {max_holders:g}"
+                        "holder limit", f"{len(active)} holders, but the limit is {max_holders:g}"
                     )
         grants = Counter((hold.fencing_token, hold.lease.owner_token) for hold in holds)
         if len({fencing_token for fencing_token, _ in grants}) != len(grants):
-            self.scheduler.report_violation("fencing", "two grants have one number")
+            self.scheduler.report_violation("fencing", "two grants have the same token")

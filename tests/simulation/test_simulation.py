@@ -37,7 +37,7 @@ class SimulationSuite(NamedTuple):
 
 
 _COMMON_MIN_COUNTS: Final = dict.fromkeys(
-    ("got", "release", "cut off", "close", "act", "overlap"), 1
+    ("acquired", "release", "cancel", "close", "operation", "overlap"), 1
 )
 SUITES: Final = {
     "one": SimulationSuite(150, simulate, FAULTS, {**_COMMON_MIN_COUNTS, "grant": 1, "publish": 1}),
@@ -50,9 +50,9 @@ SUITES: Final = {
     "shared": SimulationSuite(
         *(120, partial(simulate, is_shared=True), SHARED_FAULTS),
         {
-            **{f"outcome {way}": 10 for way in ("got", "LockTimeout", "LeaseLostError")},
+            **{f"outcome {way}": 10 for way in ("acquired", "LockTimeout", "LeaseLostError")},
             **dict.fromkeys(("outcome cancelled", "downgraded"), 10),
-            "4 inside": 1,
+            "4 holders": 1,
         },
     ),
 }
@@ -89,7 +89,7 @@ def caught(pool: multiprocessing.pool.Pool) -> dict[str, MutantResult]:
 def test_referee_with_one_rule_put_out_notices(
     mutant: str, caught: dict[str, MutantResult]
 ) -> None:
-    assert caught[mutant].rule is not None, f"not within {caught[mutant].seeds} seeds"
+    assert caught[mutant].rule is not None, f"not detected within {caught[mutant].seeds} seeds"
 
 
 def test_lease_whose_nodes_differ_lasts_as_long_as_the_shortest() -> None:
@@ -131,7 +131,7 @@ def test_seed_in_another_process_has_the_same_history(world: tuple[str, ...]) ->
         arguments = ("-m", "tests.simulation", *world, "--seed", str(seed))
         code, stdout, stderr = run_python(*arguments, PYTHONHASHSEED=hash_seed)
         assert code == 0, stderr
-        assert "breaches: []" in stdout
+        assert "violations: []" in stdout
         return stdout.partition("history ")[2]
 
     assert history(3, "0") == history(3, "4711") != history(4, "0")

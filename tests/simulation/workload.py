@@ -165,7 +165,7 @@ class LockOperation:
             raise
         finally:
             self._end_attempt(outcome)
-            self._process.record("act", self._choice.name, action.__name__, outcome)
+            self._process.record("operation", self._choice.name, action.__name__, outcome)
             self._host.scheduler.history.counts[f"outcome {outcome}"] += 1
 
     async def _run_with_random_cancel(self, action: Callable[[], Awaitable[None]]) -> None:
@@ -190,7 +190,7 @@ class LockOperation:
             timer.cancel()
 
     def _cancel(self, task: asyncio.Task[None] | None) -> None:
-        self._process.record("cut off", self._choice.name)
+        self._process.record("cancel", self._choice.name)
         if self._attempt is not None:
             self._attempt.cancelled_at = self._host.scheduler.now
         if task is not None:
@@ -295,7 +295,7 @@ class LockOperation:
     def _on_acquired(self, lease: Lease, *, has_scope: bool) -> None:
         attempt = self._attempt
         assert attempt is not None
-        self._end_attempt("got")
+        self._end_attempt("acquired")
         self._lease = lease
         fencing_token = lease.fencing_token if self._process.options.fencing else 0
         self._record = LeaseRecord(
@@ -309,7 +309,7 @@ class LockOperation:
         self._process.open_leases[self._record] = lease
         self._checker.begin_lease(self._record)
         self._process.record(
-            "got", self._choice.name, shorten_token(lease.owner_token), fencing_token
+            "acquired", self._choice.name, shorten_token(lease.owner_token), fencing_token
         )
 
     def _end_lease(self, *, was_dropped: bool = False, cancels_body: bool = False) -> None:
@@ -325,13 +325,15 @@ class LockOperation:
         self._checker.expect_cleanup(
             record.host, record.name, record.requested_at, may_linger=may_linger
         )
-        self._process.record("over", self._choice.name, shorten_token(record.token), lease.state)
+        self._process.record(
+            "lease end", self._choice.name, shorten_token(record.token), lease.state
+        )
 
     def _check_loss(self, reason: str) -> None:
         if reason == "CLOSED":
             if not self._process.is_closing:
                 self._host.scheduler.report_violation(
-                    "lost", f"{self._record} CLOSED by an open client"
+                    "lease loss", f"{self._record} was lost as CLOSED, but its client is open"
                 )
         elif reason != "TOO_LITTLE_TIME" and self._record is not None and self._lease is not None:
             self._checker.check_loss(
@@ -377,7 +379,7 @@ class ClientProcess:
             self.host.scheduler.record(kind, self.host.name, *details)
 
     def _start(self) -> None:
-        self._main = self.host.loop.create_task(self._run(), name="crew")
+        self._main = self.host.loop.create_task(self._run(), name="main")
         self._main.add_done_callback(self._on_done)
 
     def _on_done(self, main: asyncio.Task[None]) -> None:

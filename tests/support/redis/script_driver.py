@@ -95,7 +95,7 @@ class BaseScriptDriver:
         if reply[0] == -1:
             return None
         if reply[0] == 1:
-            assert len(reply) == 4, f"a broken answer: {reply}"
+            assert len(reply) == 4, f"malformed reply: {reply}"
             return GrantReply(reply[1], reply[2], bool(reply[3]))
         return RefusalReply(*reply[1:])
 
@@ -152,8 +152,10 @@ class ScriptDriver(BaseScriptDriver):
     ) -> str:
         """Release as `holder`, assert a hand-off to `waiter`, and return the new value."""
         removed, value = await self.release(holder, tombstone=tombstone, client_id=client_id)
-        assert removed, f"{holder} did not hold"
-        assert (value or "").startswith(f"{waiter}/"), f"handed to {value}, not to {waiter}"
+        assert removed, f"{holder} did not hold the lock"
+        assert (value or "").startswith(f"{waiter}/"), (
+            f"expected a hand-off to {waiter}, got {value}"
+        )
         return str(value)
 
     async def state(self) -> LockKeyState:

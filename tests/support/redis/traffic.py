@@ -130,7 +130,7 @@ async def run_concurrently(cases: Mapping[str, Awaitable[object]]) -> None:
     failures = []
     for case, result in zip(cases, results, strict=True):
         if isinstance(result, BaseException):
-            result.add_note(f"in the case: {case}")
+            result.add_note(f"failed case: {case}")
             failures.append(result)
     if failures:
         raise BaseExceptionGroup(f"{len(failures)} of {len(results)} cases failed", failures)
