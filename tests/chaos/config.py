@@ -127,28 +127,34 @@ FAILOVER_UNREPLICATED = FaultType(
 )
 MOVE_SLOT = FaultType("move the slot", faults.move_slot)
 PROXY_FAULTS: dict[str, Callable[[ChaosProxy, float], FaultRule]] = {
-    "lose replies": lambda way, _: way.drop_replies(2, b"EVALSHA", close=True),
-    "delay replies": lambda way, seconds: way.delay_replies(seconds, b"EVALSHA", n=3),
-    "delay requests": lambda way, seconds: way.delay_requests(seconds, b"EVALSHA", n=3),
-    "lose messages": lambda way, _: way.drop_messages(3),
-    "delay messages": lambda way, seconds: way.delay_messages(seconds, n=3),
+    "lose replies": lambda proxy, _: proxy.drop_replies(2, b"EVALSHA", close=True),
+    "delay replies": lambda proxy, seconds: proxy.delay_replies(seconds, b"EVALSHA", n=3),
+    "delay requests": lambda proxy, seconds: proxy.delay_requests(seconds, b"EVALSHA", n=3),
+    "lose messages": lambda proxy, _: proxy.drop_messages(3),
+    "delay messages": lambda proxy, seconds: proxy.delay_messages(seconds, n=3),
 }
 NETWORK_FAULTS = (
     FaultType("reset connections", faults.reset_connections, needs_holder=False),
     FaultType("half-open subscribers", faults.half_open_subscribers, needs_holder=False),
     FaultType("black hole", faults.black_hole),
     *(
-        FaultType(name, partial(faults.inject_proxy_fault, begin), needs_holder=False)
-        for name, begin in PROXY_FAULTS.items()
+        FaultType(name, partial(faults.inject_proxy_fault, start_fault), needs_holder=False)
+        for name, start_fault in PROXY_FAULTS.items()
     ),
 )
 # The single-server faults that must never lead to two holders.
 SAFE_FAULTS = (
-    *(KILL, PAUSE, PAUSE_BRIEFLY),
-    *(SERVER_PAUSE, SERVER_PAUSE_BRIEFLY, SCRIPT_FLUSH, CLIENT_KILL, RESTART_PERSISTENT),
+    KILL,
+    PAUSE,
+    PAUSE_BRIEFLY,
+    SERVER_PAUSE,
+    SERVER_PAUSE_BRIEFLY,
+    SCRIPT_FLUSH,
+    CLIENT_KILL,
+    RESTART_PERSISTENT,
     *NETWORK_FAULTS,
 )
-SAFE_FAULTS_WITHOUT_AOF = tuple(kind for kind in SAFE_FAULTS if kind is not RESTART_PERSISTENT)
+SAFE_FAULTS_WITHOUT_AOF = tuple(fault for fault in SAFE_FAULTS if fault is not RESTART_PERSISTENT)
 AOF_ARGS = ("--appendonly", "yes", "--appendfsync", "always")
 
 PLANS = {

@@ -44,75 +44,83 @@ SLOW_FAULTS = {FAILOVER}
 
 
 @pytest.fixture
-def tell(capsys: pytest.CaptureFixture[str]) -> Callable[[PlanResult], None]:
+def print_report(capsys: pytest.CaptureFixture[str]) -> Callable[[PlanResult], None]:
 
-    def told(outcome: PlanResult) -> None:
+    def report(result: PlanResult) -> None:
         with capsys.disabled():
-            print(f"{format_report(outcome)}\n  seed {outcome.seed}")
+            print(f"{format_report(result)}\n  seed {result.seed}")
 
-    return told
+    return report
 
 
 @pytest.mark.parametrize("name", SHORT_DURATIONS_S)
-async def test_workers_keep_what_is_promised(name: str, tell: Callable[[PlanResult], None]) -> None:
+async def test_guarantees_hold_under_chaos_plan(
+    name: str, print_report: Callable[[PlanResult], None]
+) -> None:
     """Every fault affects a client, and the only anomalies are those that safety.md allows.
 
     The "forget" plan must produce an overlap. This shows that the journals and the checker can
     detect one, which would be a violation under any other plan.
     """
-    kinds = tuple(kind for kind in PLANS[name].fault_types if kind not in SLOW_FAULTS)
-    plan = dataclasses.replace(PLANS[name], fault_types=kinds)
+    fault_types = tuple(
+        fault_type for fault_type in PLANS[name].fault_types if fault_type not in SLOW_FAULTS
+    )
+    plan = dataclasses.replace(PLANS[name], fault_types=fault_types)
     until = has_overlap if name == "forget" else bool
-    outcome = await run_plan(plan, seed=SEED, seconds=SHORT_DURATIONS_S[name], until=until)
-    tell(outcome)
-    assert outcome.problems == []
-    assert name != "forget" or outcome.check.overlaps_allowed > 0
+    result = await run_plan(plan, seed=SEED, seconds=SHORT_DURATIONS_S[name], until=until)
+    print_report(result)
+    assert result.problems == []
+    assert name != "forget" or result.check.overlaps_allowed > 0
 
 
 def has_overlap(folder: Path) -> bool:
     """Return whether the journals contain two completed holds that overlap."""
-    diaries = [journal.read_journal(path, 0) for path in folder.glob("worker-*") if not path.suffix]
-    stays = (stay for diary in diaries for stay in diary.holds if stay.end_reason != "open")
-    return any(find_overlaps(sorted(stays, key=lambda stay: stay.enter_ns)))
+    logs = [journal.read_journal(path, 0) for path in folder.glob("worker-*") if not path.suffix]
+    holds = (hold for log in logs for hold in log.holds if hold.end_reason != "open")
+    return any(find_overlaps(sorted(holds, key=lambda hold: hold.enter_ns)))
 
 
 # Checker tests with hand-written histories
 
 
 def make_interval(
-    worker: int, enter: float, leave: float, token: int, **more: object
+    worker: int, enter: float, leave: float, token: int, **overrides: object
 ) -> HoldInterval:
     """Return a hold that was requested 0.5 s before `enter` and ended normally."""
     enter_ns, leave_ns = round(enter * NS_PER_S), round(leave * NS_PER_S)
     fields: dict[str, Any] = {
         "requested_ns": enter_ns - NS_PER_S // 2,
         "body_ended_ns": leave_ns,
-        **more,
+        **overrides,
     }
     return HoldInterval(worker, enter_ns, leave_ns, token, **fields)
 
 
-def make_fault(kind: FaultType, begin: float, end: float, scope: FaultScope = ALL) -> InjectedFault:
+def make_fault(
+    fault_type: FaultType, begin: float, end: float, scope: FaultScope = ALL
+) -> InjectedFault:
     """Return a fault that lasts from `begin` to `end`, in seconds."""
-    return InjectedFault(kind, round(begin * NS_PER_S), round(end * NS_PER_S), scope)
+    return InjectedFault(fault_type, round(begin * NS_PER_S), round(end * NS_PER_S), scope)
 
 
 def make_run(
-    *stays: HoldInterval, struck: Sequence[InjectedFault] = (), is_quiet: bool = False
+    *holds: HoldInterval, faults: Sequence[InjectedFault] = (), is_quiet: bool = False
 ) -> RunHistory:
     """Return a ten-second history of two workers that both acquire after the last fault."""
-    calm_ns, over_ns = 10 * NS_PER_S, 11 * NS_PER_S
-    diaries = [WorkerLog(number, is_ready=True, is_closed=True) for number in range(2)]
-    for stay in stays:
-        diaries[stay.worker].holds.append(stay)
-    for diary in diaries:
-        diary.waits.append(WaitInterval(diary.worker, 0, calm_ns, calm_ns + 1, was_granted=True))
+    faults_ended_ns, settled_ns = 10 * NS_PER_S, 11 * NS_PER_S
+    logs = [WorkerLog(number, is_ready=True, is_closed=True) for number in range(2)]
+    for hold in holds:
+        logs[hold.worker].holds.append(hold)
+    for log in logs:
+        log.waits.append(
+            WaitInterval(log.worker, 0, faults_ended_ns, faults_ended_ns + 1, was_granted=True)
+        )
     if not is_quiet:  # Add regular holds so that idle gaps are not reported.
-        diaries[0].holds += [
+        logs[0].holds += [
             make_interval(0, second + 0.9, second + 0.95, 1_000_000 + second, task=2)
             for second in range(11)
         ]
-    return RunHistory([*struck], diaries, CounterState(), 0, calm_ns, over_ns)
+    return RunHistory([*faults], logs, CounterState(), 0, faults_ended_ns, settled_ns)
 
 
 # A fencing token is the time of the grant in microseconds.
@@ -123,8 +131,8 @@ LATE_INTERVALS = (
     make_interval(1, 0.3, 0.35, 260_000, requested_ns=0),
 )
 STOLEN_INTERVALS = [
-    make_interval(0, 0.2, 0.3, 1, **{where: "lost:STOLEN"}, exit_ns=round(0.3 * NS_PER_S))
-    for where in ("why", "exit_reason")
+    make_interval(0, 0.2, 0.3, 1, **{field: "lost:STOLEN"}, exit_ns=round(0.3 * NS_PER_S))
+    for field in ("end_reason", "exit_reason")
 ]
 DATA_LOSS_FAULT = make_fault(FLUSHALL, 0.25, 0.26)
 HISTORIES: dict[str, tuple[Sequence[HoldInterval], Sequence[InjectedFault], str]] = {
@@ -132,12 +140,12 @@ HISTORIES: dict[str, tuple[Sequence[HoldInterval], Sequence[InjectedFault], str]
     "overlap": (OVERLAPPING_INTERVALS, (), "two holders at once"),
     # These faults lose no data, so they do not excuse an overlap.
     **{
-        f"overlap, {kind.name}": (
+        f"overlap, {fault_type.name}": (
             OVERLAPPING_INTERVALS,
-            [make_fault(kind, 0.25, 0.26)],
+            [make_fault(fault_type, 0.25, 0.26)],
             "two holders at once",
         )
-        for kind in (KILL, PAUSE, RESTART_PERSISTENT, MOVE_SLOT)
+        for fault_type in (KILL, PAUSE, RESTART_PERSISTENT, MOVE_SLOT)
     },
     "overlap across data loss": (OVERLAPPING_INTERVALS, [DATA_LOSS_FAULT], ""),
     "overlap across an empty restart": (
@@ -173,14 +181,13 @@ HISTORIES: dict[str, tuple[Sequence[HoldInterval], Sequence[InjectedFault], str]
     # Two of the grants came after the data loss, so their overlap is a violation.
     "overlap of three": (
         (*OVERLAPPING_INTERVALS, make_interval(1, 0.31, 0.33, 310_000)),
-        *(
-            [DATA_LOSS_FAULT],
-            "two holders at once: worker 1 task 0 from 0.3000 to 0.3500 token 300000",
-        ),
+        [DATA_LOSS_FAULT],
+        "two holders at once: worker 1 task 0 from 0.3000 to 0.3500 token 300000",
     ),
     **{
         f"token {token} after 2": (
-            *((make_interval(0, 0.2, 0.3, 2), make_interval(1, 0.4, 0.5, token)), ()),
+            (make_interval(0, 0.2, 0.3, 2), make_interval(1, 0.4, 0.5, token)),
+            (),
             "fencing token did not increase",
         )
         for token in (1, 2)
@@ -193,18 +200,18 @@ HISTORIES: dict[str, tuple[Sequence[HoldInterval], Sequence[InjectedFault], str]
 
 
 @pytest.mark.parametrize("history", HISTORIES)
-def test_checker_is_red_where_the_page_allows_nothing_and_only_there(history: str) -> None:
-    stays, struck, expected = HISTORIES[history]
-    outcome = check_history(make_run(*stays, struck=struck))
+def test_checker_reports_only_forbidden_histories(history: str) -> None:
+    holds, faults, expected = HISTORIES[history]
+    result = check_history(make_run(*holds, faults=faults))
     if expected:
-        [problem] = outcome.violations
+        [problem] = result.violations
         assert problem.startswith(expected)
     else:
-        assert outcome.violations == []
-        assert outcome.overlaps_allowed == len(list(find_overlaps(stays)))
+        assert result.violations == []
+        assert result.overlaps_allowed == len(list(find_overlaps(holds)))
 
 
-def test_body_that_is_told_late_is_red_unless_its_loop_stood_still() -> None:
+def test_checker_reports_late_notification_unless_loop_was_blocked() -> None:
     late = make_interval(
         1, 0.2, 0.3, 1, deadline_ns=NS_PER_S * 3 // 10, body_ended_ns=NS_PER_S * 13 // 10
     )
@@ -215,19 +222,19 @@ def test_body_that_is_told_late_is_red_unless_its_loop_stood_still() -> None:
     assert check_history(run).violations == []
 
 
-def test_time_without_a_holder_is_red_when_it_is_too_long() -> None:
+def test_checker_reports_long_gap_without_holder() -> None:
     """A fault during the gap restarts the measurement."""
-    stays = make_interval(0, 0.2, 0.3, 1), make_interval(1, 5.0, 10.9, 2)
-    [problem] = check_history(make_run(*stays, is_quiet=True)).violations
+    holds = make_interval(0, 0.2, 0.3, 1), make_interval(1, 5.0, 10.9, 2)
+    [problem] = check_history(make_run(*holds, is_quiet=True)).violations
     assert problem.startswith("the lock was not acquired for 4.70 s")
-    struck = [make_fault(KILL, 2.0, 2.5)]
-    assert check_history(make_run(*stays, struck=struck, is_quiet=True)).violations == []
+    faults = [make_fault(KILL, 2.0, 2.5)]
+    assert check_history(make_run(*holds, faults=faults, is_quiet=True)).violations == []
 
 
-def test_whatever_is_left_undone_is_red() -> None:
+def test_checker_reports_unfinished_work_and_leftovers() -> None:
     """Covers a starved task, an open hold, an error, a stuck worker, a key and a lost update."""
     assert waits_indefinitely(0)
-    run = make_run(make_interval(0, 0.2, 0.3, 1, why="open"))
+    run = make_run(make_interval(0, 0.2, 0.3, 1, end_reason="open"))
     run.logs[1].waits[:] = [WaitInterval(1, 0, 0, 20 * NS_PER_S, was_granted=False)]
     run.logs[0].errors.append("an exception")
     run.stuck, run.leftovers = [1], ["a key"]
@@ -244,21 +251,21 @@ def test_whatever_is_left_undone_is_red() -> None:
 
 
 @pytest.mark.parametrize(
-    ("hit_holder", "hit_waiter", "losses", "is_proved"),
+    ("hit_holder", "hit_waiter", "losses", "is_exercised"),
     [(1, 0, 1, True), (0, 1, 1, False), (1, 1, 0, False)],
 )
-def test_fault_that_hit_nobody_whom_it_was_to_hit_proves_nothing(
-    hit_holder: int, hit_waiter: int, losses: int, is_proved: bool
+def test_fault_counts_as_exercised_only_if_it_affects_its_target(
+    hit_holder: int, hit_waiter: int, losses: int, is_exercised: bool
 ) -> None:
     """A server pause that exceeds the TTL must make a holder lose its lease."""
     assert SERVER_PAUSE.needs_loss
-    assert FaultStats(SERVER_PAUSE, 1, hit_holder, hit_waiter, losses).is_exercised is is_proved
+    assert FaultStats(SERVER_PAUSE, 1, hit_holder, hit_waiter, losses).is_exercised is is_exercised
 
 
 # Fenced counter tests
 
 
-async def test_write_only_check_loses_an_update_that_claim_first_keeps(
+async def test_claim_first_prevents_lost_update_that_write_only_check_allows(
     make_client: MakeClient, redis: Redis, tmp_path: Path
 ) -> None:
     """After data loss, two holders both read before either writes, in token order."""
@@ -269,10 +276,10 @@ async def test_write_only_check_loses_an_update_that_claim_first_keeps(
         resource.claim(lease.fencing_token)
         return lease, *resource.read(lease.fencing_token)
 
-    async with make_client() as ours, make_client() as others:
-        old = await read_in_section(ours)
+    async with make_client() as first, make_client() as second:
+        old = await read_in_section(first)
         await redis.flushall()
-        new = await read_in_section(others)
+        new = await read_in_section(second)
         for lease, value, loose in (old, new):
             lease.check()  # Both holders still consider their leases valid.
             with contextlib.suppress(StaleTokenError):

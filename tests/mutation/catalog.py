@@ -79,7 +79,7 @@ def format_catalog(rules: list[DesignRule]) -> str:
 
 
 RULES: Final = parse_catalog(CATALOG_PATH.read_text())
-CASES: Final = [proof for rule in RULES for proof in rule.cases if proof.mutation]
+CASES: Final = [case for rule in RULES for case in rule.cases if case.mutation]
 
 
 def main() -> None:

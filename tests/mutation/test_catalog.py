@@ -10,7 +10,7 @@ from tests.simulation.mutants import MUTANTS
 
 
 def test_every_mutated_snippet_occurs_exactly_once() -> None:
-    mutations = {proof.mutation for proof in CASES} | {mutant.source_change for mutant in MUTANTS}
+    mutations = {case.mutation for case in CASES} | {mutant.source_change for mutant in MUTANTS}
     stale = [
         mutation
         for mutation in filter(None, mutations)
@@ -22,7 +22,7 @@ def test_every_mutated_snippet_occurs_exactly_once() -> None:
 def test_every_rule_names_an_existing_test_function() -> None:
     assert [rule.description for rule in RULES if not rule.cases] == []
     missing = []
-    for test_id in {proof.test for rule in RULES for proof in rule.cases}:
+    for test_id in {case.test for rule in RULES for case in rule.cases}:
         file, _, function = test_id.partition("[")[0].partition("::")
         if f"def {function}(" not in (ROOT / "tests" / file).read_text("utf-8"):
             missing.append(test_id)
@@ -30,6 +30,6 @@ def test_every_rule_names_an_existing_test_function() -> None:
 
 
 def test_every_contract_case_has_a_mutation() -> None:
-    test_ids = [proof.test for proof in CASES if "_keeps_the_contract[" in proof.test]
+    test_ids = [case.test for case in CASES if "_keeps_the_contract[" in case.test]
     covered = {test_id.partition("[")[2].removesuffix("]") for test_id in test_ids}
     assert covered == {*contract_cases.CASES, *(rule.__name__ for rule in REDIS_CASES)}

@@ -12,21 +12,21 @@ pytestmark = [pytest.mark.deep, pytest.mark.mutation, pytest.mark.timeout(0)]
 
 
 @pytest.fixture(scope="module")
-def ran(request: pytest.FixtureRequest) -> dict[MutationCase, MutationResult]:
+def results(request: pytest.FixtureRequest) -> dict[MutationCase, MutationResult]:
     """Run the selected cases and return their results."""
-    asked = [
-        item.callspec.params["proof"]
+    selected = [
+        item.callspec.params["case"]
         for item in request.session.items
         if item.path == request.path and hasattr(item, "callspec")
     ]
-    return dict(zip(asked, run_cases(asked), strict=True))
+    return dict(zip(selected, run_cases(selected), strict=True))
 
 
-@pytest.mark.parametrize("proof", CASES, ids=lambda proof: f"{proof.mutation.file} {proof.test}")
-def test_rule_that_is_put_out_is_noticed(
-    ran: dict[MutationCase, MutationResult], proof: MutationCase
+@pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.mutation.file} {case.test}")
+def test_mutation_is_detected(
+    results: dict[MutationCase, MutationResult], case: MutationCase
 ) -> None:
-    assert ran[proof].is_detected, ran[proof]
+    assert results[case].is_detected, results[case]
 
 
 CONTROL_TEST = "core/test_watchdog.py::test_validity_never_moves_its_deadline_back"
@@ -53,10 +53,10 @@ CONTROL_CASES = {
 }
 
 
-def test_fault_that_changes_nothing_or_is_none_is_told() -> None:
+def test_equivalent_or_invalid_mutation_is_not_counted_as_detected() -> None:
     """Negative control: only the first of the control cases counts as detected."""
-    ran = run_cases(list(CONTROL_CASES))
-    assert [outcome.is_detected for outcome in ran] == [True, False, False, False, False]
-    for outcome, expected in zip(ran, CONTROL_CASES.values(), strict=True):
-        assert expected in outcome.text
-        assert bool(expected) == bool(outcome.text)
+    results = run_cases(list(CONTROL_CASES))
+    assert [result.is_detected for result in results] == [True, False, False, False, False]
+    for result, expected in zip(results, CONTROL_CASES.values(), strict=True):
+        assert expected in result.text
+        assert bool(expected) == bool(result.text)

@@ -149,8 +149,14 @@ def simulate(
         simulation.check_garbage(unraisable)
         history, injector = simulation.history, simulation.injector
         result = SimulationResult(
-            *(seed, history.violations, history.digest(), simulation.scheduler.turns),
-            *(simulation.scheduler.now, history.counts, injector.injected, injector.hits),
+            seed,
+            history.violations,
+            history.digest(),
+            simulation.scheduler.turns,
+            simulation.scheduler.now,
+            history.counts,
+            injector.injected,
+            injector.hits,
             [str(event) for event in history.events] if trace else [],
         )
         with warnings.catch_warnings():

@@ -22,16 +22,14 @@ _EPOCH_US: Final = 1_700_000_000_000_000
 
 
 _SCRIPTS: Final = (
-    *(
-        "acquire",
-        "extend",
-        "release",
-        "release_with_cooldown",
-        "discard",
-        "inspect",
-        "probe",
-        "confirm",
-    ),
+    "acquire",
+    "extend",
+    "release",
+    "release_with_cooldown",
+    "discard",
+    "inspect",
+    "probe",
+    "confirm",
 )
 _SHARED_SCRIPTS: Final = tuple(
     f"shared_{name}" for name in ("acquire", "extend", "release", "discard")

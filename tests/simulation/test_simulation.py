@@ -31,16 +31,18 @@ class SimulationSuite(NamedTuple):
     """A range of seeds, with the faults and minimum event counts that it must cover."""
 
     seeds: int
-    simulates: Callable[[int], SimulationResult]
+    run_seed: Callable[[int], SimulationResult]
     faults: Collection[str]
-    ways: dict[str, int]
+    min_counts: dict[str, int]
 
 
 _COMMON_MIN_COUNTS: Final = dict.fromkeys(
     ("acquired", "release", "cancel", "close", "operation", "overlap"), 1
 )
 SUITES: Final = {
-    "one": SimulationSuite(150, simulate, FAULTS, {**_COMMON_MIN_COUNTS, "grant": 1, "publish": 1}),
+    "single": SimulationSuite(
+        150, simulate, FAULTS, {**_COMMON_MIN_COUNTS, "grant": 1, "publish": 1}
+    ),
     "quorum": SimulationSuite(
         60,
         partial(simulate, is_quorum=True),
@@ -48,9 +50,11 @@ SUITES: Final = {
         {**_COMMON_MIN_COUNTS, "confirm": 1, "newcomer": 60},
     ),
     "shared": SimulationSuite(
-        *(120, partial(simulate, is_shared=True), SHARED_FAULTS),
+        120,
+        partial(simulate, is_shared=True),
+        SHARED_FAULTS,
         {
-            **{f"outcome {way}": 10 for way in ("acquired", "LockTimeout", "LeaseLostError")},
+            **{f"outcome {name}": 10 for name in ("acquired", "LockTimeout", "LeaseLostError")},
             **dict.fromkeys(("outcome cancelled", "downgraded"), 10),
             "4 holders": 1,
         },
@@ -64,50 +68,51 @@ def pool() -> Iterator[multiprocessing.pool.Pool]:
         yield processes
 
 
-@pytest.mark.parametrize("world", SUITES)
-def test_clients_under_chaos_keep_every_rule(world: str, pool: multiprocessing.pool.Pool) -> None:
+@pytest.mark.parametrize("suite", SUITES)
+def test_invariants_hold_under_random_faults(suite: str, pool: multiprocessing.pool.Pool) -> None:
     """Also check coverage: every fault hits a client, and every expected event occurs.
 
     The seeds are fixed to keep the test deterministic. A failure shows the replay command.
     """
-    seeds, simulates, faults, ways = SUITES[world]
-    tally = runner.run_seeds(0, seeds, pool, simulates)
-    assert not tally.failed, f"\n{tally}"
-    assert [fault for fault in faults if not tally.hits[fault]] == []
-    assert [way for way, least in ways.items() if tally.counts[way] < least] == []
+    seeds, run_seed, faults, min_counts = SUITES[suite]
+    summary = runner.run_seeds(0, seeds, pool, run_seed)
+    assert not summary.failed, f"\n{summary}"
+    assert [fault for fault in faults if not summary.hits[fault]] == []
+    assert [event for event, minimum in min_counts.items() if summary.counts[event] < minimum] == []
 
 
 @pytest.fixture(scope="module")
-def caught(pool: multiprocessing.pool.Pool) -> dict[str, MutantResult]:
+def mutant_results(pool: multiprocessing.pool.Pool) -> dict[str, MutantResult]:
     """Run every mutant and return the results by mutant name."""
     return {
-        one.mutant: one for one in pool.imap_unordered(runner.detect_mutant, range(len(MUTANTS)))
+        result.mutant: result
+        for result in pool.imap_unordered(runner.detect_mutant, range(len(MUTANTS)))
     }
 
 
 @pytest.mark.parametrize("mutant", [mutant.name for mutant in MUTANTS])
-def test_referee_with_one_rule_put_out_notices(
-    mutant: str, caught: dict[str, MutantResult]
-) -> None:
-    assert caught[mutant].rule is not None, f"not detected within {caught[mutant].seeds} seeds"
+def test_simulation_detects_mutant(mutant: str, mutant_results: dict[str, MutantResult]) -> None:
+    assert mutant_results[mutant].rule is not None, (
+        f"not detected within {mutant_results[mutant].seeds} seeds"
+    )
 
 
-def test_lease_whose_nodes_differ_lasts_as_long_as_the_shortest() -> None:
+def test_quorum_lease_uses_shortest_ttl_of_its_majority() -> None:
     """A failed extension leaves one node with a longer TTL. Random seeds rarely reach this.
 
     Of the three nodes, the first is extended to 10 s, the second to 3 s, and the third is down.
     """
     with deterministic_environment(0):
-        setting = SimulationConfig.random_quorum(random.Random(0), rate_share=0.0, faults=[])
-        users = replace(setting.options, nodes=("s0", "s1", "s2"), request_timeout_s=0.2)
-        setting = replace(setting, hosts=0, tasks=(), options=users)
-        simulation = QuorumSimulation(0, setting, random.Random(0))
+        config = SimulationConfig.random_quorum(random.Random(0), rate_share=0.0, faults=[])
+        options = replace(config.options, nodes=("s0", "s1", "s2"), request_timeout_s=0.2)
+        config = replace(config, hosts=0, tasks=(), options=options)
+        simulation = QuorumSimulation(0, config, random.Random(0))
         host = simulation.add_host("h0", random.Random(0))
-        _, second, third = (site.server for site in simulation.nodes.values())
+        _, second, third = (node.server for node in simulation.nodes.values())
 
         async def hold() -> float:
-            servers = [create_redis(node, users) for node in users.nodes]
-            async with create_client(servers, users, label="h0") as client:
+            servers = [create_redis(node, options) for node in options.nodes]
+            async with create_client(servers, options, label="h0") as client:
                 lease = await client.lock("a", ttl=3.0, auto_extend=False).acquire()
                 third.crash(notify_clients=True)
                 second.script_error = "BUSY Redis is busy running a script."
@@ -123,12 +128,12 @@ def test_lease_whose_nodes_differ_lasts_as_long_as_the_shortest() -> None:
         assert 2.5 < task.result() < 3.0
 
 
-@pytest.mark.parametrize("world", [(), ("--quorum",)], ids=["one", "quorum"])
-def test_seed_in_another_process_has_the_same_history(world: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("flags", [(), ("--quorum",)], ids=["single", "quorum"])
+def test_same_seed_gives_same_history_across_processes(flags: tuple[str, ...]) -> None:
     """The history depends on the simulation seed but not on PYTHONHASHSEED."""
 
     def history(seed: int, hash_seed: str) -> str:
-        arguments = ("-m", "tests.simulation", *world, "--seed", str(seed))
+        arguments = ("-m", "tests.simulation", *flags, "--seed", str(seed))
         code, stdout, stderr = run_python(*arguments, PYTHONHASHSEED=hash_seed)
         assert code == 0, stderr
         assert "violations: []" in stdout
