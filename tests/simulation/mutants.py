@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
-from tests.mutation import mutant
+from tests.mutation.mutant import SourceMutation
 from tests.support.internals import (
     BackgroundTasks,
     Multiplexer,
@@ -15,6 +15,19 @@ from tests.support.internals import (
     QueuedAcquireLoop,
     Watchdog,
 )
+
+_MODEL: Final = "tests/support/redis/model.py"
+_SHARED_MODEL: Final = "tests/support/redis/shared_model.py"
+_CLOCK: Final = "aiodlock/_core/clock.py"
+_ACQUIRE: Final = "aiodlock/_core/acquire.py"
+_RUNTIME: Final = "aiodlock/_core/runtime.py"
+_QUORUM_BACKEND: Final = "aiodlock/_backends/redis/quorum/backend.py"
+
+# Workloads that hold a lock for longer than its TTL, without the watchdog.
+_HOLD_PAST_TTL: Final = {"ttl_s": 1.0, "hold_s": 3.0, "auto_extend_share": 0.0, "cancel_share": 0.0}
+_HOLD_PAST_LONG_TTL: Final = _HOLD_PAST_TTL | {"ttl_s": 10.0, "hold_s": 30.0}
+# A workload that often breaks long-held locks.
+_FREQUENT_BREAKS: Final = {"ttl_s": 3.0, "hold_s": 1.0, "auto_extend_share": 1.0, "breaks": 6}
 
 
 class SimulationMutant(NamedTuple):
@@ -24,7 +37,7 @@ class SimulationMutant(NamedTuple):
     simulate_kwargs: dict[str, Any]  # Arguments for `simulate`, mainly the relevant faults.
     apply: Callable[[], AbstractContextManager[Any]] = nullcontext
     first_seed: int = 0  # Skips earlier seeds that are known not to detect the mutant.
-    source_change: mutant.SourceMutation | None = None
+    source_change: SourceMutation | None = None
 
 
 def source_mutant(
@@ -32,21 +45,19 @@ def source_mutant(
     file: str,
     old: str,
     new: str,
-    *faults: str,
+    *,
     first_seed: int = 0,
     **simulate_kwargs: Any,
 ) -> SimulationMutant:
-    change = mutant.SourceMutation(file, old, new)
-    return SimulationMutant(
-        name, {"faults": faults or None, **simulate_kwargs}, change.apply, first_seed, change
-    )
+    change = SourceMutation(file, old, new)
+    return SimulationMutant(name, simulate_kwargs, change.apply, first_seed, change)
 
 
 def attribute_mutant(
-    name: str, owner: Any, attribute: str, value: object, *faults: str
+    name: str, owner: Any, attribute: str, value: object, **simulate_kwargs: Any
 ) -> SimulationMutant:
     return SimulationMutant(
-        name, {"faults": faults or None}, lambda: mock.patch.object(owner, attribute, value)
+        name, simulate_kwargs, lambda: mock.patch.object(owner, attribute, value)
     )
 
 
@@ -54,299 +65,297 @@ def do_nothing(*_: object) -> None:
     """Stand in for a method that a mutant disables."""
 
 
-_DEADLINE_FROM_REPLY: Final = (
-    "aiodlock/_core/clock.py",
-    "return sent_at + ttl_s",
-    "return now() + ttl_s",
-)
-_NO_DRIFT: Final = (
-    "aiodlock/_core/clock.py",
-    "return sent_at + ttl_s - ttl_s * _DRIFT_FACTOR - _DRIFT_MARGIN_S",
-    "return sent_at + ttl_s",
-)
-_PUT: Final = 'self._server.put(self.lock, b"%s/%d" % (token, fencing_token), '
-
 _SINGLE_SERVER_MUTANTS: Final = (
     source_mutant(
-        "deadline counted from the reply", *_DEADLINE_FROM_REPLY, "slow", "uneven", "stop_host"
-    ),
-    source_mutant("no drift", *_NO_DRIFT, "stop_host"),
-    SimulationMutant("clocks run 3 % apart", {"faults": ("stop_host",), "rate_share": 0.03}),
-    source_mutant(
-        "a confirmed hand-off keeps its short TTL",
-        *(
-            "tests/support/redis/model.py",
-            "remaining_ms = self._server.extend_ttl(self.lock, ttl_ms)",
-            "remaining_ms = ttl_ms",
-            "stop_host",
-        ),
+        "deadline measured from the reply",
+        _CLOCK,
+        "return sent_at + ttl_s",
+        "return now() + ttl_s",
+        faults=("slow", "uneven", "stop_host"),
     ),
     source_mutant(
-        "no tombstone",
-        "tests/support/redis/model.py",
-        'token, leaves_tombstone, channel_prefix, client_id = (\n            args[0],\n            args[1] == b"1",\n            args[2],\n            args[3],\n        )',
-        "token, leaves_tombstone, channel_prefix, client_id = args[0], False, args[2], args[3]",
-        "stall",
-        "uneven",
-        "cut",
+        "no drift allowance",
+        _CLOCK,
+        "sent_at + ttl_s - ttl_s * _DRIFT_FACTOR - _DRIFT_MARGIN_S",
+        "sent_at + ttl_s",
+        faults=("stop_host",),
+    ),
+    SimulationMutant("clock drift of 3 percent", {"faults": ("stop_host",), "rate_share": 0.03}),
+    source_mutant(
+        "confirming a hand-off does not extend the TTL",
+        _MODEL,
+        "remaining_ms = self._server.extend_ttl(self.lock, ttl_ms)",
+        "remaining_ms = ttl_ms",
+        faults=("stop_host",),
     ),
     source_mutant(
-        "acquire sent again after it was given up",
+        "release leaves no tombstone",
+        _MODEL,
+        'args[1] == b"1",',
+        "False,",
+        faults=("stall", "uneven", "cut"),
+    ),
+    source_mutant(
+        "abandoned acquire is resent",
         "aiodlock/_backends/redis/connection/multiplexer.py",
         "if call.is_awaited:",
         "if True:",
-        "script_flush",
-        "slow",
+        faults=("script_flush", "slow"),
     ),
     source_mutant(
-        "release without a look at the owner",
-        "tests/support/redis/model.py",
-        "is_owned = value is not None and (value == token or _is_owned_by(token, value))",
-        "is_owned = value is not None",
+        "release skips the owner check",
+        _MODEL,
+        " and (value == token or _is_owned_by(token, value))",
+        "",
     ),
     source_mutant(
-        "extend makes a key again",
-        "tests/support/redis/model.py",
+        "extend recreates a missing key",
+        _MODEL,
         "is_owned = current_value == value",
-        "is_owned = current_value == value or (\n                current_value is None and not self.put(lock, value, ttl_ms)\n            )",
-        "evict",
-        "flushall",
+        "is_owned = current_value == value or not (current_value or self.put(lock, value, ttl_ms))",
+        faults=("evict", "flushall"),
     ),
     source_mutant(
-        "release hands nothing on",
-        "tests/support/redis/model.py",
-        "for _ in range(MAX_PURGED):\n            head, remaining_ms = self._head(refresh=False)",
-        "for _ in ():\n            head, remaining_ms = self._head(refresh=False)",
+        "release skips the hand-off",
+        _MODEL,
+        "self._head(refresh=False)",
+        "None, 0",
     ),
     source_mutant(
-        "fencing token is the time",
-        *(
-            "tests/support/redis/model.py",
-            "max(self.last_fencing_token() + 1, self._server.now_us)",
-        ),
-        *("self._server.now_us", "step"),
+        "fencing token ignores the counter",
+        _MODEL,
+        "max(self.last_fencing_token() + 1, self._server.now_us)",
+        "self._server.now_us",
+        faults=("step",),
     ),
     source_mutant(
-        "granted to a dead waiter",
-        "tests/support/redis/model.py",
+        "hand-off to an expired waiter",
+        _MODEL,
         "if remaining_ms > 0:\n                return head, remaining_ms",
         "return head, MAX_WAITER_TTL_MS",
-        "kill_host",
-        "stop_host",
+        faults=("kill_host", "stop_host"),
     ),
     source_mutant(
-        "last come, first served",
-        *(
-            "tests/support/redis/model.py",
-            "max(highest + 1, self._server.now_us)",
-            "-self._server.now_us",
-        ),
+        "queue order is reversed",
+        _MODEL,
+        "max(highest + 1, self._server.now_us)",
+        "-self._server.now_us",
     ),
     source_mutant(
-        "hand-off without a ttl", "tests/support/redis/model.py", f"{_PUT}ttl_ms)", f"{_PUT}None)"
+        "grant sets no TTL",
+        _MODEL,
+        'self._server.put(self.lock, b"%s/%d" % (token, fencing_token), ttl_ms)',
+        'self._server.put(self.lock, b"%s/%d" % (token, fencing_token), None)',
     ),
     source_mutant(
-        "a lost reply locks its own caller out",
-        *(
-            "tests/support/redis/model.py",
-            "if value is not None and _is_owned_by(token, value):",
-            "if False:",
-        ),
+        "retried acquire ignores its own grant",
+        _MODEL,
+        "if value is not None and _is_owned_by(token, value):",
+        "if False:",
     ),
     source_mutant(
-        "nothing is given up on cancel",
-        "aiodlock/_core/runtime.py",
-        "if not acquisition.needs_release or get_running_loop_or_none() is not self.loop:",
-        "if isinstance(error, asyncio.CancelledError) or get_running_loop_or_none() is not self.loop:",
+        "no cleanup on cancellation",
+        _RUNTIME,
+        "not acquisition.needs_release or get_running_loop",
+        "isinstance(error, asyncio.CancelledError) or get_running_loop",
     ),
     source_mutant(
-        "nothing is given up on timeout",
-        "aiodlock/_core/runtime.py",
-        "if not acquisition.needs_release or get_running_loop_or_none() is not self.loop:",
-        "if isinstance(error, TimeoutError) or get_running_loop_or_none() is not self.loop:",
+        "no cleanup on timeout",
+        _RUNTIME,
+        "not acquisition.needs_release or get_running_loop",
+        "isinstance(error, TimeoutError) or get_running_loop",
     ),
     source_mutant(
-        "extends when it is too late",
-        "aiodlock/_core/clock.py",
+        "watchdog extends after the deadline",
+        _CLOCK,
         "return apply_jitter(remaining_s / 3, random_value)",
         "return apply_jitter(remaining_s * 1.1, random_value)",
     ),
     source_mutant(
-        "messages wake nobody",
-        *(
-            "aiodlock/_backends/redis/backend.py",
-            "on_message=self._wake_waiter,",
-            "on_message=len,",
-        ),
+        "notifications do not wake waiters",
+        "aiodlock/_backends/redis/backend.py",
+        "on_message=self._wake_waiter,",
+        "on_message=len,",
     ),
-    attribute_mutant("nobody tells of the deadline", Watchdog, "_watch_deadline", do_nothing),
-    attribute_mutant("watchdog that goes on", Watchdog, "stop", do_nothing),
+    attribute_mutant("deadline is not monitored", Watchdog, "_watch_deadline", do_nothing),
+    attribute_mutant("watchdog is never stopped", Watchdog, "stop", do_nothing),
     source_mutant(
-        "clean-up without its shield",
+        "cleanup is not shielded",
         "aiodlock/_core/tasks.py",
         "CancelScope(shield=True)",
         "CancelScope()",
     ),
     attribute_mutant(
-        "clean-up in the cancelled task",
+        "cleanup runs in the cancelled task",
         BackgroundTasks,
         "run_shielded",
         lambda _, work, *_names: work,
     ),
-    attribute_mutant("wait without an end", QueuedAcquireLoop, "_is_timed_out", lambda _: False),
     attribute_mutant(
-        "silent connection is kept", Multiplexer, "_check_timeouts", do_nothing, "silence"
+        "wait timeout is ignored", QueuedAcquireLoop, "_is_timed_out", lambda _: False
+    ),
+    attribute_mutant(
+        "unresponsive connection stays open",
+        Multiplexer,
+        "_check_timeouts",
+        do_nothing,
+        faults=("silence",),
     ),
 )
 _SHARED_LOCK_MUTANTS: Final = (
     source_mutant(
-        "who is inside sets no limit",
-        "tests/support/redis/shared_model.py",
+        "current holders impose no limit",
+        _SHARED_MODEL,
         "members[:1]",
         "[]",
     ),
     source_mutant(
-        "holders go early",
-        *(
-            "tests/support/redis/shared_model.py",
-            "self._server.now_ms, MAX_PURGED",
-            "self._server.now_ms + 50, 9",
-        ),
-        "slow",
+        "holders expire early",
+        _SHARED_MODEL,
+        "self._server.now_ms, MAX_PURGED",
+        "self._server.now_ms + 50, 9",
+        faults=("slow",),
         options={"ttl_s": 0.1},
     ),
 )
 
-# Workloads that hold a lock for longer than its TTL, without the watchdog.
-_HOLD_PAST_TTL: Final = {"ttl_s": 1.0, "hold_s": 3.0, "auto_extend_share": 0.0, "cancel_share": 0.0}
-_HOLD_PAST_LONG_TTL: Final = _HOLD_PAST_TTL | {"ttl_s": 10.0, "hold_s": 30.0}
-# A workload that often breaks long-held locks.
-_FREQUENT_BREAKS: Final = {"ttl_s": 3.0, "hold_s": 1.0, "auto_extend_share": 1.0, "breaks": 6}
-_QUORUM_BACKEND: Final = "aiodlock/_backends/redis/quorum/backend.py"
-
 _QUORUM_MUTANTS: Final = (
     source_mutant(
-        "the second round leaves the counters",
-        *("tests/support/redis/model.py", "self.put(fence, fencing_token, FENCE_TTL_MS)", "pass"),
+        "confirm does not raise the counter",
+        _MODEL,
+        "self.put(fence, fencing_token, FENCE_TTL_MS)",
+        "pass",
     ),
     source_mutant(
-        "the second round lowers a counter",
-        *(
-            "tests/support/redis/model.py",
-            "if (_parse_number(self.get_string(fence)) or 0) < int(fencing_token):",
-            "if True:",
-        ),
+        "confirm lowers the counter",
+        _MODEL,
+        "if (_parse_number(self.get_string(fence)) or 0) < int(fencing_token):",
+        "if True:",
     ),
     source_mutant(
-        "fencing without a second round",
-        *(
-            _QUORUM_BACKEND,
-            "confirmed = await self._confirm(\n            contender, ttl_ms, timeout=max(remaining, _MIN_CONFIRM_TIMEOUT_S)\n        )",
-            "confirmed = deadline",
-        ),
+        "confirm round is skipped",
+        _QUORUM_BACKEND,
+        "confirmed = await self._confirm(\n"
+        "            contender, ttl_ms, timeout=max(remaining, _MIN_CONFIRM_TIMEOUT_S)\n"
+        "        )",
+        "confirmed = deadline",
     ),
     source_mutant(
-        "the smallest counter is the fencing token",
-        *(_QUORUM_BACKEND, "max(grant.fencing_token or 0", "min(grant.fencing_token or 0"),
+        "fencing token is the lowest counter",
+        _QUORUM_BACKEND,
+        "max(grant.fencing_token or 0",
+        "min(grant.fencing_token or 0",
     ),
     source_mutant(
-        "a failed round heals",
+        "nodes are repaired after a failed round",
         _QUORUM_BACKEND,
         'if outcome == "yes":',
-        'contender.is_released or self._repair_nodes(contender, ttl_ms, timeout)\n        if outcome == "yes":',
-        "partition",
-        "silence",
+        "contender.is_released or self._repair_nodes(contender, ttl_ms, timeout)\n"
+        '        if outcome == "yes":',
+        faults=("partition", "silence"),
         options=_FREQUENT_BREAKS,
         first_seed=60,
     ),
     source_mutant(
-        "healed before the majority spoke",
-        *(
-            _QUORUM_BACKEND,
-            "if repair_nodes is not None and round_.has_majority and not contender.is_released:",
-            "if repair_nodes is not None and not contender.is_released:",
-        ),
-        *("partition", "silence"),
+        "nodes are repaired before a majority replies",
+        _QUORUM_BACKEND,
+        "repair_nodes is not None and round_.has_majority",
+        "repair_nodes is not None",
+        faults=("partition", "silence"),
         options=_FREQUENT_BREAKS,
         first_seed=60,
     ),
     source_mutant(
-        "half of the nodes are a majority",
+        "a minority counts as a majority",
         "aiodlock/_backends/redis/quorum/voting.py",
         "self.majority = node_count // 2 + 1",
         "self.majority = node_count // 2",
     ),
     source_mutant(
-        "deadline of the slowest node",
-        *(_QUORUM_BACKEND, "min(grant.deadline for", "max(grant.deadline for"),
-        *("slow", "client_kill", "crash"),
+        "deadline taken from the slowest node",
+        _QUORUM_BACKEND,
+        "min(grant.deadline for",
+        "max(grant.deadline for",
+        faults=("slow", "client_kill", "crash"),
         options=_HOLD_PAST_TTL | {"fencing": False, "request_timeout_s": 2.0},
         first_seed=30,
     ),
     source_mutant(
-        "deadline counted from the reply",
-        *(*_DEADLINE_FROM_REPLY, "slow", "stop_host", "stall"),
+        "deadline measured from the reply",
+        _CLOCK,
+        "return sent_at + ttl_s",
+        "return now() + ttl_s",
+        faults=("slow", "stop_host", "stall"),
         options=_HOLD_PAST_TTL | {"ttl_s": 0.3, "hold_s": 1.0},
         first_seed=80,
     ),
-    source_mutant("no drift", *_NO_DRIFT, faults=(), options=_HOLD_PAST_LONG_TTL),
     source_mutant(
-        "only what was granted is released",
+        "no drift allowance",
+        _CLOCK,
+        "sent_at + ttl_s - ttl_s * _DRIFT_FACTOR - _DRIFT_MARGIN_S",
+        "sent_at + ttl_s",
+        faults=(),
+        options=_HOLD_PAST_LONG_TTL,
+    ),
+    source_mutant(
+        "release skips nodes with pending requests",
         _QUORUM_BACKEND,
         "or self._context.get_state(node_state.acquisition).pending_connection_ids",
         "and not self._context.get_state(node_state.acquisition).pending_connection_ids",
     ),
     source_mutant(
-        "a try is not undone",
-        *(
-            "aiodlock/_core/acquire.py",
-            "await self._backend.release(self.acquisition, timeout=timeout)",
-            "pass",
-        ),
+        "failed attempt is not released",
+        _ACQUIRE,
+        "await self._backend.release(self.acquisition, timeout=timeout)",
+        "pass",
     ),
     source_mutant(
-        "the next try has the same owner token",
-        *(
-            "aiodlock/_core/acquire.py",
-            "self.acquisition = self._context.create_acquisition(self.acquisition.name, self.policy)",
-            "pass",
-        ),
+        "retry reuses the owner token",
+        _ACQUIRE,
+        "self._context.create_acquisition(self.acquisition.name, self.policy)",
+        "self.acquisition",
     ),
     source_mutant(
-        "confirm makes a key again",
-        "tests/support/redis/model.py",
-        "(lock, fence), (token, ttl_ms, fencing_token) = keys, args\n        value = self.get_string(lock)",
-        '(lock, fence), (token, ttl_ms, fencing_token) = keys, args\n        value = (\n            self.get_string(lock)\n            or self.put(lock, b"%s/%s" % (token, fencing_token), int(ttl_ms))\n            or self.get_string(lock)\n        )',
+        "confirm recreates a missing key",
+        _MODEL,
+        "(token, ttl_ms, fencing_token) = keys, args",
+        "(token, ttl_ms, fencing_token) = keys, args\n"
+        "        if not self.get_string(lock):\n"
+        '            self.put(lock, b"%s/%s" % (token, fencing_token), int(ttl_ms))',
     ),
     source_mutant(
-        "confirm takes another's key",
-        "tests/support/redis/model.py",
-        "(lock, fence), (token, ttl_ms, fencing_token) = keys, args\n        value = self.get_string(lock)\n        if value is None or not _is_owned_by(token, value):\n            return [0, value]",
-        "(lock, fence), (token, ttl_ms, fencing_token) = keys, args\n        value = self.get_string(lock)\n        if value is None:\n            return [0, value]",
+        "confirm skips the owner check",
+        _MODEL,
+        " or not _is_owned_by(token, value):\n"
+        "            return [0, value]\n"
+        "        if fencing_token",
+        ":\n            return [0, value]\n        if fencing_token",
     ),
-    attribute_mutant("what is unsent leaves after the release", NodeState, "abandon", do_nothing),
+    attribute_mutant("unsent requests are sent after release", NodeState, "abandon", do_nothing),
     source_mutant(
-        "healed after the release",
+        "nodes are repaired after release",
         _QUORUM_BACKEND,
-        "if not isinstance(result, NotOwned) and not contender.is_released:",
-        "if not isinstance(result, NotOwned) and True:",
+        "not isinstance(result, NotOwned) and not contender.is_released",
+        "not isinstance(result, NotOwned)",
     ),
     SimulationMutant(
-        "clocks run 3 % apart", {"faults": (), "rate_share": 0.03, "options": _HOLD_PAST_LONG_TTL}
+        "clock drift of 3 percent",
+        {"faults": (), "rate_share": 0.03, "options": _HOLD_PAST_LONG_TTL},
     ),
     # The quorum guarantee assumes delayed restarts, so it must fail without them.
     SimulationMutant(
-        "who lost its keys comes back at once", {"faults": ("crash_empty",), "restarts_early": True}
+        "node restarts immediately after data loss",
+        {"faults": ("crash_empty",), "restarts_early": True},
     ),
 )
 MUTANTS: Final = (
     *_SINGLE_SERVER_MUTANTS,
     *(
-        one._replace(
-            name=f"{world}: {one.name}",
-            simulate_kwargs={**one.simulate_kwargs, f"is_{world}": True},
+        mutant._replace(
+            name=f"{suite}: {mutant.name}",
+            simulate_kwargs={**mutant.simulate_kwargs, f"is_{suite}": True},
         )
-        for world, ones in (("shared", _SHARED_LOCK_MUTANTS), ("quorum", _QUORUM_MUTANTS))
-        for one in ones
+        for suite, mutants in (("shared", _SHARED_LOCK_MUTANTS), ("quorum", _QUORUM_MUTANTS))
+        for mutant in mutants
     ),
 )
