@@ -41,9 +41,8 @@ class CounterState:
         """Apply one operation if its token is accepted, and return whether it was."""
         operation, *fields = line.split()
         numbers = list(map(int, fields))
-        applied = getattr(self, f"_{operation.decode()}")(
-            *numbers[:-1]
-        )  # The last number only makes the line unique.
+        # The last number only makes the line unique.
+        applied = getattr(self, f"_{operation.decode()}")(*numbers[:-1])
         self.outcomes[f"{operation.decode()} {'done' if applied else 'refused'}"] += 1
         return bool(applied)
 
@@ -114,7 +113,7 @@ class FencedCounter:
     def _execute(self, operation: str, token: int, *numbers: int) -> None:
         if not self._replay(self._append(operation, token, *numbers)):
             raise StaleTokenError(
-                f"{operation} rejected: token {token} is stale (claimed: {self.state.claimed_token})"
+                f"{operation} rejected: token {token}, claimed token {self.state.claimed_token}"
             )
 
     def _append(self, operation: str, *numbers: int) -> bytes:

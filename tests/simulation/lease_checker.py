@@ -302,9 +302,8 @@ class QuorumLeaseChecker(LeaseChecker):
 
     def __init__(self, scheduler: Scheduler, *script_checkers: ScriptChecker) -> None:
         super().__init__(scheduler, *script_checkers)
-        self._latest_fenced: dict[
-            str, LeaseRecord
-        ] = {}  # The latest lease with a fencing token, by lock name.
+        # The latest lease with a fencing token, by lock name.
+        self._latest_fenced: dict[str, LeaseRecord] = {}
 
     def begin_lease(self, lease: LeaseRecord) -> None:
         """Also check that the fencing token is greater than all earlier ones."""

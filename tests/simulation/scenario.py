@@ -166,7 +166,8 @@ class Simulation:
 
     def _describe_pending_tasks(self) -> list[str]:
         return [
-            f"{process.host.name}: {sorted(map(_format_task_location, asyncio.all_tasks(process.host.loop)))}"
+            f"{process.host.name}: "
+            f"{sorted(map(_format_task_location, asyncio.all_tasks(process.host.loop)))}"
             for process in self.processes
             if not process.is_finished
         ]
