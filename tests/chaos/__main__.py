@@ -11,7 +11,7 @@ import tempfile
 import traceback
 from pathlib import Path
 
-from tests.chaos.config import PLANS, ChaosPlan
+from tests.chaos.plans import PLANS, ChaosPlan
 from tests.chaos.report import format_report
 from tests.chaos.runner import run_plan
 

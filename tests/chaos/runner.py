@@ -15,10 +15,11 @@ from pathlib import Path
 
 from aiodlock.testing import lock_server
 from tests.chaos.checker import MAX_RECOVERY_S, SLACK_S, CheckResult, RunHistory, check_history
-from tests.chaos.config import ChaosPlan, ServerAddresses
+from tests.chaos.config import ServerAddresses
 from tests.chaos.faults import ChaosEnvironment, FaultType, InjectedFault, inject_fault
 from tests.chaos.fenced_counter import FencedCounter
 from tests.chaos.journal import WorkerLog, now_ns
+from tests.chaos.plans import ChaosPlan
 from tests.chaos.worker import waits_indefinitely
 from tests.chaos.worker_pool import FINISH_TIMEOUT_S, READY_TIMEOUT_S, TASKS_PER_WORKER, WorkerPool
 from tests.support.internals import NS_PER_S

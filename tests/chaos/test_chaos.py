@@ -14,7 +14,10 @@ from redis.asyncio import Redis
 from aiodlock import Lease, LockClient
 from tests.chaos import journal
 from tests.chaos.checker import RunHistory, check_history, find_overlaps
-from tests.chaos.config import (
+from tests.chaos.faults import ALL, FaultScope, FaultType, InjectedFault
+from tests.chaos.fenced_counter import CounterState, FencedCounter, StaleTokenError
+from tests.chaos.journal import HoldInterval, WaitInterval, WorkerLog
+from tests.chaos.plans import (
     FAILOVER,
     FLUSHALL,
     KILL,
@@ -25,9 +28,6 @@ from tests.chaos.config import (
     RESTART_PERSISTENT,
     SERVER_PAUSE,
 )
-from tests.chaos.faults import ALL, FaultScope, FaultType, InjectedFault
-from tests.chaos.fenced_counter import CounterState, FencedCounter, StaleTokenError
-from tests.chaos.journal import HoldInterval, WaitInterval, WorkerLog
 from tests.chaos.report import format_report
 from tests.chaos.runner import FaultStats, PlanResult, run_plan
 from tests.chaos.worker import waits_indefinitely
