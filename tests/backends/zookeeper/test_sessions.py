@@ -450,9 +450,8 @@ async def test_tls_trusts_only_the_authorities_of_the_system(
                 url.replace("127.0.0.1", host), request_timeout=30
             ) as locks:
                 store: Any = locks._get_runtime().backend
-                await (
-                    store._get_any_session().connection()
-                )  # Fails at once, whereas acquire() retries.
+                # Connecting fails immediately, whereas acquire() retries.
+                await store._get_any_session().get_connection()
                 await acquire_and_release(locks)
 
         with pytest.raises(TransientError, match="CERTIFICATE_VERIFY_FAILED"):
