@@ -63,7 +63,7 @@ def execute_sql(url: str, statements: str) -> str:
     async def run() -> str:
         async with PostgresDatabase(url).open_connection(_TIMEOUT_S) as connection:
             await connection.execute(statements)
-            return str(connection.get_settings().get_server_version)
+            return str(connection.get_settings().server_version)
 
     try:
         return asyncio.run(run())
