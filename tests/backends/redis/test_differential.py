@@ -457,8 +457,8 @@ def test_model_and_server_after_calls_made_by_hand_agree(server: LockServer) -> 
     with DifferentialHarness(server) as world:
         world.run([Acquire(0, TOKEN_A), Release(0, TOKEN_A)])
         missed = world.branches.missed  # The negative control of the count.
-        assert any("name.is_uncontended() is never False" in place for place in missed)
-        assert not any("name.is_uncontended() is never True" in place for place in missed)
+        assert any("state.is_uncontended() is never False" in place for place in missed)
+        assert not any("state.is_uncontended() is never True" in place for place in missed)
         for sequence in HANDWRITTEN_SEQUENCES:
             world.run(sequence)
         assert world.branches.missed == []
