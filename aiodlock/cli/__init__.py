@@ -13,10 +13,12 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import NoReturn, cast
 
-from aiodlock.cli import completion, demo, postgres, run
+from aiodlock.cli import completion, postgres
 from aiodlock.cli.admin import break_, ls, show, wait
+from aiodlock.cli.demo import command as demo
 from aiodlock.cli.doctor import command as doctor
-from aiodlock.cli.options import CommandError, ExitCode
+from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock.cli.run import command as run
 
 __all__ = ["main"]
 

@@ -13,7 +13,7 @@ from aiodlock import LockError, ServerUnreachable
 from aiodlock._backends import is_redis_url
 from aiodlock._backends.redis.compat import check_cluster_support
 from aiodlock._backends.redis.connection.protocol import translate_error
-from aiodlock.cli.options import CommandError, ExitCode
+from aiodlock.cli.errors import CommandError, ExitCode
 
 REQUEST_TIMEOUT_S: Final = 2.0
 """What one request may take, or a connection."""

@@ -9,7 +9,6 @@ How `--help` looks: the same on every Python, paragraphs as they were written.
 from __future__ import annotations
 
 import argparse
-import enum
 import logging
 import os
 import re
@@ -21,6 +20,7 @@ from urllib.parse import urlsplit
 from aiodlock import LockClient, NotAllowedError, QuorumError, ServerUnreachable, WrongLockTypeError
 from aiodlock._backends import create_factory, is_redis_url
 from aiodlock._core.backend import SupportsDiagnostics
+from aiodlock.cli.errors import CommandError, ExitCode
 
 
 class HelpFormatter(argparse.RawDescriptionHelpFormatter):
@@ -45,28 +45,6 @@ HOLDERS_ENV_VAR: Final = "AIODLOCK_HOLDERS"
 """Says who holds for every `aiodlock run` around this command, with a space between."""
 # A comma within a URL is none between two of them.
 _URL_SEPARATOR: Final = re.compile(r"[\s,]+(?=[\w+]+://)|\s+")
-
-
-class ExitCode(enum.IntEnum):
-    """What our own endings are called in sysexits.h; 75 is what cron and mailers try again."""
-
-    USAGE = 64
-    UNREACHABLE = 69
-    SOFTWARE = 70
-    OS_ERROR = 71
-    LOST = 74
-    CONFLICT = 75
-    NOT_ALLOWED = 77
-    NOT_EXECUTABLE = 126
-    NOT_FOUND = 127
-
-
-class CommandError(Exception):
-    """The command cannot go on: what to say, without a password, and how to exit."""
-
-    def __init__(self, message: str, exit_code: int) -> None:
-        super().__init__(message)
-        self.exit_code = exit_code
 
 
 def add_connection_options(parser: argparse.ArgumentParser) -> None:

@@ -10,7 +10,8 @@ from typing import Final
 from aiodlock import NotAllowedError
 from aiodlock._backends.postgres import build_setup_sql
 from aiodlock._core.backend import TransientError
-from aiodlock.cli.options import CommandError, ExitCode, HelpFormatter, get_urls, redact_url
+from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock.cli.options import HelpFormatter, get_urls, redact_url
 
 _TIMEOUT_S: Final = 15.0
 

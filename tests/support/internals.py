@@ -4,6 +4,7 @@ from aiodlock import _client
 from aiodlock._backends import redis as _redis_package
 from aiodlock._backends.etcd import backend as _etcd_backend
 from aiodlock._backends.etcd import diagnostics as _etcd_diagnostics
+from aiodlock._backends.etcd import inspection as _etcd_inspection
 from aiodlock._backends.etcd import wakeups as _etcd_wakeups
 from aiodlock._backends.etcd.connection import ConnectError, EtcdGateway, parse_response
 from aiodlock._backends.postgres.commands import build_key as postgres_key_for
@@ -21,6 +22,21 @@ from aiodlock._backends.redis.connection.protocol import (
     pack_args,
 )
 from aiodlock._backends.redis.connection.pubsub import Subscriber
+from aiodlock._backends.redis.diagnostics import checks as _doctor_checks
+from aiodlock._backends.redis.diagnostics import collect as _doctor_collect
+from aiodlock._backends.redis.diagnostics import connection as _doctor_connection
+from aiodlock._backends.redis.diagnostics.checks import run_checks
+from aiodlock._backends.redis.diagnostics.collect import classify_error, collect_facts
+from aiodlock._backends.redis.diagnostics.facts import (
+    ClockOffset,
+    DiagnosticsConfig,
+    KeyScanResult,
+    ServerFacts,
+    SlowCommand,
+    parse_info,
+    parse_replicas,
+)
+from aiodlock._backends.redis.diagnostics.quorum_checks import run_quorum_checks
 from aiodlock._backends.redis.inspection import merge_snapshots
 from aiodlock._backends.redis.quorum.backend import QuorumBackend
 from aiodlock._backends.redis.quorum.contender import NodeState, QuorumContender
@@ -77,27 +93,13 @@ from aiodlock.cli.demo.scenario import (
     find_overlaps,
     is_expected_outcome,
 )
-from aiodlock.cli.doctor import checks as _doctor_checks
-from aiodlock.cli.doctor import collect as _doctor_collect
-from aiodlock.cli.doctor import connection as _doctor_connection
 from aiodlock.cli.doctor.catalog import CHECKS, FINDING_KINDS, Finding, Severity, get_worst_severity
-from aiodlock.cli.doctor.checks import run_checks
-from aiodlock.cli.doctor.collect import classify_error, collect_facts
 from aiodlock.cli.doctor.command import compute_exit_code, run_diagnostics
-from aiodlock.cli.doctor.facts import (
-    ClockOffset,
-    DiagnosticsConfig,
-    KeyScanResult,
-    ServerFacts,
-    SlowCommand,
-    parse_info,
-    parse_replicas,
-)
-from aiodlock.cli.doctor.quorum_checks import run_quorum_checks
 from aiodlock.cli.doctor.report import format_json, format_text
-from aiodlock.cli.options import ExitCode, redact_url
-from aiodlock.cli.run import _parse_command
+from aiodlock.cli.errors import ExitCode
+from aiodlock.cli.options import redact_url
 from aiodlock.cli.run import process as _run_process
+from aiodlock.cli.run.command import _parse_command
 from aiodlock.cli.run.signals import SignalHandler
 from aiodlock.cli.run.supervisor import _stop_child, _supervise
 from aiodlock.cli.terminal import (

@@ -34,7 +34,7 @@ from ..._core.backend import (
 )
 from ..._core.errors import LockError
 from ..inflight import InflightRequests, retry_request, wait_for_reply
-from . import diagnostics
+from . import diagnostics, inspection
 from .batching import DeleteBatcher
 from .cleanup import CleanupTasks, ObservedCooldowns
 from .connection import ConnectError, EtcdGateway
@@ -293,7 +293,7 @@ class EtcdBackend(SupportsQueue[EtcdContender], SupportsDiagnostics[EtcdContende
     ) -> LockSnapshot:
         path = build_path(self._prefix, name)
         query = partial(
-            diagnostics.read_snapshot,
+            inspection.read_snapshot,
             self._gateway,
             self._lease_pool,
             path,
@@ -305,7 +305,7 @@ class EtcdBackend(SupportsQueue[EtcdContender], SupportsDiagnostics[EtcdContende
         return build_path(self._prefix, name)
 
     async def list_names(self, name_prefix: str, *, timeout: float) -> Collection[str]:
-        query = partial(diagnostics.scan_names, self._gateway, self._prefix, name_prefix)
+        query = partial(inspection.scan_names, self._gateway, self._prefix, name_prefix)
         return await retry_request(partial(self._request, "other", name_prefix, query), timeout)
 
     async def diagnose(self, *, ttl: float, timeout: float) -> Sequence[tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""What people ask: what stands under a name, which names there are, what endangers a lock."""
+"""etcd checks for `aiodlock doctor`. The findings are described in `diagnostics.toml`."""
 
 from __future__ import annotations
 
@@ -7,69 +7,18 @@ import contextlib
 import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
-from urllib.parse import unquote
 
-from ..._core.backend import HolderRecord, LockSnapshot, TransientError, WaiterRecord
+from ..._core.backend import TransientError
 from ..._core.errors import NotAllowedError
-from ..._core.tokens import parse_value
 from ..resolver import ServerAddress, probe_servers
 from .connection import OUT_OF_RANGE, EtcdGateway, get_revision
 from .keys import (
-    OLDEST_FIRST,
-    build_path,
     build_prefix_range,
-    decode_base64,
-    encode_base64,
-    parse_entries,
 )
-from .lease_pool import EtcdLeasePool, round_up_ttl
+from .lease_pool import round_up_ttl
 from .versions import has_known_bugs, parse_version
 
-_MAX_LISTED_WAITERS: Final = 20  # Of the waiters; each costs a request.
-_PAGE_SIZE: Final = 1000
 _QUOTA_WARNING_RATIO: Final = 0.8
-
-
-async def read_snapshot(
-    gateway: EtcdGateway, lease_pool: EtcdLeasePool, path: str, *, include_waiters: bool
-) -> LockSnapshot:
-    """What stands under the name with that *path*."""
-    limit = 1 + _MAX_LISTED_WAITERS * include_waiters
-    response = await gateway.request(
-        "kv/range", {**build_prefix_range(f"{path}/"), **OLDEST_FIRST, "limit": limit}
-    )
-    if not (entries := parse_entries(response)):
-        return LockSnapshot()
-    first, *waiter_entries = entries
-    fencing_token = first.revision if parse_value(first.value) else None
-    holder = HolderRecord(
-        first.value, await lease_pool.time_to_live(first.lease_id), fencing_token, None
-    )
-    queue = [
-        WaiterRecord(
-            entry.token, entry.waited, await lease_pool.time_to_live(entry.lease_id) or 0.0
-        )
-        for entry in waiter_entries
-    ]
-    return LockSnapshot((holder,), 1, tuple(queue), int(response["count"]) - 1, fencing_token)
-
-
-async def scan_names(gateway: EtcdGateway, prefix: str, name_prefix: str) -> set[str]:
-    """Those that begin so, and have a key."""
-    request = {
-        **build_prefix_range(build_path(prefix, name_prefix)),
-        "keys_only": True,
-        "limit": _PAGE_SIZE,
-    }
-    names: set[str] = set()
-    while True:
-        response = await gateway.request("kv/range", request)
-        keys = [decode_base64(entry.key) for entry in parse_entries(response)]
-        paths = (key.removeprefix(prefix).split("/") for key in keys)
-        names.update(unquote(path[0]) for path in paths if path[0] and len(path) == 2)
-        if not response.get("more"):
-            return names
-        request["key"] = encode_base64(keys[-1] + "\0")
 
 
 class MemberStatus(NamedTuple):

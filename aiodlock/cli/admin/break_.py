@@ -19,7 +19,8 @@ from aiodlock.cli.admin.formatting import (
     require_valid_name,
     summarize_report,
 )
-from aiodlock.cli.options import CommandError, ExitCode, add_connection_options, configure_logging
+from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock.cli.options import add_connection_options, configure_logging
 from aiodlock.cli.terminal import quote_name
 
 if TYPE_CHECKING:

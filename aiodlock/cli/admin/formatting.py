@@ -17,7 +17,7 @@ from aiodlock._core.backend import HolderRecord, LockSnapshot
 from aiodlock._core.tokens import Access, is_ticket
 from aiodlock._core.validation import validate_name
 from aiodlock._recipes.partition.group import compute_quota, is_member, list_members_by_age
-from aiodlock.cli.options import CommandError, ExitCode
+from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.terminal import TableCell, escape_control_chars, format_duration, format_table
 
 LOCK_TABLE_HEADER: Final = ("name", "held as", "holder", "ttl", "queue", "wait", "fencing token")

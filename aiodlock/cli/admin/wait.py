@@ -21,9 +21,8 @@ from aiodlock.cli.admin.formatting import (
     require_valid_name,
     summarize_report,
 )
+from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.options import (
-    CommandError,
-    ExitCode,
     add_connection_options,
     check_not_nested,
     configure_logging,

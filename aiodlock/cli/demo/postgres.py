@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
 
 from aiodlock._backends.postgres.connection import PostgresDatabase
-from aiodlock.cli.options import CommandError
+from aiodlock.cli.errors import CommandError
 from aiodlock.cli.postgres import execute_sql
 
 

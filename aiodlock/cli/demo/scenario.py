@@ -22,11 +22,11 @@ from rich.progress import BarColumn, Progress, TimeElapsedColumn
 
 from aiodlock import LostReason
 from aiodlock._backends import is_redis_url
+from aiodlock._backends.redis.diagnostics.checks import detect_product
 from aiodlock._backends.redis.keys import build_keys
 from aiodlock.cli.demo.locks import LOCK_DESCRIPTIONS, SQL_LOCK_NAMES, TTL_S
 from aiodlock.cli.demo.worker import SHORT_JOB_S, DemoJob, run_worker
-from aiodlock.cli.doctor.checks import detect_product
-from aiodlock.cli.options import CommandError, ExitCode
+from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.terminal import CellStyle, TableCell, format_table, supports_color
 
 NS_PER_S: Final = 1_000_000_000

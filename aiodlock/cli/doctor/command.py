@@ -17,22 +17,23 @@ from typing import TYPE_CHECKING, Final
 
 from aiodlock import LockClient, LockError, NotAllowedError
 from aiodlock._backends import is_redis_url
+from aiodlock._backends.redis.diagnostics.checks import classify_latency
+from aiodlock._backends.redis.diagnostics.facts import DiagnosticsConfig
 from aiodlock._core import clock
 from aiodlock._core.backend import TransientError
 from aiodlock._core.clock import MAX_TTL_S, MIN_TTL_S
 from aiodlock._core.validation import validate_prefix
 from aiodlock.cli import options
 from aiodlock.cli.doctor.catalog import FINDING_KINDS, Finding
-from aiodlock.cli.doctor.checks import classify_latency
-from aiodlock.cli.doctor.facts import DiagnosticsConfig
+from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.options import get_backend, redact_url
 from aiodlock.cli.terminal import supports_color
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from aiodlock._backends.redis.diagnostics.facts import DiagnosticsConfig, ServerFacts
     from aiodlock.cli.doctor.catalog import Finding
-    from aiodlock.cli.doctor.facts import DiagnosticsConfig, ServerFacts
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -60,16 +61,16 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 def _run(args: argparse.Namespace) -> int:
     # Here and not above: `--help` can do without redis-py.
+    from aiodlock._backends.redis.diagnostics.facts import DiagnosticsConfig
     from aiodlock.cli.doctor import report as show
     from aiodlock.cli.doctor.catalog import Severity
-    from aiodlock.cli.doctor.facts import DiagnosticsConfig
 
     options.configure_logging(args)
     urls = options.get_urls(args)
     try:
         config = DiagnosticsConfig(args.ttl, validate_prefix(args.prefix))
     except ValueError as error:
-        raise options.CommandError(str(error), options.ExitCode.USAGE) from None
+        raise CommandError(str(error), ExitCode.USAGE) from None
     results, code = asyncio.run(run_diagnostics(urls, config))
     if args.json:
         print(show.format_json(results, config, code))
@@ -86,16 +87,14 @@ async def run_diagnostics(
     urls: Sequence[str], config: DiagnosticsConfig
 ) -> tuple[list[Finding], int]:
     """What is found at *urls*, all of them asked at once, with the exit code for that."""
-    from aiodlock.cli.doctor.checks import run_checks
-    from aiodlock.cli.doctor.collect import collect_facts
-    from aiodlock.cli.doctor.quorum_checks import run_quorum_checks
+    from aiodlock._backends.redis.diagnostics.checks import run_checks
+    from aiodlock._backends.redis.diagnostics.collect import collect_facts
+    from aiodlock._backends.redis.diagnostics.quorum_checks import run_quorum_checks
 
     if not is_redis_url(urls[0]):
         results = await diagnose_backend(urls[0], config)
         is_unreachable = results[0].kind.id in _UNREACHABLE_FINDING_IDS
-        return results, options.ExitCode.UNREACHABLE if is_unreachable else compute_exit_code(
-            (), results
-        )
+        return results, ExitCode.UNREACHABLE if is_unreachable else compute_exit_code((), results)
     nodes = await asyncio.gather(*(collect_facts(url, config) for url in urls))
     is_quorum = len(nodes) > 1
     results = [
@@ -119,7 +118,7 @@ def compute_exit_code(nodes: Sequence[ServerFacts], results: Sequence[Finding]) 
         if node.failure is not None and node.failure[0] in _UNREACHABLE_FINDING_IDS
     ]
     if unreachable_nodes and len(nodes) - len(unreachable_nodes) < len(nodes) // 2 + 1:
-        return options.ExitCode.UNREACHABLE
+        return ExitCode.UNREACHABLE
     return {Severity.WARNING: 1, Severity.DANGER: 2}.get(get_worst_severity(results), 0)
 
 

@@ -8,8 +8,8 @@ import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, TypeVar
 
+from aiodlock._backends.redis.diagnostics.facts import DiagnosticsConfig
 from aiodlock.cli.doctor.catalog import Finding, FindingKind, Severity, get_worst_severity
-from aiodlock.cli.doctor.facts import DiagnosticsConfig
 from aiodlock.cli.terminal import CellStyle, TableCell, format_table
 
 _T = TypeVar("_T")

@@ -14,7 +14,8 @@ from pathlib import Path
 from signal import Signals
 from typing import Final, Self
 
-from aiodlock.cli.options import CommandError, ExitCode, log
+from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock.cli.options import log
 from aiodlock.cli.run.parent_monitor import kill_command
 from aiodlock.cli.run.signals import (
     CHILD_STATE_SIGNALS,

@@ -20,7 +20,8 @@ from aiodlock import (
 )
 from aiodlock._core.lease import get_controller
 from aiodlock._recipes.job import JobFunction
-from aiodlock.cli.options import HOLDERS_ENV_VAR, CommandError, ExitCode, check_not_nested, log
+from aiodlock.cli.errors import CommandError, ExitCode
+from aiodlock.cli.options import HOLDERS_ENV_VAR, check_not_nested, log
 from aiodlock.cli.run.process import ChildProcess, spawn_child
 from aiodlock.cli.run.signals import FATAL_SIGNALS, SignalHandler
 

@@ -14,7 +14,7 @@ from tests.contract.cases import has_waiters
 from tests.support.cli_runner import PROGRAM, CliRunner
 from tests.support.dns import fake_dns, listen_without_responding
 from tests.support.holders import ensure_subscribed
-from tests.support.internals import Acquisition, TransientError, _etcd_diagnostics, _find_free_port
+from tests.support.internals import Acquisition, TransientError, _etcd_inspection, _find_free_port
 from tests.support.polling import wait_until
 from tests.support.servers.etcd import EtcdServer
 
@@ -133,7 +133,7 @@ async def test_commands_list_show_break_wait_and_run(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(_etcd_diagnostics, "_PAGE_SIZE", 2)
+    monkeypatch.setattr(_etcd_inspection, "_PAGE_SIZE", 2)
     operator, locks = (
         CliRunner(capsys, monkeypatch, etcd.url),
         await harness.new_client(label="web"),

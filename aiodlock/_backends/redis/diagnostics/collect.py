@@ -21,11 +21,13 @@ from redis.exceptions import (
     ResponseError,
 )
 
-from aiodlock._backends.redis.keys import build_channel
-from aiodlock._core import tokens
-from aiodlock.cli.doctor import orphaned_keys, permissions
-from aiodlock.cli.doctor.connection import PROBE_TIMEOUT_S, ProbeConnection, ProbeTimeoutError
-from aiodlock.cli.doctor.facts import (
+from aiodlock._backends.redis.diagnostics import orphaned_keys, permissions
+from aiodlock._backends.redis.diagnostics.connection import (
+    PROBE_TIMEOUT_S,
+    ProbeConnection,
+    ProbeTimeoutError,
+)
+from aiodlock._backends.redis.diagnostics.facts import (
     ClockOffset,
     DiagnosticsConfig,
     FailureReason,
@@ -35,6 +37,8 @@ from aiodlock.cli.doctor.facts import (
     parse_info,
     parse_replicas,
 )
+from aiodlock._backends.redis.keys import build_channel
+from aiodlock._core import tokens
 from aiodlock.cli.options import redact_url
 
 # Of anything that is measured: at most so many, or so long.

@@ -13,14 +13,14 @@ from redis.exceptions import MovedError, RedisError, ResponseError
 
 from aiodlock import NotAllowedError
 from aiodlock._backends.redis.connection.protocol import LuaScript, compute_sha1, translate_error
+from aiodlock._backends.redis.diagnostics.facts import format_server_error
 from aiodlock._backends.redis.keys import build_keys
 from aiodlock._core import tokens
-from aiodlock.cli.doctor.facts import format_server_error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from aiodlock.cli.doctor.connection import ProbeConnection
+    from aiodlock._backends.redis.diagnostics.connection import ProbeConnection
 
 _INSPECT_SCRIPT: Final = LuaScript("inspect")
 _INSPECT_SHA: Final = compute_sha1(_INSPECT_SCRIPT.source)

@@ -9,8 +9,8 @@ import statistics
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+from aiodlock._backends.redis.diagnostics.facts import DiagnosticsConfig, KeyScanResult, ServerFacts
 from aiodlock.cli.doctor.catalog import FINDING_KINDS, Finding
-from aiodlock.cli.doctor.facts import DiagnosticsConfig, KeyScanResult, ServerFacts
 
 UNTESTED_SERVERS: Final = ("dragonfly", "kvrocks", "garnet", "keydb")
 """Servers that speak the same protocol, and are not tested."""

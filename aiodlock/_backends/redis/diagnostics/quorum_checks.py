@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import combinations
 
+from aiodlock._backends.redis.diagnostics.checks import MAX_CLOCK_OFFSET_S
+from aiodlock._backends.redis.diagnostics.facts import ServerFacts
 from aiodlock.cli.doctor.catalog import FINDING_KINDS, Finding
-from aiodlock.cli.doctor.checks import MAX_CLOCK_OFFSET_S
-from aiodlock.cli.doctor.facts import ServerFacts
 
 
 def run_quorum_checks(nodes: Sequence[ServerFacts]) -> list[Finding]:

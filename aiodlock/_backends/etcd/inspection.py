@@ -1,0 +1,64 @@
+"""Read the state of a lock and list lock names on etcd."""
+
+from __future__ import annotations
+
+from typing import Final
+from urllib.parse import unquote
+
+from ..._core.backend import HolderRecord, LockSnapshot, WaiterRecord
+from ..._core.tokens import parse_value
+from .connection import EtcdGateway
+from .keys import (
+    OLDEST_FIRST,
+    build_path,
+    build_prefix_range,
+    decode_base64,
+    encode_base64,
+    parse_entries,
+)
+from .lease_pool import EtcdLeasePool
+
+_MAX_LISTED_WAITERS: Final = 20  # Each listed waiter costs one request.
+_PAGE_SIZE: Final = 1000
+
+
+async def read_snapshot(
+    gateway: EtcdGateway, lease_pool: EtcdLeasePool, path: str, *, include_waiters: bool
+) -> LockSnapshot:
+    """Return the holder and waiters of the lock at `path`."""
+    limit = 1 + _MAX_LISTED_WAITERS * include_waiters
+    response = await gateway.request(
+        "kv/range", {**build_prefix_range(f"{path}/"), **OLDEST_FIRST, "limit": limit}
+    )
+    if not (entries := parse_entries(response)):
+        return LockSnapshot()
+    first, *waiter_entries = entries
+    fencing_token = first.revision if parse_value(first.value) else None
+    holder = HolderRecord(
+        first.value, await lease_pool.time_to_live(first.lease_id), fencing_token, None
+    )
+    queue = [
+        WaiterRecord(
+            entry.token, entry.waited, await lease_pool.time_to_live(entry.lease_id) or 0.0
+        )
+        for entry in waiter_entries
+    ]
+    return LockSnapshot((holder,), 1, tuple(queue), int(response["count"]) - 1, fencing_token)
+
+
+async def scan_names(gateway: EtcdGateway, prefix: str, name_prefix: str) -> set[str]:
+    """Return the lock names that start with `name_prefix` and have at least one key."""
+    request = {
+        **build_prefix_range(build_path(prefix, name_prefix)),
+        "keys_only": True,
+        "limit": _PAGE_SIZE,
+    }
+    names: set[str] = set()
+    while True:
+        response = await gateway.request("kv/range", request)
+        keys = [decode_base64(entry.key) for entry in parse_entries(response)]
+        paths = (key.removeprefix(prefix).split("/") for key in keys)
+        names.update(unquote(path[0]) for path in paths if path[0] and len(path) == 2)
+        if not response.get("more"):
+            return names
+        request["key"] = encode_base64(keys[-1] + "\0")

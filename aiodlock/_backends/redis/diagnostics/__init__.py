@@ -1,0 +1,1 @@
+"""Redis checks for `aiodlock doctor`."""

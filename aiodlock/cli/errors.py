@@ -1,0 +1,25 @@
+"""Exit codes, and the exception that ends a command with one."""
+
+import enum
+
+
+class ExitCode(enum.IntEnum):
+    """Exit codes from sysexits.h and the shell. Schedulers treat 75 as a temporary failure."""
+
+    USAGE = 64
+    UNREACHABLE = 69
+    SOFTWARE = 70
+    OS_ERROR = 71
+    LOST = 74
+    CONFLICT = 75
+    NOT_ALLOWED = 77
+    NOT_EXECUTABLE = 126
+    NOT_FOUND = 127
+
+
+class CommandError(Exception):
+    """Ends a command. `main()` prints the message, so it must not contain a password."""
+
+    def __init__(self, message: str, exit_code: int) -> None:
+        super().__init__(message)
+        self.exit_code = exit_code
