@@ -19,7 +19,7 @@ repos:
         types_or: [python, pyi]
         pass_filenames: false
       - id: layers
-        name: rooms import one way
+        name: import contracts
         entry: uv run --group tools lint-imports
         language: system
         types_or: [python, pyi]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final, Literal, assert_never
 
 from .._core.backend import BackendFactory
@@ -45,6 +46,32 @@ def create_factory(url: str) -> BackendFactory:
             return zookeeper.from_url(url)
         case _:
             assert_never(package)
+
+
+def create_diagnostics_factory(urls: Sequence[str]) -> BackendFactory:
+    """Return a factory for one server, or for a quorum that has not been validated.
+
+    `diagnose()` reports too few or duplicate nodes as findings, so they must not raise here.
+    """
+    if len(urls) == 1:
+        return create_factory(urls[0])
+    from .redis.factory import QuorumFactory, from_url
+
+    return QuorumFactory([from_url(url) for url in urls], fencing=False)
+
+
+def validate_server_url(url: str) -> None:
+    """Check that `url` addresses a real server, which `memory://` does not.
+
+    Raises:
+        ValueError, RuntimeError: As for `create_factory()`.
+    """
+    if is_redis_url(url):
+        from .redis.factory import create_server_client
+
+        create_server_client(url)
+    else:
+        create_factory(url)
 
 
 def is_redis_url(url: str) -> bool:

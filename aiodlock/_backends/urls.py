@@ -9,13 +9,14 @@ import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
 _URL_PATTERN: Final = re.compile(r"(\w+)://(?:([^/?#]*)@)?([^/?#@]+)(/[^?#@]*)?(?:\?([^#@]*))?")
 _ENDPOINT_PATTERN: Final = re.compile(
     r"(?:\[([0-9A-Fa-f:.]+)\]|((?:[\w-]{1,63}\.)*[\w-]{1,63}\.?))(?::([0-9]{1,5}))?", re.ASCII
 )
 _MAX_PORT: Final = 65535
+UNREADABLE_URL: Final = "an unreadable URL"
 
 
 class Endpoint(NamedTuple):
@@ -89,3 +90,17 @@ def parse_url(
     return ParsedUrl(
         scheme, tuple(endpoints), unquote(path).rstrip("/"), user, password, parsed_options
     )
+
+
+def redact_redis_url(url: str) -> str:
+    """Return a Redis URL without its credentials and options."""
+    try:
+        parts = urlsplit(url)
+        port_suffix = f":{parts.port}" if parts.port is not None else ""
+    except ValueError:  # Possibly a password with an unescaped character.
+        return UNREADABLE_URL
+    path = parts.path.rpartition("@")[2]
+    if parts.scheme == "unix":
+        return f"unix://{path}"
+    database = path if re.fullmatch(r"/\d+", path) else ""
+    return f"{parts.scheme}://{parts.hostname or 'localhost'}{port_suffix}{database}"

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import enum
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, Protocol
 
@@ -256,6 +256,53 @@ class NoMajorityError(TransientError):
         return error
 
 
+class NameListing(NamedTuple):
+    """The result of `list_names()`.
+
+    Attributes:
+        names: The matching names, sorted. May include locks that are idle.
+        is_truncated: Whether more names match than the limit allows.
+        errors: The error of each node that could not be listed, by address.
+    """
+
+    names: Sequence[str]
+    is_truncated: bool
+    errors: Mapping[str, str]
+
+
+class Observation(NamedTuple):
+    """The result of one diagnostic check.
+
+    Attributes:
+        id: The id of an entry in a `diagnostics.toml`, or the name of the check if it passed.
+        text: What was observed.
+        address: The node concerned. "" means a quorum as a whole, and None the backend's address.
+    """
+
+    id: str
+    text: str
+    address: str | None = None
+
+
+class Diagnosis(NamedTuple):
+    """The result of `diagnose()`.
+
+    Attributes:
+        observations: The results of the checks, in display order.
+        is_reachable: Whether enough nodes responded to grant a lock.
+        includes_latency: Whether the checks cover latency. If not, the caller measures it.
+    """
+
+    observations: Sequence[Observation]
+    is_reachable: bool = True
+    includes_latency: bool = False
+
+    @classmethod
+    def from_results(cls, results: Iterable[tuple[str, str]]) -> Diagnosis:
+        """Build a diagnosis from `(id, text)` pairs that concern the whole backend."""
+        return cls([Observation(finding_id, text) for finding_id, text in results])
+
+
 class Waiter(Protocol):
     """Who is to be woken."""
 
@@ -323,6 +370,22 @@ class Backend(ABC, Generic[StateT]):
         """Return the state of a lock, with a record for each waiter if `include_waiters`."""
 
     @abstractmethod
+    def key_for(self, name: str) -> str:
+        """Return the key or path under which the server's own tools show the lock."""
+
+    @abstractmethod
+    async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
+        """List up to `limit` locks that match the shell-style `pattern`.
+
+        Raises:
+            TransientError: The server, or a majority of the nodes, did not respond in time.
+        """
+
+    @abstractmethod
+    async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
+        """Check whether the server is safe for locks with the given `ttl`."""
+
+    @abstractmethod
     def remove_waiter(self, token: str) -> None:
         """Stop delivering notifications for an owner token."""
 
@@ -388,23 +451,6 @@ class SupportsGuard(Backend[StateT]):
         """Delay the next grant until the transaction of `connection` ends, if the lease is held."""
 
 
-class SupportsDiagnostics(Backend[StateT]):
-    """A backend that serves the `ls`, `show` and `doctor` commands."""
-
-    @abstractmethod
-    def key_for(self, name: str) -> str:
-        """Return the key under which the server's own tools show a lock."""
-
-    @abstractmethod
-    async def list_names(self, name_prefix: str, *, timeout: float) -> Collection[str]:
-        """Return the matching names that have holders or waiters. May include idle locks."""
-
-    @abstractmethod
-    async def diagnose(self, *, ttl: float, timeout: float) -> Sequence[tuple[str, str]]:
-        """Check the server's guarantees and risks for locks with this TTL.
-
-        Return pairs of a finding's ID in `diagnostics.toml` and the observed details.
-        """
 
 
 class Feature(enum.Enum):
@@ -446,6 +492,10 @@ class BackendFactory(ABC):
         """Create a backend for the running event loop. It connects on its first request."""
 
     # A factory that holds only an address does not need to override these.
+
+    async def detect_cluster(self, *, timeout: float) -> BackendFactory | None:
+        """Return a factory for the whole cluster if this one addresses only one of its nodes."""
+        return None
 
     def reset(self) -> None:  # noqa: B027
         """Replace the resources that the factory owns, after their event loop was closed."""

@@ -1,10 +1,4 @@
-"""What every command that talks to servers shares: which they are, what it says, how it ends.
-
-A command's `run` may raise `CommandError`, and any `LockError` by way of `to_command_error`; `main` prints
-the one as a line on stderr, with its exit code.
-
-How `--help` looks: the same on every Python, paragraphs as they were written.
-"""
+"""Options, logging and client setup shared by the commands."""
 
 from __future__ import annotations
 
@@ -15,36 +9,41 @@ import re
 import sys
 import warnings
 from typing import TYPE_CHECKING, Final, cast
-from urllib.parse import urlsplit
 
-from aiodlock import LockClient, NotAllowedError, QuorumError, ServerUnreachable, WrongLockTypeError
-from aiodlock._backends import create_factory, is_redis_url
-from aiodlock._core.backend import SupportsDiagnostics
+from aiodlock import (
+    LockClient,
+    LockError,
+    NotAllowedError,
+    QuorumError,
+    ServerUnreachable,
+    WrongLockTypeError,
+)
+from aiodlock._backends import create_factory, is_redis_url, validate_server_url
+from aiodlock._backends.urls import UNREADABLE_URL, redact_redis_url
+from aiodlock._core.backend import BackendFactory, Backend
 from aiodlock.cli.errors import CommandError, ExitCode
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+log = logging.getLogger("aiodlock.cli")
+
+REQUEST_TIMEOUT_S: Final = 2.0
+_URL_ENV_VAR: Final = "AIODLOCK_URL"
+HOLDERS_ENV_VAR: Final = "AIODLOCK_HOLDERS"
+"""The space-separated holder ids of all enclosing `aiodlock run` commands."""
+# A comma separates URLs only if a scheme follows, because a URL may contain commas.
+_URL_SEPARATOR: Final = re.compile(r"[\s,]+(?=[\w+]+://)|\s+")
 
 
 class HelpFormatter(argparse.RawDescriptionHelpFormatter):
-    """`-w, --wait SECONDS` on one line, as Python 3.13 has it, in place of naming SECONDS twice."""
+    """Show `-w, --wait SECONDS` as Python 3.13 does, and preserve paragraphs."""
 
     def _format_action_invocation(self, action: argparse.Action) -> str:
         if not action.option_strings or action.nargs == 0:
             return super()._format_action_invocation(action)
         value = self._format_args(action, (action.dest or "").upper())
         return f"{', '.join(action.option_strings)} {value}"
-
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from aiodlock import LockError
-
-log = logging.getLogger("aiodlock.cli")
-
-_URL_ENV_VAR: Final = "AIODLOCK_URL"
-HOLDERS_ENV_VAR: Final = "AIODLOCK_HOLDERS"
-"""Says who holds for every `aiodlock run` around this command, with a space between."""
-# A comma within a URL is none between two of them.
-_URL_SEPARATOR: Final = re.compile(r"[\s,]+(?=[\w+]+://)|\s+")
 
 
 def add_connection_options(parser: argparse.ArgumentParser) -> None:
@@ -74,7 +73,7 @@ def add_connection_options(parser: argparse.ArgumentParser) -> None:
 
 
 def parse_seconds(text: str) -> float:
-    """A number of seconds, at least 0."""
+    """Parse a non-negative number of seconds."""
     value = float(text)
     if not 0 <= value <= 1e9:  # Refuses nan, too.
         raise argparse.ArgumentTypeError(f"must be seconds, at least 0; got {text!r}")
@@ -82,14 +81,14 @@ def parse_seconds(text: str) -> float:
 
 
 class _NoTracebackFormatter(logging.Formatter):
-    """No tracebacks: what failed is not our code, but what people run or ask for."""
+    """Omit tracebacks: the errors come from the user's command or server, not from a bug."""
 
     def formatException(self, ei: object) -> str:  # noqa: N802 - its name in the library
         return ""
 
 
 def configure_logging(args: argparse.Namespace) -> None:
-    """Let warnings come out on stderr; with `-v` news too, with `-q` errors only."""
+    """Log to stderr: warnings by default, info with `-v`, and only errors with `-q`."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(_NoTracebackFormatter("aiodlock: %(message)s"))
     logger = logging.getLogger("aiodlock")
@@ -100,10 +99,10 @@ def configure_logging(args: argparse.Namespace) -> None:
 
 
 def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379/0") -> list[str]:
-    """The servers that the options, or else the environment, name.
+    """Return the URLs from `--url`, or else from the environment.
 
     Raises:
-        CommandError: There is none, or one that is no URL of a server.
+        CommandError: No URL is given, or one is invalid.
     """
     urls: list[str] = args.url or _split_urls(os.environ.get(_URL_ENV_VAR, ""))
     if not urls:
@@ -113,7 +112,11 @@ def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379
             ExitCode.USAGE,
         )
     for url in urls:
-        _validate_url(url, "--url" if args.url else _URL_ENV_VAR)
+        try:
+            validate_server_url(url)
+        except (RuntimeError, ValueError) as error:
+            source = "--url" if args.url else _URL_ENV_VAR
+            raise CommandError(f"{source}: {error}", ExitCode.USAGE) from None
     if len(urls) > 1 and not all(map(is_redis_url, urls)):
         raise CommandError(
             "several URLs are a quorum, which only Redis has: give one", ExitCode.USAGE
@@ -124,10 +127,10 @@ def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379
 def build_client(
     args: argparse.Namespace, *, ttl: float = 30.0, wait_timeout: float | None = None
 ) -> LockClient:
-    """A client on those servers: on one, or on a quorum of several.
+    """Return a client for one server, or for a quorum if there are several URLs.
 
     Raises:
-        CommandError: The servers, or an option, are not what is allowed.
+        CommandError: A URL or an option is invalid.
     """
     urls = get_urls(args)
     if len(urls) == 2:
@@ -154,34 +157,47 @@ def build_client(
     return client
 
 
-def get_backend(locks: LockClient) -> SupportsDiagnostics:
-    """The store of *locks*, which is not Redis."""
-    return cast(SupportsDiagnostics, locks._get_runtime().backend)  # noqa: SLF001
+async def detect_cluster(client: LockClient, *, prefix: str, ttl: float = 30.0) -> LockClient:
+    """Return a client for the whole cluster if `client` addresses one node of it, else `client`.
+
+    Raises:
+        ServerUnreachable, NotAllowedError: The server did not respond, or denied the login.
+        CommandError: The installed driver is too old for clusters.
+    """
+    try:
+        factory = await client._factory.detect_cluster(timeout=REQUEST_TIMEOUT_S)  # noqa: SLF001
+    except RuntimeError as error:
+        raise CommandError(str(error), ExitCode.SOFTWARE) from None
+    return client if factory is None else create_client(factory, prefix=prefix, ttl=ttl)
+
+
+def create_client(
+    factory: BackendFactory, *, prefix: str, ttl: float, request_timeout: float = REQUEST_TIMEOUT_S
+) -> LockClient:
+    """Return a client that uses and owns `factory`."""
+    return LockClient(factory, prefix=prefix, ttl=ttl, request_timeout=request_timeout)  # type: ignore[arg-type]
+
+
+def get_backend(locks: LockClient) -> Backend:
+    """Return the backend of `locks` for the running event loop."""
+    return locks._get_runtime().backend  # noqa: SLF001
 
 
 def redact_url(url: str) -> str:
-    """*url* for people: without user, password and options, whatever is wrong with it."""
+    """Return `url` without its credentials and options, even if it is malformed."""
     try:
-        if not is_redis_url(url):
-            return create_factory(url).address
-        parts = urlsplit(url)
-        port_suffix = f":{parts.port}" if parts.port is not None else ""
-    except ValueError:  # Perhaps a password with a character that should have been escaped.
-        return "an unreadable URL"
-    path = parts.path.rpartition("@")[2]
-    if parts.scheme == "unix":
-        return f"unix://{path}"
-    database = path if re.fullmatch(r"/\d+", path) else ""
-    return f"{parts.scheme}://{parts.hostname or 'localhost'}{port_suffix}{database}"
+        return redact_redis_url(url) if is_redis_url(url) else create_factory(url).address
+    except ValueError:
+        return UNREADABLE_URL
 
 
 def check_not_nested(name: str, holders: Iterable[str | None]) -> None:
-    """Go on only if none of *holders*, who hold *name*, is an `aiodlock run` around this command.
+    """Check that no enclosing `aiodlock run` is among the `holders` of the lock.
 
-    Only the server knows them, for names are of one server and prefix.
+    Compares holders, not names, because the same name may refer to another server or prefix.
 
     Raises:
-        CommandError: One is.
+        CommandError: Waiting for the lock would deadlock.
     """
     if not set(os.environ.get(HOLDERS_ENV_VAR, "").split()).isdisjoint(holders):
         raise CommandError(
@@ -192,10 +208,10 @@ def check_not_nested(name: str, holders: Iterable[str | None]) -> None:
 
 
 def to_command_error(error: LockError, urls: Sequence[str]) -> CommandError:
-    """The end of a command that *error* came out of, other than what it waits or works for."""
+    """Translate an unexpected `LockError` into a message and an exit code."""
     if isinstance(error, WrongLockTypeError):
         return CommandError(f"{error}; `aiodlock show` says what it is", ExitCode.SOFTWARE)
-    # Over a quorum the words name the nodes.
+    # A quorum error already names the nodes.
     location = "" if isinstance(error, QuorumError) else f"{', '.join(map(redact_url, urls))}: "
     if isinstance(error, ServerUnreachable):
         return CommandError(f"{location}{error}; `aiodlock doctor` says more", ExitCode.UNREACHABLE)
@@ -206,12 +222,3 @@ def to_command_error(error: LockError, urls: Sequence[str]) -> CommandError:
 
 def _split_urls(text: str) -> list[str]:
     return [url for url in _URL_SEPARATOR.split(text.strip(" \t\n,")) if url]
-
-
-def _validate_url(url: str, source: str) -> None:
-    from aiodlock._backends.redis import factory as connect
-
-    try:
-        (connect.create_server_client if is_redis_url(url) else create_factory)(url)
-    except (RuntimeError, ValueError) as error:
-        raise CommandError(f"{source}: {error}", ExitCode.USAGE) from None

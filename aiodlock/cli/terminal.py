@@ -1,6 +1,6 @@
-"""Escaping of untrusted text for terminals, and formatting of durations.
+"""Terminal output: tables, durations and escaping of untrusted text.
 
-Text tables for the CLI. rich is imported on first use, to keep other commands fast.
+rich is imported on first use, so that commands without tables start quickly.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ _GAP: Final = 2
 _MIN_TRUNCATED_WIDTH: Final = 8
 # rich needs about a millisecond per row, and `ls --limit` allows 100,000 rows.
 _MAX_RICH_ROWS: Final = 200
+_SHORT_ESCAPES: Final = {"\n": r"\n", "\r": r"\r", "\t": r"\t", "\x1b": r"\e", "\\": r"\\"}
 
 
 class CellStyle(StrEnum):
@@ -27,7 +28,7 @@ class CellStyle(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class TableCell:
-    """A table cell. Escape untrusted text with `escape_control_chars()`: rich keeps escape sequences."""
+    """A table cell. Pass untrusted text through `escape_control_chars()` first."""
 
     text: str
     style: CellStyle = CellStyle.PLAIN
@@ -106,9 +107,6 @@ def supports_color(stream: TextIO) -> bool:
 
     console = Console(file=stream)
     return console.color_system is not None and not console.no_color
-
-
-_SHORT_ESCAPES: Final = {"\n": r"\n", "\r": r"\r", "\t": r"\t", "\x1b": r"\e", "\\": r"\\"}
 
 
 def escape_control_chars(text: str) -> str:

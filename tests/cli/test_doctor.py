@@ -24,11 +24,14 @@ from tests.support.internals import (
     Severity,
     SlowCommand,
     _doctor_checks,
+    build_findings,
     classify_error,
     compute_exit_code,
     format_json,
+    format_seconds,
     format_text,
     get_worst_severity,
+    has_reachable_majority,
     parse_info,
     parse_replicas,
     run_checks,
@@ -99,7 +102,9 @@ def get_finding_kinds(*changes: FactsMutator, is_node: bool = False) -> set[str]
     """The kinds that are found after *changes*."""
     return {
         finding.kind.id
-        for finding in run_checks(make_changed_facts(*changes), PLAN, is_quorum_node=is_node)
+        for finding in build_findings(
+            run_checks(make_changed_facts(*changes), PLAN, is_quorum_node=is_node)
+        )
     }
 
 
@@ -250,7 +255,7 @@ def test_findings_name_a_fault_and_not_what_is_nearly_one(kind: str) -> None:
 
 def test_findings_of_a_good_server_are_all_ok() -> None:
     """One for each check of a single server; the text says what is promised."""
-    found = run_checks(make_healthy_facts(), PLAN)
+    found = build_findings(run_checks(make_healthy_facts(), PLAN))
     assert get_worst_severity(found) is Severity.OK
     assert [one.kind.id for one in found] == [
         check for check in CHECKS if check not in ("cluster", "quorum")
@@ -263,11 +268,13 @@ def test_findings_of_what_was_not_seen_guess_nothing() -> None:
     facts = ServerFacts(
         "x", unavailable={"INFO": "NOPERM", "CONFIG GET": "NOPERM", "SCAN": "NOPERM"}
     )
-    assert [one.kind.id for one in run_checks(facts, PLAN)] == ["could-not-see"] * 3
+    assert [one.kind.id for one in build_findings(run_checks(facts, PLAN))] == ["could-not-see"] * 3
     without_config: FactsMutator = lambda facts: facts.config.clear()  # noqa: E731
     assert not {"restart", "loses-seconds", "fsync-no"} & get_finding_kinds(without_config)
     assert "cut-off-primary" not in get_finding_kinds(with_replica(), without_config)
-    found = run_checks(make_changed_facts(with_info(aof_enabled="0"), without_config), PLAN)
+    found = build_findings(
+        run_checks(make_changed_facts(with_info(aof_enabled="0"), without_config), PLAN)
+    )
     (text,) = [one.text for one in found if one.kind.id == "forgets"]
     assert "could not be seen" in text
 
@@ -275,9 +282,18 @@ def test_findings_of_what_was_not_seen_guess_nothing() -> None:
 def test_findings_are_judged_by_the_ttl() -> None:
     """What is quick for half a minute is slow for half a second."""
     facts = make_changed_facts(with_fields(latencies_s=[0.06]))
-    assert get_worst_severity(run_checks(facts, DiagnosticsConfig(ttl=30))) is Severity.OK
-    assert get_worst_severity(run_checks(facts, DiagnosticsConfig(ttl=0.5))) is Severity.WARNING
-    assert get_worst_severity(run_checks(facts, DiagnosticsConfig(ttl=0.15))) is Severity.DANGER
+    assert (
+        get_worst_severity(build_findings(run_checks(facts, DiagnosticsConfig(ttl=30))))
+        is Severity.OK
+    )
+    assert (
+        get_worst_severity(build_findings(run_checks(facts, DiagnosticsConfig(ttl=0.5))))
+        is Severity.WARNING
+    )
+    assert (
+        get_worst_severity(build_findings(run_checks(facts, DiagnosticsConfig(ttl=0.15))))
+        is Severity.DANGER
+    )
 
 
 # Between the nodes of a quorum
@@ -329,14 +345,14 @@ QUORUM_CASES: dict[str, tuple[list[ServerFacts], list[ServerFacts]]] = {
 @pytest.mark.parametrize("kind", QUORUM_CASES)
 def test_findings_between_nodes_name_a_fault_and_not_what_is_nearly_one(kind: str) -> None:
     shows, does_not = QUORUM_CASES[kind]
-    assert kind in {one.kind.id for one in run_quorum_checks(shows)}
-    assert kind not in {one.kind.id for one in run_quorum_checks(does_not)}
+    assert kind in {one.kind.id for one in build_findings(run_quorum_checks(shows))}
+    assert kind not in {one.kind.id for one in build_findings(run_quorum_checks(does_not))}
 
 
 def test_findings_between_good_nodes_say_what_they_bear() -> None:
-    (found,) = run_quorum_checks(make_quorum_facts(count=5))
+    (found,) = build_findings(run_quorum_checks(make_quorum_facts(count=5)))
     assert (found.kind.severity, found.text) == (Severity.OK, "5 nodes, bears the loss of 2")
-    (found,) = run_quorum_checks(make_quorum_facts(UNREACHABLE, count=5))
+    (found,) = build_findings(run_quorum_checks(make_quorum_facts(UNREACHABLE, count=5)))
     assert found.text == "4 of 5 nodes are well: bears the loss of 1 more"
 
 
@@ -423,9 +439,9 @@ def test_trouble_is_told_by_the_error(error: Exception, has_answered: bool, kind
 
 def test_amounts_are_said_as_people_do() -> None:
     """Never with an exponent."""
-    assert [
-        _doctor_checks.format_seconds(s) for s in (0.0000213, 0.00996, 0.0999, 0.9999, 1, 59.96)
-    ] == [*("0.021 ms", "10 ms", "100 ms", "1000 ms", "1.0 s", "60.0 s")]
+    assert [format_seconds(s) for s in (0.0000213, 0.00996, 0.0999, 0.9999, 1, 59.96)] == [
+        *("0.021 ms", "10 ms", "100 ms", "1000 ms", "1.0 s", "60.0 s")
+    ]
     assert [
         _doctor_checks.format_size(n) for n in (0, 999.6, 1536, 100 << 20, 5 << 30, 3 << 40)
     ] == [*("0 B", "0.976 kB", "1.5 kB", "100 MB", "5 GB", "3072 GB")]
@@ -436,7 +452,7 @@ def test_amounts_are_said_as_people_do() -> None:
 
 def collect_findings(*changes: FactsMutator) -> list[Finding]:
     made = make_quorum_facts(*changes, count=len(changes))
-    return [finding for facts in made for finding in run_checks(facts, PLAN)]
+    return [finding for facts in made for finding in build_findings(run_checks(facts, PLAN))]
 
 
 def test_text_fits_into_80_columns_with_the_worst_first(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -472,7 +488,7 @@ def test_text_of_several_servers_explains_a_kind_once() -> None:
 def test_json_has_every_finding_with_its_reasons() -> None:
     found = [
         *collect_findings(with_config(timeout="5")),
-        *run_quorum_checks(make_quorum_facts(count=4)),
+        *build_findings(run_quorum_checks(make_quorum_facts(count=4))),
     ]
     told = json.loads(format_json(found, PLAN, 0))
     assert (told["worst"], told["exit_code"], told["ttl"]) == ("note", 0, 30.0)
@@ -507,9 +523,8 @@ def test_json_has_every_finding_with_its_reasons() -> None:
 def test_exit_code_goes_by_the_worst(troubles: list[Any], kinds: list[str], code: int) -> None:
     """69 only where no lock could be had, for nobody answers."""
     facts = [ServerFacts("x", failure=trouble and (trouble, "words")) for trouble in troubles]
-    assert (
-        compute_exit_code(facts, [Finding(FINDING_KINDS[kind], "seen") for kind in kinds]) == code
-    )
+    findings = [Finding(FINDING_KINDS[kind], "seen") for kind in kinds]
+    assert compute_exit_code(findings, is_reachable=has_reachable_majority(facts)) == code
 
 
 @pytest.mark.parametrize(

@@ -22,6 +22,7 @@ from tests.support.internals import (
     DiagnosticsConfig,
     _doctor_collect,
     _doctor_connection,
+    build_findings,
     collect_facts,
     format_json,
     run_checks,
@@ -68,7 +69,9 @@ async def get_findings_by_kind(url: str) -> dict[str, str]:
     """By kind, what it finds there, ok or not."""
     return {
         one.kind.id: one.text
-        for one in run_checks(await collect_facts(url, LONG_TIMEOUT_PLAN), LONG_TIMEOUT_PLAN)
+        for one in build_findings(
+            run_checks(await collect_facts(url, LONG_TIMEOUT_PLAN), LONG_TIMEOUT_PLAN)
+        )
     }
 
 

@@ -107,6 +107,6 @@ def test_cli_reports_an_unsupported_redis_py(
 def test_missing_internals_do_not_break_imports_before_the_check() -> None:
     stderr = run_python(
         "import redis.asyncio; del redis.asyncio.connection.BaseParser, redis.client.NEVER_DECODE;"
-        "import aiodlock.cli.admin.queries; aiodlock.LockClient.from_url('redis://a')"
+        "import aiodlock._backends.redis.inspection; aiodlock.LockClient.from_url('redis://a')"
     )
     assert "is not supported: it has no redis.asyncio.connection.BaseParser" in stderr

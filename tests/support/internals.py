@@ -2,6 +2,7 @@
 
 from aiodlock import _client
 from aiodlock._backends import redis as _redis_package
+from aiodlock._backends.diagnostics import DiagnosticsConfig, format_seconds
 from aiodlock._backends.etcd import backend as _etcd_backend
 from aiodlock._backends.etcd import diagnostics as _etcd_diagnostics
 from aiodlock._backends.etcd import inspection as _etcd_inspection
@@ -29,15 +30,18 @@ from aiodlock._backends.redis.diagnostics.checks import run_checks
 from aiodlock._backends.redis.diagnostics.collect import classify_error, collect_facts
 from aiodlock._backends.redis.diagnostics.facts import (
     ClockOffset,
-    DiagnosticsConfig,
     KeyScanResult,
     ServerFacts,
     SlowCommand,
     parse_info,
     parse_replicas,
 )
-from aiodlock._backends.redis.diagnostics.quorum_checks import run_quorum_checks
-from aiodlock._backends.redis.inspection import merge_snapshots
+from aiodlock._backends.redis.diagnostics.quorum_checks import (
+    has_reachable_majority,
+    run_quorum_checks,
+)
+from aiodlock._backends.redis.inspection import build_scan_pattern, merge_snapshots
+from aiodlock._backends.redis.keys import parse_lock_name
 from aiodlock._backends.redis.quorum.backend import QuorumBackend
 from aiodlock._backends.redis.quorum.contender import NodeState, QuorumContender
 from aiodlock._backends.redis.quorum.voting import _GRACE_S, VoteOutcome, VoteTally, VotingRound
@@ -83,7 +87,6 @@ from aiodlock._recipes.partition import member as _member
 from aiodlock._recipes.partition import worker as _item_worker
 from aiodlock.cli import _build_parser
 from aiodlock.cli.admin.formatting import LockReport
-from aiodlock.cli.admin.queries import build_scan_pattern, parse_lock_name
 from aiodlock.cli.admin.wait import compute_poll_delay
 from aiodlock.cli.demo.scenario import (
     NS_PER_S,
@@ -93,7 +96,14 @@ from aiodlock.cli.demo.scenario import (
     find_overlaps,
     is_expected_outcome,
 )
-from aiodlock.cli.doctor.catalog import CHECKS, FINDING_KINDS, Finding, Severity, get_worst_severity
+from aiodlock.cli.doctor.catalog import (
+    CHECKS,
+    FINDING_KINDS,
+    Finding,
+    Severity,
+    build_findings,
+    get_worst_severity,
+)
 from aiodlock.cli.doctor.command import compute_exit_code, run_diagnostics
 from aiodlock.cli.doctor.report import format_json, format_text
 from aiodlock.cli.errors import ExitCode

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -21,19 +21,21 @@ from ..._core import clock
 from ..._core.acquire import LAST_ATTEMPT_TIMEOUT_S
 from ..._core.backend import (
     Acquisition,
+    Diagnosis,
     Granted,
     LeaseRef,
     LockSnapshot,
+    NameListing,
     NotOwned,
     Refused,
     Released,
-    SupportsDiagnostics,
     SupportsQueue,
     TransientError,
     Waiter,
 )
 from ..._core.errors import LockError
 from ..inflight import InflightRequests, retry_request, wait_for_reply
+from ..listing import build_listing, get_literal_prefix
 from . import diagnostics, inspection
 from .batching import DeleteBatcher
 from .cleanup import CleanupTasks, ObservedCooldowns
@@ -79,7 +81,7 @@ class _LocalWaiters:
         )
 
 
-class EtcdBackend(SupportsQueue[EtcdContender], SupportsDiagnostics[EtcdContender]):
+class EtcdBackend(SupportsQueue[EtcdContender]):
     max_extend_batch = 1
 
     def __init__(self, gateway: EtcdGateway, prefix: str, request_timeout: float) -> None:
@@ -304,12 +306,16 @@ class EtcdBackend(SupportsQueue[EtcdContender], SupportsDiagnostics[EtcdContende
     def key_for(self, name: str) -> str:
         return build_path(self._prefix, name)
 
-    async def list_names(self, name_prefix: str, *, timeout: float) -> Collection[str]:
+    async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
+        name_prefix = get_literal_prefix(pattern)
         query = partial(inspection.scan_names, self._gateway, self._prefix, name_prefix)
-        return await retry_request(partial(self._request, "other", name_prefix, query), timeout)
+        names = await retry_request(partial(self._request, "other", name_prefix, query), timeout)
+        return build_listing(names, pattern, limit)
 
-    async def diagnose(self, *, ttl: float, timeout: float) -> Sequence[tuple[str, str]]:
-        return await diagnostics.diagnose(self._gateway, self._prefix, ttl=ttl, timeout=timeout)
+    async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
+        return Diagnosis.from_results(
+            await diagnostics.diagnose(self._gateway, self._prefix, ttl=ttl, timeout=timeout)
+        )
 
     async def aclose(self) -> None:
         try:

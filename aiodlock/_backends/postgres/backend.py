@@ -12,15 +12,16 @@ from urllib.parse import unquote
 from ..._core import clock, tokens
 from ..._core.backend import (
     Acquisition,
+    Diagnosis,
     Granted,
     HolderRecord,
     LeaseRef,
     LockSnapshot,
+    NameListing,
     NotOwned,
     OnceResult,
     Refused,
     Released,
-    SupportsDiagnostics,
     SupportsDowngrade,
     SupportsGuard,
     SupportsHandOver,
@@ -40,6 +41,7 @@ from ..._core.errors import (
     NotAllowedError,
 )
 from ..inflight import retry_request
+from ..listing import build_listing, get_literal_prefix
 from ..sql_adapters import create_sql_adapter
 from .batching import MAX_BATCH_SIZE, RequestBatcher
 from .commands import (
@@ -63,7 +65,6 @@ class PostgresBackend(
     SupportsHandOver[AcquisitionState],
     SupportsResults[AcquisitionState],
     SupportsGuard[AcquisitionState],
-    SupportsDiagnostics[AcquisitionState],
 ):
     """Every kind of lock, over one connection; extensions that fail there move to a second."""
 
@@ -268,14 +269,16 @@ class PostgresBackend(
     def key_for(self, name: str) -> str:
         return build_key(self._prefix, name)
 
-    async def list_names(self, name_prefix: str, *, timeout: float) -> list[str]:
+    async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
+        name_prefix = get_literal_prefix(pattern)
         reply = await self._request_with_retry(
             lambda: ProcedureCall("names", self._prefix, name_prefix), timeout
         )
-        return [unquote(key).partition("{")[2][:-1] for key in reply[3]]
+        names = [unquote(key).partition("{")[2][:-1] for key in reply[3]]
+        return build_listing(names, pattern, limit)
 
-    async def diagnose(self, *, ttl: float, timeout: float) -> list[tuple[str, str]]:
-        return await diagnose(self._database, timeout)
+    async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
+        return Diagnosis.from_results(await diagnose(self._database, timeout))
 
     async def aclose(self) -> None:
         self._poller.close()

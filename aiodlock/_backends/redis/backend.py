@@ -11,9 +11,11 @@ from ..._core import clock, tokens
 from ..._core.backend import (
     NOT_A_LOCK,
     Acquisition,
+    Diagnosis,
     Granted,
     LeaseRef,
     LockSnapshot,
+    NameListing,
     NotOwned,
     OnceResult,
     Refused,
@@ -43,8 +45,8 @@ from .connection.executor import ScriptExecutor
 from .connection.protocol import ScriptCall, decode_optional_text, translate_error
 from .connection.pubsub import Subscriber
 from .connection.router import ConnectionRouter
-from .inspection import InspectCall
-from .keys import build_channel
+from .inspection import InspectCall, RedisServer, scan_names
+from .keys import build_channel, build_keys
 
 _log = logging.getLogger("aiodlock")
 
@@ -64,12 +66,14 @@ class RedisBackend(
 
     Args:
         router_factory: Makes the router, given what to call when a connection was lost.
+        server: The server to use for listing and diagnostics.
     """
 
     def __init__(
         self,
         router_factory: Callable[[Callable[[], None]], ConnectionRouter],
         *,
+        server: RedisServer,
         prefix: str,
         client_id: str,
         request_timeout: float,
@@ -80,6 +84,8 @@ class RedisBackend(
             on_holder_seen=self._on_holder_seen,
             on_release=self._on_release_reply,
         )
+        self._servers = [server]
+        self._prefix = prefix
         self._request_timeout = request_timeout
         self._waiters: dict[str, Waiter] = {}  # Bound: as many as acquire.
         self._subscribed_tokens: set[str] = set()
@@ -266,6 +272,20 @@ class RedisBackend(
         self._waiters.pop(token, None)
         self._subscribed_tokens.discard(token)
         self._notified_tokens.discard(token)
+
+    def key_for(self, name: str) -> str:
+        return build_keys(self._prefix, name).lock
+
+    async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
+        return await scan_names(self._servers, self._prefix, pattern, limit=limit, timeout=timeout)
+
+    async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
+        """Ignores `timeout`: the probes have their own time limit and report partial results."""
+        from .diagnostics.runner import diagnose
+
+        return await diagnose(
+            self._servers, ttl=ttl, prefix=self._prefix, request_timeout=self._request_timeout
+        )
 
     async def aclose(self) -> None:
         await self._subscriber.aclose()  # A message may start something in the background.

@@ -1,7 +1,4 @@
-"""Redis and Valkey as the user names them: by URLs, or by clients of redis-py.
-
-From what the user has to a client of redis-py.
-"""
+"""Create Redis and quorum backends from URLs or redis-py clients."""
 
 from __future__ import annotations
 
@@ -18,14 +15,18 @@ from urllib.parse import unquote, urlsplit
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.client import Pipeline
 from redis.asyncio.sentinel import SentinelConnectionPool
-from redis.exceptions import RedisError
+from redis.exceptions import RedisError, ResponseError
 
 from ..._core.backend import GUARD_UNSUPPORTED_REASON, BackendFactory, Feature
+from ..._core.errors import LockError, ServerUnreachable
+from ..urls import redact_redis_url
 from .backend import RedisBackend
 from .compat import check_cluster_support, check_internals
 from .connection.cluster import ClusterRouter
+from .connection.protocol import translate_error
 from .connection.router import ConnectionRouter, PrimaryRouter
 from .connection.sentinel import SentinelRouter, uses_sentinel
+from .inspection import RedisServer
 from .quorum.backend import QuorumBackend
 
 _URL_FORMATS: Final = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... or unix://PATH"
@@ -34,6 +35,192 @@ _OBJECT_OPTION_PATTERN: Final = re.compile(
     r"[?&](credential_provider|retry|redis_connect_func|event_dispatcher|\w+_class"
     r"|maint_\w+|maintenance_\w+|driver_info|himport_registry|socket_keepalive_options)="
 )
+
+
+_LOOPBACK_ALIASES: Final = {"127.0.0.1": "localhost", "::1": "localhost"}
+
+_memory_servers: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+
+
+class RedisFactory(BackendFactory):
+    """A single server, a Sentinel-managed primary or a cluster.
+
+    Args:
+        redis: The redis-py client. The factory closes it only if `client_factory` is given.
+        client_factory: Creates a replacement client after a close or a fork.
+        url: The URL that the client was created from.
+
+    Raises:
+        TypeError, ValueError: The client cannot be used for locks.
+    """
+
+    unsupported: Mapping[Feature, str] = {Feature.GUARD: GUARD_UNSUPPORTED_REASON}
+
+    def __init__(
+        self,
+        redis: object,
+        *,
+        client_factory: Callable[[], Redis | RedisCluster] | None = None,
+        url: str | None = None,
+    ) -> None:
+        self._url = url
+        self.redis: Redis | RedisCluster = validate_client(redis)
+        self._client_factory = client_factory
+        self._is_inherited = False
+
+    @property
+    def address(self) -> str:
+        if isinstance(self.redis, RedisCluster):
+            return "a cluster"
+        pool = self.redis.connection_pool
+        if isinstance(pool, SentinelConnectionPool):
+            sentinel = pool.sentinel_manager.sentinels[0].connection_pool.connection_kwargs
+            return f"{pool.service_name} of the Sentinel {_format_address(sentinel)}"
+        options: dict[str, Any] = pool.connection_kwargs
+        if "server" in options:
+            return f"memory {id(options['server']):x}"
+        return _format_address(options)
+
+    @property
+    def server(self) -> RedisServer:
+        """The current client, with its address and URL."""
+        label = self.address if self._url is None else redact_redis_url(self._url)
+        return RedisServer(label, self.redis, self._url)
+
+    async def detect_cluster(self, *, timeout: float) -> RedisFactory | None:
+        """Send one command on a temporary connection to find out if the URL is a cluster node.
+
+        Raises:
+            ServerUnreachable, NotAllowedError: The server did not respond, or denied the login.
+            RuntimeError: The installed redis-py is too old for clusters.
+        """
+        if self._url is None:
+            return None
+        # Options in the URL take precedence over these.
+        options: dict[str, Any] = {"socket_timeout": timeout, "socket_connect_timeout": timeout}
+        async with Redis.from_url(self._url, **options) as redis:
+            if not await _is_cluster_node(redis):
+                return None
+        check_cluster_support()
+        client_factory = functools.partial(RedisCluster.from_url, self._url, **options)
+        return RedisFactory(client_factory(), client_factory=client_factory, url=self._url)
+
+    def create_backend(
+        self, *, prefix: str, client_id: str, request_timeout: float
+    ) -> RedisBackend:
+        return RedisBackend(
+            self.get_router_factory(request_timeout=request_timeout),
+            server=self.server,
+            prefix=prefix,
+            client_id=client_id,
+            request_timeout=request_timeout,
+        )
+
+    def get_router_factory(
+        self, *, request_timeout: float
+    ) -> Callable[[Callable[[], None]], ConnectionRouter]:
+        """Makes the router, given what to call when a connection was lost."""
+        if self._is_inherited:
+            self.redis, self._is_inherited = copy_with_new_pool(self.redis), False
+        return make_router_factory(self.redis, request_timeout=request_timeout)
+
+    def reset(self) -> None:
+        # The user's is the user's to replace.
+        if self._client_factory is not None:
+            self.redis = self._client_factory()
+
+    def after_fork(self) -> object:
+        parent_client = self.redis
+        self._is_inherited = self._client_factory is None
+        self.reset()
+        return parent_client
+
+    async def aclose(self) -> None:
+        if self._client_factory is not None:
+            redis, self.redis = self.redis, self._client_factory()
+            await redis.aclose()
+
+
+class QuorumFactory(BackendFactory):
+    """Leases on a majority of independent servers."""
+
+    unsupported: Mapping[Feature, str] = {
+        Feature.SEMAPHORE: (
+            "a semaphore is unsound over a quorum, because more than `permits` holders can each "
+            "get a majority of the nodes; use one server"
+        ),
+        Feature.HAND_OVER: "a quorum cannot transfer leases; use one server",
+        Feature.ONCE: "a quorum cannot cache results; use one server",
+        Feature.GUARD: GUARD_UNSUPPORTED_REASON,
+    }
+
+    def __init__(self, node_factories: list[RedisFactory], *, fencing: bool) -> None:
+        self._node_factories = node_factories
+        self._fencing = fencing
+
+    @property
+    def address(self) -> str:
+        return ", ".join(factory.address for factory in self._node_factories)
+
+    def create_backend(
+        self, *, prefix: str, client_id: str, request_timeout: float
+    ) -> QuorumBackend:
+        timeout = request_timeout
+        return QuorumBackend(
+            {
+                factory.address: factory.get_router_factory(request_timeout=timeout)
+                for factory in self._node_factories
+            },
+            servers=[factory.server for factory in self._node_factories],
+            fencing=self._fencing,
+            prefix=prefix,
+            client_id=client_id,
+            request_timeout=request_timeout,
+        )
+
+    def reset(self) -> None:
+        for factory in self._node_factories:
+            factory.reset()
+
+    def after_fork(self) -> object:
+        return [factory.after_fork() for factory in self._node_factories]
+
+    async def aclose(self) -> None:
+        async with AsyncExitStack() as stack:  # Each is closed, whichever of them fails.
+            for factory in self._node_factories:
+                stack.push_async_callback(factory.aclose)
+
+
+def from_url(url: str) -> RedisFactory:
+    """Return a factory that owns its client."""
+    client_factory = functools.partial(create_client, url)
+    return RedisFactory(client_factory(), client_factory=client_factory, url=url)
+
+
+def validate_quorum_nodes(nodes: object) -> list[RedisFactory]:
+    """*nodes* as servers, if they can be a quorum; warns of an even number of them."""
+    usage = "LockClient.quorum takes at least 3 independent servers, as clients or URLs"
+    if isinstance(nodes, str | bytes | Redis | RedisCluster) or not isinstance(nodes, Sequence):
+        raise TypeError(f"{usage}, in a list; got a {type(nodes).__qualname__}")
+    if len(nodes) < 3:
+        raise ValueError(f"{usage}; got {len(nodes)}, which bear the loss of none")
+    if any(isinstance(node, RedisCluster) for node in nodes):
+        raise ValueError(
+            f"{usage}; got a RedisCluster, whose nodes are one server to a quorum: its replicas "
+            "can lose a lock that it has granted"
+        )
+    factories = [from_url(node) if isinstance(node, str) else RedisFactory(node) for node in nodes]
+    addresses = [factory.address for factory in factories]
+    duplicates = {address for address in addresses if addresses.count(address) > 1}
+    if duplicates:
+        raise ValueError(f"{usage}, each once; got {min(duplicates)} twice")
+    if len(factories) % 2 == 0:
+        warnings.warn(
+            f"a quorum of {len(factories)} bears the loss of no more nodes than one of "
+            f"{len(factories) - 1}",
+            stacklevel=3,
+        )
+    return factories
 
 
 def create_client(url: str) -> Redis:
@@ -158,80 +345,6 @@ def copy_with_new_pool(redis: Redis | RedisCluster) -> Redis:
     )
 
 
-_memory_servers: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
-
-
-_LOOPBACK_ALIASES: Final = {"127.0.0.1": "localhost", "::1": "localhost"}
-
-
-class RedisFactory(BackendFactory):
-    """One server, or one cluster: the user's client of redis-py, his to close, or ours.
-
-    Raises:
-        TypeError, ValueError: Locks cannot be kept there.
-    """
-
-    unsupported: Mapping[Feature, str] = {Feature.GUARD: GUARD_UNSUPPORTED_REASON}
-
-    def __init__(self, redis: object, *, client_factory: Callable[[], Redis] | None = None) -> None:
-        self.redis: Redis | RedisCluster = validate_client(redis)
-        self._client_factory = client_factory  # None: the user's.
-        self._is_inherited = False
-
-    @property
-    def address(self) -> str:
-        if isinstance(self.redis, RedisCluster):
-            return "a cluster"
-        pool = self.redis.connection_pool
-        if isinstance(pool, SentinelConnectionPool):
-            sentinel = pool.sentinel_manager.sentinels[0].connection_pool.connection_kwargs
-            return f"{pool.service_name} of the Sentinel {_format_address(sentinel)}"
-        options: dict[str, Any] = pool.connection_kwargs
-        if "server" in options:
-            return f"memory {id(options['server']):x}"
-        return _format_address(options)
-
-    def create_backend(
-        self, *, prefix: str, client_id: str, request_timeout: float
-    ) -> RedisBackend:
-        return RedisBackend(
-            self.get_router_factory(request_timeout=request_timeout),
-            prefix=prefix,
-            client_id=client_id,
-            request_timeout=request_timeout,
-        )
-
-    def get_router_factory(
-        self, *, request_timeout: float
-    ) -> Callable[[Callable[[], None]], ConnectionRouter]:
-        """Makes the router, given what to call when a connection was lost."""
-        if self._is_inherited:
-            self.redis, self._is_inherited = copy_with_new_pool(self.redis), False
-        return make_router_factory(self.redis, request_timeout=request_timeout)
-
-    def reset(self) -> None:
-        # The user's is the user's to replace.
-        if self._client_factory is not None:
-            self.redis = self._client_factory()
-
-    def after_fork(self) -> object:
-        parent_client = self.redis
-        self._is_inherited = self._client_factory is None
-        self.reset()
-        return parent_client
-
-    async def aclose(self) -> None:
-        if self._client_factory is not None:
-            redis, self.redis = self.redis, self._client_factory()
-            await redis.aclose()
-
-
-def from_url(url: str) -> RedisFactory:
-    """A server with a client of our own."""
-    client_factory = functools.partial(create_client, url)
-    return RedisFactory(client_factory(), client_factory=client_factory)
-
-
 def _format_address(options: dict[str, Any]) -> str:
     """Where a connection with *options* goes."""
     if options.get("path"):
@@ -240,76 +353,15 @@ def _format_address(options: dict[str, Any]) -> str:
     return f"{_LOOPBACK_ALIASES.get(host, host)}:{options.get('port', 6379)}"
 
 
-def validate_quorum_nodes(nodes: object) -> list[RedisFactory]:
-    """*nodes* as servers, if they can be a quorum; warns of an even number of them."""
-    usage = "LockClient.quorum takes at least 3 independent servers, as clients or URLs"
-    if isinstance(nodes, str | bytes | Redis | RedisCluster) or not isinstance(nodes, Sequence):
-        raise TypeError(f"{usage}, in a list; got a {type(nodes).__qualname__}")
-    if len(nodes) < 3:
-        raise ValueError(f"{usage}; got {len(nodes)}, which bear the loss of none")
-    if any(isinstance(node, RedisCluster) for node in nodes):
-        raise ValueError(
-            f"{usage}; got a RedisCluster, whose nodes are one server to a quorum: its replicas "
-            "can lose a lock that it has granted"
-        )
-    factories = [from_url(node) if isinstance(node, str) else RedisFactory(node) for node in nodes]
-    addresses = [factory.address for factory in factories]
-    duplicates = {address for address in addresses if addresses.count(address) > 1}
-    if duplicates:
-        raise ValueError(f"{usage}, each once; got {min(duplicates)} twice")
-    if len(factories) % 2 == 0:
-        warnings.warn(
-            f"a quorum of {len(factories)} bears the loss of no more nodes than one of "
-            f"{len(factories) - 1}",
-            stacklevel=3,
-        )
-    return factories
-
-
-class QuorumFactory(BackendFactory):
-    """Leases on a majority of independent servers."""
-
-    unsupported: Mapping[Feature, str] = {
-        Feature.SEMAPHORE: (
-            "a semaphore is unsound over a quorum, because more than `permits` holders can each "
-            "get a majority of the nodes; use one server"
-        ),
-        Feature.HAND_OVER: "a quorum cannot transfer leases; use one server",
-        Feature.ONCE: "a quorum cannot cache results; use one server",
-        Feature.GUARD: GUARD_UNSUPPORTED_REASON,
-    }
-
-    def __init__(self, node_factories: list[RedisFactory], *, fencing: bool) -> None:
-        self._node_factories = node_factories
-        self._fencing = fencing
-
-    @property
-    def address(self) -> str:
-        return ", ".join(factory.address for factory in self._node_factories)
-
-    def create_backend(
-        self, *, prefix: str, client_id: str, request_timeout: float
-    ) -> QuorumBackend:
-        timeout = request_timeout
-        return QuorumBackend(
-            {
-                factory.address: factory.get_router_factory(request_timeout=timeout)
-                for factory in self._node_factories
-            },
-            fencing=self._fencing,
-            prefix=prefix,
-            client_id=client_id,
-            request_timeout=request_timeout,
-        )
-
-    def reset(self) -> None:
-        for factory in self._node_factories:
-            factory.reset()
-
-    def after_fork(self) -> object:
-        return [factory.after_fork() for factory in self._node_factories]
-
-    async def aclose(self) -> None:
-        async with AsyncExitStack() as stack:  # Each is closed, whichever of them fails.
-            for factory in self._node_factories:
-                stack.push_async_callback(factory.aclose)
+async def _is_cluster_node(redis: Redis) -> bool:
+    try:
+        await redis.execute_command("CLUSTER", "SLOTS")  # type: ignore[no-untyped-call]
+    except ResponseError:
+        # Not a cluster, or the command is denied. The next request reports any real problem.
+        return False
+    except Exception as error:
+        translated = translate_error(error, "a lock")
+        if isinstance(translated, LockError):
+            raise translated from error
+        raise ServerUnreachable(f"no answer: {translated}", name="a lock") from error
+    return True

@@ -1,25 +1,40 @@
-"""What stands under a name: on one server, and on a majority of several."""
+"""Read the state of a lock and list lock names, on one server or on a quorum."""
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Final
 
+from redis import client as redis_client
+from redis.asyncio import Redis, RedisCluster
+
 from ..._core import tokens
-from ..._core.backend import HolderRecord, LockSnapshot, NoMajorityError, WaiterRecord
+from ..._core.backend import (
+    HolderRecord,
+    LockSnapshot,
+    NameListing,
+    NoMajorityError,
+    TransientError,
+    WaiterRecord,
+)
+from ..listing import build_listing, filter_names, get_literal_prefix
 from .connection.protocol import (
     LuaScript,
     SimpleScriptCall,
     decode_optional_text,
     decode_text,
     parse_pttl,
+    translate_error,
 )
-from .keys import LockKeys
+from .keys import LockKeys, build_keys, escape_glob, parse_lock_name
 
 INSPECT: Final = LuaScript("inspect")
 
+_SCAN_COUNT: Final = 1000  # Blocks the server for about 0.2 ms per call.
 _HEADER_LENGTH: Final = 6  # What stands in a reply before the holders.
 _DEFAULT_WAITER_TTL_S: Final = (
     6.0  # A waiter without an entry counts as alive until a poll gives it one.
@@ -133,3 +148,99 @@ def describe_vote(vote: LockSnapshot | Exception) -> str:
         return "nothing stands there"
     suffix = f" and {vote.holder_count - 1} more" if vote.holder_count > 1 else ""
     return f"{tokens.describe_holder(vote.holders[0].value)}{suffix} holds it"
+
+
+@dataclass(frozen=True, slots=True)
+class RedisServer:
+    """A server or cluster, for queries that do not go through the script executor.
+
+    Attributes:
+        label: The address to show in errors, without credentials.
+        client: The redis-py client.
+        url: The URL that the client was created from, or None if the user supplied the client.
+    """
+
+    label: str
+    client: Redis | RedisCluster = field(repr=False)
+    url: str | None = field(repr=False)
+
+
+async def scan_names(
+    servers: Sequence[RedisServer], prefix: str, pattern: str, *, limit: int, timeout: float
+) -> NameListing:
+    """List the locks that match `pattern` on any of the servers. `timeout` applies per request.
+
+    Raises:
+        TransientError: The server, or a majority of the servers, could not be scanned.
+        NotAllowedError: A server denied the login or the command.
+    """
+    scan = _NameScan(prefix, pattern, limit, timeout)
+    node_errors: dict[str, str] = {}
+    server_errors = {server.label: "" for server in servers}
+    for server in servers:
+        errors = await scan.scan_server(server)
+        node_errors |= {node: error for node, error in errors.items() if error}
+        # A cluster counts as failed only if all of its primaries do.
+        if all(errors.values()):
+            server_errors[server.label] = "; ".join(errors.values())
+        if 2 * sum(map(bool, server_errors.values())) >= len(server_errors):
+            if len(servers) == 1:
+                raise TransientError(server_errors[server.label])
+            raise NoMajorityError("unreachable", server_errors)
+    return build_listing(scan.names, pattern, limit, node_errors)
+
+
+def build_scan_pattern(prefix: str, pattern: str) -> str:
+    """Return a SCAN pattern for the key prefix and the literal start of `pattern`."""
+    key = build_keys(prefix, get_literal_prefix(pattern)).lock
+    return escape_glob(key.removesuffix("}")) + "*"
+
+
+@dataclass(slots=True)
+class _NameScan:
+    """Collects matching names from several nodes until there are more than `limit`."""
+
+    prefix: str
+    pattern: str
+    limit: int
+    timeout: float
+    names: set[str] = field(default_factory=set)
+
+    async def scan_server(self, server: RedisServer) -> dict[str, str]:
+        """Scan a server, or each primary of a cluster. Return each node's error, or ""."""
+        nodes: dict[str, Any] = {server.label: server.client}
+        if isinstance(server.client, RedisCluster):
+            try:
+                async with asyncio.timeout(self.timeout):
+                    await server.client.initialize()
+            except Exception as error:
+                return {server.label: _describe_scan_error(error)}
+            nodes = {primary.name: primary for primary in server.client.get_primaries()}
+        errors = dict.fromkeys(nodes, "")
+        for label, node in nodes.items():
+            try:
+                await self._scan_node(node)
+            except Exception as error:
+                errors[label] = _describe_scan_error(error)
+        return errors
+
+    async def _scan_node(self, node: Any) -> None:
+        glob, cursor = build_scan_pattern(self.prefix, self.pattern), 0
+        # SCAN guarantees that the cursor returns to 0 after a full iteration.
+        while len(self.names) <= self.limit:
+            command = ("SCAN", cursor, "MATCH", glob, "COUNT", _SCAN_COUNT)
+            async with asyncio.timeout(self.timeout):
+                reply = await node.execute_command(*command, **{redis_client.NEVER_DECODE: True})
+            names = (parse_lock_name(decode_text(key), self.prefix) for key in reply[1])
+            self.names |= filter_names(names, self.pattern)
+            cursor = int(reply[0])
+            if cursor == 0:
+                return
+
+
+def _describe_scan_error(error: Exception) -> str:
+    """Return the message of a transient error, and raise any other error."""
+    translated = translate_error(error, "a lock")
+    if isinstance(translated, TransientError):
+        return str(translated)
+    raise translated from error

@@ -10,26 +10,28 @@ from __future__ import annotations
 import asyncio
 import math
 import ssl
-from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, Final, TypeVar
 from urllib.parse import quote, unquote
 
 from ..._core import clock
 from ..._core.backend import (
     Acquisition,
+    Diagnosis,
     Granted,
     LeaseRef,
     LockSnapshot,
+    NameListing,
     NotOwned,
     Refused,
     Released,
-    SupportsDiagnostics,
     SupportsQueue,
     TransientError,
     Waiter,
 )
 from ..._core.errors import LockError, NotAllowedError
 from ..inflight import InflightRequests, retry_request, wait_for_reply
+from ..listing import build_listing, get_literal_prefix
 from ..urls import ParsedUrl
 from . import protocol
 from .connection import ZooKeeperSession
@@ -46,7 +48,7 @@ _IDLE_TIMEOUT_S: Final = 10.0
 _DEFAULT_TTL_MS: Final = 30_000
 
 
-class ZooKeeperBackend(SupportsQueue[ZooKeeperContender], SupportsDiagnostics[ZooKeeperContender]):
+class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
     is_subscribed = (
         True  # Events come with the answers; the end of a connection wakes all who watch.
     )
@@ -169,18 +171,20 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender], SupportsDiagnostics[Zo
     def key_for(self, name: str) -> str:
         return f"{self._url.path}/{self._container_prefix}{_escape(name)}}}"
 
-    async def list_names(self, name_prefix: str, *, timeout: float) -> Collection[str]:
+    async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
+        name_prefix = get_literal_prefix(pattern)
         reply = await self._read(
             name_prefix, protocol.pack_get_children(self._url.path or "/"), timeout
         )
-        return [
+        names = [
             unquote(child[len(self._container_prefix) : -1])
             for child in (reply.read_strings() if reply else ())
             if child.startswith(self._container_prefix + _escape(name_prefix))
             and child.endswith("}")
         ]
+        return build_listing(names, pattern, limit)
 
-    async def diagnose(self, *, ttl: float, timeout: float) -> Sequence[tuple[str, str]]:
+    async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         session = await self._request(
             "doctor", self._connect_session(clock.to_milliseconds(ttl)), timeout
         )
@@ -188,7 +192,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender], SupportsDiagnostics[Zo
             config = await self._read("doctor", protocol.GET_CONFIG, timeout)
         except NotAllowedError:
             config = None
-        return await diagnose(session, config)
+        return Diagnosis.from_results(await diagnose(session, config))
 
     def add_waiter(self, token: str, waiter: Waiter) -> None:
         self._waiters[token] = waiter

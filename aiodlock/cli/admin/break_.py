@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aiodlock._core.backend import HolderRecord
 from aiodlock.cli.admin.formatting import (
@@ -19,12 +19,10 @@ from aiodlock.cli.admin.formatting import (
     require_valid_name,
     summarize_report,
 )
+from aiodlock.cli.admin.queries import AdminClient, open_admin_client
 from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.options import add_connection_options, configure_logging
 from aiodlock.cli.terminal import quote_name
-
-if TYPE_CHECKING:
-    from aiodlock.cli.admin.queries import AdminClient
 
 _EXIT_DECLINED: Final = 1
 _EXIT_NOT_HELD: Final = 3
@@ -123,17 +121,12 @@ def _confirm(report: LockReport, args: argparse.Namespace) -> bool:
 
 
 async def _fetch_report(args: argparse.Namespace) -> LockReport:
-    # Here: it loads redis-py, which `--help` can do without.
-    from aiodlock.cli.admin.queries import open_admin_client
-
     require_valid_name(args.name)
     async with open_admin_client(args) as admin:
         return await admin.fetch_report(args.name)
 
 
 async def _break_grants(args: argparse.Namespace, grants: tuple[HolderRecord, ...]) -> int:
-    from aiodlock.cli.admin.queries import open_admin_client
-
     async with open_admin_client(args) as admin:
         broken = [grant for grant in grants if await _break_grant(admin, args.name, grant)]
         report = await admin.fetch_report(args.name)

@@ -1,7 +1,4 @@
-"""What `ls` tells of shares: the members, what each has, who is moving.
-
-What stands under a name, told to people line by line, to programs as JSON.
-"""
+"""Format lock state and partition assignments as text and as JSON."""
 
 from __future__ import annotations
 
@@ -26,6 +23,7 @@ TRUNCATABLE_COLUMNS: Final = (LOCK_TABLE_HEADER.index("name"), LOCK_TABLE_HEADER
 # Of the 32 digits of a client id: enough to tell clients apart, and to find one in a log.
 _SHORT_ID_LENGTH: Final = 8
 _UNKNOWN_TYPE: Final = "unknown type"  # what the script says
+_PARTITION_HEADER: Final = ("share", "member", "names", "moving")
 _KIND_BY_ACCESS: Final[dict[Access | None, str]] = {
     None: "lock",
     "reading": "readers",
@@ -96,6 +94,16 @@ class LockReport:
         for waiter in self.snapshot.queue:
             return _KIND_BY_ACCESS[tokens.parse_access(waiter.token)]
         return "free"
+
+
+class PartitionAssignment(TypedDict):
+    """What one holder has of a share; `compute_quota` is how many of the held names it should have."""
+
+    share: str
+    holder: str
+    is_member: bool
+    quota: int
+    names: list[str]
 
 
 def print_status(args: argparse.Namespace, text: str) -> None:
@@ -414,19 +422,6 @@ def _holder_to_json(record: HolderRecord) -> dict[str, Any]:
         "held_for": record.held_for,
         "access": record.access,
     }
-
-
-_PARTITION_HEADER: Final = ("share", "member", "names", "moving")
-
-
-class PartitionAssignment(TypedDict):
-    """What one holder has of a share; `compute_quota` is how many of the held names it should have."""
-
-    share: str
-    holder: str
-    is_member: bool
-    quota: int
-    names: list[str]
 
 
 def build_assignments(

@@ -22,6 +22,7 @@ from aiodlock.cli.admin.formatting import (
     print_status,
     report_to_json,
 )
+from aiodlock.cli.admin.queries import AdminClient, LockListing, list_locks, open_admin_client
 from aiodlock.cli.options import (
     add_connection_options,
     configure_logging,
@@ -33,8 +34,6 @@ from aiodlock.cli.terminal import escape_control_chars, format_table
 
 if TYPE_CHECKING:
     from rich.console import ConsoleDimensions
-
-    from aiodlock.cli.admin.queries import AdminClient, LockListing
 
 _DEFAULT_WATCH_INTERVAL_S: Final = 2.0
 _DEFAULT_LIMIT: Final = 1000
@@ -109,9 +108,6 @@ def _run(args: argparse.Namespace) -> int:
 
 
 async def _run_async(args: argparse.Namespace) -> int:
-    # Here: they load redis-py, which `--help` can do without.
-    from aiodlock.cli.admin.queries import list_locks, open_admin_client
-
     async with open_admin_client(args) as admin:
         if args.watch is not None:
             with _stop_on_signal() as stopped, _open_display(args) as show:
@@ -134,8 +130,6 @@ async def _watch(
     show: Callable[[LockListing, str], None],
 ) -> None:
     """Show listings until `stopped` is set. Only the first query fails if the server is down."""
-    from aiodlock.cli.admin.queries import list_locks
-
     listing, error_message = await list_locks(admin, args.pattern, limit=args.limit), ""
     elapsed = 0.0
     while not stopped.is_set():

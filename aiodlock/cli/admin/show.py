@@ -11,6 +11,7 @@ from aiodlock.cli.admin.formatting import (
     print_json,
     require_valid_name,
 )
+from aiodlock.cli.admin.queries import open_admin_client
 from aiodlock.cli.options import add_connection_options, configure_logging
 
 
@@ -38,9 +39,6 @@ def _run(args: argparse.Namespace) -> int:
 
 
 async def _run_async(args: argparse.Namespace) -> int:
-    # Here: it loads redis-py, which `--help` can do without.
-    from aiodlock.cli.admin.queries import open_admin_client
-
     require_valid_name(args.name)
     async with open_admin_client(args) as admin:
         report = await admin.fetch_report(args.name)

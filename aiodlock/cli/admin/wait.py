@@ -7,7 +7,7 @@ import asyncio
 import logging
 import time
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from aiodlock import ServerUnreachable
 from aiodlock._core.acquire import OUTAGE_LOG_DELAY_S
@@ -21,6 +21,7 @@ from aiodlock.cli.admin.formatting import (
     require_valid_name,
     summarize_report,
 )
+from aiodlock.cli.admin.queries import AdminClient, open_admin_client
 from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.options import (
     add_connection_options,
@@ -30,9 +31,6 @@ from aiodlock.cli.options import (
     parse_seconds,
 )
 from aiodlock.cli.terminal import format_duration, quote_name
-
-if TYPE_CHECKING:
-    from aiodlock.cli.admin.queries import AdminClient
 
 _MAX_OUTAGE_S: Final = 30.0
 """How long a server may be silent; a failover takes less."""
@@ -124,8 +122,6 @@ class _LockPoller:
 
     async def _poll(self) -> LockReport | None:
         """What stands there; None: nobody answered, and there is time to ask again."""
-        from aiodlock.cli.admin.queries import open_admin_client
-
         try:
             if self._admin is None:
                 self._admin = await self._stack.enter_async_context(open_admin_client(self._args))

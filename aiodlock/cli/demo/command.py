@@ -1,4 +1,4 @@
-"""`aiodlock demo` on the command line: its options, its outcome as an exit code."""
+"""`aiodlock demo`: options and exit code."""
 
 from __future__ import annotations
 

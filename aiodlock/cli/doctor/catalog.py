@@ -1,4 +1,4 @@
-"""Every kind of finding of `aiodlock doctor`, out of the diagnostics.toml here and in the stores."""
+"""The kinds of finding that `aiodlock doctor` reports, loaded from the `diagnostics.toml` files."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from importlib import resources
 from typing import Final
+
+from aiodlock._core.backend import Observation
 
 
 class Severity(enum.StrEnum):
@@ -49,6 +51,14 @@ class Finding:
     kind: FindingKind
     text: str
     address: str = ""
+
+
+def build_findings(observations: Iterable[Observation], default_address: str = "") -> list[Finding]:
+    """Look up the kind of each observation, and fill in missing addresses."""
+    return [
+        Finding(FINDING_KINDS[finding_id], text, default_address if address is None else address)
+        for finding_id, text, address in observations
+    ]
 
 
 def get_worst_severity(findings: Iterable[Finding]) -> Severity:

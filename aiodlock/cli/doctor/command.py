@@ -1,9 +1,4 @@
-"""The doctor at a store other than Redis: the store tells of its dangers, then a lock is tried.
-
-`aiodlock doctor` on the command line: its options, its outcome as an exit code.
-
-What this server promises a lock, and what endangers it. Nothing is changed, and no key stays.
-"""
+"""`aiodlock doctor`: check whether the servers are safe for locks."""
 
 from __future__ import annotations
 
@@ -12,28 +7,27 @@ import asyncio
 import math
 import secrets
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from aiodlock import LockClient, LockError, NotAllowedError
-from aiodlock._backends import is_redis_url
-from aiodlock._backends.redis.diagnostics.checks import classify_latency
-from aiodlock._backends.redis.diagnostics.facts import DiagnosticsConfig
+from aiodlock._backends import create_diagnostics_factory
 from aiodlock._core import clock
-from aiodlock._core.backend import TransientError
+from aiodlock._core.backend import Diagnosis, Observation, TransientError
 from aiodlock._core.clock import MAX_TTL_S, MIN_TTL_S
 from aiodlock._core.validation import validate_prefix
 from aiodlock.cli import options
-from aiodlock.cli.doctor.catalog import FINDING_KINDS, Finding
 from aiodlock.cli.errors import CommandError, ExitCode
-from aiodlock.cli.options import get_backend, redact_url
 from aiodlock.cli.terminal import supports_color
 
+# These modules are imported on use, so that other commands do not load the catalog.
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from aiodlock._backends.redis.diagnostics.facts import DiagnosticsConfig, ServerFacts
+    from aiodlock._backends.diagnostics import DiagnosticsConfig
     from aiodlock.cli.doctor.catalog import Finding
+
+_DIAGNOSE_TIMEOUT_S: Final = 8.0
+_MAX_LATENCY_SAMPLES: Final = 20
+_SAMPLING_TIMEOUT_S: Final = 2.0
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -60,10 +54,9 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 
 def _run(args: argparse.Namespace) -> int:
-    # Here and not above: `--help` can do without redis-py.
-    from aiodlock._backends.redis.diagnostics.facts import DiagnosticsConfig
-    from aiodlock.cli.doctor import report as show
+    from aiodlock._backends.diagnostics import DiagnosticsConfig
     from aiodlock.cli.doctor.catalog import Severity
+    from aiodlock.cli.doctor.report import format_json, format_text
 
     options.configure_logging(args)
     urls = options.get_urls(args)
@@ -71,55 +64,76 @@ def _run(args: argparse.Namespace) -> int:
         config = DiagnosticsConfig(args.ttl, validate_prefix(args.prefix))
     except ValueError as error:
         raise CommandError(str(error), ExitCode.USAGE) from None
-    results, code = asyncio.run(run_diagnostics(urls, config))
+    findings, code = asyncio.run(run_diagnostics(urls, config))
     if args.json:
-        print(show.format_json(results, config, code))
+        print(format_json(findings, config, code))
         return code
-    visible = [
-        finding for finding in results if not args.quiet or finding.kind.severity is not Severity.OK
-    ]
-    if visible:
-        print(show.format_text(visible, config, use_color=supports_color(sys.stdout)))
+    if args.quiet:
+        findings = [finding for finding in findings if finding.kind.severity is not Severity.OK]
+    if findings:
+        print(format_text(findings, config, use_color=supports_color(sys.stdout)))
     return code
 
 
 async def run_diagnostics(
     urls: Sequence[str], config: DiagnosticsConfig
 ) -> tuple[list[Finding], int]:
-    """What is found at *urls*, all of them asked at once, with the exit code for that."""
-    from aiodlock._backends.redis.diagnostics.checks import run_checks
-    from aiodlock._backends.redis.diagnostics.collect import collect_facts
-    from aiodlock._backends.redis.diagnostics.quorum_checks import run_quorum_checks
+    """Diagnose the servers at `urls`. Return the findings and the exit code."""
+    from aiodlock.cli.doctor.catalog import build_findings
 
-    if not is_redis_url(urls[0]):
-        results = await diagnose_backend(urls[0], config)
-        is_unreachable = results[0].kind.id in _UNREACHABLE_FINDING_IDS
-        return results, ExitCode.UNREACHABLE if is_unreachable else compute_exit_code((), results)
-    nodes = await asyncio.gather(*(collect_facts(url, config) for url in urls))
-    is_quorum = len(nodes) > 1
-    results = [
-        finding for node in nodes for finding in run_checks(node, config, is_quorum_node=is_quorum)
-    ]
-    if is_quorum:
-        results += run_quorum_checks(nodes)
-    return results, compute_exit_code(nodes, results)
-
-
-_UNREACHABLE_FINDING_IDS = ("unreachable", "not-redis", "certificate")
+    try:
+        locks = options.create_client(
+            create_diagnostics_factory(urls),
+            prefix=config.prefix,
+            ttl=config.ttl,
+            request_timeout=config.request_timeout,
+        )
+    except ValueError as error:
+        raise CommandError(str(error), ExitCode.USAGE) from None
+    async with locks:
+        diagnosis = await _diagnose(locks, config)
+    findings = build_findings(diagnosis.observations, options.redact_url(urls[0]))
+    return findings, compute_exit_code(findings, is_reachable=diagnosis.is_reachable)
 
 
-def compute_exit_code(nodes: Sequence[ServerFacts], results: Sequence[Finding]) -> int:
-    """1 and 2 are what monitoring takes for a warning and for worse; no lock at all is 69."""
+def compute_exit_code(findings: Sequence[Finding], *, is_reachable: bool) -> int:
+    """Return 1 for a warning and 2 for a danger, as monitoring plugins do, or 69 if unreachable."""
     from aiodlock.cli.doctor.catalog import Severity, get_worst_severity
 
-    unreachable_nodes = [
-        node
-        for node in nodes
-        if node.failure is not None and node.failure[0] in _UNREACHABLE_FINDING_IDS
-    ]
-    if unreachable_nodes and len(nodes) - len(unreachable_nodes) < len(nodes) // 2 + 1:
+    if not is_reachable:
         return ExitCode.UNREACHABLE
-    return {Severity.WARNING: 1, Severity.DANGER: 2}.get(get_worst_severity(results), 0)
+    return {Severity.WARNING: 1, Severity.DANGER: 2}.get(get_worst_severity(findings), 0)
+
+
+async def _diagnose(locks: LockClient, config: DiagnosticsConfig) -> Diagnosis:
+    """Run the backend's checks and measure latency. Errors are reported as observations."""
+    from aiodlock._backends.diagnostics import classify_latency
+
+    observations: list[Observation] = []
+    try:
+        backend = options.get_backend(locks)
+        diagnosis = await backend.diagnose(ttl=config.ttl, timeout=_DIAGNOSE_TIMEOUT_S)
+        if diagnosis.includes_latency:
+            return diagnosis
+        observations += diagnosis.observations
+        last = Observation(*classify_latency(await _measure_acquire_latencies(locks), config))
+    except NotAllowedError as error:
+        last = Observation("refused", str(error))
+    except (TransientError, LockError) as error:
+        last = Observation("unreachable", str(error))
+    is_reachable = bool(observations) or last.id != "unreachable"
+    return Diagnosis([*observations, last], is_reachable, includes_latency=True)
+
+
+async def _measure_acquire_latencies(locks: LockClient) -> list[float]:
+    """Time several acquisitions of a lock with a random name."""
+    lock = locks.lock(f"doctor:{secrets.token_hex(8)}", wait_timeout=0)
+    latencies_s: list[float] = []
+    deadline = clock.now() + _SAMPLING_TIMEOUT_S
+    while len(latencies_s) < _MAX_LATENCY_SAMPLES and (started_at := clock.now()) < deadline:
+        async with lock:
+            latencies_s.append(clock.now() - started_at)
+    return latencies_s
 
 
 def _parse_ttl(text: str) -> float:
@@ -130,44 +144,3 @@ def _parse_ttl(text: str) -> float:
     if not MIN_TTL_S <= seconds <= MAX_TTL_S:  # also refuses nan
         raise argparse.ArgumentTypeError(f"must be from {MIN_TTL_S:g} to {MAX_TTL_S:g}")
     return seconds
-
-
-_DIAGNOSE_TIMEOUT_S: Final = 8.0
-# So many locks are tried, for so long at most.
-_MAX_LATENCY_SAMPLES: Final = 20
-_SAMPLING_TIMEOUT_S: Final = 2.0
-
-
-async def diagnose_backend(url: str, config: DiagnosticsConfig) -> list[Finding]:
-    """What endangers a lock at *url*, and what it promises."""
-    async with LockClient.from_url(url, prefix=config.prefix, ttl=config.ttl) as locks:
-        return [
-            Finding(FINDING_KINDS[finding_id], text, redact_url(url))
-            async for finding_id, text in _iter_backend_findings(locks, config)
-        ]
-
-
-async def _iter_backend_findings(
-    locks: LockClient, config: DiagnosticsConfig
-) -> AsyncIterator[tuple[str, str]]:
-    try:
-        for finding in await get_backend(locks).diagnose(
-            ttl=config.ttl, timeout=_DIAGNOSE_TIMEOUT_S
-        ):
-            yield finding
-        yield classify_latency(await _measure_acquire_latencies(locks), config)
-    except NotAllowedError as error:
-        yield "refused", str(error)
-    except (TransientError, LockError) as error:
-        yield "unreachable", str(error)
-
-
-async def _measure_acquire_latencies(locks: LockClient) -> list[float]:
-    """How long it takes to get a lock that nobody else knows."""
-    lock = locks.lock(f"doctor:{secrets.token_hex(8)}", wait_timeout=0)
-    latencies_s: list[float] = []
-    deadline = clock.now() + _SAMPLING_TIMEOUT_S
-    while len(latencies_s) < _MAX_LATENCY_SAMPLES and (started_at := clock.now()) < deadline:
-        async with lock:
-            latencies_s.append(clock.now() - started_at)
-    return latencies_s

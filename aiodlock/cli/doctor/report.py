@@ -8,7 +8,7 @@ import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, TypeVar
 
-from aiodlock._backends.redis.diagnostics.facts import DiagnosticsConfig
+from aiodlock._backends.diagnostics import DiagnosticsConfig
 from aiodlock.cli.doctor.catalog import Finding, FindingKind, Severity, get_worst_severity
 from aiodlock.cli.terminal import CellStyle, TableCell, format_table
 

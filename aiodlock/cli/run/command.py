@@ -1,4 +1,4 @@
-"""`aiodlock run` on the command line: a command under a lock, as `flock` has it for one machine."""
+"""`aiodlock run`: run a command under a lock, like `flock` across machines."""
 
 from __future__ import annotations
 
@@ -6,16 +6,18 @@ import argparse
 import asyncio
 import functools
 import signal
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from aiodlock import LockClient, LockError, LockTimeout, ServerUnreachable
 from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.options import (
+    REQUEST_TIMEOUT_S,
     HelpFormatter,
     add_connection_options,
     build_client,
     configure_logging,
+    detect_cluster,
     get_urls,
     log,
     to_command_error,
@@ -179,22 +181,18 @@ def _run(args: argparse.Namespace) -> int:
 
 
 async def _run_async(command: list[str], client: LockClient, args: argparse.Namespace) -> int:
-    """The exit code; on a cluster, if the server is a node of one."""
-    from aiodlock.cli.cluster import REQUEST_TIMEOUT_S, detect_cluster
+    """Run the command under the lock and return the exit code."""
     from aiodlock.cli.run.supervisor import run_locked, run_periodically
 
     urls = get_urls(args)
-    # Who waits for the lock waits for the server too.
+    # A caller that is willing to wait for the lock also waits for the server.
     should_wait_for_server = args.wait is None or args.wait > REQUEST_TIMEOUT_S
     try:
-        async with AsyncExitStack() as stack:
-            if len(urls) == 1:
-                with suppress(*[ServerUnreachable] * should_wait_for_server):
-                    if cluster := await stack.enter_async_context(detect_cluster(urls[0])):
-                        client = LockClient(cluster, prefix=args.prefix, ttl=args.ttl)
-            if args.every is not None:
-                return await run_periodically(client, _build_job(client, args), command)
-            return await run_locked(client, _build_lock(client, args), command)
+        with suppress(*[ServerUnreachable] * should_wait_for_server):
+            client = await detect_cluster(client, prefix=args.prefix, ttl=args.ttl)
+        if args.every is not None:
+            return await run_periodically(client, _build_job(client, args), command)
+        return await run_locked(client, _build_lock(client, args), command)
     except LockTimeout as error:
         log.warning("%s", error)
         return int(args.conflict_exit_code)

@@ -19,7 +19,8 @@ async def test_lease_and_queue_outlive_the_leader() -> None:
         ours, others = (LockClient.from_url(url, request_timeout=30) for _ in range(2))
         async with ours, others:
             store: Any = ours._get_runtime().backend
-            assert "failover" in dict(await store.diagnose(ttl=30, timeout=30))
+            diagnosis = await store.diagnose(ttl=30, timeout=30)
+            assert "failover" in [observation.id for observation in diagnosis.observations]
             lease = await ours.lock("a").acquire()
             async with (
                 queued_waiter(others.lock("a")) as first,

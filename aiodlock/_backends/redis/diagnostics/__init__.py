@@ -1,1 +1,1 @@
-"""Redis checks for `aiodlock doctor`."""
+"""Redis checks for `aiodlock doctor`. The findings are described in `../diagnostics.toml`."""

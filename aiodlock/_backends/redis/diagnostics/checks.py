@@ -1,82 +1,24 @@
-"""From what was seen of one server to findings: pure, so that every fault can be made up.
-
-How `aiodlock doctor` says what it has seen: makes and versions, keys, amounts.
-"""
+"""Turn the facts about one server into findings. Does no I/O, so tests can simulate any fault."""
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import Final
 
-from aiodlock._backends.redis.diagnostics.facts import DiagnosticsConfig, KeyScanResult, ServerFacts
-from aiodlock.cli.doctor.catalog import FINDING_KINDS, Finding
+from ...._core.backend import Observation
+from ...diagnostics import (
+    DiagnosticsConfig,
+    classify_latency,
+    compute_slow_threshold,
+    format_seconds,
+)
+from .facts import KeyScanResult, ServerFacts
 
 UNTESTED_SERVERS: Final = ("dragonfly", "kvrocks", "garnet", "keydb")
 """Servers that speak the same protocol, and are not tested."""
 
 _MAX_KEYS_SHOWN: Final = 3
-
-
-def detect_product(info: dict[str, str]) -> tuple[str, str]:
-    """Who made it, with the version; those who imitate Redis give themselves away by a key."""
-    for server in UNTESTED_SERVERS:
-        if f"{server}_version" in info:
-            return server.capitalize(), info[f"{server}_version"]
-    if info.get("valkey_version"):
-        return "Valkey", info["valkey_version"]
-    if "keydb" in info.get("executable", ""):
-        return "Keydb", info.get("redis_version", "")
-    return "Redis", info.get("redis_version", "")
-
-
-def is_older(version: str, minimum: tuple[int, int]) -> bool:
-    """Whether *version* is before *minimum*; one that is no version is not."""
-    parts = version.split(".")
-    if len(parts) < 2 or not (parts[0].isdecimal() and parts[1].isdecimal()):
-        return False
-    return (int(parts[0]), int(parts[1])) < minimum
-
-
-def parse_pubsub_buffer_limit(limits: str) -> float:
-    """The hard limit for pubsub out of `normal 0 0 0 slave ... pubsub 33554432 8388608 60`."""
-    fields = limits.split()
-    if "pubsub" not in fields[:-1]:
-        return 0
-    hard_limit = fields[fields.index("pubsub") + 1]
-    return int(hard_limit) if hard_limit.isdecimal() else 0
-
-
-def pluralize(number: float, noun: str) -> str:
-    """`1 key`, `2 keys`."""
-    return f"{number:.0f} {noun}" if number == 1 else f"{number:.0f} {noun}s"
-
-
-def format_key_sample(keys: Iterable[str]) -> str:
-    """The first of *keys*, whatever bytes are in them."""
-    printable = [
-        key.encode(errors="surrogateescape").decode(errors="backslashreplace") for key in keys
-    ]
-    return ", ".join(sorted(printable)[:_MAX_KEYS_SHOWN]) + (
-        ", ..." if len(printable) > _MAX_KEYS_SHOWN else ""
-    )
-
-
-def format_size(number: float) -> str:
-    """Bytes, as people say it."""
-    for unit in ("B", "kB", "MB"):
-        if number < 999.5:
-            return f"{number:.3g} {unit}"
-        number /= 1024
-    return f"{number:.0f} GB"
-
-
-def format_seconds(number: float) -> str:
-    """Seconds, or milliseconds where that is more to read."""
-    if number >= 1:
-        return f"{number:.1f} s"
-    number *= 1000
-    return f"{number:.0f} ms" if number >= 10 else f"{number:.2g} ms"
 
 
 MAX_CLOCK_OFFSET_S: Final = 1.0
@@ -109,13 +51,13 @@ _PROBE_PURPOSES: Final = {
 
 def run_checks(
     facts: ServerFacts, config: DiagnosticsConfig, *, is_quorum_node: bool = False
-) -> list[Finding]:
-    """What endangers a lock on this server, and what it promises.
+) -> list[Observation]:
+    """Run all checks on the facts about one server.
 
     Args:
-        facts: What was seen.
-        config: What the locks are to be.
-        is_quorum_node: Whether it is one node of a quorum, where nobody queues or fails over.
+        facts: The collected facts.
+        config: The lock settings to evaluate them against.
+        is_quorum_node: Whether the server is part of a quorum, which has no queue or failover.
     """
     checks = [
         _check_server(facts),
@@ -137,7 +79,7 @@ def run_checks(
         _report_unavailable(facts),
     ]
     results = [(finding_id, text) for check in checks for finding_id, text in check]
-    return [Finding(FINDING_KINDS[finding_id], text, facts.address) for finding_id, text in results]
+    return [Observation(finding_id, text, facts.address) for finding_id, text in results]
 
 
 # Each yields the ids of kinds with what was seen; that of its check, where all is well.
@@ -306,22 +248,6 @@ def _check_messages(facts: ServerFacts) -> _CheckResults:
         )
 
 
-def classify_latency(latencies_s: Sequence[float], config: DiagnosticsConfig) -> tuple[str, str]:
-    """Whether answers come soon enough: the id of a kind, with what was seen."""
-    worst_s = max(latencies_s)
-    detail = (
-        f"median {format_seconds(statistics.median(latencies_s))};"
-        f" worst of {len(latencies_s)}: {format_seconds(worst_s)}"
-    )
-    if worst_s >= min(config.ttl / 3, config.request_timeout):
-        return "too-slow", detail
-    return "slow" if worst_s >= _compute_slow_threshold(config) else "latency", detail
-
-
-def _compute_slow_threshold(config: DiagnosticsConfig) -> float:
-    return min(config.ttl / 10, config.request_timeout / 2)
-
-
 def _check_latency(facts: ServerFacts, config: DiagnosticsConfig) -> _CheckResults:
     if facts.latencies_s:
         yield classify_latency(facts.latencies_s, config)
@@ -329,7 +255,7 @@ def _check_latency(facts: ServerFacts, config: DiagnosticsConfig) -> _CheckResul
     if any(facts.config.get(limit) == "0" for limit in limits):
         yield "script-limit", "no limit after which a script counts as stuck"
     slow = [
-        entry for entry in facts.slow_commands if entry.seconds >= _compute_slow_threshold(config)
+        entry for entry in facts.slow_commands if entry.seconds >= compute_slow_threshold(config)
     ]
     if recent := [entry for entry in slow if entry.age_s <= _SLOWLOG_WINDOW_S]:
         longest = max(recent, key=lambda entry: entry.seconds)
@@ -383,3 +309,56 @@ def _check_connections(facts: ServerFacts) -> _CheckResults:
 def _report_unavailable(facts: ServerFacts) -> _CheckResults:
     for label, reason in facts.unavailable.items():
         yield "could-not-see", f"{_PROBE_PURPOSES.get(label, label)} ({label}: {reason})"
+
+
+def detect_product(info: dict[str, str]) -> tuple[str, str]:
+    """Who made it, with the version; those who imitate Redis give themselves away by a key."""
+    for server in UNTESTED_SERVERS:
+        if f"{server}_version" in info:
+            return server.capitalize(), info[f"{server}_version"]
+    if info.get("valkey_version"):
+        return "Valkey", info["valkey_version"]
+    if "keydb" in info.get("executable", ""):
+        return "Keydb", info.get("redis_version", "")
+    return "Redis", info.get("redis_version", "")
+
+
+def is_older(version: str, minimum: tuple[int, int]) -> bool:
+    """Whether *version* is before *minimum*; one that is no version is not."""
+    parts = version.split(".")
+    if len(parts) < 2 or not (parts[0].isdecimal() and parts[1].isdecimal()):
+        return False
+    return (int(parts[0]), int(parts[1])) < minimum
+
+
+def parse_pubsub_buffer_limit(limits: str) -> float:
+    """The hard limit for pubsub out of `normal 0 0 0 slave ... pubsub 33554432 8388608 60`."""
+    fields = limits.split()
+    if "pubsub" not in fields[:-1]:
+        return 0
+    hard_limit = fields[fields.index("pubsub") + 1]
+    return int(hard_limit) if hard_limit.isdecimal() else 0
+
+
+def pluralize(number: float, noun: str) -> str:
+    """`1 key`, `2 keys`."""
+    return f"{number:.0f} {noun}" if number == 1 else f"{number:.0f} {noun}s"
+
+
+def format_key_sample(keys: Iterable[str]) -> str:
+    """The first of *keys*, whatever bytes are in them."""
+    printable = [
+        key.encode(errors="surrogateescape").decode(errors="backslashreplace") for key in keys
+    ]
+    return ", ".join(sorted(printable)[:_MAX_KEYS_SHOWN]) + (
+        ", ..." if len(printable) > _MAX_KEYS_SHOWN else ""
+    )
+
+
+def format_size(number: float) -> str:
+    """Bytes, as people say it."""
+    for unit in ("B", "kB", "MB"):
+        if number < 999.5:
+            return f"{number:.3g} {unit}"
+        number /= 1024
+    return f"{number:.0f} GB"

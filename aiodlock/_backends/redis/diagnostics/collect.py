@@ -1,8 +1,6 @@
-"""Asks one server everything that `aiodlock doctor` wants to know, within a bounded time.
+"""Collect the facts about one server within a bounded time.
 
-No setting is changed, and no key stays: what is written is one key of a random name, for a moment.
-
-What `aiodlock doctor` measures at a server: its clock, how long a call takes, and a message.
+Changes no settings. The only write is to one key with a random name, which is deleted again.
 """
 
 from __future__ import annotations
@@ -21,15 +19,18 @@ from redis.exceptions import (
     ResponseError,
 )
 
-from aiodlock._backends.redis.diagnostics import orphaned_keys, permissions
-from aiodlock._backends.redis.diagnostics.connection import (
+from ...._core import tokens
+from ...diagnostics import DiagnosticsConfig
+from ...urls import redact_redis_url
+from ..keys import build_channel
+from . import orphaned_keys, permissions
+from .connection import (
     PROBE_TIMEOUT_S,
     ProbeConnection,
     ProbeTimeoutError,
 )
-from aiodlock._backends.redis.diagnostics.facts import (
+from .facts import (
     ClockOffset,
-    DiagnosticsConfig,
     FailureReason,
     ServerFacts,
     SlowCommand,
@@ -37,9 +38,6 @@ from aiodlock._backends.redis.diagnostics.facts import (
     parse_info,
     parse_replicas,
 )
-from aiodlock._backends.redis.keys import build_channel
-from aiodlock._core import tokens
-from aiodlock.cli.options import redact_url
 
 # Of anything that is measured: at most so many, or so long.
 _MAX_LATENCY_SAMPLES: Final = 30
@@ -48,64 +46,6 @@ _MAX_MESSAGE_SAMPLES: Final = 5
 _SAMPLING_TIMEOUT_S: Final = 2.0
 
 wall_clock = time.time
-
-
-async def measure_clock(probe: ProbeConnection) -> ClockOffset | None:
-    """Between two readings of our own; the quickest answer says it best."""
-    readings: list[ClockOffset] = []
-    deadline = time.monotonic() + _SAMPLING_TIMEOUT_S
-    while len(readings) < _MAX_CLOCK_SAMPLES and time.monotonic() < deadline:
-        before = wall_clock()
-        reply = await probe.execute("TIME", "TIME")
-        after = wall_clock()
-        if reply is None:
-            return None
-        seconds, microseconds = reply
-        midpoint = (before + after) / 2
-        server_time = int(seconds) + int(microseconds) / 1e6
-        readings.append(ClockOffset(server_time - midpoint, abs(after - before) / 2))
-    return min(readings, key=lambda reading: reading.uncertainty_s)
-
-
-async def measure_latency(probe: ProbeConnection, command: Sequence[str]) -> None:
-    """How long *command* takes."""
-    deadline = time.monotonic() + _SAMPLING_TIMEOUT_S
-    for _ in range(_MAX_LATENCY_SAMPLES):
-        started_at = time.monotonic()
-        if await probe.execute(command[0], *command) is None:
-            return
-        probe.facts.latencies_s.append(time.monotonic() - started_at)
-        if time.monotonic() > deadline:
-            return
-
-
-async def measure_messages(probe: ProbeConnection) -> None:
-    """Whether what is published on an inbox of ours arrives."""
-    probe.check_deadline()
-    async with probe.subscriber.pubsub() as pubsub:
-        try:
-            probe.facts.message_delays_s = await _measure_message_delays(probe, pubsub)
-        except ResponseError as error:
-            probe.facts.message_error = format_server_error(error)
-
-
-async def _measure_message_delays(probe: ProbeConnection, pubsub: PubSub) -> list[float]:
-    channel = build_channel(probe.config.prefix, tokens.generate_client_id())
-    timeout_s = probe.config.request_timeout
-    delays: list[float] = []
-    await pubsub.subscribe(channel)
-    if await pubsub.get_message(timeout=timeout_s) is None:
-        probe.facts.message_error = f"no answer to SUBSCRIBE within {timeout_s:g} s"
-        return delays
-    deadline = time.monotonic() + _SAMPLING_TIMEOUT_S
-    while len(delays) < _MAX_MESSAGE_SAMPLES and time.monotonic() < deadline:
-        started_at = time.monotonic()
-        await probe.redis.publish(channel, "")
-        if await pubsub.get_message(timeout=timeout_s) is None:
-            probe.facts.message_error = f"published, but not heard within {timeout_s:g} s"
-            break
-        delays.append(time.monotonic() - started_at)
-    return delays
 
 
 _SLOWLOG_ENTRIES = 64
@@ -123,7 +63,7 @@ async def collect_facts(url: str, config: DiagnosticsConfig) -> ServerFacts:
 
     Bounded by `PROBE_TIMEOUT_S` and one request more.
     """
-    facts = ServerFacts(redact_url(url))
+    facts = ServerFacts(redact_redis_url(url))
     probe = ProbeConnection(url, config, facts)
     try:
         # Twice: a server may drip, and on 3.11 redis-py swallows a cancel now and then.
@@ -262,3 +202,61 @@ async def _collect_sentinel_count(probe: ProbeConnection) -> None:
     reply = await probe.execute("PUBSUB NUMSUB", "PUBSUB", "NUMSUB", "__sentinel__:hello")
     if reply:
         probe.facts.sentinel_count = int(reply[1])
+
+
+async def measure_clock(probe: ProbeConnection) -> ClockOffset | None:
+    """Between two readings of our own; the quickest answer says it best."""
+    readings: list[ClockOffset] = []
+    deadline = time.monotonic() + _SAMPLING_TIMEOUT_S
+    while len(readings) < _MAX_CLOCK_SAMPLES and time.monotonic() < deadline:
+        before = wall_clock()
+        reply = await probe.execute("TIME", "TIME")
+        after = wall_clock()
+        if reply is None:
+            return None
+        seconds, microseconds = reply
+        midpoint = (before + after) / 2
+        server_time = int(seconds) + int(microseconds) / 1e6
+        readings.append(ClockOffset(server_time - midpoint, abs(after - before) / 2))
+    return min(readings, key=lambda reading: reading.uncertainty_s)
+
+
+async def measure_latency(probe: ProbeConnection, command: Sequence[str]) -> None:
+    """How long *command* takes."""
+    deadline = time.monotonic() + _SAMPLING_TIMEOUT_S
+    for _ in range(_MAX_LATENCY_SAMPLES):
+        started_at = time.monotonic()
+        if await probe.execute(command[0], *command) is None:
+            return
+        probe.facts.latencies_s.append(time.monotonic() - started_at)
+        if time.monotonic() > deadline:
+            return
+
+
+async def measure_messages(probe: ProbeConnection) -> None:
+    """Whether what is published on an inbox of ours arrives."""
+    probe.check_deadline()
+    async with probe.subscriber.pubsub() as pubsub:
+        try:
+            probe.facts.message_delays_s = await _measure_message_delays(probe, pubsub)
+        except ResponseError as error:
+            probe.facts.message_error = format_server_error(error)
+
+
+async def _measure_message_delays(probe: ProbeConnection, pubsub: PubSub) -> list[float]:
+    channel = build_channel(probe.config.prefix, tokens.generate_client_id())
+    timeout_s = probe.config.request_timeout
+    delays: list[float] = []
+    await pubsub.subscribe(channel)
+    if await pubsub.get_message(timeout=timeout_s) is None:
+        probe.facts.message_error = f"no answer to SUBSCRIBE within {timeout_s:g} s"
+        return delays
+    deadline = time.monotonic() + _SAMPLING_TIMEOUT_S
+    while len(delays) < _MAX_MESSAGE_SAMPLES and time.monotonic() < deadline:
+        started_at = time.monotonic()
+        await probe.redis.publish(channel, "")
+        if await pubsub.get_message(timeout=timeout_s) is None:
+            probe.facts.message_error = f"published, but not heard within {timeout_s:g} s"
+            break
+        delays.append(time.monotonic() - started_at)
+    return delays

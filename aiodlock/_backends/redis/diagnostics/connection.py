@@ -11,12 +11,9 @@ from redis.asyncio import Redis
 from redis.asyncio.client import Pipeline
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
-from aiodlock._backends.redis.compat import NO_DRIVER_INFO_OPTIONS
-from aiodlock._backends.redis.diagnostics.facts import (
-    DiagnosticsConfig,
-    ServerFacts,
-    format_server_error,
-)
+from ...diagnostics import DiagnosticsConfig
+from ..compat import NO_DRIVER_INFO_OPTIONS
+from .facts import ServerFacts, format_server_error
 
 PROBE_TIMEOUT_S: Final = 15.0
 """No question is asked after so long; the last one may take a request's time more."""

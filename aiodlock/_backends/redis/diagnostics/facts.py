@@ -19,15 +19,6 @@ FailureReason = Literal[
 
 
 @dataclass(frozen=True, slots=True)
-class DiagnosticsConfig:
-    """What the locks are to be: the options that the facts are judged by."""
-
-    ttl: float = 30.0
-    prefix: str = "aiodlock:"
-    request_timeout: float = 2.0
-
-
-@dataclass(frozen=True, slots=True)
 class ClockOffset:
     """How far the server's clock is ahead of ours, known to within so much."""
 
@@ -75,7 +66,7 @@ class ServerFacts:
         address: Where it is, without a password.
         failure: Why it could not be asked, or not to the end, with its own words.
         info: `INFO`, or what `HELLO` told where that is refused.
-        config: `GET_CONFIG GET` of what matters to a lock.
+        config: `CONFIG GET` of what matters to a lock.
         cluster: `CLUSTER INFO`, where it is in a cluster.
         replicas: For each replica its state, with how many seconds it is behind.
         unavailable: By question, why the server did not answer it.
@@ -111,7 +102,7 @@ class ServerFacts:
     key_scan: KeyScanResult | None = None
 
     def get_number(self, key: str) -> float | None:
-        """The figure that `INFO`, `GET_CONFIG GET` or `CLUSTER INFO` gives for *key*, if seen."""
+        """The figure that `INFO`, `CONFIG GET` or `CLUSTER INFO` gives for *key*, if seen."""
         for source in (self.info, self.config, self.cluster):
             try:
                 return float(source[key])

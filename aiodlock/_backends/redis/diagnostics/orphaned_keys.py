@@ -5,14 +5,14 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from aiodlock._backends.redis.diagnostics.facts import KeyScanResult, format_server_error
-from aiodlock._core import tokens
-from aiodlock.cli.admin.queries import escape_glob, parse_lock_name
+from ...._core import tokens
+from ..keys import escape_glob, parse_lock_name
+from .facts import KeyScanResult, format_server_error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from aiodlock._backends.redis.diagnostics.connection import ProbeConnection
+    from .connection import ProbeConnection
 
 _SCAN_COUNT: Final = 500  # keys in one step of SCAN: a tenth of a millisecond of the server's
 _MAX_SCAN_CALLS: Final = 2000

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 from redis.exceptions import MovedError, RedisError, ResponseError
 
-from aiodlock import NotAllowedError
-from aiodlock._backends.redis.connection.protocol import LuaScript, compute_sha1, translate_error
-from aiodlock._backends.redis.diagnostics.facts import format_server_error
-from aiodlock._backends.redis.keys import build_keys
-from aiodlock._core import tokens
+from ...._core import tokens
+from ...._core.errors import NotAllowedError
+from ..connection.protocol import LuaScript, compute_sha1, translate_error
+from ..keys import build_keys
+from .facts import format_server_error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from aiodlock._backends.redis.diagnostics.connection import ProbeConnection
+    from .connection import ProbeConnection
 
 _INSPECT_SCRIPT: Final = LuaScript("inspect")
 _INSPECT_SHA: Final = compute_sha1(_INSPECT_SCRIPT.source)

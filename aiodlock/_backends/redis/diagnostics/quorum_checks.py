@@ -1,27 +1,25 @@
-"""From what was seen of several servers to findings about the quorum they are to be: pure."""
+"""Check whether several servers form a sound quorum. Does no I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import combinations
 
-from aiodlock._backends.redis.diagnostics.checks import MAX_CLOCK_OFFSET_S
-from aiodlock._backends.redis.diagnostics.facts import ServerFacts
-from aiodlock.cli.doctor.catalog import FINDING_KINDS, Finding
+from ...._core.backend import Observation
+from .checks import MAX_CLOCK_OFFSET_S
+from .facts import ServerFacts
 
 
-def run_quorum_checks(nodes: Sequence[ServerFacts]) -> list[Finding]:
-    """What keeps *nodes* from being a quorum of independent servers."""
+def run_quorum_checks(nodes: Sequence[ServerFacts]) -> list[Observation]:
+    """Report anything that prevents `nodes` from being a quorum of independent servers."""
     checks = (_check_availability, _check_node_count, _check_independence, _check_topology)
     findings = [
-        Finding(FINDING_KINDS[finding_id], text)
-        for check in checks
-        for finding_id, text in check(nodes)
+        Observation(finding_id, text, "") for check in checks for finding_id, text in check(nodes)
     ]
     if findings:
         return findings
     tolerated = (len(nodes) - 1) // 2
-    return [Finding(FINDING_KINDS["quorum"], f"{len(nodes)} nodes, bears the loss of {tolerated}")]
+    return [Observation("quorum", f"{len(nodes)} nodes, bears the loss of {tolerated}", "")]
 
 
 def _check_availability(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
@@ -72,3 +70,12 @@ def _compute_clock_skew(first: ServerFacts, second: ServerFacts) -> float:
         return 0.0
     skew_s = abs(first.clock.offset_s - second.clock.offset_s)
     return skew_s - first.clock.uncertainty_s - second.clock.uncertainty_s
+
+
+def has_reachable_majority(nodes: Sequence[ServerFacts]) -> bool:
+    """Return whether a majority of the nodes responded as a Redis server, even with an error."""
+    unreachable = sum(
+        node.failure is not None and node.failure[0] in ("unreachable", "not-redis", "certificate")
+        for node in nodes
+    )
+    return 2 * unreachable < len(nodes)

@@ -27,9 +27,11 @@ from ...._core import clock, tokens
 from ...._core.backend import (
     NOT_A_LOCK,
     Acquisition,
+    Diagnosis,
     Granted,
     LeaseRef,
     LockSnapshot,
+    NameListing,
     NoMajorityError,
     NotOwned,
     Refused,
@@ -51,8 +53,8 @@ from ..commands import (
 )
 from ..connection.protocol import copy_error, decode_optional_text
 from ..connection.router import ConnectionRouter
-from ..inspection import InspectCall, describe_vote, merge_snapshots
-from ..keys import build_channel
+from ..inspection import InspectCall, RedisServer, describe_vote, merge_snapshots, scan_names
+from ..keys import build_channel, build_keys
 from .contender import QuorumContender
 from .node import QuorumNode, is_server_error
 from .voting import VotingRound
@@ -77,6 +79,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
 
     Args:
         nodes: What people call each, and what makes its router.
+        servers: The same nodes, for listing and diagnostics.
         fencing: Whether a second round makes the fencing tokens grow from grant to grant.
     """
 
@@ -87,12 +90,15 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         nodes: Mapping[str, Callable[[Callable[[], None]], ConnectionRouter]],
         *,
         fencing: bool,
+        servers: Sequence[RedisServer],
         prefix: str,
         client_id: str,
         request_timeout: float,
     ) -> None:
         self._background = BackgroundTasks()
         self._fencing = fencing
+        self._servers = servers
+        self._prefix = prefix
         self._request_timeout = request_timeout
         self._context = ClientContext(prefix, client_id)
         channel = build_channel(prefix, client_id)
@@ -305,6 +311,20 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
 
     def remove_waiter(self, token: str) -> None:
         """Nobody hands anything over here."""
+
+    def key_for(self, name: str) -> str:
+        return build_keys(self._prefix, name).lock
+
+    async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
+        return await scan_names(self._servers, self._prefix, pattern, limit=limit, timeout=timeout)
+
+    async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
+        """Ignores `timeout`: the probes have their own time limit and report partial results."""
+        from ..diagnostics.runner import diagnose
+
+        return await diagnose(
+            self._servers, ttl=ttl, prefix=self._prefix, request_timeout=self._request_timeout
+        )
 
     async def aclose(self) -> None:
         await asyncio.gather(*(node.aclose() for node in self._nodes))

@@ -1,0 +1,41 @@
+"""Diagnostic settings and the latency check, shared by the backends and `aiodlock doctor`."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class DiagnosticsConfig:
+    """The lock settings that the checks are evaluated against."""
+
+    ttl: float = 30.0
+    prefix: str = "aiodlock:"
+    request_timeout: float = 2.0
+
+
+def classify_latency(latencies_s: Sequence[float], config: DiagnosticsConfig) -> tuple[str, str]:
+    """Return the finding id and the text for a set of latency samples."""
+    worst_s = max(latencies_s)
+    detail = (
+        f"median {format_seconds(statistics.median(latencies_s))};"
+        f" worst of {len(latencies_s)}: {format_seconds(worst_s)}"
+    )
+    if worst_s >= min(config.ttl / 3, config.request_timeout):
+        return "too-slow", detail
+    return "slow" if worst_s >= compute_slow_threshold(config) else "latency", detail
+
+
+def compute_slow_threshold(config: DiagnosticsConfig) -> float:
+    """Return the latency in seconds from which a request counts as slow."""
+    return min(config.ttl / 10, config.request_timeout / 2)
+
+
+def format_seconds(number: float) -> str:
+    """Format a duration in seconds, or in milliseconds if it is below one second."""
+    if number >= 1:
+        return f"{number:.1f} s"
+    number *= 1000
+    return f"{number:.0f} ms" if number >= 10 else f"{number:.2g} ms"
