@@ -252,7 +252,8 @@ def create_server_client(url: str) -> Redis:
         codecs.lookup(options.get("encoding", "utf-8"))
     except (AttributeError, LookupError, TypeError, ValueError, RedisError):
         raise ValueError(
-            f"not the URL of a server. Allowed is {_URL_FORMATS}; special characters in a password are "
+            f"not the URL of a server. Allowed is {_URL_FORMATS}; special characters in a "
+            "password are "
             "percent-encoded, options after ? are those of redis-py. Outside a quorum there are "
             "also postgresql://, etcd:// and zookeeper://"
         ) from None

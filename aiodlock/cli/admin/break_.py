@@ -39,8 +39,10 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         " the grants that it showed are broken: if another one stands by then, it is left alone."
         " The holder learns of it at its next extension, after a third of its ttl at the latest;"
         " until then it works on, beside the next one, unless fencing tokens keep it out.",
-        epilog=f"Exit code: 0 broken; {_EXIT_DECLINED} the answer was no; {_EXIT_NOT_HELD} nobody held it;"
-        f" {_EXIT_OTHER_HOLDER} another grant stands now, and was left alone; 64 usage, 69 no answer, 70 its"
+        epilog=f"Exit code: 0 broken; {_EXIT_DECLINED} the answer was no;"
+        f" {_EXIT_NOT_HELD} nobody held it;"
+        f" {_EXIT_OTHER_HOLDER} another grant stands now, and was left alone;"
+        " 64 usage, 69 no answer, 70 its"
         " key is no lock, 77 the server forbids it.",
     )
     parser.add_argument("name", metavar="NAME", help="what is locked")
@@ -95,7 +97,8 @@ def _report_no_match(report: LockReport, args: argparse.Namespace) -> int:
     )
     print_status(
         args,
-        f"not broken: {reason}; {name} is {summarize_report(report)}, fencing token: {current_tokens}",
+        f"not broken: {reason}; {name} is {summarize_report(report)},"
+        f" fencing token: {current_tokens}",
     )
     return _EXIT_OTHER_HOLDER
 

@@ -97,7 +97,7 @@ class LockReport:
 
 
 class PartitionAssignment(TypedDict):
-    """What one holder has of a share; `compute_quota` is how many of the held names it should have."""
+    """The items that one member of a partition group holds, and its quota."""
 
     share: str
     holder: str
@@ -138,7 +138,8 @@ def require_lock_key(report: LockReport) -> None:
     """
     if report.snapshot.foreign_type:
         raise CommandError(
-            f"the key {escape_control_chars(report.key)} is no lock but {describe_key_type(report.snapshot.foreign_type)}:"
+            f"the key {escape_control_chars(report.key)} is no lock but"
+            f" {describe_key_type(report.snapshot.foreign_type)}:"
             " whose it is, only its writer knows; delete it with DEL if it is in the way",
             ExitCode.SOFTWARE,
         )

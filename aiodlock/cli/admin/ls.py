@@ -78,7 +78,8 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         const=_DEFAULT_WATCH_INTERVAL_S,
         metavar="SECONDS",
         help="tell it again and again, with a pause of so many seconds (at least 0.1, and at least"
-        f" as long as the search took; alone: {_DEFAULT_WATCH_INTERVAL_S:g}), until Ctrl-C. With --json, a line each"
+        f" as long as the search took; alone: {_DEFAULT_WATCH_INTERVAL_S:g}), until Ctrl-C."
+        " With --json, a line each"
         " time",
     )
     parser.add_argument("--json", action="store_true", help="say it as JSON, on stdout")
@@ -228,7 +229,8 @@ def _format_listing(
 
 def _heading(listing: LockListing, error_text: str, args: argparse.Namespace) -> list[str]:
     servers = ", ".join(map(redact_url, get_urls(args)))
-    title = f"{time.strftime('%H:%M:%S')}  {servers}  {escape_control_chars(args.prefix + args.pattern)}"
+    pattern = escape_control_chars(args.prefix + args.pattern)
+    title = f"{time.strftime('%H:%M:%S')}  {servers}  {pattern}"
     if error_text:
         return [title, f"no answer now; what follows is old: {escape_control_chars(error_text)}"]
     return [title, *_format_notes(listing, args)]

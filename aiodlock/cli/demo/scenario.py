@@ -49,7 +49,8 @@ def run_demo(url: str, seconds: float) -> bool:
     with prepare_server(url, prefix) as server:
         _print_paragraph(
             f"{_WORKER_COUNT} processes take turns on one lock on {server}. A job lasts"
-            f" {SHORT_JOB_S * 1000:g} ms, but now and then {_LONG_JOB_S:g} s, longer than the ttl of"
+            f" {SHORT_JOB_S * 1000:g} ms, but now and then {_LONG_JOB_S:g} s,"
+            " longer than the ttl of"
             f" {TTL_S:g} s. In the middle of the first long job its process is killed (SIGKILL)."
             " The same with three locks:"
         )
@@ -137,7 +138,8 @@ def _run_scenario(
         elapsed_s, later_grants = time.monotonic() - killed_at, len(pool.history) - grants
         overlap_count = len(find_overlaps(pool.history))
         _print_paragraph(
-            f"     further grants in the next {elapsed_s:.1f} s: {later_grants}, two inside: {overlap_count}"
+            f"     further grants in the next {elapsed_s:.1f} s: {later_grants},"
+            f" two inside: {overlap_count}"
         )
     finally:
         # By leaving they would hand the lock on once more.
@@ -184,7 +186,8 @@ class _WorkerPool:
             for index in range(_WORKER_COUNT):
                 self._read_messages(index)
             grants, holder_count = len(self.history) + len(self._holders), len(self._holders)
-            status = f"{grants:9} grants  {holder_count} inside  {len(find_overlaps(self.history)):3} overlaps"
+            overlap_count = len(find_overlaps(self.history))
+            status = f"{grants:9} grants  {holder_count} inside  {overlap_count:3} overlaps"
             self._progress.update(self._progress.task_ids[0], description=status, refresh=True)
 
     def assign(self, index: int, job: DemoJob) -> None:

@@ -110,7 +110,7 @@ class ParentMonitor:
 
 
 class ChildProcess:
-    """The command's process; `exit_status` is its status as a shell counts: 128 + n for signal n."""
+    """The command's process. As in a shell, `exit_status` is 128 + n after signal n."""
 
     def __init__(
         self,

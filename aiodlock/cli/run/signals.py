@@ -23,9 +23,9 @@ CHILD_STATE_SIGNALS: Final = (Signals.SIGCHLD, Signals.SIGCONT)
 class SignalHandler:
     """Hears the signals of `FATAL_SIGNALS`, and those of `add_signals`, while the block lasts.
 
-    One that was ignored from the start, as `nohup` has it, stays so, for us and for the command;
-    but not those of `CHILD_STATE_SIGNALS`, without which nobody learns that a command has ended. Whoever
-    started us may also have blocked some: then the command has them blocked, and we hear them.
+    Signals that were ignored at startup, as under `nohup`, stay ignored here and in the command.
+    The exception is `CHILD_STATE_SIGNALS`, which are needed to detect that the command has ended.
+    Signals that the parent blocked stay blocked in the command, but are handled here.
     """
 
     def __init__(self) -> None:
@@ -77,8 +77,8 @@ class SignalHandler:
 class ControllingTerminal:
     """Lends our terminal, if we have one, to the process group *pgid*.
 
-    From then on SIGTTOU is blocked, until an `SignalHandler` around it ends: who takes a terminal back, or
-    writes to it where `stty tostop` is set, would be stopped by it, with a lease to extend.
+    SIGTTOU stays blocked until the enclosing `SignalHandler` exits. Otherwise, reclaiming the
+    terminal or writing to it under `stty tostop` would stop this process while it holds a lease.
     """
 
     def __init__(self, pgid: int) -> None:
