@@ -451,8 +451,6 @@ class SupportsGuard(Backend[StateT]):
         """Delay the next grant until the transaction of `connection` ends, if the lease is held."""
 
 
-
-
 class Feature(enum.Enum):
     """A feature that not every backend supports."""
 

@@ -8,7 +8,7 @@ import os
 import re
 import sys
 import warnings
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final
 
 from aiodlock import (
     LockClient,
@@ -20,7 +20,7 @@ from aiodlock import (
 )
 from aiodlock._backends import create_factory, is_redis_url, validate_server_url
 from aiodlock._backends.urls import UNREADABLE_URL, redact_redis_url
-from aiodlock._core.backend import BackendFactory, Backend
+from aiodlock._core.backend import Backend, BackendFactory
 from aiodlock.cli.errors import CommandError, ExitCode
 
 if TYPE_CHECKING:
@@ -175,7 +175,7 @@ def create_client(
     factory: BackendFactory, *, prefix: str, ttl: float, request_timeout: float = REQUEST_TIMEOUT_S
 ) -> LockClient:
     """Return a client that uses and owns `factory`."""
-    return LockClient(factory, prefix=prefix, ttl=ttl, request_timeout=request_timeout)  # type: ignore[arg-type]
+    return LockClient(factory, prefix=prefix, ttl=ttl, request_timeout=request_timeout)
 
 
 def get_backend(locks: LockClient) -> Backend:
