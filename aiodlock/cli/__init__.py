@@ -13,7 +13,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import NoReturn, cast
 
-from aiodlock.cli import completion, postgres
+from aiodlock.cli import completion, postgres, server
 from aiodlock.cli.admin import break_, ls, show, wait
 from aiodlock.cli.demo import command as demo
 from aiodlock.cli.doctor import command as doctor
@@ -22,7 +22,7 @@ from aiodlock.cli.run import command as run
 
 __all__ = ["main"]
 
-_COMMANDS = (run, ls, show, wait, break_, doctor, postgres, demo, completion)
+_COMMANDS = (run, ls, show, wait, break_, doctor, postgres, server, demo, completion)
 _EXIT_INTERRUPTED = 130  # what a shell reports for a program that Ctrl-C ended
 _EXIT_BROKEN_PIPE = 141  # the same for SIGPIPE
 

@@ -1,0 +1,86 @@
+"""`aiodlock server`: run a Redis or Valkey server for local development."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import signal
+import socket
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import NoReturn
+
+from aiodlock.cli.errors import CommandError, ExitCode
+
+
+def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+    """Register the `server` command."""
+    parser = subparsers.add_parser(
+        "server",
+        help="run a local Redis or Valkey server for development",
+        description="Run a server on 127.0.0.1 and print its URL. The server has no password and"
+        " does not persist data. Uses $AIODLOCK_SERVER, valkey-server or redis-server on PATH, or"
+        " the Valkey build from the 'embedded' extra, in that order.",
+        epilog="Exit codes: 0 stopped by Ctrl-C, SIGTERM or SIGHUP; 64 usage error; 69 the server"
+        " could not start or exited unexpectedly.",
+    )
+    parser.add_argument(
+        "--port", type=int, default=6379, help="TCP port to listen on (default: %(default)s)"
+    )
+    parser.set_defaults(run=_run)
+
+
+def _run(args: argparse.Namespace) -> NoReturn:
+    if not 1 <= args.port <= 65535:
+        args.parser.error(f"--port must be between 1 and 65535, got {args.port}")
+    _check_port(args.port)
+    # Imported here because it loads pytest, which would slow down every other command.
+    from aiodlock.testing import lock_server
+
+    with _exit_on_signals(), ExitStack() as stack:
+        try:
+            server = stack.enter_context(lock_server("--port", str(args.port)))
+        except RuntimeError as error:
+            raise CommandError(str(error), ExitCode.UNREACHABLE) from None
+        print(f"Listening on {server.url} (press Ctrl-C to stop)", flush=True)
+        status = server.process.wait()
+    cause = f"killed by signal {-status}" if status < 0 else f"exit code {status}"
+    raise CommandError(f"the server stopped unexpectedly ({cause})", ExitCode.UNREACHABLE)
+
+
+def _check_port(port: int) -> None:
+    # The launcher would mistake a password-protected Redis on this port for its own server.
+    try:
+        socket.create_server(("127.0.0.1", port)).close()
+    except OSError as error:
+        reason = "is already in use" if error.errno == errno.EADDRINUSE else f"is unusable: {error}"
+        message = f"port {port} {reason}. Choose another port with --port."
+        raise CommandError(message, ExitCode.UNREACHABLE) from None
+
+
+@contextmanager
+def _exit_on_signals() -> Iterator[None]:
+    """Turn SIGINT, SIGTERM and SIGHUP into `SystemExit(0)`, so that cleanup code runs."""
+    # Signals that are already ignored, as under nohup, stay ignored.
+    previous_handlers = {
+        signum: handler
+        for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+        if (handler := signal.getsignal(signum)) is not signal.SIG_IGN
+    }
+    is_exiting = False
+
+    def exit_once(*_: object) -> None:
+        nonlocal is_exiting
+        # A second signal must not interrupt the cleanup.
+        if not is_exiting:
+            is_exiting = True
+            sys.exit(0)
+
+    try:
+        for signum in previous_handlers:
+            signal.signal(signum, exit_once)
+        yield
+    finally:
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, signal.SIG_IGN if is_exiting else handler)
