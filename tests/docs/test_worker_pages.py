@@ -74,9 +74,7 @@ async def test_worker_goes_on_with_the_lease_of_a_request(
     server: LockServer, tmp_path: Path
 ) -> None:
     """The files of the page on tickets: the second request is refused until the worker is done."""
-    tasks, app, *_ = extract_code_blocks(
-        "primitives/hand-over.md", "## The request, and the worker"
-    )
+    tasks, app, *_ = extract_code_blocks("primitives/hand-over.md", "## Example")
     (tmp_path / "tasks.py").write_text(tasks.replace(conftest.DOCS_REDIS_URL, server.url))
     (tmp_path / "app.py").write_text(app)
     async with (
