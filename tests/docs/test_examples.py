@@ -48,7 +48,7 @@ def test_page_shows_every_example_and_no_other() -> None:
 async def test_two_instances_of_the_service_take_turns(is_own: bool, server: LockServer) -> None:
     """In the order of their tokens, from both processes; on either kind of server."""
     lines = await run_example(
-        "fastapi_service.py", **({"AIODLOCK_URL": server.url} if is_own else {})
+        "fastapi_lock.py", **({"AIODLOCK_URL": server.url} if is_own else {})
     )
     found = [re.fullmatch(r"process (\d+) charged with token (\d+)", line) for line in lines]
     turns = [(int(match[1]), int(match[2])) for match in found if match]
@@ -60,7 +60,7 @@ async def test_two_instances_of_the_service_take_turns(is_own: bool, server: Loc
 
 async def test_worker_that_is_killed_leaves_its_row_to_the_other() -> None:
     """Row 3 is begun again by the other, with a larger token; no row is done twice."""
-    lines = await run_example("surviving_worker.py")
+    lines = await run_example("worker_failover.py")
     begun = re.findall(r"worker (\d+) begins row 3 with token (\d+)", "\n".join(lines))
     (dead, early), (heir, late) = begun
     assert dead != heir
@@ -72,7 +72,7 @@ async def test_worker_that_is_killed_leaves_its_row_to_the_other() -> None:
 
 async def test_paused_worker_is_refused_by_postgresql(postgres: PostgresDatabase) -> None:
     """And the deposit of the one that came in between stands."""
-    lines = await run_example("fenced_postgres.py", DATABASE_URL=await postgres.reset())
+    lines = await run_example("postgres_fencing.py", DATABASE_URL=await postgres.reset())
     assert lines[0] == "B is done"
     assert re.fullmatch(r"A is refused: it has \d+, and \d+ stands", lines[1])
     assert lines[2:] == ["total: 101"]
@@ -88,7 +88,7 @@ async def test_example_with_a_postgresql_leaves_there_what_it_found(
             await admin.execute(f"CREATE TABLE {name} (id BIGINT, owner TEXT)")
             await admin.execute(f"INSERT INTO {name} VALUES (7, 'a customer')")
         for _ in range(2):
-            await run_example("fenced_postgres.py", DATABASE_URL=url)
+            await run_example("postgres_fencing.py", DATABASE_URL=url)
         found = await admin.fetch("SELECT tablename FROM pg_tables WHERE schemaname = 'public'")
         tables = {row["tablename"] for row in found}
         for name in ("accounts", "account", "todo"):
@@ -106,11 +106,11 @@ async def test_example_that_finds_a_table_of_its_name_touches_it_not(
     async with postgres.admin() as admin:
         await admin.execute("CREATE TABLE aiodlock_example AS SELECT 7 AS total")
         with pytest.raises(AssertionError, match="already exists"):
-            await run_example("fenced_postgres.py", DATABASE_URL=url)
+            await run_example("postgres_fencing.py", DATABASE_URL=url)
         assert await admin.fetchval("SELECT total FROM aiodlock_example") == 7
 
 
-@pytest.mark.parametrize("name", ["job.py", "fastapi_job.py"])
+@pytest.mark.parametrize("name", ["singleton_job.py", "fastapi_job.py"])
 async def test_job_goes_on_when_an_instance_ends(name: str) -> None:
     """From start to start it is at least a second, by the server's clock, whoever runs it."""
     lines = await run_example(name)
@@ -129,7 +129,7 @@ async def test_job_goes_on_when_an_instance_ends(name: str) -> None:
 
 async def test_bots_are_shared_out_and_a_request_finds_its_owner() -> None:
     """When an instance ends, only its bots move."""
-    lines = await run_example("shared_bots.py")
+    lines = await run_example("partitioned_bots.py")
     assert re.fullmatch(r"(\d+) passes it on: (?!\1)\d+ answers for @bot0", lines[1])
     assert lines[4].endswith("nobody has @bot0 now")
     assert lines[5].endswith("answers for @bot40")

@@ -3,10 +3,10 @@
 Run it:
 
     pip install 'path/to/aiodlock[fastapi,embedded]' uvicorn
-    python fastapi_service.py
+    python fastapi_lock.py
 
 It starts a lock server (AIODLOCK_URL takes yours) with two instances of the app, and asks both to
-charge the same invoice at the same time. To serve one instance: `uvicorn fastapi_service:app`.
+charge the same invoice at the same time. To serve one instance: `uvicorn fastapi_lock:app`.
 """
 
 import asyncio
@@ -64,7 +64,7 @@ def start_instance(url: str) -> tuple[subprocess.Popen[bytes], int]:
     with listener:
         process = subprocess.Popen(
             [
-                *(sys.executable, "-m", "uvicorn", "fastapi_service:app"),
+                *(sys.executable, "-m", "uvicorn", "fastapi_lock:app"),
                 *("--fd", str(listener.fileno()), "--log-level", "warning"),
             ],
             cwd=Path(__file__).parent,

@@ -3,7 +3,7 @@
 Run it:
 
     pip install 'path/to/aiodlock[embedded]'
-    python shared_bots.py
+    python partitioned_bots.py
 
 It starts a lock server (AIODLOCK_URL takes yours) and three instances. Then a bot is added, one is
 removed, and an instance ends. A file stands for your table of bots, a line over TCP for HTTP.

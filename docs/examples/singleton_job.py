@@ -3,10 +3,10 @@
 Run it:
 
     pip install 'path/to/aiodlock[embedded]'
-    python job.py
+    python singleton_job.py
 
 It starts a lock server (AIODLOCK_URL takes yours) with the instances A and B. It first ends A,
-as a deployment does it, by SIGTERM; then B. To run one instance alone: `python job.py TOKEN_C`.
+as a deployment does it, by SIGTERM; then B. To run one instance alone: `python singleton_job.py TOKEN_C`.
 """
 
 import asyncio

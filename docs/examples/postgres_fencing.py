@@ -4,7 +4,7 @@ Run it, with the URL of a PostgreSQL of yours. It makes a table `aiodlock_exampl
 drops at its end, and the fence's own tables, which stay:
 
     pip install 'path/to/aiodlock[embedded]' asyncpg
-    DATABASE_URL=postgresql://localhost/test python fenced_postgres.py
+    DATABASE_URL=postgresql://localhost/test python postgres_fencing.py
 
 It starts a lock server; AIODLOCK_URL takes yours.
 """

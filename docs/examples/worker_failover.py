@@ -3,7 +3,7 @@
 Run it:
 
     pip install 'path/to/aiodlock[embedded]'
-    python surviving_worker.py
+    python worker_failover.py
 
 It starts a lock server (AIODLOCK_URL takes yours) with two workers, kills the one that is at work
 on row 3 (SIGKILL), and at the end writes with the dead one's fencing token, which is refused.
