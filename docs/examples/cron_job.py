@@ -1,16 +1,16 @@
-"""One job in the crontabs of three machines: each tick is worked on by one of them.
+"""Run a cron job on only one of three machines.
 
-The line in each crontab, with the URL of your lock server:
+Each machine has these lines in its crontab:
 
     AIODLOCK_URL=redis://locks.example:6379
     */5 * * * *  aiodlock run -q -n -E 0 --ttl 60 --hold-at-least 60 report -- /srv/report
 
-Run it, to see one tick of three such machines, the clock of the last one being late:
+This program simulates one scheduled run. The clock of machine C is two seconds behind.
+
+Usage:
 
     pip install 'path/to/aiodlock[embedded]'
     python cron_job.py
-
-It starts a lock server; AIODLOCK_URL takes yours.
 """
 
 import asyncio
@@ -24,24 +24,25 @@ OPTIONS = ("-q", "-n", "-E", "0", "--ttl", "60", "--hold-at-least", "60")
 
 
 def job() -> None:
-    """What cron is to run: any program, in any language."""
-    print("the report is made, under fencing token", os.environ["AIODLOCK_FENCING_TOKEN"])
+    """Stand in for the scheduled command, which can be any program."""
+    print("Generated the report with token", os.environ["AIODLOCK_FENCING_TOKEN"])
 
 
-async def tick(machine: str, url: str, *, late: float) -> None:
-    """What cron does on one machine."""
-    await asyncio.sleep(late)
-    line = ("-m", "aiodlock", "run", *OPTIONS, "report", "--", sys.executable, __file__, "job")
+async def run_cron(machine: str, url: str, *, delay: float) -> None:
+    """Start the job as cron would, after `delay` seconds."""
+    await asyncio.sleep(delay)
+    args = ("-m", "aiodlock", "run", *OPTIONS, "report", "--", sys.executable, __file__, "job")
     env = {**os.environ, "AIODLOCK_URL": url}
-    process = await asyncio.create_subprocess_exec(sys.executable, *line, env=env)
-    print(f"machine {machine}: exit code {await process.wait()}")
+    process = await asyncio.create_subprocess_exec(sys.executable, *args, env=env)
+    print(f"Machine {machine}: exit code {await process.wait()}")
 
 
 async def main() -> None:
     with contextlib.ExitStack() as stack:
         url = os.environ.get("AIODLOCK_URL") or stack.enter_context(lock_server()).url
-        ticks = (tick("A", url, late=0), tick("B", url, late=0), tick("C", url, late=2))
-        await asyncio.gather(*ticks)
+        await asyncio.gather(
+            run_cron("A", url, delay=0), run_cron("B", url, delay=0), run_cron("C", url, delay=2)
+        )
 
 
 if __name__ == "__main__":

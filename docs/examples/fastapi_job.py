@@ -1,12 +1,13 @@
-"""A FastAPI service with a job: of all its instances, one at a time runs it.
+"""Run a periodic job on one instance of a FastAPI service at a time.
 
-Run it:
+This program starts two instances and stops them one after the other.
+
+Usage:
 
     pip install 'path/to/aiodlock[fastapi,embedded]' uvicorn
     python fastapi_job.py
 
-It starts a lock server (AIODLOCK_URL takes yours) with two instances of the app, and ends one after
-the other. To serve one instance: `uvicorn fastapi_job:app`.
+To start a single instance against your own server, run `uvicorn fastapi_job:app`.
 """
 
 import asyncio
@@ -28,12 +29,12 @@ locks = LockClient.from_url(os.environ.get("AIODLOCK_URL", "redis://localhost:63
 
 
 async def clean_up(lease: Lease) -> None:
-    print(f"process {os.getpid()} cleans up, with token {lease.fencing_token}", flush=True)
+    print(f"Process {os.getpid()} ran the job with token {lease.fencing_token}", flush=True)
 
 
 def stop_on_failure(job: asyncio.Task[None]) -> None:
     if not job.cancelled() and job.exception():
-        signal.raise_signal(signal.SIGTERM)  # shuts the server down
+        signal.raise_signal(signal.SIGTERM)  # Shut the server down.
 
 
 @contextlib.asynccontextmanager
@@ -45,17 +46,17 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
         job.cancel()
         await asyncio.wait([job])
         if not job.cancelled():
-            job.result()  # raises the job's exception
+            job.result()  # Raise the job's exception.
 
 
 app = FastAPI(lifespan=lifespan)
 
 
-# From here on: two instances, and somebody who ends them.
+# Demo code: start two instances and stop them one after the other.
 
 
-def show_until(output: TextIO, text: str) -> None:
-    """Print the output of the instances, up to the next line that contains *text*."""
+def print_until(output: TextIO, text: str) -> None:
+    """Print the output of the instances, up to the next line that contains `text`."""
     for line in output:
         print(line, end="", flush=True)
         if text in line:
@@ -76,10 +77,10 @@ def main() -> None:
         output = stack.enter_context(os.fdopen(reader))
         for instance in instances:
             for _ in range(2):
-                show_until(output, f"process {instance.pid} cleans up")
-            instance.terminate()  # SIGTERM, which uvicorn handles
+                print_until(output, f"Process {instance.pid} ran the job")
+            instance.terminate()  # uvicorn handles SIGTERM.
             instance.wait()
-            print(f"process {instance.pid} ends", flush=True)
+            print(f"Process {instance.pid} stopped", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,13 @@
-"""A FastAPI service of which two instances run, behind one lock.
+"""Protect a FastAPI endpoint with a lock that all instances share.
 
-Run it:
+This program starts two instances and sends them concurrent requests to charge the same invoice.
+
+Usage:
 
     pip install 'path/to/aiodlock[fastapi,embedded]' uvicorn
     python fastapi_lock.py
 
-It starts a lock server (AIODLOCK_URL takes yours) with two instances of the app, and asks both to
-charge the same invoice at the same time. To serve one instance: `uvicorn fastapi_lock:app`.
+To start a single instance against your own server, run `uvicorn fastapi_lock:app`.
 """
 
 import asyncio
@@ -45,21 +46,21 @@ install(app, locks)
 async def charge(
     invoice_id: int, lease: Annotated[Lease, Locked("invoice:{invoice_id}", wait_timeout=5)]
 ) -> dict[str, int]:
-    begin_ns = time.monotonic_ns()
+    start_ns = time.monotonic_ns()
     await charge_customer(invoice_id)
     lease.check()
-    return {"process": os.getpid(), "token": lease.fencing_token, "begin_ns": begin_ns}
+    return {"process": os.getpid(), "token": lease.fencing_token, "start_ns": start_ns}
 
 
 async def charge_customer(_invoice_id: int) -> None:
-    await asyncio.sleep(0.1)  # the payment provider is slow
+    await asyncio.sleep(0.1)  # Call the payment provider here.
 
 
-# From here on: two instances, and somebody who asks them.
+# Demo code: start two instances and send requests to both.
 
 
 def start_instance(url: str) -> tuple[subprocess.Popen[bytes], int]:
-    """One instance, with its port; requests that come before it is up wait for it."""
+    """Return a new server process and its port. Early requests wait in the socket backlog."""
     listener = socket.create_server(("127.0.0.1", 0))
     with listener:
         process = subprocess.Popen(
@@ -74,10 +75,10 @@ def start_instance(url: str) -> tuple[subprocess.Popen[bytes], int]:
         return process, listener.getsockname()[1]
 
 
-def charge_at(port: int) -> dict[str, int]:
+def post_charge(port: int) -> dict[str, int]:
     request = urllib.request.Request(f"http://127.0.0.1:{port}/invoices/42/charge", method="POST")
-    with urllib.request.urlopen(request, timeout=30) as answer:
-        return dict(json.load(answer))
+    with urllib.request.urlopen(request, timeout=30) as response:
+        return dict(json.load(response))
 
 
 async def main() -> None:
@@ -88,9 +89,9 @@ async def main() -> None:
             stack.enter_context(process)
             stack.callback(process.terminate)
         ports = [port for _, port in instances] * 3
-        answers = await asyncio.gather(*(asyncio.to_thread(charge_at, port) for port in ports))
-    for answer in sorted(answers, key=lambda answer: answer["begin_ns"]):
-        print(f"process {answer['process']} charged with token {answer['token']}")
+        results = await asyncio.gather(*(asyncio.to_thread(post_charge, port) for port in ports))
+    for result in sorted(results, key=lambda result: result["start_ns"]):
+        print(f"Process {result['process']} charged the invoice with token {result['token']}")
 
 
 if __name__ == "__main__":

@@ -1,12 +1,13 @@
-"""A job that one instance of a service at a time runs; when that one ends, another goes on.
+"""Run a periodic job on one instance at a time, and fail over when an instance stops.
 
-Run it:
+This program starts instances A and B and stops each with SIGTERM, as a deployment would.
+
+Usage:
 
     pip install 'path/to/aiodlock[embedded]'
     python singleton_job.py
 
-It starts a lock server (AIODLOCK_URL takes yours) with the instances A and B. It first ends A,
-as a deployment does it, by SIGTERM; then B. To run one instance alone: `python singleton_job.py TOKEN_C`.
+To start a single instance against your own server, run `python singleton_job.py NAME`.
 """
 
 import asyncio
@@ -23,24 +24,24 @@ from aiodlock.testing import lock_server
 
 
 async def serve(name: str) -> None:
-    """What each instance does."""
+    """Run one instance of the service until it receives SIGTERM."""
 
     async def clean_up(lease: Lease) -> None:
-        print(f"{name} cleans up, with token {lease.fencing_token}", flush=True)
-        await asyncio.sleep(0.1)  # the work
+        print(f"{name} ran the job with token {lease.fencing_token}", flush=True)
+        await asyncio.sleep(0.1)  # Do the work here.
 
     url = os.environ.get("AIODLOCK_URL", "redis://localhost:6379")
     async with LockClient.from_url(url) as locks, asyncio.TaskGroup() as tasks:
         job = tasks.create_task(locks.run("clean-up", clean_up, every=1))
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, job.cancel)
-    print(f"{name} ends", flush=True)
+    print(f"{name} stopped", flush=True)
 
 
-# From here on: two instances, and somebody who ends them.
+# Demo code: start two instances and stop them one after the other.
 
 
-def show_until(output: TextIO, text: str) -> None:
-    """Print the output of the instances, up to the next line that contains *text*."""
+def print_until(output: TextIO, text: str) -> None:
+    """Print the output of the instances, up to the next line that contains `text`."""
     for line in output:
         print(line, end="", flush=True)
         if text in line:
@@ -60,10 +61,10 @@ def main() -> None:
         output = stack.enter_context(os.fdopen(reader))
         for name, instance in instances.items():
             for _ in range(2):
-                show_until(output, f"{name} cleans up")
-            time.sleep(0.5)  # between two runs
+                print_until(output, f"{name} ran the job")
+            time.sleep(0.5)  # Stop the instance between two runs.
             instance.terminate()
-            show_until(output, f"{name} ends")
+            print_until(output, f"{name} stopped")
             instance.wait()
 
 

@@ -1,12 +1,12 @@
-"""Two workers on one list of rows: one is killed at work, the other goes on, none is written twice.
+"""Recover from a killed worker without losing or repeating a write.
 
-Run it:
+This program starts two workers on the same table and sends SIGKILL to the one that starts row 3.
+At the end, it shows that the database rejects the killed worker's fencing token.
+
+Usage:
 
     pip install 'path/to/aiodlock[embedded]'
     python worker_failover.py
-
-It starts a lock server (AIODLOCK_URL takes yours) with two workers, kills the one that is at work
-on row 3 (SIGKILL), and at the end writes with the dead one's fencing token, which is refused.
 """
 
 import asyncio
@@ -28,37 +28,37 @@ fence = SqlFence()
 
 
 async def work(url: str, path: str) -> None:
-    """Do one row after the other, until none is left."""
+    """Process rows one at a time until none are left."""
     database = sqlite3.connect(path)
     async with LockClient.from_url(url, ttl=3) as locks:
         while True:
             async with locks.lock(NAME) as lease:
-                with database:  # a transaction
-                    await fence.claim(database, lease)  # before the first read
+                with database:  # Run in a transaction.
+                    await fence.claim(database, lease)  # Claim before the first read.
                     number = next_row(database)
                 if number is None:
                     return
                 seconds = work_time(number, path)
                 print(number, lease.fencing_token, flush=True)
-                await asyncio.sleep(seconds)  # the work
+                await asyncio.sleep(seconds)  # Do the work here.
                 with database:
                     await fence.check(database, lease)
                     database.execute(
-                        "UPDATE todo SET times = times + 1, token = ? WHERE number = ?",
+                        "UPDATE todo SET writes = writes + 1, token = ? WHERE number = ?",
                         (lease.fencing_token, number),
                     )
 
 
 def next_row(database: sqlite3.Connection) -> int | None:
-    row = database.execute("SELECT min(number) FROM todo WHERE times = 0").fetchone()
+    row = database.execute("SELECT min(number) FROM todo WHERE writes = 0").fetchone()
     return None if row[0] is None else int(row[0])
 
 
-# From here on: two workers, and somebody who kills one of them.
+# Demo code: start two workers and kill one of them.
 
 
 def work_time(number: int, path: str) -> float:
-    """Return the seconds that a row takes. The first attempt at row 3 hangs until it is killed."""
+    """Return the processing time in seconds. The first attempt at row 3 hangs."""
     marker = Path(f"{path}.attempted")
     if number != 3 or marker.exists():
         return 0.1
@@ -67,16 +67,16 @@ def work_time(number: int, path: str) -> float:
 
 
 async def watch(worker: Process) -> int | None:
-    """Kill *worker* if it is the one that has row 3; the fencing token that it had then."""
+    """Kill `worker` if it is the first to start row 3, and return its fencing token."""
     assert worker.stdout is not None
     while line := await worker.stdout.readline():
         number, token = map(int, line.split())
-        print(f"worker {worker.pid} begins row {number} with token {token}")
+        print(f"Worker {worker.pid} started row {number} with token {token}")
         if number == 3 and not killed.is_set():
             killed.set()
             worker.kill()
             await worker.wait()
-            print(f"worker {worker.pid} is killed")
+            print(f"Killed worker {worker.pid}")
             return token
     await worker.wait()
     return None
@@ -89,7 +89,7 @@ async def main(path: str) -> None:
     database = sqlite3.connect(path)
     with database:
         await fence.create_tables(database)
-        database.execute("CREATE TABLE todo (number INTEGER, times INTEGER, token INTEGER)")
+        database.execute("CREATE TABLE todo (number INTEGER, writes INTEGER, token INTEGER)")
         database.executemany(
             "INSERT INTO todo VALUES (?, 0, 0)", [(n,) for n in range(1, ROWS + 1)]
         )
@@ -98,14 +98,14 @@ async def main(path: str) -> None:
         command = (sys.executable, __file__, url, path)
         workers = [await asyncio.create_subprocess_exec(*command, stdout=PIPE) for _ in range(2)]
         tokens = await asyncio.gather(*(watch(worker) for worker in workers))
-    times = [row[0] for row in database.execute("SELECT times FROM todo ORDER BY number")]
-    print("each row was done so many times:", times)
-    (dead,) = (token for token in tokens if token is not None)
+    writes = [row[0] for row in database.execute("SELECT writes FROM todo ORDER BY number")]
+    print("Writes per row:", writes)
+    (stale_token,) = (token for token in tokens if token is not None)
     try:
         with database:
-            await fence.check(database, Grant(NAME, dead))
+            await fence.check(database, Grant(NAME, stale_token))
     except StaleFenceError as error:
-        print(f"a write with the dead one's token is refused: {error.stored_token} stands")
+        print(f"Rejected the killed worker's token: the database has {error.stored_token}")
     database.close()
 
 

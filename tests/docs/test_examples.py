@@ -1,4 +1,4 @@
-"""The examples of the documentation, each run as a reader would, in processes of its own."""
+"""Run each example program from the documentation in a subprocess."""
 
 from __future__ import annotations
 
@@ -32,56 +32,57 @@ async def run_example(name: str, **env: str) -> list[str]:
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_example_says_how_it_is_run_and_stands_on_the_page(name: str) -> None:
+def test_example_has_usage_instructions_and_is_on_the_page(name: str) -> None:
     text = (EXAMPLES / name).read_text()
     assert text.startswith('"""')
     assert f"python {name}" in text.partition('"""\n')[0]
     assert f'--8<-- "{name}"' in (EXAMPLES / "index.md").read_text()
 
 
-def test_page_shows_every_example_and_no_other() -> None:
+def test_page_includes_exactly_the_example_files() -> None:
     shown = re.findall(r'--8<-- "(.*)"', (EXAMPLES / "index.md").read_text())
     assert sorted(shown) == FILES
 
 
-@pytest.mark.parametrize("is_own", [False, True], ids=["embedded", "own"])
-async def test_two_instances_of_the_service_take_turns(is_own: bool, server: LockServer) -> None:
-    """In the order of their tokens, from both processes; on either kind of server."""
+@pytest.mark.parametrize("is_external", [False, True], ids=["embedded", "external"])
+async def test_fastapi_instances_handle_requests_in_token_order(
+    is_external: bool, server: LockServer
+) -> None:
     lines = await run_example(
-        "fastapi_lock.py", **({"AIODLOCK_URL": server.url} if is_own else {})
+        "fastapi_lock.py", **({"AIODLOCK_URL": server.url} if is_external else {})
     )
-    found = [re.fullmatch(r"process (\d+) charged with token (\d+)", line) for line in lines]
-    turns = [(int(match[1]), int(match[2])) for match in found if match]
-    assert len(turns) == 6
-    assert len({process for process, _ in turns}) == 2
-    tokens = [token for _, token in turns]
+    found = [
+        re.fullmatch(r"Process (\d+) charged the invoice with token (\d+)", line) for line in lines
+    ]
+    charges = [(int(match[1]), int(match[2])) for match in found if match]
+    assert len(charges) == 6
+    assert len({process for process, _ in charges}) == 2
+    tokens = [token for _, token in charges]
     assert tokens == sorted(set(tokens))
 
 
-async def test_worker_that_is_killed_leaves_its_row_to_the_other() -> None:
-    """Row 3 is begun again by the other, with a larger token; no row is done twice."""
+async def test_second_worker_takes_over_row_from_killed_worker() -> None:
     lines = await run_example("worker_failover.py")
-    begun = re.findall(r"worker (\d+) begins row 3 with token (\d+)", "\n".join(lines))
-    (dead, early), (heir, late) = begun
-    assert dead != heir
-    assert int(late) > int(early)
-    assert f"worker {dead} is killed" in lines
-    assert "each row was done so many times: [1, 1, 1, 1, 1, 1, 1, 1]" in lines
-    assert lines[-1].startswith("a write with the dead one's token is refused: ")
+    starts = re.findall(r"Worker (\d+) started row 3 with token (\d+)", "\n".join(lines))
+    (killed, old_token), (successor, new_token) = starts
+    assert killed != successor
+    assert int(new_token) > int(old_token)
+    assert f"Killed worker {killed}" in lines
+    assert "Writes per row: [1, 1, 1, 1, 1, 1, 1, 1]" in lines
+    assert lines[-1].startswith("Rejected the killed worker's token: ")
 
 
-async def test_paused_worker_is_refused_by_postgresql(postgres: PostgresDatabase) -> None:
-    """And the deposit of the one that came in between stands."""
+async def test_postgres_rejects_write_from_paused_worker(postgres: PostgresDatabase) -> None:
     lines = await run_example("postgres_fencing.py", DATABASE_URL=await postgres.reset())
-    assert lines[0] == "B is done"
-    assert re.fullmatch(r"A is refused: it has \d+, and \d+ stands", lines[1])
-    assert lines[2:] == ["total: 101"]
+    assert lines[0] == "B deposited 1"
+    assert re.fullmatch(r"A was rejected: its token is \d+, the database has \d+", lines[1])
+    assert lines[2:] == ["Total: 101"]
 
 
-async def test_example_with_a_postgresql_leaves_there_what_it_found(
+async def test_postgres_example_preserves_existing_tables(
     postgres: PostgresDatabase,
 ) -> None:
-    """A reader's own tables, with whatever names and rows; twice, and only the fence's are new."""
+    """The example can run twice and leaves only the fence tables behind."""
     url = await postgres.reset()
     async with postgres.admin() as admin:
         for name in ("accounts", "account", "todo"):
@@ -98,10 +99,9 @@ async def test_example_with_a_postgresql_leaves_there_what_it_found(
     assert tables == {"accounts", "account", "todo", "aiodlock_fence", "aiodlock_fence_once"}
 
 
-async def test_example_that_finds_a_table_of_its_name_touches_it_not(
+async def test_postgres_example_fails_without_dropping_a_conflicting_table(
     postgres: PostgresDatabase,
 ) -> None:
-    """It fails; whose it is nobody knows."""
     url = await postgres.reset()
     async with postgres.admin() as admin:
         await admin.execute("CREATE TABLE aiodlock_example AS SELECT 7 AS total")
@@ -111,42 +111,42 @@ async def test_example_that_finds_a_table_of_its_name_touches_it_not(
 
 
 @pytest.mark.parametrize("name", ["singleton_job.py", "fastapi_job.py"])
-async def test_job_goes_on_when_an_instance_ends(name: str) -> None:
-    """From start to start it is at least a second, by the server's clock, whoever runs it."""
+async def test_job_continues_when_an_instance_stops(name: str) -> None:
+    """Runs start at least a second apart. Fencing tokens give the server time in microseconds."""
     lines = await run_example(name)
     runs = [
         (match[1], int(match[2]) / 1e6)
         for line in lines
-        if (match := re.fullmatch(r"(.+) cleans up, with token (\d+)", line))
+        if (match := re.fullmatch(r"(.+) ran the job with token (\d+)", line))
     ]
-    first, last = (line.removesuffix(" ends") for line in lines if line.endswith(" ends"))
-    heir = [who for who, _ in runs][-1]
-    assert heir == last != first
+    first, last = (line.removesuffix(" stopped") for line in lines if line.endswith(" stopped"))
+    successor = runs[-1][0]
+    assert successor == last != first
     gaps = [b - a for (_, a), (_, b) in itertools.pairwise(runs)]
     assert len(gaps) >= 2
-    assert sorted(gaps)[1] >= 1, "one may be cut off, and begun again at once"
+    assert sorted(gaps)[1] >= 1, "only one run may be interrupted and restarted old_token"
 
 
-async def test_bots_are_shared_out_and_a_request_finds_its_owner() -> None:
-    """When an instance ends, only its bots move."""
+async def test_bots_are_balanced_and_requests_reach_the_owner() -> None:
+    """When an instance stops, only its bots move."""
     lines = await run_example("partitioned_bots.py")
-    assert re.fullmatch(r"(\d+) passes it on: (?!\1)\d+ answers for @bot0", lines[1])
-    assert lines[4].endswith("nobody has @bot0 now")
-    assert lines[5].endswith("answers for @bot40")
-    assert lines[8:] in (["13 bots have moved"], ["14 bots have moved"])
+    assert re.fullmatch(r"(\d+) forwarded the request: (?!\1)\d+ handled @bot0", lines[1])
+    assert lines[4].endswith("@bot0 has no owner")
+    assert lines[5].endswith("handled @bot40")
+    assert lines[8:] in (["13 bots moved"], ["14 bots moved"])
 
 
-async def test_tick_of_three_crontabs_is_worked_on_by_one(server: LockServer) -> None:
-    """Also when the last machine comes after the job is done; to be locked out is no failure."""
+async def test_cron_job_runs_on_one_of_three_machines(server: LockServer) -> None:
+    """A machine that starts after the job has finished skips it and exits with code 0."""
     lines = await run_example("cron_job.py", AIODLOCK_URL=server.url)
-    assert len([line for line in lines if line.startswith("the report is made")]) == 1
-    ends = sorted(line for line in lines if line.startswith("machine"))
-    assert ends == [f"machine {name}: exit code 0" for name in "ABC"]
+    assert len([line for line in lines if line.startswith("Generated the report")]) == 1
+    exits = sorted(line for line in lines if line.startswith("Machine"))
+    assert exits == [f"Machine {name}: exit code 0" for name in "ABC"]
     assert len(lines) == 4
 
 
 @pytest.mark.parametrize("page", ["integrations/schedulers.md", "examples/cron_job.py"])
-def test_lines_for_crontabs_are_understood_by_the_command_line(page: str) -> None:
+def test_cli_accepts_documented_crontab_lines(page: str) -> None:
     lines = re.findall(r"\* +aiodlock (run .*)", (ROOT / "docs" / page).read_text())
     assert lines
     for line in lines:
