@@ -21,7 +21,7 @@ FASTAPI_IS_REFUSED = """
 try:
     import aiodlock.fastapi
 except ImportError as error:
-    assert "needs FastAPI 0.121" in str(error), error
+    assert "requires FastAPI 0.121" in str(error), error
 else:
     raise SystemExit("a FastAPI without scopes was not refused")
 """

@@ -9,7 +9,9 @@ from typing import Any, Final
 try:
     from opentelemetry import metrics, trace
 except ModuleNotFoundError:
-    raise ImportError("aiodlock.otel needs OpenTelemetry: pip install 'aiodlock[otel]'") from None
+    raise ImportError(
+        "aiodlock.otel requires OpenTelemetry: pip install 'aiodlock[otel]'"
+    ) from None
 from opentelemetry.metrics import Histogram, Meter, MeterProvider
 from opentelemetry.trace import Span, StatusCode, TracerProvider
 
@@ -59,7 +61,7 @@ class OtelObserver(Observer):
     ) -> None:
         if name_attribute is not None and not callable(name_attribute):
             raise TypeError(
-                f"name_attribute must be a function of a lock's name; got {name_attribute!r}"
+                f"name_attribute must be a function that takes a lock name; got {name_attribute!r}"
             )
         self._name_attribute = name_attribute
         version = importlib.metadata.version("aiodlock")
@@ -71,24 +73,24 @@ class OtelObserver(Observer):
 
     def _create_instruments(self, meter: Meter) -> None:
         self._wait_duration = _create_duration_histogram(
-            meter, "aiodlock.lock.wait.duration", "How long acquiring took, by its outcome."
+            meter, "aiodlock.lock.wait.duration", "Time spent acquiring a lock, by outcome."
         )
         self._hold_duration = _create_duration_histogram(
-            meter, "aiodlock.lock.hold.duration", "How long a lease lasted, by its end."
+            meter, "aiodlock.lock.hold.duration", "Time that a lease was held, by outcome."
         )
         self._acquisitions = meter.create_counter(
-            "aiodlock.lock.acquisitions", "{acquisition}", "Acquisitions, by their outcome."
+            "aiodlock.lock.acquisitions", "{acquisition}", "Lock acquisitions, by outcome."
         )
         self._extensions = meter.create_counter(
             "aiodlock.lock.extensions",
             "{extension}",
-            'Extensions; "at_risk": the first of several that failed.',
+            'Lease extensions, by outcome; "at_risk" counts the first failure in a series.',
         )
         self._losses = meter.create_counter(
-            "aiodlock.lock.lost", "{lease}", "Leases that were lost, by the reason."
+            "aiodlock.lock.lost", "{lease}", "Lost leases, by reason."
         )
         self._failures = meter.create_counter(
-            "aiodlock.job.failures", "{run}", "Runs of jobs that failed, by the type of the error."
+            "aiodlock.job.failures", "{run}", "Failed job runs, by error type."
         )
 
     # Spans first, in each: what a user's name_attribute raises must leave none of them open.

@@ -85,13 +85,13 @@ class NameTemplate:
             value = "" if field is None else formatter.get_field(field, (), arguments)[0]
             if isinstance(value, set | frozenset):
                 raise TypeError(
-                    f"template {self._text!r}: {{{field}}} is a set, which has another order in "
-                    "each process, so that each would lock another name; give a sorted list"
+                    f"Template {self._text!r}: {{{field}}} is a set, whose order differs between "
+                    "processes, so each would use a different lock; pass a sorted list"
                 )
             if not isinstance(value, str) and has_memory_address(f"{value} {value!r}"):
                 raise TypeError(
-                    f"template {self._text!r}: {{{field}}} shows an object by its place in memory, "
-                    f"so that each process would lock another name, here {name[:80]!r}; "
+                    f"Template {self._text!r}: {{{field}}} is formatted with a memory address "
+                    f"({name[:80]!r}), so each process would use a different lock; "
                     f"did you mean {{{field}.id}}?"
                 )
 
@@ -101,8 +101,8 @@ class NameTemplate:
             parts = list(string.Formatter().parse(text))
         except ValueError as error:
             raise ValueError(
-                f'template {self._text!r} must be a format string like "order:{{order_id}}" '
-                f"({{{{ and }}}} stand for braces): {error}"
+                f'Template {self._text!r} must be a format string like "order:{{order_id}}" '
+                f"(use {{{{ and }}}} for literal braces): {error}"
             ) from None
         has_fields = False
         for _, field, spec, _ in parts:
@@ -116,8 +116,8 @@ class NameTemplate:
         parameters = self._signature.parameters
         if not _FIELD_PATTERN.fullmatch(field) or field.partition(".")[0] not in parameters:
             raise ValueError(
-                f"template {self._text!r}: {{{field}}} is no parameter of the function; its "
-                f"fields must be its parameters ({', '.join(parameters)}), dotted or not"
+                f"Template {self._text!r}: {{{field}}} is not a parameter of the function; use "
+                f"a parameter ({', '.join(parameters)}) or an attribute of one"
             )
 
 
@@ -129,7 +129,7 @@ class ResultNameTemplate(NameTemplate):
         for (_, field, spec, _), (literal, _, next_spec, _) in itertools.pairwise(self._parts):
             if field and not (literal or spec or next_spec):
                 raise ValueError(
-                    f"template {text!r}: put a separator after {{{field}}}, or the values 1, 23 "
+                    f"Template {text!r}: put a separator after {{{field}}}, or the values 1, 23 "
                     "and 12, 3 would share one result"
                 )
 
@@ -137,17 +137,17 @@ class ResultNameTemplate(NameTemplate):
         (_, field, _, conversion), *following = self._parts[index:]
         if value is None and conversion != "r":
             raise TypeError(
-                f"template {self._text!r}: {{{field}}} is None, so unrelated calls would share one "
+                f"Template {self._text!r}: {{{field}}} is None, so unrelated calls would share one "
                 f"result; pass a value, or write {{{field}!r}} if that is intended"
             )
         if not isinstance(value, str) and _SECRET_MASK in text:
             raise TypeError(
-                f"template {self._text!r}: {{{field}}} contains a masked secret, so unrelated "
+                f"Template {self._text!r}: {{{field}}} contains a masked secret, so unrelated "
                 "calls would share one result; pass an ID or a hash instead"
             )
         if not text.strip():
             raise ValueError(
-                f"template {self._text!r}: {{{field}}} is empty, so unrelated calls would share "
+                f"Template {self._text!r}: {{{field}}} is empty, so unrelated calls would share "
                 f"one result; pass a value, or write {{{field}!r}} if that is intended"
             )
         if isinstance(value, str) and any(part[1] for part in following):
@@ -174,13 +174,14 @@ def make_decorator(
     """
     if not isinstance(template, str):
         raise TypeError(
-            f'{method_name}() takes a template, as in @locks.{method_name}("customer:{{customer_id}}"); '
+            f"{method_name}() requires a name template, as in "
+            f'@locks.{method_name}("customer:{{customer_id}}"); '
             f"got {template!r}"
         )
 
     def decorate(function: Callable[_P, Awaitable[_T]]) -> Callable[_P, Coroutine[Any, Any, _T]]:
         if not inspect.iscoroutinefunction(function):
-            raise TypeError(f"{method_name}() takes async functions; got {function!r}")
+            raise TypeError(f"{method_name}() requires an async function; got {function!r}")
         name_template = template_class(template, function)
         validate(function)
         validate_once = functools.cache(lambda: validate(function))

@@ -62,8 +62,7 @@ class JobRunner:
         self._lock = make_lock(StandbyPolicy(self._on_refused))
         self._work = work
         if every is not None:
-            parameter = "every (None: the work goes on until it returns)"
-            every = validate_seconds(parameter, every, minimum=0.1, maximum=clock.MAX_TTL_S)
+            every = validate_seconds("every", every, minimum=0.1, maximum=clock.MAX_TTL_S)
         self._every = every
         self._retry = validate_retry(retry)
         self._max_hold = max_hold
@@ -163,7 +162,7 @@ class JobRunner:
             cancelled = await self._wait_for_cancelled_work(work_task) or cancelled
         error = _get_task_error(work_task)
         if has_timed_out:
-            timeout_error = TimeoutError(f"it took longer than max_hold, {self._max_hold:g} s")
+            timeout_error = TimeoutError(f"Timed out after max_hold={self._max_hold:g} s")
             timeout_error.__cause__, error = error, timeout_error
         controller = get_controller(lease)
         is_interrupted = was_cancelled and cancelled is not None
@@ -213,12 +212,12 @@ class JobRunner:
 def log_job_interrupted(lost_error: LeaseLostError) -> None:
     """That the work ended with its lease."""
     fields = {"lock_name": lost_error.name, "lock_reason": lost_error.reason.name}
-    _log.warning("the work of %r was cut off: %s", lost_error.name, lost_error, extra=fields)
+    _log.warning("Job %r was interrupted: %s", lost_error.name, lost_error, extra=fields)
 
 
 def _report_failure(controller: LeaseController, error: BaseException) -> None:
     fields = controller.log_fields
-    _log.error("the work of %r failed: %s", controller.name, error, exc_info=error, extra=fields)
+    _log.error("Job %r failed: %s", controller.name, error, exc_info=error, extra=fields)
     controller.emit_job_failed(error)
 
 
@@ -235,14 +234,15 @@ def validate_async_function(
     """Return if *function* is async, and takes *argument_count* arguments; the rest is for the error."""
     if not any(map(inspect.iscoroutinefunction, (function, type(function).__call__))):
         raise TypeError(
-            f"{caller_name} takes an async function, which gets {arguments_description}; from there, call one that blocks "
-            f"by `await aiodlock.run_in_thread(...)`; got {function!r}"
+            f"{caller_name} requires an async function that accepts {arguments_description} "
+            f"(wrap blocking code in `await aiodlock.run_in_thread(...)`); got {function!r}"
         )
     try:
         get_signature(function).bind(*[None] * argument_count)
     except TypeError as error:
         raise TypeError(
-            f"{caller_name} calls {function!r} with {arguments_description}: {error}"
+            f"{caller_name} requires a function that accepts {arguments_description}; "
+            f"got {function!r} ({error})"
         ) from None
 
 

@@ -228,7 +228,8 @@ async def _roll_back(
 def _make_skipped_timeout_error(name: str, acquired_count: int, total_count: int) -> LockTimeout:
     """What the caller gets whose time was over before *name* had its turn."""
     return LockTimeout(
-        f"the lock {name!r} was not asked for in time: {acquired_count} of {total_count} names took all of it",
+        f"Timed out acquiring lock {name!r}: wait_timeout was used up by the first "
+        f"{acquired_count} of {total_count} locks",
         name=name,
         holder=None,
         ttl_left=None,

@@ -21,13 +21,13 @@ _MAX_PERMITS: Final = 1_000_000_000
 # How a task is told that it would wait for itself: what it holds, what it asks for.
 _SELF_DEADLOCK_HINTS: Final[dict[tuple[Access | None, Access | None], str]] = {
     ("reading", "writing"): (
-        "a reader cannot become the writer, for two who tried would wait for each other; "
-        "release the reader's lease first, or begin as the writer and downgrade()"
+        "a read lock cannot be upgraded, because two upgrading readers would deadlock; "
+        "release it first, or start with the write lock and call downgrade()"
     ),
-    ("writing", "reading"): "await lease.downgrade() makes a reader of the writer",
-    ("reading", "reading"): "a writer waits between the two; enter once",
-    ("writing", "writing"): "enter once",
-    ("permit", "permit"): "it has every permit that there may be; enter once",
+    ("writing", "reading"): "use await lease.downgrade() to get a read lock",
+    ("reading", "reading"): "a writer is queued in between; acquire the read lock only once",
+    ("writing", "writing"): "acquire the lock only once",
+    ("permit", "permit"): "it holds all the permits; release one first",
 }
 
 
@@ -56,10 +56,10 @@ class SharedLockPolicy(LockPolicy):
             return
         access = controllers[0].access
         hint = _SELF_DEADLOCK_HINTS.get(
-            (access, tokens.parse_access(acquisition.token)), "enter once"
+            (access, tokens.parse_access(acquisition.token)), "acquire the lock only once"
         )
         raise RuntimeError(
-            f"this task holds {acquisition.name!r} already ({access}), so that it would wait for "
+            f"This task already holds lock {acquisition.name!r} ({access}) and would wait for "
             f"itself: {hint}"
         )
 

@@ -56,7 +56,9 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
         try:
             return function(*args, **kwargs)
         except StopIteration as error:  # Before Python 3.12, the future would never complete.
-            raise RuntimeError("the function raised StopIteration") from error
+            raise RuntimeError(
+                "The function passed to run_in_thread() raised StopIteration"
+            ) from error
 
     # This must not be a task, because asyncio.run() cancels every task at shutdown.
     future = asyncio.get_running_loop().run_in_executor(None, contextvars.copy_context().run, call)

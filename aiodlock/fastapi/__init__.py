@@ -13,7 +13,9 @@ from typing import Annotated, Any, Literal, cast
 try:
     import fastapi
 except ModuleNotFoundError:
-    raise ImportError("aiodlock.fastapi needs FastAPI: pip install 'aiodlock[fastapi]'") from None
+    raise ImportError(
+        "aiodlock.fastapi requires FastAPI: pip install 'aiodlock[fastapi]'"
+    ) from None
 from fastapi import Depends, FastAPI, WebSocket
 from fastapi.requests import HTTPConnection
 from fastapi.responses import JSONResponse
@@ -32,8 +34,8 @@ _log = logging.getLogger("aiodlock")
 
 if "scope" not in inspect.signature(Depends).parameters:
     raise ImportError(
-        "aiodlock.fastapi needs FastAPI 0.121 or newer, the first with Depends(scope=...); "
-        f"this is {fastapi.__version__}"
+        "aiodlock.fastapi requires FastAPI 0.121 or newer for Depends(scope=...); "
+        f"found {fastapi.__version__}"
     )
 
 
@@ -64,21 +66,23 @@ def install(
     if type(timeout_status) is not int or not 400 <= timeout_status <= 599:
         raise ValueError(f"timeout_status must be an int from 400 to 599; got {timeout_status!r}")
     if type(retry_after) is not int or retry_after < 0:
-        raise ValueError(f"retry_after must be whole seconds, at least 0; got {retry_after!r}")
+        raise ValueError(f"retry_after must be an int of at least 0 (seconds); got {retry_after!r}")
     if app.middleware_stack is not None:
-        raise RuntimeError("the app has started: call install(app, locks) where you make the app")
+        raise RuntimeError(
+            "Call install(app, locks) before the app starts, right after creating it"
+        )
     app.state.aiodlock = locks
     retry_headers = {"Retry-After": str(retry_after)}
     for error_class, handler in {
         LockTimeout: _LockErrorHandler(
-            timeout_status, "Another holds this lock; try again.", retry_headers
+            timeout_status, "The resource is locked. Try again later.", retry_headers
         ),
         ServerUnreachable: _LockErrorHandler(
-            503, "The lock server gave no answer; try again.", retry_headers
+            503, "The lock server is unavailable. Try again later.", retry_headers
         ),
-        LeaseLostError: _LockErrorHandler(409, "The lock was lost while the work was under way."),
-        StaleFenceError: _LockErrorHandler(409, "The lock was lost, and another has begun."),
-        LockError: _LockErrorHandler(500, "The lock cannot be used; the log says why."),
+        LeaseLostError: _LockErrorHandler(409, "The lock was lost while processing the request."),
+        StaleFenceError: _LockErrorHandler(409, "The lock was lost to a newer request."),
+        LockError: _LockErrorHandler(500, "The request failed because of an internal lock error."),
     }.items():
         if isinstance(app.exception_handlers.get(error_class, handler), _LockErrorHandler):
             app.add_exception_handler(error_class, cast(Any, handler))  # It serves both kinds.
@@ -119,7 +123,7 @@ def Locked(  # noqa: N802 - reads as FastAPI's own Depends does
     nothing because a client has gone, except a response that is being streamed.
     """
     if wait_timeout in (None, math.inf):
-        raise ValueError("wait_timeout must be in seconds: a request may not wait for ever")
+        raise ValueError("wait_timeout must be finite: a request must not wait indefinitely")
     if scope not in ("function", "request"):
         raise ValueError(f'scope must be "function" or "request"; got {scope!r}')
     if locks is not None and not isinstance(locks, LockClient):
@@ -143,7 +147,7 @@ class _LockErrorHandler:
         level = logging.ERROR if self.status >= 500 else logging.INFO
         _log.log(
             level,
-            "%r answered with %d: %s",
+            "Request to %r failed with status %d: %s",
             connection.url.path,
             self.status,
             error,
@@ -167,14 +171,14 @@ def _make_lease_dependency(
     """The dependency; the same one for equal arguments, for FastAPI to share."""
     name_dependency = PathNameTemplate(name) if isinstance(name, str) else name
     if not callable(name_dependency):
-        raise TypeError(f"the name must be a template or a dependency; got {name!r}")
+        raise TypeError(f"name must be a template or a dependency; got {name!r}")
 
     async def hold_lock(
         _connection: HTTPConnection, _name: Annotated[str, Depends(name_dependency)]
     ) -> AsyncIterator[Lease]:
         client: LockClient | None = locks or getattr(_connection.app.state, "aiodlock", None)
         if client is None:
-            raise RuntimeError("call aiodlock.fastapi.install(app, locks) for this app first")
+            raise RuntimeError("Call aiodlock.fastapi.install(app, locks) for this app first")
         try:
             validate_stable_name(_name)
         except ValueError as error:

@@ -36,8 +36,8 @@ class PathNameTemplate:
         for name in self._fields:
             if name not in path_params:
                 raise ValueError(
-                    f"the lock's name {self._text!r} has the field {{{name}}}, but the path "
-                    f"parameters of this route are: {', '.join(path_params) or 'none'}"
+                    f"Template {self._text!r}: {{{name}}} is not a path parameter of this route "
+                    f"(available: {', '.join(path_params) or 'none'})"
                 )
         return self._template.render(
             (), {name: _parse_path_param(_connection, name) for name in self._fields}

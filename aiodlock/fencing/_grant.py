@@ -62,7 +62,7 @@ def to_grant(lease: SupportsFencing) -> Grant:
     try:
         return Grant(lease.name, lease.fencing_token)
     except AttributeError:
-        raise TypeError(f"lease must be a Lease or a Grant; got {lease!r}") from None
+        raise TypeError(f"lease must be a Lease, a Term or a Grant; got {lease!r}") from None
 
 
 def validate_name(name: str, parameter: str = "name") -> str:
@@ -84,9 +84,11 @@ def _validate_fencing_token(token: int) -> None:
 
 def _format_stale_message(name: str, token: int, stored: int | None) -> str:
     if stored is None:
-        return f"{name!r} was never claimed here: claim with fencing token {token} first"
+        return f"Fence {name!r} has not been claimed; call claim() with fencing token {token} first"
     if stored == token:
-        return f"{name!r} was claimed with fencing token {token} before: a section claims once"
+        return (
+            f"Fence {name!r} was already claimed with fencing token {token}; claim once per lease"
+        )
     if stored < token:
-        return f"{name!r} is not claimed with fencing token {token}, but {stored}: claim first"
-    return f"fencing token {token} of {name!r} is stale: {stored} has claimed"
+        return f"Fence {name!r} is claimed with token {stored}, not {token}; call claim() first"
+    return f"Fencing token {token} for {name!r} is stale: the fence was claimed with token {stored}"

@@ -136,7 +136,7 @@ class RedisFence:
             TypeError, ValueError: An argument is not what is allowed.
         """
         if not isinstance(pipeline, Pipeline):
-            raise TypeError(f"pipeline must be one of redis.asyncio.Redis; got {pipeline!r}")
+            raise TypeError(f"pipeline must come from a redis.asyncio.Redis; got {pipeline!r}")
         grant = to_grant(lease)
         arguments = cast(Any, _build_write_args(grant, commands))
         pipeline.eval(_WRITE_SCRIPT, 1, self.key(grant.name), *arguments)
@@ -219,9 +219,11 @@ def _build_write_args(grant: Grant, commands: Sequence[Sequence[CommandArg]]) ->
 
 def _validate_command(command: Sequence[CommandArg]) -> Sequence[CommandArg]:
     if not isinstance(command, list | tuple):
-        raise TypeError(f"a command must be a list or tuple of words; got {command!r}")
+        raise TypeError(f"Each command must be a list or tuple; got {command!r}")
     if not 0 < len(command) <= _MAX_COMMAND_ARGS:
-        raise ValueError(f"a command must have 1 to {_MAX_COMMAND_ARGS} words; got {len(command)}")
+        raise ValueError(
+            f"Each command must have 1 to {_MAX_COMMAND_ARGS} elements; got {len(command)}"
+        )
     return command
 
 

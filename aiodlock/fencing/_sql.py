@@ -64,8 +64,8 @@ class SqlFence:
             raise TypeError(f"table must be a str; got {table!r}")
         if not _TABLE_NAME_PATTERN.fullmatch(table):
             raise ValueError(
-                "table must be an identifier of letters, digits and _, at most 58 of them, "
-                f"with or without a schema before it; got {table!r}"
+                "table must be an identifier of at most 58 letters, digits and underscores, "
+                f"optionally qualified with a schema; got {table!r}"
             )
         self._tables = {
             "fence": _quote_identifier(table),
@@ -182,7 +182,7 @@ class SqlFence:
 
     async def _get_adapter(self, connection: object, name: str) -> SqlAdapter:
         if "\0" in name:  # PostgreSQL's TEXT cannot hold it.
-            raise ValueError(f"name must be without NUL in a SQL database; got {name!r}")
+            raise ValueError(f"name must not contain NUL in a SQL database; got {name!r}")
         adapter = await create_sql_adapter(connection)
         if not adapter.is_transactional():
             raise RuntimeError(_NO_TRANSACTION_MESSAGE)
@@ -199,8 +199,8 @@ class SqlFence:
 
 
 _NO_TRANSACTION_MESSAGE: Final = (
-    "no transaction is open on this connection, which commits each statement by itself: "
-    "a fence protects only what is in the same transaction"
+    "The connection is in autocommit mode; open a transaction first, because "
+    "a fence only protects statements in the same transaction"
 )
 
 

@@ -77,16 +77,18 @@ class RedisPyAcquisition:
         try:
             await _wait_for_request(request, deadline=response_deadline)
         except asyncio.CancelledError:
-            await _background_tasks.run_shielded(self._roll_back(request), "giving up", name)
+            await _background_tasks.run_shielded(self._roll_back(request), "rolling back", name)
             raise
         if not request.done():
-            _background_tasks.start(self._roll_back(request), "giving up", name)
-            raise RedisTimeoutError("no answer before the end of blocking_timeout")
+            _background_tasks.start(self._roll_back(request), "rolling back", name)
+            raise RedisTimeoutError(
+                f"Timed out acquiring lock {name!r}: no response from Redis within blocking_timeout"
+            )
         error = request.exception()
         # A refusal of the claim is an answer: nothing stands there.
         if error is not None and (isinstance(error, CONNECTION_ERRORS) or self._claim_deadline):
             cancelled = await _background_tasks.run_shielded(
-                self._roll_back(request), "giving up", name
+                self._roll_back(request), "rolling back", name
             )
             if cancelled is not None:
                 raise cancelled

@@ -116,7 +116,7 @@ class Lock(RedisPyLock):
             elif exc_value is None or isinstance(exc_value, Exception):
                 raise
             else:
-                exc_value.add_note(f"when it was released: {error}")
+                exc_value.add_note(f"aiodlock: releasing the lock failed: {error}")
 
     def acquire(
         self,
@@ -338,7 +338,7 @@ class Lock(RedisPyLock):
         _warned_clients.add(self.redis)
         name = decode_key(self._key)
         _log.warning(
-            "the lock %r has no timeout: if its holder dies it stays locked for ever",
+            "Lock %r has no timeout: it will never be released if its holder crashes",
             name,
             extra={"lock_name": name},
         )

@@ -51,7 +51,9 @@ async def lose_lease(locks: LockClient, name: str, *, wait_timeout: float = 2.0)
     ):
         if clock.now() >= deadline:
             held_names = sorted(controller.name for controller in _list_held_controllers(runtime))
-            raise TimeoutError(f"this client has no lease of {name!r}; it holds {held_names[:10]}")
+            raise TimeoutError(
+                f"Timed out waiting for the client to acquire {name!r}; it holds {held_names[:10]}"
+            )
         await asyncio.sleep(_POLL_INTERVAL_S)
     runtime.loop.call_soon(_cancel_scopes, controllers)
     await _revoke_leases(controllers, LostReason.DELETED, runtime.backend.force_release)
@@ -87,7 +89,7 @@ async def paused(locks: LockClient, *, cancel_after: float = 0.5) -> AsyncIterat
         request_timeout=locks._request_timeout,
         label="other",
     )
-    with _simulate_outage(runtime, "this client is paused; use the one that paused() gives"):
+    with _simulate_outage(runtime, "this client is paused; use the client that paused() yields"):
         try:
             await _revoke_leases(
                 controllers, LostReason.LOOP_STALLED, release, runtime._acquire_loops
@@ -206,7 +208,7 @@ def _simulate_outage(runtime: ClientRuntime, message: str) -> Iterator[None]:
 
     backend = runtime.backend
     if "acquire" in vars(backend):
-        raise RuntimeError("this client is inside paused() or server_unreachable() already")
+        raise RuntimeError("This client is already inside paused() or server_unreachable()")
     acquire_loops = [
         acquire_loop
         for acquire_loop in runtime._acquire_loops

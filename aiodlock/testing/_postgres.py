@@ -87,7 +87,7 @@ class _PostgresServer(LockServer):
     def pause(self) -> None:
         if importlib.util.find_spec("psutil") is None:
             raise RuntimeError(
-                "pause() on PostgreSQL needs psutil: pip install 'aiodlock[testing]'"
+                "pause() on PostgreSQL requires psutil: pip install 'aiodlock[testing]'"
             )
         super().pause()
         self._is_paused = True

@@ -79,14 +79,14 @@ class LockServer:
     def process(self) -> subprocess.Popen[bytes]:
         """The server's process, for what the methods here do not offer."""
         if self._process is None:
-            raise RuntimeError("the server is not running: enter lock_server() first")
+            raise RuntimeError("The server is not running: enter lock_server() first")
         return self._process
 
     @property
     def port(self) -> int:
         """The TCP port on 127.0.0.1; it stays the same over `restart`."""
         if self._port is None:
-            raise RuntimeError("the server has no port yet: enter lock_server() first")
+            raise RuntimeError("The server has no port yet: enter lock_server() first")
         return self._port
 
     @property
@@ -145,7 +145,7 @@ class LockServer:
         self.kill()
         self._spawn(self.port)
         if not self._wait_ready():
-            raise RuntimeError(f"port {self.port} was taken while the server was down")
+            raise RuntimeError(f"Cannot restart the server: port {self.port} is already in use")
 
     # The server of another store is a subclass, with these two and `url` of its own.
 
@@ -181,9 +181,12 @@ class LockServer:
             if self.process.poll() is not None:
                 if "already in use" in self._read_log_tail():
                     return False
-                raise RuntimeError(f"the server did not start:\n{self._read_log_tail()}")
+                raise RuntimeError(f"The server did not start:\n{self._read_log_tail()}")
             if time.monotonic() > deadline:
-                raise RuntimeError(f"no answer after {START_TIMEOUT_S} s:\n{self._read_log_tail()}")
+                raise RuntimeError(
+                    f"The server did not respond within {START_TIMEOUT_S:g} s:\n"
+                    f"{self._read_log_tail()}"
+                )
             time.sleep(POLL_INTERVAL_S)
         return True
 
@@ -194,8 +197,8 @@ class LockServer:
 
     def _format_port_error(self) -> str:
         if (port := _parse_port_argument(self._server_args)) is not None:
-            return f"port {port} is taken: something listens there already"
-        return f"every port tried was taken:\n{self._read_log_tail()}"
+            return f"Port {port} is already in use"
+        return f"All the ports that were tried are in use:\n{self._read_log_tail()}"
 
     def _read_log_tail(self) -> str:
         return "\n".join(self._log_path.read_text(errors="replace").splitlines()[-15:])
@@ -237,7 +240,7 @@ def _find_free_port() -> int:
             with contextlib.suppress(OSError):
                 probe.bind(("127.0.0.1", port))
                 return port
-    raise RuntimeError(f"no free port from {FIRST_PORT} to {FIRST_PORT + PORT_COUNT - 1}")
+    raise RuntimeError(f"No free port from {FIRST_PORT} to {FIRST_PORT + PORT_COUNT - 1}")
 
 
 def find_installed_server(
@@ -256,7 +259,7 @@ def find_installed_server(
     if chosen := os.environ.get(variable):
         if path := shutil.which(chosen):
             return path
-        raise RuntimeError(f"{variable} names {chosen!r}, which cannot be executed")
+        raise RuntimeError(f"{variable} is set to {chosen!r}, which is not an executable")
     paths = filter(None, map(shutil.which, candidates))
     return next((path for path in paths if _read_version(path) >= min_version), None)
 

@@ -824,7 +824,7 @@ async def test_command_that_fails_or_hangs_is_told_of_in_a_line_and_run_again(
 ) -> None:
     for options, command, why in (
         ((), "exit 3", "the command ended with 3"),
-        (("--ttl", "1", "--max-hold", "1"), "sleep 600", "it took longer than max_hold, 1 s"),
+        (("--ttl", "1", "--max-hold", "1"), "sleep 600", "Timed out after max_hold=1 s"),
     ):
         await redis.flushall()  # The previous process may have been killed holding the lock.
         async with CliRunProcess(
@@ -833,4 +833,4 @@ async def test_command_that_fails_or_hangs_is_told_of_in_a_line_and_run_again(
             for _ in range(2):
                 # A pause of the machine can add warnings about the short lease.
                 line = await run_.expect_stderr(why if options else "")
-                assert line == f"aiodlock: the work of 'n' failed: {why}\n"
+                assert line == f"aiodlock: Job 'n' failed: {why}\n"

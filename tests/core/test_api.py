@@ -334,15 +334,20 @@ INVALID_ARGUMENTS: dict[str, tuple[Constructor, str, tuple[object, ...], tuple[o
         (1.9, 0, math.nan),
     ),
     "jitter": (lambda v: Backoff(jitter=v), JITTER_ERROR, ("0", None, True), (-0.1, 1.1, math.nan)),
-    "template": (decorate_with_template, "template|field", (b"x", 5, None), ("{", "a}", "{order")),
+    "template": (
+        decorate_with_template,
+        "[Tt]emplate|field",
+        (b"x", 5, None),
+        ("{", "a}", "{order"),
+    ),
     "field": (
-        *(decorate_with_template, r"parameters \(order\)", ()),
+        *(decorate_with_template, r"a parameter \(order\)", ()),
         ("{missing}", "a:{order}:{missing.id}", "{}", "{0}", "{order[0]}", "{order.}"),
     ),
-    "nested field": (decorate_with_template, r"parameters \(order\)", (), ("{order:{width}}",)),
+    "nested field": (decorate_with_template, r"a parameter \(order\)", (), ("{order:{width}}",)),
     "name of a template": (decorate_with_template, NAME_ERROR, (), ("", "x" * 513)),
     "function": (
-        *(make_client_with().locked("n"), "takes async functions"),
+        *(make_client_with().locked("n"), "requires an async function"),
         *((lambda: None, 5, len, Backoff, generator), ()),
     ),
     "url": (LockClient.from_url, "redis://|url", (None, 5, b"redis://x"), ("http://localhost", "")),
@@ -944,7 +949,7 @@ async def test_set_makes_no_name(locks: LockClient, redis: Redis, value: object)
     async def settle(tags: object) -> None:
         pytest.fail("without a lock")
 
-    with pytest.raises(TypeError, match=r"\{tags\} is a set.*give a sorted list"):
+    with pytest.raises(TypeError, match=r"\{tags\} is a set.*pass a sorted list"):
         await settle(value)
     assert await redis.keys() == []
 

@@ -140,8 +140,8 @@ async def test_log_of_the_drop_in_says_of_which_key(
             await asyncio.wait([releasing])
             await wait_until(lambda: len(records) == 3)
     assert [record.message.partition(": ")[0] for record in records] == [
-        f"the lock {name!r} has no timeout",
-        f"giving up {name!r} failed",
+        f"Lock {name!r} has no timeout",
+        f"rolling back {name!r} failed",
         f"releasing {name!r} failed",
     ]
     assert [get_extra_fields(record) for record in records] == [{"lock_name": name}] * 3

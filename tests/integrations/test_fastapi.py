@@ -260,8 +260,8 @@ async def test_unknown_field_is_named_at_the_first_request(app: FastAPI, redis: 
     """Never a constant name for all requests: a query parameter is no path parameter either."""
     app.get("/{invoice_id}")(make_echo_handler("i:{invoice_id}:{year}", invoice_id=int, year=int))
     expected = (
-        "the lock's name 'i:{invoice_id}:{year}' has the field {year}, but the path parameters of "
-        "this route are: invoice_id"
+        "Template 'i:{invoice_id}:{year}': {year} is not a path parameter of "
+        "this route (available: invoice_id)"
     )
     async with asgi_client(app) as client:
         with pytest.raises(ValueError, match=re.escape(expected)):
@@ -352,7 +352,7 @@ async def test_request_for_a_held_lock_gets_the_status_of_the_app_and_no_secret(
             answer = await site.get("/hasty/42")
         assert (await site.get("/hasty/42")).status_code == 200
     assert (answer.status_code, answer.headers["Retry-After"]) == (status, retry_after)
-    assert answer.json() == {"detail": "Another holds this lock; try again."}
+    assert answer.json() == {"detail": "The resource is locked. Try again later."}
 
 
 async def test_request_without_a_token_for_the_server_gets_503(server: LockServer) -> None:
@@ -376,8 +376,8 @@ async def test_request_that_the_server_forbids_gets_500_and_the_log_says_why(
     ):
         answer = await site.get("/invoices/42")
     assert answer.status_code == 500
-    assert answer.json() == {"detail": "The lock cannot be used; the log says why."}
-    levels = [record.levelno for record in caplog.records if "with 500" in record.message]
+    assert answer.json() == {"detail": "The request failed because of an internal lock error."}
+    levels = [record.levelno for record in caplog.records if "with status 500" in record.message]
     assert levels == [logging.ERROR]
 
 
@@ -417,7 +417,7 @@ async def test_request_that_loses_its_lock_is_cancelled_and_gets_409(
         assert await leftover_keys(redis) == []
     assert answer.status_code == status
     if end != "done":
-        assert answer.json() == {"detail": "The lock was lost while the work was under way."}
+        assert answer.json() == {"detail": "The lock was lost while processing the request."}
         assert work.cancelled == ["invoice:42"]
 
 
@@ -434,7 +434,7 @@ async def test_request_with_a_stale_fence_gets_409(
 
     answer = await site.get("/42")
     assert answer.status_code == 409
-    assert answer.json() == {"detail": "The lock was lost, and another has begun."}
+    assert answer.json() == {"detail": "The lock was lost to a newer request."}
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
@@ -511,7 +511,7 @@ async def test_install_in_an_app_that_has_started_is_refused(locks: LockClient) 
     """Its handlers would never be asked: every outcome would be a 500."""
     app = FastAPI()
     async with serve_app(app):
-        with pytest.raises(RuntimeError, match="where you make the app"):
+        with pytest.raises(RuntimeError, match="before the app starts"):
             install(app, locks)
 
 
@@ -528,7 +528,7 @@ async def test_app_without_install_says_what_to_call(caplog: pytest.LogCaptureFi
     app.get("/")(make_echo_handler("a"))
     async with serve_app(app) as site:
         assert (await site.get("/")).status_code == 500
-    assert "RuntimeError: call aiodlock.fastapi.install(app, locks) for this app" in caplog.text
+    assert "RuntimeError: Call aiodlock.fastapi.install(app, locks) for this app" in caplog.text
 
 
 async def test_apps_that_share_a_router_have_each_their_own_client(make_client: MakeClient) -> None:

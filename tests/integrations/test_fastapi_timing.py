@@ -50,8 +50,8 @@ async def test_request_without_a_server_gets_503(
         proxy.heal(deliver=False)
         await wait_until(is_ok)
     assert (answer.status_code, answer.headers["Retry-After"]) == (503, "1")
-    assert answer.json() == {"detail": "The lock server gave no answer; try again."}
-    assert "'/hasty/42' answered with 503" in caplog.text
+    assert answer.json() == {"detail": "The lock server is unavailable. Try again later."}
+    assert "'/hasty/42' failed with status 503" in caplog.text
 
 
 async def test_watchdog_extends_the_lease_of_a_request_and_cancels_it_on_loss(

@@ -160,7 +160,7 @@ async def test_write_in_a_pipeline_guards_its_own_commands(redis: Redis, transac
 
 
 async def test_what_is_no_pipeline_is_refused(redis: Redis) -> None:
-    with pytest.raises(TypeError, match="pipeline must be one of"):
+    with pytest.raises(TypeError, match="pipeline must come from"):
         RedisFence(redis).queue(redis, FIRST, ("SET", "a", "b"))  # type: ignore[arg-type]
 
 
@@ -296,7 +296,7 @@ async def test_bad_command_is_refused_and_nothing_is_run(
     """Also the good ones before it; the most words are as many as Lua can take."""
     fence = RedisFence(redis)
     await fence.claim(FIRST)
-    with pytest.raises(error, match="a command must"):
+    with pytest.raises(error, match="Each command must"):
         await fence.write(FIRST, ("SET", TOTAL_KEY, 1), command)
     assert await redis.exists(TOTAL_KEY) == 0
     assert await fence.write(FIRST, ("DEL", *map(str, range(999)))) == [0]

@@ -221,7 +221,7 @@ async def test_older_claim_waits_for_the_newer_one(
                     raise ZeroDivisionError
 
     async def older() -> None:
-        stale = pytest.raises(StaleFenceError, match="102 has claimed")
+        stale = pytest.raises(StaleFenceError, match="was claimed with token 102")
         with contextlib.nullcontext() if is_rolled_back else stale:
             await claim(a, FIRST)
 
@@ -401,7 +401,7 @@ async def test_claim_behind_a_read_that_is_out_of_date_is_refused_by_sqlite(tmp_
         await a.rollback()
 
 
-NO_TRANSACTION_MESSAGE = "no transaction is open"
+NO_TRANSACTION_MESSAGE = "is in autocommit mode"
 
 
 async def test_connection_without_transactions_fails(
@@ -529,17 +529,17 @@ async def test_name_with_nul_or_lease_that_is_none_is_refused() -> None:
     with contextlib.closing(sqlite3.connect(":memory:")) as connection:
         with pytest.raises(ValueError, match="NUL"):
             await fence.claim(connection, Grant("a\0b", 1))
-        with pytest.raises(TypeError, match="must be a Lease or a Grant"):
+        with pytest.raises(TypeError, match="must be a Lease, a Term or a Grant"):
             await fence.claim(connection, NAME)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
     ("stored", "told"),
     [
-        (None, "never claimed here"),
-        (6, "not claimed with fencing token 7, but 6"),
-        (7, "claimed with fencing token 7 before"),
-        (8, "fencing token 7 of 'a' is stale: 8 has claimed"),
+        (None, "has not been claimed"),
+        (6, "is claimed with token 6, not 7"),
+        (7, "already claimed with fencing token 7"),
+        (8, "Fencing token 7 for 'a' is stale: the fence was claimed with token 8"),
     ],
 )
 def test_error_survives_pickling_and_says_what_stands(stored: int | None, told: str) -> None:

@@ -272,5 +272,5 @@ try:
 except ImportError as error:
     print(error)
 """
-    says = "aiodlock.otel needs OpenTelemetry: pip install 'aiodlock[otel]'\n"
+    says = "aiodlock.otel requires OpenTelemetry: pip install 'aiodlock[otel]'\n"
     assert processes.run_script(script) == (0, says, "")

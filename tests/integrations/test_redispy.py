@@ -437,7 +437,7 @@ async def test_missing_timeout_warns_once(redis: Redis, caplog: pytest.LogCaptur
             pass
     said = [record.getMessage() for record in caplog.records if record.name == "aiodlock"]
     assert said == [
-        f"the lock {NAME!r} has no timeout: if its holder dies it stays locked for ever"
+        f"Lock {NAME!r} has no timeout: it will never be released if its holder crashes"
     ]
 
 

@@ -286,7 +286,7 @@ async def test_wait_without_an_answer_ends(far: Redis, proxy: ChaosProxy, redis:
     lock = far.lock(NAME, blocking_timeout=0.3, sleep=0.05, **DROP_IN_OPTIONS)
     await warm_up(lock)
     proxy.black_hole()
-    with pytest.raises(RedisTimeoutError, match="no answer"):
+    with pytest.raises(RedisTimeoutError, match="no response from Redis"):
         await lock.acquire()
     proxy.heal()
     await wait_for_background_tasks()

@@ -88,7 +88,7 @@ def test_server_that_cannot_start_says_why() -> None:
     with pytest.raises(RuntimeError, match="Bad directive or wrong number of arguments"):
         lock_server("--no-such-option", "1").__enter__()
     with lock_server() as first:
-        with pytest.raises(RuntimeError, match="is taken"):
+        with pytest.raises(RuntimeError, match="is already in use"):
             lock_server("--port", str(first.port)).__enter__()
         assert first.process.poll() is None
 
@@ -166,7 +166,7 @@ def test_server_binary_is_the_environments(monkeypatch: pytest.MonkeyPatch, tmp_
     with lock_server() as server:
         assert server.process.args[0] == str(other)  # type: ignore[index]
     monkeypatch.setenv("AIODLOCK_SERVER", "/no/such/server")
-    with pytest.raises(RuntimeError, match="AIODLOCK_SERVER names '/no/such/server'"):
+    with pytest.raises(RuntimeError, match="AIODLOCK_SERVER is set to '/no/such/server'"):
         lock_server().__enter__()
 
 

@@ -135,7 +135,7 @@ async def test_trouble_cancelled_anywhere_leaves_a_client_that_works(
 
 async def test_wrong_use_is_told(locks: LockClient) -> None:
     async with locks.lock("report") as lease:
-        with pytest.raises(TimeoutError, match=r"no lease of 'typo'; it holds \['report'\]"):
+        with pytest.raises(TimeoutError, match=r"to acquire 'typo'; it holds \['report'\]"):
             await lose_lease(locks, "typo", wait_timeout=0)
         with pytest.raises(TypeError, match="must be a LockClient; got a Lease"):
             await lose_lease(lease, "report")  # type: ignore[arg-type]

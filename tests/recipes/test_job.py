@@ -194,7 +194,7 @@ async def test_work_that_raises_is_told_of_and_tried_again(
     assert recorder.last("job_failed").error is error
     assert recorder.last("job_failed").remaining > 0
     (record,) = [record for record in caplog.records if record.levelno >= logging.ERROR]
-    assert record.getMessage() == f"the work of 'n' failed: {error}"
+    assert record.getMessage() == f"Job 'n' failed: {error}"
     assert record.exc_info
     assert record.exc_info[1] is error
 
@@ -228,7 +228,7 @@ async def test_run_that_hangs_is_cancelled_and_has_failed(
     service.begin(make_client(observer=recorder), every=30, ttl=0.2, max_hold=0.2, retry=FAST_RETRY)
     await service.ran(2)
     assert 0.25 <= service.gaps[0] < 0.255
-    assert str(recorder.last("job_failed").error) == "it took longer than max_hold, 0.2 s"
+    assert str(recorder.last("job_failed").error) == "Timed out after max_hold=0.2 s"
     assert "await never" in caplog.text, "the traceback does not say where it hung"
 
 
@@ -281,7 +281,7 @@ async def test_job_goes_on_after_a_lease_was_lost(
     assert [type(end).__name__ for end in ends] == ["CancelledError", "LeaseLostError"]
     told = [record for record in caplog.records if record.levelno >= logging.WARNING]
     assert len(told) == 2
-    assert all(r.getMessage().startswith("the work of 'n' was cut off: ") for r in told)
+    assert all(r.getMessage().startswith("Job 'n' was interrupted: ") for r in told)
 
 
 async def test_server_that_is_away_for_long_is_waited_for(
@@ -577,7 +577,7 @@ async def test_job_cancelled_anywhere_leaves_nothing(locks: LockClient, redis: R
         ({"ttl": 5, "max_hold": 4}, ValueError, r"max_hold .* at least 5"),
         ({"name": ""}, ValueError, "non-empty"),
         ({"work": time.sleep}, TypeError, r"aiodlock\.run_in_thread"),
-        ({"work": wait_for_cancellation}, TypeError, "with the lease alone"),
+        ({"work": wait_for_cancellation}, TypeError, "accepts the lease"),
         ({"work": wait_for_cancellation()}, TypeError, "async function"),
     ],
 )

@@ -171,7 +171,7 @@ async def test_result_that_cannot_be_kept_is_an_error(
     for result, error in ((object(), TypeError), ("x" * 1_000_000, ValueError)):
         runs = ControlledFunction()
         runs.end.set_result(result)
-        with pytest.raises(error, match=r"JSON serializable|may have 1000000 bytes; got 1000002"):
+        with pytest.raises(error, match=r"JSON serializable|at most 1000000 bytes; got 1000002"):
             await runs.of(locks)()
     runs = ControlledFunction(dumps=lambda result: result)
     runs.end.set_result(1)
@@ -258,7 +258,7 @@ def test_arguments_are_checked() -> None:
         locks.once(len, keep=1)  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="unexpected keyword argument 'reentrant'"):
         locks.once("n", keep=1, reentrant=True)  # type: ignore[call-arg]
-    with pytest.raises(TypeError, match="once\\(\\) takes async functions"):
+    with pytest.raises(TypeError, match="once\\(\\) requires an async function"):
         locks.once("n", keep=1)(len)  # type: ignore[arg-type]
     quorum = LockClient.quorum([f"memory://{n}" for n in "abc"])
     with pytest.raises(ValueError, match="a quorum cannot cache results"):

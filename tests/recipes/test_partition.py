@@ -186,7 +186,7 @@ async def test_serve_that_ends_begins_again_later_and_later_with_a_new_lease(
     await bots.end()
     assert bots.starts[2][0] - bots.starts[1][0] == pytest.approx(0.05, abs=0.002)
     assert len({lease.fencing_token for _, lease in bots.starts}) == len(bots.starts)
-    assert all(text.startswith("the work of 'bots:a' failed") for text in caplog.messages)
+    assert all(text.startswith("Job 'bots:a' failed") for text in caplog.messages)
     assert await is_clean(redis, ignore_tombstones=True)
 
 
@@ -204,7 +204,7 @@ async def test_serve_that_ignores_its_cancel_delays_only_its_name(
     bots.join(make_client())
     await bots.have(1, 10)
     stuck = bots.starts[0][1]
-    await wait_until(lambda: f"serve of {stuck.name!r} was cancelled" in caplog.text, 0.06)
+    await wait_until(lambda: f"serve() for {stuck.name!r} is still running" in caplog.text, 0.06)
     assert (stuck.is_held, bots.members[0].done()) == (True, False)
     bots.may_end.set()
     await bots.have(11)
@@ -262,7 +262,7 @@ async def test_names_that_another_does_not_list_are_served_until_it_does(
     await bots.have(1)
     bots.join(make_client(ttl=1.5), refresh=0.05)
     await bots.have(1, 11)
-    assert "do all have the same list?" in caplog.text
+    assert "check that all members have the same list" in caplog.text
     few[:] = NAMES
     await bots.have(6, 5)
 
@@ -312,7 +312,7 @@ async def test_list_that_fails_later_leaves_the_old_one(
     bots.join(locks, listed, refresh=0.01)
     await bots.have(1)
     answer = bad
-    await wait_until(lambda: "the old list stays" in caplog.text)
+    await wait_until(lambda: "keeping the previous list" in caplog.text)
     answer = ["a", "b", "b"]
     await bots.have(2)
     assert len(bots.starts) == 2
@@ -378,7 +378,7 @@ async def test_name_that_is_no_lock_stops_no_other(
     await redis.hset("aiodlock:{bots:n1}", "a", "b")
     bots.join(locks)
     await bots.have(10)
-    assert caplog.text.count("cannot take 'bots:n1'") == 1
+    assert caplog.text.count("could not acquire lock 'bots:n1'") == 1
 
 
 async def test_what_waiting_cannot_mend_comes_out(bots: PartitionGroup, locks: LockClient) -> None:
@@ -391,7 +391,7 @@ async def test_what_waiting_cannot_mend_comes_out(bots: PartitionGroup, locks: L
             await share.__aenter__()
     share = bots.join(locks)
     await bots.have(11)
-    with pytest.raises(RuntimeError, match="entered already"):
+    with pytest.raises(RuntimeError, match="already been entered"):
         await share.__aenter__()
     await locks.aclose()
     with pytest.raises(RuntimeError, match="closed"):
@@ -485,5 +485,5 @@ def test_bad_argument_of_a_share_is_refused_at_once(
 
 
 async def test_share_without_names_cannot_be_entered(locks: LockClient) -> None:
-    with pytest.raises(TypeError, match="only for owner"):
+    with pytest.raises(TypeError, match="only supports owner"):
         await locks.partition("bots").__aenter__()

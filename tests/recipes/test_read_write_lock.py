@@ -329,7 +329,7 @@ async def test_case_099_reader_that_would_become_the_writer_is_refused_with_the_
 ) -> None:
     """It would wait for itself for ever; what it has it keeps, and nothing is left in the queue."""
     async with locks.reader("x") as lease:
-        with pytest.raises(RuntimeError, match="a reader cannot become the writer"):
+        with pytest.raises(RuntimeError, match="a read lock cannot be upgraded"):
             await locks.writer("x").acquire(wait_timeout=30)
         async with locks.reader("x"):  # Nobody waits: readers share, their own task too.
             assert await locks.writer("x").try_acquire() is None
@@ -363,7 +363,7 @@ async def test_case_099_writer_that_asks_to_read_is_refused_and_told_of_downgrad
     async with locks.writer("x") as lease:
         with pytest.raises(RuntimeError, match=r"lease\.downgrade\(\)"):
             await locks.reader("x").acquire()
-        with pytest.raises(RuntimeError, match="enter once"):
+        with pytest.raises(RuntimeError, match="lock only once"):
             await locks.writer("x").acquire()
         await lease.downgrade()
         async with locks.reader("x"):
@@ -376,7 +376,7 @@ async def test_case_099_reader_that_reads_again_behind_a_waiting_writer_is_refus
     """The writer waits for its first lease, it would wait for the writer."""
     async with locks.reader("x"):
         (writing,) = await enqueue_in_order(redis, locks.writer("x").acquire())
-        with pytest.raises(RuntimeError, match="a writer waits between"):
+        with pytest.raises(RuntimeError, match="a writer is queued in between"):
             await locks.reader("x").acquire()
         other = asyncio.create_task(locks.reader("x").acquire())  # Another task just waits.
         await wait_until(queue_length_is(redis, 2))

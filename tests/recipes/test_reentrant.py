@@ -412,8 +412,8 @@ def test_reentrant_that_is_no_bool_is_refused(locks: LockClient, value: Any) -> 
             for kind in list(LOCK_TYPES)[:5]
             if kind[0] != "r"
         ),
-        ("writer", "enter once"),
-        ("permit of one", "it has every permit"),
+        ("writer", "acquire the lock only once"),
+        ("permit of one", "it holds all the permits"),
     ],
 )
 async def test_case_099_task_that_would_wait_for_itself_is_told_so_by_every_kind(

@@ -173,7 +173,7 @@ async def test_task_with_every_permit_that_asks_for_one_more_is_refused(
     """It would wait for itself; with permits in other hands it waits for those."""
     lock = locks.semaphore("x", permits=2)
     async with lock, lock:
-        with pytest.raises(RuntimeError, match="it has every permit"):
+        with pytest.raises(RuntimeError, match="it holds all the permits"):
             await lock.acquire()
     async with lock:
         other = await asyncio.create_task(lock.acquire())

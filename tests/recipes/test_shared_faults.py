@@ -138,7 +138,7 @@ async def test_task_whose_own_permits_leave_no_room_is_told(
     entered = [await lease.__aenter__() for lease in leases]
     acquiring = locks.semaphore("x", permits=asked).acquire()
     if is_refused:
-        with pytest.raises(RuntimeError, match="it has every permit"):
+        with pytest.raises(RuntimeError, match="it holds all the permits"):
             await acquiring
     else:
         await (await acquiring).release()
@@ -154,7 +154,7 @@ async def test_downgraded_writer_that_reads_again_behind_a_writer_is_told_as_a_r
         await lease.downgrade()
         writing = asyncio.create_task(make_client().writer("x").acquire(wait_timeout=20))
         await wait_until(queue_length_is(redis, 1))
-        with pytest.raises(RuntimeError, match="a writer waits between the two"):
+        with pytest.raises(RuntimeError, match="a writer is queued in between"):
             await locks.reader("x").acquire()
     await (await writing).release()
 

@@ -45,7 +45,7 @@ class PartitionGroup:
     def make_item_locks(self, items: object) -> dict[str, Lock]:
         """Those of a user's list, by name."""
         if isinstance(items, str | bytes) or not isinstance(items, Iterable):
-            raise TypeError(f"the names of a share must be a collection of str; got {items!r:.60}")
+            raise TypeError(f"names must be a collection of str; got {items!r:.60}")
         return {name: self.make_item_lock(name) for name in items}
 
 

@@ -50,7 +50,7 @@ class ItemSource:
     async def load(self) -> None:
         """In a task of its own: the user's function may swallow a cancel, or make one."""
         load_task = asyncio.create_task(
-            self._fetch_items(), name=f"aiodlock listing {self._group.name!r}"
+            self._fetch_items(), name=f"aiodlock partition loader {self._group.name!r}"
         )
         try:
             await asyncio.shield(load_task)
@@ -85,7 +85,7 @@ class ItemSource:
                 if task.cancelling():
                     raise asyncio.CancelledError from error
                 _log.warning(
-                    "the names of %r could not be listed, so the old list stays: %r",
+                    "Partitioner %r could not reload its names; keeping the previous list: %r",
                     name,
                     error,
                     exc_info=error,

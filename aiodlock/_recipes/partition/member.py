@@ -201,7 +201,8 @@ class PartitionMember:
                 self._start_worker(name)
             if free_items:
                 _log.warning(
-                    "no member of %r took %r, so this one does; do all have the same list?",
+                    "No other member of %r acquired %r, so this member is taking over; "
+                    "check that all members have the same list of names",
                     self._group.name,
                     free_items,
                     extra={"lock_name": self._group.name},
@@ -266,7 +267,9 @@ class PartitionMember:
 
         lock = self._item_source.locks[name]
         worker = ItemWorker(lock, name, self._serve, self._retry)
-        task = self._tasks.create_task(worker.run(), name=f"aiodlock serving {lock.name!r}")
+        task = self._tasks.create_task(
+            worker.run(), name=f"aiodlock partition worker {lock.name!r}"
+        )
         task.add_done_callback(on_worker_done)
         self._workers[name] = worker, task
         return worker
@@ -280,7 +283,9 @@ class PartitionMember:
     def _log_acquire_error(self, error: LockError) -> None:
         if clock.now() >= self._next_warning_at:
             self._next_warning_at, name = clock.now() + _WARNING_INTERVAL_S, error.name
-            _log.warning("the share cannot take %r: %s", name, error, extra={"lock_name": name})
+            _log.warning(
+                "Partitioner could not acquire lock %r: %s", name, error, extra={"lock_name": name}
+            )
 
     def _list_assigned_items(self) -> list[str]:
         return [name for name, (worker, _) in self._workers.items() if not worker.is_stopping]

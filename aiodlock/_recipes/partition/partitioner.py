@@ -62,10 +62,11 @@ class Partitioner:
     async def __aenter__(self) -> Self:
         if self._make_member is None:
             raise TypeError(
-                "a member needs partition(name, names, serve); partition(name) is only for owner()"
+                "Joining a group requires partition(name, names, serve); "
+                "partition(name) only supports owner()"
             )
         if self._member is not None:
-            raise RuntimeError(f"this partitioner of {self.name!r} is entered already")
+            raise RuntimeError(f"Partitioner {self.name!r} has already been entered")
         member = self._member = self._make_member()
         self._task = asyncio.create_task(member.run(), name=f"aiodlock partition {self.name!r}")
         self._task.add_done_callback(self._on_member_done)

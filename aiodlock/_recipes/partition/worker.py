@@ -41,7 +41,7 @@ class ItemWorker(JobRunner):
         async def work(lease: Lease) -> None:
             await serve(name, lease)
             if not self.is_stopping and lease.state != "lost":
-                raise RuntimeError("serve returned; it must go on until it is cancelled")
+                raise RuntimeError("serve() returned, but it must run until it is cancelled")
 
         super().__init__(lambda _: lock, work, every=None, retry=retry, max_hold=None)
         self.attempt_finished = asyncio.Event()
@@ -94,7 +94,8 @@ class ItemWorker(JobRunner):
 
     def _warn_stuck(self, seconds: float) -> None:
         _log.warning(
-            "serve of %r was cancelled %g s ago, and has not ended; its name waits for it",
+            "serve() for %r is still running %g s after it was cancelled; "
+            "the lock is not released until it ends",
             self._lock.name,
             seconds,
             extra={"lock_name": self._lock.name},
