@@ -1,4 +1,4 @@
-"""Locks in OpenTelemetry: an observer that makes spans and metrics."""
+"""OpenTelemetry tracing and metrics for locks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ __all__ = ["OtelObserver"]
 
 _INSTRUMENTATION_SCOPE: Final = "aiodlock"
 
-# Seconds: from a round trip in the same rack to a job of an hour. (An SDK's own are milliseconds.)
+# From a round trip within a rack to an hour-long job. The SDK's default buckets assume
+# milliseconds.
 _BUCKET_BOUNDARIES_S: Final = (
     *(0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5),
     *(1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0),
@@ -36,20 +37,23 @@ _REASON_ATTRIBUTE: Final = "aiodlock.lock.lost_reason"
 
 
 class OtelObserver(Observer):
-    """Spans `aiodlock.lock.wait` and `aiodlock.lock.hold`, and metrics, of every lock of a client.
+    """An observer that records OpenTelemetry spans and metrics for every lock of a client.
 
-    Both spans are children of the span that is current where the lock is acquired, and the second
-    is linked to the first. Neither becomes the current one: what runs under the lock stays a child
-    of yours. They carry the lock's name; metrics do not, for each name would be a time series.
+    It creates the spans `aiodlock.lock.wait` and `aiodlock.lock.hold`. Both are children of the
+    span that is current when the lock is acquired, and the hold span links to the wait span.
+    Neither becomes the current span, so spans started under the lock remain children of your own.
+
+    Spans include the lock name. By default metrics do not, because each name would create a
+    separate time series.
 
     Args:
-        tracer_provider: Default: the global one, whichever it will be.
-        meter_provider: Default: the global one, whichever it will be.
-        name_attribute: Makes of a lock's name what metrics carry as `aiodlock.lock.name`; it must
-            have few values, as a template has. Default: metrics carry no name.
+        tracer_provider: Defaults to the global provider, which can be configured later.
+        meter_provider: Defaults to the global provider, which can be configured later.
+        name_attribute: Maps a lock name to the metric attribute `aiodlock.lock.name`. The result
+            must have low cardinality, for example `invoice` for `invoice:42`.
 
     Raises:
-        TypeError: name_attribute is not a function.
+        TypeError: `name_attribute` is not callable.
     """
 
     def __init__(
@@ -67,7 +71,8 @@ class OtelObserver(Observer):
         version = importlib.metadata.version("aiodlock")
         self._tracer = trace.get_tracer(_INSTRUMENTATION_SCOPE, version, tracer_provider)
         self._create_instruments(metrics.get_meter(_INSTRUMENTATION_SCOPE, version, meter_provider))
-        # By acquisition. Bound: those that wait or hold, and those whose loop was never closed.
+        # Open spans by acquisition ID: one per waiter or holder, including those of an event loop
+        # that was never closed.
         self._wait_spans: dict[int, Span] = {}
         self._hold_spans: dict[int, Span] = {}
 
@@ -93,7 +98,8 @@ class OtelObserver(Observer):
             "aiodlock.job.failures", "{run}", "Failed job runs, by error type."
         )
 
-    # Spans first, in each: what a user's name_attribute raises must leave none of them open.
+    # Each callback updates spans before metrics, so that an exception from `name_attribute` cannot
+    # leave a span open.
 
     def waiting(self, event: LockEvent) -> None:
         self._wait_spans[event.acquisition] = self._tracer.start_span(
@@ -112,7 +118,7 @@ class OtelObserver(Observer):
 
     def not_acquired(self, event: NotAcquiredEvent) -> None:
         wait_span = self._wait_spans.pop(event.acquisition, None)
-        # That another has the lock is no error of this span: the caller may have expected it.
+        # Finding the lock held is not an error, because the caller may have expected it.
         if wait_span is not None and event.outcome in ("unreachable", "error"):
             wait_span.set_attribute(_ERROR_ATTRIBUTE, type(event.error).__qualname__)
             wait_span.set_status(StatusCode.ERROR, str(event.error))
@@ -161,7 +167,7 @@ class OtelObserver(Observer):
         self._acquisitions.add(1, attributes)
 
     def _metric_attributes(self, event: LockEvent, key: str, value: str) -> dict[str, str]:
-        """What a metric carries: few values, whatever is locked."""
+        """Return the low-cardinality attributes for a metric."""
         attributes: dict[str, str] = {_KIND_ATTRIBUTE: event.kind, key: value}
         if self._name_attribute is not None:
             attributes[_NAME_ATTRIBUTE] = self._name_attribute(event.name)

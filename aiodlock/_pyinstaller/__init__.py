@@ -1,6 +1,6 @@
-"""Tells PyInstaller where our hook is, by the entry point `pyinstaller40`."""
+"""PyInstaller support, registered through the `pyinstaller40` entry point."""
 
 
 def hook_dirs() -> list[str]:
-    """The folder that has `hook-aiodlock.py`."""
+    """Return the directories in which PyInstaller finds `hook-aiodlock.py`."""
     return list(__path__)

@@ -1,5 +1,5 @@
 # noqa: N999 - PyInstaller finds it by this name
-"""What PyInstaller puts into a program beside our modules: the Lua scripts, among others."""
+"""PyInstaller hook that bundles the package's data files, such as the Lua scripts."""
 
 from PyInstaller.utils.hooks import collect_data_files  # type: ignore[import-untyped]
 

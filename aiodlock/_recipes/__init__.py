@@ -1,1 +1,1 @@
-"""Kinds of locks that are built on the core."""
+"""Primitives built on the core lock: shared locks, elections, jobs, partitioning and others."""

@@ -1,4 +1,4 @@
-"""A lease that another process has handed over."""
+"""Adoption of a lease that another process has handed over."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from .._core.tokens import Ticket
 
 
 class AdoptionPolicy(LockPolicy):
-    """One holder, who has the ticket."""
+    """An exclusive lock that is acquired by presenting a hand-over ticket."""
 
     def __init__(self, ticket: Ticket) -> None:
         self._ticket = ticket

@@ -1,4 +1,4 @@
-"""Functions under a lock whose name has fields that their arguments fill in."""
+"""Decorators that run a function under a lock named after its arguments."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 CallRunner: TypeAlias = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
-"""Makes one call of a function, given the name for it."""
+"""A function that takes a lock name and a pending call, and runs the call under that lock."""
 
 _FIELD_PATTERN: Final = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
 
@@ -35,16 +35,16 @@ def get_signature(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function)
 
 
-_SECRET_MASK: Final = "*" * 10  # The text of every pydantic secret.
+_SECRET_MASK: Final = "*" * 10  # pydantic prints every secret as this string.
 _FORMATTER: Final = string.Formatter()
 
 
 class NameTemplate:
-    """`"customer:{customer.id}"`, checked against the parameters of one function.
+    """A lock name such as `"customer:{customer.id}"`, with fields for a function's parameters.
 
     Raises:
-        ValueError: It is no format string, a field is not a (dotted) name of a parameter, or it
-            cannot become a lock's name.
+        ValueError: The text is not a format string, a field is not a parameter or an attribute
+            of one, or a template without fields is not a valid lock name.
     """
 
     def __init__(self, text: str, function: Callable[..., Any]) -> None:
@@ -55,10 +55,10 @@ class NameTemplate:
         self._parts = list(_FORMATTER.parse(text))
 
     def render(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-        """The name for one call.
+        """Return the lock name for a call with these arguments.
 
         Raises:
-            TypeError: A field is an object whose text is another in each process.
+            TypeError: A field's value would be formatted differently in each process.
         """
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
@@ -70,7 +70,7 @@ class NameTemplate:
                 converted = _FORMATTER.convert_field(value, conversion)
                 text = format(converted, (spec or "").format_map(bound.arguments))
                 name += self._render_field(index, value, text)
-        if has_memory_address(name) or "{" in name:  # as a set shows itself
+        if has_memory_address(name) or "{" in name:  # A brace may come from a formatted set.
             self._reject_unstable_fields(name, bound.arguments)
         return name
 
@@ -79,7 +79,10 @@ class NameTemplate:
         return text
 
     def _reject_unstable_fields(self, name: str, arguments: Mapping[str, Any]) -> None:
-        """Say which field it is; a str that only looks so is left to the lock."""
+        """Raise TypeError for the first field whose text would differ between processes.
+
+        A string that merely contains an address is left to the lock's own name validation.
+        """
         formatter = string.Formatter()
         for _, field, _, _ in formatter.parse(self._text):
             value = "" if field is None else formatter.get_field(field, (), arguments)[0]
@@ -96,7 +99,7 @@ class NameTemplate:
                 )
 
     def _validate_fields(self, text: str) -> bool:
-        """Check the fields of *text*, those inside format specs too: are there any?"""
+        """Validate all fields, including those in format specs. Return whether there are any."""
         try:
             parts = list(string.Formatter().parse(text))
         except ValueError as error:
@@ -164,13 +167,19 @@ def make_decorator(
     template_class: type[NameTemplate] = NameTemplate,
     validate: Callable[[Callable[..., Any]], None] = lambda _: None,
 ) -> Callable[[Callable[_P, Awaitable[_T]]], Callable[_P, Coroutine[Any, Any, _T]]]:
-    """What `LockClient`'s *method_name* returns: each call of the function is made by *run_call*.
+    """Build the decorator that `LockClient.locked` or `LockClient.once` returns.
 
-    *validate* validates the function when it is decorated, and again at the first call, when forward
-    references in its annotations can be resolved.
+    Args:
+        method_name: The name of the client method, for error messages.
+        template: The lock name template.
+        run_call: Runs each call of the decorated function.
+        template_class: Parses and renders the template.
+        validate: Checks the function when it is decorated, and again at the first call, when
+            forward references in its annotations can be resolved.
 
     Raises:
-        TypeError: *template* is no str, or the function is not async.
+        TypeError: `template` is not a string. The decorator raises it if the function is not
+            async.
     """
     if not isinstance(template, str):
         raise TypeError(

@@ -1,4 +1,4 @@
-"""One leader out of many candidates, told when it is the leader no more."""
+"""Leader election."""
 
 from __future__ import annotations
 
@@ -25,11 +25,14 @@ class Leader:
 
 
 class Election:
-    """An office with at most one leader; candidates stand in one queue. Made by `LockClient`.
+    """A leader election with at most one leader at a time, returned by `LockClient.election`.
 
-    `async with locks.election("scheduler") as term` waits until this task leads; leaving the block
-    resigns, and the next candidate leads at once. It is the lock of that name, so it makes the
-    server calls of a lock, raises what a lock does, and excludes a lock of the same name.
+    `async with locks.election("scheduler") as term` waits until the task becomes the leader.
+    Candidates wait in a queue. Leaving the block resigns, and the next candidate takes over
+    immediately.
+
+    An election is an ordinary lock with the same name. It makes the same requests and raises the
+    same errors as `Lock`, and cannot have a leader while that lock is held.
     """
 
     def __init__(self, lock: Lock) -> None:
@@ -37,20 +40,20 @@ class Election:
 
     @property
     def name(self) -> str:
-        """What is led."""
+        """The name of the election."""
         return self._lock.name
 
     async def leader(self) -> Leader | None:
-        """Who leads now, also if it is this task; None: nobody.
+        """Return the current leader, which may be this task, or None if there is none.
 
-        One script call (over a quorum to each node); changes nothing. It may be another by the time
-        you read it.
+        Makes one read-only request (one per node on a quorum), and is safe to cancel. The leader
+        may
+        have changed by the time this returns.
 
         Raises:
-            ServerUnreachable: No answer within `request_timeout`.
-            NotAllowedError, WrongLockTypeError: The server forbids it; not a lock.
-
-        Cancellation: changes nothing.
+            ServerUnreachable: The server did not respond within `request_timeout`.
+            NotAllowedError: The server denied a required command.
+            WrongLockTypeError: The key holds other data or a different type of lock.
         """
         info = await self._lock.inspect()
         return None if info.holder is None else Leader(info.holder, info.fencing_token)
@@ -71,7 +74,7 @@ class Election:
 
 
 class Term:
-    """The time for which one candidate leads. Made by `Election`."""
+    """One period of leadership, returned by `async with` on an `Election`."""
 
     def __init__(self, lease: Lease) -> None:
         self._lease = lease
@@ -92,7 +95,9 @@ class Term:
 
     @property
     def number(self) -> int:
-        """The fencing token: it grows with every term, so storage can refuse an old leader.
+        """The term number, which increases with every term.
+
+        This is the fencing token, so storage can use it to reject writes from a former leader.
 
         Raises:
             RuntimeError: The client is a quorum without fencing.
@@ -101,44 +106,42 @@ class Term:
 
     @property
     def is_leading(self) -> bool:
-        """Whether the term lasts, by the clock; no I/O."""
+        """Whether the term is still valid by the local clock. Does not contact the server."""
         return self._lease.is_held
 
     def check(self, min_left: float = 0.0) -> None:
-        """Return if the term lasts for *min_left* seconds more; call it before what others see.
+        """Raise an error unless the term is valid for at least `min_left` more seconds.
 
-        `Lease.check`: no I/O.
+        Call this before each side effect. Like `Lease.check`, it does not contact the server.
 
         Args:
-            min_left: Seconds, at least 0.
+            min_left: The required remaining time in seconds, at least 0.
 
         Raises:
-            LeaseLostError: It ended; or (TOO_LITTLE_TIME) may end before that.
-            RuntimeError: This task resigned.
-            TypeError, ValueError: min_left is not what is allowed.
+            LeaseLostError: Leadership was lost, or less than `min_left` remains (the reason is then
+                `TOO_LITTLE_TIME`).
+            RuntimeError: The leader has resigned.
+            TypeError, ValueError: `min_left` is invalid.
         """
         self._lease.check(min_left)
 
     async def guard(self, connection: object) -> None:
-        """Let no other term begin until the transaction of *connection* has ended.
+        """Prevent a new term from starting until the transaction on `connection` ends.
 
-        `Lease.guard`: for locks in PostgreSQL.
+        Requires the PostgreSQL backend. Errors and cancellation are the same as for `Lease.guard`.
 
         Args:
-            connection: Of asyncpg, psycopg or SQLAlchemy, in a transaction.
-
-        Raises:
-            LeaseLostError, ServerUnreachable, NotAllowedError, RuntimeError, TypeError:
-                As for a lease.
-
-        Cancellation: as for a lease.
+            connection: An asyncpg, psycopg or SQLAlchemy connection with an open transaction.
         """
         await self._lease.guard(connection)
 
     async def wait_ended(self) -> LostReason | None:
-        """Why the term ended, as soon as it does; None when its leader resigned.
+        """Wait until the term ends.
 
-        No server calls. Cancellation: changes nothing.
+        Does not contact the server, and is safe to cancel.
+
+        Returns:
+            The reason why leadership was lost, or None if the leader resigned.
         """
         return await self._lease.wait_lost()
 

@@ -1,11 +1,11 @@
-"""Work that one instance at a time runs, again and again, for as long as the service lives.
+"""Jobs: work that runs repeatedly, on one instance of a service at a time.
 
-How to think about it: a job is a lock, acquired anew for each run. What holds the next run back,
-until it is due or a failed one may be tried again, is the name itself: its release leaves it taken
-for so long, by nobody. So no instance has to live until then, or to know of the others.
+A job is a lock that is acquired again for each run. To delay the next run, either until it is due
+or after a failure, the release leaves the lock in cooldown. The schedule is therefore stored on the
+server, and no instance has to stay alive or know about the others.
 
-The work has a task of its own. So what it raises is the work's, also where that is a cancel; and a
-cancel that reaches `JobRunner.run` is its caller's, or says that the lease is lost.
+The work runs in its own task. Anything that task raises, including `CancelledError`, comes from the
+work. A cancellation of `JobRunner.run` comes either from its caller or from a lost lease.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ JobFunction: TypeAlias = Callable[[Lease], Coroutine[Any, Any, object]]
 
 
 class JobRunner:
-    """What `LockClient.run` runs, on this instance.
+    """The implementation of `LockClient.run` on one instance.
 
     Args:
-        make_lock: Creates the job's lock, of the given kind.
-        work: Runs under it.
-        every: Seconds from start to start; None: the work goes on, until it returns.
-        retry: The pauses after failures in a row.
-        max_hold: Seconds that a run may take, or None.
+        make_lock: Creates the job's lock with the given policy.
+        work: The function to run while the lock is held.
+        every: Seconds between the starts of two runs. If None, the job ends when the work returns.
+        retry: The backoff after consecutive failures.
+        max_hold: The time limit for one run in seconds, or None.
     """
 
     def __init__(
@@ -66,12 +66,11 @@ class JobRunner:
         self._every = every
         self._retry = validate_retry(retry)
         self._max_hold = max_hold
-        self._consecutive_failures = 0  # In a row, here: each instance counts its own.
-        self._pending_cooldown_until = (
-            -math.inf
-        )  # The end of a cooldown that the server may not have.
+        self._consecutive_failures = 0  # Counted separately by each instance.
+        # The end of a cooldown that the server may not have stored.
+        self._pending_cooldown_until = -math.inf
         self._has_connected = self._has_warned = False
-        self._has_succeeded = False  # Whether the work completed in the current turn.
+        self._has_succeeded = False  # Whether the work completed under the current lease.
 
     async def run(self) -> None:
         """Run until cancelled or, without `every`, until the work returns."""
@@ -109,9 +108,8 @@ class JobRunner:
                 await self._run_once(lease)
             was_released_by_work = lease.state == "released"
         if controller.is_release_confirmed and not was_released_by_work:
-            self._pending_cooldown_until = (
-                -math.inf
-            )  # From now on, break_lock() starts the next run.
+            # The cooldown is stored, so break_lock() can now start the next run.
+            self._pending_cooldown_until = -math.inf
 
     def _log_loss(self, lost_error: LeaseLostError) -> None:
         if self._has_succeeded:
@@ -127,9 +125,8 @@ class JobRunner:
         if refused.ttl_left is None or not tokens.is_cooldown(refused.value):
             return
         if clock.now() + refused.ttl_left + _TTL_ROUNDING_S >= self._pending_cooldown_until:
-            self._pending_cooldown_until = (
-                -math.inf
-            )  # A retried release or another instance stored it.
+            # A retried release or another instance stored it.
+            self._pending_cooldown_until = -math.inf
         is_too_long = refused.ttl_left > self._retry.maximum + COOLDOWN_TOLERANCE_S
         if self._every is None and is_too_long and not self._has_warned:
             self._has_warned = True
@@ -149,7 +146,8 @@ class JobRunner:
     async def _run_once(self, lease: Lease) -> None:
         """Run the work and schedule the next run. The work has ended even if this raises.
 
-        Cancelled before that, it is not done, and its name is free at once.
+        If this is cancelled before the work finishes, the run does not count and no cooldown is
+        set.
         """
         started_at, cancelled = clock.now(), None
         work_task = asyncio.create_task(self._call_work(lease), name=f"aiodlock job {lease.name!r}")
@@ -167,7 +165,7 @@ class JobRunner:
         controller = get_controller(lease)
         is_interrupted = was_cancelled and cancelled is not None
         if isinstance(error, LeaseLostError) and not controller.is_active:
-            is_interrupted = True  # It found the loss by itself.
+            is_interrupted = True  # The work detected the loss itself.
         elif error is not None and not (
             is_interrupted and isinstance(error, asyncio.CancelledError)
         ):
@@ -184,7 +182,7 @@ class JobRunner:
     def _schedule_next_run(
         self, controller: LeaseController, started_at: float, *, has_failed: bool
     ) -> None:
-        """Until the next run is due; or may try again, where this one failed."""
+        """Delay the next run until it is due or, after a failure, until the backoff ends."""
         now = clock.now()
         next_run_at = math.inf if self._every is None else started_at + self._every
         if not has_failed or now - started_at > self._retry.maximum:
@@ -198,19 +196,19 @@ class JobRunner:
             self._delay_next_run(controller, next_run_at)
 
     def _delay_next_run(self, controller: LeaseController, next_run_at: float) -> None:
-        """Let no run begin before that instant."""
+        """Prevent every instance from starting a run before `next_run_at`."""
         controller.set_cooldown(next_run_at)
         self._pending_cooldown_until = next_run_at
 
     async def _wait_for_cancelled_work(
         self, work_task: asyncio.Task[object]
     ) -> asyncio.CancelledError | None:
-        """Of work that was cancelled, however long it takes; the cancel that came meanwhile."""
+        """Wait for cancelled work, without a time limit. Return any cancellation received."""
         return await wait_shielded(work_task, timeout=math.inf)
 
 
 def log_job_interrupted(lost_error: LeaseLostError) -> None:
-    """That the work ended with its lease."""
+    """Log that a job's work was interrupted because its lease was lost."""
     fields = {"lock_name": lost_error.name, "lock_reason": lost_error.reason.name}
     _log.warning("Job %r was interrupted: %s", lost_error.name, lost_error, extra=fields)
 
@@ -231,7 +229,10 @@ def _get_task_error(task: asyncio.Task[object]) -> BaseException | None:
 def validate_async_function(
     function: Any, caller_name: str, arguments_description: str, argument_count: int
 ) -> None:
-    """Return if *function* is async, and takes *argument_count* arguments; the rest is for the error."""
+    """Raise TypeError unless `function` is async and accepts `argument_count` arguments.
+
+    `caller_name` and `arguments_description` are used in the error message.
+    """
     if not any(map(inspect.iscoroutinefunction, (function, type(function).__call__))):
         raise TypeError(
             f"{caller_name} requires an async function that accepts {arguments_description} "
@@ -247,7 +248,7 @@ def validate_async_function(
 
 
 def validate_retry(retry: object) -> Backoff:
-    """*retry* if it can give the pauses after failures."""
+    """Return `retry` if it is a `Backoff`; otherwise raise TypeError."""
     if not isinstance(retry, Backoff):
         raise TypeError(f"retry must be a Backoff; got {retry!r}")
     return retry

@@ -15,7 +15,7 @@ _JSON_TYPES: Final = (str, int, float, bool, types.NoneType, list, dict)
 
 
 def validate_return_type(function: Callable[..., Any]) -> None:
-    """Raise TypeError if JSON cannot restore the return type. Accept what cannot be resolved."""
+    """Raise TypeError if JSON cannot restore the return type. Skip unresolvable annotations."""
     original = inspect.unwrap(function)
     namespace = dict(getattr(original, "__globals__", {}))
     with contextlib.suppress(TypeError, ValueError):

@@ -1,4 +1,4 @@
-"""Several names at once: all of them, or none."""
+"""The multi-lock, which acquires either all of its locks or none."""
 
 from __future__ import annotations
 
@@ -16,27 +16,29 @@ from .._core.lock import Lock, pop_task_entry
 from .._core.scope import LeaseScope, start_releases
 from .._core.tasks import can_await
 
-# Where others have used the time up, the next ones are still asked, once each, as a wait ends with
-# a try: for `LAST_ATTEMPT_TIMEOUT_S` in all.
+# If earlier locks used up `wait_timeout`, each remaining lock still gets one attempt, just as a
+# single wait ends with a final attempt. These attempts share `LAST_ATTEMPT_TIMEOUT_S`.
 _MIN_WAIT_TIMEOUT_S: Final = 0.001
 
 
 class MultiLock:
-    """Names with options, to be entered together; shared by as many tasks as you like.
+    """Several locks that are acquired and released together, returned by `LockClient.all`.
 
-    Made by `LockClient.all`. `async with locks.all("a", "b") as leases` acquires one after
-    another, always in the order of the names' UTF-8 bytes: whoever keeps to it, in whichever
-    program, cannot be in a deadlock with another who does.
+    `async with locks.all("a", "b") as leases` acquires the locks one at a time, sorted by the UTF-8
+    bytes of their names. Programs that all use this order cannot deadlock with each other. Any
+    number of tasks can share one `MultiLock`.
 
-    Entering makes the server calls of `Lock.acquire`, and raises what it does, for the name that
-    was not got; none is held then. `LeaseLostError` if one is lost while the next is waited for.
-    After a wait, the leases acquired before it are extended to their full TTL, with the requests
-    and errors of `Lease.extend`; `wait_timeout` does not limit those requests.
+    Entering the block calls `Lock.acquire` for each lock. If a call fails, the locks acquired so
+    far are released and its error propagates. `LeaseLostError` is raised if one lease is lost
+    while waiting for a later lock. After a wait, the earlier leases are extended to their full TTL,
+    with the requests and errors of `Lease.extend`; `wait_timeout` does not limit those requests.
 
-    Leaving releases all at once, and raises as a lock's block does, `LeaseLostError` for the first
-    name that was lost, with the others in its notes.
+    Leaving the block releases all locks concurrently, and raises the same errors as leaving a
+    `Lock`. If several leases were lost, `LeaseLostError` names the first and lists the others in
+    its notes.
 
-    Cancellation: what was got is released, and waited for, 1 s at most.
+    If the task is cancelled while acquiring, the locks acquired so far are released. The
+    cancellation is delayed by at most 1 s for that.
     """
 
     def __init__(
@@ -45,11 +47,11 @@ class MultiLock:
         self._locks = sorted(locks, key=lambda lock: lock.name.encode())
         self._wait_timeout = wait_timeout
         self._cancel_on_loss = cancel_on_loss
-        self._entries: list[tuple[LeaseScope, MultiLease]] = []  # The newest last.
+        self._entries: list[tuple[LeaseScope, MultiLease]] = []  # Open blocks, newest last.
 
     @property
     def names(self) -> tuple[str, ...]:
-        """What is locked, each once, in the order of acquiring."""
+        """The lock names in acquisition order, without duplicates."""
         return tuple(lock.name for lock in self._locks)
 
     async def __aenter__(self) -> MultiLease:
@@ -73,7 +75,8 @@ class MultiLock:
         except BaseException as error:
             await _roll_back(scope, [get_controller(lease) for lease in leases.values()], error)
             raise
-        for lease in leases.values():  # Until now a loss had to end the wait for the next name.
+        # Until now, any loss had to cancel the wait for the next lock.
+        for lease in leases.values():
             get_controller(lease).cancel_on_loss = self._cancel_on_loss
         self._entries.append((scope, multi_lease))
         return multi_lease
@@ -94,9 +97,9 @@ class MultiLock:
 
 
 class MultiLease(Mapping[str, Lease]):
-    """The leases of several names, by name, in the order of acquiring. Made by `MultiLock`.
+    """The leases of a `MultiLock`: a mapping from lock name to `Lease`, in acquisition order.
 
-    Losing one is losing all.
+    If any lease is lost, the whole multi-lock counts as lost.
     """
 
     def __init__(self, leases: dict[str, Lease]) -> None:
@@ -113,7 +116,7 @@ class MultiLease(Mapping[str, Lease]):
 
     @property
     def fencing_tokens(self) -> dict[str, int]:
-        """The fencing token of each, by name.
+        """A mapping from lock name to fencing token.
 
         Raises:
             RuntimeError: The client is a quorum without fencing.
@@ -122,64 +125,62 @@ class MultiLease(Mapping[str, Lease]):
 
     @property
     def is_held(self) -> bool:
-        """Whether all may still be believed in, by the clock; no I/O."""
+        """Whether all leases are still valid by the local clock. Does not contact the server."""
         return all(lease.is_held for lease in self._leases.values())
 
     def check(self, min_left: float = 0.0) -> None:
-        """Return if all are held for *min_left* seconds more: `Lease.check` of each; no I/O.
+        """Raise an error unless every lease is valid for at least `min_left` more seconds.
+
+        Calls `Lease.check` on each lease. Does not contact the server.
 
         Args:
-            min_left: Seconds, at least 0.
+            min_left: The required remaining time in seconds, at least 0.
 
         Raises:
-            LeaseLostError: Of the first that is lost, or held too shortly.
-            RuntimeError: One was released.
-            TypeError, ValueError: min_left is not what is allowed.
+            LeaseLostError: A lease is lost or has too little time left. Names the first such lease.
+            RuntimeError: A lease was released.
+            TypeError, ValueError: `min_left` is invalid.
         """
         for lease in self._leases.values():
             lease.check(min_left)
 
     async def extend(self, ttl: float | None = None) -> float:
-        """Make the time left of each at least *ttl*: `Lease.extend`, one after another.
+        """Extend every lease so that at least `ttl` seconds remain.
+
+        Calls `Lease.extend` on each lease in turn, with the same errors and cancellation behavior.
+        After an error, the other leases may or may not have been extended.
 
         Args:
-            ttl: Seconds, at least 0.01. Default: the ttl that they were made with.
+            ttl: Time to live in seconds, at least 0.01. Defaults to the TTL of the locks.
 
         Returns:
-            Seconds for which all may still be relied on, counted from before the calls.
-
-        Raises:
-            LeaseLostError, ServerUnreachable, NotAllowedError, RuntimeError, TypeError, ValueError:
-                As for a lease; the others may be extended or not.
-
-        Cancellation: as for a lease.
+            The shortest remaining validity in seconds, measured from before the first request.
         """
         started_at = clock.now()
-        for lease in self._leases.values():  # By the body's own task: it finds a loss itself, then.
+        # Extend in the caller's task, so that a loss is raised there directly.
+        for lease in self._leases.values():
             await lease.extend(ttl)
         return min(get_controller(lease).deadline for lease in self._leases.values()) - started_at
 
     async def guard(self, connection: object) -> None:
-        """Let nobody get any of the names until the transaction of *connection* has ended.
+        """Prevent others from acquiring these locks until the transaction on `connection` ends.
 
-        `Lease.guard` of each: for locks in PostgreSQL.
+        Requires the PostgreSQL backend. Calls `Lease.guard` on each lease in turn, with the same
+        errors and cancellation behavior.
 
         Args:
-            connection: Of asyncpg, psycopg or SQLAlchemy, in a transaction.
-
-        Raises:
-            LeaseLostError, ServerUnreachable, NotAllowedError, RuntimeError, TypeError:
-                As for a lease.
-
-        Cancellation: as for a lease.
+            connection: An asyncpg, psycopg or SQLAlchemy connection with an open transaction.
         """
         for lease in self._leases.values():
             await lease.guard(connection)
 
     async def wait_lost(self) -> LostReason | None:
-        """Why one was lost, as soon as the first is; None when one was released.
+        """Wait until any of the leases is lost or released.
 
-        No server calls. Cancellation: changes nothing.
+        Does not contact the server, and is safe to cancel.
+
+        Returns:
+            The reason for the loss, or None if a lease was released.
         """
         tasks = [asyncio.ensure_future(lease.wait_lost()) for lease in self._leases.values()]
         try:
@@ -205,7 +206,7 @@ async def _extend_after_waiting(leases: Sequence[Lease]) -> None:
 async def _roll_back(
     scope: LeaseScope, controllers: list[LeaseController], error: BaseException
 ) -> None:
-    """Not all were got: release the others as a single lock does that was not got."""
+    """Release the locks acquired so far, after acquiring a later one failed."""
     if not can_await(error):
         for controller in controllers:
             controller.exit_scope()
@@ -226,7 +227,7 @@ async def _roll_back(
 
 
 def _make_skipped_timeout_error(name: str, acquired_count: int, total_count: int) -> LockTimeout:
-    """What the caller gets whose time was over before *name* had its turn."""
+    """Build the error for a lock that was never attempted because the time was used up."""
     return LockTimeout(
         f"Timed out acquiring lock {name!r}: wait_timeout was used up by the first "
         f"{acquired_count} of {total_count} locks",

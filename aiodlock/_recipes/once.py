@@ -1,4 +1,4 @@
-"""A function that runs once for all who call it, and whose result is kept."""
+"""The `once` decorator, which runs a function once for all callers and caches the result."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _MAX_RESULT_BYTES: Final = 1_000_000
 
 
 class _OncePolicy(LockPolicy):
-    """One holder, and none where a result is kept."""
+    """An exclusive lock that is not granted while a cached result exists."""
 
     def create_acquisition(self, name: str, holder: str, number: int) -> Acquisition:
         return OnceAcquisition(name, tokens.format_owner_token(holder, number))
@@ -29,10 +29,10 @@ ONCE_POLICY: Final = _OncePolicy()
 
 
 class OnceRunner:
-    """Makes the calls of one function.
+    """Runs the calls of one function decorated with `once`.
 
-    What is kept is `<fencing token of the run><s or b> <what dumps made>`: *loads* gets str or
-    bytes, as *dumps* gave them.
+    A result is stored as `<fencing token><s or b> <output of dumps>`. The letter records whether
+    `dumps` returned str or bytes, so that `loads` receives the same type.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class OnceRunner:
         self._loads = loads
 
     async def __call__(self, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
-        """The kept result for *name*, or that of *function*, which is kept then."""
+        """Return the cached result for `name`, or call `function` and cache its result."""
         try:
             async with self._make_lock(name) as lease:
                 stored, result = self._serialize(name, lease.fencing_token, await function())
@@ -80,7 +80,7 @@ class OnceRunner:
         """Return the text to store, and the result that callers will read from it."""
         try:
             stored = f"{fencing_token}{self._encode(value)}"
-            result = self._decode(stored)  # What cannot be read is not kept.
+            result = self._decode(stored)  # Never cache a result that cannot be loaded.
         except Exception as error:
             raise (TypeError if isinstance(error, TypeError) else ValueError)(
                 f"The function for {name!r} has run, but once() cannot store its result, so the "
@@ -89,7 +89,7 @@ class OnceRunner:
         return stored, result
 
     def _encode(self, result: object) -> str:
-        """*result* as text that comes back as the same bytes."""
+        """Serialize `result` as text from which the exact output of `dumps` can be restored."""
         dumped = self._dumps(result)
         if not isinstance(dumped, str | bytes):
             raise TypeError(f"dumps must return str or bytes; got a {type(dumped).__qualname__}")

@@ -1,4 +1,4 @@
-"""A lock that the task which holds it may enter again."""
+"""A reentrant lock, which the task that holds it can acquire again."""
 
 from __future__ import annotations
 
@@ -16,31 +16,37 @@ from .._core.tasks import get_current_task_or_none
 
 
 class ReentrantLease(Lease):
-    """One lease for every entry of its task; undoing the last entry releases it.
+    """A lease shared by all nested acquisitions of one task.
 
-    An entry is an acquisition. A block takes the newest that has none, and undoes it at its end,
-    unless a release within the block did so.
+    Each acquisition adds an entry, and removing the last entry releases the lock. An `async with`
+    block takes the newest entry that does not belong to a block yet. It removes that entry on exit,
+    unless a `release()` inside the block has already done so.
     """
 
     def __init__(self, controller: LeaseController) -> None:
         super().__init__(controller)
-        self._entries: list[LeaseScope | None] = [None]  # Not undone, the newest last.
-        self._scopes: list[LeaseScope] = []  # Not left, the innermost last.
-        # Both weakly: what is thrown away must end, whoever may still come for it.
+        self._entries: list[LeaseScope | None] = [None]  # Unreleased acquisitions, newest last.
+        self._scopes: list[LeaseScope] = []  # Open blocks, innermost last.
+        # Both references are weak, so that an abandoned lease is garbage-collected and stops being
+        # extended, even though its task could still reenter it.
         self._task = weakref.ref(asyncio.current_task() or self)
         controller.lease_ref = weakref.ref(self)
 
     @property
     def can_reenter(self) -> bool:
-        """Whether an acquisition of this task is one more entry; a lost one hides it from none."""
+        """Whether an acquisition by the current task reuses this lease.
+
+        A lost lease is still reused while one of its blocks is open, so that the loss is reported.
+        """
         is_owner_task = self._task() is get_current_task_or_none()
         return is_owner_task and bool(self._entries) and (bool(self._scopes) or self.is_held)
 
     def reenter(self) -> None:
-        """One more acquisition.
+        """Add an entry for a nested acquisition.
 
         Raises:
-            LeaseLostError: It is lost: a new lease would hide that from the blocks around.
+            LeaseLostError: The lease is lost. A new lease would hide that from the enclosing
+                blocks.
         """
         self.check()
         self._entries.append(None)
@@ -79,17 +85,18 @@ class ReentrantLease(Lease):
             self._scopes.pop()
 
     def _remove_entry(self, scope: LeaseScope) -> bool:
-        """That of a block which is left, unless it is undone: is it held for nothing more?"""
+        """Remove an exiting block's entry, if any. Return whether the lease is no longer needed."""
         if scope in self._entries:
             self._entries.remove(scope)
         if self._controller.is_active:
             return not self._entries
-        # Nobody enters a lost one; but a closing client extends it until every block is left.
+        # A lost lease cannot be reentered, but a closing client keeps extending it until the last
+        # block exits.
         return len(self._scopes) == 1
 
 
 class _ReentrantPolicy(LockPolicy):
-    """One holder, whose task gets its lease again, in place of waiting for itself."""
+    """An exclusive lock that returns the existing lease if the task already holds it."""
 
     def create_lease(self, controller: LeaseController) -> Lease:
         return ReentrantLease(controller)

@@ -1,4 +1,4 @@
-"""The locks that several may hold: readers, a writer, a semaphore."""
+"""Read locks, write locks and semaphores."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .._core.tokens import Access
 _MAX_PERMITS: Final = 1_000_000_000
 
 
-# How a task is told that it would wait for itself: what it holds, what it asks for.
+# Advice for a task that would deadlock with itself, keyed by (access held, access requested).
 _SELF_DEADLOCK_HINTS: Final[dict[tuple[Access | None, Access | None], str]] = {
     ("reading", "writing"): (
         "a read lock cannot be upgraded, because two upgrading readers would deadlock; "
@@ -32,7 +32,7 @@ _SELF_DEADLOCK_HINTS: Final[dict[tuple[Access | None, Access | None], str]] = {
 
 
 class SharedLockPolicy(LockPolicy):
-    """Several holders, as the tail of their owner tokens says."""
+    """A lock that can have several holders. The owner token's suffix encodes the type of access."""
 
     def __init__(self, token_suffix: str) -> None:
         self.token_suffix = token_suffix
@@ -69,27 +69,30 @@ WRITE_POLICY: Final = SharedLockPolicy(tokens.WRITE_SUFFIX)
 
 
 class ReadLock(Lock):
-    """Shares a name with other readers, never with a writer. Made by `LockClient.reader`.
+    """The shared side of a read-write lock, returned by `LockClient.reader`.
 
-    Readers and writers stand in one queue, so that neither keeps the other out for ever: who asks
-    to read while a writer waits stands behind it. It is used as `Lock` is.
+    Any number of readers can hold the lock together, but never together with a writer. Readers and
+    writers wait in the same queue, so neither can starve the other: a reader that arrives while a
+    writer is waiting queues behind that writer. It has the same methods as `Lock`.
     """
 
 
 class WriteLock(Lock):
-    """Has a name alone, among readers and writers. Made by `LockClient.writer`.
+    """The exclusive side of a read-write lock, returned by `LockClient.writer`.
 
-    `await lease.downgrade()` makes a reader of it. It is used as `Lock` is.
+    A writer excludes all readers and other writers. `await lease.downgrade()` turns its lease into
+    a read lease. It has the same methods as `Lock`.
     """
 
 
 class Semaphore(Lock):
-    """At most *permits* hold the name at once. Made by `LockClient.semaphore`.
+    """A lock with at most `permits` holders at a time, returned by `LockClient.semaphore`.
 
-    Each lease is one permit, with its own ttl: a crashed holder's comes back when that is over. Who
-    asks with another number of permits shares the name all the same: nobody enters where more would
-    be inside than the smallest number that anybody inside, or entering, allows. It is used as
-    `Lock` is.
+    Each lease is one permit and has its own TTL, so the permit of a crashed holder becomes
+    available when its lease expires. It has the same methods as `Lock`.
+
+    Clients that use the same name with different values of `permits` share one semaphore. The
+    smallest value among the current holders and the caller applies.
     """
 
     def __init__(
@@ -105,12 +108,12 @@ class Semaphore(Lock):
 
     @property
     def permits(self) -> int:
-        """How many may hold it at once, as far as this one is concerned."""
+        """The maximum number of concurrent holders that this object allows."""
         return self._permits
 
 
 def validate_permits(permits: object) -> int:
-    """*permits* if there may be so many."""
+    """Return `permits` if it is an int in the allowed range; otherwise raise."""
     requirement = f"permits must be an int from 1 to {_MAX_PERMITS}"
     if not isinstance(permits, int) or isinstance(permits, bool):
         raise TypeError(f"{requirement}; got {permits!r}")

@@ -1,4 +1,4 @@
-"""Handle what a job or a share can meet while it waits: denied access and outdated cooldowns."""
+"""Helpers for jobs and partitioners that handle denied access and outdated cooldowns."""
 
 from __future__ import annotations
 
@@ -89,7 +89,8 @@ class CooldownLimiter:
 
     async def _run(self) -> None:
         interval = min(max(self._every, _MIN_CHECK_INTERVAL_S), _MAX_CHECK_INTERVAL_S)
-        # The job meets the same errors, and reports them. RuntimeError means a closed client.
+        # The job gets the same errors and reports them. RuntimeError means that the client is
+        # closed.
         with contextlib.suppress(RuntimeError):
             while True:
                 delay = interval

@@ -1,6 +1,6 @@
-"""Locks in FastAPI: a lease as a dependency, with an HTTP answer for each of its outcomes."""
+"""FastAPI integration: a dependency that holds a lock, and HTTP responses for lock errors."""
 
-# Without `from __future__ import annotations`: FastAPI has to see the types of inner functions.
+# Do not add `from __future__ import annotations`: FastAPI evaluates inner functions' annotations.
 
 import functools
 import inspect
@@ -42,24 +42,31 @@ if "scope" not in inspect.signature(Depends).parameters:
 def install(
     app: FastAPI, locks: LockClient, *, timeout_status: int = 423, retry_after: int = 1
 ) -> None:
-    """Let the routes of *app* use `Locked`, on the client *locks*.
+    """Set up `app` for `Locked` dependencies, and add exception handlers for lock errors.
 
-    No server calls. The client is kept as `app.state.aiodlock` and stays yours to close:
-    `async with locks` in the app's lifespan. A mounted app needs a call of its own. Errors of locks
-    that a handler takes itself are answered too; an exception handler of yours for one of them
-    wins.
+    Does not contact the server. The client is stored as `app.state.aiodlock`. You are responsible
+    for closing it, usually with `async with locks` in the app's lifespan. Call `install` separately
+    for each mounted app.
+
+    The handlers also apply to locks that an endpoint acquires directly. If you register your own
+    handler for one of these errors, it takes precedence.
+
+    | Error | Status |
+    |---|---|
+    | `LockTimeout` | `timeout_status`, with `Retry-After` |
+    | `ServerUnreachable` | 503, with `Retry-After` |
+    | `LeaseLostError`, `fencing.StaleFenceError` | 409 |
+    | Any other `LockError` | 500 |
 
     Args:
-        app: Not started yet.
-        locks: Need not be open yet.
-        timeout_status: Status for `LockTimeout`, 400 to 599.
-        retry_after: Whole seconds, at least 0, in the header `Retry-After` of `LockTimeout` and
-            `ServerUnreachable` (503). `LeaseLostError` and `fencing.StaleFenceError` are a 409,
-            other errors of a lock a 500.
+        app: The application. It must not have started yet.
+        locks: The client to use. It does not have to be connected yet.
+        timeout_status: The HTTP status for `LockTimeout`, from 400 to 599.
+        retry_after: The value of the `Retry-After` header in whole seconds, at least 0.
 
     Raises:
-        TypeError, ValueError: An argument is not what is allowed.
-        RuntimeError: The app has started: it would not see the handlers any more.
+        TypeError, ValueError: An argument is invalid.
+        RuntimeError: The app has already started, so it would ignore new handlers.
     """
     if not isinstance(locks, LockClient):
         raise TypeError(f"locks must be a LockClient; got {locks!r}")
@@ -85,7 +92,7 @@ def install(
         LockError: _LockErrorHandler(500, "The request failed because of an internal lock error."),
     }.items():
         if isinstance(app.exception_handlers.get(error_class, handler), _LockErrorHandler):
-            app.add_exception_handler(error_class, cast(Any, handler))  # It serves both kinds.
+            app.add_exception_handler(error_class, cast(Any, handler))  # Also for WebSockets.
 
 
 def Locked(  # noqa: N802 - reads as FastAPI's own Depends does
@@ -96,31 +103,34 @@ def Locked(  # noqa: N802 - reads as FastAPI's own Depends does
     locks: LockClient | None = None,
     **options: Any,
 ) -> Any:
-    """A dependency: the request holds a lock, and its lease is the value.
+    """Return a dependency that holds a lock during the request and provides its `Lease`.
 
-    As in `lease: Annotated[Lease, Locked("invoice:{invoice_id}")]`. The server calls of
-    `LockClient.lock`. Equal ones of one request share one lease.
+    Use it as `lease: Annotated[Lease, Locked("invoice:{invoice_id}")]`. It makes the same server
+    requests as `LockClient.lock`. Within one request, dependencies with equal arguments share one
+    lease.
+
+    During a request, the dependency can raise `LockTimeout`, `ServerUnreachable`, `LeaseLostError`,
+    `NotAllowedError` or `WrongLockTypeError`, which `install` turns into HTTP responses. It raises
+    `RuntimeError` if `install` was not called or the client is closed.
+
+    If the request is cancelled, it immediately releases the lock or leaves the queue. FastAPI does
+    not cancel a request when the HTTP client disconnects, unless the response is being streamed.
 
     Args:
-        name: A template whose fields are path parameters of the route, as it declares their types
-            (`042` and `42` are one `int`), or a dependency that returns the name.
-        wait_timeout: Seconds that acquiring may take, at least 0; never for ever.
-        scope: "function": released before the response is sent, so that a lost lease becomes an
-            error response. "request": after a streamed body and background tasks; a loss then
-            breaks the body off.
-        locks: Another client than the installed one.
-        options: Those of `LockClient.lock`. In a `def` handler, a thread that cannot be
-            cancelled, `on_lost` is "raise" by default.
+        name: A template whose fields are path parameters, or a dependency that returns the lock
+            name. Fields are converted to the types that the route declares, so `042` and `42`
+            name the same lock for an `int` parameter.
+        wait_timeout: The maximum wait in seconds, at least 0. It must be finite.
+        scope: With `"function"`, the lock is released before the response is sent, so a lost
+            lease produces an error response. With `"request"`, it is released after a streamed
+            body and any background tasks, and a lost lease aborts the body.
+        locks: The client to use instead of the one passed to `install`.
+        options: Keyword arguments for `LockClient.lock`. For a `def` endpoint, `on_lost` defaults
+            to `"raise"`, because the endpoint runs in a thread that cannot be cancelled.
 
     Raises:
-        TypeError, ValueError: An argument is not what is allowed. A field that is no path
-            parameter is a ValueError at the first request, when FastAPI first shows the route.
-
-    In a request: LockTimeout, ServerUnreachable, LeaseLostError, NotAllowedError,
-    WrongLockTypeError; RuntimeError without `install`, or when the client is closed.
-
-    Cancellation: the lock, or the place in the queue, is given back at once. FastAPI cancels
-    nothing because a client has gone, except a response that is being streamed.
+        TypeError, ValueError: An argument is invalid. A field that is not a path parameter raises
+            `ValueError` only at the first request, because the route is unknown until then.
     """
     if wait_timeout in (None, math.inf):
         raise ValueError("wait_timeout must be finite: a request must not wait indefinitely")
@@ -129,15 +139,15 @@ def Locked(  # noqa: N802 - reads as FastAPI's own Depends does
     if locks is not None and not isinstance(locks, LockClient):
         raise TypeError(f"locks must be a LockClient; got {locks!r}")
     options["wait_timeout"] = wait_timeout
-    # Mistakes come out here, rather than in a request. This client is never connected; the real
-    # one's ttl is not known yet, so max_hold is measured at the smallest.
+    # Validate the options now rather than during a request. This client never connects. The real
+    # client's TTL is not known yet, so `max_hold` is checked against the smallest possible TTL.
     LockClient.from_url("redis://", ttl=0.01).lock("options are checked here", **options)
     return Depends(_make_lease_dependency(name, locks, tuple(sorted(options.items()))), scope=scope)
 
 
 @dataclass(frozen=True)
 class _LockErrorHandler:
-    """An exception handler; says nothing of names or owner tokens, which are the log's."""
+    """An exception handler that logs the details and keeps lock names out of the response."""
 
     status: int
     detail: str
@@ -168,7 +178,7 @@ class _LockErrorHandler:
 def _make_lease_dependency(
     name: str | Callable[..., Any], locks: LockClient | None, options: tuple[tuple[str, Any], ...]
 ) -> Callable[..., AsyncIterator[Lease]]:
-    """The dependency; the same one for equal arguments, for FastAPI to share."""
+    """Build the dependency. It is cached so that FastAPI shares it between equal `Locked` calls."""
     name_dependency = PathNameTemplate(name) if isinstance(name, str) else name
     if not callable(name_dependency):
         raise TypeError(f"name must be a template or a dependency; got {name!r}")
@@ -186,7 +196,7 @@ def _make_lease_dependency(
             raise make_validation_error(_connection, [problem]) from error
         lock_options = dict(options)
         if not _is_async(_connection.scope["endpoint"]):
-            # A thread goes on when its request is cancelled, without the dependencies it uses.
+            # Cancelling the request would close its dependencies while the thread keeps running.
             lock_options.setdefault("on_lost", "raise")
         async with client.lock(_name, **lock_options).acquire() as lease:
             yield lease

@@ -1,6 +1,6 @@
-"""A lock's name with fields that a request's path fills in: what `aiodlock.fastapi` needs of it."""
+"""Lock name templates that are filled in from a request's path parameters."""
 
-# Without `from __future__ import annotations`: FastAPI has to see the types of `__call__`.
+# Do not add `from __future__ import annotations`: FastAPI evaluates the annotations of `__call__`.
 
 import contextlib
 import functools
@@ -20,7 +20,7 @@ from .._recipes.decorators import NameTemplate, get_signature
 
 
 class PathNameTemplate:
-    """A dependency: the name that a template and the path parameters of a request make."""
+    """A dependency that renders a lock name from a template and the request's path parameters."""
 
     def __init__(self, text: str) -> None:
         fields = [name for _, name, _, _ in string.Formatter().parse(text) if name is not None]
@@ -31,7 +31,7 @@ class PathNameTemplate:
         )
 
     async def __call__(self, _connection: HTTPConnection) -> str:
-        # Its underscore keeps the parameter from being taken for one of the path.
+        # The underscore keeps `_connection` from colliding with the name of a path parameter.
         path_params = _connection.path_params
         for name in self._fields:
             if name not in path_params:
@@ -45,14 +45,14 @@ class PathNameTemplate:
 
 
 def make_validation_error(connection: HTTPConnection, problems: list[Any]) -> Exception:
-    """What FastAPI raises itself where a request is not what was declared: a 422."""
+    """Build the exception that FastAPI raises for an invalid request (status 422)."""
     if connection.scope["type"] == "websocket":
         return WebSocketRequestValidationError(problems)
     return RequestValidationError(problems)
 
 
 def _make_stub_function(parameters: Iterable[str]) -> Callable[..., None]:
-    """A function with these parameters, as a template wants to see one."""
+    """Return a function with these parameters, for `NameTemplate` to validate against."""
 
     def function() -> None: ...
 
@@ -63,7 +63,7 @@ def _make_stub_function(parameters: Iterable[str]) -> Callable[..., None]:
 
 
 def _parse_path_param(connection: HTTPConnection, name: str) -> object:
-    """A path parameter as the route reads it: 042 and 42, two texts, may be one number."""
+    """Convert a path parameter to its declared type, so that 042 and 42 name the same lock."""
     try:
         adapter = _get_type_adapter(connection.scope["endpoint"], name)
         return adapter.validate_python(connection.path_params[name])
@@ -81,7 +81,7 @@ def _get_type_adapter(endpoint: Callable[..., Any], name: str) -> TypeAdapter[An
 
 
 def _find_param_types(function: Callable[..., Any], name: str) -> Iterator[Any]:
-    """The types that *function*, then its dependencies, give to the path parameter *name*."""
+    """Yield the types declared for a path parameter by `function`, then by its dependencies."""
     dependencies = []
     for parameter in get_signature(function).parameters.values():
         hint = _resolve_annotation(parameter.annotation, function)
@@ -109,8 +109,8 @@ def _find_param_types(function: Callable[..., Any], name: str) -> Iterator[Any]:
 
 
 def _resolve_annotation(hint: Any, function: Callable[..., Any]) -> Any:
-    """As FastAPI does it, which lets a name pass that is there for type checkers only."""
+    """Evaluate an annotation. Like FastAPI, tolerate names imported only for type checking."""
     if isinstance(hint, str):
         with contextlib.suppress(NameError):
             hint = eval(hint, getattr(inspect.unwrap(function), "__globals__", {}))
-    return getattr(hint, "__value__", hint)  # What stands behind a `type` statement.
+    return getattr(hint, "__value__", hint)  # Unwrap an alias defined by a `type` statement.

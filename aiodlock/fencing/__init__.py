@@ -1,8 +1,8 @@
-"""Storage that refuses a holder who was paused: claims by fencing token, in SQL or Redis.
+"""Fences that make SQL or Redis storage reject writes from a holder whose lease has expired.
 
-Before its first read a section of work *claims* its lock's name with its fencing token. A claim
-whose token is not larger than the stored one is refused, so whoever comes late learns it. All that
-the section does later demands that its own token still stands. Imports no database library.
+Before its first read, a holder *claims* the fence by storing its fencing token under the lock's
+name. The claim is rejected unless the token is greater than the stored one. Each later operation
+checks that the holder's token is still the stored one. This module imports no SQL driver.
 """
 
 from ._grant import Grant, StaleFenceError

@@ -1,4 +1,4 @@
-"""Whose turn it is, as storage is told it."""
+"""Types and validation shared by the SQL and Redis fences."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from aiodlock import LockError
 from aiodlock._core.validation import has_memory_address
 
 _MAX_NAME_BYTES: Final = 512
-_MAX_FENCING_TOKEN: Final = 2**63 - 1  # what a BIGINT holds
+_MAX_FENCING_TOKEN: Final = 2**63 - 1  # The maximum of a BIGINT.
 
 
 class SupportsFencing(Protocol):
@@ -24,14 +24,16 @@ class SupportsFencing(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """A lease's name with its fencing token, for code that has no lease: behind a queue or an API.
+    """A lock name and fencing token, for code that does not have the `Lease` itself.
+
+    Use it, for example, in a service that receives the token through a queue or an API.
 
     Args:
-        name: The lock's name.
-        fencing_token: The lease's, 1 to 2**63 - 1.
+        name: The lock name, 1 to 512 bytes in UTF-8.
+        fencing_token: The lease's fencing token, from 1 to `2**63 - 1`.
 
     Raises:
-        TypeError, ValueError: An argument is not what is allowed.
+        TypeError, ValueError: An argument is invalid.
     """
 
     name: str
@@ -43,11 +45,13 @@ class Grant:
 
 
 class StaleFenceError(LockError):
-    """The fencing token does not stand in the storage, which therefore refused the section.
+    """The storage rejected an operation because of its fencing token.
 
-    `stored_token` says what stands there: a larger one (a newer section has claimed), the same one
-    (a claim that was committed before), a smaller one or None (this section never claimed, or its
-    claim was rolled back).
+    Attributes:
+        fencing_token: The token that was rejected.
+        stored_token: The token in the storage. If it is greater, a newer holder has claimed the
+            fence. If it is equal, this lease has already committed a claim. If it is smaller or
+            None, this lease never claimed the fence, or its claim was rolled back.
     """
 
     def __init__(self, *, name: str, fencing_token: int, stored_token: int | None) -> None:
@@ -58,7 +62,7 @@ class StaleFenceError(LockError):
 
 
 def to_grant(lease: SupportsFencing) -> Grant:
-    """What storage needs of *lease*, validated."""
+    """Return the validated name and fencing token of `lease`."""
     try:
         return Grant(lease.name, lease.fencing_token)
     except AttributeError:
@@ -76,7 +80,7 @@ def validate_name(name: str, parameter: str = "name") -> str:
 
 
 def _validate_fencing_token(token: int) -> None:
-    if type(token) is not int:  # a bool is none
+    if type(token) is not int:  # Rejects bool too.
         raise TypeError(f"fencing_token must be an int; got {token!r}")
     if not 1 <= token <= _MAX_FENCING_TOKEN:
         raise ValueError(f"fencing_token must be from 1 to 2**63 - 1; got {token!r}")

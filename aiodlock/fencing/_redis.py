@@ -1,4 +1,4 @@
-"""Claims in Redis or Valkey, for data that lives there."""
+"""A fence for data in Redis or Valkey."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ from ._grant import Grant, StaleFenceError, SupportsFencing, to_grant, validate_
 
 _MAX_PREFIX_BYTES: Final = 128
 _MIN_TTL_S: Final = 0.01
-_MAX_TTL_S: Final = 1e12  # its ms stay exact with the server's clock added
-_MAX_COMMAND_ARGS: Final = 1000  # of one command; Lua's unpack ends at about 8000
+_MAX_TTL_S: Final = 1e12  # Keeps the expiry time in milliseconds exact.
+_MAX_COMMAND_ARGS: Final = 1000  # Per command. Lua's unpack() fails at about 8000.
 _ESCAPES: Final = str.maketrans({"{": "%7B", "}": "%7D", "%": "%25"})
 
 CommandArg = str | bytes | int | float
 
 
 class RedisFence:
-    """Claims on the server where the data is, beside the data.
+    """A fence for data in Redis or Valkey, stored on the same server as the data.
 
-    The fence of the name `invoice:42` is the key `aiodlock-fence:{invoice:42}`. On a cluster, data
-    that it guards needs the same hash tag, as in `{invoice:42}:paid`. It has no TTL, for a fence
-    that expires lets latecomers in: delete it together with the data.
+    The fence for the lock `invoice:42` is the key `aiodlock-fence:{invoice:42}`. On a cluster, the
+    protected keys need the same hash tag, as in `{invoice:42}:paid`. The key has no TTL, because an
+    expired fence would accept stale holders. Delete it together with the data.
 
     Args:
-        redis: A `redis.asyncio.Redis` or `RedisCluster`; it stays yours to close. Its server need
-            not be the lock's. With `protocol=3` it needs redis-py 6.2.
-        prefix: What every key begins with: at most 128 UTF-8 bytes, without `{` and `}`.
+        redis: A `redis.asyncio.Redis` or `RedisCluster`, which you are responsible for closing. It
+            can use a different server than the locks. `protocol=3` requires redis-py 6.2 or newer.
+        prefix: The key prefix: at most 128 bytes in UTF-8, without `{` or `}`.
 
     Raises:
-        TypeError, ValueError: An argument is not what is allowed.
+        TypeError, ValueError: An argument is invalid.
     """
 
     def __init__(self, redis: Redis | RedisCluster, *, prefix: str = "aiodlock-fence:") -> None:
@@ -55,31 +55,34 @@ class RedisFence:
         self._prefix = prefix
 
     def key(self, name: str) -> str:
-        """The fence's key for *name*; no server call.
+        """Return the key of the fence for the lock `name`. Does not contact the server.
 
-        Override it where your data's keys have another hash tag. `{`, `}` and `%` in the name are
-        percent-encoded.
+        The characters `{`, `}` and `%` in the name are percent-encoded. Override this method if
+        your
+        data uses a different hash tag.
         """
         return f"{self._prefix}{{{name.translate(_ESCAPES)}}}"
 
     async def claim(self, lease: SupportsFencing) -> None:
-        """Let this section in if nobody newer, or it itself, was: call it before the first read.
+        """Claim the fence with the lease's fencing token. Call this before the first read.
 
-        One script call, which may be sent again after a lost reply. A section claims once: refused
-        with its own token as the stored one, an earlier call of the section has claimed.
+        Makes one script call, which is safe to retry after a lost reply. Each lease can claim only
+        once: a second call is rejected, with the lease's own token as `stored_token`.
+
+        If the call is cancelled, the server may still store the claim. In that case only a newer
+        lease can claim the fence.
 
         Args:
             lease: A `Lease`, a `Term` or a `Grant`.
 
         Raises:
-            StaleFenceError: The stored token is as large, or larger.
-            TypeError, ValueError: *lease* is not what is allowed.
-            redis.RedisError: The server did not answer, or refused.
+            StaleFenceError: The stored token is equal or greater.
+            TypeError, ValueError: `lease` is invalid.
+            redis.RedisError: The server did not respond, or returned an error.
 
-        Cancellation: the server may or may not have stored the claim. Nothing but a newer lease can
-        claim then.
-        Source: Kleppmann, "How to do distributed locking" (2016), on fencing; the claim before the
-            first read is this library's.
+        References:
+            Martin Kleppmann, "How to do distributed locking" (2016), describes fencing tokens.
+            Claiming before the first read is this library's addition.
         """
         grant = to_grant(lease)
         stored = await self._run_script(
@@ -89,27 +92,28 @@ class RedisFence:
             raise _make_stale_error(grant, stored)
 
     async def write(self, lease: SupportsFencing, *commands: Sequence[CommandArg]) -> list[Any]:
-        """Run *commands* in one step, if the token of this section still stands.
+        """Atomically check that the lease's token is still the stored one, and run `commands`.
 
-        One script call. A check apart from its writes would protect nothing, in a pipeline or MULTI
-        as well: an error there does not stop the other commands. A command that fails ends the
-        call, and those before it stay done. redis-py may send a call again after a lost reply:
-        prefer commands that may be run twice, or a client without retries.
+        Makes one script call. A separate check would not protect the writes, even in a pipeline or
+        `MULTI` block, because an error there does not stop the other commands.
+
+        If a command fails, the remaining commands are skipped and earlier ones are not rolled back.
+        If the call is cancelled, the server may still run the commands. redis-py may resend the
+        call
+        after a lost reply, so use idempotent commands or a client without retries.
 
         Args:
-            lease: The one that claimed.
-            commands: Each a list or tuple of at most 1000 words, as in `("HSET", key, "paid", 1)`.
-                None of them: only the check.
+            lease: The lease that claimed the fence.
+            commands: Lists or tuples of at most 1000 elements each, such as
+                `("HSET", key, "paid", 1)`. With no commands, only the token is checked.
 
         Returns:
-            The reply of each, as a script gets it.
+            The reply to each command, in the form that a Lua script receives it.
 
         Raises:
-            StaleFenceError: Another token is stored, or none; nothing was run.
-            TypeError, ValueError: An argument is not what is allowed.
-            redis.RedisError: The server did not answer, or refused a command.
-
-        Cancellation: the server may or may not have run them all.
+            StaleFenceError: A different token is stored, or none. No command was run.
+            TypeError, ValueError: An argument is invalid.
+            redis.RedisError: The server did not respond, or rejected a command.
         """
         grant = to_grant(lease)
         reply = await self._run_script(
@@ -120,20 +124,19 @@ class RedisFence:
     def queue(
         self, pipeline: Pipeline, lease: SupportsFencing, *commands: Sequence[CommandArg]
     ) -> None:
-        """Put a `write` into a pipeline of yours, as one of its commands.
+        """Add a fenced `write` to a pipeline, as a single command. Does not contact the server.
 
-        No server call. It guards the commands given here, and nothing else in the pipeline, which
-        goes on also where this write is refused. What `execute()` returns in its place is for
-        `replies`.
+        Only the commands given here are protected. The rest of the pipeline runs even if this write
+        is rejected. Pass the corresponding result of `execute()` to `replies`.
 
         Args:
-            pipeline: Of a `redis.asyncio.Redis`, with or without a transaction. (Clients of a
-                cluster allow no scripts in pipelines.)
-            lease: The one that claimed.
-            commands: As for `write`.
+            pipeline: A pipeline of a `redis.asyncio.Redis`, with or without a transaction. Cluster
+                clients do not allow scripts in pipelines.
+            lease: The lease that claimed the fence.
+            commands: The same as for `write`.
 
         Raises:
-            TypeError, ValueError: An argument is not what is allowed.
+            TypeError, ValueError: An argument is invalid.
         """
         if not isinstance(pipeline, Pipeline):
             raise TypeError(f"pipeline must come from a redis.asyncio.Redis; got {pipeline!r}")
@@ -142,11 +145,15 @@ class RedisFence:
         pipeline.eval(_WRITE_SCRIPT, 1, self.key(grant.name), *arguments)
 
     def replies(self, lease: SupportsFencing, reply: list[Any] | Exception) -> list[Any]:
-        """What the commands of a `queue` returned, out of its *reply* in a pipeline's.
+        """Return the replies to the commands of a write that was added with `queue`.
+
+        Args:
+            lease: The lease that was passed to `queue`.
+            reply: The write's entry in the result of `pipeline.execute()`.
 
         Raises:
-            StaleFenceError: Another token is stored, or none; nothing of it was run.
-            redis.RedisError: The reply itself, where `execute(raise_on_error=False)` left one.
+            StaleFenceError: A different token is stored, or none. No command of the write was run.
+            redis.RedisError: `reply` is an error, as returned by `execute(raise_on_error=False)`.
         """
         if isinstance(reply, Exception):
             raise reply
@@ -156,24 +163,27 @@ class RedisFence:
         return list(payload)
 
     async def claim_once(self, name: str, *, ttl: float | None = None) -> bool:
-        """Whether this is the first claim of *name*: a task's id, to do the task at most once.
+        """Claim an idempotency key, such as a task ID, so that the task runs at most once.
 
-        One script call, which may be sent again after a lost reply. Who dies after it has claimed,
-        and not done the task. Needs no lock. The key is `aiodlock-fence:once:{name}`.
+        Does not require a lock. The claim is stored in the key `aiodlock-fence:once:{name}`. Makes
+        one script call, which is safe to retry after a lost reply.
+
+        If the process crashes after claiming, the task stays claimed although it was not done. If
+        the
+        call is cancelled, the server may still store the claim.
 
         Args:
-            name: 1 to 512 UTF-8 bytes.
-            ttl: Seconds for which the claim stands, at least 0.01: longer than a task may come
-                again. Default: for ever.
+            name: The idempotency key, 1 to 512 bytes in UTF-8.
+            ttl: Seconds until the claim expires, at least 0.01. It must exceed the time during
+                which
+                the task can be redelivered. By default, the claim never expires.
 
         Returns:
-            True for the first, False for all others.
+            True for the first claim, and False for every later one.
 
         Raises:
-            TypeError, ValueError: An argument is not what is allowed.
-            redis.RedisError: The server did not answer, or refused.
-
-        Cancellation: the server may or may not have stored the claim.
+            TypeError, ValueError: An argument is invalid.
+            redis.RedisError: The server did not respond, or returned an error.
         """
         key = f"{self._prefix}once:{{{validate_name(name).translate(_ESCAPES)}}}"
         return bool(
@@ -181,7 +191,7 @@ class RedisFence:
         )
 
     async def _run_script(self, script: str, key: str, *arguments: CommandArg) -> Any:
-        # By text: no NOSCRIPT to come back from, and the text is short.
+        # The scripts are short, so use EVAL and avoid having to handle NOSCRIPT.
         with wrap_as_redis_error():
             if uses_sentinel(self._redis):
                 return await execute_on_primary(self._redis, "EVAL", script, 1, key, *arguments)
@@ -210,7 +220,7 @@ def _make_stale_error(grant: Grant, stored: str | bytes | None) -> StaleFenceErr
 
 
 def _build_write_args(grant: Grant, commands: Sequence[Sequence[CommandArg]]) -> list[CommandArg]:
-    """The arguments of `write.lua`."""
+    """Build the arguments for `write.lua`."""
     arguments = (
         argument for command in commands for argument in (len(_validate_command(command)), *command)
     )

@@ -1,4 +1,4 @@
-"""Claims in a SQL database, inside the user's own transaction."""
+"""A fence for data in a SQL database, checked inside the user's transaction."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from aiodlock._backends.sql_adapters import Row, SqlAdapter, create_sql_adapter
 
 from ._grant import Grant, StaleFenceError, SupportsFencing, to_grant, validate_name
 
-# Room for "_once" within the 63 bytes of an identifier of PostgreSQL.
+# Leave room for the suffix "_once" within PostgreSQL's limit of 63 bytes per identifier.
 _TABLE_NAME_PATTERN: Final = re.compile(
     r"(?:[A-Za-z_][A-Za-z0-9_]{0,62}\.)?[A-Za-z_][A-Za-z0-9_]{0,57}"
 )
@@ -31,8 +31,8 @@ _CLAIM_SQL: Final = (
     "DO UPDATE SET token = excluded.token, claimed_at = CURRENT_TIMESTAMP "
     "WHERE held.token < excluded.token RETURNING token"
 )
-# An UPDATE although nothing changes: it locks the row, on SQLite the file, until the transaction
-# ends, so that no newer claim comes between this check and the commit.
+# This UPDATE changes nothing, but it locks the row (on SQLite, the database) until the transaction
+# ends. A newer claim therefore cannot happen between the check and the commit.
 _CHECK_SQL: Final = (
     "UPDATE {fence} SET token = token WHERE name = {0} AND token = {1} RETURNING token"
 )
@@ -43,20 +43,26 @@ _CLAIM_ONCE_SQL: Final = (
 
 
 class SqlFence:
-    """Claims in PostgreSQL or SQLite (3.35 or newer), in a table of their own.
+    """A fence for data in PostgreSQL or SQLite (3.35 or newer), stored in a separate table.
 
-    Every method takes an `AsyncSession` or `AsyncConnection` of SQLAlchemy (over asyncpg, psycopg
-    or aiosqlite), a connection of asyncpg or of its pool, an `AsyncConnection` of psycopg, or a
-    connection of aiosqlite or of sqlite3 (whose calls block the event loop). Each is one statement
-    in the transaction that is open there, or that the library begins by itself; you commit it.
+    The methods accept any of these as `connection`:
+
+    - A SQLAlchemy `AsyncSession` or `AsyncConnection` that uses asyncpg, psycopg or aiosqlite.
+    - An asyncpg connection, including one from a pool.
+    - A psycopg `AsyncConnection`.
+    - An aiosqlite or sqlite3 connection. Calls to sqlite3 block the event loop.
+
+    Statements run in the connection's open transaction, or in one that the driver begins
+    implicitly. You are responsible for committing it. Cancelling a method is the same as cancelling
+    any other statement on the connection, so roll back afterwards.
 
     Args:
-        table: The table of claims, `schema.table` if you like: letters, digits and `_`, the table
-            at most 58 of them. `claim_once` has its own beside it, with `_run_once` behind the name.
-            Include the schema unless all connections have the same `search_path`.
+        table: The name of the table, as `table` or `schema.table`. The table name can have at most
+            58 letters, digits and underscores. Include the schema unless all connections have the
+            same `search_path`. `claim_once` uses a second table with the suffix `_once`.
 
     Raises:
-        TypeError, ValueError: An argument is not what is allowed.
+        TypeError, ValueError: `table` is invalid.
     """
 
     def __init__(self, table: str = "aiodlock_fence") -> None:
@@ -74,20 +80,18 @@ class SqlFence:
 
     @property
     def ddl(self) -> str:
-        """Two statements that make the tables where they are missing, for your migrations."""
+        """The two `CREATE TABLE IF NOT EXISTS` statements, for use in your migrations."""
         return _CREATE_TABLES_SQL.format(**self._tables)
 
     async def create_tables(self, connection: object) -> None:
-        """Run `ddl`, in the transaction that is open, if one is.
+        """Create any missing tables by running `ddl`, in the open transaction if there is one.
 
         On PostgreSQL, a table that is already on the search path is reused. Two processes that
         create the tables at the same moment may get an error from PostgreSQL.
 
         Raises:
-            TypeError: *connection* is none of those that the class takes.
-            Exception: What the database's library raises.
-
-        Cancellation: as of any statement of the connection.
+            TypeError: The type of `connection` is not supported.
+            Exception: Errors from the database driver propagate.
         """
         adapter = await create_sql_adapter(connection)
         statements = filter(str.strip, self.ddl.split(";"))
@@ -102,70 +106,75 @@ class SqlFence:
             await adapter.fetch_one(statement, ())
 
     async def claim(self, connection: object, lease: SupportsFencing) -> None:
-        """Let this section in if nobody newer, or it itself, was: call it before the first read.
+        """Claim the fence with the lease's fencing token. Call this before the first read.
 
-        One statement, two where it is refused. Waits for an open transaction that has claimed the
-        name, or checked it. A rollback takes the claim back. A section claims once: where the
-        answer to a commit was lost, a claim that is refused with its own token as the stored one
-        says that the commit was done.
+        Runs one statement, or two if the claim is rejected. Waits for any open transaction that has
+        claimed or checked the same name. A rollback undoes the claim. If the call is cancelled,
+        roll
+        back.
+
+        Each lease can claim only once. If the response to a commit was lost, claim again: a
+        rejection
+        with the lease's own token as `stored_token` means that the commit succeeded.
 
         Args:
-            connection: In a transaction, and not inside a savepoint that may be rolled back alone.
+            connection: A connection in a transaction. It must not be inside a savepoint that could
+                be rolled back separately.
             lease: A `Lease`, a `Term` or a `Grant`.
 
         Raises:
-            StaleFenceError: The stored token is as large, or larger. Let it leave the transaction's
-                block, which rolls back.
-            RuntimeError: The connection commits each statement by itself.
-            TypeError, ValueError: An argument is not what is allowed.
-            Exception: What the database's library raises; under REPEATABLE READ or SERIALIZABLE a
-                serialization error, where another section committed since the transaction began:
-                begin it again.
+            StaleFenceError: The stored token is equal or greater. Let the error propagate out of
+                the transaction block, so that the transaction is rolled back.
+            RuntimeError: The connection is in autocommit mode.
+            TypeError, ValueError: An argument is invalid.
+            Exception: Errors from the database driver propagate. Under `REPEATABLE READ` or
+                `SERIALIZABLE`, a serialization error occurs if another holder has committed since
+                the transaction began. Retry the transaction in that case.
 
-        Cancellation: as of any statement of the connection; roll back.
-        Source: Kleppmann, "How to do distributed locking" (2016), on fencing; the claim before the
-            first read is this library's.
+        References:
+            Martin Kleppmann, "How to do distributed locking" (2016), describes fencing tokens.
+            Claiming before the first read is this library's addition.
         """
         grant = to_grant(lease)
         await self._execute_fenced(connection, _CLAIM_SQL, grant)
 
     async def check(self, connection: object, lease: SupportsFencing) -> None:
-        """Hold the claim of this section until the transaction ends, if its token still stands.
+        """Check the lease's claim, and block newer claims until the transaction ends.
 
-        One statement, two where it is refused. For each later transaction of a section, before
-        its first read. A newer claim waits for the transaction's end, so checks of one section
-        run one after the other, too.
+        Call this before the first read of every transaction after the one that called `claim`. Runs
+        one statement, or two if the check fails. The check locks the fence's row, so transactions
+        of
+        the same lease also run one at a time. If the call is cancelled, roll back.
 
         Args:
-            connection: In a transaction.
-            lease: The one that claimed.
+            connection: A connection in a transaction.
+            lease: The lease that claimed the fence.
 
         Raises:
-            StaleFenceError: Another token is stored, or none.
-            RuntimeError, TypeError, ValueError, Exception: As of `claim`.
-
-        Cancellation: as of any statement of the connection; roll back.
+            StaleFenceError: A different token is stored, or none.
+            RuntimeError, TypeError, ValueError, Exception: The same as for `claim`.
         """
         grant = to_grant(lease)
         await self._execute_fenced(connection, _CHECK_SQL, grant)
 
     async def claim_once(self, connection: object, name: str) -> bool:
-        """Whether this is the first claim of *name* ever: a task's id, to do the task once.
+        """Claim an idempotency key, such as a task ID, so that the task runs only once.
 
-        One statement. It stands or falls with the transaction, so put the work into the same one; a
-        second claim waits for the first one's transaction. Needs no lock.
+        Runs one statement and does not require a lock. The claim is committed or rolled back with
+        the
+        transaction, so do the task's work in the same transaction. A concurrent claim waits for
+        that
+        transaction to end. If the call is cancelled, roll back.
 
         Args:
-            connection: In a transaction.
-            name: 1 to 512 UTF-8 bytes.
+            connection: A connection in a transaction.
+            name: The idempotency key, 1 to 512 bytes in UTF-8.
 
         Returns:
-            True for the first that commits, False for all others.
+            False if the key has already been claimed, and True otherwise.
 
         Raises:
-            RuntimeError, TypeError, ValueError, Exception: As of `claim`.
-
-        Cancellation: as of any statement of the connection; roll back.
+            RuntimeError, TypeError, ValueError, Exception: The same as for `claim`.
         """
         adapter = await self._get_adapter(connection, validate_name(name))
         return await self._execute(adapter, _CLAIM_ONCE_SQL, name) is not None
@@ -181,7 +190,7 @@ class SqlFence:
             )
 
     async def _get_adapter(self, connection: object, name: str) -> SqlAdapter:
-        if "\0" in name:  # PostgreSQL's TEXT cannot hold it.
+        if "\0" in name:  # PostgreSQL's TEXT type cannot store NUL.
             raise ValueError(f"name must not contain NUL in a SQL database; got {name!r}")
         adapter = await create_sql_adapter(connection)
         if not adapter.is_transactional():
@@ -193,7 +202,7 @@ class SqlFence:
             statement.format(*adapter.placeholders, **self._tables), parameters
         )
         if not adapter.in_transaction():
-            # A mode that could not be seen before; better said late than never.
+            # Some autocommit modes can only be detected after a statement has run.
             raise RuntimeError(_NO_TRANSACTION_MESSAGE)
         return row
 

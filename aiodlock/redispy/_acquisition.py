@@ -1,4 +1,4 @@
-"""One acquisition: asking for the lock, without ever leaving it behind."""
+"""Acquire and release requests that do not leak the lock on cancellation or a lost reply."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from ._scripts import CONNECTION_ERRORS, LuaScript, RedisClient, RedisKey, load_
 
 T = TypeVar("T")
 
-# How long a claim stands that is still to get its token, or its life without an end.
+# The TTL of the temporary claim in a two-step acquisition.
 CLAIM_TTL_MS: Final = 10_000
-# How long the answer to the last try may take, after the wait is over.
+# How long after the deadline the response to the last attempt may arrive.
 LAST_RESPONSE_TIMEOUT_S: Final = 0.1
 _CLAIM_SCRIPT: Final = load_script("claim")
 _SETTLE_SCRIPT: Final = load_script("settle")
@@ -30,16 +30,18 @@ _background_tasks: Final = BackgroundTasks()
 
 
 class RedisPyAcquisition:
-    """From the first request until the lock is got, or certainly not left behind.
+    """One call to `acquire`, from the first request until it succeeds or is rolled back.
 
-    A token that is made here is of this acquisition alone, so a second copy of the request
-    recognises it: one request. A token of the user's may be another's too; and what never expires
-    must not be taken by a request that nobody waits for any more. These are claimed for 10 s with a
-    token of ours, and settled by a second request.
+    A generated token is unique, so a retried request can recognize its own lock, and one request is
+    enough. Two cases need more care. A user-supplied token may also be in use by another client,
+    and
+    a lock without a TTL must not be acquired by an abandoned request. In these cases, a first
+    request
+    claims the key for 10 s with a unique token, and a second stores the real token and TTL.
 
     Args:
-        token: The user's, or None.
-        timeout_ms: None: it is to live for ever.
+        token: The user's token, or None to generate one.
+        timeout_ms: The lock's TTL, or None for no expiry.
     """
 
     def __init__(
@@ -55,23 +57,25 @@ class RedisPyAcquisition:
 
     @property
     def ttl(self) -> float:
-        """Seconds that it is ours for, once it is."""
+        """The lock's TTL in seconds, or infinity if it never expires."""
         return math.inf if self._timeout_ms is None else self._timeout_ms / 1000
 
     async def attempt(self, *, response_deadline: float = math.inf) -> float | None:
-        """Ask once; None: it is ours.
+        """Make one attempt to acquire the lock.
+
+        If the call is cancelled, the attempt is rolled back. The cancellation is delayed by at most
+        1 s, after which the rollback continues in the background.
 
         Args:
-            response_deadline: An instant of the running loop.
+            response_deadline: The loop time by which the server must respond.
 
         Returns:
-            Seconds that it is another's for; infinite where its key has no expiry.
+            None if the lock was acquired. Otherwise the holder's remaining TTL in seconds, which is
+            infinite if the key has no expiry.
 
         Raises:
-            redis.TimeoutError: No answer in time.
-            redis.RedisError, OSError: What redis-py says; after up to 1 s in which it is undone.
-
-        Cancellation: what the server has done is undone, within 1 s, or later in the background.
+            redis.TimeoutError: There was no response by `response_deadline`.
+            redis.RedisError, OSError: The request failed. Raised after a rollback of at most 1 s.
         """
         request, name = _start_request(self._claim_lock(), "acquire"), decode_key(self._key)
         try:
@@ -85,7 +89,7 @@ class RedisPyAcquisition:
                 f"Timed out acquiring lock {name!r}: no response from Redis within blocking_timeout"
             )
         error = request.exception()
-        # A refusal of the claim is an answer: nothing stands there.
+        # An error reply to the claim means that nothing was stored, so it needs no rollback.
         if error is not None and (isinstance(error, CONNECTION_ERRORS) or self._claim_deadline):
             cancelled = await _background_tasks.run_shielded(
                 self._roll_back(request), "rolling back", name
@@ -116,38 +120,38 @@ class RedisPyAcquisition:
         reply = await run_script(
             self._client, _SETTLE_SCRIPT, self._key, self._claim_token, self.token, ttl_ms
         )
-        # While nobody else could have claimed it, the token in the key is this acquisition's.
+        # Before the claim expires, no other client can have stored the same token.
         if reply.value == 1 or (reply.value == 2 and clock.now() < claim_deadline):
             return None
         return 0.0
 
     async def _roll_back(self, request: asyncio.Task[float | None]) -> None:
-        """Once *request* has ended, so that no copy of it comes after the release."""
+        """Undo `request`. Wait for it first, so that no retry can arrive after the release."""
         await asyncio.wait((request,))
         has_response = not request.cancelled() and request.exception() is None
         if has_response and request.result() is not None:
-            return  # Another's.
+            return  # Another client holds the lock.
         await run_script(self._client, _RELEASE_SCRIPT, self._key, self._claim_token)
-        # A token of the user's may be another's lock, too.
+        # After the claim expires, the user's token may belong to another client's lock.
         if self._has_custom_token and clock.now() < self._claim_deadline:
             await run_script(self._client, _RELEASE_SCRIPT, self._key, self.token)
 
 
 def decode_key(key: RedisKey) -> str:
-    """*key* as the log tells it."""
+    """Return `key` as a string for messages."""
     return key.decode(errors="backslashreplace") if isinstance(key, bytes) else str(key)
 
 
 def _make_claim_token(token: bytes | None) -> bytes:
-    """What nobody else can have in the key; whose it is shows."""
+    """Return a unique token, prefixed with the user's token to show whose claim it is."""
     unique = uuid.uuid4().hex.encode()
     return unique if token is None else token + b":claim:" + unique
 
 
 async def release_lock(client: RedisClient, key: RedisKey, token: str | bytes) -> bool:
-    """Whether *token* stood there; it does not any more.
+    """Delete the key if it holds `token`. Return whether it did.
 
-    Cancellation: it goes on; waited for at most 1 s.
+    If the call is cancelled, the release continues, and the cancellation is delayed by at most 1 s.
     """
     request = _start_request(run_script(client, _RELEASE_SCRIPT, key, token), "release")
     try:
@@ -158,21 +162,21 @@ async def release_lock(client: RedisClient, key: RedisKey, token: str | bytes) -
         )
         raise
     reply = request.result()
-    # After a lost reply, the copy before this one will have done it.
+    # After a lost reply, assume that the earlier attempt deleted the key.
     return bool(reply.value) or reply.was_retried
 
 
 def _start_request(request: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
-    """In a task of its own, so that no cancel reaches redis-py.
+    """Run a request in its own task, so that cancellation never reaches redis-py.
 
-    It would hang up, and the request might still arrive, after what undoes it; and on Python 3.11
-    it may swallow the cancel.
+    When cancelled, redis-py closes the connection, and the request could still reach the server
+    after its rollback. On Python 3.11, redis-py can also swallow the cancellation.
     """
     return asyncio.get_running_loop().create_task(request, name=f"aiodlock.redispy {name}")
 
 
 async def _wait_for_request(request: asyncio.Task[T], *, deadline: float = math.inf) -> None:
-    """Wait for it until *deadline*, an instant of the loop."""
+    """Wait until `request` is done or the loop time reaches `deadline`."""
     loop = asyncio.get_running_loop()
     done = loop.create_future()
     request.add_done_callback(lambda _: wake(done))

@@ -1,4 +1,4 @@
-"""The lock of redis-py, kept safe where tasks are cancelled or replies are lost."""
+"""A subclass of redis-py's lock that is safe under cancellation and lost replies."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _REACQUIRE_SCRIPT: Final = LuaScript(RedisPyLock.LUA_REACQUIRE_SCRIPT)
 
 WaitQueues = dict[str | bytes, LocalWaitQueue]
 
-# By loop: a loop that was thrown away may have left waiters that nobody wakes.
+# Keyed by event loop, because an abandoned loop may leave waiters that will never wake up.
 _wait_queues: Final[
     weakref.WeakKeyDictionary[
         asyncio.AbstractEventLoop, weakref.WeakKeyDictionary[RedisClient, WaitQueues]
@@ -40,26 +40,26 @@ _warned_clients: Final[weakref.WeakSet[RedisClient]] = weakref.WeakSet()
 
 
 class Lock(RedisPyLock):
-    """A `redis.asyncio.lock.Lock` with the same key, value, methods and errors.
+    """A drop-in replacement for `redis.asyncio.lock.Lock`.
 
-    Old and new instances exclude each other. What differs is on the documentation's page "Move
-    from redis-py's lock".
+    It has the same key format, methods and errors, so the two classes exclude each other and can be
+    mixed during a migration. The redis-py migration guide lists the differences.
 
     Args:
-        redis: A `redis.asyncio.Redis` or `RedisCluster`; it stays yours to close.
-        name: The key.
-        timeout: Seconds that the key lives; None or 0: until it is released, and if its holder
-            dies, for ever (one warning in the log for each client).
-        sleep: Seconds between two looks at a lock that another holds, up to 10 % fewer; less where
-            the holder's time is over sooner.
-        blocking: Whether `acquire` waits.
-        blocking_timeout: Seconds that it waits at most; None: for ever.
-        thread_local: True: each task has its own token. False: the object has one.
-        raise_on_release_error: Whether leaving the block raises when the lock was lost.
+        redis: A `redis.asyncio.Redis` or `RedisCluster`, which you are responsible for closing.
+        name: The Redis key.
+        timeout: The lock's TTL in seconds. With None or 0, the lock never expires, even if its
+            holder crashes, and a warning is logged once per client.
+        sleep: Seconds between attempts while the lock is held. Jitter shortens this by up to 10%,
+            and the next attempt comes sooner if the holder's TTL ends first.
+        blocking: Whether `acquire` waits for the lock by default.
+        blocking_timeout: The maximum wait in seconds, or None to wait indefinitely.
+        thread_local: If True, each task has its own token. If False, all tasks share one.
+        raise_on_release_error: Whether leaving `async with` raises an error if the lock was lost.
 
     Raises:
-        TypeError: *redis* is no async client.
-        ValueError: It has `protocol=3`, and redis-py is older than 6.2.
+        TypeError: `redis` is not an asyncio client.
+        ValueError: `redis` uses `protocol=3`, and redis-py is older than 6.2.
     """
 
     local: TaskLocalTokens | SharedToken
@@ -90,11 +90,11 @@ class Lock(RedisPyLock):
             blocking_timeout=blocking_timeout,
             thread_local=thread_local,
         )
-        self.raise_on_release_error = raise_on_release_error  # redis-py 5 does not know it.
+        self.raise_on_release_error = raise_on_release_error  # Not an argument in redis-py 5.
         self.local = TaskLocalTokens() if thread_local else SharedToken()
 
     async def __aenter__(self) -> Self:
-        """Acquire, or raise redis-py's `LockError`."""
+        """Acquire the lock, or raise redis-py's `LockError`."""
         if not await self.acquire():
             raise self._make_error("Unable to acquire lock within the time specified")
         return self
@@ -105,7 +105,7 @@ class Lock(RedisPyLock):
         exc_value: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Release; a cancel that ended the block comes out, whatever the release says."""
+        """Release the lock. A `LockError` from the release never replaces a cancellation."""
         try:
             await self.release()
         except LockError as error:
@@ -126,63 +126,68 @@ class Lock(RedisPyLock):
         *,
         sleep: float | None = None,
     ) -> Coroutine[Any, Any, bool]:
-        """Wait for the lock, first come first served among the tasks that use this client.
+        """Acquire the lock. Tasks that use the same client wait in first-come, first-served order.
 
-        One script call where it is free; two without a timeout or with a token of yours. While it
-        is held, one for all waiting tasks of this client every `sleep` seconds.
+        Acquiring a free lock takes one script call, or two if the lock has no `timeout` or you pass
+        a
+        `token`. While the lock is held, the waiting tasks of a client share one call every `sleep`
+        seconds.
+
+        If the call is cancelled, the attempt is rolled back. The cancellation is delayed by at most
+        1 s, after which the rollback continues in the background.
 
         Args:
-            blocking: Default: the lock's. False: one request.
-            blocking_timeout: Seconds. Default: the lock's.
-            token: What stands in the key. Default: one made for this acquisition.
-            sleep: Seconds. Default: the lock's.
+            blocking: If False, make a single attempt. Defaults to the lock's setting.
+            blocking_timeout: The maximum wait in seconds. Defaults to the lock's setting.
+            token: The value to store in the key. Defaults to a new random token.
+            sleep: Seconds between attempts. Defaults to the lock's setting.
 
         Returns:
-            Whether it was got.
+            Whether the lock was acquired.
 
         Raises:
-            redis.RedisError, OSError: The server did not answer, or refused.
+            redis.RedisError, OSError: The server did not respond, or returned an error.
 
-        Cancellation: what the server has done is undone: waited for at most 1 s, else finished in
-        the background.
-        Source: "Distributed Locks with Redis" (Redis documentation), on a single instance.
+        References:
+            The single-instance algorithm in "Distributed Locks with Redis", in the Redis
+            documentation.
         """
-        # Here, not in the coroutine: `run_with_wait_for` may run that in a task of its own.
+        # Get the task here, because `asyncio.wait_for` may run the coroutine in a different task.
         owner = get_current_task_or_none()
         return self._acquire(owner, blocking, blocking_timeout, token, sleep)
 
     async def do_acquire(self, token: str | bytes) -> bool:
-        """Ask once, with *token*; two script calls. `local.token` stays as it is.
+        """Make one attempt to acquire the lock with `token`, without changing `local.token`.
 
-        Errors and cancellation as in `acquire`.
+        Makes at most two script calls. Errors and cancellation are the same as for `acquire`.
         """
         return await self._create_acquisition(token).attempt() is None
 
     def owned(self) -> Coroutine[Any, Any, bool]:
-        """Whether the token of the calling task stands in the key; one `GET`.
+        """Return whether the key holds the calling task's token. Sends one `GET`.
 
         Raises:
-            redis.RedisError, OSError: The server did not answer, or refused.
+            redis.RedisError, OSError: The server did not respond, or returned an error.
         """
         return self._is_owned(self.local.token)
 
     def release(self) -> Coroutine[Any, Any, None]:
-        """Give up the lock of the calling task; one script call.
+        """Release the lock that the calling task holds. Makes one script call.
+
+        If the call is cancelled, the lock is still released. The cancellation is delayed by at most
+        1 s, after which the release continues in the background.
 
         Raises:
-            redis.LockError: There is none to give up.
-            redis.LockNotOwnedError: It was lost before.
-            redis.RedisError, OSError: The server did not answer, or refused.
-
-        Cancellation: it is released all the same: waited for at most 1 s, else finished in the
-        background.
+            redis.LockError: The lock was not acquired, or was already released.
+            redis.LockNotOwnedError: The lock was lost before the release.
+            redis.RedisError, OSError: The server did not respond, or returned an error.
         """
         return self._release(self.local.token)
 
     async def do_release(self, expected_token: str | bytes) -> None:
-        """Delete the key if *expected_token* stands there; one script call.
+        """Delete the key if it holds `expected_token`. Makes one script call.
 
-        Errors and cancellation as in `release`.
+        Errors and cancellation are the same as for `release`.
         """
         if not await release_lock(self.redis, self._key, expected_token):
             raise self._make_not_owned_error("release")
@@ -190,38 +195,43 @@ class Lock(RedisPyLock):
     def extend(
         self, additional_time: float, replace_ttl: bool = False
     ) -> Coroutine[Any, Any, Literal[True]]:
-        """Add *additional_time* seconds to what the key has left, or set it; one script call.
+        """Add time to the lock's TTL. Makes one script call.
+
+        If the call is cancelled, the server may still apply the extension. After a lost reply, the
+        extension may be applied twice.
+
+        Args:
+            additional_time: The time to add, in seconds.
+            replace_ttl: If True, set the TTL to `additional_time` instead of adding to it.
 
         Raises:
-            redis.LockError: At once, where there is nothing to extend.
-            redis.LockNotOwnedError: It was lost.
-            redis.RedisError, OSError: The server did not answer, or refused.
-
-        Cancellation: the server may or may not have extended; after a lost reply it may have done
-        so twice.
+            redis.LockError: The lock is not acquired or has no `timeout`. Raised by the call
+                itself,
+                before the result is awaited.
+            redis.LockNotOwnedError: The lock was lost.
+            redis.RedisError, OSError: The server did not respond, or returned an error.
         """
         return self._extend(self._require_token("extend"), additional_time, replace_ttl)
 
     async def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
-        """Extend without a look at what the calling task has; one script call.
+        """Extend the lock without first checking locally for a token and a `timeout`.
 
-        Errors of the server, and cancellation, as in `extend`.
+        Makes one script call. Server errors and cancellation are the same as for `extend`.
         """
         return await self._extend(self.local.token, additional_time, replace_ttl)
 
     def reacquire(self) -> Coroutine[Any, Any, Literal[True]]:
-        """Let the key live `timeout` seconds from now; one script call.
+        """Reset the lock's TTL to `timeout` seconds. Makes one script call.
 
-        Errors as in `extend`.
-
-        Cancellation: the server may or may not have done it.
+        Raises the same errors as `extend`. If the call is cancelled, the server may still reset the
+        TTL.
         """
         return self._reacquire(self._require_token("reacquire"))
 
     async def do_reacquire(self) -> Literal[True]:
-        """Reacquire without a look at what the calling task has; one script call.
+        """Reset the TTL without first checking locally for a token and a `timeout`.
 
-        Errors of the server, and cancellation, as in `reacquire`.
+        Makes one script call. Server errors and cancellation are the same as for `reacquire`.
         """
         return await self._reacquire(self.local.token)
 
@@ -322,7 +332,7 @@ class Lock(RedisPyLock):
         return error_class(message, lock_name=self.name)  # type: ignore[arg-type]
 
     def _encode(self, value: str | bytes | memoryview) -> bytes:
-        # The client of a cluster has one of its own.
+        # A cluster client has its own encoder instead of a single connection pool.
         redis = self.redis
         encoder_source = redis if isinstance(redis, RedisCluster) else redis.connection_pool
         encoded = encoder_source.get_encoder().encode(value)

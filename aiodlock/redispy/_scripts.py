@@ -1,4 +1,4 @@
-"""Script calls through a user's client, each copy of which we know of."""
+"""Script calls through the user's redis-py client that keep track of retries."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _CLUSTER_ROUTING_ERRORS: Final = (
 
 
 class LuaScript:
-    """A Lua script, with the digest by which servers know it."""
+    """A Lua script and its SHA-1 digest for `EVALSHA`."""
 
     def __init__(self, text: str) -> None:
         self.text = text
@@ -46,28 +46,28 @@ class LuaScript:
 
 
 def load_script(name: str) -> LuaScript:
-    """The one in `lua/<name>.lua`."""
+    """Load the script `lua/<name>.lua`."""
     return LuaScript(resources.files(__package__).joinpath(f"lua/{name}.lua").read_text("utf-8"))
 
 
 class ScriptReply(NamedTuple):
-    """What a script returned, to this copy of the request or to one before it."""
+    """The result of a script call, which may have been sent more than once."""
 
     value: Any
     was_retried: bool
-    """Whether an earlier copy was not answered: it may have done what this one found done."""
+    """Whether an earlier attempt got no reply. That attempt may have taken effect."""
 
 
 async def run_script(
     client: RedisClient, script: LuaScript, key: RedisKey, *arguments: CommandArg
 ) -> ScriptReply:
-    """Call *script*, again after a lost reply: as often as *client* would, at least once more.
+    """Run `script`, retrying connection errors by the client's policy, but at least once.
 
-    redis-py's own retries send copies that nobody hears of. So each is sent from here, and who
-    asks can tell a lock that somebody else has released from one that it has released itself.
+    redis-py's own retries are invisible to the caller. Retrying here instead lets the caller
+    distinguish a lock that it released in an earlier attempt from one that it had already lost.
 
     Raises:
-        redis.RedisError, OSError: As redis-py's own commands do.
+        redis.RedisError, OSError: The same as for redis-py's own commands.
     """
     request = _ScriptRequest(client, script, key, arguments)
     retry = None if isinstance(client, RedisCluster) else client.get_retry()
@@ -83,11 +83,11 @@ async def run_script(
 
 
 async def _ignore_error(_: Exception) -> None:
-    """redis-py disconnects what failed by itself."""
+    """Do nothing, because redis-py already closes a failed connection."""
 
 
 class _ScriptRequest:
-    """One request, each copy of it sent once and counted."""
+    """A script call that counts how many times it was sent."""
 
     def __init__(
         self,
@@ -109,8 +109,8 @@ class _ScriptRequest:
             try:
                 return await self._send("EVALSHA", self._script.digest)
             except NoScriptError:
-                self.send_count -= 1  # It did nothing.
-                # By text, which needs no permission for SCRIPT LOAD.
+                self.send_count -= 1  # The script did not run.
+                # Unlike SCRIPT LOAD, EVAL needs no additional permission.
                 return await self._send("EVAL", self._script.text)
 
     async def _send(self, command: str, script_or_digest: str) -> Any:
@@ -143,12 +143,13 @@ class _ScriptRequest:
     async def _send_to_cluster(self, cluster: RedisCluster, args: tuple[CommandArg, ...]) -> Any:
         await cluster.initialize()
         self.send_count += 1
-        # After a failure in redis-py's way, which draws the map of slots anew.
+        # Only the first attempt goes directly to the node. Retries go through redis-py's routing,
+        # which refreshes the slot map.
         if self.attempt_count == 1:
             try:
                 node = cluster.get_node_from_key(self._key)  # type: ignore[arg-type]
                 assert node is not None
                 return await node.execute_command(*args)
             except _CLUSTER_ROUTING_ERRORS:
-                pass  # Nobody did anything yet.
+                pass  # The script has not run.
         return await cluster.execute_command(*args)

@@ -1,4 +1,4 @@
-"""Whose token is whose, where several tasks share one lock object."""
+"""Token storage for a lock object that several tasks share."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ OwnerTask = asyncio.Task[Any] | None
 
 
 class TaskLocalTokens(SimpleNamespace):
-    """What `lock.local` is: a token for each task.
+    """The value of `lock.local` that stores a separate token for each live task.
 
-    A task that never acquired through this object sees the newest token, as all do in redis-py:
-    one task may acquire, and another release. Bound: one entry for each living task.
+    A task that has never acquired through this object sees the most recent token. As in redis-py,
+    one task can therefore acquire the lock and another can release it.
     """
 
     def __init__(self) -> None:
@@ -36,25 +36,25 @@ class TaskLocalTokens(SimpleNamespace):
 
     @token.setter
     def token(self, token: bytes | None) -> None:
-        """Code that carries a token from one process to another writes it here."""
+        """Set the current task's token, for example to one received from another process."""
         if token is not None:
             self.on_acquired(get_current_task_or_none(), token)
         elif (old := self.token) is not None:
             self.discard(old)
 
     def on_acquired(self, owner: OwnerTask, token: bytes) -> None:
-        """*owner* has acquired with *token*."""
+        """Record that `owner` acquired the lock with `token`."""
         self._latest_token = token
         if owner is not None:
             self._token_by_task[owner] = token
 
     def on_not_acquired(self, owner: OwnerTask) -> None:
-        """*owner* has not got it; from now on another's token is none of its business."""
+        """Record a failed attempt, so that `owner` no longer sees the tokens of other tasks."""
         if owner is not None:
             self._token_by_task.setdefault(owner, None)
 
     def discard(self, token: bytes) -> None:
-        """*token* holds nothing any more."""
+        """Forget a token that no longer holds the lock."""
         for task, task_token in list(self._token_by_task.items()):
             if task_token == token:
                 self._token_by_task[task] = None
@@ -63,7 +63,7 @@ class TaskLocalTokens(SimpleNamespace):
 
 
 class SharedToken(SimpleNamespace):
-    """One token for all, as in redis-py: `thread_local=False` asks for it."""
+    """The value of `lock.local` for `thread_local=False`: one token for all tasks."""
 
     def __init__(self) -> None:
         self.token: bytes | None = None
@@ -72,7 +72,7 @@ class SharedToken(SimpleNamespace):
         self.token = token
 
     def on_not_acquired(self, owner: OwnerTask) -> None:
-        """Who has it has it."""
+        """Keep the token, because it may belong to another task that holds the lock."""
 
     def discard(self, token: bytes) -> None:
         if self.token == token:

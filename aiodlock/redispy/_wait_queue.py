@@ -1,4 +1,4 @@
-"""The tasks of one process that wait for one lock: the first of them asks for all."""
+"""An in-process queue of tasks that wait for the same lock. Only the first task polls Redis."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from .._core.acquire import sleep, wake
 from ._acquisition import LAST_RESPONSE_TIMEOUT_S, RedisPyAcquisition
 from ._scripts import CONNECTION_ERRORS
 
-# The last try is made so long before the end, to be answered by then.
+# Make the last attempt this long before the deadline, so that the response arrives in time.
 _LAST_ATTEMPT_MARGIN_S: Final = 0.02
-# What the server counts as expired needs a moment more than the ms it told.
+# A key expires slightly after the TTL that the server reports in whole milliseconds.
 _EXPIRY_SLACK_S: Final = 0.002
-# No timer runs longer: a bound, not a pace.
+# An upper limit that keeps timers finite.
 _MAX_SLEEP_S: Final = 3600.0
-# Tasks of one process that hand the lock to each other for so many times `poll_interval` leave it free for
-# a little more than one `poll_interval`, in which whoever polls elsewhere gets it.
+# After local tasks have passed the lock among themselves for this many poll intervals, they leave
+# it free for slightly more than one interval, so that a polling process elsewhere can acquire it.
 _MAX_STREAK_INTERVALS: Final = 10.0
 _FAIRNESS_GAP_INTERVALS: Final = 1.2
 
@@ -42,7 +42,7 @@ class LocalWaiter:
             wake(self._wakeup)
 
     async def wait(self, delay: float) -> bool:
-        """For *delay* seconds, or until told: was it told?"""
+        """Sleep for up to `delay` seconds. Return True if `wake` ended the sleep."""
         self._wakeup = asyncio.get_running_loop().create_future()
         self._was_woken = False
         try:
@@ -53,10 +53,7 @@ class LocalWaiter:
 
 
 class LocalWaitQueue:
-    """First come, first served, among the tasks that wait here.
-
-    Bound: one turn for each waiting task.
-    """
+    """A first-in, first-out queue for one lock, with one entry per waiting task."""
 
     def __init__(self) -> None:
         self._waiters: deque[LocalWaiter] = deque()
@@ -73,14 +70,15 @@ class LocalWaitQueue:
     async def wait(
         self, acquisition: RedisPyAcquisition, poll_interval: float, deadline: float
     ) -> bool:
-        """Whether it was got by *deadline*, an instant of the running loop.
+        """Try to acquire the lock until `deadline` (in loop time). Return whether it succeeded.
 
         Raises:
-            redis.RedisError, OSError: A request failed, or the last one was not answered.
+            redis.RedisError, OSError: A request failed, or the last one got no response.
         """
         waiter = LocalWaiter(poll_interval, should_attempt=self.is_empty)
         self._waiters.append(waiter)
-        # The line keeps the pace of its most impatient member.
+        # The queue polls at the shortest interval of any waiter, so the head must recompute its
+        # delay.
         self._waiters[0].wake()
         acquired = False
         try:
@@ -90,7 +88,7 @@ class LocalWaitQueue:
         return acquired
 
     def on_released(self) -> None:
-        """A task of this process has released it."""
+        """Wake the first waiter after a task in this process has released the lock."""
         self._is_held_locally = False
         if not self._waiters:
             return
@@ -109,7 +107,7 @@ class LocalWaitQueue:
     async def _poll_until_acquired(
         self, waiter: LocalWaiter, acquisition: RedisPyAcquisition, deadline: float
     ) -> bool:
-        """Bounded by *deadline*: each round is a request, a sleep, or being told."""
+        """Alternate between attempts and sleeps until the lock is acquired or `deadline` passes."""
         loop = asyncio.get_running_loop()
         was_refused = False
         while True:
@@ -120,7 +118,8 @@ class LocalWaitQueue:
                     if await self._attempt(waiter, acquisition, deadline):
                         return True
                 except RedisTimeoutError:
-                    # That another had it was an answer, too.
+                    # If an earlier attempt found the lock held, treat a timeout at the deadline as
+                    # an ordinary failure to acquire.
                     if not was_refused or loop.time() < deadline - _LAST_ATTEMPT_MARGIN_S:
                         raise
                     return False
@@ -135,14 +134,15 @@ class LocalWaitQueue:
     async def _attempt(
         self, waiter: LocalWaiter, acquisition: RedisPyAcquisition, deadline: float
     ) -> bool:
-        # A request that is made late, or after an end in the past, has its time all the same.
+        # Allow time for a response even if the request is sent near or after the deadline.
         response_deadline = (
             max(deadline, asyncio.get_running_loop().time()) + LAST_RESPONSE_TIMEOUT_S
         )
         try:
             remaining = await acquisition.attempt(response_deadline=response_deadline)
         except CONNECTION_ERRORS:
-            # What the first has learned the others find out at once, rather than one by one.
+            # Make all waiters try now, so that they detect the outage together instead of one after
+            # another.
             if waiter is self._waiters[0]:
                 for other in self._waiters:
                     other.should_attempt = True
@@ -160,7 +160,7 @@ class LocalWaitQueue:
         return False
 
     async def _wait_for_turn(self, waiter: LocalWaiter, remaining: float) -> bool:
-        """Until a request is due, or *remaining* seconds: is it this turn's to make?"""
+        """Sleep for at most `remaining` seconds. Return whether `waiter` should attempt now."""
         is_head = waiter is self._waiters[0]
         delay = min(remaining, _MAX_SLEEP_S, self._compute_delay() if is_head else math.inf)
         was_woken = delay > 0 and await waiter.wait(delay)
@@ -170,7 +170,7 @@ class LocalWaitQueue:
         now = asyncio.get_running_loop().time()
         if self._not_before > now:
             return self._not_before - now
-        # From the last answer, not from now: those who come meanwhile must not put it off.
+        # Count from the last response, so that newly arriving waiters cannot postpone the poll.
         due = self._last_response_at + clock.apply_jitter(
             self._get_poll_interval(), random.random()
         )
@@ -183,6 +183,7 @@ class LocalWaitQueue:
         was_head = waiter is self._waiters[0]
         self._waiters.remove(waiter)
         if was_head and self._waiters:
-            # Who was cancelled may have been told to ask.
+            # A waiter that left without the lock may have been due to attempt, so the next one
+            # takes over.
             self._waiters[0].should_attempt = self._waiters[0].should_attempt or not acquired
             self._waiters[0].wake()

@@ -1,6 +1,6 @@
-"""What tests of code that locks need: a real server, a client in memory, a fixture, trouble.
+"""Test helpers: temporary servers, an in-memory client, pytest fixtures and fault injection.
 
-Importing this loads no Redis library until a client or a server is asked for.
+No Redis library is imported until a client or server is created.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from ._redis import LockServer, lock_server
 
 try:
     import pytest
-except ImportError:  # the demo imports this module where there is no pytest
+except ImportError:  # The demo imports this module, and must work without pytest.
     pytest = None  # type: ignore[assignment]
 
 if TYPE_CHECKING:
@@ -34,12 +34,12 @@ __all__ = [
 
 @contextlib.asynccontextmanager
 async def memory_client(**options: Any) -> AsyncIterator[LockClient]:
-    """A client whose server lives in this process, empty, and only for this block.
+    """Yield a client with an empty in-memory backend that lasts until the block ends.
 
-    Needs `pip install 'aiodlock[testing]'`.
+    Requires `pip install 'aiodlock[testing]'`.
 
     Args:
-        options: What `LockClient.from_url` takes besides the URL.
+        options: Keyword arguments for `LockClient.from_url`.
     """
     from aiodlock import LockClient
 
@@ -62,7 +62,7 @@ def _aiodlock_virtual_clock() -> Iterator[None]:
 
 
 def _aiodlock_client(request: pytest.FixtureRequest) -> Iterator[LockClient]:
-    """A client on a server of its own in this process; it takes the loop of the test it is in."""
+    """Provide a `LockClient` with its own in-memory backend, on the test's event loop."""
     from aiodlock import LockClient
 
     if "aiodlock_virtual_clock" in request.fixturenames:
@@ -70,13 +70,13 @@ def _aiodlock_client(request: pytest.FixtureRequest) -> Iterator[LockClient]:
         request.getfixturevalue("aiodlock_virtual_clock")
     client = LockClient.from_url("memory://")
     yield client
-    # pytest-asyncio and anyio may have ended the test's loop, with every task of it, before this.
+    # pytest-asyncio or AnyIO may already have closed the test's loop and cancelled its tasks.
     loop = client._loop  # noqa: SLF001 - users need it nowhere
     if loop is not None and not loop.is_closed() and not loop.is_running():
         loop.run_until_complete(client.aclose())
 
 
-# Not async: a plain fixture serves tests of pytest-asyncio and of anyio alike.
+# The fixtures are synchronous so that they work with both pytest-asyncio and AnyIO.
 if pytest is not None:
     aiodlock_client = pytest.fixture(name="aiodlock_client")(_aiodlock_client)
     aiodlock_virtual_clock = pytest.fixture(name="aiodlock_virtual_clock")(_aiodlock_virtual_clock)

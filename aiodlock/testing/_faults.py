@@ -1,11 +1,11 @@
-"""Trouble for the user's own tests: a lost lease, a paused process, a server that is away.
+"""Fault injection for users' tests: lost leases, process pauses and server outages.
 
-How to think about it: no time passes. Each function does at once what that time would have done to
-the leases of one client: in the client, and on its store. So it takes milliseconds, whatever the
-ttl, and the store may be `memory://`.
+No real time passes. Each function immediately applies the effect that the fault would have on one
+client's leases, both in the client and in its backend. A test therefore takes milliseconds whatever
+the TTL, and works with `memory://`.
 """
 
-# ruff: noqa: SLF001 - it reaches into a client, so that the client needs no hooks for tests
+# ruff: noqa: SLF001 - uses the client's private attributes, so that the client needs no test hooks
 
 from __future__ import annotations
 
@@ -29,18 +29,19 @@ _POLL_INTERVAL_S: Final = 0.002
 
 
 async def lose_lease(locks: LockClient, name: str, *, wait_timeout: float = 2.0) -> None:
-    """The lease that *locks* has of *name* is lost now, and the name is free.
+    """Make a client lose its lease on `name` immediately, leaving the lock free.
 
-    Its holder is told at once: its block is cancelled, and `LeaseLostError` (DELETED) comes out.
+    The holder's `async with` block is cancelled and raises `LeaseLostError` with the reason
+    `DELETED`.
 
     Args:
-        locks: The client of the code under test.
-        name: The lock's. Where the client has several leases of it, all are lost.
-        wait_timeout: Seconds to wait for that lease, for the code may not have it yet.
+        locks: The client that the code under test uses.
+        name: The lock name. If the client has several leases on it, all of them are lost.
+        wait_timeout: Seconds to wait for the client to acquire the lock, if it has not yet.
 
     Raises:
-        TimeoutError: The client had no such lease in that time.
-        TypeError, ValueError: An argument is not what is allowed.
+        TimeoutError: The client did not hold the lock within `wait_timeout`.
+        TypeError, ValueError: An argument is invalid.
     """
     runtime, name = _get_runtime(locks), validate_name(name)
     deadline = clock.now() + validate_seconds("wait_timeout", wait_timeout, minimum=0)
@@ -61,22 +62,24 @@ async def lose_lease(locks: LockClient, name: str, *, wait_timeout: float = 2.0)
 
 @contextlib.asynccontextmanager
 async def paused(locks: LockClient, *, cancel_after: float = 0.5) -> AsyncIterator[LockClient]:
-    """In this block the process of *locks* is paused, for longer than any ttl.
+    """Simulate a pause of the client's process that lasts longer than any TTL.
 
-    All its leases are lost (LOOP_STALLED), and it reaches no server. The block gets a second client
-    on the same store: do with it what another process does meanwhile.
-
-    No task is stopped. So enter this where your code is to stand still: in a fake of something
-    that it awaits.
+    All of the client's leases are lost with the reason `LOOP_STALLED`, and it cannot reach the
+    server until the block ends. No task is actually suspended, so enter the block at the point
+    where
+    the pause should happen, for example in a fake of a function that your code awaits.
 
     Args:
-        locks: The client of the code under test.
-        cancel_after: Seconds from the end of the pause until its blocks are cancelled. That stands
-            for a write that is on its way already. `lease.check()` raises at once.
+        locks: The client that the code under test uses.
+        cancel_after: Seconds from the end of the pause until the holders' blocks are cancelled. The
+            delay simulates a write that is already in flight. `lease.check()` raises immediately.
+
+    Yields:
+        A second client on the same backend. Use it to act as another process during the pause.
 
     Raises:
-        RuntimeError: The client is paused already, or its server is away.
-        TypeError, ValueError: An argument is not what is allowed.
+        RuntimeError: The client is already inside `paused` or `server_unreachable`.
+        TypeError, ValueError: An argument is invalid.
     """
     runtime = _get_runtime(locks)
     cancel_after = validate_seconds("cancel_after", cancel_after, minimum=0)
@@ -102,18 +105,20 @@ async def paused(locks: LockClient, *, cancel_after: float = 0.5) -> AsyncIterat
 
 @contextlib.asynccontextmanager
 async def server_unreachable(locks: LockClient, seconds: float = 0.0) -> AsyncIterator[None]:
-    """In this block *locks* reaches no server, and has reached none for *seconds*.
+    """Simulate a server outage for one client until the block ends.
 
-    A lease with less time left is lost at once (UNREACHABLE). The others are at risk, and have so
-    much less time; after the block they are extended. A `wait_timeout` runs in real time.
+    A lease with no more than `seconds` remaining is lost immediately, with the reason
+    `UNREACHABLE`. Other leases become at risk, have `seconds` less time remaining, and are extended
+    after the block. A `wait_timeout` still elapses in real time.
 
     Args:
-        locks: The client of the code under test. Other clients still reach the server.
-        seconds: At least 0. Nobody waits for them.
+        locks: The client that the code under test uses. Other clients can still reach the server.
+        seconds: How long the outage has already lasted when the block starts, at least 0. This time
+            is simulated, so the test does not wait for it.
 
     Raises:
-        RuntimeError: The client is paused, or its server is away already.
-        TypeError, ValueError: An argument is not what is allowed.
+        RuntimeError: The client is already inside `paused` or `server_unreachable`.
+        TypeError, ValueError: An argument is invalid.
     """
     runtime, seconds = _get_runtime(locks), validate_seconds("seconds", seconds, minimum=0)
     controllers, release = _list_held_controllers(runtime), runtime.backend.force_release
@@ -160,9 +165,10 @@ async def _revoke_leases(
     release: Callable[..., Awaitable[object]],
     acquire_loops: Iterable[AcquireLoop] = (),
 ) -> None:
-    """They are lost, and gone from the store; their blocks are not told.
+    """Mark leases as lost and remove them from the backend, without cancelling their blocks.
 
-    Those of *acquire_loops* that stand behind them lose their place first, or they would get the name.
+    Waiters in `acquire_loops` that are queued for the same locks are removed first. Otherwise the
+    locks would be handed off to them.
     """
     lock_names = {controller.name for controller in controllers}
     acquisitions = [
@@ -185,7 +191,8 @@ async def _revoke_leases(
         controller.mark_lost(reason, cancel_scopes=False)
     if controllers:
         release_task = controllers[0].background.start(release_all(), "releasing")
-        # The caller may be in one of those blocks, and be cancelled. Bound: each request has one.
+        # Shield the release, because the caller may be inside one of the affected blocks and be
+        # cancelled. The wait is bounded by the timeout of each request.
         if cancelled := await wait_shielded(release_task, timeout=math.inf):
             raise cancelled
 
@@ -197,7 +204,7 @@ def _cancel_scopes(controllers: Sequence[LeaseController]) -> None:
 
 @contextlib.contextmanager
 def _simulate_outage(runtime: ClientRuntime, message: str) -> Iterator[None]:
-    """No request of the client is answered, and none of its waiters hears of a hand-off."""
+    """Make every request of the client fail, and keep hand-offs from waking its waiters."""
 
     async def fail(*_: object, **__: object) -> NoReturn:
         await asyncio.sleep(0)
@@ -239,7 +246,7 @@ def _list_request_methods(backend: Backend) -> set[str]:
 
 
 class _BorrowedFactory(BackendFactory):
-    """The store of another client, which stays that one's to close."""
+    """A wrapper for another client's factory, which that client remains responsible for closing."""
 
     def __init__(self, factory: BackendFactory) -> None:
         self._factory = factory

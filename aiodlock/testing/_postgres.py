@@ -19,7 +19,7 @@ from ._redis import START_TIMEOUT_S, LockServer, find_installed_server
 _SETTINGS = (
     *("listen_addresses=127.0.0.1", "unix_socket_directories=", "fsync=off"),
     *("shared_buffers=32MB", "lc_messages=C"),
-    "dynamic_shared_memory_type=mmap",  # In its directory, so that a kill leaves none behind.
+    "dynamic_shared_memory_type=mmap",  # File-based, so that a kill leaks no shared memory.
 )
 
 
@@ -81,7 +81,7 @@ class _PostgresServer(LockServer):
         return f"postgresql://postgres@127.0.0.1:{self.port}/postgres"
 
     async def __aexit__(self, *exc_info: object) -> None:
-        self.process.send_signal(signal.SIGQUIT)  # At once: the wait for its end may be cancelled.
+        self.process.send_signal(signal.SIGQUIT)  # Signal first: the wait may be cancelled.
         await asyncio.to_thread(self._stop)
 
     def pause(self) -> None:
@@ -100,13 +100,13 @@ class _PostgresServer(LockServer):
         super().resume()
 
     def kill(self) -> None:
-        # It saves nothing, as after SIGKILL; but it gives its shared memory back.
+        # SIGQUIT skips the checkpoint, like SIGKILL, but lets the server free its shared memory.
         self.process.send_signal(signal.SIGQUIT)
         self.resume()
         self.process.wait()
 
     def _signal_children(self, signal_number: int) -> None:
-        """Each connection is a process, in a process group of its own."""
+        """Signal each child process. PostgreSQL puts them in separate process groups."""
         psutil = importlib.import_module("psutil")
         if self.process.poll() is None:
             for child in psutil.Process(self.process.pid).children():

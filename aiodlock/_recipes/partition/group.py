@@ -1,4 +1,4 @@
-"""What stands in the store for a share: a reader for each member, a lock for each name."""
+"""The locks that represent a partition group on the server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,12 @@ from ..shared_lock import READ_POLICY, SharedLockPolicy
 
 
 class PartitionGroup:
-    """The locks of a share: that of its members, its bell, and one for each name."""
+    """The locks of one partition group.
+
+    Each member holds a read lock on the group's name. A second read lock signals changes to the
+    item
+    list, and each item has an exclusive lock named `<group>:<item>`.
+    """
 
     def __init__(
         self, get_runtime: Callable[[], ClientRuntime], name: str, options: ResolvedOptions
@@ -26,36 +31,41 @@ class PartitionGroup:
         self.join_lock = Lock(get_runtime, name, options, _MEMBERSHIP_POLICY)
         standby_options = options._replace(wait_timeout=None, is_standby=True)
         self.rejoin_lock = Lock(get_runtime, name, standby_options, _MEMBERSHIP_POLICY)
-        self.change_signal = Lock(
-            get_runtime, f"{name}:", options, READ_POLICY
-        )  # No name of a list is empty.
+        # Item names are never empty, so this cannot collide with an item's lock.
+        self.change_signal = Lock(get_runtime, f"{name}:", options, READ_POLICY)
 
     async def inspect_members(self) -> LockSnapshot:
         return await self.join_lock._inspect()  # noqa: SLF001 - users get no owner tokens
 
     async def fetch_change_announcers(self) -> set[str]:
-        """The owner tokens of those who ring the bell now."""
+        """Return the owner tokens of the members that are announcing a change to the item list."""
         return {record.owner_token for record in (await self.change_signal._inspect()).holders}  # noqa: SLF001
 
     def make_item_lock(self, name: str) -> Lock:
-        """That of one of its names."""
+        """Return the lock for one item."""
         lock_name = validate_stable_name(":".join((self.name, validate_name(name))))
         return Lock(self._get_runtime, lock_name, self._options)
 
     def make_item_locks(self, items: object) -> dict[str, Lock]:
-        """Those of a user's list, by name."""
+        """Validate the user's item list, and return a lock for each item by name."""
         if isinstance(items, str | bytes) or not isinstance(items, Iterable):
             raise TypeError(f"names must be a collection of str; got {items!r:.60}")
         return {name: self.make_item_lock(name) for name in items}
 
 
 def compute_quota(item_count: int, member_count: int, member_index: int) -> int:
-    """How many of *item_count* names the member at *member_index* (from 0) has: the first have one more."""
+    """Return how many items the member at the zero-based `member_index` should own.
+
+    If the items do not divide evenly, the first members get one more.
+    """
     return item_count // member_count + (member_index < item_count % member_count)
 
 
 def list_members_by_age(snapshot: LockSnapshot) -> list[HolderRecord]:
-    """The members, the oldest first: so no quota grows by a join, and none shrinks by a leave."""
+    """Return the members, oldest first.
+
+    In this order, no member's quota grows when another joins or shrinks when another leaves.
+    """
     members = filter(is_member, snapshot.holders)
     return sorted(members, key=lambda record: (record.fencing_token or 0, record.owner_token))
 

@@ -1,8 +1,9 @@
-"""The user's list of names, as one member knows it.
+"""Loading and refreshing one member's copy of the item list.
 
-How to think about it: the shares add up only if all members divide the same list. So a member that
-finds a change rings a bell: for a moment it is a reader of `PartitionGroup.change_signal`. The others look at the
-bell each second, and then read their own list. The names themselves never go through the store.
+The quotas add up only if all members divide the same list. A member that finds a change therefore
+announces it by briefly holding the read lock `PartitionGroup.change_signal`. The other members
+poll that lock every second, and then reload their own lists. The list itself is never sent to the
+backend.
 """
 
 from __future__ import annotations
@@ -23,14 +24,14 @@ _log = logging.getLogger("aiodlock")
 
 ItemProvider: TypeAlias = Callable[[], Awaitable[Iterable[str]]] | Collection[str]
 
-# Between two looks at the bell.
+# How often to poll the change signal.
 _CHANGE_POLL_INTERVAL_S: Final = 1.0
-# How long a later list may take, unless `refresh_interval` is longer.
+# The time limit for a reload, unless `refresh_interval` is longer. The first load has no limit.
 _LOAD_TIMEOUT_S: Final = 30.0
 
 
 class ItemSource:
-    """Keeps `locks` up to date; calls *on_change* when this list has changed, or another's."""
+    """Keeps `locks` up to date, and calls `on_change` when any member's item list changes."""
 
     def __init__(
         self,
@@ -48,7 +49,10 @@ class ItemSource:
         self._announcement_requested = asyncio.Event()
 
     async def load(self) -> None:
-        """In a task of its own: the user's function may swallow a cancel, or make one."""
+        """Load the item list.
+
+        The user's function runs in its own task, because it may swallow or raise `CancelledError`.
+        """
         load_task = asyncio.create_task(
             self._fetch_items(), name=f"aiodlock partition loader {self._group.name!r}"
         )
@@ -70,7 +74,7 @@ class ItemSource:
         )
 
     async def reload_periodically(self) -> None:
-        """After each `refresh_interval`, and at `reload_requested`."""
+        """Reload the list every `refresh_interval`, and whenever `reload_requested` is set."""
         name, task = self._group.name, asyncio.current_task()
         assert task is not None
         while True:
@@ -91,15 +95,19 @@ class ItemSource:
                     exc_info=error,
                     extra={"lock_name": name},
                 )
-            # If each ring led to the next, a busy list would be read each second. But a shorter one
-            # cannot wait: who has the longer one has no room for the names that we give up.
+            # Do not announce a change found by a requested reload, or a frequently changing list
+            # would be reloaded every second. A shorter list is the exception: members with the
+            # longer list would have no capacity for the items that this member gives up.
             if self.locks is not previous_locks and (
                 not was_requested or len(self.locks) < len(previous_locks)
             ):
                 self._announcement_requested.set()
 
     async def announce_changes(self) -> None:
-        """Each time for so long that all have looked. If it fails, they read after `refresh_interval`."""
+        """Hold the change signal after each change, long enough for every member to see it.
+
+        If that fails, the other members still reload after `refresh_interval`.
+        """
         while await self._announcement_requested.wait():
             self._announcement_requested.clear()
             with contextlib.suppress(LockError):
@@ -107,7 +115,7 @@ class ItemSource:
                     await asyncio.sleep(2 * _CHANGE_POLL_INTERVAL_S)
 
     async def poll_for_changes(self) -> None:
-        """Each ring counts once."""
+        """Poll the change signal, and request one reload for each new announcement."""
         announcers: set[str] = set()
         while True:
             await asyncio.sleep(_CHANGE_POLL_INTERVAL_S)
@@ -122,7 +130,7 @@ class ItemSource:
 
 
 async def wait_and_clear(event: asyncio.Event, timeout: float) -> bool:
-    """Whether *event* came within that time; it is cleared."""
+    """Wait up to `timeout` seconds for `event`, clear it, and return whether it was set."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout):
             await event.wait()

@@ -1,11 +1,12 @@
-"""One instance that takes its share of a group's names.
+"""The balancing algorithm that each member of a partition group runs.
 
-How to think about it: nobody hands names out. A member is a reader of the group's name, and counts
-the readers each second. From that it knows how many names it should have, but not which. With too
-many it gives some up; with too few it looks for free ones. So no other name moves.
+There is no coordinator. Each member holds a read lock on the group's name and counts the readers
+every second. The count determines how many items the member should own, but not which ones. A
+member with too many items releases some, and a member with too few looks for free ones. No other
+item moves.
 
-Members may count differently for a moment. That makes the shares uneven, and nothing worse: each
-name is a lock of its own, and only that keeps two members apart.
+Members may briefly disagree about the count, which only makes the distribution uneven. Mutual
+exclusion never depends on the count, because each item has its own lock.
 """
 
 from __future__ import annotations
@@ -29,18 +30,18 @@ from .worker import ItemWorker, ServeFunction
 
 _log = logging.getLogger("aiodlock")
 
-# Between two counts of the members; and while names are missing.
+# The interval between member counts, and its minimum while this member has too few items.
 _BALANCE_INTERVAL_S: Final = 1.0
 _MIN_BALANCE_INTERVAL_S: Final = 0.1
-# Names that are asked about together; and in a second, where a search is in vain for long.
+# How many items to inspect concurrently, and the rate limit for a long unsuccessful search.
 _INSPECT_BATCH_SIZE: Final = 100
 _MAX_INSPECTIONS_PER_S: Final = 200
-# Between two warnings that a name cannot be taken: thousands may have the same trouble.
+# Rate limit for acquisition warnings, because thousands of items may fail with the same error.
 _WARNING_INTERVAL_S: Final = 60.0
 
 
 class PartitionMember:
-    """This instance in a group, for one `async with`. Bound: two tasks for each name it has."""
+    """This instance's membership for one `async with` block. Runs two tasks per owned item."""
 
     def __init__(
         self,
@@ -59,20 +60,20 @@ class PartitionMember:
         self.joined: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._tasks = asyncio.TaskGroup()
         self._member_tokens: list[str] = []
-        self._extra_items: set[str] = set()  # Taken beyond the quota, because nobody else did.
+        self._extra_items: set[str] = set()  # Orphaned items taken beyond the quota.
         self._wakeup = asyncio.Event()
-        self._workers: dict[str, tuple[ItemWorker, asyncio.Task[None]]] = {}  # The newest last.
-        self._next_check_at: dict[str, float] = {}  # When a name is worth the next look.
+        self._workers: dict[str, tuple[ItemWorker, asyncio.Task[None]]] = {}  # Newest last.
+        self._next_check_at: dict[str, float] = {}  # When to inspect each item next.
         self._changed_at = self._next_warning_at = 0.0
 
     @property
     def owned(self) -> frozenset[str]:
-        """As `Partitioner.owned`."""
+        """The items that this member holds and is not giving up."""
         leases = ((name, self._workers[name][0].lease) for name in self._list_assigned_items())
         return frozenset(name for name, lease in leases if lease and lease.is_held)
 
     async def run(self) -> None:
-        """Until it is cancelled, or meets what waiting cannot mend; every task has ended then."""
+        """Run until cancelled or until a permanent error. All tasks have ended on exit."""
         item_source = self._item_source
         await item_source.load()
         background_loops = (
@@ -90,21 +91,22 @@ class PartitionMember:
                 await self._maintain_membership()
         except ExceptionGroup as errors:
             error: BaseException = errors
-            while isinstance(error, ExceptionGroup):  # Many names meet the same.
+            while isinstance(error, ExceptionGroup):  # Many items may fail alike; report one.
                 error = error.exceptions[0]
             name = self._group.name
             _log.error("Partitioner %r stopped: %s", name, error, extra={"lock_name": name})
             raise error from error.__cause__
 
     async def _maintain_membership(self) -> None:
-        """Join, and again after each loss; the names have leases of their own."""
+        """Join the group, and rejoin after each loss. The items' leases are independent."""
         group = self._group
         while True:
             try:
                 async with group.rejoin_lock if self.joined.done() else group.join_lock as lease:
                     if self.joined.done():
                         await self._verify_item_leases()
-                        # The others do the same; and the first one back must not take all.
+                        # Give the other members time to rejoin, so that the first one back does not
+                        # take every item.
                         await asyncio.sleep(2 * _BALANCE_INTERVAL_S)
                     else:
                         self.joined.set_result(None)
@@ -126,24 +128,28 @@ class PartitionMember:
                 await self._access_backoff.wait(error)
 
     async def _verify_item_leases(self) -> None:
-        """A server that forgot the member may have forgotten its names: end their `serve` now."""
+        """Extend each item's lease, so that a lost lease stops its `serve` call immediately.
+
+        A server that lost the membership lease may have lost the items' leases too.
+        """
         with contextlib.suppress(ServerUnreachable):
             for worker, _ in list(self._workers.values()):
                 if worker.lease is not None:
-                    with contextlib.suppress(LeaseLostError, RuntimeError):  # Lost, or released.
+                    with contextlib.suppress(LeaseLostError, RuntimeError):  # Lost or released.
                         await worker.lease.extend()
 
     async def _balance(self, lease: Lease) -> float:
-        """Count the members, then give up or take; seconds until the next time."""
+        """Count the members and release or acquire items. Return the delay until the next round."""
         snapshot = await self._group.inspect_members()
         member_tokens = [record.owner_token for record in list_members_by_age(snapshot)]
-        if snapshot.holder_count > len(snapshot.holders):  # Too many to be told: each rounds up.
+        # The list is truncated, so round the quota up.
+        if snapshot.holder_count > len(snapshot.holders):
             member_tokens = [lease.owner_token] * snapshot.holder_count
         if lease.owner_token not in member_tokens:
-            await lease.extend()  # It finds the loss, or mends a node of a quorum.
+            await lease.extend()  # Detects a lost lease, or repairs a quorum node.
             return _BALANCE_INTERVAL_S
         if member_tokens != self._member_tokens:
-            if self._member_tokens:  # A newcomer has the newest list.
+            if self._member_tokens:  # A new member has only just loaded its list.
                 self._item_source.reload_requested.set()
             self._member_tokens = member_tokens
             self._reset_search()
@@ -157,7 +163,11 @@ class PartitionMember:
         return max(_MIN_BALANCE_INTERVAL_S, min(deadline, next_search_at) - clock.now())
 
     async def _acquire_free_items(self, target_count: int) -> float:
-        """Take free names until we have so many, for a second at most; when to go on."""
+        """Acquire free items until this member has `target_count`, searching for about a second.
+
+        Returns:
+            The time at which to continue the search, or infinity if there is no need to.
+        """
         if len(self._list_assigned_items()) >= target_count:
             return math.inf
         now = clock.now()
@@ -167,7 +177,7 @@ class PartitionMember:
             if check_at <= now
         )
         for start in range(0, len(due), _INSPECT_BATCH_SIZE):
-            # To look first costs a request, but observers hear of no thousands of tries in vain.
+            # Inspecting first costs a request, but spares observers thousands of failed attempts.
             free_items = await self._find_free_items(
                 name for _, name in due[start : start + _INSPECT_BATCH_SIZE]
             )
@@ -182,10 +192,11 @@ class PartitionMember:
         return min(self._get_unassigned_items().values(), default=math.inf)
 
     async def _claim_orphaned_items(self) -> None:
-        """Take names that stay free although we have enough: the others have another list."""
+        """Take items that stay free, even beyond the quota. Other members may not list them."""
         await asyncio.shield(self.joined)
         while True:
-            # By then a member that has room has found them, or it is a member no more.
+            # Within this time, a member with spare capacity finds a free item, or its membership
+            # expires.
             grace_period_s = max(self._group.join_lock.ttl, 4 * self._compute_search_interval())
             await asyncio.sleep(max(grace_period_s, self._item_source.refresh_interval))
             unassigned = list(self._get_unassigned_items())
@@ -209,14 +220,17 @@ class PartitionMember:
                 )
 
     async def _find_free_items(self, item_names: Iterable[str]) -> list[str]:
-        """Those that nobody has, and that we may still take when the answers are here."""
+        """Return the items that are free and still unassigned once all responses have arrived."""
         async with asyncio.TaskGroup() as tasks:
             checks = {name: tasks.create_task(self._is_free(name)) for name in item_names}
         unassigned = self._get_unassigned_items()
         return [name for name, check in checks.items() if check.result() and name in unassigned]
 
     async def _is_free(self, name: str) -> bool:
-        """If not, note when to look again: less and less often, but when its lease may be over."""
+        """Return whether an item is free. If it is not, schedule its next inspection.
+
+        The delay grows with the time since the last change, but never exceeds the holder's TTL.
+        """
         delay = min(
             self._compute_search_interval(),
             2 * _MIN_BALANCE_INTERVAL_S + (clock.now() - self._changed_at) / 2,
@@ -224,9 +238,7 @@ class PartitionMember:
         try:
             info = await self._group.make_item_lock(name).inspect()
         except LockError as error:
-            self._log_acquire_error(
-                error
-            )  # The search goes on: in a cluster, other servers may answer.
+            self._log_acquire_error(error)  # Keep searching: other nodes of a cluster may respond.
         else:
             if not info.held:
                 return True
@@ -236,7 +248,7 @@ class PartitionMember:
         return False
 
     def _compute_search_interval(self) -> float:
-        """The longest time between two looks at a name, while we have too few."""
+        """Return the maximum time between inspections of an item while below the quota."""
         return max(_BALANCE_INTERVAL_S, len(self._item_source.locks) / _MAX_INSPECTIONS_PER_S)
 
     def _on_items_changed(self) -> None:
@@ -247,15 +259,20 @@ class PartitionMember:
         self._wakeup.set()
 
     def _reset_search(self) -> None:
-        """All names are due: those we had first, then by chance, so that members seldom collide."""
-        self._extra_items.clear()  # Another may have room for them now.
+        """Make every item due for inspection.
+
+        Items that this member held before come first. The rest are shuffled, so that members rarely
+        compete for the same item.
+        """
+        self._extra_items.clear()  # Another member may now have capacity for them.
         previous, self._changed_at = self._next_check_at, clock.now()
         self._next_check_at = {
             name: min(previous.get(name, 0), -random.random()) for name in self._item_source.locks
         }
 
     def _start_worker(self, name: str) -> ItemWorker:
-        def on_worker_done(_: object) -> None:  # Not by the task: it may end before its first step.
+        # A callback, because the task may be cancelled before it starts.
+        def on_worker_done(_: object) -> None:
             del self._workers[name]
             worker.attempt_finished.set()
             if worker.acquire_error is not None:

@@ -19,9 +19,10 @@ from .member import PartitionMember
 
 
 class Partitioner:
-    """A group whose names are shared out over its members. Made by `LockClient.partition`.
+    """Divides a list of names among live instances. Returned by `LockClient.partition`.
 
-    Inside `async with share` this instance is a member. `owner` works anywhere.
+    This instance is a member of the group inside `async with partitioner`. `owner` also works
+    outside the block.
     """
 
     def __init__(
@@ -34,28 +35,31 @@ class Partitioner:
 
     @property
     def name(self) -> str:
-        """That of the group."""
+        """The name of the group."""
         return self._group.name
 
     @property
     def owned(self) -> frozenset[str]:
-        """The names that this member has now, and is not giving up; no I/O."""
+        """The names that this member holds and is not giving up. Does not contact the server."""
         return frozenset() if self._member is None else self._member.owned
 
     async def owner(self, name: str) -> str | None:
-        """Who has *name* now: its `lease.holder`, `<label>:<client id>`; None: nobody.
+        """Return the member that holds `name`, or None if no member does.
 
-        One script call (over a quorum to each node). It may be another by the time you read it.
+        Makes one read-only request (one per node on a quorum), and is safe to cancel. The owner may
+        have changed by the time this returns.
 
         Args:
-            name: As it stands in the list, without the name of the group.
+            name: An entry of the list of names, without the group's name as a prefix.
+
+        Returns:
+            The owner's `lease.holder`, in the form `<label>:<client id>`, or None.
 
         Raises:
-            ServerUnreachable: No answer within `request_timeout`.
-            NotAllowedError, WrongLockTypeError: The server forbids it; not a lock.
-            TypeError, ValueError: name is not what is allowed.
-
-        Cancellation: changes nothing.
+            ServerUnreachable: The server did not respond within `request_timeout`.
+            NotAllowedError: The server denied a required command.
+            WrongLockTypeError: The key holds other data or a different type of lock.
+            TypeError, ValueError: `name` is invalid.
         """
         return (await self._group.make_item_lock(name).inspect()).holder
 
@@ -97,7 +101,8 @@ class Partitioner:
             error = None
         cancelled = await self._stop_member()
         failure = None if task.cancelled() else task.exception()
-        # In the order of any block: the body's own error, a cancel, ours.
+        # Use the same precedence as a lock does: the body's exception, then a cancellation, then
+        # the member's failure.
         if error is None:
             if (pending_error := cancelled or failure) is not None:
                 raise pending_error
@@ -111,12 +116,12 @@ class Partitioner:
         return f"<Partitioner {self.name!r} owned={len(self.owned)}>"
 
     def _on_member_done(self, task: asyncio.Task[None]) -> None:
-        """A service must not go on as if it were a member."""
+        """Cancel the block if the member failed, so the service does not run on without it."""
         if not task.cancelled() and task.exception() and self._scope is not None:
             self._scope.cancel()
 
     async def _stop_member(self) -> asyncio.CancelledError | None:
-        """End every `serve`, and wait for it; the cancel that came meanwhile."""
+        """Cancel every `serve` call and wait for it. Return any cancellation received."""
         self._task.cancel()
         cancelled = await wait_shielded(self._task, timeout=math.inf)
         self._member = None

@@ -1,7 +1,7 @@
-"""One name of a share on this instance, from its first try to its last release.
+"""The worker that acquires and serves one item of a partition group.
 
-How to think about it: it is a job that does not stand by. Each lease is acquired, used and released
-by one task, so no cancel finds a lease on its way from one task to another.
+A worker is a job that gives up, instead of waiting, if its lock is held. One task acquires, uses
+and releases each lease, so a cancellation cannot strand a lease between two tasks.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ _log = logging.getLogger("aiodlock")
 
 ServeFunction: TypeAlias = Callable[[str, Lease], Coroutine[Any, Any, object]]
 
-# After how long a `serve` that was cancelled, and goes on, is told of.
+# Warn if `serve` is still running this long after it was cancelled.
 _STUCK_WARNING_DELAY_S: Final = 3.0
 
 
 class ItemWorker(JobRunner):
-    """Runs `serve` for one name, again and again, until the name is given up or lost."""
+    """Runs `serve` for one item, restarting it on failure, until the item is given up or lost."""
 
     lease: Lease | None = None
     acquire_error: LockError | None = None
-    """Why its last try failed, unless another has the name."""
+    """The error from the last attempt. Finding the lock held is not an error."""
     is_stopping = False
-    """Whether it counts no more, however long its `serve` takes to end."""
+    """Whether the item no longer counts toward the quota, even if `serve` is still running."""
     _next_run_at = 0.0
 
     def __init__(self, lock: Lock, name: str, serve: ServeFunction, retry: Backoff) -> None:
@@ -47,7 +47,7 @@ class ItemWorker(JobRunner):
         self.attempt_finished = asyncio.Event()
 
     async def run(self) -> None:
-        """Each run has a new lease: a fence lets a fencing token claim only once."""
+        """Serve the item. Each run gets a new lease, because a token can claim a fence once."""
         try:
             while lease := await self._try_acquire():
                 async with lease:
@@ -68,13 +68,19 @@ class ItemWorker(JobRunner):
         return self.lease
 
     def _delay_next_run(self, controller: LeaseController, next_run_at: float) -> None:
-        """Under the lease: a name that was kept could not move, or be freed, during the pause."""
+        """Record when to restart. `run` waits for that time while it holds the lease.
+
+        A cooldown would prevent the item from moving to another member or being freed.
+        """
         self._next_run_at = next_run_at
 
     async def _wait_for_cancelled_work(
         self, work_task: asyncio.Task[object]
     ) -> asyncio.CancelledError | None:
-        """If the lease is lost meanwhile, `serve` is cancelled again: another may begin now."""
+        """Wait for a cancelled `serve` to end. Return any cancellation received.
+
+        If the lease is lost meanwhile, cancel `serve` again, because another member may now start.
+        """
         assert self.lease is not None
         self.is_stopping, was_held, cancelled = True, self.lease.is_held, None
         warning_delay_s = min(_STUCK_WARNING_DELAY_S, self._lock.ttl)
