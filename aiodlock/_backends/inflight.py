@@ -77,4 +77,4 @@ async def retry_request(request: Callable[[float], Awaitable[_T]], timeout: floa
 
 
 def _make_timeout_error(seconds: float) -> TransientError:
-    return TransientError(f"no answer within {max(seconds, 0):.2g} s")
+    return TransientError(f"no response within {max(seconds, 0):.2g} s")

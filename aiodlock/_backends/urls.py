@@ -63,8 +63,8 @@ def parse_url(
     if not isinstance(url, str):
         raise TypeError(f"url must be a str such as {example}; got a {type(url).__name__}")
     usage = (
-        f"url must look like {example}, with ports from 1 to {_MAX_PORT}; in user and password "
-        "write special characters percent-encoded (%2F for /)"
+        f"url must look like {example}, with ports from 1 to {_MAX_PORT} and special characters "
+        "in the user name and password percent-encoded (%2F for /)"
     )
     if not (parts := _URL_PATTERN.fullmatch(url)):
         raise ValueError(usage)
@@ -79,13 +79,13 @@ def parse_url(
         )
     user, _, password = map(unquote, userinfo.partition(":"))
     if password and not user:
-        raise ValueError(f"a password needs a user: {usage}")
+        raise ValueError(f"A password requires a user name; {usage}")
     pairs = (pair.partition("=") for pair in query.split("&") if pair)
     parsed_options = {name: unquote(value) for name, _, value in pairs}
     if not all(name in allowed_options and value for name, value in parsed_options.items()):
         supported = ", ".join(f"{name}=..." for name in allowed_options) or "none"
         raise ValueError(
-            f"url has an option that is unknown or empty; {scheme}:// takes {supported}"
+            f"url has an unknown or empty option; options supported by {scheme}://: {supported}"
         )
     return ParsedUrl(
         scheme, tuple(endpoints), unquote(path).rstrip("/"), user, password, parsed_options

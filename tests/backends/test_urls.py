@@ -41,6 +41,6 @@ def test_url_with_every_part_is_read_and_shown_without_its_secrets() -> None:
     ],
 )
 def test_bad_url_is_refused_and_not_shown(rest: str) -> None:
-    with pytest.raises(ValueError, match=r"must look like s://a:7,b:7|takes ca=") as error:
+    with pytest.raises(ValueError, match=r"must look like s://a:7,b:7|s://: ca=") as error:
         parse_test_url(f"s://{rest}")
     assert "secret" not in str(error.value)

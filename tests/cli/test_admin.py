@@ -213,7 +213,7 @@ async def test_operator_with_few_permissions_looks_but_may_not_break(
             assert (await cli("wait", "a", "--wait", "0", *at)).code == 75
             refused = await cli("break", "a", "--yes", *at)
         assert refused.code == 77
-        assert "forbids this user what is needed" in refused.err
+        assert "denied a required command" in refused.err
         assert "`aiodlock doctor` says more" in refused.err
         without_scan = [rule for rule in OPERATOR_PERMISSIONS if rule != "+scan"]
         async with redis_servers.create_acl_user(server, *without_scan) as user:
@@ -547,8 +547,8 @@ async def test_commands_with_a_name_that_cannot_be_locked_are_a_usage_error(
     [
         ("someone:hidden@127.0.0.1:1/3", 69, "redis://127.0.0.1:1/3: "),
         # A user, a password, a number of a database: none of them is a missing permission.
-        ("someone:hidden@127.0.0.1:{port}/0", 77, "the server refuses this login: "),
-        ("127.0.0.1:{port}/99", 77, "the server refuses this login: "),
+        ("someone:hidden@127.0.0.1:{port}/0", 77, "Redis rejected the login: "),
+        ("127.0.0.1:{port}/99", 77, "Redis rejected the login: "),
     ],
 )
 @pytest.mark.parametrize("argv", [["ls"], ["show", "a"], ["break", "a", "--yes"]])

@@ -63,7 +63,7 @@ async def test_operator_of_a_cluster_with_an_old_redis_py_is_told_which_it_needs
     monkeypatch.setattr(redis, "__version__", "7.4.1")
     told = await cli("ls", "--url", cluster.nodes[0].url)
     assert (told.code, told.out) == (ExitCode.SOFTWARE, "")
-    assert "need redis-py 8.0 or newer" in told.err
+    assert "requires redis-py 8.0 or newer" in told.err
 
 
 async def test_run_on_a_cluster_locks_a_name_wherever_it_is(cluster: LocalCluster) -> None:

@@ -142,7 +142,7 @@ def test_run_is_as_promised_if_only_the_locks_made_by_hand_fail(
         ((), 64, "COMMAND"),
         (("fly",), 64, "invalid choice"),
         (("demo", "--seconds", "nan"), 64, "must be from 10 to 600"),
-        (("demo", "--url", "memory://"), 64, "not the URL of a server"),
+        (("demo", "--url", "memory://"), 64, "Unsupported URL scheme 'memory'"),
         (("demo", "--url", "redis://127.0.0.1:1"), 69, "does not answer"),
         (("demo",), 69, "AIODLOCK_SERVER"),
     ],

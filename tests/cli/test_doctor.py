@@ -531,7 +531,7 @@ def test_exit_code_goes_by_the_worst(troubles: list[Any], kinds: list[str], code
     ("argv", "word"),
     [
         ([], "which server"),
-        (["--url", "http://localhost"], "not the URL of a server"),
+        (["--url", "http://localhost"], "Unsupported URL scheme 'http'"),
         *((["--ttl", ttl, "--url", "redis://h"], "from 0.01") for ttl in ("0", "nan", "soon")),
         (["--prefix", "a{b}", "--url", "redis://localhost"], "without { and }"),
     ],

@@ -194,10 +194,10 @@ async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServ
             for other in (["-n"], ["--hold-at-least", "9"], ["--reader"], ["--permits", "2"])
         ),
         (["--every", "0", "n", "--", "true"], "at least 0.1"),
-        (["--permits", "2", *THREE_URLS, "n", "--", "true"], "a semaphore is unsound"),
-        (["--url", "http://h", "n", "--", "true"], "--url: not the URL of a server"),
+        (["--permits", "2", *THREE_URLS, "n", "--", "true"], "a semaphore is unsafe"),
+        (["--url", "http://h", "n", "--", "true"], "--url: Unsupported URL scheme 'http'"),
         *(
-            (["--url", url, "n", "--", "true"], "--url: not the URL of a server")
+            (["--url", url, "n", "--", "true"], "--url: Invalid Redis URL")
             for url in (
                 *("redis://h?colour=red", "redis://h/prod", "redis://h/0/extra"),
                 *("redis://h?protocol=9", "redis://h?encoding=nonsense", "redis://h?retry=3"),
@@ -641,8 +641,8 @@ async def test_loss_without_notice_is_told_at_the_end(
     [
         ("127.0.0.1:1/3", ["-n"], 69, "aiodlock: redis://127.0.0.1:1/3: "),
         # It would wait for ever, and it can never be had.
-        ("someone:hidden@127.0.0.1:{port}", [], 77, "the server refuses this login: "),
-        ("127.0.0.1:{port}/99", [], 77, "the server refuses this login: "),
+        ("someone:hidden@127.0.0.1:{port}", [], 77, "Redis rejected the login: "),
+        ("127.0.0.1:{port}/99", [], 77, "Redis rejected the login: "),
     ],
 )
 async def test_run_without_a_server_or_a_login_says_so(

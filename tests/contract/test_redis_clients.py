@@ -329,7 +329,7 @@ async def test_who_has_no_time_for_another_try_hears_what_the_last_one_met(
             with pytest.raises(ServerUnreachable) as unreachable:
                 await locks.lock("a").inspect()
             told = str(unreachable.value)
-    assert told.endswith("before that: NoTokenError: no token")
+    assert told.endswith("last error: NoTokenError: no token")
 
 
 async def test_who_has_no_time_for_another_map_hears_what_the_last_try_met(
@@ -343,7 +343,9 @@ async def test_who_has_no_time_for_another_map_hears_what_the_last_try_met(
         with pytest.raises(ServerUnreachable, match="no token"):
             await locks.lock("a").try_acquire()
         cloud.get_credentials_async = asyncio.Event().wait  # type: ignore[assignment]
-        with pytest.raises(ServerUnreachable, match=r"in time; before that: .*no token") as told:
+        with pytest.raises(
+            ServerUnreachable, match=r"timed out waiting for a .*; last error: .*no token"
+        ) as told:
             await locks.lock("a").acquire(wait_timeout=0.05)
     assert isinstance(get_root_cause(told.value), redis_servers.NoTokenError)
 
@@ -370,7 +372,7 @@ def test_client_of_a_cluster_with_an_old_redis_py_is_told_which_it_needs(
 ) -> None:
     """All else works with it."""
     monkeypatch.setattr(redis_py, "__version__", "7.4.1")
-    with pytest.raises(RuntimeError, match=r"need redis-py 8\.0 or newer.*this is 7\.4\.1"):
+    with pytest.raises(RuntimeError, match=r"requires redis-py 8\.0 or newer, found 7\.4\.1"):
         LockClient(RedisCluster(host="localhost", port=1))
 
 

@@ -516,7 +516,7 @@ async def test_waiters_are_served_when_a_real_server_denies_subscribe(
         locks = make_client(f"redis://{user.name}:{user.password}@127.0.0.1:{server.port}")
         async with make_client().lock("a"):
             waiting = start_waiters(locks, 2)
-            await wait_until(lambda: "no hand-off messages" in caplog.text)
+            await wait_until(lambda: "Notifications are unavailable" in caplog.text)
         for task in asyncio.as_completed(waiting):
             assert await (await task).release()
         await locks.aclose()
@@ -547,7 +547,9 @@ async def test_waiters_without_the_right_to_subscribe_poll_with_one_warning(
             async with locks.lock("a"):
                 assert await locks.lock("a").try_acquire(wait_timeout=0.03) is None
     assert proxy.connections - before <= 2 + 4 * watch.elapsed_s
-    warnings = [text for text in traffic.logged_warnings(caplog) if "no hand-off messages" in text]
+    warnings = [
+        text for text in traffic.logged_warnings(caplog) if "Notifications are unavailable" in text
+    ]
     assert len(warnings) == 1
 
 

@@ -358,5 +358,5 @@ def test_client_that_takes_pushes_for_replies_is_refused(monkeypatch: pytest.Mon
     RedisFence(Redis(protocol=3))
     monkeypatch.setattr("redis.__version__", "6.1.0")
     RedisFence(Redis(protocol=2))
-    with pytest.raises(ValueError, match=r"needs redis-py 6\.2"):
+    with pytest.raises(ValueError, match=r"requires redis-py 6\.2"):
         RedisFence(Redis.from_url("redis://localhost?protocol=3"))

@@ -481,7 +481,9 @@ async def test_unknown_connection_is_refused_with_what_is_allowed(tmp_path: Path
     engine = create_engine("sqlite://")
     with engine.connect() as blocking:
         for stranger in (blocking, engine, "sqlite://", None, object()):
-            with pytest.raises(TypeError, match=r"must be an AsyncSession or .* sqlite3; got"):
+            with pytest.raises(
+                TypeError, match=r"must be a SQLAlchemy AsyncSession or .* sqlite3 connection; got"
+            ):
                 await fence.claim(stranger, FIRST)
     engine.dispose()
 

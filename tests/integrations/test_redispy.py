@@ -455,5 +455,5 @@ def test_client_that_takes_pushes_for_replies_is_refused(monkeypatch: pytest.Mon
     OurLock(Redis(protocol=3), NAME)
     monkeypatch.setattr("redis.__version__", "6.1.0")
     OurLock(Redis(protocol=2), NAME)
-    with pytest.raises(ValueError, match=r"needs redis-py 6\.2"):
+    with pytest.raises(ValueError, match=r"requires redis-py 6\.2"):
         OurLock(Redis.from_url("redis://localhost?protocol=3"), NAME)

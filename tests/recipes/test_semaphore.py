@@ -213,7 +213,7 @@ async def test_permits_that_are_no_number_of_permits_are_refused(locks: LockClie
 async def test_semaphore_over_a_quorum_is_refused_with_the_reason() -> None:
     """It would let in more than its permits."""
     async with LockClient.quorum([f"memory://node{n}" for n in range(3)]) as locks:
-        with pytest.raises(ValueError, match="unsound over a quorum"):
+        with pytest.raises(ValueError, match="unsafe on a quorum"):
             locks.semaphore("x", permits=2)
 
 

@@ -176,7 +176,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     ) -> Granted | Refused:
         async with contender.mutex:
             if contender.is_abandoned:
-                raise TransientError("its release came first")
+                raise TransientError("the acquisition was already released")
             if is_queued := await contender.keep_alive(waiter_ttl):
                 self._watcher.ensure_running()
             if local_waiters.last_refusal and local_waiters.can_skip_listing(
@@ -346,7 +346,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             async with asyncio.timeout(timeout / 2):
                 await limiter.acquire()
         except TimeoutError:
-            raise TransientError("etcd has not answered the requests before this one yet") from None
+            raise TransientError("timed out behind earlier requests to etcd") from None
         request = (self._polls if category in ("acquire", "poll") else self._requests).start(step())
         request.add_done_callback(lambda _: limiter.release())
         try:

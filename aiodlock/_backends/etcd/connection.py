@@ -162,10 +162,10 @@ class EtcdGateway:
             return {}
         if code in (_INVALID_ARGUMENT, _PERMISSION_DENIED, OUT_OF_RANGE, _UNAUTHENTICATED):
             if code != OUT_OF_RANGE:
-                message += "; the URL needs user and password of one who may write under the prefix"
-            raise NotAllowedError(f"etcd refuses: {message}", name="")
+                message += "; the URL must name a user with write permission on the key prefix"
+            raise NotAllowedError(f"etcd rejected the request: {message}", name="")
         if message.endswith("space exceeded"):
-            message += "; its quota is full: compact, defragment, then disarm the alarm"
+            message += "; to free space, compact and defragment etcd, then disarm the alarm"
         elif code != NOT_FOUND:
             self._fail_over(member)
         raise TransientError(f"{member}: {message}")
@@ -202,7 +202,7 @@ class EtcdGateway:
                 cause = error
         if self.url.user:
             self._auth_header = None  # A rebuilt cluster hangs on a token from the old one.
-        raise ConnectError("; ".join(failures)) from cause
+        raise ConnectError(f"cannot connect to etcd at {'; '.join(failures)}") from cause
 
     def _fail_over(self, member: ServerAddress) -> None:
         """Fail over to the next member, unless another request already has."""
@@ -219,7 +219,7 @@ class EtcdGateway:
         if exchange.is_aborted:
             return "the request was aborted because the client disconnected from this member"
         if isinstance(error, TimeoutError):
-            return f"no answer within {self._member_timeout_s:.2g} s"
+            return f"no response within {self._member_timeout_s:.2g} s"
         return describe_error(error)
 
 
@@ -246,7 +246,7 @@ def parse_response(body: bytes | bytearray) -> Json:
                 | {"error": {"grpc_code": int(code), "message": str(message)}}
             ):
                 return {"code": code, "message": message}
-    raise ValueError(f"not an answer of etcd's JSON gateway: {bytes(body[:120])!r}")
+    raise ValueError(f"invalid response from etcd's JSON gateway: {bytes(body[:120])!r}")
 
 
 def get_revision(response: Json) -> int:

@@ -149,7 +149,7 @@ class EtcdContender:
             if await self._renew_key(ttl, _compute_min_expiry(ttl)):
                 return self.make_grant(ttl)
         self._reset()
-        raise TransientError("its place in the queue was deleted")
+        raise TransientError("the waiter's key was deleted from the queue")
 
     def make_grant(self, ttl: float) -> Granted:
         """Ours is the oldest key: for *ttl*, or for what is left of its life."""

@@ -45,10 +45,10 @@ def from_url(url: str) -> EtcdFactory:
     parsed = parse_url(url, default_port=2379, example=_EXAMPLE_URL, allowed_options=_TLS_OPTIONS)
     if parsed.path:
         raise ValueError(
-            f"url must look like {_EXAMPLE_URL}, without a path; keys begin with `prefix`"
+            f"url must look like {_EXAMPLE_URL}, without a path; use `prefix` to set a key prefix"
         )
     if parsed.options and parsed.scheme != "etcds":
-        raise ValueError("cacert, cert and key are for TLS: begin the URL with etcds://")
+        raise ValueError("cacert, cert and key require TLS; use an etcds:// URL")
     return EtcdFactory(parsed)
 
 
@@ -60,7 +60,7 @@ def _create_tls_context(files: Mapping[str, str]) -> ssl.SSLContext:
             context.load_cert_chain(files.get("cert", ""), files.get("key"), password="")
     except OSError as error:
         raise ValueError(
-            "cacert, cert and key in the URL must be paths of PEM files, the key not encrypted and "
-            f"given with its cert: {error.strerror}"
+            "cacert, cert and key in the URL must be paths to PEM files, and key must be "
+            f"unencrypted and used together with cert: {error.strerror}"
         ) from None
     return context

@@ -21,7 +21,9 @@ from ..urls import Endpoint
 try:
     import aiohttp
 except ModuleNotFoundError as missing:
-    raise RuntimeError("etcd needs aiohttp: pip install 'aiodlock[etcd]'") from missing
+    raise RuntimeError(
+        "The etcd backend requires aiohttp: pip install 'aiodlock[etcd]'"
+    ) from missing
 
 HTTP_ERRORS: Final = (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError, ValueError)
 """Raised when a connection fails or the response is invalid."""
@@ -55,7 +57,7 @@ class Response:
             if not (chunk := await self._response.content.readany()):
                 return body
             body += chunk
-        raise ValueError(f"an answer of more than {_MAX_RESPONSE_BYTES} bytes")
+        raise ValueError(f"the response is larger than {_MAX_RESPONSE_BYTES} bytes")
 
     async def read_line(self) -> bytes:
         """Return the next line of a stream, or `b""` at its end."""
@@ -199,7 +201,7 @@ def describe_error(error: BaseException) -> str:
     if isinstance(error, aiohttp.ClientOSError) and error.__cause__:
         error = error.__cause__
     if isinstance(error, aiohttp.ServerDisconnectedError | ConnectionResetError):
-        return "the connection was closed (if always: is TLS set up on both ends?)"
+        return "the connection was closed (if this persists, check that both sides use TLS)"
     if isinstance(error, aiohttp.ClientResponseError):
-        return f"not an answer of etcd: {' '.join(error.message.split())[:120]}"
+        return f"invalid HTTP response: {' '.join(error.message.split())[:120]}"
     return str(error)

@@ -221,7 +221,7 @@ class PostgresBackend(
 
         adapter, name = await create_sql_adapter(connection), lease.acquisition.name
         if "?" in adapter.placeholders:
-            raise TypeError("guard() takes a connection to PostgreSQL; got one of SQLite")
+            raise TypeError("guard() requires a PostgreSQL connection, got a SQLite connection")
         schema = self._database.schema
         escaped = schema.replace("%", "%%") if "%s" in adapter.placeholders else schema
         statement = "SELECT {}.aiodlock_v1_guard({}, {}, {})".format(escaped, *adapter.placeholders)
@@ -239,8 +239,8 @@ class PostgresBackend(
         not_owned = None if row[0] else await check_ownership()
         if row[0] is False and not_owned is None:
             raise RuntimeError(
-                f"this transaction cannot see the lease of {name!r}; begin it after the lock is "
-                "acquired, in the database that the locks are in"
+                f"This transaction cannot see the lease on {name!r}. Begin the transaction after "
+                "acquiring the lock, in the database that stores the locks."
             )
         return not_owned
 
@@ -306,8 +306,8 @@ class PostgresBackend(
         self._batcher.wants_subscription = True
         self._waiters[token].wake()  # We listen from the next request on.
         if self._batcher.is_pooled:
-            cause = "a pooler stands before PostgreSQL"
-            _log.warning("no hand-off messages, waiters poll instead: %s", cause)
+            cause = "PostgreSQL is behind a connection pooler"
+            _log.warning("Notifications are unavailable, falling back to polling: %s", cause)
 
     def remove_waiter(self, token: str) -> None:
         self._waiters.pop(token, None)
@@ -359,8 +359,8 @@ def _make_acquire_error(
     if status == "taken":
         return make_wrong_type_error(acquisition.name)
     if status == "guarded":
-        return TransientError("a transaction that its last holder guarded is still open")
-    assert isinstance(acquisition, TicketAcquisition), f"{status}, and then asked for again"
+        return TransientError("a transaction guarded by the previous holder is still open")
+    assert isinstance(acquisition, TicketAcquisition), f"Unexpected acquire status: {status}"
     ticket = acquisition.ticket
     reason = LostReason.ADOPTED if ticket.is_adopted_by(value or "") else LostReason.EXPIRED
     return LeaseLostError(name=ticket.name, fencing_token=ticket.fencing_token, reason=reason)

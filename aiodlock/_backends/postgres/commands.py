@@ -30,7 +30,7 @@ class ProcedureCall:
 
     owner = holder_slot = ""
     secondary_ms = 0
-    timeout_message = "no answer in time"
+    timeout_message = "request timed out"
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class ProcedureCall:
 
     def on_skipped(self) -> None:
         """The server has skipped it, so it is as if it had never left."""
-        self.timeout_message = "another transaction keeps its row in aiodlock_lease locked"
+        self.timeout_message = "the lock's row in aiodlock_lease is locked by another transaction"
 
     def on_reply(self, reply: list[Any]) -> None:
         """The server has answered; its caller may have left."""

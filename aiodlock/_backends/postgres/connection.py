@@ -24,7 +24,7 @@ _URL_PATTERN: Final = re.compile(
     r"(?P<path>/[^?#@]*)?(?:\?(?P<query>(?:[\w.]+=[^&#]*(?:&|$))*))?"
 )
 _URL_USAGE: Final = (
-    "the URL must be like postgresql://user:password@host:5432/database?sslmode=require, with "
+    "url must look like postgresql://user:password@host:5432/database?sslmode=require, with "
     "special characters percent-encoded"
 )
 # Options for SQLAlchemy or libpq. asyncpg would send them to the server, which refuses them.
@@ -58,7 +58,7 @@ class PostgresDatabase:
     def __init__(self, url: object) -> None:
         if not isinstance(url, str):
             raise TypeError(
-                "the URL must be a str; of SQLAlchemy: url.render_as_string(hide_password=False)"
+                "url must be a str; for a SQLAlchemy URL, pass url.render_as_string(hide_password=False)"
             )
         if (parts := _URL_PATTERN.fullmatch(url)) is None:
             raise ValueError(_URL_USAGE)
@@ -141,7 +141,7 @@ def translate_error(error: BaseException, name: str) -> NotAllowedError | Transi
     translated: NotAllowedError | TransientError
     if sqlstate in _MISSING_SCHEMA_SQLSTATES:
         translated = NotAllowedError(
-            "this database is not set up for locks; run `aiodlock postgres create`, or put the "
+            "This database is not set up for locks; run `aiodlock postgres create`, or put the "
             f"output of `aiodlock postgres sql` into a migration ({message})",
             name=name,
         )
@@ -150,16 +150,18 @@ def translate_error(error: BaseException, name: str) -> NotAllowedError | Transi
         or (sqlstate == "08P01" and _POOLER_DENIED_PATTERN.search(message))
         or isinstance(error, asyncpg.ClientConfigurationError)
     ):
-        translated = NotAllowedError(f"PostgreSQL refuses: {message}", name=name)
+        translated = NotAllowedError(f"PostgreSQL rejected the request: {message}", name=name)
     elif isinstance(error, asyncpg.TargetServerAttributeNotMatched):
         translated = TransientError("the server is a standby, or is read-only")
+    elif isinstance(error, ConnectionRefusedError):
+        translated = TransientError(f"cannot connect to PostgreSQL: {message}")
     elif isinstance(error, FileNotFoundError):  # It does not say which.
         translated = TransientError(
-            "a file is missing: sslrootcert, sslcert, sslkey or the Unix socket"
+            "file not found; check sslrootcert, sslcert, sslkey and the Unix socket path"
         )
     else:
         translated = TransientError(
-            "no answer in time" if isinstance(error, TimeoutError) else message
+            "request timed out" if isinstance(error, TimeoutError) else message
         )
     translated.__cause__ = error
     return translated
@@ -196,7 +198,7 @@ def _parse_options(query: str) -> dict[str, str]:
     if options.get("sslmode", "prefer").replace("_", "-") not in _SSL_MODES:
         raise ValueError(f"sslmode in the URL must be one of {', '.join(_SSL_MODES)}")
     if options.get("pooler", "session") != "session":
-        raise ValueError("pooler in the URL must be 'session', or left out")
+        raise ValueError("pooler in the URL must be 'session' or omitted")
     return options
 
 

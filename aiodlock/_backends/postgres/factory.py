@@ -8,7 +8,9 @@ try:
     from .backend import PostgresBackend
     from .connection import PostgresDatabase
 except ModuleNotFoundError as missing:
-    raise RuntimeError("PostgreSQL needs asyncpg: pip install 'aiodlock[postgres]'") from missing
+    raise RuntimeError(
+        "The PostgreSQL backend requires asyncpg: pip install 'aiodlock[postgres]'"
+    ) from missing
 
 
 def from_url(url: str) -> BackendFactory:

@@ -323,7 +323,7 @@ class RedisBackend(
         elif (abandoned := self._unconfirmed_releases.pop(token, None)) is not None:
             self._background.start(
                 self.release(abandoned, timeout=self._request_timeout),
-                "giving back a stray hand-off",
+                "releasing a stray hand-off of",
                 abandoned.name,
             )
 
@@ -337,7 +337,7 @@ class RedisBackend(
         (The nodes of a cluster pass messages on to each other.)
         """
         if self._subscriber.is_current and self._router.has_one_primary:
-            self._background.start(self._subscriber.resubscribe(), "subscribing again")
+            self._background.start(self._subscriber.resubscribe(), "resubscribing")
         self._wake_all_waiters()
 
     def _on_subscribed(self) -> None:
@@ -348,7 +348,7 @@ class RedisBackend(
         """Once for each outage, whether it is about hearing or about telling."""
         if not self._has_warned:
             self._has_warned = True
-            _log.warning("no hand-off messages, waiters poll instead: %s", cause)
+            _log.warning("Notifications are unavailable, falling back to polling: %s", cause)
 
     def _needs_subscription(self) -> bool:
         return bool(self._subscribed_tokens)

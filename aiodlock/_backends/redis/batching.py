@@ -17,7 +17,7 @@ from .connection.protocol import LuaScript, ScriptCall, pack_args
 
 EXTEND: Final = LuaScript("extend")
 
-_RELEASED_ERROR: Final = TransientError("it was released meanwhile")
+_RELEASED_ERROR: Final = TransientError("the lease was already released")
 
 
 class ExtendCall(ScriptCall):

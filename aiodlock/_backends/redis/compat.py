@@ -61,7 +61,7 @@ def check_cluster_support() -> None:
     # Only since 8.0 can redis-py be told which node has failed.
     if int(redis.__version__.split(".")[0]) < 8:
         raise RuntimeError(
-            f"locks on a cluster need redis-py 8.0 or newer; this is {redis.__version__}. "
+            f"Redis Cluster requires redis-py 8.0 or newer, found {redis.__version__}. "
             "Upgrade it: pip install 'redis>=8,<9'"
         )
     check_internals(INTERNALS + CLUSTER_INTERNALS, oldest="8")
@@ -79,6 +79,6 @@ def check_resp3_support(client: Redis | RedisCluster) -> None:
     is_old = redis.__version__.startswith(("5.", "6.0.", "6.1."))
     if is_old and str(client.get_connection_kwargs().get("protocol")) == "3":
         raise ValueError(
-            f"a client with protocol=3 needs redis-py 6.2 or newer: {redis.__version__} takes what "
-            "the server pushes for a reply; upgrade, or use a client with protocol=2"
+            f"protocol=3 requires redis-py 6.2 or newer, because {redis.__version__} mistakes push "
+            "messages for replies; upgrade redis-py or use protocol=2"
         )

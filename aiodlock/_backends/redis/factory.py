@@ -71,11 +71,11 @@ class RedisFactory(BackendFactory):
     @property
     def address(self) -> str:
         if isinstance(self.redis, RedisCluster):
-            return "a cluster"
+            return "Redis Cluster"
         pool = self.redis.connection_pool
         if isinstance(pool, SentinelConnectionPool):
             sentinel = pool.sentinel_manager.sentinels[0].connection_pool.connection_kwargs
-            return f"{pool.service_name} of the Sentinel {_format_address(sentinel)}"
+            return f"{pool.service_name} via Sentinel {_format_address(sentinel)}"
         options: dict[str, Any] = pool.connection_kwargs
         if "server" in options:
             return f"memory {id(options['server']):x}"
@@ -146,7 +146,7 @@ class QuorumFactory(BackendFactory):
 
     unsupported: Mapping[Feature, str] = {
         Feature.SEMAPHORE: (
-            "a semaphore is unsound over a quorum, because more than `permits` holders can each "
+            "a semaphore is unsafe on a quorum, because more than `permits` holders can each "
             "get a majority of the nodes; use one server"
         ),
         Feature.HAND_OVER: "a quorum cannot transfer leases; use one server",
@@ -199,25 +199,25 @@ def from_url(url: str) -> RedisFactory:
 
 def validate_quorum_nodes(nodes: object) -> list[RedisFactory]:
     """*nodes* as servers, if they can be a quorum; warns of an even number of them."""
-    usage = "LockClient.quorum takes at least 3 independent servers, as clients or URLs"
+    usage = "A quorum requires at least 3 independent servers"
     if isinstance(nodes, str | bytes | Redis | RedisCluster) or not isinstance(nodes, Sequence):
-        raise TypeError(f"{usage}, in a list; got a {type(nodes).__qualname__}")
+        raise TypeError(f"{usage} as a list of clients or URLs, got a {type(nodes).__qualname__}")
     if len(nodes) < 3:
-        raise ValueError(f"{usage}; got {len(nodes)}, which bear the loss of none")
+        raise ValueError(f"{usage}, got {len(nodes)}")
     if any(isinstance(node, RedisCluster) for node in nodes):
         raise ValueError(
-            f"{usage}; got a RedisCluster, whose nodes are one server to a quorum: its replicas "
-            "can lose a lock that it has granted"
+            f"{usage}, got a RedisCluster. A cluster cannot be a quorum node, because a failover "
+            "can lose a granted lock."
         )
     factories = [from_url(node) if isinstance(node, str) else RedisFactory(node) for node in nodes]
     addresses = [factory.address for factory in factories]
     duplicates = {address for address in addresses if addresses.count(address) > 1}
     if duplicates:
-        raise ValueError(f"{usage}, each once; got {min(duplicates)} twice")
+        raise ValueError(f"{usage}, got {min(duplicates)} twice")
     if len(factories) % 2 == 0:
         warnings.warn(
-            f"a quorum of {len(factories)} bears the loss of no more nodes than one of "
-            f"{len(factories) - 1}",
+            f"A quorum of {len(factories)} tolerates no more node failures than a quorum of "
+            f"{len(factories) - 1}; use an odd number of servers",
             stacklevel=3,
         )
     return factories
@@ -243,6 +243,7 @@ def create_server_client(url: str) -> Redis:
         RuntimeError: The installed redis-py is not supported.
     """
     check_internals()
+    _validate_scheme(url)
     try:
         _validate_url_parts(url)
         redis = Redis.from_url(url)
@@ -252,12 +253,21 @@ def create_server_client(url: str) -> Redis:
         codecs.lookup(options.get("encoding", "utf-8"))
     except (AttributeError, LookupError, TypeError, ValueError, RedisError):
         raise ValueError(
-            f"not the URL of a server. Allowed is {_URL_FORMATS}; special characters in a "
-            "password are "
-            "percent-encoded, options after ? are those of redis-py. Outside a quorum there are "
-            "also postgresql://, etcd:// and zookeeper://"
+            f"Invalid Redis URL. Expected {_URL_FORMATS}. Special characters in the password "
+            "must be percent-encoded, and query parameters must be valid redis-py options."
         ) from None
     return redis
+
+
+def _validate_scheme(url: str) -> None:
+    # Only text before "://" is a scheme. In "user:password@host" it would be a credential.
+    scheme_match = re.match(r"([A-Za-z][A-Za-z0-9+.-]*)://", url)
+    if scheme_match and scheme_match[1].lower() not in ("redis", "rediss", "unix"):
+        raise ValueError(
+            f"Unsupported URL scheme {scheme_match[1]!r}. Use redis://, rediss:// or unix:// for "
+            "Redis and Valkey. Outside a quorum, postgresql://, etcd:// and zookeeper:// are also "
+            "supported."
+        )
 
 
 def _validate_url_parts(url: str) -> None:
@@ -284,7 +294,9 @@ def _create_memory_client(server_name: str) -> Redis:
     try:
         from fakeredis import FakeAsyncRedis, FakeServer
     except ImportError:
-        raise RuntimeError("memory:// needs fakeredis: pip install 'aiodlock[testing]'") from None
+        raise RuntimeError(
+            "memory:// requires fakeredis: pip install 'aiodlock[testing]'"
+        ) from None
     server = _memory_servers.get(server_name) if server_name else None
     if server is None:
         server = FakeServer()
@@ -298,8 +310,8 @@ def validate_client(redis: object) -> Redis | RedisCluster:
     if not isinstance(redis, Redis | RedisCluster) or isinstance(redis, Pipeline):
         # By its type: the thing itself may be a URL with a password.
         raise TypeError(
-            "LockClient takes a redis.asyncio.Redis or RedisCluster (and LockClient.from_url a "
-            f"URL); got a {type(redis).__module__}.{type(redis).__qualname__}"
+            "LockClient requires a redis.asyncio.Redis or RedisCluster (use LockClient.from_url() "
+            f"for a URL); got a {type(redis).__module__}.{type(redis).__qualname__}"
         )
     if isinstance(redis, RedisCluster):
         check_cluster_support()
@@ -309,8 +321,8 @@ def validate_client(redis: object) -> Redis | RedisCluster:
         max_connections = redis.connection_pool.max_connections
     if max_connections is not None and max_connections < 2:
         raise ValueError(
-            "LockClient needs a pool of at least 2 connections, one for requests and one for "
-            "messages; got max_connections=1"
+            "LockClient requires a pool of at least 2 connections, one for requests and one for "
+            "notifications; got max_connections=1"
         )
     return redis
 
@@ -333,8 +345,8 @@ def copy_with_new_pool(redis: Redis | RedisCluster) -> Redis:
     """
     if isinstance(redis, RedisCluster) or isinstance(redis.connection_pool, SentinelConnectionPool):
         raise RuntimeError(
-            "a client of a cluster or of Sentinels does not outlive a fork: make one, and a "
-            "LockClient, in the child"
+            "A Redis Cluster or Sentinel client cannot be used after a fork; create a new client "
+            "and LockClient in the child process"
         )
     pool = redis.connection_pool
     return type(redis)(
@@ -364,5 +376,5 @@ async def _is_cluster_node(redis: Redis) -> bool:
         translated = translate_error(error, "a lock")
         if isinstance(translated, LockError):
             raise translated from error
-        raise ServerUnreachable(f"no answer: {translated}", name="a lock") from error
+        raise ServerUnreachable(f"Cannot connect to Redis: {translated}", name="a lock") from error
     return True

@@ -145,9 +145,9 @@ def describe_vote(vote: LockSnapshot | Exception) -> str:
     if vote.foreign_type:
         return "a key that is not a lock"
     if not vote.holders:
-        return "nothing stands there"
+        return "not held"
     suffix = f" and {vote.holder_count - 1} more" if vote.holder_count > 1 else ""
-    return f"{tokens.describe_holder(vote.holders[0].value)}{suffix} holds it"
+    return f"held by {tokens.describe_holder(vote.holders[0].value)}{suffix}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -104,7 +104,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             async with asyncio.timeout(timeout if self._create_limiter.locked() else None):
                 await self._create_limiter.acquire()
         except TimeoutError:
-            raise TransientError("earlier requests are not answered yet") from None
+            raise TransientError("timed out behind earlier requests to ZooKeeper") from None
 
     async def extend(
         self, leases: Sequence[LeaseRef[ZooKeeperContender]], *, ttl_ms: int, timeout: float
@@ -261,7 +261,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         await session.get_connection()
         if ttl_ms > session.max_ttl_ms:
             raise protocol.RequestDeniedError(
-                f"the longest ttl that it grants is {session.max_ttl_ms / 1000:g} s (3/4 of its "
+                f"ttl must be at most {session.max_ttl_ms / 1000:g} s (3/4 of the server's "
                 f"maxSessionTimeout of {session.timeout_ms / 1000:g} s); got ttl={ttl_ms / 1000:g}"
             )
         return session
@@ -325,7 +325,9 @@ async def _wait_for_lock_reply(name: str, request: asyncio.Task[_T], timeout: fl
     try:
         return await wait_for_reply(request, timeout)
     except protocol.RequestDeniedError as error:
-        raise NotAllowedError(f"ZooKeeper refuses {name!r}: {error}", name=name) from None
+        raise NotAllowedError(
+            f"ZooKeeper rejected the request for {name!r}: {error}", name=name
+        ) from None
 
 
 def _escape(text: str) -> str:

@@ -99,7 +99,7 @@ class ZooKeeperSession:
         # So short a lease would be over before the next ping counts. A greeting counts at once.
         remaining_ms = (self.compute_deadline(self.timeout_ms) - self.last_used_at) * 1000
         if self._connection is not None and remaining_ms < self.max_ttl_ms / 2:
-            self._connection.abort("too many pings were left out")
+            self._connection.abort("too many pings were missed")
         while not self.has_ended:
             if self._connection is not None and not self._connection.closed.done():
                 return self._connection
@@ -135,7 +135,7 @@ class ZooKeeperSession:
 
     def _start_connecting(self) -> None:
         if not self.has_ended and (self._connect_task is None or self._connect_task.done()):
-            self._connect_task = asyncio.create_task(self._connect(), name="aiodlock connecting")
+            self._connect_task = asyncio.create_task(self._connect(), name="aiodlock connect")
             self._connect_task.add_done_callback(lambda _: self._state_changed.set())
 
     async def _connect(self) -> None:
@@ -234,8 +234,7 @@ def _combine_failures(failures: list[tuple[ServerAddress, Exception]]) -> Except
     _, last_error = failures[-1]
     if all(isinstance(error, RequestDeniedError) for _, error in failures):
         return last_error
-    combined = TransientError(
-        "; ".join(f"{server}: {str(error) or 'no answer'}" for server, error in failures)
-    )
+    details = "; ".join(f"{server}: {str(error) or 'timed out'}" for server, error in failures)
+    combined = TransientError(f"cannot connect to ZooKeeper at {details}")
     combined.__cause__ = last_error
     return combined

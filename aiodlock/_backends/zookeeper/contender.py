@@ -98,8 +98,8 @@ class ZooKeeperContender:
         connection = await queue.session.get_connection()
         if ttl_ms > queue.session.max_ttl_ms:
             raise RequestDeniedError(
-                f"the session of this lease allows a ttl of {queue.session.max_ttl_ms / 1000:g} s "
-                f"at most, not {ttl_ms / 1000:g} s; give the lock itself a longer ttl"
+                f"the lease's session allows a ttl of at most {queue.session.max_ttl_ms / 1000:g} "
+                f"s, got {ttl_ms / 1000:g} s; create the lock with a longer ttl"
             )
         deadline = queue.session.compute_deadline(ttl_ms)
         if await connection.request(protocol.pack_touch(queue.build_path(znode))) is None:
@@ -181,7 +181,7 @@ class ZooKeeperContender:
             ):
                 return refused
             self._predecessor = None
-        raise TransientError("it was given up")
+        raise TransientError("the request was abandoned")
 
     async def _sync_znode(
         self, queue: LockQueue, connection: ZooKeeperConnection, ttl_ms: int
@@ -210,7 +210,7 @@ class ZooKeeperContender:
         if self._znode.sequence > _MAX_SEQUENCE:
             await self._delete_znode()
             await connection.request(protocol.pack_delete(queue.path))
-            raise TransientError("the queue has used up its numbers, and must run empty first")
+            raise TransientError("the queue has run out of sequence numbers and must drain first")
         if (index := queue.find_index(self._znode)) is None:
             self._znode, self.is_in_doubt = None, True
         return index

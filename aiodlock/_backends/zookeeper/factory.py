@@ -52,7 +52,7 @@ def from_url(url: str) -> ZooKeeperFactory:
     parsed = parse_url(url, default_port=2181, example=_EXAMPLE_URL)
     if not _PATH_PATTERN.fullmatch(parsed.path):
         raise ValueError(
-            "the path of a ZooKeeper URL must look like /apps/locks: no part of it is empty, "
-            "'.' or '..', and it has no control character or emoji"
+            "The path of a ZooKeeper URL must look like /apps/locks, without empty, '.' or '..' "
+            "segments, control characters or emoji"
         )
     return ZooKeeperFactory(parsed)

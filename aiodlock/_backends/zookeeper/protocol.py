@@ -37,14 +37,14 @@ _WATCH_XID, _NODE_DELETED = -1, 2
 _NO_EFFECT_CODES: Final = (-101, -110, -111)  # No such node; it is there already; it is not empty.
 _DENIED_MESSAGES: Final = {
     -6: "the server is older than 3.6",
-    -8: "the path of the URL is not valid there",
-    -102: "the node belongs to another user, or the password is wrong",
-    -108: "an ephemeral node stands in its path",
-    -114: "the server takes no access list of this user",
-    -115: "the login failed",
-    -120: "the server has only local sessions",
-    -124: "the server asks for another kind of login, such as SASL",
-    -125: "the quota of its path is used up",
+    -8: "the path in the URL is not valid on this server",
+    -102: "the znode belongs to another user, or the password is wrong",
+    -108: "the path contains an ephemeral znode",
+    -114: "the server rejected the ACL for this user",
+    -115: "authentication failed",
+    -120: "the server only supports local sessions",
+    -124: "the server requires another authentication scheme, such as SASL",
+    -125: "the quota for the path is exceeded",
 }
 # More than a list of 500,000 names; less than the first letters of any text protocol.
 _MAX_MESSAGE_BYTES: Final = 1 << 27
@@ -126,7 +126,7 @@ class ReplyReader:
     def read_bytes(self, size: int) -> bytes:
         start, self._offset = self._offset, self._offset + size
         if not start <= self._offset <= len(self._message):
-            raise TransientError("the server does not speak ZooKeeper's protocol")
+            raise TransientError("the server does not use the ZooKeeper protocol")
         return self._message[start : self._offset]
 
     def read_int(self) -> int:
@@ -206,7 +206,7 @@ class ZooKeeperConnection(asyncio.Protocol):
             while len(buffer) >= 4:
                 end = 4 + int.from_bytes(buffer[:4])
                 if end > _MAX_MESSAGE_BYTES:
-                    raise TransientError("the server does not speak ZooKeeper's protocol")
+                    raise TransientError("the server does not use the ZooKeeper protocol")
                 if end > len(buffer):
                     return
                 self._handle_reply(ReplyReader(bytes(buffer[4:end])))
@@ -224,10 +224,10 @@ class ZooKeeperConnection(asyncio.Protocol):
                 watcher(event == _NODE_DELETED)
             return
         if not self._pending or self._pending[0][0] != xid:
-            raise TransientError("the server answered what was not asked")
+            raise TransientError("the server sent an unexpected response")
         if code and code not in _NO_EFFECT_CODES and code not in _DENIED_MESSAGES:
             # Such as "session expired" or "session moved": the next connection finds out more.
-            raise TransientError(f"ZooKeeper answered with error {code}")
+            raise TransientError(f"ZooKeeper returned error {code}")
         _, future = self._pending.popleft()
         if code in _DENIED_MESSAGES:
             _fail_future(future, RequestDeniedError(_DENIED_MESSAGES[code]))
@@ -272,7 +272,7 @@ class ZooKeeperConnection(asyncio.Protocol):
                     min(remaining, _TIMEOUT_CHECK_INTERVAL_S), self._check_read_timeout
                 )
             else:
-                self.abort(f"no answer within {self.read_timeout_s:.2g} s")
+                self.abort(f"no response within {self.read_timeout_s:.2g} s")
 
 
 def _fail_future(future: ReplyFuture, error: Exception) -> None:

@@ -103,7 +103,7 @@ async def test_full_quota_is_named_and_a_holder_goes_on() -> None:
         async with locks.lock("a") as lease:
             with pytest.raises(AssertionError, match="space exceeded"):
                 await etcd.request("kv/put", key=b64("large"), value=b64("x" * 600_000))
-            with pytest.raises(TransientError, match="quota is full"):
+            with pytest.raises(TransientError, match="compact and defragment"):
                 await locks._get_runtime().backend.acquire(
                     Acquisition("b", "token"), ttl_ms=30_000, waiter_ttl_ms=0, timeout=30
                 )

@@ -86,7 +86,7 @@ async def test_connection_is_reused_without_cookies(member: Member, gateway: Etc
 
 async def test_redirect_is_not_followed(gateway: EtcdGateway, member: Member) -> None:
     member.response = b"HTTP/1.1 307 x\r\nLocation: http://10.0.0.2/\r\nContent-Length: 0\r\n\r\n"
-    with pytest.raises(TransientError, match="not an answer of etcd"):
+    with pytest.raises(TransientError, match="invalid response from etcd"):
         await gateway.request("kv/put", {})
 
 
@@ -126,14 +126,14 @@ async def test_connect_timeout_means_that_nothing_was_sent(
     gateway: EtcdGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("aiohappyeyeballs.start_connection", lambda **_: asyncio.sleep(60))
-    with pytest.raises(ConnectError, match="no answer within 2 s"):
+    with pytest.raises(ConnectError, match="no response within 2 s"):
         await gateway.request("kv/put", {})
 
 
 async def test_timeout_drops_idle_connections(gateway: EtcdGateway, member: Member) -> None:
     await asyncio.gather(*(gateway.request("kv/range", {}) for _ in range(3)))
     member.response = b""
-    with pytest.raises(TransientError, match="no answer within 2 s"):
+    with pytest.raises(TransientError, match="no response within 2 s"):
         await gateway.request("kv/put", {})
     await asyncio.sleep(0.01)
     assert [transport.is_closing() for transport in member.transports] == [True] * 3
@@ -147,7 +147,7 @@ async def test_request_aborted_by_a_failover_is_not_reported_as_a_timeout(member
         with pytest.raises(TransientError, match="the request was aborted") as error:
             await gateway.request("kv/put", {})
         assert not isinstance(error.value, ConnectError)
-        with pytest.raises(TransientError, match="no answer within 1 s"):
+        with pytest.raises(TransientError, match="no response within 1 s"):
             await first
 
 

@@ -24,7 +24,7 @@ from tests.support.virtual.loop import VirtualLoop
         ("etcd://me:secret@a/0", "without a path"),
         ("etcd://me:secret@a?cacert=x", "etcds://"),
         ("etcds://me:secret@a?cacert=/no/secret", "PEM files"),
-        ("etcds://me:secret@a?key=/no/secret", "with its cert"),
+        ("etcds://me:secret@a?key=/no/secret", "together with cert"),
         ("etcd+x://me:secret@a", "must look like"),
     ],
 )
@@ -80,7 +80,10 @@ async def test_another_service_grants_nothing(
             self.transport.write(reply)
 
     async with LockClient.from_url(f"etcd://127.0.0.1:{virtual_loop.listen(Service)}") as locks:
-        with pytest.raises(ServerUnreachable, match="an answer of"):
+        with pytest.raises(
+            ServerUnreachable,
+            match=r"invalid (HTTP response|response from etcd)|response is larger than",
+        ):
             await locks.lock("a").acquire(wait_timeout=0.05)
 
 

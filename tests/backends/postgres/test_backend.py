@@ -256,7 +256,7 @@ async def test_serializable_default_beside_a_long_transaction_fails_no_call(
             <= 3
         )
     assert await pg.leftovers() == []
-    assert caplog.text.count("waiters poll instead") == 3 * is_pooled
+    assert caplog.text.count("falling back to polling") == 3 * is_pooled
 
 
 @pytest.mark.usefixtures("no_periodic_polls")

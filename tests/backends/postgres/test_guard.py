@@ -179,7 +179,7 @@ async def test_guard_that_would_protect_nothing_is_refused(
         await desk.fetch_all("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         await desk.fetch_all("SELECT 1")
         async with lock as lease:
-            with pytest.raises(RuntimeError, match="begin it after the lock"):
+            with pytest.raises(RuntimeError, match="Begin the transaction after"):
                 await lease.guard(desk.connection)
 
 

@@ -16,7 +16,7 @@ from tests.support.processes.base import run_script
     ],
 )
 def test_bad_url_is_refused_at_once_and_not_shown(rest: str) -> None:
-    with pytest.raises(ValueError, match="URL must be") as error:
+    with pytest.raises(ValueError, match=r"url must look like|URL must be") as error:
         LockClient.from_url(f"postgresql://{rest}")
     assert "secret" not in str(error.value)
 

@@ -314,7 +314,7 @@ def cluster_harness(
         return cluster.client(address_remap=remap)
 
     admin = cluster.client(decode_responses=True)
-    return redis_harness(create_redis, admin, *cluster.nodes, label="a cluster")
+    return redis_harness(create_redis, admin, *cluster.nodes, label="Redis Cluster")
 
 
 @asynccontextmanager

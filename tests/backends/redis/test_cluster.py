@@ -224,7 +224,7 @@ async def test_child_forked_from_a_cluster_client_is_told_to_make_one(
     """redis-py cannot copy it without its connections, which are the parent's: said, not tried."""
     child, parent = await forking.run_fork_program("cluster", cluster.nodes)
     assert child.startswith("child: RuntimeError: ")
-    assert "does not outlive a fork" in child
+    assert "cannot be used after a fork" in child
     assert parent == "parent: held"
 
 

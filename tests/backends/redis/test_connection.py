@@ -619,10 +619,10 @@ async def test_wrong_password_is_told_at_once(proxy: ChaosProxy) -> None:
 @pytest.mark.parametrize(
     ("option", "query", "need"),
     [
-        (("--requirepass", "secret"), "", "it wants a password"),
-        (("--requirepass", "secret"), "?protocol=2", "it wants a password"),
+        (("--requirepass", "secret"), "", "a password is required"),
+        (("--requirepass", "secret"), "?protocol=2", "a password is required"),
         # As behind a proxy that does not know it; redis-py goes without in some cases.
-        (("--rename-command", "HELLO", ""), "?protocol=3", "the option protocol=2 helps"),
+        (("--rename-command", "HELLO", ""), "?protocol=3", "set protocol=2"),
     ],
 )
 @pytest.mark.realtime
@@ -871,7 +871,7 @@ async def test_users_pool_that_fails_to_take_a_connection_back_stops_nobody(
         assert await lease.release()
         assert await (await waiting).release()
     assert set(traffic.logged_warnings(caplog)) == {
-        "the pool did not take a connection back: ValueError: mine"
+        "Failed to return a connection to the pool: ValueError: mine"
     }
     await pool.disconnect()
 
@@ -913,7 +913,7 @@ async def test_clients_on_one_pool_hinder_nobody(server: LockServer, redis: Redi
 )
 def test_url_that_is_wrong_is_refused_where_the_client_is_made(url: str, door: str) -> None:
     """Any part of it may be one of the password."""
-    with pytest.raises(ValueError, match="not the URL of a server") as refused:
+    with pytest.raises(ValueError, match="Invalid Redis URL") as refused:
         if door == "from_url":
             LockClient.from_url(url)
         else:
@@ -964,7 +964,7 @@ async def test_pool_without_room_for_the_inbox_means_polling_with_one_warning(
     """Two waits one after the other, one warning; no waiter fails, and later it subscribes."""
 
     def subscribes() -> bool:
-        return any(task.get_name() == "aiodlock inbox" for task in asyncio.all_tasks())
+        return any(task.get_name() == "aiodlock subscriber" for task in asyncio.all_tasks())
 
     pool = ConnectionPool.from_url(server.url, max_connections=2)
     async with Redis.from_pool(pool) as client, make_client() as others:

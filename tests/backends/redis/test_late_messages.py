@@ -143,7 +143,7 @@ async def test_hand_off_that_is_heard_while_the_client_closes_is_given_back(
     monkeypatch.setattr(store._subscriber, "aclose", hear_and_end)
     await harness.locks.aclose()
     assert (await harness.driver.state()).holder is None
-    assert not [task for task in asyncio.all_tasks() if "giving back" in task.get_name()]
+    assert not [task for task in asyncio.all_tasks() if "stray hand-off" in task.get_name()]
 
 
 async def test_message_does_not_free_a_name_that_stays_taken(harness: ScriptHarness) -> None:

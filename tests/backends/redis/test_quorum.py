@@ -83,7 +83,7 @@ USER_CLIENT: Any = Redis(host="a", password="secret")
 )
 def test_quorum_with_a_server_twice_is_refused(one: Any, other: Any) -> None:
     """However its address is written; the message names it, without its password."""
-    with pytest.raises(ValueError, match=r"each once; got .* twice") as refused:
+    with pytest.raises(ValueError, match=r"servers, got .* twice") as refused:
         LockClient.quorum([one, "redis://b:2", other])
     assert "secret" not in str(refused.value)
 
@@ -102,7 +102,7 @@ def test_quorum_with_a_server_twice_is_refused(one: Any, other: Any) -> None:
         ),
         # Above all one URL, which is a sequence, too.
         *(
-            (wrong, TypeError, f"in a list; got a {type(wrong).__qualname__}")
+            (wrong, TypeError, f"as a list of clients or URLs, got a {type(wrong).__qualname__}")
             for wrong in ("redis://:secret@a,redis://b", b"redis://a", USER_CLIENT, {"a"}, None, 5)
         ),
     ],
@@ -115,7 +115,7 @@ def test_quorum_of_other_things_is_refused(nodes: Any, error: type[Exception], w
 
 def test_quorum_of_an_even_number_is_made_with_a_warning() -> None:
     """It is shown where the user's call is; an odd number needs none, nor a running loop."""
-    with pytest.warns(UserWarning, match="quorum of 4 bears .* one of 3") as seen:
+    with pytest.warns(UserWarning, match="quorum of 4 tolerates .* quorum of 3") as seen:
         LockClient.quorum(ADDRESSES[:4])
     assert [warning.filename for warning in seen] == [__file__]
     with warnings.catch_warnings():
@@ -256,7 +256,7 @@ DOWN_REASON = "nothing listens"
         ("unreachable", [DOWN_REASON] * 5),
         ("unreachable", [DOWN_REASON] * 3 + [""] * 2),
         # It may be anybody's.
-        ("undecided", [DOWN_REASON, *["another holds it"] * 2, *["granted"] * 2]),
+        ("undecided", [DOWN_REASON, *["held by another"] * 2, *["granted"] * 2]),
     ],
     ids=["all are down", "most are down", "nobody can decide"],
 )

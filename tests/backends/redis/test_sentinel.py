@@ -194,7 +194,7 @@ async def test_child_forked_from_a_client_on_sentinels_is_told_so(
     """It has connections to the Sentinels, too, which are the parent's."""
     child, parent = await forking.run_fork_program("sentinel", watched.sentinels)
     assert child.startswith("child: RuntimeError: ")
-    assert "does not outlive a fork" in child
+    assert "cannot be used after a fork" in child
     assert parent == "parent: held"
 
 

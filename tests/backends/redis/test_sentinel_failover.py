@@ -127,7 +127,7 @@ async def test_locking_continues_without_sentinels(
     for number in range(3):
         await asyncio.sleep(FAILOVER_TIMEOUT_S)
         assert await acquire(f"after {number}")
-    assert sum("no Sentinel responds" in line for line in traffic.logged_warnings(caplog)) == 1
+    assert sum("No Sentinel is responding" in line for line in traffic.logged_warnings(caplog)) == 1
 
 
 async def test_frozen_sentinels_delay_no_request_or_reconnection(
@@ -324,7 +324,7 @@ async def test_sentinel_subclass_can_translate_addresses(deployment: SentinelDep
 
 async def test_min_other_sentinels_is_respected(deployment: SentinelDeployment) -> None:
     locks = await deployment.locks(min_other_sentinels=3)
-    with pytest.raises(ServerUnreachable, match="no Sentinel named a primary"):
+    with pytest.raises(ServerUnreachable, match="no Sentinel reported a primary"):
         await locks.lock("n").try_acquire()
 
 

@@ -77,7 +77,7 @@ def block_event_loop(seconds: float) -> None:
 async def test_ttl_that_is_too_long_is_refused_with_the_longest(harness: ZooKeeperHarness) -> None:
     locks, way = await harness.new_proxied_client()
     for ttl in (1e12, 30.001, 60):
-        with pytest.raises(NotAllowedError, match="longest ttl that it grants is 30 s") as error:
+        with pytest.raises(NotAllowedError, match="ttl must be at most 30 s") as error:
             await acquire_and_release(locks, ttl=ttl)
         assert error.value.name == "a"
     await acquire_and_release(locks, ttl=30)
@@ -90,7 +90,7 @@ async def test_extension_neither_shortens_nor_goes_beyond_the_session(
     locks, started = await harness.new_client(), time.monotonic()
     async with locks.lock("a", ttl=10, auto_extend=False) as lease:
         assert await lease.extend(0.01) > 0.01
-        with pytest.raises(NotAllowedError, match="10 s at most"):
+        with pytest.raises(NotAllowedError, match="at most 10 s"):
             await lease.extend(60)
         assert (
             9.8 - (time.monotonic() - started)

@@ -174,7 +174,7 @@ class RedisModel:
             elif _SHARED_TOKEN.search(head):
                 self.remove_member(state.alive, token)
                 state.extend_alive_ttl(SIDE_KEY_TTL_MS)
-                raise ServerError("WRONGTYPE The name is locked as something else")
+                raise ServerError("WRONGTYPE The key holds a different type of lock")
             else:
                 value = state.hand_off(head, head_remaining_ms)
                 state.notify(channel_prefix, head)

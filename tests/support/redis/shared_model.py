@@ -206,7 +206,7 @@ class _SharedLockKeys(_LockKeys):
     def check_holder_format(self) -> None:
         first = self._server.get_zset(self.lock).first()
         if first is not None and _ACCESS_SUFFIX.search(first) is None:
-            raise ServerError("WRONGTYPE The key holds something else")
+            raise ServerError("WRONGTYPE The key holds other data")
 
     def lock_key_error(self) -> ServerError | None:
         try:
@@ -354,12 +354,12 @@ class _SharedLockKeys(_LockKeys):
 
     def check_holder_type(self) -> None:
         if self._max_holders == 0:
-            raise ServerError("WRONGTYPE The name is locked as something else")
+            raise ServerError("WRONGTYPE The key holds a different type of lock")
 
     def check_head_type(self) -> None:
         head = self._server.get_zset(self.queue).first()
         if head is not None and self.max_holders_for(head) == 0:
-            raise ServerError("WRONGTYPE The name is locked as something else")
+            raise ServerError("WRONGTYPE The key holds a different type of lock")
 
     def add_holder(self, member: bytes, ttl_ms: int) -> int:
         fencing_token = self._next_fencing_token()

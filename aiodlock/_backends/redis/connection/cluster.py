@@ -102,7 +102,7 @@ class ClusterRouter:
         if node is None:
             self._needs_refresh = True
             raise TransientError(
-                f"the cluster sends us to {error.host}:{error.port}, an unknown node"
+                f"the cluster redirected to the unknown node {error.host}:{error.port}"
             )
         return ClusterNodeSource(node)
 
@@ -119,7 +119,7 @@ class ClusterRouter:
     async def get_pubsub_source(self, timeout: float) -> ConnectionSource:
         primaries = self._cluster.get_primaries()
         if not primaries:
-            raise TransientError("no node of the cluster is known yet")
+            raise TransientError("no cluster node is known yet")
         return ClusterNodeSource(self._cluster.get_random_primary_node())
 
     async def aclose(self) -> None:
@@ -138,12 +138,12 @@ class ClusterRouter:
         node = self._find_node(key)
         if node is None:
             self._needs_refresh = True
-            raise TransientError(f"no node of the cluster has the slot of {key}")
+            raise TransientError(f"no cluster node serves the hash slot of {key}")
         return node
 
     def _get_primary_router(self, node: ClusterNode) -> PrimaryRouter:
         if self._is_closed:
-            raise TransientError("the client was closed meanwhile")
+            raise TransientError("the client was closed")
         if node.name not in self._primaries:
             on_lost = functools.partial(self._on_connection_lost, node.name)
             self._primaries[node.name] = PrimaryRouter(
@@ -162,7 +162,7 @@ class ClusterRouter:
     def _start_refresh(self) -> asyncio.Task[Exception | None]:
         if self._refresh_task is None or self._refresh_task.done():
             self._refresh_task = asyncio.create_task(
-                self._fetch_slots(), name="aiodlock cluster map"
+                self._fetch_slots(), name="aiodlock slot map refresh"
             )
         return self._refresh_task
 
@@ -171,7 +171,7 @@ class ClusterRouter:
         refresh_task = self._start_refresh()
         await asyncio.wait((refresh_task,), timeout=timeout)
         if not refresh_task.done() or refresh_task.cancelled():
-            return make_timeout_error("map of the cluster", self._last_error)
+            return make_timeout_error("cluster slot map", self._last_error)
         return refresh_task.result()
 
     async def _fetch_slots(self) -> Exception | None:
@@ -196,6 +196,6 @@ def _unwrap_error(error: Exception) -> Exception:
         if isinstance(cause, AUTH_ERRORS):
             return cause
         cause = cause.__cause__ or cause.__context__
-    failure = TransientError(f"no map of the cluster: {describe_error(error)}")
+    failure = TransientError(f"cannot fetch the cluster slot map: {describe_error(error)}")
     failure.__cause__ = error
     return failure

@@ -40,7 +40,7 @@ from .router import ConnectionRouter
 _RETRY_DELAY_S: Final = 0.05
 # Limits the queue for a borrowed connection. Further callers would time out before their turn.
 _MAX_BORROWERS: Final = 100
-_SKIPPED_ERROR: Final = TransientError("it is not needed any more")
+_SKIPPED_ERROR: Final = TransientError("the request is no longer needed")
 # Always sent with EVAL, to check that the user may run it. EVAL is needed whenever the server has
 # lost its script cache.
 _PROBE: Final = LuaScript("probe", use_eval=True)
@@ -192,9 +192,9 @@ class ScriptExecutor:
             probe_call = _PermissionProbeCall(
                 _PROBE, call.name, [f"{call.key}:probe"], self._channel
             )
-            self._probe_errors[node] = TransientError("no reply in time")
+            self._probe_errors[node] = TransientError("request timed out")
             probe = self._background.start(
-                self._run_probe(probe_call, node), "asking what we may do"
+                self._run_probe(probe_call, node), "checking permissions"
             )
             self._probes[node] = probe
             probe.add_done_callback(lambda _: self._probes.pop(node, None))
@@ -226,7 +226,7 @@ class ScriptExecutor:
 
     def _start_hedged_request(self, call: ScriptCall) -> None:
         if self._borrower_count < _MAX_BORROWERS:
-            self._background.start(self._run_hedged_request(call), "asking again about", call.name)
+            self._background.start(self._run_hedged_request(call), "hedged request for", call.name)
 
     async def _run_hedged_request(self, call: ScriptCall) -> None:
         """Send `call` on a borrowed connection, unless the original request completes first."""

@@ -162,7 +162,7 @@ class Multiplexer(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         # redis-py's `disconnect` waits until its own protocol is notified.
         self._original_protocol.connection_lost(error)
-        self.abort(error or "the server closed it")
+        self.abort(error or "closed by the server")
 
     # Replies and timeouts.
 
@@ -172,7 +172,7 @@ class Multiplexer(asyncio.Protocol):
         self.is_suspect = False
         for reply in replies:
             if not self._pending:
-                self.abort("the server sent a reply that nobody asked for")
+                self.abort("the server sent an unexpected reply")
                 return
             call = self._pending.popleft()
             if call.uses_eval:
@@ -260,7 +260,7 @@ class Multiplexer(asyncio.Protocol):
         is_unresponsive = self._last_reply_at <= call.started_at
         self.is_suspect = self.is_suspect or is_unresponsive
         if call.deadline <= now:
-            call.resolve(call.fallback or TransientError("no reply in time"))
+            call.resolve(call.fallback or TransientError("request timed out"))
             return
         call.overdue_at = call.deadline
         if is_unresponsive and call.on_overdue is not None:

@@ -119,7 +119,7 @@ class BorrowedConnection:
             finally:
                 await self._source.release(self.connection)
         except Exception as error:
-            _log.warning("the pool did not take a connection back: %s", describe_error(error))
+            _log.warning("Failed to return a connection to the pool: %s", describe_error(error))
 
     async def disconnect(self) -> None:
         """Close the socket, which makes any pending read fail."""
@@ -278,9 +278,7 @@ class ScriptCall:
 
     def make_invalid_reply_error(self, reply: Any) -> TransientError:
         """Return the error for a malformed reply, such as one that a proxy has mixed up."""
-        return TransientError(
-            f"a reply that is none of the script {self.script.name}: {reply!r:.60}"
-        )
+        return TransientError(f"unexpected reply to the {self.script.name} script: {reply!r:.60}")
 
     def to_single_key_call(self) -> ScriptCall | None:
         """Return a single-key substitute to use while a cluster migrates the slot.
@@ -349,12 +347,12 @@ def translate_error(error: BaseException, name: str) -> LockError | TransientErr
         isinstance(error, ResponseError) and _LOGIN_ERROR_PATTERN.search(message)
     ):
         return NotAllowedError(
-            f"the server refuses this login: {_describe_login_error(message)}", name=name
+            f"Redis rejected the login: {_describe_login_error(message)}", name=name
         )
     if isinstance(error, AUTH_ERRORS) or (
         isinstance(error, ResponseError) and _DENIED_PATTERN.search(message)
     ):
-        return NotAllowedError(f"the server forbids this user what is needed: {message}", name=name)
+        return NotAllowedError(f"Redis denied a required command: {message}", name=name)
     if "WRONGTYPE" in message:
         return make_wrong_type_error(name)
     return TransientError(message)
@@ -363,9 +361,9 @@ def translate_error(error: BaseException, name: str) -> LockError | TransientErr
 def _describe_login_error(message: str) -> str:
     """Return the server's login error, with a hint for common configuration mistakes."""
     if "HELLO must be called" in message or "Authentication required" in message:
-        return "it wants a password; a URL has it as in redis://:PASSWORD@HOST"
+        return "a password is required; set it in the URL, as in redis://:PASSWORD@HOST"
     if "HELLO" in message:
-        return f"{message}; behind a proxy the option protocol=2 helps"
+        return f"{message}; if Redis is behind a proxy, set protocol=2"
     return message
 
 
@@ -373,7 +371,7 @@ def describe_error(error: BaseException) -> str:
     """Return a description of `error` that can be embedded in another message."""
     message, type_name = str(error).rstrip("."), type(error).__name__
     if type(error) is TimeoutError and not message:
-        return "no answer in time"  # asyncio's TimeoutError has no message.
+        return "request timed out"  # asyncio's TimeoutError has no message.
     if isinstance(error, (TransientError, *CLIENT_ERRORS)):
         return message or type_name
     # Include the type, because a message such as a KeyError's "'id'" is meaningless alone.
@@ -387,9 +385,9 @@ def make_timeout_error(subject: str, previous_error: Exception | None) -> Transi
     encounters the real cause.
     """
     if previous_error is None:
-        return TransientError(f"no {subject} in time")
+        return TransientError(f"timed out waiting for a {subject}")
     timeout_error = TransientError(
-        f"no {subject} in time; before that: {describe_error(previous_error)}"
+        f"timed out waiting for a {subject}; last error: {describe_error(previous_error)}"
     )
     timeout_error.__cause__ = (
         previous_error.original_error

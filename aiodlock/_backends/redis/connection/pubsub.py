@@ -70,14 +70,18 @@ class Subscriber:
         if self._is_closed:
             return
         if self._task is None or self._task.done():
-            self._task = asyncio.get_running_loop().create_task(self._run(), name="aiodlock inbox")
+            self._task = asyncio.get_running_loop().create_task(
+                self._run(), name="aiodlock subscriber"
+            )
 
     def check_health(self) -> None:
         """Ping the server after a missed message. At most one ping is in flight."""
         if self.is_subscribed and self._pong is None:
             loop = asyncio.get_running_loop()
             self._pong = loop.create_future()
-            self._ping_task = loop.create_task(self._ping(self._pong), name="aiodlock inbox probe")
+            self._ping_task = loop.create_task(
+                self._ping(self._pong), name="aiodlock subscriber ping"
+            )
 
     async def resubscribe(self) -> None:
         """Replace the subscription. The backoff is short, because this is not a failure."""
@@ -123,7 +127,7 @@ class Subscriber:
                     await self._get_source(self._request_timeout)
                 )
                 if not self.is_current:
-                    raise TransientError("it was cut before it stood")
+                    raise TransientError("the connection was lost before subscribing")
                 await borrowed.send(pack_command("SUBSCRIBE", self._channel))
                 if isinstance(reply := await borrowed.read(), Exception):
                     raise TransientError(str(translate_error(reply, self._channel))) from reply
@@ -166,7 +170,7 @@ class Subscriber:
                 await pong
         except CLIENT_ERRORS:
             if self._borrowed is not None and self._borrowed.connection.is_connected:
-                _log.warning("the inbox is deaf, though connected: subscribing again")
+                _log.warning("The Pub/Sub connection is unresponsive; resubscribing")
                 await self._borrowed.disconnect()
         finally:
             self._pong = None

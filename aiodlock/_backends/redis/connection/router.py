@@ -86,16 +86,18 @@ class PrimaryRouter:
 
     async def ensure_multiplexer(self, key: str, timeout: float) -> Multiplexer:
         if self._is_closed:
-            raise TransientError("the client was closed meanwhile")
+            raise TransientError("the client was closed")
         if self._connect_task is None or self._connect_task.done():
-            self._connect_task = asyncio.create_task(self._connect(), name="aiodlock connecting")
+            self._connect_task = asyncio.create_task(self._connect(), name="aiodlock connect")
         connect_task = self._connect_task
         await asyncio.wait((connect_task,), timeout=timeout)
         if self._multiplexer is not None:
             return self._multiplexer
         if not connect_task.done() or connect_task.cancelled():
             raise make_timeout_error("connection", self._last_error)
-        error = connect_task.result() or TransientError("the connection was lost at once")
+        error = connect_task.result() or TransientError(
+            "the connection was lost immediately after connecting"
+        )
         # Several callers raise the same exception object, so its traceback would keep growing.
         raise error.with_traceback(None)
 
@@ -107,7 +109,7 @@ class PrimaryRouter:
 
     async def get_redirect_source(self, error: AskError) -> ConnectionSource:
         raise TransientError(
-            "this server is one node of a cluster: give LockClient a RedisCluster"
+            "this server is a Redis Cluster node; pass a RedisCluster client to LockClient"
         ) from error
 
     def invalidate(self, key: str) -> None:

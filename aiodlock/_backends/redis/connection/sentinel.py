@@ -38,7 +38,7 @@ _TICK_S: Final = 0.02
 _MAX_CHECK_AGE_S: Final = 1.75
 # How long the last report of an unreachable Sentinel can overrule a reachable minority.
 _REPORT_TTL_S: Final = 60.0
-_PRIMARY_REPLACED_MESSAGE: Final = "the Sentinels have named a new primary"
+_PRIMARY_REPLACED_MESSAGE: Final = "the Sentinels reported a new primary"
 
 HostPort = tuple[str, int]
 
@@ -132,7 +132,7 @@ class SentinelMonitor:
             await asyncio.wait((self.start_check(),))
         if self.address is None:
             raise MasterNotFoundError(
-                f"no Sentinel named a primary for {self._service!r}: {self._describe_errors()}"
+                f"no Sentinel reported a primary for {self._service!r}: {self._describe_errors()}"
             )
         return self.address
 
@@ -236,7 +236,7 @@ class SentinelMonitor:
         if self.address and all_failed and not self._has_warned:
             self._has_warned = True
             _log.warning(
-                "no Sentinel responds for %r, using the last known primary: %s",
+                "No Sentinel is responding for %r, using the last known primary: %s",
                 self._service,
                 self._describe_errors(),
             )

@@ -69,5 +69,5 @@ class StreamTransport:
         except Exception as error:
             self._on_closed(error)
         except asyncio.CancelledError:
-            self._on_closed("its task was cancelled")
+            self._on_closed("the connection's task was cancelled")
             raise

@@ -140,7 +140,7 @@ if not value then
   if string.match(head, ':%d+[rws]%d*$') then
     redis.call('ZREM', KEYS[4], token)
     extend_alive_ttl()
-    return redis.error_reply('WRONGTYPE The name is locked as something else')
+    return redis.error_reply('WRONGTYPE The key holds a different type of lock')
   end
   -- The lock is free, but another waiter is first in the queue. Hand the lock off to that waiter.
   value = head .. '/' .. next_fencing_token()

@@ -93,7 +93,7 @@ end
 -- include shared_admit
 
 local function wrong_type_error()
-  return redis.error_reply('WRONGTYPE The name is locked as something else')
+  return redis.error_reply('WRONGTYPE The key holds a different type of lock')
 end
 
 if max_holders == 0 then

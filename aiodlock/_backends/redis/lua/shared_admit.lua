@@ -7,7 +7,7 @@
 -- Never remove members from a sorted set that holds something other than owner tokens.
 local first_holder = redis.call('ZRANGE', KEYS[1], 0, 0)[1]
 if first_holder and not string.match(first_holder, ':%d+[rws]%d*$') then
-  return redis.error_reply('WRONGTYPE The key holds something else')
+  return redis.error_reply('WRONGTYPE The key holds other data')
 end
 
 -- A script blocks the server, so remove at most 50 expired holders. `is_truncated` records that

@@ -146,7 +146,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         self._is_first_acquire = False
         if self._duplicate_node_message:
             raise RuntimeError(
-                f"{self._duplicate_node_message}; give LockClient.quorum() each server once"
+                f"{self._duplicate_node_message}; list each server only once in LockClient.quorum()"
             )
         if outcome == "no":
             return _select_refusal(first_round.get_replies(is_yes=False).values())
@@ -166,9 +166,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             contender, ttl_ms, timeout=max(remaining, _MIN_CONFIRM_TIMEOUT_S)
         )
         if isinstance(confirmed, NotOwned):
-            raise TransientError("it was granted, and gone again before its second round")
+            raise TransientError("the lock was granted but lost before the fencing round")
         if deadline <= clock.now():
-            raise TransientError("it was granted, but its second round came after its deadline")
+            raise TransientError("the lock was granted but expired during the fencing round")
         value = tokens.format_value(acquisition.token, contender.fencing_token)
         return Granted(value, contender.fencing_token, confirmed)
 
@@ -304,7 +304,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             raise self._make_round_error(round_, describe_vote)
         votes = {
             node.label: round_.replies.get(index)
-            or round_.errors.get(index, TransientError("no reply in time"))
+            or round_.errors.get(index, TransientError("request timed out"))
             for index, node in enumerate(self._nodes)
         }
         return merge_snapshots(votes, fencing=self._fencing)
@@ -371,12 +371,12 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             if is_duplicate:
                 label = self._nodes[index].label
                 self._duplicate_node_message = (
-                    f"the node {label} of the quorum is the same server as another node"
+                    f"Quorum node {label} is the same server as another node"
                 )
             round_.vote(index, result, is_yes=node_state.needs_release and not is_duplicate)
             return
         if isinstance(reply, list):
-            reply = TransientError("it was given up")
+            reply = TransientError("the request was abandoned")
         if is_server_error(reply) or not call.sent_at:
             node_state.needs_release = False
         if round_ is not None:
@@ -400,7 +400,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 round_.fail(index, node.skip_reason)
             elif node_state.is_unsent:
                 node_state.missed_confirm = True
-                round_.fail(index, TransientError("not asked yet"))
+                round_.fail(index, TransientError("not connected yet"))
             else:
                 call = _build_confirm_call(contender, node_state.acquisition, ttl_ms)
                 repair_nodes = (
@@ -549,7 +549,7 @@ def _find_most_common(values: Iterable[str | None]) -> str | None:
 
 
 def _describe_value(value: str | None) -> str:
-    return "nothing stands there" if value is None else f"{tokens.describe_holder(value)} holds it"
+    return "not held" if value is None else f"held by {tokens.describe_holder(value)}"
 
 
 def _describe_acquire_reply(result: Granted | Refused) -> str:
@@ -557,7 +557,7 @@ def _describe_acquire_reply(result: Granted | Refused) -> str:
 
 
 def _describe_confirm_reply(result: int | str | None) -> str:
-    return "ours" if isinstance(result, int) else _describe_value(result)
+    return "held by this client" if isinstance(result, int) else _describe_value(result)
 
 
 def _describe_release_reply(result: Released) -> str:

@@ -65,7 +65,7 @@ class QuorumNode:
         self._failure_count = 0  # In a row.
         self._retry_at = 0.0
         self._last_error: LockError | TransientError = TransientError(
-            "it has not answered yet"
+            "no reply yet"
         )  # The last one.
 
     @property
@@ -83,7 +83,7 @@ class QuorumNode:
         """Why it is not asked."""
         if isinstance(self._last_error, NotAllowedError):
             return self._last_error
-        return TransientError(f"not asked, for {self._last_error}")
+        return TransientError(f"skipped ({self._last_error})")
 
     def request(
         self, call: ScriptCall, timeout: float, on_reply: ReplyCallback, *, retry: bool = False
@@ -114,9 +114,9 @@ class QuorumNode:
     def _execute_in_background(
         self, call: ScriptCall, timeout: float, *, retry: bool
     ) -> asyncio.Future[Any]:
-        """With all that it takes: connecting, asking what we may do."""
+        """With all that it takes: connecting, checking permissions."""
         coroutine = self._execute(call, timeout, retry=retry)
-        return self._background.start(coroutine, f"asking {self.label} about", call.name)
+        return self._background.start(coroutine, f"request to {self.label} for", call.name)
 
     async def _execute(self, call: ScriptCall, timeout: float, *, retry: bool) -> object:
         try:
@@ -135,7 +135,7 @@ class QuorumNode:
     ) -> None:
         requested_at, _ = self._pending.pop(request_id)
         if future.cancelled():
-            on_reply(TransientError("it was given up"))
+            on_reply(TransientError("the request was abandoned"))
             return
         reply = future.result()
         if isinstance(reply, Exception) and not isinstance(reply, LockError | TransientError):
