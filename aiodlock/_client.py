@@ -301,7 +301,7 @@ class LockClient:
             TypeError, ValueError: An argument is not what is allowed.
         """
         if not names:
-            raise ValueError("all() takes at least one name; got none")
+            raise ValueError("all() requires at least one lock name")
         cancel_on_loss = validate_on_lost(on_lost) == "cancel"
         locks = {
             validate_name(name): self.lock(
@@ -444,7 +444,7 @@ class LockClient:
             options = options._replace(max_hold=max_hold + options.ttl)
         options = options._replace(is_standby=True)
         make_lock = functools.partial(Lock, self._get_runtime, validate_stable_name(name), options)
-        validate_async_function(work, "run()", "the lease alone", 1)
+        validate_async_function(work, "run()", "one argument, the lease", 1)
         return JobRunner(make_lock, work, every=every, retry=retry, max_hold=max_hold).run()
 
     def partition(
@@ -498,15 +498,15 @@ class LockClient:
             return Partitioner(group, None)
         if names is None or serve is None:
             raise TypeError(
-                "partition() takes both names and serve; or neither, to ask for an owner"
+                "partition() requires both names and serve, or neither if you only call owner()"
             )
         if isinstance(names, Collection):
             group.make_item_locks(names)
         else:
-            validate_async_function(
-                names, "partition(), unless names is a collection,", "no arguments", 0
-            )
-        validate_async_function(serve, "partition()", "a name and its lease", 2)
+            validate_async_function(names, "names, if not a collection,", "no arguments", 0)
+        validate_async_function(
+            serve, "partition()", "two arguments, the item name and its lease", 2
+        )
         return Partitioner(
             group,
             lambda: PartitionMember(group, names, serve, refresh_interval=refresh, retry=retry),
@@ -674,7 +674,7 @@ class LockClient:
     async def __aenter__(self) -> Self:
         self._clear_stale_close_task()
         if self._close_task is not None:
-            raise RuntimeError("this LockClient is being closed")
+            raise RuntimeError("The LockClient is being closed")
         self._is_closed = False
         self._get_runtime()
         return self
@@ -702,7 +702,7 @@ class LockClient:
         """Validate and return the name and options of a read-write lock or semaphore."""
         unknown = options.keys() - SharedLockOptions.__annotations__.keys()
         if unknown:
-            raise TypeError(f"got an unexpected keyword argument {min(unknown)!r}")
+            raise TypeError(f"Got an unexpected keyword argument {min(unknown)!r}")
         return validate_stable_name(name), self._resolve_options(**options)
 
     @property
@@ -752,7 +752,7 @@ class LockClient:
         if runtime is not None and runtime.loop is loop:
             return runtime
         if self._is_closed:
-            raise RuntimeError("this LockClient is closed; `async with client` opens it again")
+            raise RuntimeError("The LockClient is closed; use `async with client` to reopen it")
         if runtime is not None:
             self._detach_from_closed_loop(runtime)
         self._runtime = runtime = self._create_runtime()
@@ -762,10 +762,10 @@ class LockClient:
         """A loop that was closed under us counts as left; any other is still in use."""
         if not runtime.loop.is_closed():
             raise RuntimeError(
-                "this LockClient is bound to another event loop, that of its first await; "
-                "close it there, or use one client for each loop"
+                "The LockClient is bound to a different event loop; "
+                "close it in that loop first, or create one client per loop"
             )
-        _log.warning("an event loop was closed before its LockClient: await aclose() first")
+        _log.warning("A LockClient was still open when its event loop closed; await aclose() first")
         runtime.detach()
         self._runtime = None
         self._factory.reset()
@@ -829,7 +829,7 @@ def _reset_clients_after_fork() -> None:
         try:
             client._reset_after_fork()  # noqa: SLF001 - a part of the class
         except Exception:  # One that fails must not keep the others from it.
-            _log.exception("a LockClient could not be taken over by a forked child")
+            _log.exception("Failed to reset a LockClient in a forked child process")
 
 
 _clients: weakref.WeakSet[LockClient] = weakref.WeakSet()

@@ -51,7 +51,7 @@ _STANDBY_POLL_INTERVAL_S: Final = 0.9
 _EXPIRY_SLACK_S: Final = 0.002
 
 
-LATE_GRANT_ERROR: Final = TransientError("it was granted, but the answer took longer than its ttl")
+LATE_GRANT_ERROR: Final = TransientError("the lease expired before the response arrived")
 
 
 class OutageLogger:
@@ -73,10 +73,10 @@ class OutageLogger:
             return
         self._logged_at = now
         _log.warning(
-            "waiting for the lock %r: no usable answer from %s for %.0f s: %s",
+            "Still waiting for lock %r after a %.0f s outage of %s: %s",
             name,
-            self._address,
             now - since,
+            self._address,
             error,
             extra={"lock_name": name},
         )
@@ -217,10 +217,11 @@ class AcquireLoop:
     def _make_final_error(self) -> LockTimeout | ServerUnreachable:
         name, refused, error = self.acquisition.name, self._last_refusal, self._last_error
         if refused is not None and (error is None or not self._is_response_stale):
-            return make_timeout_error(name, refused)
+            return make_timeout_error(name, refused, clock.now() - self._started_at)
         outage_s = clock.now() - self._last_response_at
+        duration = f" for {outage_s:.1f} s" if outage_s >= 0.1 else ""
         return (error or LATE_GRANT_ERROR).to_public_error(
-            f"no usable answer about the lock {name!r} for {outage_s:.1f} s", name=name
+            f"Cannot acquire lock {name!r}: server unavailable{duration}", name=name
         )
 
     def close(self) -> None:
@@ -278,7 +279,7 @@ class AcquireLoop:
         elif waited_s > MAX_OUTAGE_S:
             self._warned = True
             _log.warning(
-                "waiting for the lock %r for %.0f s without a decision: %s",
+                "Still waiting for lock %r after %.0f s: %s",
                 name,
                 waited_s,
                 self._last_error,
@@ -372,15 +373,15 @@ class RetryAcquireLoop(AcquireLoop):
         self.acquisition = self._context.create_acquisition(self.acquisition.name, self.policy)
 
 
-def make_timeout_error(name: str, refused: Refused) -> LockTimeout:
+def make_timeout_error(name: str, refused: Refused, waited_s: float) -> LockTimeout:
     """What a waiter gets who was refused until the end."""
     holder = tokens.describe_holder(refused.value)
     hint = ""
     if tokens.is_cooldown(refused.value) and refused.ttl_left is not None:
-        hint = f" (in cooldown for another {refused.ttl_left:.1f} s; `aiodlock break` ends it)"
+        hint = f"; in cooldown for another {refused.ttl_left:.1f} s; `aiodlock break` ends it"
     return LockTimeout(
-        f"the lock {name!r} was not got in time: {_annotate_holder(holder)} holds it; "
-        f"waiting: {refused.waiters}{hint}",
+        f"Timed out acquiring lock {name!r} after {round(waited_s, 2):g} s "
+        f"(held by {_annotate_holder(holder)}, {refused.waiters} waiting{hint})",
         name=name,
         holder=holder,
         ttl_left=refused.ttl_left,
@@ -393,11 +394,11 @@ def log_long_wait(name: str, refused: Refused, waited_s: float) -> bool:
     if refused.ttl_left is not None and waited_s <= MAX_OUTAGE_S:
         return False
     holder, ttl_left = tokens.describe_holder(refused.value), refused.ttl_left
-    remaining = "without a TTL" if ttl_left is None else f"{ttl_left:.1f} s left"
+    remaining = "without a TTL" if ttl_left is None else f"with {ttl_left:.1f} s left"
     if refused.is_guarded:
         remaining = "until its guarded transaction ends (see `aiodlock show`)"
     _log.warning(
-        "waiting for the lock %r for %.0f s: %s holds it, %s",
+        "Still waiting for lock %r after %.0f s: held by %s %s",
         name,
         waited_s,
         _annotate_holder(holder),
@@ -416,12 +417,12 @@ def log_long_wait(name: str, refused: Refused, waited_s: float) -> bool:
 def _annotate_holder(holder: str) -> str:
     """For a process that `aiodlock run` started, and that may wait for its own end."""
     is_parent_process = holder in os.environ.get("AIODLOCK_HOLDERS", "").split()
-    return f"{holder} (the `aiodlock run` around this process)" if is_parent_process else holder
+    return f"the parent `aiodlock run` process {holder}" if is_parent_process else holder
 
 
 def make_closed_error(name: str) -> RuntimeError:
     """What a waiter gets whose client closes."""
-    return RuntimeError(f"the client was closed while waiting for {name!r}")
+    return RuntimeError(f"The client was closed while waiting for lock {name!r}")
 
 
 async def sleep(wakeup: asyncio.Future[None], delay: float) -> None:

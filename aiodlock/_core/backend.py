@@ -211,7 +211,8 @@ class LockSnapshot(NamedTuple):
 def make_wrong_type_error(name: str) -> WrongLockTypeError:
     """*name* cannot be locked in the way that was asked for."""
     return WrongLockTypeError(
-        f"a key of {name!r} holds something that is not a lock, or not one of this kind", name=name
+        f"The key for lock {name!r} holds other data or a different type of lock; use another name",
+        name=name,
     )
 
 
@@ -246,7 +247,12 @@ class NoMajorityError(TransientError):
         self, outcome: Literal["unreachable", "undecided"], nodes: Mapping[str, str]
     ) -> None:
         details = "; ".join(f"{node}: {response}" for node, response in nodes.items())
-        super().__init__(f"the quorum is {outcome} ({details})")
+        summary = (
+            "too few nodes of the quorum responded"
+            if outcome == "unreachable"
+            else "the quorum is undecided"
+        )
+        super().__init__(f"{summary} ({details})")
         self.outcome = outcome
         self.nodes = nodes
 

@@ -235,7 +235,7 @@ class LeaseController:
                 self.mark_at_risk()
                 self.check()
                 if clock.now() + _EXTEND_RETRY_DELAY_S >= timeout_at:
-                    message = f"the lease of {self.name!r} could not be extended"
+                    message = f"Failed to extend the lease on {self.name!r}"
                     with translate_errors(message, name=self.name):
                         raise
                 await asyncio.sleep(_EXTEND_RETRY_DELAY_S)
@@ -280,13 +280,13 @@ class LeaseController:
     async def downgrade(self) -> None:
         """As `Lease.downgrade`."""
         if tokens.parse_access(self.token) != "writing":
-            raise RuntimeError(f"only a writer can downgrade; this is a lease of {self.name!r}")
+            raise RuntimeError(f"Cannot downgrade the lease on {self.name!r}: not a write lock")
         self.check_loop()
         self.check()
         backend = self._context.backend
         assert isinstance(backend, SupportsDowngrade)  # Checked by LockClient.writer().
         self.acquisition.is_downgraded = True  # It may be so from now on.
-        with translate_errors(f"the downgrade of {self.name!r} was not answered", name=self.name):
+        with translate_errors(f"Failed to downgrade the lease on {self.name!r}", name=self.name):
             not_owned = await backend.downgrade(
                 self.acquisition, timeout=self.options.request_timeout
             )
@@ -303,9 +303,7 @@ class LeaseController:
         # The caller learns of a loss by the error. A cancel besides would hit its rollback.
         cancel_scopes = self.task is not get_current_task_or_none()
         if self.expire_if_overdue(cancel_scopes=cancel_scopes):
-            with translate_errors(
-                f"the lease of {self.name!r} could not be guarded", name=self.name
-            ):
+            with translate_errors(f"Failed to guard the lease on {self.name!r}", name=self.name):
                 not_owned = await backend.guard(
                     self, connection, timeout=self.options.request_timeout
                 )
@@ -323,7 +321,7 @@ class LeaseController:
         if not self._machine.mark_lost(reason):
             return
         fields = {**self.log_fields, "lock_reason": reason.name}
-        _log.info("lost the lease of %r: %s", self.name, LOST_REASON_MESSAGES[reason], extra=fields)
+        _log.info("Lost the lease on %r: %s", self.name, LOST_REASON_MESSAGES[reason], extra=fields)
         self._notify_ended()
         if reason is not LostReason.CLOSED:
             self._context.stop_extending(self)
@@ -364,9 +362,7 @@ class LeaseController:
         try:
             return (await self._release()).removed
         except TransientError:  # Build the message only on failure, because this is a hot path.
-            message = (
-                f"the release of {self.name!r} was not answered; it may stand until its ttl ends"
-            )
+            message = f"Failed to release lock {self.name!r}, which may stay held until it expires"
             with translate_errors(message, name=self.name):
                 raise
 
@@ -404,9 +400,7 @@ class LeaseController:
         """End the lease with a request that takes the place of a release."""
         self.mark_released()
         self._context.stop_extending(self)
-        with translate_errors(
-            f"the end of the lease of {self.name!r} was not answered", name=self.name
-        ):
+        with translate_errors(f"Failed to end the lease on {self.name!r}", name=self.name):
             not_owned = await request
         if not_owned is not None:
             raise self.make_lost_error(self._machine.classify_loss(not_owned.value))
@@ -482,7 +476,7 @@ class LeaseController:
         if not self._machine.is_active:
             raise self._make_ended_error()
         if self.scopes and not reentrant:
-            raise RuntimeError(f"this lease of {self.name!r} is entered already")
+            raise RuntimeError(f"The lease on {self.name!r} is already in use by `async with`")
         self.scopes = (*self.scopes, scope)
 
     def exit_scope(self) -> None:
@@ -503,7 +497,7 @@ class LeaseController:
     def check_loop(self) -> None:
         """Raise in any loop but its own."""
         if get_running_loop_or_none() is not self.loop:
-            raise RuntimeError(f"this lease of {self.name!r} belongs to another event loop")
+            raise RuntimeError(f"The lease on {self.name!r} belongs to a different event loop")
 
     def make_lost_error(self, reason: LostReason | None = None) -> LeaseLostError:
         """Why it is lost, or what *reason* says."""
@@ -523,7 +517,7 @@ class LeaseController:
 
     def _make_ended_error(self) -> RuntimeError | LeaseLostError:
         if self._machine.state == "released":
-            return RuntimeError(f"this lease of {self.name!r} was released")
+            return RuntimeError(f"The lease on {self.name!r} was released")
         return self.make_lost_error()
 
     def _notify_ended(self) -> None:

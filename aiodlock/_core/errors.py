@@ -22,15 +22,15 @@ class LostReason(enum.StrEnum):
 
 
 LOST_REASON_MESSAGES: Final = {
-    LostReason.EXPIRED: "its time was over and nothing extended it",
-    LostReason.STOLEN: "something else stands in its key",
-    LostReason.DELETED: "its key was deleted before its time was over",
-    LostReason.UNREACHABLE: "its deadline passed while no server answered an extension",
-    LostReason.LOOP_STALLED: "the event loop stood still until its deadline had passed",
-    LostReason.MAX_HOLD: "it was held for max_hold seconds",
-    LostReason.CLOSED: "its client was closed, or this is a forked child",
-    LostReason.ADOPTED: "another has adopted it with the same ticket",
-    LostReason.TOO_LITTLE_TIME: "held, but not for as long as check() asked",
+    LostReason.EXPIRED: "the TTL expired without an extension",
+    LostReason.STOLEN: "the lock now has a different owner",
+    LostReason.DELETED: "the lock was deleted before its TTL expired",
+    LostReason.UNREACHABLE: "the server did not confirm an extension before the deadline",
+    LostReason.LOOP_STALLED: "the event loop was blocked past the deadline",
+    LostReason.MAX_HOLD: "the max_hold limit was reached",
+    LostReason.CLOSED: "the client was closed, or this process is a forked child",
+    LostReason.ADOPTED: "the ticket has already been used",
+    LostReason.TOO_LITTLE_TIME: "less than min_left seconds remain",
 }
 
 
@@ -123,7 +123,7 @@ class CachedResultFound(Exception):
     """Told to observers where `once` found a result, so that nobody had to get the lock."""
 
     def __init__(self, text: str) -> None:
-        super().__init__("there is a result already")
+        super().__init__("A cached result exists")
         self.text = text
 
 
@@ -134,9 +134,11 @@ class LeaseLostError(LockError):
     """
 
     def __init__(self, *, name: str, fencing_token: int | None, reason: LostReason) -> None:
-        state = "" if reason is LostReason.TOO_LITTLE_TIME else "lost: "
         token_text = "" if fencing_token is None else f" (fencing token {fencing_token})"
-        detail = LOST_REASON_MESSAGES[reason]
-        super().__init__(f"the lease of {name!r}{token_text} is {state}{detail}", name=name)
+        if reason is LostReason.TOO_LITTLE_TIME:
+            summary = f"The lease on {name!r}{token_text} expires too soon"
+        else:
+            summary = f"Lost the lease on {name!r}{token_text}"
+        super().__init__(f"{summary}: {LOST_REASON_MESSAGES[reason]}", name=name)
         self.fencing_token = fencing_token
         self.reason = reason

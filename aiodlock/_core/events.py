@@ -137,9 +137,7 @@ def validate_observer(observer: object) -> Observer | None:
         raise TypeError(f"observer must be an aiodlock.Observer or None; got {observer!r}")
     for method in OBSERVER_METHODS:
         if inspect.iscoroutinefunction(getattr(observer, method)):
-            raise TypeError(
-                f"observer must have plain methods, for nobody awaits them; {method}() is async"
-            )
+            raise TypeError(f"Observer methods must be synchronous, but {method}() is async")
     return observer
 
 
@@ -192,8 +190,8 @@ class EventDispatcher:
             if method not in self._failed_methods:
                 self._failed_methods.add(method)
                 _log.exception(
-                    "the observer's %s() failed, which changes nothing for the lock %r; "
-                    "said once for each method and client",
+                    "Observer method %s() failed; lock %r is not affected "
+                    "(logged once per method and client)",
                     method,
                     event.name,
                     extra=_build_log_fields(event),

@@ -59,7 +59,8 @@ class Lease:
         """
         if self._controller.fencing_token is None:
             raise RuntimeError(
-                "this lease has no fencing token: its LockClient.quorum() has fencing=False"
+                f"The lease on {self.name!r} has no fencing token, because the client was "
+                "created with fencing=False"
             )
         return self._controller.fencing_token
 
@@ -217,8 +218,8 @@ class Lease:
         controller, within = self._controller, validate_ttl("within", within)
         if controller.access is not None or controller.lease_ref is not None:
             raise RuntimeError(
-                f"only the lease of a plain lock can be handed over; {controller.name!r} is reentrant, "
-                "or several may hold it"
+                f"Cannot hand over the lease on {controller.name!r}: "
+                "reentrant and shared locks are not supported"
             )
         controller.check_loop()
         controller.check()
@@ -272,8 +273,8 @@ class Lease:
         # the two the garbage collector ends first differs between versions of Python.
         if controller.is_held and not controller.scopes:
             _warn(
-                f"a lease of {self.name!r} was thrown away while held; it stands until its ttl "
-                "is over. Release it, or use `async with`.",
+                f"The lease on {self.name!r} was garbage-collected while held. The lock stays "
+                "held until its TTL expires. Call release(), or use `async with`.",
                 ResourceWarning,
                 source=self,
                 stacklevel=2,

@@ -255,7 +255,7 @@ class Lock:
         return snapshot
 
     async def _translate_errors(self, call: Awaitable[_T]) -> _T:
-        with translate_errors(f"no usable answer about the lock {self._name!r}", name=self._name):
+        with translate_errors(f"Request for lock {self._name!r} failed", name=self._name):
             return await call
 
 
@@ -313,9 +313,8 @@ def pop_task_entry(
     if all(entry is entries[0] for entry in entries):
         return entries.pop()
     raise RuntimeError(
-        f"the lock {lock_name!r} was entered {len(entries)} times by other tasks: "
-        "which one to leave is unclear; "
-        "use `async with lock.acquire()`, or a lock of its own for each task"
+        f"Cannot determine which lease to release: lock {lock_name!r} was entered {len(entries)} "
+        "times by other tasks; use `async with lock.acquire()`, or a separate lock object per task"
     )
 
 

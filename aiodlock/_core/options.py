@@ -48,17 +48,19 @@ class Backoff:
         for field in ("initial", "factor", "maximum", "jitter"):
             value = getattr(self, field)
             if isinstance(value, bool) or not isinstance(value, numbers.Real):
-                raise TypeError(f"Backoff's {field} must be a real number; got {value!r}")
+                raise TypeError(f"Backoff.{field} must be a number; got {value!r}")
             if not math.isfinite(to_float(value)):
-                raise ValueError(f"Backoff's {field} must be finite; got {value!r}")
+                raise ValueError(f"Backoff.{field} must be finite; got {value!r}")
         if not self.initial > 0:
-            raise ValueError(f"Backoff's initial must be more than 0 seconds; got {self.initial!r}")
+            raise ValueError(f"Backoff.initial must be greater than 0; got {self.initial!r}")
         if not self.factor >= 1:
-            raise ValueError(f"Backoff's factor must be at least 1; got {self.factor!r}")
+            raise ValueError(f"Backoff.factor must be at least 1; got {self.factor!r}")
         if not self.maximum >= self.initial:
-            raise ValueError(f"Backoff's maximum must be at least initial; got {self.maximum!r}")
+            raise ValueError(
+                f"Backoff.maximum must be at least Backoff.initial; got {self.maximum!r}"
+            )
         if not 0 <= self.jitter <= 1:
-            raise ValueError(f"Backoff's jitter must be from 0 to 1; got {self.jitter!r}")
+            raise ValueError(f"Backoff.jitter must be between 0 and 1; got {self.jitter!r}")
 
     def pause(self, k: int, chance: float) -> float:
         """Seconds of pause *k*; *chance* is a random number in [0, 1)."""

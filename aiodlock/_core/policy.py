@@ -75,9 +75,8 @@ class LockPolicy:
             )
             if is_held_by_current_task and waits_indefinitely and controller.is_held_indefinitely:
                 raise RuntimeError(
-                    f"this task holds the lock {acquisition.name!r} already and would wait for "
-                    "itself for ever; a lock with reentrant=True may be entered again by its "
-                    "holder's task"
+                    f"Deadlock: this task already holds lock {acquisition.name!r}; "
+                    "use reentrant=True to acquire it more than once"
                 )
 
 

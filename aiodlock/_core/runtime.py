@@ -114,7 +114,7 @@ class ClientRuntime:
         if not acquisition.needs_release or get_running_loop_or_none() is not self.loop:
             self.backend.remove_waiter(acquisition.token)
             return
-        cleanup, action = self._abort_acquisition(acquisition, options), "giving up"
+        cleanup, action = self._abort_acquisition(acquisition, options), "giving up on"
         is_deadlock = isinstance(error, RuntimeError) and not self.is_closing
         if not is_deadlock and not isinstance(error, asyncio.CancelledError):
             self.background.start(cleanup, action, acquisition.name)
@@ -170,7 +170,7 @@ class ClientRuntime:
                 continue
             if controller.scopes:  # Of the others it was said that releasing failed.
                 _log.warning(
-                    "the client was closed; the lease of %r stands until its ttl is over",
+                    "The client was closed, but lock %r stays held until its TTL expires",
                     controller.name,
                     extra=controller.log_fields,
                 )

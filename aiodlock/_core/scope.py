@@ -120,7 +120,7 @@ class LeaseScope:
                 raise
             self.redeliver_cancel(cancelled)
             lock_names = ", ".join(repr(controller.name) for controller in controllers)
-            error.add_note(f"aiodlock: cancelled while the lease of {lock_names} was released")
+            error.add_note(f"aiodlock: cancelled while releasing {lock_names}")
         finally:
             for controller in controllers:
                 controller.exit_scope()
@@ -205,10 +205,10 @@ def _report_failures(
         if error is not None:
             controller.add_loss_note(error)
             if failure is not None:
-                error.add_note(f"aiodlock: the release of {controller.name!r} failed: {failure}")
+                error.add_note(f"aiodlock: failed to release {controller.name!r}: {failure}")
         elif failure is not None:
             _log.warning(
-                "the release of %r failed, its ttl will free it at the latest: %s",
+                "Failed to release lock %r, which may stay held until it expires: %s",
                 controller.name,
                 failure,
                 extra=controller.log_fields,

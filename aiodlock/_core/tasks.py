@@ -120,7 +120,10 @@ async def _run_and_log_errors(
         return await coroutine
     except Exception as error:
         _log.warning(
-            "%s failed: %s", _describe_action(action, name), error, extra={"lock_name": name}
+            "Background task failed while %s: %s",
+            _describe_action(action, name),
+            error,
+            extra={"lock_name": name},
         )
         return None
 

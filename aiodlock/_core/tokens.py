@@ -210,9 +210,9 @@ class Ticket(NamedTuple):
     @classmethod
     def parse(cls, text: object) -> Ticket:
         """Parse the text of a ticket. Errors never quote it, because it is a secret."""
-        requirement = "a ticket must be the str that lease.hand_over() returned"
+        requirement = "ticket must be a str returned by Lease.hand_over()"
         if not isinstance(text, str):
-            raise TypeError(f"{requirement}; got a {type(text).__qualname__}")
+            raise TypeError(f"{requirement}; got {type(text).__qualname__}")
         try:
             packed = base64.b64decode(text + "=" * (-len(text) % 4), altchars="-_", validate=True)
             value, _, name = packed.decode().partition(" ")
@@ -220,7 +220,7 @@ class Ticket(NamedTuple):
                 return cls(validate_name(name), value)
         except ValueError:
             pass
-        raise ValueError(f"{requirement}; got another text of {len(text)} characters")
+        raise ValueError(f"{requirement}; got an invalid str of {len(text)} characters")
 
     @classmethod
     def create(cls, name: str, holder: str, fencing_token: int) -> Ticket:

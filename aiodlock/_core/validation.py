@@ -16,7 +16,7 @@ _LABEL_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 def validate_name(name: object) -> str:
     """Return `name` if it is a valid lock name."""
-    requirement = f"a lock's name must be a non-empty str of at most {_MAX_NAME_BYTES} UTF-8 bytes"
+    requirement = f"Lock name must be a non-empty str of at most {_MAX_NAME_BYTES} UTF-8 bytes"
     if not isinstance(name, str):
         raise TypeError(f"{requirement}; got {name!r}")
     if not 0 < _count_utf8_bytes(name, requirement) <= _MAX_NAME_BYTES:
@@ -29,8 +29,8 @@ def validate_stable_name(name: object) -> str:
     name = validate_name(name)
     if has_memory_address(name):
         raise ValueError(
-            "a lock's name must be the same in every process, but this one shows an object by its "
-            f"place in memory: {name[:80]!r}; name what identifies the object, such as its id"
+            f"Lock name must be the same in every process, but {name[:80]!r} contains a memory "
+            "address; use a stable identifier, such as a database ID"
         )
     return name
 
@@ -54,7 +54,7 @@ def validate_prefix(prefix: object) -> str:
 
 def validate_label(label: object) -> str:
     """Return `label` if it is a valid client label."""
-    requirement = "label must be a str of 1 to 64 characters out of A-Z, a-z, 0-9, '.', '_' and '-'"
+    requirement = "label must be a str of 1 to 64 characters from A-Z, a-z, 0-9, '.', '_' and '-'"
     if not isinstance(label, str):
         raise TypeError(f"{requirement}; got {label!r}")
     if not _LABEL_PATTERN.fullmatch(label):
@@ -66,7 +66,9 @@ def _count_utf8_bytes(text: str, requirement: str) -> int:
     try:
         return len(text.encode())
     except UnicodeEncodeError:
-        raise ValueError(f"{requirement}; got {text[:40]!r}, which UTF-8 cannot hold") from None
+        raise ValueError(
+            f"{requirement}; got {text[:40]!r}, which cannot be encoded as UTF-8"
+        ) from None
 
 
 def validate_seconds(
@@ -78,7 +80,7 @@ def validate_seconds(
         TypeError: `value` is not a real number. This includes bool, Decimal and timedelta.
         ValueError: `value` is NaN or out of bounds.
     """
-    requirement = f"a real number of seconds, at least {minimum:g}"
+    requirement = f"a number of seconds, at least {minimum:g}"
     if maximum != math.inf:
         requirement += f" and at most {maximum:g}"
     if isinstance(value, bool) or not isinstance(value, numbers.Real):
@@ -106,7 +108,7 @@ def validate_wait_timeout(wait_timeout: object) -> float | None:
     """Return `wait_timeout` in seconds, or None to wait indefinitely."""
     if wait_timeout is None:
         return None
-    return validate_seconds("wait_timeout (None: for ever)", wait_timeout, minimum=0)
+    return validate_seconds("wait_timeout (None for no limit)", wait_timeout, minimum=0)
 
 
 def validate_on_lost(on_lost: object) -> Literal["cancel", "raise"]:

@@ -258,7 +258,7 @@ class Watchdog:
             try:
                 controller.expire_if_overdue()
             except Exception as error:  # One failure must not affect the other leases.
-                message = f"failed to report the loss of lease {controller.name!r}"
+                message = f"Failed to report the loss of the lease on {controller.name!r}"
                 self._loop.call_exception_handler({"message": message, "exception": error})
         return [controller for controller in due if controller.due_step is not None]
 

@@ -290,7 +290,7 @@ async def main():
 asyncio.run(main())
 """
     _, out, _ = await run_cli(server.url, "n", "--", sys.executable, "-c", program)
-    assert "(the `aiodlock run` around this process) holds it" in out
+    assert "held by the parent `aiodlock run` process " in out
 
 
 async def test_runs_of_one_name_take_turns(server: LockServer, tmp_path: Path) -> None:
@@ -563,7 +563,7 @@ LOCAL_EXPIRY_MESSAGE = "no server extends it; the command gets SIGTERM, and SIGK
             ("deleted", command, "deleted")
             for command in (COMMAND_WITH_CHILD, COMMAND_IGNORING_SIGTERM, LEAVES_CHILD_BEHIND)
         ),
-        ("taken", COMMAND_IGNORING_SIGTERM, "something else stands"),
+        ("taken", COMMAND_IGNORING_SIGTERM, "a different owner"),
         ("frozen", COMMAND_IGNORING_SIGTERM, LOCAL_EXPIRY_MESSAGE),
     ],
 )

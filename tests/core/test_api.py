@@ -197,7 +197,8 @@ def test_error_that_crosses_a_process_border_keeps_what_it_says(error: LockError
 @pytest.mark.parametrize("reason", LostReason)
 def test_lease_lost_error_explains_the_reason_in_words(reason: LostReason) -> None:
     message = str(LeaseLostError(name="n", fencing_token=7, reason=reason))
-    assert message.startswith("the lease of 'n' (fencing token 7) is ")
+    subject = "The lease" if reason is LostReason.TOO_LITTLE_TIME else "Lost the lease"
+    assert message.startswith(f"{subject} on 'n' (fencing token 7)")
     assert not message.endswith(f" {reason}")
 
 
@@ -248,15 +249,15 @@ NOT_NUMBERS: tuple[object, ...] = (True, "5", Decimal(5), timedelta(seconds=5), 
 
 NAME_WITH_ADDRESS = "order:<Order object at 0x7f3a5c1d2e90>"
 NAME_ERROR = r"non-empty str of at most 512 UTF-8 bytes"
-TTL_ERROR = r"ttl must be .*real number.* at least 0\.01"
-WAIT_TIMEOUT_ERROR = r"wait_timeout.*real number.* at least 0"
+TTL_ERROR = r"ttl must be .*number of seconds.* at least 0\.01"
+WAIT_TIMEOUT_ERROR = r"wait_timeout.*number of seconds.* at least 0"
 MAX_HOLD_ERROR = r"max_hold.*at least"
 PREFIX_ERROR = r"prefix must be a str of at most 128 UTF-8 bytes without \{ and \}"
 LABEL_ERROR = r"label must be a str of 1 to 64 characters"
-REQUEST_TIMEOUT_ERROR = r"request_timeout must be .*real number"
-FACTOR_ERROR = "factor must be (a real|finite|at least 1)"
-MAXIMUM_ERROR = "maximum must be (a real|finite|at least initial)"
-JITTER_ERROR = "jitter must be (a real|finite|from 0 to 1)"
+REQUEST_TIMEOUT_ERROR = r"request_timeout must be .*number of seconds"
+FACTOR_ERROR = "factor must be (a number|finite|at least 1)"
+MAXIMUM_ERROR = "maximum must be (a number|finite|at least Backoff.initial)"
+JITTER_ERROR = "jitter must be (a number|finite|between 0 and 1)"
 HUGE = 10**400  # an int that no float can hold
 
 Constructor: TypeAlias = Callable[[Any], object]
@@ -611,7 +612,7 @@ async def test_lock_left_by_a_stranger_with_two_entries_says_that_it_is_unclear(
     """To release the wrong one would be worse than an error."""
     lock = locks.lock("n", ttl=0.1, auto_extend=False)
     leases = [await asyncio.create_task(_enter(lock)) for _ in range(2)]
-    with pytest.raises(RuntimeError, match="unclear"):
+    with pytest.raises(RuntimeError, match="Cannot determine which lease"):
         await lock.__aexit__(None, None, None)
     assert [lease.is_held for lease in leases] == [False, True]
     for lease in leases:
@@ -808,7 +809,7 @@ async def test_lease_released_in_its_block_leaves_in_peace(locks: LockClient, re
 async def test_lease_entered_twice_says_so(locks: LockClient) -> None:
     """One lease, one block."""
     async with locks.lock("n") as lease:
-        with pytest.raises(RuntimeError, match="entered already"):
+        with pytest.raises(RuntimeError, match="already in use"):
             async with lease:
                 pytest.fail("entered")
         lease.check()

@@ -223,7 +223,7 @@ async def test_client_whose_body_does_not_leave_is_closed_after_five_seconds(
     assert list_library_tasks() == []
     (message,) = logged_warnings(caplog)
     assert "'n'" in message
-    assert "until its ttl" in message
+    assert "until its TTL" in message
     assert 0 < int(await redis.pttl(KEY)) <= 1000
     await asyncio.sleep(1)
     assert await is_clean(redis)
@@ -331,7 +331,7 @@ async def test_client_whose_server_is_gone_is_closed_all_the_same(
     await holder.wait_lost()
     assert list_library_tasks() == []
     (message,) = [message for message in logged_warnings(caplog) if "'y'" in message]
-    assert "ttl" in message
+    assert "until it expires" in message
     assert not lease.is_held
     proxy.heal()
 
@@ -461,7 +461,7 @@ def test_client_used_from_another_loop_says_so(server: LockServer) -> None:
     with asyncio.Runner() as first, asyncio.Runner() as second:
         lease = first.run(acquire())
         for other in others:
-            with pytest.raises(RuntimeError, match="another event loop"):
+            with pytest.raises(RuntimeError, match="different event loop"):
                 second.run(other())
         assert first.run(release())
         second.run(enter())
@@ -525,7 +525,7 @@ asyncio.run(second())
     _, said, errors = run_script(server, DISABLE_ASYNCIO_LOG + script)
     assert said == "True True True\nlost CLOSED\n1\n", errors
     (told,) = [line for line in errors.splitlines() if line.startswith("aiodlock ")]
-    assert "event loop was closed" in told
+    assert "still open when its event loop closed" in told
     assert "Exception ignored" not in errors, errors
     assert "never awaited" not in errors
 

@@ -336,7 +336,7 @@ async def test_body_that_somebody_else_cancels_too_ends_with_their_cancel(
 
     await way(block)
     ((note,),) = seen
-    assert "is lost" in note
+    assert "Lost the lease" in note
     assert await is_clean(redis)
     await assert_no_pending_cancel()
 
@@ -710,7 +710,7 @@ async def test_loss_nobody_noticed_is_a_note_on_the_error(locks: LockClient, red
             raise own
     assert out.value is own
     (note,) = get_notes(own)
-    assert "its key was deleted" in note
+    assert "the lock was deleted" in note
 
 
 async def test_release_that_fails_is_a_note_on_what_ended_the_body_else_a_warning(
@@ -737,14 +737,14 @@ async def test_release_that_fails_is_a_note_on_what_ended_the_body_else_a_warnin
     await cancel_by_task(block)
     server.resume()
     for name, (note,) in zip("xy", seen, strict=True):
-        assert f"the release of {name!r} failed" in note
+        assert f"failed to release {name!r}" in note
     assert traffic.logged_warnings(caplog) == []
     async with locks.lock("z") as lease:
         server.pause()
     server.resume()
     assert lease.state == "released"
     (warning,) = traffic.logged_warnings(caplog)
-    assert "the release of 'z' failed" in warning
+    assert "Failed to release lock 'z'" in warning
 
 
 @pytest.mark.parametrize("auto_extend", [True, False])

@@ -377,7 +377,7 @@ def test_time_that_cannot_be_kept_is_refused_at_construction(
     locks: LockClient, hold_at_least: Any, error: type[Exception]
 ) -> None:
     """With a message that says what is allowed; and at the bound it is allowed."""
-    with pytest.raises(error, match=r"hold_at_least.*must be a real number of seconds, at least"):
+    with pytest.raises(error, match=r"hold_at_least.*must be a number of seconds, at least"):
         locks.lock("n", hold_at_least=hold_at_least, max_hold=30)
     assert locks.lock("n", hold_at_least=30, max_hold=30).ttl == 30
 

@@ -101,7 +101,7 @@ async def test_log_of_a_call_that_failed_says_of_which_lock(
     with capture_records(caplog, logging.WARNING) as records:
         async with locks.lock("x") as lease:
             proxy.black_hole()
-        (record,) = [record for record in records if "release of" in record.message]
+        (record,) = [record for record in records if "Failed to release" in record.message]
     assert get_extra_fields(record) == {
         "lock_name": "x",
         "lock_holder": lease.holder,
@@ -118,7 +118,7 @@ async def test_log_of_a_call_that_failed_says_of_which_lock(
         with pytest.raises(asyncio.CancelledError):
             await waiting
         await wait_until(lambda: records)
-    assert records[0].message.startswith("giving up 'y' failed: ")
+    assert records[0].message.startswith("Background task failed while giving up on 'y': ")
     assert get_extra_fields(records[0]) == {"lock_name": "y"}
 
 
@@ -141,8 +141,8 @@ async def test_log_of_the_drop_in_says_of_which_key(
             await wait_until(lambda: len(records) == 3)
     assert [record.message.partition(": ")[0] for record in records] == [
         f"Lock {name!r} has no timeout",
-        f"rolling back {name!r} failed",
-        f"releasing {name!r} failed",
+        f"Background task failed while rolling back {name!r}",
+        f"Background task failed while releasing {name!r}",
     ]
     assert [get_extra_fields(record) for record in records] == [{"lock_name": name}] * 3
 
@@ -159,7 +159,7 @@ async def test_log_at_debug_has_states(locks: LockClient, caplog: pytest.LogCapt
                 await locks.lock("x").break_lock()
                 await gone.extend()
     *states, lost = [record.message for record in records]
-    assert lost == "lost the lease of 'x': its key was deleted before its time was over"
+    assert lost == "Lost the lease on 'x': the lock was deleted before its TTL expired"
     told = "waiting acquired extended waiting not-acquired released waiting acquired"
     assert states == [f"{state.replace('-', ' ')}: 'x'" for state in told.split()]
     waiting, acquired, _ = [get_extra_fields(record) for record in records[:3]]
@@ -196,4 +196,4 @@ asyncio.run(main())
 """
     code, said, errors = processes.run_script(script)
     assert (code, said) == (0, "expired\n")
-    assert re.fullmatch("waiting for the lock 'x' for .*: somebody else holds it.*\n", errors)
+    assert re.fullmatch("Still waiting for lock 'x' after .*: held by somebody else .*\n", errors)

@@ -556,12 +556,12 @@ async def test_observer_that_raises_breaks_no_lock_and_is_logged_once_for_each_m
     with pytest.raises(LeaseLostError):
         async with locks.lock(name, ttl=5):
             await locks.lock(name).break_lock()
-    records = [record for record in caplog.records if "observer" in record.message]
+    records = [record for record in caplog.records if "Observer method" in record.message]
     assert sorted(str(next(iter(record.args or ()))) for record in records) == sorted(
         ["waiting", "acquired", "extended", "not_acquired", "released", "lost"]
     )
     assert {record.levelno for record in records} == {logging.ERROR}
-    assert all("once for each method and client" in record.message for record in records)
+    assert all("once per method and client" in record.message for record in records)
     assert all(record.exc_info for record in records)
     assert failing.find_violations() == []
 

@@ -89,7 +89,7 @@ async def test_ticket_is_made_of_nothing_that_others_see(
     for owner_token in (lease.owner_token, f"{lease.holder}:1"):
         forged = Ticket("n", f"{owner_token}/0{lease.fencing_token}")
         assert await get_adoption_failure(theirs.adopt(str(forged))) is LostReason.EXPIRED
-    with pytest.raises(ValueError, match="a ticket must be"):  # What a kept name looks like.
+    with pytest.raises(ValueError, match="ticket must be"):  # What a kept name looks like.
         theirs.adopt(str(Ticket("n", f"{lease.holder}:0/0{lease.fencing_token}")))
     await (await theirs.adopt(ticket)).release()
 
@@ -198,7 +198,7 @@ async def test_ticket_is_short_and_safe_and_never_told(
         with pytest.raises(LeaseLostError) as error:
             await locks.adopt(ticket)
         seen += [repr(adopted), repr(error.value), caplog.text]
-    with pytest.raises(ValueError, match="a ticket must be") as refused:
+    with pytest.raises(ValueError, match="ticket must be") as refused:
         locks.adopt(ticket[:-1] + "!")
     secret = lease.owner_token.rpartition(":")[2]
     for text in (*seen, repr(refused.value)):
@@ -216,7 +216,7 @@ NON_TRANSFERABLE_LOCKS: dict[str, Callable[[LockClient], Any]] = {
 @pytest.mark.parametrize("kind", NON_TRANSFERABLE_LOCKS)
 async def test_other_leases_stay_where_they_are(make_client: MakeClient, kind: str) -> None:
     async with NON_TRANSFERABLE_LOCKS[kind](make_client()) as lease:
-        with pytest.raises(RuntimeError, match="only the lease of a plain lock"):
+        with pytest.raises(RuntimeError, match="reentrant and shared locks are not supported"):
             await lease.hand_over(within=1)
         assert lease.is_held
 
@@ -236,17 +236,17 @@ async def test_no_ticket_over_a_quorum() -> None:
 async def test_text_that_is_no_ticket_is_refused_at_once(
     make_client: MakeClient, ticket: str
 ) -> None:
-    with pytest.raises(ValueError, match="a ticket must be the str"):
+    with pytest.raises(ValueError, match="ticket must be a str"):
         make_client().adopt(ticket)
 
 
 async def test_arguments_are_checked(make_client: MakeClient) -> None:
     locks = make_client()
-    with pytest.raises(TypeError, match="got a int"):
+    with pytest.raises(TypeError, match="got int"):
         locks.adopt(3)  # type: ignore[arg-type]
     async with locks.lock("n") as lease:
         for within in (0, float("nan"), 1e13):
-            with pytest.raises(ValueError, match="within must be a real number of seconds"):
+            with pytest.raises(ValueError, match="within must be a number of seconds"):
                 await lease.hand_over(within=within)
         assert lease.is_held
 
@@ -313,7 +313,7 @@ async def test_hand_over_without_an_answer_frees_the_name(
     lease = await locks.lock("n").acquire()
     await redis.script_load(script_source("hand_over"))  # Otherwise only NOSCRIPT replies are lost.
     proxy.drop_replies(100, script_sha("hand_over"), close=True)
-    with pytest.raises(ServerUnreachable, match="was not answered"):
+    with pytest.raises(ServerUnreachable, match="Failed to end the lease"):
         await lease.hand_over(within=TICKET_TTL_S)
     assert lease.state == "released"
     await wait_until(lambda: is_clean(redis, ignore_tombstones=True), 0.2)

@@ -817,8 +817,8 @@ async def test_silence_of_a_server_is_told_once_with_its_address_and_the_reason(
         waits = (locks.lock(f"{n}").acquire(wait_timeout=8) for n in range(5))
         errors = await asyncio.gather(*waits, return_exceptions=True)
     assert all(isinstance(error, ServerUnreachable) for error in errors)
-    (said,) = [text for text in caplog.messages if text.startswith("waiting for the lock")]
-    assert "no usable answer from localhost:1" in said
+    (said,) = [text for text in caplog.messages if text.startswith("Still waiting for lock")]
+    assert "s outage of localhost:1" in said
     assert "nothing listens on virtual port" in said
 
 

@@ -138,7 +138,7 @@ async def test_span_of_a_lost_lease_is_an_error(telemetry: Telemetry, locks: Loc
     lease = await locks.lock("x", ttl=0.1, auto_extend=False).acquire()
     await lease.wait_lost()
     assert telemetry.hold.status.status_code is StatusCode.ERROR
-    assert "its time was over" in str(telemetry.hold.status.description)
+    assert "the TTL expired" in str(telemetry.hold.status.description)
     assert get_attributes(telemetry.hold)["aiodlock.lock.outcome"] == "lost"
     assert get_attributes(telemetry.hold)["aiodlock.lock.lost_reason"] == "expired"
     await lease.release()

@@ -82,7 +82,7 @@ async def test_lock_and_election_of_one_name_exclude_each_other(
     locks, others = make_client(), make_client()
     async with locks.election("n") as term:
         assert await others.lock("n").try_acquire() is None
-        with pytest.raises(RuntimeError, match="holds the lock 'n' already"):
+        with pytest.raises(RuntimeError, match="already holds lock 'n'"):
             async with locks.election("n"):
                 pytest.fail("leads twice")
         assert term.is_leading

@@ -160,11 +160,11 @@ async def test_name_that_cannot_be_acquired_leaves_none(locks: LockClient, redis
     await wait_until(lambda: holds_exactly(redis, "b"), RESOLUTION_S)
     await redis.delete(key_for("b"))
     async with locks.lock("b"):
-        with pytest.raises(RuntimeError, match="holds the lock 'b' already"):
+        with pytest.raises(RuntimeError, match="already holds lock 'b'"):
             await enter_multi_lock(locks)
         await wait_until(lambda: holds_exactly(redis, "b"), RESOLUTION_S)
     async with locks.all("a", "b"):
-        with pytest.raises(RuntimeError, match="holds the lock 'a' already"):
+        with pytest.raises(RuntimeError, match="already holds lock 'a'"):
             await locks.lock("a").acquire()
 
 
@@ -195,7 +195,7 @@ async def test_locks_shared_by_tasks_are_entered_in_turn(locks: LockClient, redi
 @pytest.mark.parametrize(
     ("names", "options", "error", "said"),
     [
-        ([], {}, ValueError, "at least one name"),
+        ([], {}, ValueError, "at least one lock name"),
         ([["a", "b"]], {}, TypeError, "non-empty str"),
         (["a", 1], {}, TypeError, "non-empty str"),
         (["a", ""], {}, ValueError, "non-empty str"),
@@ -380,7 +380,7 @@ async def test_release_without_an_answer_is_a_warning_of_each(
             proxy.black_hole()
             started = time.monotonic()
     assert_elapsed(started, 0.3)
-    said = [text for text in caplog.messages if "its ttl will free it" in text]
+    said = [text for text in caplog.messages if "may stay held until it expires" in text]
     assert [name for name in "abcd" if any(f"{name!r}" in text for text in said)] == list("abcd")
     proxy.heal()
 

@@ -252,7 +252,7 @@ async def test_observer_hears_who_ran_and_who_did_not(make_client: MakeClient) -
 def test_arguments_are_checked() -> None:
     """Where the function is defined."""
     locks = LockClient.from_url("memory://")
-    with pytest.raises(ValueError, match=r"keep must be a real number of seconds, at least 0\.1"):
+    with pytest.raises(ValueError, match=r"keep must be a number of seconds, at least 0\.1"):
         locks.once("n", keep=0)
     with pytest.raises(TypeError, match=r"@locks.once\("):
         locks.once(len, keep=1)  # type: ignore[arg-type]

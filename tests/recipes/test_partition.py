@@ -208,7 +208,7 @@ async def test_serve_that_ignores_its_cancel_delays_only_its_name(
     assert (stuck.is_held, bots.members[0].done()) == (True, False)
     bots.may_end.set()
     await bots.have(11)
-    assert "failed" not in caplog.text
+    assert "failed" not in caplog.text.lower()
 
 
 async def test_serve_that_ignored_its_cancel_gets_another_when_its_lease_is_lost(
@@ -471,7 +471,7 @@ async def test_ls_tells_members_their_names_and_who_is_moving(
         ({"names": time.time}, TypeError, "run_in_thread"),
         ({"serve": None}, TypeError, "both names and serve"),
         ({"serve": print}, TypeError, "run_in_thread"),
-        ({"serve": wait_for_cancellation}, TypeError, "a name and its lease"),
+        ({"serve": wait_for_cancellation}, TypeError, "the item name and its lease"),
         ({"refresh": 0}, ValueError, "refresh .* at least"),
         ({"retry": None}, TypeError, "Backoff"),
     ],

@@ -264,7 +264,7 @@ async def test_downgrade_of_what_is_no_writers_lease_is_refused(locks: LockClien
     """A reader's, a permit, a plain one; and a writer's that was released."""
     for lock in (locks.reader("r"), locks.semaphore("s", permits=1), locks.lock("p")):
         async with lock as lease:
-            with pytest.raises(RuntimeError, match="only a writer"):
+            with pytest.raises(RuntimeError, match="not a write lock"):
                 await lease.downgrade()
     lease = await locks.writer("x").acquire()
     await lease.release()
@@ -643,7 +643,7 @@ async def test_name_of_another_kind_is_refused_and_left_as_it_is(
                 continue
             async with first() as lease:
                 for wait_timeout in (0, 5):
-                    with pytest.raises(WrongLockTypeError, match="not one of this kind"):
+                    with pytest.raises(WrongLockTypeError, match="a different type of lock"):
                         await second().acquire(wait_timeout=wait_timeout)
                 assert lease.is_held
             assert await leftover_keys(redis) == [], (inside, asking)
@@ -670,7 +670,7 @@ async def test_lock_on_a_free_name_for_which_a_sharer_waits_is_refused(
     await shared_driver.redis.zadd(shared_driver.keys.queue, {token: 5})
     await shared_driver.refresh_waiter(token, 6_000)
     for wait_timeout in (0, 5):
-        with pytest.raises(WrongLockTypeError, match="not one of this kind"):
+        with pytest.raises(WrongLockTypeError, match="a different type of lock"):
             await locks.lock("x").acquire(wait_timeout=wait_timeout)
     state = await shared_driver.state()
     assert (state.holders, state.queue, list(state.waiter_deadlines)) == ({}, [token], [token])

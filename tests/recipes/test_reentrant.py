@@ -25,7 +25,7 @@ from tests.support.redis import traffic
 from tests.support.redis.keys import is_clean
 from tests.support.timing import RESOLUTION_S
 
-SELF_DEADLOCK_MESSAGE = "this task holds the lock 'n' already and would wait for itself for ever"
+SELF_DEADLOCK_MESSAGE = "Deadlock: this task already holds lock 'n'"
 
 
 @pytest.fixture
@@ -103,7 +103,7 @@ async def test_block_whose_inner_acquisition_is_kept_stays(again: Lock, redis: R
     assert kept.is_held
     assert await redis.exists(KEY)
     async with kept:
-        with pytest.raises(RuntimeError, match="entered already"):
+        with pytest.raises(RuntimeError, match="already in use"):
             async with kept:
                 pytest.fail("entered without an acquisition")
     assert kept.state == "released"
@@ -271,7 +271,7 @@ async def test_lease_thrown_away_may_be_acquired_anew(again: Lock, redis: Redis)
     """The list of reentrant leases keeps none alive."""
     held = {await again.acquire(), await again.acquire()}
     assert len(held) == 1
-    with pytest.warns(ResourceWarning, match="thrown away"):
+    with pytest.warns(ResourceWarning, match="garbage-collected"):
         held.clear()
     await wait_until(lambda: not watchdog_task_names(), RESOLUTION_S)
     assert await again.try_acquire() is None  # it stands until its ttl is over
@@ -407,11 +407,7 @@ def test_reentrant_that_is_no_bool_is_refused(locks: LockClient, value: Any) -> 
 @pytest.mark.parametrize(
     ("kind", "told"),
     [
-        *(
-            (kind, "holds the lock '[mn]' already")
-            for kind in list(LOCK_TYPES)[:5]
-            if kind[0] != "r"
-        ),
+        *((kind, "already holds lock '[mn]'") for kind in list(LOCK_TYPES)[:5] if kind[0] != "r"),
         ("writer", "acquire the lock only once"),
         ("permit of one", "it holds all the permits"),
     ],

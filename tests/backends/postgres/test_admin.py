@@ -59,7 +59,7 @@ async def test_set_up_is_asked_for_and_the_documented_rights_are_enough(
         "SELECT proname FROM pg_proc WHERE pronamespace = 's'::regnamespace"
     )
     assert {row[0].partition("_")[0] for row in made} == {"aiodlock"}
-    assert "failed" not in caplog.text
+    assert "failed" not in caplog.text.lower()
 
 
 async def test_printed_sql_runs_on_every_driver_at_once_beside_a_writer(

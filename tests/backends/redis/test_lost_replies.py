@@ -542,7 +542,7 @@ async def test_client_that_closes_tries_once_more_to_release_what_it_gave_up(
     """It has no lease of it. Now the server is back."""
     async with open_proxied_client(server, request_timeout=0.3) as away:
         await acquire_without_reply(away)
-        await wait_until(lambda: "giving up 'a' failed" in caplog.text)
+        await wait_until(lambda: "failed while giving up on 'a'" in caplog.text)
         assert not await away.is_free()
         away.proxy.heal(deliver=False)
         await away.locks.aclose()
