@@ -133,7 +133,7 @@ def case_params(*extra: ContractCase[Any], without: Mapping[str, str] | None = N
 
 
 @connection_case
-async def one_holds_and_others_do_not(harness: BackendHarness) -> None:
+async def lock_is_exclusive(harness: BackendHarness) -> None:
     """Whoever comes second does not get it; another name is another lock; tokens grow."""
     client, other_client = await new_client_pair(harness)
     async with client.lock("a").acquire(wait_timeout=5) as first:
@@ -148,7 +148,7 @@ async def one_holds_and_others_do_not(harness: BackendHarness) -> None:
 
 
 @contract_case
-async def many_tasks_of_many_clients_go_one_by_one(harness: BackendHarness) -> None:
+async def lock_is_exclusive_under_contention(harness: BackendHarness) -> None:
     """Never two inside, each as often as it asked, and tokens in the order of the grants."""
     holder_count = 0
     tokens: list[int] = []
@@ -171,7 +171,7 @@ async def many_tasks_of_many_clients_go_one_by_one(harness: BackendHarness) -> N
 
 
 @contract_case
-async def a_single_try_neither_waits_nor_queues(harness: BackendHarness) -> None:
+async def try_acquire_does_not_wait_or_queue(harness: BackendHarness) -> None:
     """Held: `None` at once, and nobody stands in the queue for it."""
     client, other_client = await new_client_pair(harness)
     async with client.lock("a", ttl=30).acquire(wait_timeout=5):
@@ -186,7 +186,7 @@ async def a_single_try_neither_waits_nor_queues(harness: BackendHarness) -> None
 
 @contract_case
 @without_polling
-async def a_single_try_does_not_overtake_a_waiter(harness: BackendHarness) -> None:
+async def try_acquire_does_not_overtake_waiter(harness: BackendHarness) -> None:
     """Free, but another waits: `None`, and that one has it now."""
     client, other_client = await new_client_pair(harness)
     holder = await client.lock("a", ttl=30).acquire(wait_timeout=5)
@@ -204,7 +204,7 @@ async def a_single_try_does_not_overtake_a_waiter(harness: BackendHarness) -> No
 
 
 @contract_case
-async def a_lock_of_another_library_is_respected(harness: BackendHarness) -> None:
+async def lock_held_by_other_library_is_respected(harness: BackendHarness) -> None:
     """What stands in the key excludes us, is shown, is not ours to free, and is waited out."""
     locks = await harness.new_client()
     await harness.set_value("a", "another's")
@@ -225,7 +225,7 @@ async def a_lock_of_another_library_is_respected(harness: BackendHarness) -> Non
 
 
 @contract_case
-async def a_release_frees_only_what_is_its_own(harness: BackendHarness) -> None:
+async def expired_lease_cannot_affect_next_holder(harness: BackendHarness) -> None:
     """A holder whose time ran out takes nothing of the next one's away, whatever it calls."""
     client, other_client = await new_client_pair(harness)
     late = await client.lock("a", ttl=SHORT_TTL_S, auto_extend=False).acquire(wait_timeout=5)
@@ -240,7 +240,7 @@ async def a_release_frees_only_what_is_its_own(harness: BackendHarness) -> None:
 
 
 @contract_case
-async def a_release_can_be_repeated(harness: BackendHarness) -> None:
+async def release_is_idempotent(harness: BackendHarness) -> None:
     """Five at once and one later: one of them did it, and none complains."""
     locks = await harness.new_client()
     lease = await locks.lock("a").acquire(wait_timeout=5)
@@ -255,7 +255,7 @@ async def a_release_can_be_repeated(harness: BackendHarness) -> None:
 
 @connection_case
 @without_polling
-async def a_release_hands_over_to_the_first_waiter(harness: BackendHarness) -> None:
+async def release_hands_off_in_fifo_order(harness: BackendHarness) -> None:
     """Waiters of two clients get it in the order in which they came, without a poll between."""
     client, other_client = await new_client_pair(harness)
     order: list[str] = []
@@ -284,7 +284,7 @@ async def a_release_hands_over_to_the_first_waiter(harness: BackendHarness) -> N
 
 
 @contract_case
-async def a_waiter_who_leaves_is_passed_over(harness: BackendHarness) -> None:
+async def cancelled_and_timed_out_waiters_are_skipped(harness: BackendHarness) -> None:
     """Case 051: One is cancelled, one gives up in time: the others go on in their order."""
     client, other_client = await new_client_pair(harness)
     order: list[str] = []
@@ -319,7 +319,7 @@ async def a_waiter_who_leaves_is_passed_over(harness: BackendHarness) -> None:
 
 @contract_case
 @without_polling
-async def a_waiter_who_died_is_passed_over(harness: BackendHarness) -> None:
+async def dead_waiter_is_skipped(harness: BackendHarness) -> None:
     """It is first in the queue and polls no more: the release goes to the one behind it."""
     client, other_client = await new_client_pair(harness)
     holder = await client.lock("a").acquire(wait_timeout=5)
@@ -336,7 +336,7 @@ async def a_waiter_who_died_is_passed_over(harness: BackendHarness) -> None:
 
 
 @connection_case
-async def a_waiter_who_is_cancelled_leaves_nothing(harness: BackendHarness) -> None:
+async def cancelled_waiter_leaves_no_state(harness: BackendHarness) -> None:
     """Neither in the queue nor, when the lock comes free, in the key."""
     client, other_client = await new_client_pair(harness)
     async with client.lock("a").acquire(wait_timeout=5):
@@ -352,7 +352,7 @@ async def a_waiter_who_is_cancelled_leaves_nothing(harness: BackendHarness) -> N
 
 
 @contract_case
-async def an_acquire_cancelled_anywhere_leaves_nothing(harness: BackendHarness) -> None:
+async def acquire_cancelled_at_any_step_leaves_no_state(harness: BackendHarness) -> None:
     """At each of its steps, in each way, on a free lock and on one that is handed over."""
     client, other_client = await new_client_pair(harness)
     lock = client.lock("a")
@@ -385,7 +385,7 @@ async def an_acquire_cancelled_anywhere_leaves_nothing(harness: BackendHarness) 
 
 
 @timed_case
-async def a_wait_ends_in_time_and_tells_who_holds(harness: BackendHarness) -> None:
+async def acquire_times_out_and_reports_holder(harness: BackendHarness) -> None:
     """Neither before nor long after `wait_timeout`; the place in the queue is given up."""
     client, other_client = await new_client_pair(harness)
     async with client.lock("a", ttl=30).acquire(wait_timeout=5) as lease:
@@ -404,7 +404,7 @@ async def a_wait_ends_in_time_and_tells_who_holds(harness: BackendHarness) -> No
 
 
 @contract_case
-async def those_who_poll_are_served_in_their_turn(harness: BackendHarness) -> None:
+async def polling_waiters_keep_fifo_order(harness: BackendHarness) -> None:
     """`retry=Backoff(...)` stands in the same queue as the others."""
     client, other_client = await new_client_pair(harness)
     polling = Backoff(initial=0.02, maximum=0.05)
@@ -436,7 +436,7 @@ async def those_who_poll_are_served_in_their_turn(harness: BackendHarness) -> No
 
 
 @contract_case
-async def an_expiry_frees_and_is_told(harness: BackendHarness) -> None:
+async def expiry_frees_lock_and_notifies_holder(harness: BackendHarness) -> None:
     """Without a watchdog it ends at its deadline, EXPIRED, and the head is awake then."""
     client, other_client = await new_client_pair(harness)
     started_at = time.monotonic()
@@ -452,7 +452,7 @@ async def an_expiry_frees_and_is_told(harness: BackendHarness) -> None:
 
 
 @contract_case
-async def an_extension_never_shortens(harness: BackendHarness) -> None:
+async def extend_never_shortens_lease(harness: BackendHarness) -> None:
     """Less than there is changes nothing; more is got, by the server's word too."""
     locks = await harness.new_client()
     async with locks.lock("a", ttl=30).acquire(wait_timeout=5) as lease:
@@ -465,7 +465,7 @@ async def an_extension_never_shortens(harness: BackendHarness) -> None:
 
 
 @contract_case
-async def an_extension_never_creates_a_key(harness: BackendHarness) -> None:
+async def extend_never_recreates_deleted_lock(harness: BackendHarness) -> None:
     """What is gone is gone: DELETED, and nothing stands there afterwards."""
     locks = await harness.new_client()
     lease = await locks.lock("a", ttl=30).acquire(wait_timeout=5)
@@ -480,7 +480,7 @@ async def an_extension_never_creates_a_key(harness: BackendHarness) -> None:
 
 
 @contract_case
-async def a_deadline_is_never_later_than_the_keys(harness: BackendHarness) -> None:
+async def lease_expires_on_client_before_server(harness: BackendHarness) -> None:
     """After a grant, after extensions, after a hand-off: the server has more time than we say."""
     client, other_client = await new_client_pair(harness)
     lease = await client.lock("a", ttl=30).acquire(wait_timeout=5)
@@ -497,7 +497,7 @@ async def a_deadline_is_never_later_than_the_keys(harness: BackendHarness) -> No
 
 
 @contract_case
-async def a_key_that_lives_too_long_is_not_believed_in(harness: BackendHarness) -> None:
+async def server_clock_jump_does_not_lengthen_lease(harness: BackendHarness) -> None:
     """The server's clock is set back, and right again: the next extension tells, and is soon."""
     locks = await harness.new_client()
     with frequent_renewals(), pytest.raises(LeaseLostError):
@@ -510,7 +510,7 @@ async def a_key_that_lives_too_long_is_not_believed_in(harness: BackendHarness) 
 
 
 @contract_case
-async def every_key_ends_by_itself(harness: BackendHarness) -> None:
+async def every_key_has_a_ttl(harness: BackendHarness) -> None:
     """Held and waited for, handed over, released: no key is without a TTL."""
     client, other_client = await new_client_pair(harness)
     lease = await client.lock("a", ttl=30).acquire(wait_timeout=5)
@@ -526,7 +526,7 @@ async def every_key_ends_by_itself(harness: BackendHarness) -> None:
 
 
 @contract_case
-async def a_lease_is_bounded_by_max_hold(harness: BackendHarness) -> None:
+async def lease_is_bounded_by_max_hold(harness: BackendHarness) -> None:
     """No extension takes the key or the lease beyond `max_hold`."""
     locks = await harness.new_client()
     started_at = time.monotonic()
@@ -543,7 +543,7 @@ async def a_lease_is_bounded_by_max_hold(harness: BackendHarness) -> None:
 
 
 @timed_case
-async def a_lease_is_extended_with_or_without_waiting(harness: BackendHarness) -> None:
+async def lease_is_extended_with_or_without_waiting(harness: BackendHarness) -> None:
     """The watchdog keeps a lease beyond its TTL, whether or not the holder had to wait for it."""
     client, other_client = await new_client_pair(harness)
     ttl = 0.3 if is_virtual() else 3.0
@@ -563,7 +563,7 @@ async def a_lease_is_extended_with_or_without_waiting(harness: BackendHarness) -
 
 
 @contract_case
-async def a_lease_has_its_full_ttl_after_waiting(harness: BackendHarness) -> None:
+async def lease_has_full_ttl_after_waiting(harness: BackendHarness) -> None:
     """On the client and on the server, whichever client released the lock."""
     client, other_client = await new_client_pair(harness)
     lease = await client.lock("a", ttl=30).acquire()
@@ -588,7 +588,7 @@ async def a_lease_has_its_full_ttl_after_waiting(harness: BackendHarness) -> Non
 
 
 @connection_case
-async def a_watchdog_keeps_what_stands_and_tells_of_what_is_gone(harness: BackendHarness) -> None:
+async def watchdog_extends_leases_and_detects_deletion(harness: BackendHarness) -> None:
     """The watchdog reports a deleted key at the next renewal, and keeps renewing other leases."""
     client, other_client = await new_client_pair(harness)
     with frequent_renewals():
@@ -614,7 +614,7 @@ async def a_watchdog_keeps_what_stands_and_tells_of_what_is_gone(harness: Backen
 
 
 @contract_case
-async def a_thief_is_told_of_and_left_alone(harness: BackendHarness) -> None:
+async def stolen_lock_is_reported_and_not_released(harness: BackendHarness) -> None:
     """Another value in the key: STOLEN, and the release at the end of the block spares it."""
     locks = await harness.new_client()
     started_at = time.monotonic()
@@ -629,7 +629,7 @@ async def a_thief_is_told_of_and_left_alone(harness: BackendHarness) -> None:
 
 
 @contract_case
-async def a_silent_server_cannot_delay_the_news(harness: BackendHarness) -> None:
+async def unresponsive_server_does_not_delay_lease_loss(harness: BackendHarness) -> None:
     """Nothing is answered any more: the body is told at its deadline, UNREACHABLE."""
     locks, network = await harness.new_proxied_client()
     started_at = time.monotonic()
@@ -651,7 +651,7 @@ async def a_silent_server_cannot_delay_the_news(harness: BackendHarness) -> None
 
 
 @contract_case
-async def a_lost_reply_is_no_loss(harness: BackendHarness) -> None:
+async def operations_survive_lost_reply(harness: BackendHarness) -> None:
     """The server has done it and the answer is lost, once for each call: nobody notices."""
     locks, network = await harness.new_proxied_client()
     lock = locks.lock("a")
@@ -672,7 +672,7 @@ async def a_lost_reply_is_no_loss(harness: BackendHarness) -> None:
 
 
 @connection_case
-async def a_lost_connection_is_made_again(harness: BackendHarness) -> None:
+async def client_reconnects_after_connection_loss(harness: BackendHarness) -> None:
     """The server drops every connection: the lease stands, the waiter still gets it."""
     client, other_client = await new_client_pair(harness)
     holder = await client.lock("a").acquire(wait_timeout=5)
@@ -692,7 +692,7 @@ async def a_lost_connection_is_made_again(harness: BackendHarness) -> None:
 
 
 @contract_case
-async def fencing_tokens_grow_with_every_grant(harness: BackendHarness) -> None:
+async def fencing_tokens_always_increase(harness: BackendHarness) -> None:
     """By acquisition, expiry, hand-off, a broken lock, and after the counter itself was lost."""
     client, other_client = await new_client_pair(harness)
     first = await client.lock("a", ttl=SHORT_TTL_S, auto_extend=False).acquire(wait_timeout=5)
@@ -719,7 +719,7 @@ async def fencing_tokens_grow_with_every_grant(harness: BackendHarness) -> None:
 
 
 @connection_case
-async def what_stands_is_told(harness: BackendHarness) -> None:
+async def inspect_reports_holder(harness: BackendHarness) -> None:
     """`inspect` names the holder of a lock, and nobody of a free one."""
     client, other_client = await new_client_pair(harness)
     info = await other_client.lock("a").inspect()
@@ -737,7 +737,7 @@ async def what_stands_is_told(harness: BackendHarness) -> None:
 
 
 @connection_case
-async def an_operator_breaks_it_for_the_next(harness: BackendHarness) -> None:
+async def break_lock_admits_next_waiter(harness: BackendHarness) -> None:
     """The waiter gets it; the holder learns at its next word that it is another's."""
     client, other_client = await new_client_pair(harness)
     holder = await client.lock("a", ttl=30).acquire(wait_timeout=5)
@@ -754,7 +754,7 @@ async def an_operator_breaks_it_for_the_next(harness: BackendHarness) -> None:
 
 
 @contract_case
-async def only_the_grant_that_was_meant_is_broken(harness: BackendHarness) -> None:
+async def break_lock_checks_fencing_token(harness: BackendHarness) -> None:
     """Another fencing token, or a free lock: False, and nothing has changed."""
     client, other_client = await new_client_pair(harness)
     old = await client.lock("a").acquire(wait_timeout=5)
@@ -771,7 +771,7 @@ async def only_the_grant_that_was_meant_is_broken(harness: BackendHarness) -> No
 
 
 @connection_case
-async def any_name_will_do(harness: BackendHarness) -> None:
+async def names_may_contain_special_characters(harness: BackendHarness) -> None:
     """Each is a lock of its own, which others are refused, or handed; all are free at the end.
 
     `%7B` is what `{` is encoded as, so the two must not meet in one key.
@@ -797,7 +797,7 @@ async def any_name_will_do(harness: BackendHarness) -> None:
 
 
 @contract_case
-async def clients_of_two_prefixes_do_not_meet(harness: BackendHarness) -> None:
+async def prefixes_isolate_locks(harness: BackendHarness) -> None:
     """The same name under each is two locks."""
     one, other = await harness.new_client(prefix="one:"), await harness.new_client(prefix="other:")
     async with one.lock("a").acquire(wait_timeout=5) as first:
@@ -814,7 +814,7 @@ async def clients_of_two_prefixes_do_not_meet(harness: BackendHarness) -> None:
 
 
 @contract_case
-async def a_closing_client_leaves_the_queue_before_it_releases(harness: BackendHarness) -> None:
+async def aclose_removes_waiters_before_releasing(harness: BackendHarness) -> None:
     """Its own waiter is first, and yet another client's gets the lock that it gives back."""
     closing, other_client = await new_client_pair(harness)
     lease = await closing.lock("a").acquire(wait_timeout=5)
@@ -832,7 +832,7 @@ async def a_closing_client_leaves_the_queue_before_it_releases(harness: BackendH
 
 
 @contract_case
-async def a_body_in_a_closing_client_is_told_and_waited_for(harness: BackendHarness) -> None:
+async def aclose_cancels_block_and_waits_for_it(harness: BackendHarness) -> None:
     """CLOSED; it cleans up while the lock still stands, and is released when it has left."""
     closing, other_client = await new_client_pair(harness)
     entered = asyncio.Event()
@@ -865,7 +865,7 @@ async def a_body_in_a_closing_client_is_told_and_waited_for(harness: BackendHarn
 
 
 @contract_case
-async def a_task_enters_its_own_lock_again(harness: BackendHarness) -> None:
+async def task_can_reenter_reentrant_lock(harness: BackendHarness) -> None:
     """The same lease, until the last block is left; nobody else is let in between."""
     client, other_client = await new_client_pair(harness)
     lock = client.lock("a", reentrant=True)
@@ -887,7 +887,7 @@ async def acquire_with_timeout(lock: Lock, seconds: float) -> None:
 
 
 @contract_case
-async def several_names_are_got_all_or_none(harness: BackendHarness) -> None:
+async def multi_lock_acquires_all_or_none(harness: BackendHarness) -> None:
     """In whichever order they are named; what was got in vain is given back."""
     client, other_client = await new_client_pair(harness)
     async with other_client.lock("b").acquire(wait_timeout=5):
@@ -911,7 +911,7 @@ async def are_free(harness: BackendHarness, *names: str) -> bool:
 
 
 @contract_case
-async def a_name_stays_taken_for_as_long_as_was_asked(harness: BackendHarness) -> None:
+async def hold_at_least_delays_next_acquisition(harness: BackendHarness) -> None:
     """By nobody, from the release on; then the waiter has it."""
     client, other_client = await new_client_pair(harness)
     started_at = time.monotonic()
@@ -928,7 +928,7 @@ async def a_name_stays_taken_for_as_long_as_was_asked(harness: BackendHarness) -
 
 
 @contract_case
-async def a_lease_goes_on_with_its_ticket(harness: BackendHarness) -> None:
+async def ticket_transfers_lease_to_other_client(harness: BackendHarness) -> None:
     """In another client: one grant after the other, with no time in between."""
     client, other_client = await new_client_pair(harness)
     lease = await client.lock("a").acquire(wait_timeout=5)
@@ -945,7 +945,7 @@ async def a_lease_goes_on_with_its_ticket(harness: BackendHarness) -> None:
 
 
 @contract_case
-async def one_run_serves_all_who_call(harness: BackendHarness) -> None:
+async def once_shares_result_with_all_callers(harness: BackendHarness) -> None:
     """Those who wait for it hear of its end at once, and it leaves the result."""
     clients, runs = await new_client_pair(harness), list[int]()
 
@@ -962,7 +962,7 @@ async def one_run_serves_all_who_call(harness: BackendHarness) -> None:
 
 
 @contract_case
-async def a_leader_is_seen_and_succeeded(harness: BackendHarness) -> None:
+async def election_reports_leader_and_elects_successor(harness: BackendHarness) -> None:
     """One at a time, with a larger number each time; and who asks is told."""
     client, other_client = await new_client_pair(harness)
     async with client.election("a", wait_timeout=5) as term:
@@ -983,7 +983,7 @@ async def run_one_term(locks: LockClient) -> int:
 
 
 @contract_case
-async def a_job_is_run_in_turn_and_never_too_early(harness: BackendHarness) -> None:
+async def periodic_job_never_runs_early(harness: BackendHarness) -> None:
     """From start to start, whoever runs it, and also where the one that ran it is gone."""
     starts: list[float] = []
 
@@ -1012,7 +1012,7 @@ async def a_job_is_run_in_turn_and_never_too_early(harness: BackendHarness) -> N
 
 
 @contract_case
-async def a_shorter_job_interval_takes_effect(harness: BackendHarness) -> None:
+async def shorter_job_interval_takes_effect(harness: BackendHarness) -> None:
     """The cooldown that an earlier deployment stored does not delay the job."""
     old, new = await new_client_pair(harness)
     async with old.lock("a", hold_at_least=3600):
@@ -1111,15 +1111,15 @@ CANNOT_BE_STOLEN_REASON: Final = (
     "where several may hold, whoever else does is no thief: the loss is DELETED"
 )
 SHARED_LOCK_EXCLUSIONS: Final = {
-    "a_lease_goes_on_with_its_ticket": "only that of a plain lock does",
-    "one_run_serves_all_who_call": "it is a plain lock",
-    "a_shorter_job_interval_takes_effect": "it is a plain lock",
-    "a_job_is_run_in_turn_and_never_too_early": "it is a plain lock",
-    "a_lock_of_another_library_is_respected": "other libraries know one kind of lock only",
-    "a_thief_is_told_of_and_left_alone": CANNOT_BE_STOLEN_REASON,
-    "an_operator_breaks_it_for_the_next": CANNOT_BE_STOLEN_REASON,
-    "a_task_enters_its_own_lock_again": UNSUPPORTED_OPTION_REASON,
-    "a_name_stays_taken_for_as_long_as_was_asked": UNSUPPORTED_OPTION_REASON,
-    "several_names_are_got_all_or_none": EXCLUSIVE_ONLY_REASON,
-    "a_leader_is_seen_and_succeeded": EXCLUSIVE_ONLY_REASON,
+    "ticket_transfers_lease_to_other_client": "only that of a plain lock does",
+    "once_shares_result_with_all_callers": "it is a plain lock",
+    "shorter_job_interval_takes_effect": "it is a plain lock",
+    "periodic_job_never_runs_early": "it is a plain lock",
+    "lock_held_by_other_library_is_respected": "other libraries know one kind of lock only",
+    "stolen_lock_is_reported_and_not_released": CANNOT_BE_STOLEN_REASON,
+    "break_lock_admits_next_waiter": CANNOT_BE_STOLEN_REASON,
+    "task_can_reenter_reentrant_lock": UNSUPPORTED_OPTION_REASON,
+    "hold_at_least_delays_next_acquisition": UNSUPPORTED_OPTION_REASON,
+    "multi_lock_acquires_all_or_none": EXCLUSIVE_ONLY_REASON,
+    "election_reports_leader_and_elects_successor": EXCLUSIVE_ONLY_REASON,
 }

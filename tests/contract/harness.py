@@ -12,7 +12,7 @@ from aiodlock import Lock, LockClient
 from tests.support.proxy import ChaosProxy
 
 LOCK_ONLY_EXCLUSIONS: Final = dict.fromkeys(
-    ["a_lease_goes_on_with_its_ticket", "one_run_serves_all_who_call"],
+    ["ticket_transfers_lease_to_other_client", "once_shares_result_with_all_callers"],
     "it has neither tickets nor kept results, and refuses both with a sentence",
 )
 """Why rules do not apply."""

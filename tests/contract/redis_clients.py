@@ -10,9 +10,9 @@ from aiodlock import LockClient
 from aiodlock.testing import LockServer
 from tests.backends.redis.harness import (
     RedisHarness,
-    a_closed_client_leaves_the_users_own_alone,
+    aclose_leaves_user_redis_client_open,
     retrying_admin_client,
-    scripts_that_the_server_forgot_are_sent_again,
+    scripts_are_reloaded_after_script_flush,
 )
 from tests.contract.cases import CONNECTION_CASES
 
@@ -20,8 +20,8 @@ CONTRACT_CASES = {
     rule.__name__: rule
     for rule in [
         *CONNECTION_CASES,
-        scripts_that_the_server_forgot_are_sent_again,
-        a_closed_client_leaves_the_users_own_alone,
+        scripts_are_reloaded_after_script_flush,
+        aclose_leaves_user_redis_client_open,
     ]
 }
 

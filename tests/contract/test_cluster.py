@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.deep, REQUIRES_CLUSTER_SUPPORT]
 
 
 @pytest.mark.parametrize("rule", case_params(*REDIS_CASES))
-async def test_cluster_keeps_the_contract(
+async def test_cluster_contract(
     rule: ContractCase[RedisHarness], optional_cluster: LocalCluster
 ) -> None:
     async with cluster_harness(optional_cluster) as world:

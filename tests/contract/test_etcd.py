@@ -21,6 +21,6 @@ def etcd() -> Iterator[EtcdServer]:
 
 
 @pytest.mark.parametrize("rule", case_params(without=LOCK_ONLY_EXCLUSIONS))
-async def test_etcd_keeps_the_contract(rule: ContractCase[EtcdHarness], etcd: EtcdServer) -> None:
+async def test_etcd_contract(rule: ContractCase[EtcdHarness], etcd: EtcdServer) -> None:
     async with EtcdHarness(etcd) as world:
         await rule(world)

@@ -15,7 +15,7 @@ from tests.contract.cases import ContractCase, case_params
 
 
 @pytest.mark.parametrize("rule", case_params(*REDIS_CASES, without=IN_MEMORY_EXCLUSIONS))
-async def test_memory_keeps_the_contract(rule: ContractCase[RedisHarness]) -> None:
+async def test_memory_contract(rule: ContractCase[RedisHarness]) -> None:
     async with memory_harness() as world:
         await rule(world)
 
@@ -23,6 +23,6 @@ async def test_memory_keeps_the_contract(rule: ContractCase[RedisHarness]) -> No
 @pytest.mark.parametrize(
     "rule", case_params(*REDIS_CASES, without=IN_MEMORY_EXCLUSIONS | QUORUM_EXCLUSIONS)
 )
-async def test_quorum_in_memory_keeps_the_contract(rule: ContractCase[RedisHarness]) -> None:
+async def test_memory_quorum_contract(rule: ContractCase[RedisHarness]) -> None:
     async with memory_harness(nodes=3) as world:
         await rule(world)

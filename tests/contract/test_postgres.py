@@ -13,14 +13,12 @@ pytestmark = pytest.mark.deep
 
 
 @pytest.mark.parametrize("rule", case_params())
-async def test_postgres_keeps_the_contract(
-    rule: ContractCase[BackendHarness], pg: PostgresHarness
-) -> None:
+async def test_postgres_contract(rule: ContractCase[BackendHarness], pg: PostgresHarness) -> None:
     await rule(pg)
 
 
 @pytest.mark.parametrize("rule", case_params(without=SHARED_LOCK_EXCLUSIONS))
-async def test_writer_keeps_the_contract_of_a_lock(
+async def test_postgres_write_lock_contract(
     rule: ContractCase[BackendHarness], pg: PostgresHarness
 ) -> None:
     """Readers and permits differ from it only in how many holders they allow."""

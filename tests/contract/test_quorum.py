@@ -18,7 +18,7 @@ pytestmark = pytest.mark.deep
 
 @pytest.mark.parametrize("count", [3, 5])
 @pytest.mark.parametrize("rule", case_params(*REDIS_CASES, without=QUORUM_EXCLUSIONS))
-async def test_quorum_keeps_the_contract(
+async def test_quorum_contract(
     rule: ContractCase[RedisHarness], servers: list[LockServer], count: int
 ) -> None:
     async with quorum_harness(servers[:count]) as world:

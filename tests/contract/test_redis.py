@@ -10,9 +10,7 @@ from tests.contract.cases import CASES, TIMED_CASES, ContractCase, case_params
 
 
 @pytest.mark.parametrize("rule", case_params(*REDIS_CASES))
-async def test_server_keeps_the_contract(
-    rule: ContractCase[RedisHarness], server: LockServer
-) -> None:
+async def test_redis_contract(rule: ContractCase[RedisHarness], server: LockServer) -> None:
     """Check exact time bounds on the virtual clock."""
     async with standalone_harness(server) as world:
         await rule(world)
@@ -20,9 +18,7 @@ async def test_server_keeps_the_contract(
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("rule", case_params(*REDIS_CASES, without=TIMED_CASES))
-async def test_real_server_keeps_the_contract(
-    rule: ContractCase[RedisHarness], server: LockServer
-) -> None:
+async def test_real_redis_contract(rule: ContractCase[RedisHarness], server: LockServer) -> None:
     """Check order and state against a real server."""
     async with standalone_harness(server) as world:
         await rule(world)
@@ -30,6 +26,6 @@ async def test_real_server_keeps_the_contract(
 
 @pytest.mark.deep
 @pytest.mark.parametrize("rule", TIMED_CASES)
-async def test_real_server_keeps_the_timed_rules(rule: str, server: LockServer) -> None:
+async def test_real_redis_timed_cases(rule: str, server: LockServer) -> None:
     async with standalone_harness(server) as world:
         await CASES[rule](world)

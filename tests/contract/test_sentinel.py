@@ -31,7 +31,7 @@ async def sentinels() -> AsyncIterator[SentinelDeployment]:
 
 
 @pytest.mark.parametrize("rule", case_params(*REDIS_CASES))
-async def test_sentinels_keep_the_contract(
+async def test_sentinel_contract(
     rule: ContractCase[RedisHarness], sentinels: SentinelDeployment
 ) -> None:
     async with sentinel_harness(sentinels) as world:

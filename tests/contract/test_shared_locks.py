@@ -44,11 +44,11 @@ LOCK_FACTORIES: Final[dict[str, Callable[..., Lock]]] = {
 }
 SKIPPED_WHEN_SHARED: Final = dict.fromkeys(
     [
-        "one_holds_and_others_do_not",
-        "many_tasks_of_many_clients_go_one_by_one",
-        "clients_of_two_prefixes_do_not_meet",
-        "those_who_poll_are_served_in_their_turn",
-        "a_closing_client_leaves_the_queue_before_it_releases",
+        "lock_is_exclusive",
+        "lock_is_exclusive_under_contention",
+        "prefixes_isolate_locks",
+        "polling_waiters_keep_fifo_order",
+        "aclose_removes_waiters_before_releasing",
     ],
     "two readers of one client: they share",
 )
@@ -134,7 +134,7 @@ def list_cases(store: str, *marks: pytest.MarkDecorator) -> list[Any]:
 @pytest.mark.parametrize(
     ("store", "kind", "rule"), [*list_cases("server"), *list_cases("memory", pytest.mark.deep)]
 )
-async def test_shared_locks_keep_the_contract_on_the_virtual_clock(
+async def test_shared_lock_contract(
     store: str, kind: str, rule: ContractCase[RedisHarness], server: LockServer
 ) -> None:
     async with standalone_harness(server) if store == "server" else memory_harness() as world:
@@ -150,7 +150,7 @@ async def test_shared_locks_keep_the_contract_on_the_virtual_clock(
         *list_cases("quorum"),
     ],
 )
-async def test_kind_that_lets_one_in_keeps_the_contract_of_a_lock(
+async def test_real_redis_shared_lock_contract(
     store: str,
     kind: str,
     rule: ContractCase[RedisHarness],

@@ -17,18 +17,18 @@ SHARED_LOCK_EXCLUSIONS = {
     **LOCK_ONLY_EXCLUSIONS,
     **dict.fromkeys(
         [
-            "a_name_stays_taken_for_as_long_as_was_asked",
-            "a_shorter_job_interval_takes_effect",
-            "a_job_is_run_in_turn_and_never_too_early",
+            "hold_at_least_delays_next_acquisition",
+            "shorter_job_interval_takes_effect",
+            "periodic_job_never_runs_early",
         ],
         "no node outlives its process: hold_at_least and every are refused",
     ),
     **dict.fromkeys(
-        ["an_extension_never_shortens", "a_deadline_is_never_later_than_the_keys"],
+        ["extend_never_shortens_lease", "lease_expires_on_client_before_server"],
         "extend(60) is more than the session has, and is refused; test_sessions has the rest",
     ),
-    "a_lease_is_bounded_by_max_hold": "the client ends the node, not the server: see test_sessions",
-    "a_key_that_lives_too_long_is_not_believed_in": "sessions do not go by the wall clock",
+    "lease_is_bounded_by_max_hold": "the client ends the node, not the server: see test_sessions",
+    "server_clock_jump_does_not_lengthen_lease": "sessions do not go by the wall clock",
 }
 
 
@@ -39,7 +39,7 @@ def zookeeper() -> Iterator[ZooKeeperServer]:
 
 
 @pytest.mark.parametrize("rule", case_params(without=SHARED_LOCK_EXCLUSIONS))
-async def test_zookeeper_keeps_the_rule(
+async def test_zookeeper_contract(
     rule: ContractCase[BackendHarness], zookeeper: ZooKeeperServer
 ) -> None:
     async with ZooKeeperHarness(zookeeper) as world:

@@ -30,6 +30,6 @@ def test_every_rule_names_an_existing_test_function() -> None:
 
 
 def test_every_contract_case_has_a_mutation() -> None:
-    test_ids = [case.test for case in CASES if "_keeps_the_contract[" in case.test]
+    test_ids = [case.test for case in CASES if "_contract[" in case.test]
     covered = {test_id.partition("[")[2].removesuffix("]") for test_id in test_ids}
     assert covered == {*contract_cases.CASES, *(rule.__name__ for rule in REDIS_CASES)}

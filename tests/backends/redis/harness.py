@@ -34,9 +34,9 @@ CONVERGENCE_TIMEOUT_S = 3.0
 
 IN_MEMORY_EXCLUSIONS: Final = dict.fromkeys(
     [
-        "a_lost_connection_is_made_again",
-        "a_lost_reply_is_no_loss",
-        "a_silent_server_cannot_delay_the_news",
+        "client_reconnects_after_connection_loss",
+        "operations_survive_lost_reply",
+        "unresponsive_server_does_not_delay_lease_loss",
     ],
     "it lives in the process: there is no connection that could fail",
 )
@@ -44,13 +44,13 @@ IN_MEMORY_EXCLUSIONS: Final = dict.fromkeys(
 
 QUORUM_EXCLUSIONS: Final = dict.fromkeys(
     [
-        "a_single_try_does_not_overtake_a_waiter",
-        "a_waiter_who_leaves_is_passed_over",
-        "a_waiter_who_died_is_passed_over",
-        "those_who_poll_are_served_in_their_turn",
-        "a_release_hands_over_to_the_first_waiter",
-        "a_lease_goes_on_with_its_ticket",
-        "one_run_serves_all_who_call",
+        "try_acquire_does_not_overtake_waiter",
+        "cancelled_and_timed_out_waiters_are_skipped",
+        "dead_waiter_is_skipped",
+        "polling_waiters_keep_fifo_order",
+        "release_hands_off_in_fifo_order",
+        "ticket_transfers_lease_to_other_client",
+        "once_shares_result_with_all_callers",
     ],
     "nobody queues over a quorum, where each node would have another order: waiters try again; and "
     "it has neither tickets nor results",
@@ -203,7 +203,7 @@ def _as_redis(admin: AnyRedis) -> Redis:
 # The rules of Redis alone.
 
 
-async def scripts_that_the_server_forgot_are_sent_again(harness: RedisHarness) -> None:
+async def scripts_are_reloaded_after_script_flush(harness: RedisHarness) -> None:
     """`SCRIPT FLUSH` before each step (case 073), as after a restart or a failover."""
     client, other_client = await new_client_pair(harness)
     await harness.flush_scripts()
@@ -222,7 +222,7 @@ async def scripts_that_the_server_forgot_are_sent_again(harness: RedisHarness) -
     assert await harness.leftovers() == []
 
 
-async def a_key_that_is_no_lock_is_left_alone(harness: RedisHarness) -> None:
+async def key_of_wrong_type_is_not_modified(harness: RedisHarness) -> None:
     """`WrongLockTypeError` from every call, at once; what stands there stays."""
     locks = await harness.new_client()
     for admin in harness.admins:
@@ -238,7 +238,7 @@ async def a_key_that_is_no_lock_is_left_alone(harness: RedisHarness) -> None:
     assert await harness.leftovers() == [lock_key("a")]
 
 
-async def a_closed_client_leaves_the_users_own_alone(harness: RedisHarness) -> None:
+async def aclose_leaves_user_redis_client_open(harness: RedisHarness) -> None:
     """Leases are given back, waiters are told, and what the user made still works."""
     client, other_client = await new_client_pair(harness)
     lease = await client.lock("a").acquire(wait_timeout=5)
@@ -255,9 +255,9 @@ async def a_closed_client_leaves_the_users_own_alone(harness: RedisHarness) -> N
 
 
 REDIS_CASES: Final = (
-    scripts_that_the_server_forgot_are_sent_again,
-    a_key_that_is_no_lock_is_left_alone,
-    a_closed_client_leaves_the_users_own_alone,
+    scripts_are_reloaded_after_script_flush,
+    key_of_wrong_type_is_not_modified,
+    aclose_leaves_user_redis_client_open,
 )
 
 
