@@ -79,4 +79,4 @@ __all__ = [
 
 for _public in (globals()[_name] for _name in __all__):
     if isinstance(_public, type) and issubclass(_public, Exception):
-        _public.__module__ = "aiodlock"  # In tracebacks, and when it is pickled.
+        _public.__module__ = "aiodlock"  # Use the public path in tracebacks and pickles.

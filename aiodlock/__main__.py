@@ -1,4 +1,4 @@
-"""Lets `python -m aiodlock` do what the command `aiodlock` does."""
+"""Entry point for `python -m aiodlock`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""What every lock is made from."""
+"""LockClient, the entry point for creating locks."""
 
 from __future__ import annotations
 
@@ -77,33 +77,36 @@ _T = TypeVar("_T")
 
 _log = logging.getLogger("aiodlock")
 
-# What closing may take beside its requests: bodies that are told to leave.
+# Time allowed for closing in addition to its requests. Most of it is for blocks to exit.
 _CLOSE_TIMEOUT_S: Final = SCOPE_EXIT_TIMEOUT_S + 1.0
 
 
 class LockClient:
-    """Makes locks on one Redis or Valkey, over two connections however many there are.
+    """A client that creates distributed locks and manages their connections.
 
-    `from_url` also takes PostgreSQL, etcd and ZooKeeper. Where a method counts script calls,
-    it speaks of Redis.
+    Pass a redis-py client to use Redis or Valkey. All locks on one server share two connections.
+    Use `from_url` for PostgreSQL, etcd or ZooKeeper, and `quorum` for Redlock. Round-trip counts
+    in this reference apply to Redis.
 
-    Constructing needs no running event loop: the client binds to the loop of its first await.
-    `async with client` closes it at the end; it may then be entered again, in another loop too.
+    You can create a client without a running event loop. It binds to the loop in which it is
+    first used. `async with client` closes the client on exit; you can then enter it again, even
+    in a different loop.
 
     Args:
-        redis: A `redis.asyncio.Redis` (also of Sentinel's `master_for`) or `RedisCluster` of
-            yours, which stays yours to close. `BackendFactory` is private: `from_url` and `quorum`
-            pass one.
-        prefix: What every key and channel begins with; at most 128 bytes, without `{` and `}`.
-        ttl: Seconds that a lease lasts unless it is extended; at least 0.01.
-        wait_timeout: Seconds that acquiring may take; None: for ever; 0: one request.
-        request_timeout: Seconds that one request may take; at least 0.001.
-        label: Shown to people as the first part of a holder; 1 to 64 of `[A-Za-z0-9._-]`.
-            Default: host name and process id.
-        observer: An `Observer` of yours, told what happens to each lock. Default: nobody is.
+        redis: A `redis.asyncio.Redis` (including one from Sentinel's `master_for`) or a
+            `RedisCluster`. You remain responsible for closing it. `BackendFactory` is for
+            internal use by `from_url` and `quorum`.
+        prefix: Prefix of every key and channel. At most 128 UTF-8 bytes, without `{` or `}`.
+        ttl: Default time to live of a lease in seconds, at least 0.01.
+        wait_timeout: Default maximum wait for a lock in seconds. None waits indefinitely, and 0
+            makes one attempt.
+        request_timeout: Timeout of each request in seconds, at least 0.001.
+        label: Human-readable name of this client in logs, errors and `inspect()`. 1 to 64
+            characters from `[A-Za-z0-9._-]`. Defaults to the host name and process ID.
+        observer: An `Observer` that receives the events of this client's locks.
 
     Raises:
-        TypeError, ValueError: An argument is not what is allowed.
+        TypeError, ValueError: An argument is invalid.
     """
 
     def __init__(
@@ -153,17 +156,18 @@ class LockClient:
           the same `memory://<word>` share their locks.
 
         Args:
-            url: Where the server is.
-            prefix: As for the class, like the rest.
-            ttl: Seconds.
-            wait_timeout: Seconds, or None.
-            request_timeout: Seconds.
-            label: Shown to people.
-            observer: Told what happens to the locks.
+            url: The URL of the server.
+            prefix: Prefix of every key and channel. See `LockClient` for the limits of this and
+                the following arguments.
+            ttl: Default time to live of a lease in seconds.
+            wait_timeout: Default maximum wait for a lock in seconds, or None for no limit.
+            request_timeout: Timeout of each request in seconds.
+            label: Human-readable name of this client.
+            observer: Receives lock events.
 
         Raises:
-            TypeError, ValueError: An argument is not what is allowed; the words never have a part
-                of the URL.
+            TypeError, ValueError: An argument is invalid. The message never quotes the URL,
+                which may contain a password.
             RuntimeError: The URL needs an extra that is not installed, or the installed redis-py
                 is not supported. The message says what to install.
         """
@@ -190,27 +194,29 @@ class LockClient:
         label: str | None = None,
         observer: Observer | None = None,
     ) -> Self:
-        """A client whose leases stand on a majority of independent servers.
+        """Create a client that holds locks on a majority of independent Redis servers (Redlock).
 
-        It goes on while a minority is down. Each call of a `Lock` or `Lease` is one to every node;
-        to acquire with fencing is two. Nobody queues: waiters try again, by `Backoff()` where a
-        lock has no `retry` of its own.
+        Locks remain available while a minority of the nodes is down. Each operation sends one
+        request to every node, except that acquiring with fencing sends two. There is no queue:
+        waiters poll, with `Backoff()` unless the lock has its own `retry`.
 
         Args:
-            nodes: At least 3 servers that are no replicas of each other: a `redis.asyncio.Redis`
-                of yours, which stays yours to close, or a URL. An odd number is best.
-            fencing: Whether leases have fencing tokens, which grow from grant to grant.
-            prefix: As for the class, like the rest.
-            ttl: Seconds.
-            wait_timeout: Seconds, or None.
-            request_timeout: Seconds.
-            label: Shown to people.
-            observer: Told what happens to the locks.
+            nodes: At least 3 servers that do not replicate each other, preferably an odd number.
+                Each is a URL or a `redis.asyncio.Redis`, which you remain responsible for closing.
+            fencing: Whether leases have fencing tokens, which increase with each acquisition.
+            prefix: Prefix of every key. See `LockClient` for the limits of this and the following
+                arguments.
+            ttl: Default time to live of a lease in seconds.
+            wait_timeout: Default maximum wait for a lock in seconds, or None for no limit.
+            request_timeout: Timeout of each request in seconds.
+            label: Human-readable name of this client.
+            observer: Receives lock events.
 
         Raises:
-            TypeError, ValueError: An argument is not what is allowed, or a server is there twice.
+            TypeError, ValueError: An argument is invalid, or a server is listed twice.
 
-        Source: "Distributed Locks with Redis" (Redis documentation), the Redlock algorithm.
+        References:
+            The Redlock algorithm in "Distributed Locks with Redis", in the Redis documentation.
         """
         from ._backends.redis.factory import QuorumFactory, validate_quorum_nodes
 
@@ -240,28 +246,32 @@ class LockClient:
         reentrant: bool = False,
         hold_at_least: float | None = None,
     ) -> Lock:
-        """A lock on *name*. No server calls.
+        """Create an exclusive lock. Does not contact the server.
 
         Args:
-            name: Any non-empty str of at most 512 UTF-8 bytes, the same in every process.
-            ttl: Seconds, at least 0.01. Default: the client's.
-            wait_timeout: Seconds that acquiring may take, at least 0; None: for ever. Default:
-                the client's.
-            auto_extend: Whether a watchdog extends the lease until it is released.
-            retry: None: woken by hand-off (over a quorum, where nobody queues: `Backoff()`). A
-                `Backoff`: waits by polling, in the same queue.
-            on_lost: "cancel": the body of `async with` is cancelled when the lease is lost, and
-                `LeaseLostError` raised in place of that; "raise": only raised at its end.
-            max_hold: Seconds, at least ttl, after which the lease is lost however alive its
-                holder is. Default: no limit.
-            reentrant: Whether the task that has the lease may enter again, by any lock of this
-                client with that name and reentrant=True: the same lease, without a server call,
-                until as many blocks are left, or releases made. The options of the first stay.
-            hold_at_least: Seconds from the grant, at least 0.001 and at most max_hold, until which
-                the name stays taken after the release. Default: it is free at once.
+            name: A non-empty string of at most 512 UTF-8 bytes. Processes that use the same name
+                exclude each other.
+            ttl: Time to live of the lease in seconds, at least 0.01. Defaults to the client's.
+            wait_timeout: Maximum wait for the lock in seconds. None waits indefinitely, and 0
+                makes one attempt. Defaults to the client's.
+            auto_extend: Whether the watchdog extends the lease until it is released.
+            retry: By default, a waiter is notified when it is its turn. Pass a `Backoff` to poll
+                instead, in the same queue. A quorum has no queue and defaults to `Backoff()`.
+            on_lost: What happens to an `async with` block when its lease is lost. "cancel" cancels
+                the block and raises `LeaseLostError` in place of the cancellation. "raise" lets
+                the block finish and raises `LeaseLostError` on exit.
+            max_hold: Seconds after which the lease is lost, even if its holder is still running.
+                At least `ttl`. Defaults to no limit.
+            reentrant: Whether the task that holds the lock can acquire it again, through any
+                reentrant lock of this client with the same name. The task gets the same lease,
+                with its original options and without a round trip. The lock is released when
+                every acquisition has been matched by a release.
+            hold_at_least: Seconds after acquisition during which nobody else can acquire the lock,
+                even if it is released sooner. Between 0.001 and `max_hold`. By default, the lock
+                is available as soon as it is released.
 
         Raises:
-            TypeError, ValueError: An argument is not what is allowed.
+            TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: `hold_at_least` is given and the backend is ZooKeeper.
         """
         options = self._resolve_options(
@@ -286,19 +296,21 @@ class LockClient:
         on_lost: Literal["cancel", "raise"] = "cancel",
         max_hold: float | None = None,
     ) -> MultiLock:
-        """A lock on all of *names*, or on none. No server calls.
+        """Create a multi-lock, which acquires all of the named locks or none of them.
+
+        Does not contact the server. See `lock` for the limits and defaults of the arguments.
 
         Args:
-            names: At least one, as for `lock`; one that is there twice counts once.
-            ttl: Seconds, as for `lock`, like the rest.
-            wait_timeout: Seconds that acquiring all of them may take; 0: one request for each.
-            auto_extend: Whether the leases are extended until they are released.
-            retry: How each is waited for.
-            on_lost: What happens to the body of `async with` when one of the leases is lost.
+            names: One or more lock names. Duplicates are ignored.
+            ttl: Time to live of each lease in seconds.
+            wait_timeout: Maximum total wait in seconds. 0 makes one attempt per lock.
+            auto_extend: Whether the watchdog extends the leases until they are released.
+            retry: A `Backoff` to poll for each lock instead of waiting for a notification.
+            on_lost: What happens to an `async with` block when any of the leases is lost.
             max_hold: Seconds after which each lease is lost.
 
         Raises:
-            TypeError, ValueError: An argument is not what is allowed.
+            TypeError, ValueError: An argument is invalid.
         """
         if not names:
             raise ValueError("all() requires at least one lock name")
@@ -325,18 +337,21 @@ class LockClient:
         on_lost: Literal["cancel", "raise"] = "cancel",
         max_hold: float | None = None,
     ) -> Election:
-        """An election of one leader for *name*. No server calls.
+        """Create a leader election. Does not contact the server.
+
+        See `lock` for the limits and defaults of the arguments.
 
         Args:
-            name: As for `lock`; a lock of that name and the election exclude each other.
-            ttl: Seconds until the next one leads where a leader died; as for `lock`, like the rest.
-            wait_timeout: Seconds that a candidate waits.
-            retry: How candidates are woken.
-            on_lost: What happens to the body of `async with` when its term ends.
-            max_hold: Seconds that a term lasts at most.
+            name: The name of the election. It excludes a lock with the same name.
+            ttl: Time to live of the leader's lease in seconds. If the leader dies, the next
+                candidate takes over within this time.
+            wait_timeout: Maximum time in seconds that a candidate waits to become the leader.
+            retry: A `Backoff` to poll instead of waiting for a notification.
+            on_lost: What happens to an `async with` block when leadership is lost.
+            max_hold: Maximum length of a term in seconds.
 
         Raises:
-            TypeError, ValueError: An argument is not what is allowed.
+            TypeError, ValueError: An argument is invalid.
         """
         lock = self.lock(
             name,
@@ -358,28 +373,31 @@ class LockClient:
         max_hold: float | None = None,
         hold_at_least: float | None = None,
     ) -> AcquireContextManager:
-        """Go on with a lease: `await make_item_locks.adopt(ticket)`, or `async with make_item_locks.adopt(ticket)`.
+        """Take over a lock that was handed over with `Lease.hand_over`.
 
-        The lease is a new one, with a larger fencing token. One script call; repeated, within
-        `request_timeout`, while there is no answer. Nobody waits: of all who have the ticket, the
-        giver too, the first one gets it.
+        Use `await locks.adopt(ticket)` or `async with locks.adopt(ticket)`. The result is a new
+        lease with a larger fencing token. Adoption never waits for the lock: the first caller to
+        present the ticket succeeds, even if it is the original holder.
+
+        Makes one round trip, retried within `request_timeout` if there is no response. If the call
+        is cancelled, either the ticket remains valid or the lock is released.
 
         Args:
-            ticket: What `Lease.hand_over` returned; by a client with the same server and prefix.
-            ttl: Seconds, as for `lock`, like the rest.
-            auto_extend: Whether the lease is extended until it is released.
-            on_lost: What happens to the body of `async with` when it is lost.
-            max_hold: Seconds from now after which it is lost.
-            hold_at_least: Seconds from now until which the name stays taken.
+            ticket: The result of `Lease.hand_over`, from a client with the same server and prefix.
+            ttl: Time to live of the new lease in seconds. See `lock` for the limits and defaults
+                of this and the following arguments.
+            auto_extend: Whether the watchdog extends the lease until it is released.
+            on_lost: What happens to an `async with` block when the lease is lost.
+            max_hold: Seconds after adoption at which the lease is lost.
+            hold_at_least: Seconds after adoption during which nobody else can acquire the lock.
 
         Raises:
-            LeaseLostError: Too late. ADOPTED: another has the lease by this ticket; leave it to
-                him. EXPIRED: the ticket's time is over, or its adopter is done; acquire the lock.
-            ServerUnreachable, NotAllowedError, RuntimeError: As for `Lock.acquire`.
-            TypeError, ValueError: An argument is not what is allowed.
+            LeaseLostError: The ticket is no longer valid. If the reason is `ADOPTED`, another
+                caller adopted it and holds the lock. If it is `EXPIRED`, the ticket expired or
+                its adopter has finished, so acquire the lock normally.
+            ServerUnreachable, NotAllowedError, RuntimeError: See `Lock.acquire`.
+            TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is a quorum, etcd or ZooKeeper.
-
-        Cancellation: the ticket stays good, or the name is free.
         """
         self._factory.require(Feature.HAND_OVER, "adopt()")
         parsed_ticket = Ticket.parse(ticket)
@@ -404,38 +422,40 @@ class LockClient:
         ttl: float | None = None,
         max_hold: float | None = None,
     ) -> Coroutine[Any, Any, None]:
-        """Run *work* on one instance at a time, for as long as this is awaited.
+        """Run a job on one instance of a service at a time.
 
-        Each instance of a service awaits it, and stands by while another one works. It is the lock
-        of that name. Whatever the work raises is logged, and tried again. If the lease is lost the
-        work is cancelled, and begins anew with the next lease; a server that is away is waited for.
+        Every instance awaits this method. One acquires the lock `name` and calls `work`, while the
+        others stand by. Exceptions from `work` are logged and the job is retried. If the lease is
+        lost, `work` is cancelled and restarted under the next lease. If the server is unreachable,
+        the job waits for it to return. An error that ends the job is logged before it is raised.
 
-        A run costs the server calls of a lock; who stands by sends one or two in a second.
-        An error that ends the job is logged before it is raised.
+        Each run makes the same requests as a lock. A standby sends one or two requests per second.
+
+        If the call is cancelled, it cancels `work`, waits for it to exit, and releases the lock
+        without a cooldown, because an interrupted run does not count as completed.
 
         Args:
-            name: As for `lock`.
-            work: An async function of the `Lease`. Use `run_in_thread` for blocking code.
-            every: Seconds from one start to the next, on whichever instance, at least 0.1. A run
-                that takes longer is followed by the next at once. Default: the work goes on; when
-                it returns, so does this, and the next instance begins. If instances use different
-                values, the shortest applies.
-            retry: The pauses after failures or lost leases in a row; with *every*, no longer than
-                until the next start. Default: 1 s, doubling to 60 s.
-            ttl: Seconds after which another instance goes on where one died; as for `lock`.
-            max_hold: Seconds, at least ttl, after which a run is cancelled, and has failed. If it
-                does not end then, it loses its lease a ttl later. Default: no limit.
+            name: The name of the job's lock.
+            work: An async function that takes the `Lease`. Use `run_in_thread` for blocking code.
+            every: Seconds between the starts of consecutive runs across all instances, at least
+                0.1. If a run takes longer, the next one starts as soon as it ends. If instances
+                use different values, the shortest applies. By default the job is not periodic:
+                this method returns when `work` returns, and the next instance takes over.
+            retry: Delays after consecutive failures or lost leases. With `every`, a delay ends no
+                later than the next scheduled start. Defaults to 1 s, doubling up to 60 s.
+            ttl: Time to live of the lease in seconds. If the active instance dies, another takes
+                over within this time. Defaults to the client's.
+            max_hold: Seconds after which a run is cancelled and counts as failed, at least `ttl`.
+                A run that ignores the cancellation loses its lease one `ttl` later. Defaults to
+                no limit.
 
         Raises:
             NotAllowedError: The server denied access at startup. Once the job has used the server,
                 a denial is logged and retried.
             WrongLockTypeError: The key holds other data or a different type of lock.
-            RuntimeError: The client is closed, or bound to another event loop.
-            TypeError, ValueError: An argument is not what is allowed; at once, not when awaited.
+            RuntimeError: The client is closed, or bound to a different event loop.
+            TypeError, ValueError: An argument is invalid. Raised by the call, before any await.
             UnsupportedFeatureError: `every` is given and the backend is ZooKeeper.
-
-        Cancellation: the work is cancelled and waited for, then the name is free at once: a run
-        that was cut off is not done.
         """
         if every is not None:
             self._factory.require(Feature.COOLDOWN, "run(every=...)")
@@ -458,35 +478,39 @@ class LockClient:
         ttl: float | None = None,
         wait_timeout: float | Unset | None = UNSET,
     ) -> Partitioner:
-        """Share *names* out evenly over all instances that are inside `async with` of this.
+        """Create a partitioner, which divides items evenly among the instances of a service.
 
-        Each name is the lock `<name>:<one of names>`. It moves only after its *serve* has ended, or
-        its lease. A server that goes away is waited for. `partition(name)` alone is for `Partitioner.owner`.
+        An instance is a member of the group while it is inside `async with partitioner`. Each item
+        is protected by the lock `<name>:<item>`, and moves to another member only after its `serve`
+        call or its lease has ended. If the server becomes unreachable, members wait for it to
+        return. To use `Partitioner.owner` without joining, omit `names` and `serve`.
 
-        No server calls here. A member sends two each second, and extends its leases; while it has
-        too few names, it asks about those of the others.
+        This method does not contact the server. A member sends two requests per second and extends
+        its leases. While it has fewer items than its share, it also polls the other items.
+
+        Entering the partitioner raises any error from `names` or `Lock.acquire`. After that, denied
+        access is logged and retried, but a permanent error cancels the block and is raised from it:
+        `WrongLockTypeError` for the group's name, or `RuntimeError` if the client is closed. When
+        the block exits, even by cancellation, every `serve` call is cancelled and awaited.
 
         Args:
-            name: Of the group; as for `reader`.
-            names: An async function that gives all names, or a collection; the same on every
-                instance. If the function raises later on, the old list stays.
-            serve: An async function of a name and its `Lease`, which goes on until it is cancelled.
-                If it raises or returns, that is logged, and it begins again with a new lease.
-            refresh: Seconds after which *names* is read again, at least 0.01. It is also read when
-                a member comes or goes, or finds that its own list has changed.
-            retry: The pauses after failures of *serve* in a row. Default: 1 s, doubling to 60 s.
-            ttl: Seconds after which the names of a dead member go on; as for `lock`.
-            wait_timeout: Seconds that entering may wait for the server; as for `lock`.
+            name: The name of the group. The rules for the name of a `reader` apply.
+            names: The item names, as a collection or an async function that returns them. Must be
+                the same on every instance. If a refresh raises, the previous list stays in use.
+            serve: An async function that takes an item name and its `Lease`, and runs until it is
+                cancelled. If it raises or returns, that is logged and it restarts with a new lease.
+            refresh: Seconds between calls to `names`, at least 0.01. The list is also refreshed
+                when a member joins, leaves, or finds that its own list has changed.
+            retry: Delays after consecutive failures of `serve`. Defaults to 1 s, doubling up to
+                60 s.
+            ttl: Time to live of the leases in seconds. The items of a dead member become available
+                within this time. Defaults to the client's.
+            wait_timeout: Maximum wait for the server on entry, in seconds. Defaults to the
+                client's.
 
         Raises:
-            TypeError, ValueError: An argument is not what is allowed.
+            TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is etcd or ZooKeeper.
-
-        Entering raises what *names* or `Lock.acquire` does. What waiting cannot mend later cancels
-        the block and comes out of it: `WrongLockTypeError` of the group's name, `RuntimeError` of a
-        closed client. After entering, denied access is logged and retried.
-
-        Cancellation: as at any end of the block, each *serve* is cancelled and waited for.
         """
         # Members register as readers, which is how the group counts them.
         self._factory.require(Feature.READ_WRITE, "partition()")
@@ -513,14 +537,17 @@ class LockClient:
         )
 
     def reader(self, name: str, **options: Unpack[SharedLockOptions]) -> ReadLock:
-        """A lock on *name* that readers share, and that keeps writers out. No server calls.
+        """Create a read lock, which is shared with other readers and excludes writers.
+
+        Does not contact the server.
 
         Args:
-            name: As for `lock`, but of another kind: one name is only ever locked in one way.
-            options: As those of `lock`.
+            name: The name of the read-write lock, with the same limits as in `lock`. Do not use
+                the same name for a plain lock or a semaphore.
+            options: The options of `lock`, except `reentrant` and `hold_at_least`.
 
         Raises:
-            TypeError, ValueError: An argument is not what is allowed.
+            TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is etcd or ZooKeeper.
         """
         self._factory.require(Feature.READ_WRITE, "reader()")
@@ -529,14 +556,16 @@ class LockClient:
         )
 
     def writer(self, name: str, **options: Unpack[SharedLockOptions]) -> WriteLock:
-        """A lock on *name* that keeps readers and other writers out. No server calls.
+        """Create a write lock, which excludes readers and other writers.
+
+        Does not contact the server.
 
         Args:
-            name: As for `reader`.
-            options: As those of `lock`.
+            name: The name of the read-write lock. See `reader`.
+            options: The options of `lock`, except `reentrant` and `hold_at_least`.
 
         Raises:
-            TypeError, ValueError: An argument is not what is allowed.
+            TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is etcd or ZooKeeper.
         """
         self._factory.require(Feature.READ_WRITE, "writer()")
@@ -549,15 +578,18 @@ class LockClient:
     def semaphore(
         self, name: str, *, permits: int, **options: Unpack[SharedLockOptions]
     ) -> Semaphore:
-        """A lock on *name* that at most *permits* hold at once. No server calls.
+        """Create a semaphore, which admits up to `permits` holders at a time.
+
+        Does not contact the server.
 
         Args:
-            name: As for `lock`, but of another kind: one name is only ever locked in one way.
-            permits: From 1 to 1,000,000,000.
-            options: As those of `lock`.
+            name: The name of the semaphore, with the same limits as in `lock`. Do not use the
+                same name for a plain lock or a read-write lock.
+            permits: The maximum number of holders, from 1 to 1,000,000,000.
+            options: The options of `lock`, except `reentrant` and `hold_at_least`.
 
         Raises:
-            TypeError, ValueError: An argument is not what is allowed.
+            TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is a quorum, etcd or ZooKeeper.
         """
         permits = validate_permits(permits)
@@ -567,21 +599,21 @@ class LockClient:
     def locked(
         self, template: str, **options: Unpack[LockOptions]
     ) -> Callable[[Callable[_P, Awaitable[_T]]], Callable[_P, Coroutine[Any, Any, _T]]]:
-        """A decorator: each call of the async function runs under the lock that *template* names.
+        """Return a decorator that holds a lock during each call of an async function.
 
-        No server calls here; a call makes those of `Lock.acquire` and `Lease.release`, and raises
-        what they do.
+        Decorating does not contact the server. Each call makes the same requests and raises the
+        same errors as `async with lock`.
 
         Args:
-            template: A name with fields like `{customer_id}` or `{order.id}`, which the call's
-                arguments fill in.
-            options: Those of `lock`.
+            template: The lock name, with fields such as `{customer_id}` or `{order.id}` that are
+                filled in from the arguments of the call.
+            options: The options of `lock`.
 
         Raises:
-            TypeError: The function is not async, or an option is not what is allowed; at a call:
-                a field is an object that shows its place in memory, or a set: each process would
-                lock another name.
-            ValueError: A field is not a parameter, or an option is out of range.
+            TypeError: The function is not async, or an option has the wrong type. Also raised by
+                a call if a field's value is a set or its text contains a memory address, because
+                each process would then lock a different name.
+            ValueError: A field is not a parameter of the function, or an option is out of range.
         """
         self.lock("options are checked here", **options)
 
@@ -600,33 +632,38 @@ class LockClient:
         loads: Callable[[Any], Any] = json.loads,
         **options: Unpack[SharedLockOptions],
     ) -> Callable[[Callable[_P, Awaitable[_T]]], Callable[_P, Coroutine[Any, Any, _T]]]:
-        """A decorator: of all calls with one name, in all processes, one runs, for all of them.
+        """Return a decorator that runs an async function once per name and caches its result.
 
-        It runs under the lock of that name. Who calls meanwhile waits for its result, and who calls
-        within *keep* seconds after it gets that at once. What the function raises is not kept: it
-        comes out of that call, and the next one who waits runs; so also where a call is cancelled,
-        or its process dies, after the ttl at most. So it may run again after a side effect: what
-        must never be done twice, a database must decide (`aiodlock.fencing`, `claim_once`).
+        Of all calls that produce the same name, in any process, one runs the function under the
+        lock of that name. Concurrent calls wait for its result, and calls within the next `keep`
+        seconds return the cached result immediately.
 
-        One script call where there is a result, else two, and those of a waiter.
+        Exceptions are not cached. An exception propagates to its own caller, and the next waiter
+        runs the function. The next waiter also takes over if the call is cancelled, or within `ttl`
+        if the process dies. The function can therefore run again after a side effect. If something
+        must never happen twice, enforce that in a database (see `claim_once` in
+        `aiodlock.fencing`).
+
+        A call makes one round trip if the result is cached, and otherwise two, plus any polling
+        while it waits. It raises the same errors as `Lock.acquire`. If the lease is lost, it raises
+        `LeaseLostError` and caches nothing. If the server is unavailable when the function returns,
+        the caller gets the result, and storing it is retried until the lease expires or the client
+        is closed.
 
         Args:
-            template: As for `locked`.
-            keep: Seconds, at least 0.1.
-            dumps: Makes str or bytes of a result, at most 1,000,000 bytes. Default: JSON.
-            loads: Makes the result of that again: for the call that ran, too.
-            options: Those of `reader`.
+            template: The lock name, with fields as in `locked`.
+            keep: Seconds for which the result is cached, at least 0.1.
+            dumps: Serializes a result to str or bytes, at most 1,000,000 bytes. Defaults to JSON.
+            loads: Deserializes a result. The call that ran the function also returns the
+                deserialized result.
+            options: The options of `lock`, except `reentrant` and `hold_at_least`.
 
         Raises:
             UnsupportedFeatureError: The backend is a quorum, etcd or ZooKeeper.
-            TypeError, ValueError: As for `locked`; or JSON cannot
-                restore the declared return type, and neither dumps nor loads is given. At a call:
-                a field is None or empty (write `{field!r}` to allow that) or a masked secret; or
-                the function has run and its result cannot be serialized.
-
-        A call raises what `Lock.acquire` does; `LeaseLostError` where the lock was lost: nothing is
-        kept then. If the server is unavailable when the function returns, the caller gets the
-        result, and storing it is retried until the lease expires or the client is closed.
+            TypeError, ValueError: As for `locked`, or JSON cannot restore the declared return
+                type and neither `dumps` nor `loads` is given. Also raised by a call if a field is
+                a masked secret, None or empty (write `{field!r}` to allow None and empty values),
+                or if the function has run and its result cannot be serialized.
         """
         self._factory.require(Feature.ONCE, "once()")
         keep = validate_seconds("keep", keep, minimum=0.1, maximum=clock.MAX_TTL_S)
@@ -650,17 +687,17 @@ class LockClient:
         )
 
     async def aclose(self) -> None:
-        """Leave the queues, then release the leases, then end every task and connection.
+        """Close the client, releasing its locks and stopping its tasks and connections.
 
-        Waiters and new acquisitions get `RuntimeError`. A lease with a running body is lost
-        (CLOSED), and released when its body has left, at most 5 s later, else left to its ttl.
+        Waiters leave their queues first and raise `RuntimeError`, as do later acquisitions. A lease
+        that is in use by an `async with` block is marked as lost with the reason `CLOSED`, and is
+        released when the block exits. If that takes more than 5 s, the lease is left to expire.
 
-        At most 6 s and three times `request_timeout`.
+        Takes at most 6 s plus three times `request_timeout`. If the call is cancelled, it finishes
+        closing before it raises `CancelledError`.
 
         Raises:
-            RuntimeError: It is bound to another event loop that is still open.
-
-        Cancellation: it is finished all the same, and waited for.
+            RuntimeError: The client is bound to a different event loop that is still open.
         """
         close_task = self._start_closing()
         cancelled = await wait_shielded(
@@ -669,7 +706,7 @@ class LockClient:
         if cancelled is not None:
             raise cancelled
         if close_task.done() and not close_task.cancelled():
-            close_task.result()  # Its own errors, a user's pool's for example, are the caller's.
+            close_task.result()  # Propagate errors, such as one from the user's pool.
 
     async def __aenter__(self) -> Self:
         self._clear_stale_close_task()
@@ -720,7 +757,7 @@ class LockClient:
         max_hold: float | None = None,
         hold_at_least: float | None = None,
     ) -> ResolvedOptions:
-        """The options of a lock, checked; those of the client where none are given."""
+        """Validate the options of a lock, and fill in the client's defaults."""
         ttl = self._ttl if ttl is None else validate_ttl("ttl", ttl)
         if not isinstance(auto_extend, bool):
             raise TypeError(f"auto_extend must be True or False; got {auto_extend!r}")
@@ -742,10 +779,10 @@ class LockClient:
         )
 
     def _get_runtime(self) -> ClientRuntime:
-        """The session of the running loop; begun by the first await.
+        """Return the runtime for the running event loop, creating it on first use.
 
         Raises:
-            RuntimeError: Closed, or bound to another loop.
+            RuntimeError: The client is closed, or bound to a different event loop.
         """
         loop = asyncio.get_running_loop()
         runtime = self._runtime
@@ -759,7 +796,7 @@ class LockClient:
         return runtime
 
     def _detach_from_closed_loop(self, runtime: ClientRuntime) -> None:
-        """A loop that was closed under us counts as left; any other is still in use."""
+        """Discard the runtime if its event loop is closed. Otherwise, raise `RuntimeError`."""
         if not runtime.loop.is_closed():
             raise RuntimeError(
                 "The LockClient is bound to a different event loop; "
@@ -783,7 +820,7 @@ class LockClient:
         return self._close_task
 
     def _clear_stale_close_task(self) -> None:
-        """A close that its loop did not live to see is over, as is one that has ended."""
+        """Forget the close task if it has finished, or if its loop closed before it could."""
         close_task = self._close_task
         if close_task is not None and (close_task.done() or close_task.get_loop().is_closed()):
             self._close_task = None
@@ -807,7 +844,7 @@ class LockClient:
             await self._factory.aclose()
 
     def _reset_after_fork(self) -> None:
-        """In a forked child: nothing inherited is closed or written, for the parent uses it."""
+        """Reset the client in a forked child, without touching the parent's connections."""
         if self._runtime is not None:
             self._runtime.detach()
         _inherited_resources.append((self._runtime, self._factory.after_fork()))
@@ -818,7 +855,8 @@ def _make_backend_factory(redis: Redis | RedisCluster | BackendFactory) -> Backe
     """Wrap a redis-py client in a factory. Return a factory unchanged."""
     if isinstance(redis, BackendFactory):
         return redis
-    # Imported only now: redis-py takes half a second, and no event loop is to wait for the scripts.
+    # Import lazily, because redis-py takes half a second to load. Importing here, rather than on
+    # first use, also keeps the event loop from blocking while the Lua scripts are read.
     from ._backends.redis.factory import RedisFactory
 
     return RedisFactory(redis)
@@ -828,13 +866,13 @@ def _reset_clients_after_fork() -> None:
     for client in tuple(_clients):
         try:
             client._reset_after_fork()  # noqa: SLF001 - a part of the class
-        except Exception:  # One that fails must not keep the others from it.
+        except Exception:  # One failure must not prevent the other clients from being reset.
             _log.exception("Failed to reset a LockClient in a forked child process")
 
 
 _clients: weakref.WeakSet[LockClient] = weakref.WeakSet()
-# What a forked child inherited stays alive: its destruction would close the parent's sockets.
-# Bound: one for each client and fork.
+# A forked child keeps the resources that it inherited alive, because destroying them would close
+# the parent's sockets. The list grows by one entry per client and fork.
 _inherited_resources: list[object] = []
 
 if hasattr(os, "register_at_fork"):

@@ -1,1 +1,1 @@
-"""A lock on any store: from a name to a lease and back."""
+"""The backend-independent logic for acquiring, extending and releasing locks."""

@@ -1,14 +1,16 @@
-"""Acquiring: one try after the other, until the lock is granted or the wait is over.
+"""The loops that retry an acquisition until it succeeds or times out.
 
-How to think about it: every wait is the same loop: ask, then sleep. What differs is what may end
-the sleep. In a queue (`QueuedAcquireLoop`), a release reserves the lock for the first waiter for a few
+Every loop alternates between an attempt and a sleep. They differ in what can end the sleep early.
+
+With a queue (`QueuedAcquireLoop`), a release reserves the lock for the first waiter for a few
 seconds and wakes it. The waiter's next poll confirms the grant and sets the full TTL. Only the
 reply to a poll grants a lease, so a lost, late or forged wake-up cannot create a second holder.
+
 Without a queue (`RetryAcquireLoop`, on a quorum) there are no wake-ups. Each attempt is a separate
 acquisition and is released before the next, or two clients that split the votes would deadlock.
 
-A wait ends by its `wait_timeout`, or, without one, when no server answered for 30 s. The last try
-is made at the end, not before it: so a lock that becomes free in time is got.
+A wait ends after `wait_timeout` or, if there is none, after the server has been unavailable for
+30 s. The last attempt is made at the deadline, so a lock that is released just in time is acquired.
 """
 
 from __future__ import annotations
@@ -38,16 +40,16 @@ from .policy import LockPolicy
 
 _log = logging.getLogger("aiodlock")
 
-# How long the answer to the last try may take, after the wait is over.
+# Timeout of the final attempt, which is sent when `wait_timeout` has already elapsed.
 LAST_ATTEMPT_TIMEOUT_S: Final = 0.1
-# With wait_timeout=None: how long no answer at all is borne, and when a long wait is logged.
+# The longest outage that a wait without a timeout tolerates. Any wait this long is also logged.
 MAX_OUTAGE_S: Final = 30.0
-# After how long no answer at all is told of, and how often at most, however many wait.
+# An outage is logged after this delay, and at most once per interval for all waiters of a client.
 OUTAGE_LOG_DELAY_S: Final = 5.0
 _OUTAGE_LOG_INTERVAL_S: Final = 60.0
-# The longest pause of who stands by: nobody tells it when a name that was kept becomes free.
+# Maximum poll interval for standby jobs. No notification is sent when a cooldown ends.
 _STANDBY_POLL_INTERVAL_S: Final = 0.9
-# What the server counts as expired needs a moment more than the ms it told.
+# The server reports TTLs in whole milliseconds, so a key can last slightly longer than reported.
 _EXPIRY_SLACK_S: Final = 0.002
 
 
@@ -55,10 +57,10 @@ LATE_GRANT_ERROR: Final = TransientError("the lease expired before the response 
 
 
 class OutageLogger:
-    """Tells in the log that the servers of a client do not answer, once for all who wait.
+    """Logs a server outage once for all of a client's waiters.
 
     Args:
-        address: Where they are, for people.
+        address: The server's address as shown in the log.
     """
 
     def __init__(self, address: str) -> None:
@@ -66,7 +68,7 @@ class OutageLogger:
         self._logged_at = -math.inf
 
     def log(self, name: str, since: float, error: TransientError | None) -> None:
-        """That nothing was heard of the lock *name* since an instant, if that is to be told now."""
+        """Log the outage that began at `since`, unless it is too recent or was already logged."""
         now = clock.now()
         was_logged = since <= self._logged_at or now < self._logged_at + _OUTAGE_LOG_INTERVAL_S
         if now < since + OUTAGE_LOG_DELAY_S or was_logged:
@@ -83,30 +85,30 @@ class OutageLogger:
 
 
 class AcquireContext(Protocol):
-    """The session, as far as a wait needs it."""
+    """The part of `ClientRuntime` that an acquire loop uses."""
 
     backend: Backend
     outage_logger: OutageLogger
 
     def create_acquisition(self, name: str, policy: LockPolicy) -> Acquisition:
-        """One with an owner token of its own."""
+        """Create an acquisition with a new owner token."""
 
     def check_self_deadlock(self, acquire_loop: AcquireLoop, current_value: str) -> None:
-        """Return unless *acquire_loop*, which was refused, would wait for its own task for ever."""
+        """Raise `RuntimeError` if the refused task would wait indefinitely for its own lease."""
 
 
 class AcquireLoop:
-    """One acquisition until it is granted or given up: its end, its patience, and what it tells."""
+    """Base class that retries one acquisition until it succeeds, times out or fails."""
 
-    # What most acquisitions never change stands here, and costs them nothing.
-    has_waited = False  # The first attempt did not get the lock.
+    # Class-level defaults avoid per-instance storage for fields that rarely change.
+    has_waited = False  # The first attempt did not acquire the lock.
     _is_closed = False
-    _wakeup_pending = False  # Something changed: ask at once.
+    _wakeup_pending = False  # A wake-up arrived after the last attempt was sent.
     _wakeup: asyncio.Future[None] | None = None
     _last_refusal: Refused | None = None
-    _last_error: TransientError | None = None  # Why the last try was not answered.
-    _outage_started_at: float | None = None  # The first try after the last answer.
-    _consecutive_failures = 0  # In a row.
+    _last_error: TransientError | None = None  # Set if the last attempt failed.
+    _outage_started_at: float | None = None  # When the first failed attempt was sent.
+    _consecutive_failures = 0
     _warned = False
 
     def __init__(
@@ -127,21 +129,24 @@ class AcquireLoop:
         self._started_at = self._last_response_at = clock.now()
         if wait_timeout is None:
             self._deadline = math.inf
-        else:  # One try has the time of a request: another is made in it where nobody answered.
+        else:  # With wait_timeout=0, a lost request can still be retried within request_timeout.
             self._deadline = self._started_at + (wait_timeout or options.request_timeout)
 
     @property
     def waits_indefinitely(self) -> bool:
-        """Whether it has no end of its own."""
+        """Whether the wait has no timeout."""
         return self._deadline == math.inf
 
     async def run(self) -> Granted:
-        """Ask, sleep, ask; bounded by the wait's end, or by silence of the servers.
+        """Make attempts until the lock is granted, the wait times out, or an outage lasts too long.
 
         Raises:
-            LockTimeout, ServerUnreachable: Not got in time.
-            NotAllowedError, WrongLockTypeError: Waiting is no use.
-            RuntimeError: The client was closed; or two nodes of a quorum are one server.
+            LockTimeout: The lock was still unavailable at the deadline.
+            ServerUnreachable: The server was unavailable.
+            NotAllowedError: The server denied a required command.
+            WrongLockTypeError: The key holds other data or a different type of lock.
+            RuntimeError: The client was closed, the task would deadlock with itself, or two nodes
+                of a quorum are the same server.
         """
         self._register_waiter()
         is_last_attempt = False
@@ -154,10 +159,12 @@ class AcquireLoop:
                 response = error
             if granted := self._handle_result(response, sent_at):
                 return granted
-            # Without an end, an answer makes the wait go on, however long the silence was.
+            # Without a timeout, a response to the last attempt ends the outage and the wait
+            # continues.
             if is_last_attempt and (self._deadline < math.inf or self._is_timed_out()):
                 raise self._make_final_error()
-            # One try was asked for: it was answered, or could not be made, or has used its time up.
+            # A single attempt is retried only if it was sent, got no response, and there is time
+            # left.
             if self._is_single_attempt and (
                 self._last_error is None or not self.acquisition.was_sent or self._is_timed_out()
             ):
@@ -168,7 +175,7 @@ class AcquireLoop:
             is_last_attempt = self._is_timed_out()
 
     def _register_waiter(self) -> None:
-        """Before the first try."""
+        """Prepare to receive wake-ups. Called before the first attempt."""
 
     def _attempt(self, now: float) -> Awaitable[Granted | Refused]:
         self._wakeup_pending = False
@@ -186,7 +193,7 @@ class AcquireLoop:
     def _handle_result(
         self, response: Granted | Refused | TransientError, sent_at: float
     ) -> Granted | None:
-        """What a try says about the wait."""
+        """Record the result of an attempt. Return the grant if there is one that is still valid."""
         if isinstance(response, Granted):
             if response.deadline > clock.now():
                 return response
@@ -201,17 +208,16 @@ class AcquireLoop:
             return None
         self._last_error = response
         self._consecutive_failures += 1
-        # Nodes of a quorum that say different things are not silent.
+        # Quorum nodes that disagree are still responding, so that is not an outage.
         is_undecided = isinstance(response, NoMajorityError) and response.outcome == "undecided"
         self._outage_started_at = None if is_undecided else self._outage_started_at or sent_at
         return None
 
     def _on_first_refusal(self, refused: Refused) -> None:
-        """It was refused for the first time."""
         self._context.check_self_deadlock(self, refused.value)
 
     def _compute_delay(self) -> float:
-        """Seconds until the next try."""
+        """Return the number of seconds until the next attempt."""
         raise NotImplementedError
 
     def _make_final_error(self) -> LockTimeout | ServerUnreachable:
@@ -225,7 +231,7 @@ class AcquireLoop:
         )
 
     def close(self) -> None:
-        """The client closes: stop waiting."""
+        """Stop waiting, because the client is closing."""
         self._is_closed = True
         self._interrupt_sleep()
 
@@ -238,7 +244,7 @@ class AcquireLoop:
         return self._is_closed
 
     async def _sleep(self) -> None:
-        """Between two tries: until woken, for one pause at most, never beyond the end."""
+        """Sleep until the next attempt is due, a wake-up arrives, or the deadline is reached."""
         delay = min(self._compute_delay(), self._deadline - clock.now())
         if self._should_skip_sleep or delay <= 0:
             return
@@ -259,14 +265,17 @@ class AcquireLoop:
 
     @property
     def _is_response_stale(self) -> bool:
-        """Whether the last answer is too old to report. Only silence ends a wait without an end."""
+        """Whether the last refusal is too old to report as the reason for giving up.
+
+        Always true for a wait without a timeout, which only an outage can end.
+        """
         max_age_s = self._options.request_timeout + clock.compute_poll_interval(
             self._timings.waiter_ttl_s
         )
         return self._deadline == math.inf or clock.now() - self._last_response_at > max_age_s
 
     def _warn_if_waiting_long(self) -> None:
-        """Once: about a key that will never expire, a wait that has become long, or silence."""
+        """Log an outage or, once per acquisition, a long wait or a lock without a TTL."""
         name = self.acquisition.name
         if self._outage_started_at is not None:
             self._context.outage_logger.log(name, self._outage_started_at, self._last_error)
@@ -288,7 +297,7 @@ class AcquireLoop:
 
 
 class QueuedAcquireLoop(AcquireLoop):
-    """Waits in the queue: polls until it is handed the lock, or takes it in its turn."""
+    """Waits in the server's queue, polling on each wake-up and at regular intervals."""
 
     _backend: SupportsQueue
     _backoff_count = 0
@@ -296,7 +305,8 @@ class QueuedAcquireLoop(AcquireLoop):
     def wake(self) -> None:
         """Poll now, or right after the poll in flight, whose reply may predate this wake-up."""
         self._wakeup_pending = True
-        # Trouble has its own pace: a server that drops every connection must not be stormed.
+        # After a failure, let the backoff run its course. Otherwise a server that drops every
+        # connection would be flooded with requests.
         if self._consecutive_failures == 0:
             self._interrupt_sleep()
 
@@ -310,7 +320,7 @@ class QueuedAcquireLoop(AcquireLoop):
             self._backend.subscribe(self.acquisition.token)
 
     def _compute_delay(self) -> float:
-        """Seconds until the next poll, unless something wakes us."""
+        """Return the number of seconds until the next poll, if no wake-up arrives first."""
         max_delay, is_standby = (
             clock.compute_poll_interval(self._timings.waiter_ttl_s),
             self._options.is_standby,
@@ -332,7 +342,9 @@ class QueuedAcquireLoop(AcquireLoop):
         else:
             delay = clock.apply_jitter(max_delay, random.random())
         refused = self._last_refusal
-        # Of those who stand by, whoever asks first at that time wakes the head.
+        # An expiry sends no notification, so the first waiter polls when the lease is due to
+        # expire. All standbys do so too, because the first poll to arrive wakes the head of the
+        # queue.
         if refused and refused.ttl_left is not None and (refused.queue_position == 0 or is_standby):
             delay = min(delay, refused.ttl_left + _EXPIRY_SLACK_S)
         return delay
@@ -343,9 +355,10 @@ class QueuedAcquireLoop(AcquireLoop):
 
 
 class RetryAcquireLoop(AcquireLoop):
-    """Tries until one is granted; the release of each is sent before the next begins.
+    """Retries with a backoff on a quorum, releasing each failed attempt before the next.
 
-    A try that got a minority keeps the others from a majority, until it is released.
+    Until it is released, an attempt that won a minority of the nodes can keep other clients from
+    reaching a majority.
     """
 
     _backoff_count = 0
@@ -356,15 +369,15 @@ class RetryAcquireLoop(AcquireLoop):
         self._raise_if_closed()
 
     def _compute_delay(self) -> float:
-        """A random pause, which keeps two who split the votes from doing so again."""
+        """Return a random delay, so that clients that split the votes do not collide again."""
         self._backoff_count += 1
         return (self._options.retry or DEFAULT_BACKOFF).pause(
             self._backoff_count - 1, random.random()
         )
 
     async def _release_attempt(self) -> None:
-        """Give back what a minority granted; the next try has another token."""
-        # Where nobody answers it stands until its ttl is over: there is no more to be done.
+        """Release the nodes that the last attempt won, and use a new owner token for the next."""
+        # The release is best effort. On a node that does not respond, the key expires with its TTL.
         timeout = min(
             self._options.request_timeout, max(LAST_ATTEMPT_TIMEOUT_S, self._deadline - clock.now())
         )
@@ -374,7 +387,7 @@ class RetryAcquireLoop(AcquireLoop):
 
 
 def make_timeout_error(name: str, refused: Refused, waited_s: float) -> LockTimeout:
-    """What a waiter gets who was refused until the end."""
+    """Build the error for a wait that timed out, given its last refusal."""
     holder = tokens.describe_holder(refused.value)
     hint = ""
     if tokens.is_cooldown(refused.value) and refused.ttl_left is not None:
@@ -390,7 +403,7 @@ def make_timeout_error(name: str, refused: Refused, waited_s: float) -> LockTime
 
 
 def log_long_wait(name: str, refused: Refused, waited_s: float) -> bool:
-    """Whether there was something to tell, in the log."""
+    """Log a warning if the wait is long or the lock has no TTL. Return whether it did."""
     if refused.ttl_left is not None and waited_s <= MAX_OUTAGE_S:
         return False
     holder, ttl_left = tokens.describe_holder(refused.value), refused.ttl_left
@@ -415,18 +428,18 @@ def log_long_wait(name: str, refused: Refused, waited_s: float) -> bool:
 
 
 def _annotate_holder(holder: str) -> str:
-    """For a process that `aiodlock run` started, and that may wait for its own end."""
+    """Point out if the holder is a parent `aiodlock run`, which is waiting for this process."""
     is_parent_process = holder in os.environ.get("AIODLOCK_HOLDERS", "").split()
     return f"the parent `aiodlock run` process {holder}" if is_parent_process else holder
 
 
 def make_closed_error(name: str) -> RuntimeError:
-    """What a waiter gets whose client closes."""
+    """Build the error for a waiter whose client was closed."""
     return RuntimeError(f"The client was closed while waiting for lock {name!r}")
 
 
 async def sleep(wakeup: asyncio.Future[None], delay: float) -> None:
-    """For *delay* seconds, or until *wakeup* is roused."""
+    """Sleep for `delay` seconds, or until `wakeup` is resolved."""
     timer = asyncio.get_running_loop().call_later(delay, wake, wakeup)
     try:
         await wakeup

@@ -35,7 +35,7 @@ else:
     StateT = TypeVar("StateT")
 
 NOT_A_LOCK: Final = "(a key that is not a lock)"
-"""In place of what stands in a key that holds something else."""
+"""The placeholder for the stored value when a lock's key holds other data."""
 
 
 class Acquisition(Generic[StateT]):
@@ -82,7 +82,7 @@ class LeaseRef(Protocol[StateT]):
 
 
 class TicketAcquisition(Acquisition[StateT]):
-    """Of a lease that waits for whoever has its *ticket*."""
+    """An acquisition that adopts a handed-over lock by presenting its `ticket`."""
 
     def __init__(self, name: str, token: str, ticket: Ticket) -> None:
         super().__init__(name, token)
@@ -90,14 +90,16 @@ class TicketAcquisition(Acquisition[StateT]):
 
 
 class OnceAcquisition(Acquisition[StateT]):
-    """To make a result, unless another run did so: `CachedResultFound` comes out then."""
+    """An acquisition for `once()`. Acquiring raises `CachedResultFound` if a result exists."""
 
 
 class Granted(NamedTuple):
-    """The lock is ours until *deadline* at least (on our clock).
+    """A successful acquisition.
 
-    `value` is what stands for it on any store, as `tokens.format_value` writes it;
-    `fencing_token` is None over a quorum without fencing.
+    Attributes:
+        value: Identifies the lease on any backend, in the format of `tokens.format_value`.
+        fencing_token: None on a quorum without fencing.
+        deadline: The time on the local clock until which the lease is valid.
     """
 
     value: str
@@ -106,9 +108,13 @@ class Granted(NamedTuple):
 
 
 class Refused(NamedTuple):
-    """Another holds the lock, for so many seconds more; without an end where that is None.
+    """An attempt that found the lock unavailable.
 
-    `queue_position` is that in the queue (0 = head, more = behind it, -1 = not in it).
+    Attributes:
+        value: The value stored for the current holder.
+        ttl_left: Seconds until the holder's lease expires, or None if it has no TTL.
+        queue_position: The caller's position, where 0 is the head and -1 means not queued.
+        waiters: The number of queued waiters.
     """
 
     value: str
@@ -120,7 +126,7 @@ class Refused(NamedTuple):
 
 
 class NotOwned(NamedTuple):
-    """This grant does not stand any more; `value` stands in the key (None: nothing)."""
+    """The lease no longer exists. `value` is the value now stored for the lock, if any."""
 
     value: str | None
 
@@ -133,10 +139,12 @@ class OnceResult(NamedTuple):
 
 
 class Released(NamedTuple):
-    """The answer to a release.
+    """The response to a release.
 
-    `removed` says that the lock was ours until then; `value` stands in the key now; `was_retried`
-    that an earlier copy of this release was never answered, so that it may have done the work.
+    Attributes:
+        removed: Whether this request removed the lease.
+        value: The value now stored for the lock, if any.
+        was_retried: Whether an earlier attempt got no response, and so may have removed the lease.
     """
 
     removed: bool
@@ -145,10 +153,14 @@ class Released(NamedTuple):
 
 
 class HolderRecord(NamedTuple):
-    """Who holds, for so many seconds more (None: without an end).
+    """One holder of a lock, as stored on the server.
 
-    `value` is what the store has of it: its owner token and fencing token, or what another library
-    wrote. `access` is None for a lock. `held_for` is in seconds, about; None: not to be told.
+    Attributes:
+        value: The owner token and fencing token, or the value that another library wrote.
+        ttl_left: Seconds until the lease expires, or None if it has no TTL.
+        fencing_token: None on a quorum without fencing, or if another library holds the lock.
+        access: The access mode, or None for an exclusive lock.
+        held_for: Approximate seconds since the acquisition, or None if unknown.
     """
 
     value: str
@@ -161,7 +173,7 @@ class HolderRecord(NamedTuple):
     def from_value(
         cls, value: str, ttl_left: float | None, now_us: int, *, is_downgraded: bool
     ) -> HolderRecord:
-        """On a store whose fencing tokens are the time of their grant, or a little more."""
+        """Build a record for a backend whose fencing tokens approximate the time of the grant."""
         parsed = parse_value(value)
         if parsed is None:
             return cls(value, ttl_left, None, None)
@@ -172,13 +184,19 @@ class HolderRecord(NamedTuple):
 
     @property
     def owner_token(self) -> str:
-        """The owner token: over a quorum, the same on every node."""
+        """The owner token, which is the same on every node of a quorum."""
         parsed = parse_value(self.value)
         return parsed.owner_token if parsed else self.value
 
 
 class WaiterRecord(NamedTuple):
-    """Who waits: for how long it has, and still counts as alive (negative: it does not), in s."""
+    """One entry in a lock's queue.
+
+    Attributes:
+        token: The waiter's owner token.
+        waited: Seconds since the waiter joined the queue.
+        ttl_left: Seconds for which the waiter still counts as alive. Negative if it has expired.
+    """
 
     token: str
     waited: float
@@ -186,14 +204,17 @@ class WaiterRecord(NamedTuple):
 
 
 class LockSnapshot(NamedTuple):
-    """What stands under a name, whatever it is locked as.
+    """The state of a lock of any type. On a quorum, the state that a majority agrees on.
 
-    `holders` begins with the first to end, `queue`, if that was asked for, with the first to come;
-    there are more where `holder_count`, or `waiters`, is more. `foreign_type` is the type of a
-    key that is in the lock's place.
-
-    Over a quorum all of it is what a majority has, and `votes` is by node what stands there, or why
-    that is not known; `undecided`: who does not answer could make a majority of what others have.
+    Attributes:
+        holders: The holders, earliest expiry first. May be truncated.
+        holder_count: The total number of holders.
+        queue: The waiters in order of arrival, if requested. May be truncated.
+        waiters: The total number of waiters.
+        last_fencing_token: The most recently issued fencing token, if known.
+        foreign_type: The data type of the lock's key, if it holds something other than a lock.
+        votes: The snapshot or error from each node of a quorum, by address.
+        undecided: Set if the nodes that did not respond could give a holder the majority.
     """
 
     holders: tuple[HolderRecord, ...] = ()
@@ -209,7 +230,7 @@ class LockSnapshot(NamedTuple):
 
 
 def make_wrong_type_error(name: str) -> WrongLockTypeError:
-    """*name* cannot be locked in the way that was asked for."""
+    """Build the error for a key that holds other data or a different type of lock."""
     return WrongLockTypeError(
         f"The key for lock {name!r} holds other data or a different type of lock; use another name",
         name=name,
@@ -217,17 +238,17 @@ def make_wrong_type_error(name: str) -> WrongLockTypeError:
 
 
 class TransientError(Exception):
-    """This try brought no usable answer; a later one may. `__cause__` says what was seen."""
+    """A request failed, but a retry may succeed. `__cause__` is the underlying error, if any."""
 
     def to_public_error(self, message: str, *, name: str) -> ServerUnreachable:
-        """What the user gets when this was the last try: from what was seen, not from us."""
+        """Convert to the error that the user sees when no more retries will be made."""
         error = ServerUnreachable(f"{message}: {self}", name=name)
         error.__cause__ = self.original_error
         return error
 
     @property
     def original_error(self) -> BaseException:
-        """What was seen first."""
+        """The underlying error, or this error if there is none."""
         return self.__cause__ or self
 
 
@@ -241,7 +262,7 @@ def translate_errors(message: str, *, name: str) -> Iterator[None]:
 
 
 class NoMajorityError(TransientError):
-    """The nodes of a quorum did not decide; `nodes` is what each said."""
+    """The nodes of a quorum reached no majority. See `QuorumError` for the attributes."""
 
     def __init__(
         self, outcome: Literal["unreachable", "undecided"], nodes: Mapping[str, str]
@@ -310,10 +331,10 @@ class Diagnosis(NamedTuple):
 
 
 class Waiter(Protocol):
-    """Who is to be woken."""
+    """The recipient of wake-up notifications for one acquisition."""
 
     def wake(self) -> None:
-        """Something changed: poll."""
+        """Poll the server, because the state of the lock has changed."""
 
 
 class Backend(ABC, Generic[StateT]):

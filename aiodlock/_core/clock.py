@@ -1,4 +1,4 @@
-"""The clock, with the pure arithmetic on deadlines."""
+"""The monotonic clock, and the arithmetic for deadlines and delays."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 MIN_TTL_S: Final = 0.01
-# 1e15 ms stays exact in a double (Lua) after the server has added its own clock.
+# Lua numbers are doubles. 1e15 ms remains exact even after the server adds its current time.
 MAX_TTL_S: Final = 1e12
 MIN_WAITER_TTL_S: Final = 1.0
 MAX_WAITER_TTL_S: Final = 6.0
@@ -17,8 +17,9 @@ MAX_WAITER_TTL_S: Final = 6.0
 _DRIFT_FACTOR: Final = 0.01
 _DRIFT_MARGIN_S: Final = 0.002
 
-# Pauses end in steps, so that many share one timer and one call. Long ones end in every fourth,
-# or in fewer: no pause has more than 2000 ends.
+# Delays are rounded down to time steps so that many leases can share one timer and one request.
+# Long delays use every fourth step, or coarser ones, which spreads the leases with a given delay
+# over at most about 2000 distinct times.
 TIMER_STEP_S: Final = 0.005
 _LONG_DELAY_S: Final = 0.2
 _LONG_DELAY_STEP_MULTIPLE: Final = 4
@@ -41,65 +42,64 @@ now: Final = _select_clock()
 
 
 def compute_deadline(sent_at: float, ttl_ms: int) -> float:
-    """Until when we may believe in a lease for which *ttl_ms* were asked at *sent_at*, and given.
+    """Return the local time at which a lease requested at `sent_at` must be treated as expired.
 
-    The server may say that more is left: its clock was set back. When that is set right, it
-    forgets the lease at once.
+    The server starts the TTL later than `sent_at`, so the lease expires on the client first. The
+    drift allowance covers clocks that run at different rates, and Redis's millisecond resolution.
 
-    The drift taken off covers clocks that run at different rates, and Redis' millisecond grain.
+    Pass the requested TTL even if the server reports a longer one. That means its clock was set
+    back, and the extra time disappears as soon as the clock is corrected.
     """
     ttl_s = ttl_ms / 1000
     return sent_at + ttl_s - ttl_s * _DRIFT_FACTOR - _DRIFT_MARGIN_S
 
 
 def to_milliseconds(ttl_s: float) -> int:
-    """Whole milliseconds, rounded up: a ttl must never become 0, which deletes the key."""
+    """Convert seconds to milliseconds, rounding up because a TTL of 0 would delete the key."""
     return math.ceil(ttl_s * 1000)
 
 
 def compute_waiter_ttl(ttl_s: float) -> float:
-    """How long a waiter counts as alive after a poll, in seconds."""
+    """Return the number of seconds for which a waiter counts as alive after a poll."""
     return min(MAX_WAITER_TTL_S, max(ttl_s, MIN_WAITER_TTL_S))
 
 
 class LockTimings(NamedTuple):
-    """How long a lease lasts, and a waiter for one."""
+    """The TTLs of a lease and of a waiter's entry in the queue."""
 
     ttl_ms: int
     waiter_ttl_s: float
     waiter_ttl_ms: int
 
 
-# Kept: a process has few ttls.
+# A process uses few distinct TTLs, so a small cache is enough.
 @functools.lru_cache(maxsize=64)
 def get_timings(ttl_s: float) -> LockTimings:
-    """Those of a lock with this ttl."""
+    """Return the timings of a lock with the given TTL."""
     waiter_ttl_s = compute_waiter_ttl(ttl_s)
     return LockTimings(to_milliseconds(ttl_s), waiter_ttl_s, to_milliseconds(waiter_ttl_s))
 
 
 def compute_poll_interval(waiter_ttl_s: float) -> float:
-    """The longest pause between two polls of a waiter, in seconds."""
+    """Return the maximum number of seconds between two polls of a waiter."""
     return waiter_ttl_s / 3
 
 
 def compute_extension_delay(remaining_s: float, random_value: float) -> float:
-    """Seconds until a lease that is valid for *remaining_s* is to be extended.
-
-    A third of it, at most.
-    """
+    """Return the seconds until the next extension, at most a third of the remaining time."""
     return apply_jitter(remaining_s / 3, random_value)
 
 
 def apply_jitter(delay_s: float, random_value: float) -> float:
-    """Up to 10 % shorter, so that many do not move in step; *random_value* in [0, 1)."""
+    """Shorten a delay by up to 10% to desynchronize clients. `random_value` is in [0, 1)."""
     return delay_s * (1 - 0.1 * random_value)
 
 
 def compute_due_step(now_s: float, delay_s: float) -> int:
-    """In which step a pause ends that begins now: at its end, or a moment before.
+    """Return the time step at or shortly before the end of a delay that starts at `now_s`.
 
-    What falls due together is done by one call; but many in one step make the loop stand still.
+    Leases that are due in the same step share a request. The steps are kept short because handling
+    too many leases at once would block the event loop.
     """
     step = int((now_s + delay_s) / TIMER_STEP_S)
     if delay_s <= _LONG_DELAY_S:
@@ -110,5 +110,5 @@ def compute_due_step(now_s: float, delay_s: float) -> int:
 
 
 def compute_backoff(failures: int, *, initial_s: float, max_s: float) -> float:
-    """Seconds before the try after *failures* (1 or more) in a row: doubling from *initial_s*."""
+    """Return an exponential delay in seconds, starting at `initial_s` for the first failure."""
     return min(max_s, initial_s * 2.0 ** min(failures - 1, 30))

@@ -8,7 +8,7 @@ The runtime keeps a controller until there is nothing left to remove from the se
 the `Lease`, which refers to the controller, which refers to the scopes that entered it. Nothing
 here keeps a task alive, so a task that is garbage-collected exits its scopes.
 
-The ways to let go of a lease:
+These methods give up a lease:
 
     Method                Trigger                             Thread  Request sent
     --------------------  ----------------------------------  ------  -----------------------------
@@ -63,7 +63,7 @@ from .tokens import Access
 _log = logging.getLogger("aiodlock")
 
 _EXTEND_RETRY_DELAY_S: Final = 0.05
-# How often a release is sent that was not answered in time.
+# Interval between background retries of a failed release.
 _RELEASE_RETRY_INTERVAL_S: Final = 1.0
 
 
@@ -79,15 +79,15 @@ class LeaseContext(Protocol):
         """Stop extending a lease. Return the watchdog task if this cancelled it."""
 
     def unregister(self, controller: LeaseController) -> None:
-        """Nothing of it is left that we could remove."""
+        """Stop tracking a lease that needs no further cleanup."""
 
 
 class LeaseController:
     """Manages one lease, from its acquisition until it is released or lost."""
 
-    # What most grants never change stands here, and costs them nothing.
+    # Class-level defaults avoid per-instance storage for fields that rarely change.
     is_finished = False
-    """Whether nothing of it is left that we could remove."""
+    """Whether the lease has ended and needs no further cleanup."""
     has_waited = False
     """Whether acquiring the lease took more than one attempt."""
     is_release_confirmed = False
@@ -95,14 +95,14 @@ class LeaseController:
     due_step: int | None = None
     """The time step of its next extension, while one is scheduled."""
     lease_ref: weakref.ref[object] | None = None
-    """The lease, where its task may get it again."""
+    """A weak reference to the `Lease`, set only if it is reentrant."""
     scopes: tuple[LeaseScope, ...] = ()
-    """Those that entered it and did not leave yet, the innermost last."""
+    """The active `async with` blocks, innermost last."""
     _release_started = False  # Also set for a lost lease, whose state stays "lost".
     _scopes_exited: asyncio.Event | None = None
     _ended: asyncio.Event | None = None
-    _ticket_expires_at = 0.0  # If it was handed over, and nobody has the ticket.
-    _cooldown_until: float | None = None  # Until when its name stays taken after the release.
+    _ticket_expires_at = 0.0  # Set when a hand-over is attempted.
+    _cooldown_until: float | None = None  # The lock stays unavailable until this time.
     _unstored_result: OnceResult | None = None
 
     def __init__(
@@ -132,17 +132,17 @@ class LeaseController:
 
     @property
     def background(self) -> BackgroundTasks:
-        """What outlives its blocks."""
+        """The client's background tasks."""
         return self._context.background
 
     @property
     def access(self) -> Access | None:
-        """What it is for, where several may hold the name."""
+        """The access mode of a shared lock, or None for an exclusive lock."""
         return "reading" if self.acquisition.is_downgraded else tokens.parse_access(self.token)
 
     @property
     def log_fields(self) -> dict[str, object]:
-        """What records about it carry."""
+        """The extra attributes of log records about this lease."""
         return {
             "lock_name": self.name,
             "lock_holder": tokens.parse_holder(self.token),
@@ -174,17 +174,17 @@ class LeaseController:
 
     @property
     def deadline(self) -> float:
-        """Instant on our clock until which it may be believed in."""
+        """The time on the local clock until which the lease is valid."""
         return self._machine.deadline
 
     @property
     def is_held(self) -> bool:
-        """Whether it may still be believed in, by the clock."""
+        """Whether the lease is still valid according to the local clock."""
         return self._machine.is_active and self._machine.remaining > 0
 
     @property
     def is_held_indefinitely(self) -> bool:
-        """Whether it is held until somebody releases it, as far as we can tell."""
+        """Whether the lease is held and will be extended until it is released."""
         return self.options.auto_extend and self.options.max_hold is None and self.is_held
 
     def needs_extension(self) -> bool:
@@ -202,13 +202,13 @@ class LeaseController:
         )
 
     def check(self, min_left: float = 0.0) -> None:
-        """As `Lease.check`."""
+        """Implement `Lease.check`."""
         if not self._machine.is_active:
             raise self._make_ended_error()
         remaining = self._machine.remaining
         if remaining <= 0:
             reason = self._machine.classify_expiry()
-            if get_running_loop_or_none() is self.loop:  # In a thread, only the answer is given.
+            if get_running_loop_or_none() is self.loop:  # Other threads must not change state.
                 self.mark_lost(reason)
             raise self.make_lost_error(reason)
         if remaining < min_left:
@@ -221,7 +221,7 @@ class LeaseController:
         return self._machine.is_active
 
     async def extend(self, ttl: float) -> float:
-        """As `Lease.extend`."""
+        """Implement `Lease.extend`."""
         self.check_loop()
         started_at = clock.now()
         timeout_at = started_at + self.options.request_timeout
@@ -269,23 +269,23 @@ class LeaseController:
             self.mark_at_risk()
 
     def apply_extension(self, response: float | NotOwned, request: ExtendRequest) -> None:
-        """The answer to an extension that was asked for."""
+        """Update the lease from the server's response to an extension."""
         if self._machine.is_active and not self.expire_if_overdue():
-            return  # The answer came after the deadline: users were told that it is over.
+            return  # Too late: the lease was reported as lost and must not be revived.
         if isinstance(response, NotOwned):
             self.mark_lost(self._machine.on_extend_rejected(response.value))
         else:
             self._machine.complete_extension(response, is_last=request.is_last)
 
     async def downgrade(self) -> None:
-        """As `Lease.downgrade`."""
+        """Implement `Lease.downgrade`."""
         if tokens.parse_access(self.token) != "writing":
             raise RuntimeError(f"Cannot downgrade the lease on {self.name!r}: not a write lock")
         self.check_loop()
         self.check()
         backend = self._context.backend
         assert isinstance(backend, SupportsDowngrade)  # Checked by LockClient.writer().
-        self.acquisition.is_downgraded = True  # It may be so from now on.
+        self.acquisition.is_downgraded = True  # The server may apply it even if the reply is lost.
         with translate_errors(f"Failed to downgrade the lease on {self.name!r}", name=self.name):
             not_owned = await backend.downgrade(
                 self.acquisition, timeout=self.options.request_timeout
@@ -295,12 +295,13 @@ class LeaseController:
         self.check()
 
     async def guard(self, connection: object) -> None:
-        """As `Lease.guard`."""
+        """Implement `Lease.guard`."""
         self._context.factory.require(Feature.GUARD, "guard()")
         backend = self._context.backend
         assert isinstance(backend, SupportsGuard)
         self.check_loop()
-        # The caller learns of a loss by the error. A cancel besides would hit its rollback.
+        # If the caller is the task that holds the lease, the exception already reports the loss.
+        # Cancelling the task as well would interrupt its rollback.
         cancel_scopes = self.task is not get_current_task_or_none()
         if self.expire_if_overdue(cancel_scopes=cancel_scopes):
             with translate_errors(f"Failed to guard the lease on {self.name!r}", name=self.name):
@@ -336,7 +337,7 @@ class LeaseController:
                 scope.cancel()
 
     async def wait_lost(self) -> LostReason | None:
-        """As `Lease.wait_lost`."""
+        """Implement `Lease.wait_lost`."""
         if self._machine.is_active:
             self.check_loop()
             if self._ended is None:
@@ -351,11 +352,11 @@ class LeaseController:
             self._notify_ended()
 
     def set_cooldown(self, until: float) -> None:
-        """Its name stays taken after the release, until that instant on our clock."""
+        """Keep the lock unavailable after its release, until the given time on the local clock."""
         self._cooldown_until = until
 
     async def release(self) -> bool:
-        """As `Lease.release`."""
+        """Implement `Lease.release`."""
         if self.is_finished:
             return False
         self.check_loop()
@@ -417,7 +418,7 @@ class LeaseController:
             released = await self._release()
         except (TransientError, LockError) as error:
             return error
-        if _was_not_owned(released):  # It was lost before, and nobody noticed.
+        if _was_not_owned(released):  # The lease had already been lost without being detected.
             self._machine.on_release_rejected(released.value)
         return None
 
@@ -431,7 +432,7 @@ class LeaseController:
             self.expire_if_overdue(cancel_scopes=False)
             self.background.start(self._release(), "releasing", self.name)
 
-        if self.is_finished:  # Also in a forked child, where the loop is the parent's.
+        if self.is_finished:  # Also true in a forked child, which must not use the parent's loop.
             return
         if self.loop.is_running():
             if self._machine.remaining > 0:
@@ -463,7 +464,7 @@ class LeaseController:
         self.is_finished = True
         self._machine.mark_lost(LostReason.CLOSED)
 
-    # The blocks that entered it.
+    # Scopes
 
     @property
     def task(self) -> asyncio.Task[object] | None:
@@ -471,7 +472,7 @@ class LeaseController:
         return self.scopes[-1].task if self.scopes else None
 
     def enter_scope(self, scope: LeaseScope, *, reentrant: bool = False) -> None:
-        """*scope* begins; a second one only *reentrant*."""
+        """Register an `async with` block. A nested block is allowed only if `reentrant` is true."""
         self.check_loop()
         if not self._machine.is_active:
             raise self._make_ended_error()
@@ -480,33 +481,33 @@ class LeaseController:
         self.scopes = (*self.scopes, scope)
 
     def exit_scope(self) -> None:
-        """The innermost block has ended."""
+        """Unregister the innermost `async with` block."""
         self.scopes = self.scopes[:-1]
         if not self.scopes and self._scopes_exited is not None and not self.loop.is_closed():
             self._scopes_exited.set()
 
     async def wait_scopes_exited(self) -> None:
-        """Until no block is entered."""
+        """Wait until every `async with` block has exited."""
         if self.scopes:
             if self._scopes_exited is None:
                 self._scopes_exited = asyncio.Event()
             await self._scopes_exited.wait()
 
-    # What users are told.
+    # Errors and events
 
     def check_loop(self) -> None:
-        """Raise in any loop but its own."""
+        """Raise `RuntimeError` unless called from the lease's own event loop."""
         if get_running_loop_or_none() is not self.loop:
             raise RuntimeError(f"The lease on {self.name!r} belongs to a different event loop")
 
     def make_lost_error(self, reason: LostReason | None = None) -> LeaseLostError:
-        """Why it is lost, or what *reason* says."""
+        """Build a `LeaseLostError` for `reason`, which defaults to the recorded reason."""
         reason = reason or self._machine.reason
         assert reason is not None
         return LeaseLostError(name=self.name, fencing_token=self.fencing_token, reason=reason)
 
     def add_loss_note(self, error: BaseException) -> None:
-        """Say on *error*, which comes out in place of the loss, that there was one."""
+        """If the lease was lost, add a note to `error`, which propagates instead of the loss."""
         if self._machine.reason is not None and not isinstance(error, LeaseLostError):
             error.add_note(f"aiodlock: {self.make_lost_error()}")
 
@@ -525,7 +526,7 @@ class LeaseController:
             self._ended.set()
 
     def _emit_release_event(self, released: Released | None) -> None:
-        """Tell an observer of the end; None: no answer, or nobody waited for it."""
+        """Report how the lease ended. `released` is None if the release got no response."""
         tracker = self._machine.tracker
         assert tracker is not None
         if released is not None and _was_not_owned(released) and self._machine.remaining > 0:
@@ -539,7 +540,7 @@ class LeaseController:
             await self._send_result(self._unstored_result)
 
     async def _release(self, *, has_caller: bool = True) -> Released:
-        """Give it up, however often the caller is cancelled; without an answer it goes on."""
+        """Release the lease. If the request is cancelled or fails, retry it in the background."""
         self.mark_released()
         monitor_task = self._context.stop_extending(self)
         options, released = self.options, None
@@ -585,10 +586,11 @@ def retry_release_in_background(
     cooldown_until: float | None = None,
     prepare: Callable[[], Awaitable[None]] | None = None,
 ) -> None:
-    """Its release was not answered in time: send it again, until its key has expired.
+    """Retry a failed release until it succeeds or the lock has expired anyway.
 
-    That is a ttl from now, or *until*, whichever is later. Bound: a request a second for each
-    acquisition; one more once the client closes. *prepare* must succeed before each attempt.
+    Retries stop one TTL from now or at `until`, whichever is later. Sends about one request per
+    second for each acquisition, and a final one when the client closes. `prepare` must succeed
+    before each attempt.
     """
     if acquisition.release_pending:
         return
@@ -618,5 +620,8 @@ def retry_release_in_background(
 
 
 def _was_not_owned(released: Released) -> bool:
-    """Whether a release found nothing of ours."""
+    """Return whether a release proves that the lock was no longer owned by this lease.
+
+    A retried release proves nothing, because an earlier attempt may have removed the lock.
+    """
     return not released.removed and not released.was_retried

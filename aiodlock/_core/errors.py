@@ -1,4 +1,4 @@
-"""Every error that aiodlock raises."""
+"""The exceptions that aiodlock raises."""
 
 from __future__ import annotations
 
@@ -8,7 +8,20 @@ from typing import Any, Final, Literal
 
 
 class LostReason(enum.StrEnum):
-    """The reason a lease was lost. The values are stable strings, suitable for JSON and labels."""
+    """The reason a lease was lost. The values are stable strings, suitable for JSON and labels.
+
+    Attributes:
+        EXPIRED: The TTL expired without an extension.
+        STOLEN: The lock now has a different owner, or its key holds other data.
+        DELETED: The lock was deleted before its TTL expired, for example by `break_lock()`.
+        UNREACHABLE: The server did not confirm an extension before the deadline.
+        LOOP_STALLED: The event loop was blocked past the deadline.
+        MAX_HOLD: The lease reached its `max_hold` limit.
+        CLOSED: The client was closed, or this process is a forked child.
+        ADOPTED: The ticket passed to `adopt()` was already adopted.
+        TOO_LITTLE_TIME: The lease is still held, but for less than the `min_left` seconds that
+            `check()` required.
+    """
 
     EXPIRED = "expired"
     STOLEN = "stolen"
@@ -35,14 +48,18 @@ LOST_REASON_MESSAGES: Final = {
 
 
 class LockError(Exception):
-    """What every error of a lock is; `name` is the lock's name."""
+    """Base class of the errors from lock operations.
+
+    Attributes:
+        name: The name of the lock.
+    """
 
     def __init__(self, message: str, *, name: str) -> None:
         super().__init__(message)
         self.name = name
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Process pools pickle errors; what is not pickled breaks the pool."""
+        """Support pickling despite the keyword-only arguments, as process pools require."""
         return (_unpickle_error, (type(self), self.args, self.__dict__))
 
 
@@ -56,11 +73,15 @@ def _unpickle_error(
 
 
 class LockTimeout(LockError, TimeoutError):
-    """Another holds the lock, and it was not got in time.
+    """The lock could not be acquired within `wait_timeout`.
 
-    `holder` (`<label>:<client id>`, or the text in the key where another library wrote it),
-    `ttl_left` (seconds; None for a key without TTL) and `waiters` (this one too, if it queued) are
-    what the last answer said. `holder` is None where `all()` had no time left to ask.
+    The attributes describe the lock as of the server's last response.
+
+    Attributes:
+        holder: The holder's `<label>:<client id>`, or the stored value if another library holds
+            the lock. None if a multi-lock ran out of time before it tried this lock.
+        ttl_left: Seconds until the holder's lease expires, or None if it has no TTL.
+        waiters: The number of waiters, including this caller if it joined the queue.
     """
 
     def __init__(
@@ -79,15 +100,16 @@ class LockTimeout(LockError, TimeoutError):
 
 
 class ServerUnreachable(LockError, ConnectionError):
-    """The server gave no usable answer; `__cause__` is what was seen last."""
+    """The server was unreachable or could not handle the request. `__cause__` is the last error."""
 
 
 class QuorumError(ServerUnreachable):
-    """The nodes of a quorum did not decide, or did not answer.
+    """The nodes of a quorum did not reach a majority decision.
 
-    `outcome` is "unreachable" where too few answered for a majority, else "undecided": with those
-    who answered, the silent ones could make it ours or another's. `nodes` is what each node said,
-    by its address.
+    Attributes:
+        outcome: "unreachable" if too few nodes responded to form a majority. "undecided" if
+            enough responded, but the result depends on the nodes that did not.
+        nodes: A description of each node's response or error, by address.
     """
 
     def __init__(
@@ -104,11 +126,11 @@ class QuorumError(ServerUnreachable):
 
 
 class NotAllowedError(LockError):
-    """The server forbids what a lock needs; the message names what is missing."""
+    """The server denied access that a lock requires. The message says what is missing."""
 
 
 class WrongLockTypeError(LockError):
-    """The lock's key holds something that is not a lock."""
+    """The lock's key holds other data or a different type of lock. Retrying will not help."""
 
 
 class UnsupportedFeatureError(ValueError, RuntimeError):
@@ -120,7 +142,7 @@ class UnsupportedFeatureError(ValueError, RuntimeError):
 
 
 class CachedResultFound(Exception):
-    """Told to observers where `once` found a result, so that nobody had to get the lock."""
+    """Signals that `once()` found a cached result and therefore did not acquire the lock."""
 
     def __init__(self, text: str) -> None:
         super().__init__("A cached result exists")
@@ -128,9 +150,11 @@ class CachedResultFound(Exception):
 
 
 class LeaseLostError(LockError):
-    """The lease is not ours any more (or, TOO_LITTLE_TIME, not for long enough).
+    """The lease was lost, or has less time left than `Lease.check` required.
 
-    `fencing_token` is None over a quorum without fencing.
+    Attributes:
+        fencing_token: The lease's fencing token, or None on a quorum without fencing.
+        reason: The `LostReason`. With `TOO_LITTLE_TIME`, the lease is still held.
     """
 
     def __init__(self, *, name: str, fencing_token: int | None, reason: LostReason) -> None:

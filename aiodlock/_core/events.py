@@ -1,7 +1,4 @@
-"""One acquisition from its first request to its end, as the log and an observer are told of it.
-
-What a user is told of locks while they run: events, each given to a method of an observer.
-"""
+"""Lock events, the Observer interface, and the delivery of events to observers and the log."""
 
 from __future__ import annotations
 
@@ -24,17 +21,18 @@ Outcome = Literal["timeout", "unreachable", "cancelled", "closed", "cached", "er
 
 @dataclass(frozen=True, slots=True)
 class LockEvent:
-    """What one acquisition had come to when something happened to it.
+    """The state of one acquisition at the time of an event.
 
     Args:
-        acquisition: A number that all events of one acquisition share; unique in this process.
-        name: What is locked.
-        kind: What it was locked with: "lock", "reader", "writer" or "semaphore".
-        holder: Who acquires or holds: this client's `<label>:<client id>`.
-        fencing_token: None until it is acquired, and over a quorum without fencing.
-        waited: Seconds since the acquisition began; once it is acquired, those that it took.
-        held_for: Seconds since it was acquired; those that it was held, once that is over.
-        remaining: Seconds for which the lease may still be relied on; 0 where there is none.
+        acquisition: An ID shared by all events of the acquisition. Unique within the process.
+        name: The name of the lock.
+        kind: The type of lock: "lock", "reader", "writer" or "semaphore".
+        holder: This client's `<label>:<client id>`.
+        fencing_token: The lease's fencing token. None before the lock is acquired, and on a
+            quorum without fencing.
+        waited: Seconds spent waiting for the lock. Stops increasing once the lock is acquired.
+        held_for: Seconds for which the lock has been held, or 0 if it was not acquired.
+        remaining: Seconds for which the lease remains valid, or 0 if it is not held.
     """
 
     acquisition: int
@@ -49,13 +47,14 @@ class LockEvent:
 
 @dataclass(frozen=True, slots=True)
 class NotAcquiredEvent(LockEvent):
-    """The end of an acquisition that came to nothing.
+    """An acquisition ended without acquiring the lock.
 
     Args:
-        outcome: "timeout": held by another until then (also where `try_acquire` returns None).
-            "unreachable": no usable answer. "cancelled": so was the caller. "closed": so was the
-            client. "cached": `once` found a result, and needs no lock. "error": anything else.
-        error: What came out of the acquisition.
+        outcome: The reason. "timeout": the lock stayed unavailable, including when `try_acquire`
+            returns None. "unreachable": the server was unavailable. "cancelled": the caller was
+            cancelled. "closed": the client was closed. "cached": `once` found a cached result.
+            "error": any other exception.
+        error: The exception that ended the acquisition.
     """
 
     outcome: Outcome
@@ -64,10 +63,11 @@ class NotAcquiredEvent(LockEvent):
 
 @dataclass(frozen=True, slots=True)
 class LostEvent(LockEvent):
-    """The end of a lease that was not released.
+    """A lease was lost before its holder released it.
 
     Args:
-        reason: Why. EXPIRED also where a lease was thrown away, since nothing extends it.
+        reason: Why the lease was lost. A lease that is garbage-collected while held is reported
+            as `EXPIRED`, because it is no longer extended.
     """
 
     reason: LostReason
@@ -75,62 +75,69 @@ class LostEvent(LockEvent):
 
 @dataclass(frozen=True, slots=True)
 class JobFailedEvent(LockEvent):
-    """A run of a job that came to nothing, while its lease stood.
+    """A run of a job failed while its lease was still held.
 
     Args:
-        error: What the work raised; a `TimeoutError` where it took longer than `max_hold`.
+        error: The exception that the job raised, or a `TimeoutError` if it exceeded `max_hold`.
     """
 
     error: BaseException
 
 
 class Observer:
-    """Told what happens to every lock of a client: `LockClient(..., observer=...)`.
+    """Base class for receiving the lock events of a client.
 
-    Make a class of it with the methods that you need; here they do nothing. Each acquisition
-    begins with `waiting`, which `acquired` or `not_acquired` ends; `acquired` is followed by any
-    number of `extended` or `at_risk`, then ended by `released` or `lost`. Entering a reentrant
-    lease again is no acquisition; `LockClient.all` makes one for each name, `LockClient.run` one
-    for each run.
+    Override the methods that you need, and pass an instance as `LockClient(..., observer=...)`.
+    The default methods do nothing.
 
-    They are called in the event loop, so they must not block. `waiting`, `acquired` and
-    `not_acquired` run in the task that acquires, with its context variables; the others in any
-    task, also in that which extends all leases: they must not cancel it. What they raise changes
-    nothing for the lock; it is logged, once for each method and client. Nothing is told once the
-    loop has ended, or in a forked child.
+    Every acquisition starts with `waiting`, followed by `acquired` or `not_acquired`. After
+    `acquired` come any number of `extended` and `at_risk` events, and finally `released` or `lost`.
+    Reentering a reentrant lock emits no events. `LockClient.all` makes one acquisition per lock,
+    and `LockClient.run` makes one per run.
+
+    The methods are called synchronously in the event loop, so they must not block. `waiting`,
+    `acquired` and `not_acquired` run in the acquiring task and see its context variables. The
+    others can run in any task, including the watchdog that extends all leases, so they must not
+    cancel the current task.
+
+    An exception in a method does not affect the lock, and is logged once per method and client.
+    No events are emitted after the event loop has stopped, or for a lease inherited through a fork.
     """
 
     def waiting(self, event: LockEvent) -> None:
-        """An acquisition begins; also one that will get the lock at once."""
+        """Called when an acquisition starts, even if the lock is free."""
 
     def acquired(self, event: LockEvent) -> None:
-        """It was granted; the lease begins."""
+        """Called when the lock is acquired."""
 
     def not_acquired(self, event: NotAcquiredEvent) -> None:
-        """It was not granted, and ends."""
+        """Called when an acquisition ends without acquiring the lock."""
 
     def extended(self, event: LockEvent) -> None:
-        """The lease lasts longer; where it was at risk, it is so no more."""
+        """Called when the lease is extended. A lease that was at risk has then recovered."""
 
     def at_risk(self, event: LockEvent) -> None:
-        """An extension failed: without another one it is lost in `event.remaining` seconds."""
+        """Called when an extension fails and the lease becomes at risk.
+
+        The lease is lost in `event.remaining` seconds unless a later extension succeeds.
+        """
 
     def job_failed(self, event: JobFailedEvent) -> None:
-        """The work of `LockClient.run` raised; the lease is then released."""
+        """Called when a job of `LockClient.run` fails, before its lease is released."""
 
     def lost(self, event: LostEvent) -> None:
-        """The lease ended, and its holder did not end it."""
+        """Called when the lease is lost."""
 
     def released(self, event: LockEvent) -> None:
-        """Its holder gave it up; `event.held_for` is until then, not until the server's answer."""
+        """Called when the lease is released. `event.held_for` excludes the release's round trip."""
 
 
 OBSERVER_METHODS: Final = tuple(name for name in vars(Observer) if not name.startswith("_"))
-"""What an observer can be told, by the names of its methods."""
+"""The names of the event methods of `Observer`."""
 
 
 def validate_observer(observer: object) -> Observer | None:
-    """*observer* if it can be told."""
+    """Return `observer` if it is None or an `Observer` whose methods are all synchronous."""
     if observer is None:
         return None
     if not isinstance(observer, Observer):
@@ -154,21 +161,21 @@ _acquisition_ids: Final = itertools.count(1)
 
 
 class EventDispatcher:
-    """Who is told about the locks of one client: its observer, and the log at DEBUG."""
+    """Sends the events of one client to its observer, and to the log at DEBUG level."""
 
     def __init__(self, observer: Observer | None) -> None:
         self._observer = observer
-        self._failed_methods: set[str] = set()  # Methods; bound: as many as an observer has.
+        self._failed_methods: set[str] = set()  # Observer methods whose failure was logged.
 
     def start_tracking(
         self, name: str, token_suffix: str, holder: str
     ) -> AcquisitionTracker | None:
-        """An acquisition, told to whoever listens; None where nobody does: no event is made.
+        """Start tracking an acquisition, or return None if nothing would receive its events.
 
         Args:
-            name: What is locked.
-            token_suffix: Of its owner tokens, which says of what kind the lock is.
-            holder: Who acquires.
+            name: The name of the lock.
+            token_suffix: The owner token suffix, which identifies the type of lock.
+            holder: This client's `<label>:<client id>`.
         """
         if self._observer is None and not _log.isEnabledFor(logging.DEBUG):
             return None
@@ -177,8 +184,8 @@ class EventDispatcher:
         )
 
     def emit(self, method: str, event: LockEvent) -> None:
-        """Whatever an observer makes of it, its lock goes on."""
-        if method != "lost" and _log.isEnabledFor(logging.DEBUG):  # A loss has a record already.
+        """Log an event and pass it to the observer, whose exceptions are logged and suppressed."""
+        if method != "lost" and _log.isEnabledFor(logging.DEBUG):  # A loss is logged at INFO.
             _log.debug(
                 "%s: %r", method.replace("_", " "), event.name, extra=_build_log_fields(event)
             )
@@ -199,7 +206,7 @@ class EventDispatcher:
 
 
 class AcquisitionTracker:
-    """Tells of one acquisition: its beginning, its end, and what happens in between."""
+    """Builds and emits the events of one acquisition."""
 
     def __init__(self, dispatcher: EventDispatcher, name: str, kind: LockKind, holder: str) -> None:
         self._dispatcher = dispatcher
@@ -241,7 +248,7 @@ class AcquisitionTracker:
         self._emit_final("lost", LostEvent(*self._build_event_args(), reason))
 
     def on_release_started(self) -> None:
-        """It is held no more, and will be told when the server has answered."""
+        """Stop the `held_for` clock. The event is emitted when the release request ends."""
         self._released_at = clock.now()
 
     def on_released(self) -> None:
@@ -250,7 +257,7 @@ class AcquisitionTracker:
     def _build_event_args(
         self, remaining: float = 0.0
     ) -> tuple[int, str, LockKind, str, int | None, float, float, float]:
-        """What every event has."""
+        """Return the values of the `LockEvent` fields, in order."""
         now = self._released_at or clock.now()
         acquired_at = self._acquired_at
         return (
@@ -265,14 +272,15 @@ class AcquisitionTracker:
         )
 
     def _emit_final(self, method: str, event: LockEvent) -> None:
-        """Once; never outside of the loop: in a forked child, or when the loop has ended."""
+        """Emit the last event at most once, and only from the acquisition's own running loop."""
         if self._is_finished:
             return
         self._is_finished = True
         if get_running_loop_or_none() is not self._loop:
             return
         if isinstance(sys.exception(), GeneratorExit):
-            # The garbage collector may have interrupted anything: the observer, with its own locks.
+            # The garbage collector can interrupt any code, including an observer that holds a
+            # thread lock. Calling the observer now could deadlock, so defer the call.
             self._loop.call_soon(self._dispatcher.emit, method, event)
         else:
             self._dispatcher.emit(method, event)
@@ -291,7 +299,7 @@ def _classify_outcome(error: BaseException, *, is_closing: bool) -> Outcome:
 
 
 def _build_log_fields(event: LockEvent) -> dict[str, object]:
-    """What a record carries; named so that it meets no attribute that others give to records."""
+    """Return the extra attributes of a log record, prefixed to avoid name collisions."""
     return {
         "lock_name": event.name,
         "lock_kind": event.kind,

@@ -1,4 +1,4 @@
-"""What a holder has: a time-limited, numbered, extended right to one name."""
+"""Lease, the public handle to an acquired lock."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ from .validation import validate_seconds, validate_ttl
 
 
 class Lease:
-    """The right that one holder has, from one acquisition. Made by a `Lock`.
+    """Time-limited ownership of a lock, returned by `Lock.acquire`.
 
-    `async with lease_ref` releases it at the end of the block.
+    Call `release` when you are done, or use `async with lease` to release it when the block exits.
+    The properties and `check` use only the local clock and never contact the server.
     """
 
     _scope: LeaseScope | None = None
@@ -28,34 +29,36 @@ class Lease:
     def __init__(self, controller: LeaseController) -> None:
         self._controller = controller
 
-    # What a holder asks without I/O.
+    # Local state
 
     @property
     def name(self) -> str:
-        """What is locked."""
+        """The name of the lock."""
         return self._controller.name
 
     @property
     def ttl(self) -> float:
-        """Seconds that each extension gives the lease again."""
+        """The time to live in seconds, which each automatic extension restores."""
         return self._controller.options.ttl
 
     @property
     def holder(self) -> str:
-        """Who holds, as it is shown to people: this client, `<label>:<client id>`."""
+        """The `<label>:<client id>` that identifies this client in logs and `inspect()`."""
         return tokens.parse_holder(self.owner_token)
 
     @property
     def owner_token(self) -> str:
-        """Proves ownership to Redis; unique to this acquisition."""
+        """The secret that proves ownership to the server. Unique to this acquisition."""
         return self._controller.token
 
     @property
     def fencing_token(self) -> int:
-        """Grows with every grant of the name: storage can refuse a smaller one.
+        """A number that increases with each acquisition of the lock.
+
+        Send it with each write, so that the storage can reject writes from an earlier holder.
 
         Raises:
-            RuntimeError: The client is a quorum without fencing.
+            RuntimeError: The client is a quorum with `fencing=False`.
         """
         if self._controller.fencing_token is None:
             raise RuntimeError(
@@ -66,154 +69,166 @@ class Lease:
 
     @property
     def state(self) -> LeaseState:
-        """`held`, `at_risk` (an extension failed), `lost` or `released`; by the clock, no I/O."""
+        """The current state: "held", "at_risk" (an extension failed), "lost" or "released"."""
         return self._controller.state
 
     @property
     def remaining(self) -> float:
-        """Seconds to the deadline, a little less than the server has; 0 when it is over."""
+        """Seconds for which the lease remains valid, or 0 if it was lost or released.
+
+        This is slightly less than the TTL on the server, to allow for latency and clock drift.
+        """
         controller = self._controller
         return max(0.0, controller.remaining) if controller.is_active else 0.0
 
     @property
     def is_held(self) -> bool:
-        """Whether it may still be believed in, by the clock; no I/O."""
+        """Whether the lease is still valid according to the local clock."""
         return self._controller.is_held
 
     def check(self, min_left: float = 0.0) -> None:
-        """Return if it is held for *min_left* seconds more.
+        """Raise an error unless the lease is valid for at least `min_left` more seconds.
 
-        Call it before what cannot be undone. No I/O: the clock decides, so it is right even when
-        the event loop stood still.
+        Call this before an irreversible action. It reads the local clock, so it detects an expiry
+        even if the event loop was blocked. Does not contact the server.
 
         Args:
-            min_left: Seconds, at least 0.
+            min_left: The required remaining time in seconds, at least 0.
 
         Raises:
-            LeaseLostError: It is lost; or (TOO_LITTLE_TIME) held, but not for that long.
-            RuntimeError: It was released.
-            TypeError, ValueError: min_left is not what is allowed.
+            LeaseLostError: The lease was lost. If the reason is `TOO_LITTLE_TIME`, it is still
+                held but less than `min_left` seconds remain.
+            RuntimeError: The lease was released.
+            TypeError, ValueError: `min_left` is invalid.
         """
         self._controller.check(validate_seconds("min_left", min_left, minimum=0))
 
-    # What talks to the server.
+    # Server operations
 
     async def extend(self, ttl: float | None = None) -> float:
-        """Make the time left at least *ttl*, if this lease is still ours.
+        """Extend the lease to a time to live of at least `ttl` seconds.
 
-        One script call (over a quorum to each node); repeated, within `request_timeout`, while
-        there is no answer. Never shortens a lease, and never makes it longer than `max_hold`
-        allows.
+        Never shortens the lease, and never extends it beyond `max_hold`. Makes one round trip (on a
+        quorum, one per node), retried within `request_timeout` if there is no response. If the call
+        is cancelled, the server may still apply the extension, but the local deadline does not
+        change.
 
         Args:
-            ttl: Seconds, at least 0.01. Default: the lock's ttl.
+            ttl: Time to live in seconds, at least 0.01. Defaults to the lock's TTL.
 
         Returns:
-            Seconds that may still be relied on, counted from before the call.
+            The remaining validity in seconds, measured from the start of the call.
 
         Raises:
-            LeaseLostError: It expired, or someone else has it.
-            ServerUnreachable: No answer in time; the deadline stays as it was.
-            NotAllowedError: The server forbids it; on ZooKeeper, *ttl* is too long for its session.
-            RuntimeError: It was released, or belongs to another event loop.
-            TypeError, ValueError: ttl is not what is allowed.
+            LeaseLostError: The lease has expired, or another client holds the lock.
+            ServerUnreachable: The server did not respond in time. The deadline is unchanged.
+            NotAllowedError: The server denied a required command, or `ttl` is too long for the
+                ZooKeeper session.
+            RuntimeError: The lease was released, or belongs to a different event loop.
+            TypeError, ValueError: `ttl` is invalid.
 
-        Cancellation: the server may or may not have extended; the deadline stays as it was.
-
-        Source: "Distributed Locks with Redis" (Redis documentation), on extending.
+        References:
+            "Distributed Locks with Redis", in the Redis documentation.
         """
         return await self._controller.extend(self.ttl if ttl is None else validate_ttl("ttl", ttl))
 
     async def downgrade(self) -> None:
-        """Go on as a reader: those who wait next, and only read, enter at once.
+        """Convert a write lock to a read lock without releasing it.
 
-        For the lease of a writer. One script call (over a quorum to each node); repeated, within
-        `request_timeout`, while there is no answer. The fencing token stays.
+        Readers at the front of the queue are admitted immediately. The fencing token does not
+        change. Makes one round trip (on a quorum, one per node), retried within `request_timeout`
+        if there is no response.
+
+        If the call is cancelled or raises `ServerUnreachable`, the server may have applied the
+        downgrade, so treat the lease as a read lock.
 
         Raises:
-            LeaseLostError: It expired, or was taken.
-            ServerUnreachable: No answer in time; it reads or writes, so only read.
-            NotAllowedError: The server forbids it.
-            RuntimeError: It is no writer's, was released, or belongs to another event loop.
-
-        Cancellation: it reads or writes, so only read.
+            LeaseLostError: The lease has expired, or another client holds the lock.
+            ServerUnreachable: The server did not respond in time.
+            NotAllowedError: The server denied a required command.
+            RuntimeError: The lease is not from a write lock, was released, or belongs to a
+                different event loop.
         """
         await self._controller.downgrade()
 
     async def guard(self, connection: object) -> None:
-        """Let nobody take this lease's place until the transaction of *connection* has ended.
+        """Prevent the next holder from acquiring the lock until a transaction has ended.
 
-        For locks in PostgreSQL. Call it first in each transaction: a holder who is late can then
-        not commit after the next one has begun. One statement on *connection*; under REPEATABLE
-        READ or SERIALIZABLE also one request of the client.
+        Requires the PostgreSQL backend. Call it at the start of each transaction, so that the
+        transaction cannot commit after the next holder has started, even if the lease expires.
+
+        Runs one statement on `connection`. Under REPEATABLE READ or SERIALIZABLE, it also makes one
+        request on the client's own connection. If the call is cancelled, roll back the transaction,
+        as you would after any cancelled statement.
 
         Args:
-            connection: Of asyncpg, psycopg or SQLAlchemy, as for `SqlFence`, to the database of
-                the locks. In a transaction, but not in a savepoint that may be rolled back alone.
+            connection: An asyncpg, psycopg or SQLAlchemy connection, as for `SqlFence`, to the
+                database that stores the locks. It must be in a transaction, and not in a
+                savepoint that could be rolled back separately.
 
         Raises:
-            LeaseLostError: It is not ours any more. Let it leave the transaction's block.
+            LeaseLostError: The lease was lost. Let the error propagate out of the transaction.
             ServerUnreachable, NotAllowedError: The client's own request failed.
             UnsupportedFeatureError: The backend is not PostgreSQL.
-            RuntimeError: No transaction is open, or it cannot see the lease; or the lease was
-                released or belongs to another event loop.
-            TypeError: *connection* is none of those.
-            Exception: What the database's library raises.
-
-        Cancellation: as of any statement of the connection; roll back.
+            RuntimeError: No transaction is open, the transaction cannot see the lease, or the
+                lease was released or belongs to a different event loop.
+            TypeError: The type of `connection` is not supported.
+            Exception: Errors from the database driver propagate unchanged.
         """
         await self._controller.guard(connection)
 
     async def release(self) -> bool:
-        """Give the lease up: to the first waiter, or to nobody.
+        """Release the lock, passing it to the first waiter if there is one.
 
-        With `hold_at_least`, to nobody until that time is over. A reentrant lease is given up by
-        the last release of as many as there were acquisitions.
+        With `hold_at_least`, the lock stays unavailable until that time has elapsed. A reentrant
+        lock is released when every acquisition has been matched by a call to this method. It is
+        safe to release a lease more than once.
 
-        One script call (over a quorum to each node); repeated, within `request_timeout`, while
-        there is no answer. Idempotent. Nothing extends it from now on.
+        Stops automatic extension and makes one round trip (on a quorum, one per node), retried
+        within `request_timeout` if there is no response. If the call is cancelled, it still sends
+        the release and waits up to 1 s for the response.
 
         Returns:
-            Whether this call removed it. False says only that it did not, for it was released
-            before, or was lost, or an earlier try whose reply was lost did it.
+            True if this call is known to have released the lock. False if the lease was already
+            released or lost, or if an attempt whose response was lost released it.
 
         Raises:
-            ServerUnreachable: No answer in time. It goes on in the background, once a second, until
-                the key has expired or the client is closed.
-            NotAllowedError: The server forbids it. The release is retried in the same way.
-            RuntimeError: It belongs to another event loop.
+            ServerUnreachable: The server did not respond in time. The release is retried in the
+                background once per second, until the lock expires or the client is closed.
+            NotAllowedError: The server denied a required command. The release is retried in the
+                same way.
+            RuntimeError: The lease belongs to a different event loop.
 
-        Cancellation: the release is sent all the same, and waited for, 1 s at most.
-
-        Source: "Distributed Locks with Redis" (Redis documentation), on releasing.
+        References:
+            "Distributed Locks with Redis", in the Redis documentation.
         """
         return await self._controller.release()
 
     async def hand_over(self, *, within: float) -> str:
-        """Let another process go on with it: pass the ticket on, and `LockClient.adopt` it there.
+        """Exchange the lease for a ticket that another process can pass to `LockClient.adopt`.
 
-        The name stays taken all the time. This lease is over then, like a released one, also for
-        the block around it; so are its `max_hold` and `hold_at_least`. One script call; repeated,
-        within `request_timeout`, while there is no answer.
+        The lock stays held throughout the transfer. This lease then counts as released, including
+        for an enclosing `async with` block, and its `max_hold` and `hold_at_least` no longer apply.
+
+        Makes one round trip, retried within `request_timeout` if there is no response. If the call
+        is cancelled, the lock is released, because the caller never receives the ticket.
 
         Args:
-            within: Seconds from now, at least 0.01, until which the ticket is good, whatever the
-                ttl; then the next waiter gets the lock.
+            within: Seconds for which the ticket is valid, at least 0.01 and independent of the
+                TTL. If it is not adopted in time, the next waiter acquires the lock.
 
         Returns:
-            The ticket: at most 1000 characters, safe in JSON and in URLs. Whoever has it can take
-            the lease, so keep it out of logs.
+            The ticket, a string of at most 1000 characters that is safe in JSON and URLs. Anyone
+            who has it can adopt the lock, so keep it out of logs.
 
         Raises:
-            LeaseLostError: It expired, or someone else has it.
-            ServerUnreachable: No answer in time; the lease is released.
-            NotAllowedError: The server forbids it.
-            RuntimeError: It was released, belongs to another event loop, or is reentrant or
-                shared.
+            LeaseLostError: The lease has expired, or another client holds the lock.
+            ServerUnreachable: The server did not respond in time. The lease is released.
+            NotAllowedError: The server denied a required command.
+            RuntimeError: The lease was released, belongs to a different event loop, or is
+                reentrant or shared.
             UnsupportedFeatureError: The backend is a quorum, etcd or ZooKeeper.
-            TypeError, ValueError: within is not what is allowed.
-
-        Cancellation: nobody has the ticket, so the lease is released.
+            TypeError, ValueError: `within` is invalid.
         """
         controller, within = self._controller, validate_ttl("within", within)
         if controller.access is not None or controller.lease_ref is not None:
@@ -227,7 +242,7 @@ class Lease:
         try:
             await controller.hand_over(ticket.value, clock.to_milliseconds(within))
         except (LockError, asyncio.CancelledError):
-            # Nobody has the ticket, so nothing is to wait for it.
+            # The caller never receives the ticket, so do not keep the lock reserved for it.
             cancelled = await controller.background.run_shielded(
                 controller.release_on_exit(), "releasing", controller.name
             )
@@ -237,9 +252,9 @@ class Lease:
         return str(ticket)
 
     async def wait_lost(self) -> LostReason | None:
-        """Why it was lost, as soon as it is; None when it was released.
+        """Wait until the lease ends. Return the reason if it was lost, or None if it was released.
 
-        No server calls. Cancellation: changes nothing.
+        Does not contact the server, and is safe to cancel.
         """
         return await self._controller.wait_lost()
 
@@ -269,8 +284,8 @@ class Lease:
         if controller.is_finished:
             return
         controller.on_garbage_collected()
-        # An `async with` block is thrown away together with its lease, and releases it: which of
-        # the two the garbage collector ends first differs between versions of Python.
+        # An `async with` block that is collected together with its lease still releases it, so do
+        # not warn then. Which of the two is finalized first depends on the Python version.
         if controller.is_held and not controller.scopes:
             _warn(
                 f"The lease on {self.name!r} was garbage-collected while held. The lock stays "
@@ -282,5 +297,5 @@ class Lease:
 
 
 def get_controller(lease: Lease) -> LeaseController:
-    """What stands behind *lease*: for what is built on leases, not for users."""
+    """Return the controller of a lease. For internal use by recipes and integrations."""
     return lease._controller  # noqa: SLF001 - the one door

@@ -1,4 +1,4 @@
-"""From a name to a lease and back."""
+"""Lock, and the records that describe its state."""
 
 from __future__ import annotations
 
@@ -80,9 +80,10 @@ class LockInfo:
 
 
 class Lock:
-    """A name with options; shared by as many tasks as you like. Made by `LockClient.lock`.
+    """A distributed lock, created by `LockClient.lock`.
 
-    Each entry of `async with lock` is an acquisition of its own.
+    The object stores only a name and options, so any number of tasks can share it. Each
+    `async with lock` block is a separate acquisition with its own `Lease`.
     """
 
     def __init__(
@@ -98,37 +99,44 @@ class Lock:
         self._policy = policy
         self._entered_leases: list[
             Lease
-        ] = []  # Entered by `async with` on the lock, the newest last.
+        ] = []  # The leases of active `async with lock` blocks, newest last.
 
     @property
     def name(self) -> str:
-        """What is locked."""
+        """The name of the lock."""
         return self._name
 
     @property
     def ttl(self) -> float:
-        """Seconds that a lease lasts unless it is extended."""
+        """The time to live of each lease in seconds."""
         return self._options.ttl
 
     def acquire(self, *, wait_timeout: float | Unset | None = UNSET) -> AcquireContextManager:
-        """Wait for the lease: `await lock.acquire()`, or `async with lock.acquire() as lease`.
+        """Acquire the lock and return its `Lease`, waiting if necessary.
 
-        One script call where the lock is free (a client's first asks each primary what it may do:
-        one more). A waiter sends about three in min(6, max(ttl, 1)) seconds, more with a `Backoff`.
-        Over a quorum each try is two to every node, or one without fencing.
+        Use `lease = await lock.acquire()` or `async with lock.acquire() as lease`.
+
+        Acquiring a free lock takes one round trip, plus a permission check the first time a client
+        uses each primary. A waiter polls about three times per `min(6, max(ttl, 1))` seconds, or
+        more often with a `Backoff`. On a quorum, each attempt makes two round trips to every node,
+        or one without fencing.
+
+        If the call is cancelled, it leaves the queue, releases the lock in case it was granted, and
+        waits up to 1 s for that cleanup.
 
         Args:
-            wait_timeout: Seconds that acquiring may take, at least 0 (one request); None: for
-                ever. Default: the lock's.
+            wait_timeout: Maximum wait in seconds. None waits indefinitely, and 0 makes one attempt.
+                Defaults to the lock's `wait_timeout`.
 
         Raises:
-            LockTimeout: Held by another until then.
-            ServerUnreachable: The server gave no usable answer.
-            NotAllowedError, WrongLockTypeError: Waiting is no use.
-            RuntimeError: The client is closed, or bound to another event loop.
-            TypeError, ValueError: wait_timeout is not what is allowed.
-
-        Cancellation: what may be on the server is released, and waited for, 1 s at most.
+            LockTimeout: The lock was not acquired within `wait_timeout`.
+            ServerUnreachable: The server was unavailable when the wait ended, or for 30 s if
+                there is no `wait_timeout`.
+            NotAllowedError: The server denied a required command.
+            WrongLockTypeError: The key holds other data or a different type of lock.
+            RuntimeError: The client is closed or bound to a different event loop, or the task
+                already holds the lock and would wait for itself indefinitely.
+            TypeError, ValueError: `wait_timeout` is invalid.
         """
         return AcquireContextManager(
             self._acquire_deferred(resolve_wait_timeout(wait_timeout, self._options.wait_timeout))
@@ -167,24 +175,24 @@ class Lock:
         return _make_lock_info(await self._inspect())
 
     async def break_lock(self, *, fencing_token: int | None = None) -> bool:
-        """Take the lock from its holder, for the next waiter: for operators.
+        """Forcibly release the lock so that the next waiter can acquire it.
 
-        Two script calls, or one more for each further holder. They learn of it at their next
-        extension.
+        This is an administrative operation. The holder is not notified, and discovers the loss at
+        its next extension. Makes one round trip to read the lock, plus one per holder removed. If
+        the call is cancelled or raises `ServerUnreachable`, the lock may or may not be broken.
 
         Args:
-            fencing_token: Break only this grant. Default: whichever stands now; where several may
-                hold, all that `inspect` tells.
+            fencing_token: Break only the lease with this fencing token. By default, break the
+                lease of every holder that `inspect` reports.
 
         Returns:
-            Whether such a grant stood, and is broken.
+            Whether a matching lease existed and was broken.
 
         Raises:
-            ServerUnreachable: No answer within `request_timeout`: it may be broken or not.
-            NotAllowedError, WrongLockTypeError: The server forbids it; not a lock.
-            TypeError: fencing_token is not an int.
-
-        Cancellation: it may be broken or not.
+            ServerUnreachable: The server did not respond within `request_timeout`.
+            NotAllowedError: The server denied a required command.
+            WrongLockTypeError: The key holds other data or a different type of lock.
+            TypeError: `fencing_token` is not an int.
         """
         validate_fencing_token(fencing_token)
         snapshot = await self._inspect()
@@ -218,7 +226,7 @@ class Lock:
         return self._get_runtime().acquire(self._name, self._policy, self._options, wait_timeout)
 
     async def _acquire_deferred(self, wait_timeout: float | None) -> Lease:
-        return await self._acquire(wait_timeout)  # Not before it is awaited, in its loop.
+        return await self._acquire(wait_timeout)  # Bind to an event loop only when awaited.
 
     async def _break_lease(self, current_value: str) -> bool:
         parsed = tokens.parse_value(current_value)
@@ -236,7 +244,8 @@ class Lock:
             timeout=self._options.request_timeout,
         )
         released = await self._translate_errors(request)
-        # It stood a moment ago, and an earlier copy of this release was not answered.
+        # The lease existed a moment ago, so if the release was retried, assume that the attempt
+        # whose response was lost removed it.
         return released.removed or released.was_retried
 
     async def _inspect(self) -> LockSnapshot:
@@ -298,14 +307,15 @@ def pop_task_entry(
     error: BaseException | None,
     lock_name: object,
 ) -> _T:
-    """Pop the entry that this task made last, whose block ends with *error*.
+    """Remove and return the current task's newest entry, whose block is exiting with `error`.
 
-    pytest may end a fixture in another task: that works while only one is open. The entries are
-    of *lock_name*.
+    pytest may tear down a fixture in a different task than the one that set it up. That works as
+    long as only one entry is open. `lock_name` is used only in the error message.
     """
     if len(entries) == 1:
         return entries.pop()
-    # A task that was thrown away is None by now, whichever one was interrupted for it.
+    # When the garbage collector closes an abandoned task's coroutine, the current task is whichever
+    # one it interrupted. The abandoned task's weak reference is already cleared, so look for None.
     task = get_current_task_or_none() if can_await(error) else None
     for index in range(len(entries) - 1, -1, -1):
         if get_task(entries[index]) is task:
@@ -342,7 +352,7 @@ def _make_lock_info(snapshot: LockSnapshot) -> LockInfo:
 
 
 def _describe_first_holder(snapshot: LockSnapshot) -> tuple[str | None, float | None, int | None]:
-    """Who holds, for how long, by which fencing token."""
+    """Return the first holder's name, remaining TTL and fencing token."""
     for record in snapshot.holders:
         return tokens.describe_holder(record.value), record.ttl_left, record.fencing_token
     return NOT_A_LOCK if snapshot.foreign_type else None, None, None

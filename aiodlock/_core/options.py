@@ -12,7 +12,7 @@ from .validation import to_float, validate_wait_timeout
 
 
 class Unset(enum.Enum):
-    """The type of `UNSET`, which selects the inherited default where None means no limit."""
+    """The type of `UNSET`, which selects the inherited default where None would mean no limit."""
 
     UNSET = "the default"
 
@@ -22,21 +22,22 @@ UNSET: Final = Unset.UNSET
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """Waiting by polling, with growing pauses.
+    """Exponential backoff with jitter, for polling and retries.
 
-    Pause k (from 0) lasts `min(maximum, initial * factor**k)` seconds times a random number in
-    [1 - jitter, 1].
+    Delay number `k`, counted from 0, is `min(maximum, initial * factor**k)` seconds multiplied by
+    a random number in [1 - jitter, 1].
 
     Args:
-        initial: Seconds, more than 0.
-        factor: At least 1.
-        maximum: Seconds, at least *initial*.
-        jitter: Share of a pause that is random, 0 to 1.
+        initial: The first delay in seconds, greater than 0.
+        factor: The multiplier between consecutive delays, at least 1.
+        maximum: The longest delay in seconds, at least `initial`.
+        jitter: The fraction of each delay that is random, from 0 to 1.
 
     Raises:
-        TypeError, ValueError: An argument is not a number, or out of its range.
+        TypeError, ValueError: An argument is not a number, or is out of range.
 
-    Source: "Exponential Backoff And Jitter" (AWS Architecture Blog).
+    References:
+        "Exponential Backoff And Jitter", on the AWS Architecture Blog.
     """
 
     initial: float = 0.05
@@ -63,7 +64,7 @@ class Backoff:
             raise ValueError(f"Backoff.jitter must be between 0 and 1; got {self.jitter!r}")
 
     def pause(self, k: int, chance: float) -> float:
-        """Seconds of pause *k*; *chance* is a random number in [0, 1)."""
+        """Return delay number `k` in seconds, given a random number `chance` in [0, 1)."""
         try:
             max_delay = min(self.maximum, self.initial * self.factor**k)
         except OverflowError:
@@ -93,7 +94,7 @@ class LockOptions(SharedLockOptions, total=False):
 
 
 class ResolvedOptions(NamedTuple):
-    """The options of a lock, checked."""
+    """The validated options of a lock, with defaults filled in."""
 
     ttl: float
     wait_timeout: float | None
@@ -103,9 +104,9 @@ class ResolvedOptions(NamedTuple):
     max_hold: float | None
     request_timeout: float
     hold_at_least: float | None = None
-    is_standby: bool = False  # To wait is what it is for: however long, whatever the server does.
+    is_standby: bool = False  # Keep waiting through outages, and do not log long waits.
 
 
 def resolve_wait_timeout(wait_timeout: float | Unset | None, default: float | None) -> float | None:
-    """*wait_timeout* if it is one, *default* where none was given."""
+    """Return the validated `wait_timeout`, or `default` if it is `UNSET`."""
     return default if wait_timeout is UNSET else validate_wait_timeout(wait_timeout)

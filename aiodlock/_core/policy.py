@@ -1,9 +1,9 @@
-"""How many may hold a name, and what it means for a task that holds it already.
+"""LockPolicy, which defines how the types of lock differ on the client.
 
-A kind that only the client knows, like a reentrant lock, is a class like this one, and a method or
-an option of `LockClient`. One that the server must know, like a semaphore, has a tail for its
-owner tokens besides: `tokens.py` reads it, the scripts do, and observers and the command line have
-a word for it.
+A type that exists only on the client, such as the reentrant lock, needs a subclass of `LockPolicy`
+and a method or option on `LockClient`. A type that the server must enforce, such as the semaphore,
+also needs an owner token suffix. `tokens.py` and the server-side scripts must parse that suffix,
+and the events and the CLI need a name for the type.
 """
 
 from __future__ import annotations
@@ -19,30 +19,30 @@ from .tasks import get_current_task_or_none
 
 
 class LockPolicy:
-    """One holder, whose task would wait for itself: what others change is here."""
+    """The behavior of an exclusive, non-reentrant lock. Other lock types override it."""
 
     token_suffix = ""
-    """What its owner tokens end with, and so ask for, where several may hold."""
+    """The owner token suffix that tells the server which type of shared access is requested."""
 
     @property
     def is_shared(self) -> bool:
-        """Whether several may hold the name."""
+        """Whether the lock can have several holders."""
         return self.token_suffix != ""
 
     def create_acquisition(self, name: str, holder: str, number: int) -> Acquisition:
-        """A new one of *holder*; *number* makes its owner token unique."""
+        """Create an acquisition for `holder`. `number` makes its owner token unique."""
         token = tokens.format_owner_token(holder, number, self.token_suffix)
         return Acquisition(name, token, self.token_suffix != "")
 
     def create_lease(self, controller: LeaseController) -> Lease:
-        """What the user gets."""
+        """Create the public lease object for a successful acquisition."""
         return Lease(controller)
 
     def reenter(self, controllers: Sequence[LeaseController]) -> Lease | None:
-        """The current task's lease, in place of a new one.
+        """Return the current task's existing lease to reenter it, or None to acquire a new one.
 
         Args:
-            controllers: What this client holds of the name.
+            controllers: This client's leases on the lock.
         """
         return None
 
@@ -57,16 +57,16 @@ class LockPolicy:
         *,
         waits_indefinitely: bool,
     ) -> None:
-        """Return unless the current task, which was refused, would wait for itself for ever.
+        """Check that a refused task is not about to wait indefinitely for its own lease.
 
         Args:
-            acquisition: What was refused.
-            current_value: What stands in the key.
-            controllers: What this client holds of the name.
-            waits_indefinitely: Whether the wait has no end of its own.
+            acquisition: The acquisition that was refused.
+            current_value: The value stored for the current holder.
+            controllers: This client's leases on the lock.
+            waits_indefinitely: Whether the wait has no timeout.
 
         Raises:
-            RuntimeError: It would.
+            RuntimeError: The task would deadlock.
         """
         for controller in controllers:
             is_held_by_current_task = (

@@ -1,4 +1,4 @@
-"""What a client has while it is bound to one event loop."""
+"""ClientRuntime, the state of a client while it is bound to one event loop."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from .watchdog import Watchdog
 
 _log = logging.getLogger("aiodlock")
 
-# How long a closing client waits for the blocks that hold its leases.
+# How long a closing client waits for the `async with` blocks that hold its leases to exit.
 SCOPE_EXIT_TIMEOUT_S: Final = 5.0
 
 
 class ClientRuntime:
-    """The store of one loop, who waits on it, and who holds."""
+    """Owns a client's backend, waiters, leases and background tasks in one event loop."""
 
     def __init__(
         self, backend: Backend, holder: str, dispatcher: EventDispatcher, factory: BackendFactory
@@ -49,17 +49,17 @@ class ClientRuntime:
             QueuedAcquireLoop if isinstance(backend, SupportsQueue) else RetryAcquireLoop
         )
         self._secret_numbers = tokens.generate_secret_numbers()
-        # By name. Bound: those of which the server may still have something.
+        # Keyed by lock name. A lease is removed as soon as it needs no further cleanup.
         self._controllers: dict[str, tuple[LeaseController, ...]] = {}
-        self._acquire_loops: set[AcquireLoop] = set()  # Bound: as many as tasks that acquire.
+        self._acquire_loops: set[AcquireLoop] = set()  # One per acquisition in progress.
         self._acquire_loops_done: asyncio.Event | None = None
 
     async def acquire(
         self, name: str, policy: LockPolicy, options: ResolvedOptions, wait_timeout: float | None
     ) -> Lease:
-        """A new acquisition, from its first poll to its lease; nothing is left where it fails.
+        """Acquire a lock, or reenter the current task's lease if the lock is reentrant.
 
-        Or another entry of a reentrant lease that the current task has.
+        If the acquisition fails, any state that it created on the server is released.
         """
         controllers = self._controllers.get(name)
         if controllers and (reentered := policy.reenter(controllers)) is not None:
@@ -89,11 +89,11 @@ class ClientRuntime:
                 self._acquire_loops_done.set()
 
     def create_acquisition(self, name: str, policy: LockPolicy) -> Acquisition:
-        """One with an owner token of its own."""
+        """Create an acquisition with a new owner token."""
         return policy.create_acquisition(name, self._holder, next(self._secret_numbers))
 
     def check_self_deadlock(self, acquire_loop: AcquireLoop, current_value: str) -> None:
-        """Return unless *acquire_loop*, which was refused, would wait for its own task for ever."""
+        """Raise `RuntimeError` if the refused task would wait indefinitely for its own lease."""
         if controllers := self._controllers.get(acquire_loop.acquisition.name):
             acquire_loop.policy.check_self_deadlock(
                 acquire_loop.acquisition,
@@ -105,10 +105,11 @@ class ClientRuntime:
     async def _clean_up_failed_acquire(
         self, acquire_loop: AcquireLoop, options: ResolvedOptions, error: BaseException
     ) -> None:
-        """Release what may stand: in the background, or waited for by a cancelled caller.
+        """Release any queue entry or grant that a failed acquisition left on the server.
 
-        On RuntimeError (a deadlock with itself) the caller waits too: else the task's old place in
-        the queue blocks its next try. While the client closes, `close` waits for all of it.
+        The release normally runs in the background, and `close` waits for it. A cancelled caller
+        waits for it too. So does a caller that would have deadlocked with itself, because its stale
+        queue entry would otherwise block its next attempt.
         """
         acquisition = acquire_loop.acquisition
         if not acquisition.needs_release or get_running_loop_or_none() is not self.loop:
@@ -124,7 +125,7 @@ class ClientRuntime:
             raise cancelled
 
     async def _abort_acquisition(self, acquisition: Acquisition, options: ResolvedOptions) -> None:
-        self.backend.remove_waiter(acquisition.token)  # A hand-off on its way is no stray.
+        self.backend.remove_waiter(acquisition.token)  # The release covers a pending hand-off.
         try:
             await self.backend.release(acquisition, timeout=options.request_timeout)
         except TransientError:
@@ -136,7 +137,7 @@ class ClientRuntime:
         return self._watchdog.stop(controller)
 
     def unregister(self, controller: LeaseController) -> None:
-        """Nothing of it is left that we could remove."""
+        """Stop tracking a lease that needs no further cleanup."""
         controllers = self._controllers.pop(controller.name, ())
         if controllers != (controller,) and (
             others := tuple(other for other in controllers if other is not controller)
@@ -144,10 +145,10 @@ class ClientRuntime:
             self._controllers[controller.name] = others
 
     async def close(self, caller: asyncio.Task[object] | None) -> None:
-        """Waiters leave, then leases, then the store.
+        """Stop the waiters, release the leases, and close the backend.
 
-        In this order: a release would hand a lock to a waiter of ours. Bound: a request's time
-        for each step, and 5 s for blocks.
+        The waiters must leave first, or a release could hand a lock to one of them. Each step takes
+        at most one request timeout, plus up to 5 s for `async with` blocks to exit.
         """
         self.is_closing = True
         await self._close_acquire_loops()
@@ -161,14 +162,14 @@ class ClientRuntime:
             if controller.scopes:
                 controller.mark_lost(LostReason.CLOSED, cancel_scopes=controller.task is not caller)
             else:
-                controller.mark_released()  # Now: nobody is to enter it until the task begins.
+                controller.mark_released()  # Prevent entry before the release task starts.
                 self.background.start(controller.release(), "releasing", controller.name)
         await self._wait_for_scopes(entered)
         await self.background.drain()
         for controller in controllers:
             if controller.is_finished:
                 continue
-            if controller.scopes:  # Of the others it was said that releasing failed.
+            if controller.scopes:  # For the other leases, the failed release was logged.
                 _log.warning(
                     "The client was closed, but lock %r stays held until its TTL expires",
                     controller.name,
@@ -196,7 +197,7 @@ class ClientRuntime:
                 task.cancel()
 
     def detach(self) -> None:
-        """In a forked child, or after its loop: everything here is another's, or gone."""
+        """End all leases locally, after a fork or after the event loop has closed."""
         for controller in self._list_controllers():
             controller.detach()
 

@@ -1,15 +1,17 @@
-"""An `async with` block over leases: told of a loss, and what comes out at its end.
+"""LeaseScope, which cancels an `async with` block on lease loss and handles its exit.
 
-How to think about it: a block ends with nothing, with its own error, or with a cancel. Before that
-a lease may have been lost; after it, the release may fail or be cancelled. One error can come out:
+A block can finish normally, raise an exception, or be cancelled. In addition, a lease may have been
+lost, and the release may fail or be cancelled. Only one exception can propagate, chosen in this
+order:
 
-1. the body's own, with the rest in its notes;
-2. a cancel that somebody else asked for;
-3. `LeaseLostError`, also in place of the cancel by which we told the body;
-4. nothing: a release that failed is only logged, for the ttl frees the name.
+1. The block's own exception, with any other problems attached as notes.
+2. A cancellation that was requested from outside.
+3. `LeaseLostError`, which also replaces the cancellation that the scope itself requested.
+4. No exception. A failed release is only logged, because the lock expires with its TTL.
 
-A loss cancels the task once, as `asyncio.timeout` does, however many of its leases are lost. The
-outermost block that was told takes the cancel back.
+Like `asyncio.timeout`, a scope cancels its task and later undoes that with `Task.uncancel`. The
+task is cancelled only once, however many of its leases are lost, and the outermost affected scope
+undoes the cancellation.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ _log = logging.getLogger("aiodlock")
 
 
 class _SharedCancellation:
-    """One cancel of one task, for all of its leases that are lost at the same time."""
+    """A single cancellation of a task, shared by all of its scopes whose leases were lost."""
 
     def __init__(self) -> None:
         self.scope_count = 0
@@ -44,7 +46,7 @@ _cancellations: weakref.WeakKeyDictionary[asyncio.Task[object], _SharedCancellat
 
 
 class LeaseScope:
-    """A block that a task entered, from there to its end."""
+    """One `async with` block that holds one or more leases."""
 
     _cancellation: _SharedCancellation | None = None
 
@@ -55,16 +57,22 @@ class LeaseScope:
         # `pop_task_entry` needs it to be cleared before the garbage collector closes the task's
         # coroutine. Since Python 3.15 that is only true of references that have a callback.
         self._task = weakref.ref(task, lambda _: None)
-        # As asyncio.timeout does: a cancel that somebody asked for later is not ours.
+        # As in asyncio.timeout, remember the count so that cancellations from outside can be
+        # recognized on exit. A pending cancellation for another lost lease is left out, because it
+        # is accounted for separately.
         self._initial_cancel_count = task.cancelling() - (task in _cancellations)
 
     @property
     def task(self) -> asyncio.Task[object] | None:
-        """Who entered it; None: thrown away, or ended and forgotten."""
+        """The task that entered the block, or None if it was garbage-collected."""
         return self._task()
 
     def cancel(self) -> None:
-        """Cancel the task, once for all of its leases; not one that found out, or has ended."""
+        """Cancel the block's task, unless it was already cancelled for a lost lease.
+
+        Does nothing if the task has finished, or if it is the current task, which detected the loss
+        itself.
+        """
         task = self.task
         if (
             self._cancellation is not None
@@ -88,12 +96,12 @@ class LeaseScope:
         *,
         is_outermost: bool = True,
     ) -> None:
-        """End with *error*: release the *controllers*, and raise what is to come out in its place.
+        """Exit the block, release its leases, and raise any exception that replaces `error`.
 
         Args:
-            controllers: What the block is over.
-            error: What the body ended with.
-            is_outermost: Whether they are released: no outer block of the task is over the same.
+            controllers: The leases that the block holds.
+            error: The exception that ended the block, if any.
+            is_outermost: Whether to release the leases. False for a nested reentrant block.
         """
         if not can_await(error):
             for controller in controllers:
@@ -127,10 +135,10 @@ class LeaseScope:
         _report_failures(None if is_loss_cancellation else error, controllers, failures)
 
     async def uncancel(self, error: BaseException | None) -> bool:
-        """Take our cancel back, if no outer block of the task shares it.
+        """Undo this scope's cancellation, unless an outer scope still shares it.
 
         Returns:
-            Whether *error* is our cancel and nothing but that.
+            Whether `error` is a cancellation that was caused only by the loss of a lease.
         """
         cancellation, self._cancellation = self._cancellation, None
         task = self.task
@@ -143,7 +151,8 @@ class LeaseScope:
         del _cancellations[task]
         cancelled_externally = self._is_cancelled_externally(task.uncancel())
         if not is_cancelled_error and task is get_current_task_or_none():
-            # 3.11 and 3.12 keep a cancel that was not delivered, although it is taken back.
+            # Python 3.11 and 3.12 still deliver a pending cancellation after uncancel(). Yield once
+            # to absorb it here, so that it does not hit the code after the block.
             try:
                 await asyncio.sleep(0)
             except asyncio.CancelledError as cancelled:
@@ -152,10 +161,11 @@ class LeaseScope:
         return is_cancelled_error and not cancelled_externally
 
     def redeliver_cancel(self, cancelled: asyncio.CancelledError) -> None:
-        """Give *cancelled*, which must make room for the body's own error, to the next await.
+        """Defer a cancellation to the next await, so that the block's own exception can propagate.
 
-        An anyio scope cancels again by itself. The count of cancels stays as it is. In the next
-        turn of the loop, for who asked for it (an asyncio.timeout) may take it back until then.
+        The task's cancellation count does not change. The cancellation is requested in the next
+        iteration of the event loop, because its source (such as `asyncio.timeout`) may withdraw it
+        before then. A cancelled AnyIO scope needs no help, because it keeps cancelling the task.
         """
         task = asyncio.current_task()
         assert task is not None
@@ -175,9 +185,9 @@ class LeaseScope:
 
 
 def start_releases(controllers: Sequence[LeaseController]) -> list[asyncio.Task[Exception | None]]:
-    """Each in a task of its own, which goes on if the caller is cancelled."""
+    """Release each lease in its own task, which continues if the caller is cancelled."""
     for controller in controllers:
-        controller.mark_released()  # Now: nobody is to believe in it until its task begins.
+        controller.mark_released()  # The lease must not appear held until its task starts.
     return [
         controller.background.start(controller.release_on_exit(), "releasing", controller.name)
         for controller in controllers
@@ -185,7 +195,7 @@ def start_releases(controllers: Sequence[LeaseController]) -> list[asyncio.Task[
 
 
 async def _release_all(controllers: Sequence[LeaseController]) -> list[Exception | None]:
-    """Release them at once; why each could not be released, if it could not."""
+    """Release the leases concurrently. Return the error, or None, for each."""
     releases = start_releases(controllers)
     try:
         await asyncio.wait(releases)
@@ -200,7 +210,11 @@ def _report_failures(
     controllers: Sequence[LeaseController],
     failures: Sequence[Exception | None],
 ) -> None:
-    """Note on the body's own *error*, or raise, what became of the leases."""
+    """Report lost leases and failed releases.
+
+    If the block raised `error`, add them to it as notes. Otherwise, log the failed releases and
+    raise `LeaseLostError` if any lease was lost.
+    """
     for controller, failure in zip(controllers, failures, strict=True):
         if error is not None:
             controller.add_loss_note(error)

@@ -9,48 +9,48 @@ from . import clock
 from .errors import LostReason
 from .events import AcquisitionTracker
 
-# A deadline that is noticed later than this was noticed late because the loop stood still.
+# If an expiry is detected more than this long after the deadline, the event loop was blocked.
 _STALL_THRESHOLD_S: Final = 0.1
 
 LeaseState = Literal["held", "at_risk", "lost", "released"]
 
 
 class ExtendRequest(NamedTuple):
-    """What an extension asks for; *is_last*: max_hold allows no longer one."""
+    """The TTL to request in an extension. `is_last` is true if `max_hold` shortened it."""
 
     ttl_ms: int
     is_last: bool
 
 
 class LeaseStateMachine:
-    """All changes of a lease's state, and why they happen."""
+    """Tracks the state and deadline of a lease, and determines why it was lost."""
 
     tracker: AcquisitionTracker | None = None
-    """Told of them, where somebody listens; of a release when it is answered."""
+    """Receives state changes, if events are enabled. The controller reports the release."""
     state: LeaseState = "held"
     reason: LostReason | None = None
     is_active = True
-    """Whether it was neither lost nor released, as far as anybody noticed."""
+    """Whether the lease has not been marked as lost or released."""
     max_hold_reached = False
     """Whether the last extension that `max_hold` allows has been granted."""
     is_rejected = False
     """Whether the server reported that the lock is no longer owned by this lease."""
-    _extension_pending = False  # An extension went out, and none was answered since.
+    _extension_pending = False  # An extension was sent and none has succeeded since.
 
     def __init__(self, deadline: float, auto_extend: bool, max_hold: float | None) -> None:
         self._max_hold_deadline = math.inf if max_hold is None else clock.now() + max_hold
         self._confirmed_deadline = deadline
         self.deadline = deadline if max_hold is None else min(deadline, self._max_hold_deadline)
-        """Instant on our clock until which the lease may be believed in."""
+        """The time on the local clock until which the lease is valid."""
         self._auto_extend = auto_extend
 
     @property
     def remaining(self) -> float:
-        """Seconds to the deadline; negative after it."""
+        """Seconds until the deadline; negative once it has passed."""
         return self.deadline - clock.now()
 
     def begin_extension(self, ttl: float) -> ExtendRequest:
-        """Begin an extension, cut so that the key ends at grant + max_hold."""
+        """Start an extension, shortening it so that the lock expires by the `max_hold` limit."""
         self._extension_pending = True
         max_ttl = self._max_hold_deadline - clock.now()
         if ttl <= max_ttl:
@@ -69,14 +69,14 @@ class LeaseStateMachine:
             self.tracker.on_extended(self.remaining)
 
     def mark_at_risk(self) -> None:
-        """An extension failed, or was not answered."""
+        """Record that an extension failed or timed out."""
         if self.state == "held":
             self.state = "at_risk"
             if self.tracker is not None:
                 self.tracker.on_at_risk(self.remaining)
 
     def mark_lost(self, reason: LostReason) -> bool:
-        """Whether that is news."""
+        """Mark the lease as lost. Return False if it was already lost or released."""
         if not self.is_active:
             return False
         self.state, self.reason, self.is_active = "lost", reason, False
@@ -85,7 +85,7 @@ class LeaseStateMachine:
         return True
 
     def mark_released(self) -> bool:
-        """Whether that is news."""
+        """Mark the lease as released. Return False if it was already lost or released."""
         if not self.is_active:
             return False
         self.state, self.is_active = "released", False
@@ -94,9 +94,10 @@ class LeaseStateMachine:
         return True
 
     def on_release_rejected(self, current_value: str | None) -> None:
-        """The release found *current_value* in the key: it was lost before, unnoticed.
+        """Change the state from released to lost, because the release found the lock not owned.
 
-        After the deadline that proves nothing, for the key may have run out since the body ended.
+        After the deadline, the rejection proves nothing: the key may have expired between the end
+        of the block and the arrival of the request.
         """
         if self.state == "released" and self.remaining > 0:
             self.state, self.reason = "lost", self.classify_loss(current_value)
@@ -107,7 +108,7 @@ class LeaseStateMachine:
         return self.classify_loss(current_value)
 
     def classify_loss(self, current_value: str | None) -> LostReason:
-        """Why *current_value* (None: nothing) is in the key, in place of our value."""
+        """Return why the lease was lost, given the value now stored for the lock, if any."""
         if current_value is not None:
             return LostReason.STOLEN
         return LostReason.DELETED if self.remaining > 0 else LostReason.EXPIRED

@@ -1,4 +1,4 @@
-"""Work that outlives its caller; where we run: whether there is a loop, a task, a way to await."""
+"""Background tasks, and helpers for cancellation and for inspecting the event loop."""
 
 from __future__ import annotations
 
@@ -15,49 +15,53 @@ _T = TypeVar("_T")
 
 _log = logging.getLogger("aiodlock")
 
-# How long a cancelled caller waits for its own clean-up.
+# How long a cancelled caller waits for its cleanup to finish.
 _CLEANUP_TIMEOUT_S: Final = 1.0
-# In a long outage each acquisition in vain leaves something to be released.
+# During a long outage, every failed acquisition starts a task that retries its release.
 _MAX_LONG_RUNNING_TASKS: Final = 1000
 
 
 class BackgroundTasks:
-    """Tasks that go on after their callers have left, until `drain`.
+    """Tasks that continue after their callers have returned. `drain` waits for them.
 
-    Bound: one for each acquisition that is given up and each request that is late, each at most
-    one request's time; and what `start_long_running` has.
+    There is at most one short task per abandoned acquisition or late request, and each ends within
+    one request timeout. Long-running tasks are limited to `_MAX_LONG_RUNNING_TASKS`.
     """
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._long_running: set[asyncio.Task[Any]] = set()  # Those of `start_long_running`.
+        self._long_running: set[asyncio.Task[Any]] = set()  # A subset of `_tasks`.
         self._draining = asyncio.Event()
 
     @property
     def is_draining(self) -> bool:
-        """Whether what goes on is to end."""
+        """Whether `drain` was called, which asks long-running tasks to finish."""
         return self._draining.is_set()
 
     def start(
         self, coroutine: Coroutine[Any, Any, _T], action: str, name: str | None = None
     ) -> asyncio.Task[_T | None]:
-        """Run *coroutine* in a task of its own; a failure is logged, for nobody waits for it."""
+        """Run `coroutine` in a new task. Errors are logged, because there is no caller to raise to.
+
+        `action` and `name` describe the task, as in "releasing 'invoice:42'".
+        """
         task = asyncio.get_running_loop().create_task(
             _run_and_log_errors(coroutine, action, name),
             name=f"aiodlock {_describe_action(action, name)}",
         )
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        # One that is cancelled before its first step would leave it unawaited.
+        # If the task is cancelled before its first step, closing the coroutine prevents a "never
+        # awaited" warning.
         task.add_done_callback(lambda _: coroutine.close())
         return task
 
     def start_long_running(
         self, coroutine: Coroutine[Any, Any, object], action: str, name: str
     ) -> None:
-        """As `start`, for work that may take long: it looks at `is_draining` between its tries.
+        """Start a retry loop, which must check `is_draining` between attempts.
 
-        Bound: `_MAX_LONG_RUNNING_TASKS` at once; beyond that the work is not done.
+        The coroutine is discarded if draining has started or `_MAX_LONG_RUNNING_TASKS` are running.
         """
         if self.is_draining or len(self._long_running) >= _MAX_LONG_RUNNING_TASKS:
             coroutine.close()
@@ -69,22 +73,22 @@ class BackgroundTasks:
     async def run_shielded(
         self, coroutine: Coroutine[Any, Any, object], action: str, name: str | None = None
     ) -> asyncio.CancelledError | None:
-        """Start *coroutine*, then `wait_shielded` it, for 1 s at most."""
+        """Start `coroutine` and wait up to 1 s for it with `wait_shielded`."""
         return await wait_shielded(self.start(coroutine, action, name), timeout=_CLEANUP_TIMEOUT_S)
 
     async def sleep(self, seconds: float) -> None:
-        """For what goes on, between two tries; `drain` ends it."""
+        """Sleep for `seconds`, or until `drain` is called."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._draining.wait()
 
     async def wait_for_short_tasks(self) -> None:
-        """Wait until every task has ended, but for what goes on."""
+        """Wait for all tasks except the long-running ones."""
         while tasks := self._tasks - self._long_running:
             await asyncio.wait(tasks)
 
     async def drain(self) -> None:
-        """Wait until every task has ended."""
+        """Ask the long-running tasks to finish, and wait for all tasks."""
         self._draining.set()
         while self._tasks:
             await asyncio.wait(tuple(self._tasks))
@@ -93,13 +97,13 @@ class BackgroundTasks:
 async def wait_shielded(
     task: asyncio.Future[Any], *, timeout: float
 ) -> asyncio.CancelledError | None:
-    """Wait at most *timeout* seconds for *task*, however often the caller is cancelled.
+    """Wait up to `timeout` seconds for `task`, even if the caller is cancelled repeatedly.
 
-    The anyio shield keeps a cancelled scope from cancelling at every await; native cancels get
-    through it, so they are remembered.
+    The AnyIO shield stops a cancelled AnyIO scope from interrupting every await. Native asyncio
+    cancellations pass through the shield, so they are caught and returned.
 
     Returns:
-        The last cancel that arrived meanwhile, for the caller to raise.
+        The last cancellation received while waiting, if any. The caller must raise it.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
@@ -133,16 +137,17 @@ def _describe_action(action: str, name: str | None) -> str:
 
 
 async def cancel_and_wait(*tasks: asyncio.Task[Any] | None) -> None:
-    """Cancel those of *tasks* that there are, and wait for their end."""
+    """Cancel the given tasks and wait for them to finish. Ignores None."""
     if running := [task for task in tasks if task is not None and task.cancel()]:
         await asyncio.wait(running)
 
 
 def can_await(error: BaseException | None) -> bool:
-    """Whether a block that ends with *error* can still await.
+    """Return whether a block that is exiting with `error` is allowed to await.
 
-    A coroutine that is destroyed cannot; an async generator that is closed, in a loop, can. Where
-    GeneratorExit was thrown in tells which: it may have passed others on its way.
+    A coroutine that is being destroyed must not await, but an async generator that is being closed
+    in a running loop may. Both receive `GeneratorExit`. The innermost frame of the traceback tells
+    them apart, because the exception may have passed through other frames since.
     """
     if not isinstance(error, GeneratorExit):
         return True
@@ -155,7 +160,7 @@ def can_await(error: BaseException | None) -> bool:
 
 
 def get_running_loop_or_none() -> asyncio.AbstractEventLoop | None:
-    """The loop that runs in this thread; without it, nothing can be awaited here."""
+    """Return the event loop that is running in this thread, or None."""
     try:
         return asyncio.get_running_loop()
     except RuntimeError:
@@ -163,5 +168,5 @@ def get_running_loop_or_none() -> asyncio.AbstractEventLoop | None:
 
 
 def get_current_task_or_none() -> asyncio.Task[object] | None:
-    """The current task, if there is one."""
+    """Return the current task, or None if there is no task or no running event loop."""
     return asyncio.current_task() if get_running_loop_or_none() is not None else None
