@@ -464,7 +464,7 @@ class LockClient:
             options = options._replace(max_hold=max_hold + options.ttl)
         options = options._replace(is_standby=True)
         make_lock = functools.partial(Lock, self._get_runtime, validate_stable_name(name), options)
-        validate_async_function(work, "run()", "one argument, the lease", 1)
+        validate_async_function(work, "run()", "the lease as its only argument", 1)
         return JobRunner(make_lock, work, every=every, retry=retry, max_hold=max_hold).run()
 
     def partition(
