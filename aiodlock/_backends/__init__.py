@@ -9,7 +9,7 @@ from .._core.backend import BackendFactory
 
 _Package = Literal["redis", "postgres", "etcd", "zookeeper"]
 
-# By URL scheme. Every other URL goes to Redis.
+# Maps a URL scheme to its backend. Any other scheme is passed to the Redis factory.
 _BACKEND_PACKAGES: Final[dict[str, _Package]] = {
     "zookeeper": "zookeeper",
     "zookeepers": "zookeeper",
@@ -24,7 +24,7 @@ def create_factory(url: str) -> BackendFactory:
     """Return the factory for the backend that the scheme of `url` selects.
 
     Raises:
-        TypeError, ValueError: The URL is invalid. The message never includes any part of it.
+        TypeError, ValueError: The URL is invalid. The message includes at most its scheme.
         RuntimeError: The backend needs a package that is not installed.
     """
     match package := _get_backend_package(url):
@@ -75,11 +75,11 @@ def validate_server_url(url: str) -> None:
 
 
 def is_redis_url(url: str) -> bool:
-    """Whether no other store has the scheme of *url*."""
+    """Return whether `url` selects the Redis backend, as any unknown scheme does."""
     return _get_backend_package(url) == "redis"
 
 
 def _get_backend_package(url: object) -> _Package:
-    # SQLAlchemy writes a driver behind the scheme: `postgresql+asyncpg://`.
+    # SQLAlchemy appends the driver to the scheme, as in `postgresql+asyncpg://`.
     scheme = str(url).partition("://")[0].partition("+")[0]
     return _BACKEND_PACKAGES.get(scheme, "redis")

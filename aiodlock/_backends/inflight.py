@@ -1,10 +1,11 @@
-"""How a store asks its server: in time, whatever becomes of the caller, and again.
+"""Run backend requests with a timeout, shielded from their caller's cancellation.
 
-How to think about it: a request that has left cannot be taken back. If it were cancelled with its
-caller, nobody would learn what it did. So it has a task of its own, which ends with the answer or
-at its time limit; the caller only waits for that task.
+A request that has been sent cannot be recalled. If it were cancelled together with its caller, the
+client would never learn its outcome. Each request therefore runs in its own task, which ends when
+the response arrives or the request times out. The caller only waits for that task.
 
-Redis needs none of this: there a request is a future that its connection resolves.
+The Redis backend does not use this module, because a Redis request is a future that the connection
+resolves.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ _RETRY_DELAY_S: Final = 0.05
 
 
 class InflightRequests:
-    """The requests that are under way. Bound: each ends after *request_timeout* seconds."""
+    """The tasks of unfinished requests. Each runs for at most `request_timeout` seconds."""
 
     def __init__(self, request_timeout: float) -> None:
         self._request_timeout = request_timeout
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def start(self, request: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
-        """Run *request* in a task; only its time limit cancels it, which raises `TransientError`."""
+        """Run `request` in a new task, which raises `TransientError` if it times out."""
 
         async def run_with_timeout() -> _T:
             try:
@@ -41,9 +42,9 @@ class InflightRequests:
         def on_done(task: asyncio.Task[_T]) -> None:
             self._tasks.discard(task)
             if task.cancelled():
-                request.close()  # It may not have begun.
+                request.close()  # The task may have been cancelled before it started.
             else:
-                task.exception()  # Its caller may have left.
+                task.exception()  # Mark the error as retrieved; the caller may be gone.
 
         task = asyncio.create_task(run_with_timeout(), name="aiodlock request")
         self._tasks.add(task)
@@ -51,13 +52,17 @@ class InflightRequests:
         return task
 
     async def drain(self) -> None:
-        """Wait until all have ended."""
+        """Wait until every request has finished."""
         while self._tasks:
             await asyncio.wait(tuple(self._tasks))
 
 
 async def wait_for_reply(request: asyncio.Future[_T], timeout: float) -> _T:
-    """What *request* comes to *timeout* so many seconds, else `TransientError`; it goes on then."""
+    """Return the result of `request`, without cancelling it on timeout or cancellation.
+
+    Raises:
+        TransientError: The request did not finish within `timeout` seconds, or was cancelled.
+    """
     await asyncio.wait((request,), timeout=max(timeout, 0))
     if not request.done() or request.cancelled():
         raise _make_timeout_error(timeout)
@@ -65,7 +70,10 @@ async def wait_for_reply(request: asyncio.Future[_T], timeout: float) -> _T:
 
 
 async def retry_request(request: Callable[[float], Awaitable[_T]], timeout: float) -> _T:
-    """Call *request*, with the seconds that are left, until it raises no `TransientError` or time is up."""
+    """Call `request`, and retry on `TransientError` for up to `timeout` seconds.
+
+    Each attempt is passed the remaining time in seconds.
+    """
     deadline = clock.now() + timeout
     while True:
         try:

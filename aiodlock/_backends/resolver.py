@@ -34,7 +34,7 @@ class ServerAddress(NamedTuple):
 
 
 async def resolve_endpoint(endpoint: Endpoint) -> list[ServerAddress]:
-    """Return the endpoint's addresses, in the resolver's order. The caller limits the time.
+    """Return the endpoint's addresses in resolver order. The caller must apply a timeout.
 
     Raises:
         OSError: The host name could not be resolved.
@@ -104,10 +104,10 @@ class FixedAddress(AddressRotation):
 async def probe_servers(
     endpoints: Iterable[Endpoint], probe: Callable[[ServerAddress], Awaitable[_T]], timeout: float
 ) -> list[_T | TransientError]:
-    """Call *probe* concurrently for every server, and return each result or `TransientError`.
+    """Call `probe` concurrently for every server, and return each result or `TransientError`.
 
     A name such as `localhost` lists the same server under IPv4 and IPv6, so only the family with
-    more responding servers is reported. *timeout* limits each lookup, in seconds.
+    more responding servers is reported. `timeout` limits each lookup, in seconds.
     """
 
     async def probe_endpoint(endpoint: Endpoint) -> list[_T | BaseException]:

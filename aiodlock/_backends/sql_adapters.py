@@ -1,4 +1,4 @@
-"""One way to run a statement on each kind of connection, inside the user's own transaction."""
+"""Adapters that run a statement in the user's transaction, for each supported driver."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ Row = Sequence[Any] | None
 
 
 class SqlAdapter(Protocol):
-    """A connection, seen as little as a fence needs it."""
+    """The part of a database connection that `SqlFence` and `Lease.guard()` need."""
 
     placeholders: tuple[str, str, str]
     """The placeholders for a statement's first three parameters."""
 
     def is_transactional(self) -> bool:
-        """Whether a statement sent now would be in a transaction; no I/O."""
+        """Return whether the next statement would run in a transaction. Does no I/O."""
 
     def in_transaction(self) -> bool:
-        """Whether one is open; no I/O."""
+        """Return whether a transaction is open. Does no I/O."""
 
     async def fetch_one(self, statement: str, parameters: tuple[Any, ...]) -> Row:
-        """Run *statement*; its first row, if it has one."""
+        """Execute `statement` and return its first row, or None."""
 
 
 async def create_sql_adapter(connection: object) -> SqlAdapter:
-    """What to run statements through.
+    """Return the adapter for a user's connection or session.
 
-    A class can only be a connection's if its library has been imported, so nothing is imported.
+    Imports no driver: an object can only belong to a library that is already imported.
     """
     if _is_instance(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "async_scoped_session"):
         connection = await connection.connection()  # type: ignore[attr-defined]
@@ -96,15 +96,16 @@ class _PsycopgAdapter:
         from psycopg import AsyncCursor
         from psycopg.rows import tuple_row
 
-        # Not connection.execute(): the user may have set other rows, or other placeholders.
+        # connection.execute() would use the user's row factory and placeholder style.
         async with AsyncCursor(self._connection, row_factory=tuple_row) as cursor:
             await cursor.execute(statement.encode(), parameters or None)
-            # Only the DDL has neither. (A cursor in pipeline mode knows of no rows before it asks.)
+            # Only the DDL has no parameters, and it returns no rows. The cursor cannot be used to
+            # check this, because in pipeline mode it has no result until the first fetch.
             return await cursor.fetchone() if parameters else None
 
 
 class _SqliteAdapter:
-    """Its calls block the event loop, as every call of that connection does."""
+    """The adapter for sqlite3. Like any sqlite3 call, its calls block the event loop."""
 
     placeholders = ("?", "?", "?")
 
@@ -112,8 +113,8 @@ class _SqliteAdapter:
         self._connection = connection
 
     def is_transactional(self) -> bool:
-        # By default sqlite3 begins a transaction before the first statement that writes. Its other
-        # mode, since Python 3.12, aiosqlite does not show.
+        # By default, sqlite3 begins a transaction before the first write. Python 3.12 added the
+        # `autocommit` attribute, which aiosqlite does not expose.
         begins_implicitly = self._connection.isolation_level is not None
         begins_implicitly = (
             begins_implicitly and getattr(self._connection, "autocommit", None) is not True
@@ -125,7 +126,7 @@ class _SqliteAdapter:
 
     async def fetch_one(self, statement: str, parameters: tuple[Any, ...]) -> Row:
         cursor = self._connection.cursor()
-        cursor.row_factory = None  # the user's would be applied to our rows
+        cursor.row_factory = None  # Bypass the user's row factory.
         try:
             row: Row = cursor.execute(statement, parameters).fetchone()
             return row
@@ -143,7 +144,7 @@ class _AiosqliteAdapter(_SqliteAdapter):
 
 
 class _SqlAlchemyAdapter:
-    """Statements go through SQLAlchemy, so that it knows of the transaction that they are in."""
+    """Runs statements through SQLAlchemy, so that SQLAlchemy tracks their transaction."""
 
     def __init__(self, connection: Any, driver: SqlAdapter, *, autocommits: bool) -> None:
         self.placeholders = driver.placeholders
@@ -154,9 +155,10 @@ class _SqlAlchemyAdapter:
     @classmethod
     async def from_connection(cls, connection: Any) -> SqlAdapter:
         if not connection.in_transaction():
-            await connection.begin()  # as its first statement would
+            await connection.begin()  # The first statement would do this implicitly.
         raw = await connection.get_raw_connection()
-        # Over asyncpg a transaction begins with its first statement; only the setting shows it.
+        # With asyncpg, the transaction only begins with the first statement. Until then, only this
+        # setting shows whether there will be one.
         autocommits = getattr(raw.dbapi_connection, "autocommit", False) is True
         return cls(
             connection, _create_driver_adapter(raw.driver_connection), autocommits=autocommits

@@ -1,6 +1,7 @@
-"""Reads the URL of a store that has several servers: `scheme://user:password@a:1,b:2/path?x=y`.
+"""Parse URLs with several hosts, such as `scheme://user:password@a:1,b:2/path?x=y`.
 
-No error shows a part of the URL: where a password was not escaped, any part may be a piece of it.
+Errors include nothing from the URL except its scheme. If a password was not percent-encoded, any
+other part could contain a piece of it.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ UNREADABLE_URL: Final = "an unreadable URL"
 
 
 class Endpoint(NamedTuple):
-    """Where one server listens."""
+    """The host and port of one server."""
 
     host: str
     port: int
@@ -31,7 +32,7 @@ class Endpoint(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ParsedUrl:
-    """Its parts, unescaped; "" where it has none. `path` does not end with a slash."""
+    """The decoded parts of a URL. A missing part is "", and `path` has no trailing slash."""
 
     scheme: str
     endpoints: tuple[Endpoint, ...]
@@ -42,23 +43,23 @@ class ParsedUrl:
 
     @property
     def address(self) -> str:
-        """For people: without user, password and options."""
+        """The URL without credentials and options, for display."""
         return f"{self.scheme}://{','.join(map(str, self.endpoints))}{self.path}"
 
 
 def parse_url(
     url: str, *, default_port: int, example: str, allowed_options: Collection[str] = ()
 ) -> ParsedUrl:
-    """The parts of *url*.
+    """Split `url` into its parts.
 
     Args:
-        url: What the user gave.
-        default_port: That of a host which names none.
-        example: A good URL, for errors.
-        allowed_options: The names that may stand behind the `?`.
+        url: The URL that the user supplied.
+        default_port: The port for hosts that do not specify one.
+        example: A valid URL to show in error messages.
+        allowed_options: The names of the accepted query parameters.
 
     Raises:
-        TypeError, ValueError: It is no such URL.
+        TypeError, ValueError: The URL is invalid.
     """
     if not isinstance(url, str):
         raise TypeError(f"url must be a str such as {example}; got a {type(url).__name__}")

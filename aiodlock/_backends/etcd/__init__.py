@@ -1,1 +1,1 @@
-"""Locks on etcd, over its JSON gateway. Read `store`, then `place`."""
+"""The etcd backend, which uses etcd's JSON gateway. The lock algorithm is in `contender`."""

@@ -1,11 +1,12 @@
-"""The store on etcd: who may ask when, and who is told what.
+"""The backend interface for etcd: request scheduling and waiter management.
 
-How to think about it: a `EtcdContender` knows what to ask for one acquisition. Here each such step becomes
-a request, in a task of its own. Only a few run at once, each sort in a lane of its own, so that a
-crowd that acquires cannot keep a holder from extending.
+`EtcdContender` implements the steps of one acquisition. This module runs each step in its own task.
+Each category of request has a separate concurrency limit, so that many acquiring tasks cannot
+prevent a holder from extending its lease.
 
-To look at a queue, etcd reads all of it. So of our waiters for one name only the first looks, and
-seldom while it is far back. Else a poll only shows that the waiter lives, and tells what was seen.
+Listing a lock's queue makes etcd read every key in it. Only this client's first waiter for a lock
+therefore lists the queue, and it does so rarely while it is far from the head. Other polls only
+keep the waiter's key alive and return the most recent result.
 """
 
 from __future__ import annotations
@@ -48,31 +49,33 @@ from .wakeups import DeletionWatcher
 _T = TypeVar("_T")
 
 _CONCURRENCY_LIMITS: Final = {"acquire": 8, "poll": 4, "extend": 4, "release": 64, "other": 4}
-# So many of our waiters for one name have a key. Later ones wait here, and cost etcd nothing.
+# At most this many local waiters per lock have a key in etcd. Later ones wait in the client and
+# send no requests.
 _MAX_QUEUED_WAITERS: Final = 300
-# How often a waiter looks who is far back: with a watch, and without one.
+# How often a waiter far from the head lists the queue, with and without a working watch.
 _LIST_INTERVAL_S, _UNWATCHED_LIST_INTERVAL_S = 6.0, 1.0
-_MAX_REFUSAL_AGE_S: Final = 2.0  # For so long a refusal may stand for the answer to a last try.
-# To join a queue takes so many calls. If they had to share one `request_timeout`, a busy etcd would
-# see the same clients begin again and again.
+# A cached refusal up to this old can replace the response to a final attempt.
+_MAX_REFUSAL_AGE_S: Final = 2.0
+# Joining a queue takes up to this many requests. If they shared one `request_timeout`, clients of a
+# busy etcd would time out and start over indefinitely.
 _MAX_REQUESTS_PER_POLL: Final = 7
 
 
 @dataclass(slots=True)
 class _LocalWaiters:
-    """Our waiters for one name, by token in their order, and what one of them saw last."""
+    """This client's waiters for one lock, in arrival order, and their most recent refusal."""
 
     contenders: dict[str, EtcdContender] = field(default_factory=dict)
     last_refusal: Refused | None = None
     refused_at: float = 0.0
 
     def must_wait_locally(self, contender: EtcdContender) -> bool:
-        """Whether it must wait without a key."""
+        """Return whether `contender` is too far back to have a key in etcd."""
         queued = itertools.islice(self.contenders.values(), _MAX_QUEUED_WAITERS)
         return not contender.revision and contender not in queued
 
     def can_skip_listing(self, contender: EtcdContender, max_age_s: float) -> bool:
-        """Whether *contender* need not look: its turn is not near, or another of ours is before it."""
+        """Return whether `contender` is far from the head, or behind another local waiter."""
         if self.must_wait_locally(contender) or contender.is_far_from_head(max_age_s):
             return True
         revisions = (other.revision for other in self.contenders.values())
@@ -96,7 +99,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         self._lease_pool = EtcdLeasePool(gateway)
         self._delete_batcher = DeleteBatcher(gateway)
         self._watcher = DeletionWatcher(gateway, prefix, request_timeout)
-        # Bound: an entry for each task that acquires.
+        # These hold at most one entry per acquiring task.
         self._waiters: dict[str, Waiter] = {}
         self._names_by_token: dict[str, str] = {}
         self._local_waiters: dict[str, _LocalWaiters] = {}
@@ -111,7 +114,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         self._waiters[token] = waiter
 
     def subscribe(self, token: str) -> None:
-        """Its poll has begun the watch already."""
+        """Do nothing, because the waiter's poll has already started the watch."""
 
     def remove_waiter(self, token: str) -> None:
         self._waiters.pop(token, None)
@@ -123,7 +126,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             for promoted_token in itertools.islice(
                 contenders, _MAX_QUEUED_WAITERS - 1, _MAX_QUEUED_WAITERS
             ):
-                self._waiters[promoted_token].wake()  # It may have a key now.
+                self._waiters[promoted_token].wake()  # This waiter may now create its key.
 
     async def acquire(
         self,
@@ -154,7 +157,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             acquisition.needs_release = acquisition.was_sent = contender.needs_release
             raise
         except TransientError:
-            # A wait may be too short to join the queue, though etcd has just said who holds.
+            # The timeout may be too short to join the queue. If etcd recently reported a holder,
+            # return that refusal instead of reporting an outage.
             if (
                 local_waiters.last_refusal
                 and timeout <= LAST_ATTEMPT_TIMEOUT_S
@@ -163,7 +167,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
                 return local_waiters.last_refusal._replace(queue_position=-1)
             raise
         acquisition.needs_release = contender.needs_release
-        if isinstance(result, Granted):  # Its life may be longer than was asked for.
+        if isinstance(result, Granted):  # The etcd lease may last longer than the requested TTL.
             return result._replace(
                 deadline=min(result.deadline, clock.compute_deadline(requested_at, ttl_ms))
             )
@@ -203,11 +207,12 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     async def _record_result(
         self, result: Granted | QueueStatus, contender: EtcdContender, local_waiters: _LocalWaiters
     ) -> Granted | Refused:
-        """The answer for the core. A refusal is remembered for the whole *local_waiters*."""
+        """Convert `result` to a grant or refusal, and cache a refusal in `local_waiters`."""
         if isinstance(result, Granted):
             return result
         remaining = await self._lease_pool.time_to_live(result.holder.lease_id)
-        # Zero proves nothing: a new leader also reports it for a lease that it has yet to apply.
+        # A TTL of zero does not prove expiry: a new leader also reports zero for a lease that it
+        # has not applied yet.
         if remaining and result.holder.is_cooldown:
             remaining = self._cooldowns.observe(result.holder.lease_id, remaining)
             if remaining <= 0:
@@ -228,7 +233,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         contender = acquisition.get_state()
 
         async def extend() -> float | NotOwned:
-            # A short lease cannot wait for `request_timeout` to find out that a member is silent.
+            # A short lease could expire before `request_timeout` detects an unresponsive member.
             async with asyncio.timeout(timeout), contender.mutex:
                 return await contender.extend(ttl_ms)
 
@@ -265,9 +270,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         try:
             return await (retry_request(attempt, timeout) if retry else attempt(timeout))
         except (TransientError, LockError):
-            if (
-                contender.needs_release
-            ):  # The caller only retries until the key should have expired.
+            if contender.needs_release:
+                # The caller only retries until the key should have expired.
                 expires_at = contender.lease.expires_at if contender.lease else clock.now()
                 self._cleanup.schedule(
                     contender, expires_at, partial(attempt, self._request_timeout)
@@ -327,7 +331,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             await self._lease_pool.aclose()
         finally:
             await self._gateway.aclose()
-        await asyncio.sleep(0)  # Sockets close in the next turn of the loop.
+        await asyncio.sleep(0)  # Sockets close in the next event loop iteration.
 
     def _create_contender(self, name: str, token: str) -> EtcdContender:
         path = build_path(self._prefix, name)
@@ -336,10 +340,10 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
     async def _request(
         self, category: str, name: str, step: Callable[[], Coroutine[Any, Any, _T]], timeout: float
     ) -> _T:
-        """Do *step* when its lane has room.
+        """Run `step` once the concurrency limit of `category` allows it.
 
-        It waits for that for half of its time. Else, in a crowd, each step would begin just before
-        its caller gives up, and every answer would be in vain.
+        Waits for a slot for at most half of `timeout`. Otherwise, under heavy load, every step
+        would start just before its caller times out, and no response would arrive in time.
         """
         limiter, deadline = self._limiters[category], clock.now() + timeout
         try:

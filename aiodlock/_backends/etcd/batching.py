@@ -1,6 +1,6 @@
-"""Deletes keys, many by one request: thousands of blocks may end at the same moment.
+"""Batch key deletions, because thousands of locks may be released at the same moment.
 
-A task of its own sends them, also when their callers have stopped waiting.
+A dedicated task sends the requests, even if their callers have stopped waiting.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _MAX_BATCH_SIZE: Final = 128  # The default of etcd's --max-txn-ops.
 
 
 class DeleteBatcher:
-    """Bound: a key for each release; the first request that fails ends them all."""
+    """Queues one key per pending release. A failed request fails all queued deletions."""
 
     def __init__(self, gateway: EtcdGateway) -> None:
         self._gateway = gateway
@@ -25,13 +25,16 @@ class DeleteBatcher:
         self._send_task: asyncio.Task[None] | None = None
 
     def delete(self, key: str) -> asyncio.Future[bool | None]:
-        """Comes to whether it was there; to None if we do not know whether it is gone."""
+        """Queue `key` for deletion.
+
+        The future's result is whether the key existed, or None if the outcome is unknown.
+        """
         if not self._pending:
             self._send_task = asyncio.create_task(self._send_all(), name="aiodlock request")
         return self._pending.setdefault(key, asyncio.Future())
 
     async def drain(self) -> None:
-        """Wait until all are sent."""
+        """Wait until all queued deletions have finished."""
         if self._send_task is not None:
             await asyncio.wait((self._send_task,))
 

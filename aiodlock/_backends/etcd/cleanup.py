@@ -1,4 +1,4 @@
-"""Removes keys on time when etcd does not.
+"""Remove keys on time when etcd would expire them late.
 
 Every leader election and every restart resets all etcd leases to their full TTL. Relying on expiry
 could therefore delay a daily job by a day, and repeated elections could delay it indefinitely.
@@ -37,7 +37,7 @@ class CleanupTasks:
     def schedule(
         self, target: Hashable, start_at: float, request: Callable[[], Awaitable[object]]
     ) -> None:
-        """Send *request* at the time *start_at*, unless *target* already has a task."""
+        """Send `request` at the time `start_at`, unless `target` already has a task."""
         if not self._is_closed and target not in self._tasks:
             task = asyncio.create_task(_retry(request, start_at), name="aiodlock cleanup")
             self._tasks[target] = task
@@ -63,18 +63,18 @@ async def _retry(request: Callable[[], Awaitable[object]], start_at: float) -> N
 
 
 class ObservedCooldowns:
-    """When the cooldowns that this client has run into end, even if their owners are gone.
+    """Tracks when the cooldowns that this client has seen end, even if their owners are gone.
 
     The etcd lease of a cooldown is never renewed or reused. Every remaining TTL that etcd reports
-    for it is therefore an upper bound on the cooldown, and the earliest bound holds. No wall clocks
-    are compared. At most `_MAX_OBSERVED_COOLDOWNS` recently seen cooldowns are remembered.
+    for it is therefore an upper bound on the cooldown, and the earliest bound applies. No wall
+    clocks are compared. At most `_MAX_OBSERVED_COOLDOWNS` recently seen cooldowns are remembered.
     """
 
     def __init__(self) -> None:
         self._ends_at: OrderedDict[str, float] = OrderedDict()
 
     def observe(self, lease_id: str, ttl_left: float) -> float:
-        """Record a remaining TTL that was rounded up. Return the seconds that are left at most."""
+        """Record a rounded-up remaining TTL, and return the best upper bound in seconds."""
         now = clock.now()
         ends_at = min(self._ends_at.pop(lease_id, math.inf), now + ttl_left)
         self._ends_at[lease_id] = ends_at

@@ -1,8 +1,8 @@
-"""Asks a cluster in JSON: which member, with which login, and what its errors mean.
+"""A client for etcd's JSON gateway: failover, authentication and error translation.
 
-How to think about it: any member can answer anything, so we stay with one until it fails, is
-silent or has no leader. Then all requests go to the next. A request that may have been done is
-never repeated here: only its caller knows what a second copy means.
+Any member can serve any request, so the client uses one member until it fails, stops responding or
+loses its leader. All requests then go to the next member. A request that may have been applied is
+never retried here, because only the caller knows whether a duplicate is safe.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from .versions import FIXED_VERSIONS, has_known_bugs, parse_version
 _log = logging.getLogger("aiodlock")
 
 Json: TypeAlias = Mapping[str, Any]
-"""etcd writes large numbers as text, and leaves out what is 0, false or empty."""
+"""A gateway message. etcd encodes 64-bit integers as strings and omits zero and empty values."""
 
-# The codes of gRPC.
+# gRPC status codes.
 (
     _INVALID_ARGUMENT,
     NOT_FOUND,
@@ -42,7 +42,7 @@ _HEADERS: Final = {"Grpc-Metadata-hasleader": "true"}
 
 
 class ConnectError(TransientError):
-    """No member took a connection: nothing was sent."""
+    """No member accepted a connection, so the request was not sent."""
 
 
 class EtcdGateway:
@@ -59,17 +59,16 @@ class EtcdGateway:
         self._should_check_version = True
         self._checked_member: ServerAddress | None = None
         self._http: HttpClient | None = None  # Created on first use: aiohttp needs a running loop.
-        self._auth_header: str | None = (
-            None if url.user else ""
-        )  # The token, or None before logging in.
+        # The auth token, or None before logging in.
+        self._auth_header: str | None = None if url.user else ""
         self._auth_mutex = asyncio.Lock()
 
     async def request(self, method: str, body: Json, *, ignore_code: int | None = None) -> Json:
-        """The answer; an empty one in place of the error whose code it is *ignore_code*.
+        """Send a request and return its response, or `{}` if it fails with `ignore_code`.
 
         Raises:
-            TransientError: It may have been done, or be done later.
-            NotAllowedError: It was not done. The error has no name yet.
+            TransientError: The request may have been applied, or may still be applied later.
+            NotAllowedError: The request was rejected. The caller must fill in the lock name.
         """
         await self._check_version()
         auth_header = await self._authenticate()
@@ -90,7 +89,7 @@ class EtcdGateway:
 
     @contextlib.asynccontextmanager
     async def stream(self, method: str, body: Json) -> AsyncIterator[Response]:
-        """Start a call that responds with one message per line. The caller limits the time."""
+        """Start a call that streams one message per line. The caller must apply a timeout."""
         auth_header = await self._authenticate()
         async with self._exchange(f"/v3/{method}", auth_header, body, is_stream=True) as response:
             yield response
@@ -132,7 +131,10 @@ class EtcdGateway:
             )
 
     async def _authenticate(self, stale_header: str | None = None) -> str:
-        """One asks for all: to check a password costs etcd about 0.1 s."""
+        """Return the auth token, logging in if it is missing or equals `stale_header`.
+
+        Concurrent callers share one login, because checking a password takes etcd about 0.1 s.
+        """
         async with self._auth_mutex:
             if self._auth_header is None or self._auth_header == stale_header:
                 credentials = {"name": self.url.user, "password": self.url.password}
@@ -150,7 +152,7 @@ class EtcdGateway:
         self, member: ServerAddress, response: Json, ignore_code: int | None
     ) -> Json:
         if "code" not in response:
-            # Not "greater": terms start again when a cluster is restored from a backup.
+            # Compare with != because terms restart when a cluster is restored from a backup.
             if (term := response["header"].get("raft_term", self._raft_term)) != self._raft_term:
                 self._raft_term = term
                 self.epoch += 1
@@ -191,8 +193,9 @@ class EtcdGateway:
                 ) as response:
                     yield response
                 return
-            except BaseException as error:  # Includes cancellation: the caller ran out of time.
-                if not (is_stream and exchange.may_be_sent):  # A healthy member's watch ends too.
+            except BaseException as error:  # Includes cancellation by the caller's timeout.
+                # A watch also ends on a healthy member, so that is no reason to fail over.
+                if not (is_stream and exchange.may_be_sent):
                     self._fail_over(exchange.member)
                 if not isinstance(error, HTTP_ERRORS):
                     raise
@@ -201,7 +204,7 @@ class EtcdGateway:
                     raise TransientError(failures[-1]) from error
                 cause = error
         if self.url.user:
-            self._auth_header = None  # A rebuilt cluster hangs on a token from the old one.
+            self._auth_header = None  # A rebuilt cluster hangs on a token from the old cluster.
         raise ConnectError(f"cannot connect to etcd at {'; '.join(failures)}") from cause
 
     def _fail_over(self, member: ServerAddress) -> None:
@@ -231,10 +234,10 @@ def _rejects_token(response: Json) -> bool:
 
 
 def parse_response(body: bytes | bytearray) -> Json:
-    """An answer, or an error with `code` and `message`, in whichever form a version writes them.
+    """Parse a response body. Errors from any etcd version become `code` and `message` keys.
 
     Raises:
-        ValueError: It is neither.
+        ValueError: The body is neither an etcd response nor an etcd error.
     """
     with contextlib.suppress(ValueError):
         match json.loads(body):
@@ -250,5 +253,5 @@ def parse_response(body: bytes | bytearray) -> Json:
 
 
 def get_revision(response: Json) -> int:
-    """How far etcd's history had come when it *response* that."""
+    """Return etcd's revision at the time of `response`."""
     return int(response["header"].get("revision", 0))

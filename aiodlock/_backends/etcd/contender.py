@@ -1,11 +1,16 @@
-"""The key of one acquisition, from the write that makes it to the one that deletes it.
+"""The etcd lock algorithm: one acquisition's key, from creation to deletion.
 
-How to think about it: the key is made once, and keeps its place by its create revision. After that
-it only moves from life to life: a short one while it waits, that of the ttl while it holds.
+The key is created once, and its create revision fixes its position in the queue. After that, it is
+only moved between etcd leases: a short lease while waiting, and one with the lock's TTL while
+holding.
 
-A write without an answer may still arrive, at any time. Two rules make it harmless. If it was to
-make the key, we end the life that it names before we do anything else. If it was to move the key,
-we move the key again before we rely on a life: moves are numbered, and etcd refuses an older one.
+A write that got no response may still be applied at any later time. Two rules make that harmless:
+
+- If the write was to create the key, the client revokes the etcd lease named in the write before
+  doing anything else. That deletes the key if it exists, and makes the write fail if it arrives
+  later.
+- If the write was to move the key, the client moves the key again before relying on any lease.
+  Moves are numbered, and the transaction rejects a move that is older than the stored one.
 """
 
 from __future__ import annotations
@@ -32,26 +37,26 @@ from .keys import (
 )
 from .lease_pool import EtcdLease, EtcdLeasePool, round_up_ttl
 
-# A waiter knows so many of the keys before it; when they are gone, it looks again.
+# A waiter tracks this many predecessors, and lists the queue again when they are gone.
 _MAX_PREDECESSORS: Final = 4
-# A life that was renewed within this share of its time serves a new lock as it is.
+# An idle etcd lease that was renewed within this fraction of its TTL is reused without renewal.
 _FRESH_LEASE_RATIO: Final = 0.003
 
 
 class QueueStatus(NamedTuple):
-    """Another key is the first, and so many wait."""
+    """The holder and the number of waiters of a lock that another contender holds."""
 
     holder: LockEntry
     waiters: int
 
 
 class EtcdContender:
-    """One thing is done at a time, by who has `mutex`.
+    """One acquisition's key. Callers hold `mutex`, so that only one step runs at a time.
 
     Attributes:
-        revision: That at which the key was made; 0 while we know of none.
-        predecessors: The keys right before ours at the revision `seen_revision`, the nearest last.
-        knows_all_predecessors: Whether there were no others before it.
+        revision: The key's create revision, or 0 if no key is known to exist.
+        predecessors: The keys directly ahead of this one at `seen_revision`, nearest last.
+        knows_all_predecessors: Whether `predecessors` included every key ahead of this one.
     """
 
     def __init__(
@@ -68,9 +73,11 @@ class EtcdContender:
         self.predecessors: list[LockEntry] = []
         self.knows_all_predecessors = False
         self._listed_at = 0.0
-        self.lease: EtcdLease | None = None  # That of the key; None after a move without an answer.
-        self._in_doubt_lease: EtcdLease | None = None  # Named by a write that may yet make the key.
-        self._valid_until = 0.0  # Until when the holder counts on the key.
+        # The key's etcd lease. None after a move that got no response.
+        self.lease: EtcdLease | None = None
+        # The lease named in an unanswered write, which may still create the key.
+        self._in_doubt_lease: EtcdLease | None = None
+        self._valid_until = 0.0  # The holder relies on the key until this time.
         self._move_counter = itertools.count(1)
         self._delete_future: asyncio.Future[bool | None] | None = None
         self._release_count = 0
@@ -78,11 +85,11 @@ class EtcdContender:
 
     @property
     def needs_release(self) -> bool:
-        """Whether the key is there, or may come."""
+        """Whether the key exists, or a delayed write may still create it."""
         return bool(self.revision or self._in_doubt_lease)
 
     def is_far_from_head(self, max_age_s: float) -> bool:
-        """Whether many are before it, by a look within the last *max_age_s* seconds."""
+        """Return whether a listing in the last `max_age_s` seconds showed many keys ahead."""
         is_fresh = clock.now() < self._listed_at + max_age_s
         return (
             is_fresh
@@ -90,10 +97,10 @@ class EtcdContender:
             and not self.knows_all_predecessors
         )
 
-    # Getting it.
+    # Acquiring
 
     async def try_acquire(self, ttl: float) -> Granted | QueueStatus:
-        """Hold the name if nobody holds or waits."""
+        """Acquire the lock if it has no holder and no waiters."""
         response = await self._create_key(
             ttl, unless_exists=self._lock_range, on_failure=[{"request_range": self._holder_query}]
         )
@@ -105,7 +112,7 @@ class EtcdContender:
         return QueueStatus(parse_entries(range_response)[0], int(range_response["count"]) - 1)
 
     async def keep_alive(self, waiter_ttl: float) -> bool:
-        """Show that the waiter lives. False: it has no key, or was away for too long."""
+        """Keep a waiter's key alive. Return False if the waiter has no key or the key expired."""
         valid_until = clock.now() + round_up_ttl(waiter_ttl) - waiter_ttl / 4
         if self.revision and self.lease is None:
             await self._move_to_new_lease(waiter_ttl, valid_until)
@@ -116,10 +123,11 @@ class EtcdContender:
         return await self._replace_outdated_lease(waiter_ttl, valid_until)
 
     async def acquire_or_enqueue(self, ttl: float, waiter_ttl: float) -> Granted | QueueStatus:
-        """Stand in the queue, and hold the name if ours is the oldest key."""
+        """Join the queue if necessary, and acquire the lock if this key is the oldest."""
         if not self.revision:
             await self._create_key(waiter_ttl, unless_exists={"key": self.key})
-        # Not together with the write: etcd does those one by one, and this reads the whole queue.
+        # Read in a separate transaction. etcd applies writes one at a time, so scanning the whole
+        # queue in the write transaction would delay all other writes.
         predecessor_query = {
             **NEWEST_FIRST,
             "limit": _MAX_PREDECESSORS + 1,
@@ -152,16 +160,16 @@ class EtcdContender:
         raise TransientError("the waiter's key was deleted from the queue")
 
     def make_grant(self, ttl: float) -> Granted:
-        """Ours is the oldest key: for *ttl*, or for what is left of its life."""
+        """Return a grant that lasts `ttl` seconds, or until the etcd lease expires if sooner."""
         assert self.lease is not None
         self._valid_until = min(clock.now() + ttl, self.lease.expires_at)
         deadline = clock.compute_deadline(self._valid_until - ttl, clock.to_milliseconds(ttl))
         return Granted(tokens.format_value(self.token, self.revision), self.revision, deadline)
 
-    # Keeping it.
+    # Extending
 
     async def extend(self, ttl_ms: int) -> float | NotOwned:
-        """The new deadline."""
+        """Extend the lease and return its new deadline, or `NotOwned` if the key is gone."""
         requested_at = clock.now()
         valid_until = max(self._valid_until, requested_at + ttl_ms / 1000)
         ttl = max(ttl_ms / 1000, self._valid_until - requested_at)
@@ -170,16 +178,17 @@ class EtcdContender:
             return clock.compute_deadline(requested_at, ttl_ms)
         return NotOwned(await self._fetch_other_holder())
 
-    # Giving it up.
+    # Releasing
 
     async def release_batched(self, batcher: DeleteBatcher, timeout: float) -> bool:
-        """The usual release, which shares its request. False: `release` must do the rest."""
+        """Try to delete the key in a batch. If this returns False, call `release()`."""
         if self.revision and not self.is_abandoned and not self.mutex.locked():
             self.is_abandoned, self._delete_future = True, batcher.delete(self.key)
         removed = (
             await wait_for_reply(self._delete_future, timeout) if self._delete_future else None
         )
-        if self._delete_future is None:  # There was none, or another caller has taken its answer.
+        # No deletion was queued, or another caller has consumed its result.
+        if self._delete_future is None:
             return False
         self._delete_future = None
         if removed is None:
@@ -191,7 +200,7 @@ class EtcdContender:
         return bool(removed)
 
     async def release(self, cooldown_until: float | None) -> Released:
-        """Delete the key; or leave it, as nobody's, on a life that lasts until *cooldown_until*."""
+        """Delete the key, or turn it into a cooldown key that expires at `cooldown_until`."""
         self.is_abandoned = True
         self._release_count += 1
         await self._revoke_in_doubt_lease()
@@ -214,7 +223,10 @@ class EtcdContender:
         return Released(removed, other_holder, was_retried=self._release_count > 1)
 
     async def break_lock(self) -> Released:
-        """Release for another, who holds or waits. A name that it has kept stays taken."""
+        """Delete another client's holder or waiter key.
+
+        A cooldown is only removed if this contender has the cooldown's token.
+        """
         oldest = parse_entries(await self._gateway.request("kv/range", self._holder_query))
         was_retried = self._release_count > 0
         if oldest and self.token in (oldest[0].owner, oldest[0].value):
@@ -224,12 +236,12 @@ class EtcdContender:
             await self._delete_key(self.key)
         return Released(False, None, was_retried)
 
-    # The writes.
+    # Writes
 
     async def _create_key(
         self, ttl: float, *, unless_exists: Json, on_failure: Sequence[Json] = ()
     ) -> Json:
-        """Make the key, *unless_exists* one of those keys is there."""
+        """Create the key, unless a key exists in the range `unless_exists`."""
         await self._revoke_in_doubt_lease()
         lease = self._in_doubt_lease = await self._lease_pool.acquire(ttl, _compute_min_expiry(ttl))
         put = {"request_put": {"key": self.key, "lease": lease.id, "value": build_payload(0)}}
@@ -252,7 +264,10 @@ class EtcdContender:
             self._in_doubt_lease = None
 
     async def _renew_key(self, ttl: float, valid_until: float) -> bool:
-        """Make the key last *valid_until* then, and not much longer: its holder may die."""
+        """Make the key last until `valid_until`. Return False if the key is gone.
+
+        The key must not last much longer, because it would block the lock if the holder crashed.
+        """
         lease = self.lease
         if lease is not None and (
             lease.expires_at >= valid_until or lease.ttl_s == round_up_ttl(ttl)
@@ -265,15 +280,18 @@ class EtcdContender:
         return is_stored and await self._replace_outdated_lease(ttl, valid_until)
 
     async def _exists(self) -> bool:
-        """Confirm a renewal with a majority. A lease can be renewed after its key was deleted."""
+        """Check the key with a linearizable read. An etcd lease stays renewable without its key."""
         entries = parse_entries(await self._gateway.request("kv/range", {"key": self.key}))
         return bool(entries) and entries[0].revision == self.revision
 
     async def _replace_outdated_lease(self, ttl: float, valid_until: float) -> bool:
-        """Move the key off a lease that a former leader may revoke. Return False if it is gone.
+        """Move the key off a lease that a former leader may revoke.
 
         A holder must call this after a linearizable request, whose response has the current term.
-        Repeats only if there was another election, and at most until the request times out.
+        The loop repeats only after another election, and at most until the request times out.
+
+        Returns:
+            False if the key is gone.
         """
         while self.lease is not None and not self._lease_pool.is_current(self.lease):
             await self._move_to_new_lease(ttl, valid_until)
@@ -282,7 +300,7 @@ class EtcdContender:
     async def _move_to_new_lease(
         self, ttl: float, valid_until: float, *, is_cooldown: bool = False
     ) -> bool:
-        """Hang the key on another life. False: the key is gone."""
+        """Attach the key to another etcd lease. Return False if the key is gone."""
         # A cooldown needs a new etcd lease, because waiters rely on its remaining TTL. A former
         # leader could have missed the renewal of a reused one, and report too little.
         lease = await (
@@ -310,7 +328,7 @@ class EtcdContender:
         return bool(self.revision)
 
     async def _delete_key(self, key: str) -> bool:
-        """Not in a transaction: etcd may refuse those when its quota is full."""
+        """Delete `key` without a transaction, which etcd may reject when its quota is exceeded."""
         return (
             int((await self._gateway.request("kv/deleterange", {"key": key})).get("deleted", 0)) > 0
         )

@@ -1,4 +1,4 @@
-"""From an `etcd://` or `etcds://` URL to a store."""
+"""Create an etcd backend from an `etcd://` or `etcds://` URL."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from .backend import EtcdBackend
 from .connection import EtcdGateway
 
 _EXAMPLE_URL: Final = "etcd://user:password@a:2379,b:2379,c:2379"
-_TLS_OPTIONS: Final = ("cacert", "cert", "key")  # As etcdctl calls them.
+_TLS_OPTIONS: Final = ("cacert", "cert", "key")  # The same names as in etcdctl.
 
 
 class EtcdFactory(BackendFactory):
-    """The members of one cluster."""
+    """Creates backends for one etcd cluster."""
 
     unsupported: Mapping[Feature, str] = {
         Feature.READ_WRITE: "the etcd backend has no read-write locks; use Redis or PostgreSQL",
@@ -41,7 +41,7 @@ class EtcdFactory(BackendFactory):
 
 
 def from_url(url: str) -> EtcdFactory:
-    """The cluster that *url* names; nothing is connected yet."""
+    """Return a factory for the cluster at `url`. Does not connect."""
     parsed = parse_url(url, default_port=2379, example=_EXAMPLE_URL, allowed_options=_TLS_OPTIONS)
     if parsed.path:
         raise ValueError(
@@ -56,7 +56,7 @@ def _create_tls_context(files: Mapping[str, str]) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cafile=files.get("cacert"))
         if files.keys() & {"cert", "key"}:
-            # Without a password OpenSSL would ask at the terminal for that of an encrypted key.
+            # Without `password`, OpenSSL would prompt on the terminal if the key is encrypted.
             context.load_cert_chain(files.get("cert", ""), files.get("key"), password="")
     except OSError as error:
         raise ValueError(

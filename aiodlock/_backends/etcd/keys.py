@@ -1,6 +1,7 @@
-"""How a name stands in etcd: a key `<prefix><name>/<owner token>` for each who holds or waits.
+"""The key layout on etcd: one `<prefix><name>/<owner token>` key per holder or waiter.
 
-The oldest key holds. Its create revision is the fencing token. `etcdctl lock` has the same rule.
+The oldest key holds the lock, and its create revision is the fencing token. `etcdctl lock` uses the
+same rule.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _COOLDOWN_PATTERN: Final = re.compile(rf"[0-9]{{12}} {_COOLDOWN_MARKER}")
 
 
 class LockEntry(NamedTuple):
-    """One key; `key` is in base64, as it travels."""
+    """The key of one holder or waiter. `key` is base64-encoded, as in the JSON API."""
 
     key: str
     token: str
@@ -38,24 +39,24 @@ class LockEntry(NamedTuple):
 
     @property
     def owner(self) -> str:
-        """Its owner token; nobody's where the name only stays taken."""
+        """The owner token, or the cooldown token if the lock is in cooldown."""
         return tokens.make_cooldown_token(self.token) if self.is_cooldown else self.token
 
     @property
     def value(self) -> str:
-        """What stands for it on any store; of another library's key, its last part."""
+        """The lock value in the common format, or the last segment of another library's key."""
         value = tokens.format_value(self.owner, self.revision)
         return value if tokens.parse_value(value) else self.owner
 
     @property
     def waited(self) -> float:
-        """Seconds since it was written, by two wall clocks: only for people."""
+        """Seconds since the key was written. For display only, as it compares two wall clocks."""
         payload_match = _PAYLOAD_PATTERN.fullmatch(self.payload)
         return max(0.0, time.time() - float(payload_match[1])) if payload_match else 0.0
 
 
 def parse_entries(response: Json) -> list[LockEntry]:
-    """Those in the answer to a range."""
+    """Return the entries in a range response."""
     return [
         LockEntry(
             kv["key"],
@@ -69,19 +70,19 @@ def parse_entries(response: Json) -> list[LockEntry]:
 
 
 def build_payload(sequence: int, *, is_cooldown: bool = False) -> str:
-    """What a key holds after the write with that *sequence*; a later one compares as greater."""
+    """Return the value for a key's write number `sequence`. Later values compare as greater."""
     return encode_base64(
         f"{sequence:012} {_COOLDOWN_MARKER if is_cooldown else format(time.time(), '.3f')}"
     )
 
 
 def build_path(prefix: str, name: str) -> str:
-    """What the keys of *name* have before their slash."""
+    """Return the common prefix of the lock's keys, without the trailing slash."""
     return prefix + name.translate(_ESCAPES)
 
 
 def build_prefix_range(key_prefix: str) -> Json:
-    """The range of all keys that begin so: up to the byte 255, which no text has."""
+    """Return the range of keys with `key_prefix`. It ends at 0xFF, which UTF-8 never uses."""
     return {
         "key": encode_base64(key_prefix or "\0"),
         "range_end": encode_base64(key_prefix + "\udcff"),
@@ -89,15 +90,15 @@ def build_prefix_range(key_prefix: str) -> Json:
 
 
 def compare_create_revision(key_range: Json, revision: int) -> Json:
-    """The condition that *key_range* were made at that revision; 0: that there are none."""
+    """Return a condition on the create revision of `key_range`. 0 means that no key exists."""
     return {**key_range, "target": "CREATE", "result": "EQUAL", "create_revision": revision}
 
 
 def encode_base64(text: str) -> str:
-    """In base64."""
+    """Encode a key or value for the JSON API."""
     return b64encode(text.encode(errors="surrogateescape")).decode()
 
 
 def decode_base64(text: str) -> str:
-    """Out of base64; whatever bytes they are, `encode_base64` gives them back."""
+    """Decode a key or value. Invalid UTF-8 is preserved, so `encode_base64()` restores it."""
     return b64decode(text).decode(errors="surrogateescape")

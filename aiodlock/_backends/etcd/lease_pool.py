@@ -1,7 +1,7 @@
-"""etcd's own leases, which we call lives: when one ends, etcd deletes the key that hangs on it.
+"""A pool of etcd leases. When an etcd lease expires, etcd deletes the key attached to it.
 
-How to think about it: a life serves one key at a time. Making one is a write, so it is laid by
-afterwards for the next key; then a lock costs two writes, not four.
+Each etcd lease serves one key at a time. Granting and revoking a lease are writes, so leases are
+reused. Acquiring and releasing a lock then costs two writes instead of four.
 
 A leader that resumes after a freeze revokes the leases that have expired in its outdated view, even
 if its successor has renewed them. etcd's fix for this (etcd#15247) is incomplete as of 3.5.30. So a
@@ -23,14 +23,14 @@ from ..._core.backend import TransientError
 from ..._core.errors import LockError
 from .connection import NOT_FOUND, EtcdGateway
 
-_MAX_IDLE_LEASES: Final = 1000  # More are forgotten, and end by themselves.
+_MAX_IDLE_LEASES: Final = 1000  # Any others are dropped and left to expire.
 _CLOSE_TIMEOUT_S: Final = 0.5
 _CLOSE_CONCURRENCY: Final = 8
 
 
 @dataclass(slots=True, eq=False)
 class EtcdLease:
-    """It lasts `ttl_s` from each renewal; so until `expires_at` on our clock, at least."""
+    """An etcd lease. It lasts `ttl_s` from each renewal, and at least until local `expires_at`."""
 
     id: str
     ttl_s: int
@@ -44,7 +44,7 @@ class EtcdLeasePool:
         self._idle: deque[EtcdLease] = deque(maxlen=_MAX_IDLE_LEASES)
 
     async def acquire(self, ttl: float, valid_until: float) -> EtcdLease:
-        """One without a key that lasts *valid_until* then, which is at most *ttl* from now."""
+        """Return an unused lease that lasts until `valid_until`, at most `ttl` seconds from now."""
         ttl_s = round_up_ttl(ttl)
         lease = next((lease for lease in reversed(self._idle) if lease.ttl_s == ttl_s), None)
         if lease is not None:
@@ -58,10 +58,9 @@ class EtcdLeasePool:
         return await self.grant(ttl)
 
     async def grant(self, ttl: float) -> EtcdLease:
-        """Create a new etcd lease that lasts at least *ttl* seconds."""
-        if (
-            not self._gateway.epoch
-        ):  # Learn the term first. Any user may look up an unused lease ID.
+        """Create a new etcd lease that lasts at least `ttl` seconds."""
+        if not self._gateway.epoch:
+            # Learn the Raft term first. Any user may look up an unused lease ID.
             await self.time_to_live("1")
         # Read the epoch before the request, because the response may come from a later term.
         ttl_s, sent_at, epoch = round_up_ttl(ttl), clock.now(), self._gateway.epoch
@@ -69,11 +68,11 @@ class EtcdLeasePool:
         return EtcdLease(response["ID"], ttl_s, sent_at + ttl_s, epoch)
 
     def is_current(self, lease: EtcdLease) -> bool:
-        """Return whether no election has been observed since *lease* was requested."""
+        """Return whether no election has been observed since `lease` was requested."""
         return lease.epoch == self._gateway.epoch
 
     async def keep_alive(self, lease: EtcdLease, valid_until: float) -> bool:
-        """Renew it, unless it lasts *valid_until* then anyway. False: it has ended."""
+        """Renew `lease` unless it already lasts until `valid_until`. Return False if it expired."""
         if lease.expires_at < valid_until:
             sent_at = clock.now()
             response = await self._gateway.request("lease/keepalive", {"ID": lease.id})
@@ -83,16 +82,19 @@ class EtcdLeasePool:
         return True
 
     def recycle(self, lease: EtcdLease | None) -> None:
-        """No key hangs on it, and no request that is still on its way can hang one there."""
+        """Return `lease` to the pool.
+
+        The lease must have no key, and no request in flight may be able to attach one.
+        """
         if lease is not None:
             self._idle.append(lease)
 
     async def revoke(self, lease_id: str) -> None:
-        """With its key; a request that names it fails from now on."""
+        """Revoke a lease and delete its key. Later requests that name the lease fail."""
         await self._gateway.request("lease/revoke", {"ID": lease_id}, ignore_code=NOT_FOUND)
 
     async def time_to_live(self, lease_id: str) -> float | None:
-        """Seconds, rounded up, of anybody's life; None for a key that has none."""
+        """Return any lease's remaining seconds, rounded up, or None for a key without a lease."""
         if lease_id == "0":
             return None
         response = await self._gateway.request(
@@ -103,7 +105,7 @@ class EtcdLeasePool:
         )
 
     async def aclose(self) -> None:
-        """End those that were laid by, as far as that is soon done: they hold nothing."""
+        """Revoke idle leases for up to `_CLOSE_TIMEOUT_S`. The rest have no keys and expire."""
 
         async def revoke_idle() -> None:
             with contextlib.suppress(TransientError, LockError, TimeoutError):
@@ -115,5 +117,5 @@ class EtcdLeasePool:
 
 
 def round_up_ttl(ttl: float) -> int:
-    """The seconds of a life for *ttl*: etcd has whole ones, and by default no fewer than 2."""
+    """Return the etcd TTL for `ttl`. etcd uses whole seconds, with a default minimum of 2."""
     return max(2, math.ceil(ttl))

@@ -99,8 +99,8 @@ class _TrackingConnector(aiohttp.TCPConnector):
 
     def _drop(self, transport: asyncio.Transport) -> None:
         del self.users[transport]
-        # A normal TLS shutdown would wait for a silent server. On early releases of Python 3.11
-        # and 3.12, aborting a TLS transport that is already closed raises AttributeError.
+        # A normal TLS shutdown would wait for an unresponsive server. On early releases of Python
+        # 3.11 and 3.12, aborting a closed TLS transport raises AttributeError.
         with contextlib.suppress(AttributeError):
             transport.abort()
 
@@ -129,7 +129,7 @@ class HttpClient:
         )
 
     def is_connected(self, member: ServerAddress) -> bool:
-        """Return whether a connection to *member* is open."""
+        """Return whether a connection to `member` is open."""
         users = self._connector.users.items()
         return any(user.member == member and not each.is_closing() for each, user in users)
 
@@ -137,9 +137,10 @@ class HttpClient:
     async def send(
         self, exchange: Exchange, path: str, headers: Mapping[str, str], body: object, within: float
     ) -> AsyncIterator[Response]:
-        """POST *body* as JSON, or GET if it is None. Enters the block when the response begins.
+        """POST `body` as JSON, or GET if it is None. Enters the block when the response begins.
 
-        Connecting may take *within* seconds. So may the rest, unless the exchange is a stream.
+        Connecting may take `within` seconds. The rest of the exchange gets another `within`
+        seconds, or unlimited time if it is a stream.
         """
         connector, task, limit = self._connector, asyncio.current_task(), asyncio.timeout(within)
 

@@ -22,7 +22,7 @@ def parse_version(page: str) -> str:
 
 
 def has_known_bugs(version: str) -> bool:
-    """Return whether *version* has bugs that can give a lock two holders."""
+    """Return whether `version` has bugs that can give a lock two holders."""
     major, minor, patch = map(int, version.split("."))
     series = major, minor
     return series < min(_FIRST_FIXED_PATCH) or patch < _FIRST_FIXED_PATCH.get(series, 0)

@@ -1,10 +1,11 @@
-"""One watch for all waiters of a client: it hears of every key that goes under the prefix.
+"""Wake a client's waiters using one watch on all deletions under the key prefix.
 
 A waiter is woken when the keys ahead of it have been deleted, or when a deletion may have been
 missed. The watch never grants a lock: the waiter's next poll confirms that its key is the oldest,
 and gives the key its full TTL.
 
-A deletion may be heard before the answer to the look, so the last ones are remembered.
+A deletion event can arrive before the poll response that still lists the deleted key. Recent
+deletions are therefore remembered, and checked when the waiter registers.
 """
 
 from __future__ import annotations
@@ -24,41 +25,40 @@ from .contender import EtcdContender
 from .keys import LockEntry, build_prefix_range
 
 _MAX_REMEMBERED_DELETIONS: Final = 2000
-_IDLE_TIMEOUT_S: Final = 10.0  # Longer than any waiter pauses.
+_IDLE_TIMEOUT_S: Final = 10.0  # Longer than any waiter's poll interval.
 _RETRY_DELAY_S: Final = 0.2
 
 
 class DeletionWatcher:
-    """Bound: one connection while somebody waits, and an entry for each waiter."""
+    """Watches for deleted keys. Uses one connection while there are waiters."""
 
     def __init__(self, gateway: EtcdGateway, prefix: str, request_timeout: float) -> None:
         self._gateway = gateway
-        # From now on: a watch that begins in the past is served only every 100 ms.
+        # Start at the current revision. etcd serves a watch on past revisions only every 100 ms.
         self._request = {"create_request": {**build_prefix_range(prefix), "filters": ["NOPUT"]}}
         self._request_timeout = request_timeout
         self._task: asyncio.Task[None] | None = None
         self._timeout: asyncio.Timeout | None = None
-        self._needed_until = 0.0  # On the loop's clock, like the next.
-        self._response_due_at = math.inf  # By when we must hear something.
-        self._start_revision = math.inf  # Of what went after this revision, nothing was missed.
-        self._deleted: OrderedDict[str, int] = OrderedDict()  # By key, the revision.
-        self._watchers: dict[
-            str, tuple[EtcdContender, Callable[[], None]]
-        ] = {}  # By the key ahead.
+        self._needed_until = 0.0  # This time and the next use the event loop's clock.
+        self._response_due_at = math.inf  # The watch has failed if nothing arrives by then.
+        self._start_revision = math.inf  # No deletion after this revision has been missed.
+        self._deleted: OrderedDict[str, int] = OrderedDict()  # Deletion revision by key.
+        # Indexed by the key of each waiter's predecessor.
+        self._watchers: dict[str, tuple[EtcdContender, Callable[[], None]]] = {}
 
     @property
     def is_subscribed(self) -> bool:
         return self._start_revision < math.inf
 
     def ensure_running(self) -> None:
-        """Somebody waits: begin, or go on. Each poll says so, and that mends a broken watch."""
+        """Start the watch or keep it running. Every poll calls this, restarting a broken watch."""
         self._needed_until = asyncio.get_running_loop().time() + _IDLE_TIMEOUT_S
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run(), name="aiodlock watch")
         self._reschedule_timeout()
 
     def register(self, contender: EtcdContender, wake: Callable[[], None]) -> None:
-        """Call *wake* once, when *contender* should read the queue again."""
+        """Call `wake` once, when `contender` should read the queue again."""
         while contender.predecessors and self._is_deleted(contender.predecessors[-1]):
             contender.predecessors.pop()
         if contender.predecessors and (
@@ -76,7 +76,10 @@ class DeletionWatcher:
             del self._watchers[contender.predecessors[-1].key]
 
     def expect_deletion(self, entry: LockEntry, seen_revision: int) -> None:
-        """A poll missed a key that stood at *seen_revision*. A watch that stays silent now is dead."""
+        """Record that a poll no longer found `entry`, which existed at `seen_revision`.
+
+        If the watch receives nothing within the request timeout, it is treated as broken.
+        """
         if seen_revision >= self._start_revision and not self._is_deleted(entry):
             self._expect_response()
 
@@ -85,7 +88,7 @@ class DeletionWatcher:
 
     async def _run(self) -> None:
         try:
-            # Whatever ends it: waiters poll meanwhile, and their polls tell of the trouble.
+            # Errors can be ignored here, because waiters keep polling and their polls report them.
             with contextlib.suppress(TransientError, LockError, TimeoutError):
                 async with asyncio.timeout(None) as self._timeout:
                     self._expect_response()
@@ -98,7 +101,7 @@ class DeletionWatcher:
         for contender, wake in watchers.values() if was_subscribed else ():
             contender.predecessors = []
             wake()
-        await asyncio.sleep(_RETRY_DELAY_S)  # No new one begins until then.
+        await asyncio.sleep(_RETRY_DELAY_S)  # Delays the start of the next watch.
 
     async def _read_stream(self) -> None:
         async with self._gateway.stream("watch", self._request) as response:

@@ -1,4 +1,4 @@
-"""Leases in tables of PostgreSQL. The rules are in `sql/`; begin to read at `entry.sql`."""
+"""The PostgreSQL backend. The lock algorithm is in `sql/`, starting at `entry.sql`."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ from importlib import resources
 
 
 def build_setup_sql() -> str:
-    """What makes the tables and functions, however often it is run. It needs no driver.
+    """Return idempotent SQL that creates the tables and functions. Does not need asyncpg.
 
-    It is one statement, for many tools send no more at a time. Nothing in it may look like a
-    placeholder to them: no percent sign, no colon before a word.
+    The result is a single statement, because many tools cannot send several at once. It must not
+    contain anything that those tools treat as a placeholder: a percent sign, or a colon followed by
+    a word.
     """
     folder = resources.files(__name__) / "sql"
     files = ("tables", "queue", "shared", "lock", "entry")

@@ -1,4 +1,4 @@
-"""Leases in PostgreSQL: what the answers of the calls mean, and whom they concern."""
+"""The backend interface, implemented with calls to a PostgreSQL stored procedure."""
 
 from __future__ import annotations
 
@@ -66,7 +66,10 @@ class PostgresBackend(
     SupportsResults[AcquisitionState],
     SupportsGuard[AcquisitionState],
 ):
-    """Every kind of lock, over one connection; extensions that fail there move to a second."""
+    """Supports every type of lock over one connection.
+
+    A second connection is opened only if an extension fails on the first.
+    """
 
     max_extend_batch = MAX_BATCH_SIZE
 
@@ -75,7 +78,7 @@ class PostgresBackend(
     ) -> None:
         self._database = database
         self._prefix = prefix
-        self._waiters: dict[str, Waiter] = {}  # Bound: as many as acquire.
+        self._waiters: dict[str, Waiter] = {}  # One entry per acquiring task.
         self._poller = HeadWaiterPoller(self._waiters)
         channel = f"aiodlock_{client_id}"
         self._batcher = RequestBatcher(
@@ -101,7 +104,7 @@ class PostgresBackend(
         try:
             reply = await self._request(call, timeout)
         except NotAllowedError:
-            acquisition.needs_release = needed_release  # It was rolled back.
+            acquisition.needs_release = needed_release  # The transaction was rolled back.
             raise
         match reply:
             case ["ours", value, *_]:
@@ -130,7 +133,8 @@ class PostgresBackend(
         batcher = self._extend_batcher
         replies = await batcher.execute(calls, timeout)
         if any(isinstance(reply, TransientError) for reply in replies):
-            # It may be silent, or busy with a slow request, for longer than the leases have.
+            # This connection may stay unresponsive, or busy with a slow request, until the leases
+            # expire. Send the next extensions over the other connection.
             self._extend_batcher = (
                 self._spare_batcher if batcher is self._batcher else self._batcher
             )
@@ -155,7 +159,8 @@ class PostgresBackend(
             if retry
             else self._request(make_call(), timeout)
         )
-        if acquisition.handed_over is not None:  # After it: no late copy can hand it over any more.
+        # Release the ticket second, when a delayed hand-over request can no longer create it.
+        if acquisition.handed_over is not None:
             await self.release(
                 acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
             )
@@ -229,7 +234,9 @@ class PostgresBackend(
             row = await adapter.fetch_one(
                 statement, (schema, build_key(self._prefix, name), lease.value)
             )
-        except Exception:  # A serialization error, where another got the name since the snapshot.
+        # Includes the serialization failure that PostgreSQL raises if another client acquired the
+        # lock after the transaction's snapshot.
+        except Exception:
             with suppress(TransientError, LockError):
                 if not_owned := await check_ownership():
                     return not_owned
@@ -287,12 +294,12 @@ class PostgresBackend(
         finally:
             await self._spare_batcher.aclose()
 
-    # Waiters, and the messages to them.
+    # Waiters and notifications
 
     @property
     def is_subscribed(self) -> bool:
-        # Who does not hear asks often. A crowd that did so would be in the way of its own first
-        # waiter; the lookout wakes that one.
+        # Unsubscribed waiters poll often, so a large number of them would delay the first waiter in
+        # the queue. Report them as subscribed, and let `HeadWaiterPoller` wake the first one.
         return self._batcher.is_subscribed or (
             self._batcher.is_pooled and len(self._waiters) > MAX_BATCH_SIZE
         )
@@ -304,7 +311,7 @@ class PostgresBackend(
         if self._batcher.wants_subscription:
             return
         self._batcher.wants_subscription = True
-        self._waiters[token].wake()  # We listen from the next request on.
+        self._waiters[token].wake()  # The waiter's next request starts the subscription.
         if self._batcher.is_pooled:
             cause = "PostgreSQL is behind a connection pooler"
             _log.warning("Notifications are unavailable, falling back to polling: %s", cause)
@@ -313,7 +320,8 @@ class PostgresBackend(
         self._waiters.pop(token, None)
 
     def on_notification(self, message: str) -> None:
-        # Never a grant: every role may notify, and a read-only one sees the waiters' owner tokens.
+        # A notification never counts as a grant: any role can send one, and even a read-only role
+        # can read the waiters' owner tokens.
         if waiter := self._waiters.get(tokens.parse_owner_token(message)):
             waiter.wake()
 
@@ -321,7 +329,7 @@ class PostgresBackend(
         for waiter in tuple(self._waiters.values()):
             waiter.wake()
 
-    # Asking.
+    # Requests
 
     def _build_lease_call(
         self,
@@ -353,7 +361,7 @@ def _parse_not_owned(reply: list[Any]) -> NotOwned | None:
 def _make_acquire_error(
     acquisition: Acquisition[AcquisitionState], status: str, value: str | None = None
 ) -> Exception:
-    """What comes out of an acquire that was neither granted nor refused."""
+    """Return the exception for an acquire call that was neither granted nor refused."""
     if status == "kept":
         return CachedResultFound(b64decode(value or "").decode(errors="surrogateescape"))
     if status == "taken":

@@ -1,12 +1,13 @@
-"""One connection, for any number of calls and messages.
+"""Multiplex procedure calls and notifications over one PostgreSQL connection.
 
-How to think about it: one request is under way at a time. The calls that come meanwhile wait, and
-go together in the next one: one transaction, one wait for the disk. So calls arrive in order, and
-a thousand tasks need no more connections than one.
+Only one request is in flight at a time. Calls made in the meantime are queued and sent together in
+the next request, so they share one transaction and one disk flush. Calls therefore arrive in order,
+and the number of connections does not depend on the number of tasks.
 
-A task of its own sends them, so no caller can cut a request off. A call whose caller has left is
-not sent. Whatever goes wrong ends the connection and fails every call; the next one connects anew.
-But a row that somebody keeps locked stops only the calls about its name: they queue again.
+A dedicated task sends the requests, so cancelling a caller never interrupts one. A queued call
+whose caller has stopped waiting is not sent. Any error closes the connection and fails all pending
+calls, and the next call reconnects. The exception is a row that another transaction has locked:
+only the calls for that lock are affected, and they are queued again.
 """
 
 from __future__ import annotations
@@ -42,20 +43,20 @@ _MIN_CONNECT_TIMEOUT_S: Final = 2.0
 
 
 class NotificationListener(Protocol):
-    """Who is told of messages."""
+    """Receives the notifications of a `RequestBatcher`."""
 
     def on_notification(self, message: str) -> None:
-        """One has come, from anybody who may connect; or a call of ours has sent one."""
+        """Handle a notification, sent by one of our calls or by any other database user."""
 
     def on_notifications_missed(self) -> None:
-        """Some may have been missed: we begin to listen, or the connection was lost."""
+        """Handle possibly missed notifications after subscribing or losing the connection."""
 
 
 class RequestBatcher:
-    """Sends calls. Bound: one waits for each task or lease that asks."""
+    """Sends procedure calls in batches. Queues at most one call per calling task or lease."""
 
     is_pooled = False
-    """Whether each request may reach another process of the server: we cannot listen then."""
+    """Whether each request may reach a different server process, which rules out LISTEN."""
     wants_subscription = False
     is_subscribed = False
     _connection: Any = None
@@ -75,13 +76,13 @@ class RequestBatcher:
         self._listener = listener
         self._channel = channel
         self._request_timeout = request_timeout
-        # Holders go first: a crowd that wants locks must not cost them their leases.
+        # Holders' calls are sent first, so that many waiters cannot make a lease expire.
         self._holder_calls: deque[ProcedureCall] = deque()
         self._other_calls: deque[ProcedureCall] = deque()
         self._inflight_calls: list[ProcedureCall] = []
 
     async def execute(self, calls: Sequence[ProcedureCall], timeout: float) -> list[CallResult]:
-        """What each comes to *timeout* so many seconds."""
+        """Return each call's reply or error, waiting at most `timeout` seconds in total."""
 
         def on_timeout() -> None:
             for call in calls:
@@ -103,7 +104,7 @@ class RequestBatcher:
     async def aclose(self) -> None:
         await cancel_and_wait(self._send_task)
         self._drop_connection(self._connection)
-        await asyncio.sleep(0)  # The socket is closed in the next turn of the loop.
+        await asyncio.sleep(0)  # The socket closes in the next event loop iteration.
 
     async def _send_all(self) -> None:
         try:
@@ -115,7 +116,7 @@ class RequestBatcher:
                     if self.wants_subscription and not (self.is_subscribed or self.is_pooled):
                         await self._subscribe()
                     await self._send_batch()
-        except BaseException as error:  # asyncpg has no one class for a connection that broke.
+        except BaseException as error:  # asyncpg has no single exception for a broken connection.
             self._drop_connection(self._connection)
             for calls in (self._inflight_calls, self._holder_calls, self._other_calls):
                 for call in calls:
@@ -137,7 +138,8 @@ class RequestBatcher:
         rows = [call.prepare_row() for call in batch]
         try:
             response = await self._execute_rows(rows, skip_locked=False)
-        except asyncpg.LockNotAvailableError:  # All was rolled back. Now skip the locked rows.
+        # The whole batch was rolled back. Send it again and skip the locked rows.
+        except asyncpg.LockNotAvailableError:
             response = await self._execute_rows(rows, skip_locked=True)
         *replies, results = json.loads(response)
         for call, reply in zip(batch, replies, strict=True):
@@ -157,7 +159,8 @@ class RequestBatcher:
         self._warning = None
         reply = await self._fetch(self._database.schema, rows, skip_locked)
         # When the wait for a synchronous standby is cancelled, PostgreSQL reports success with only
-        # a warning. Its text is translated and it has no code of its own, so any warning counts.
+        # a warning. That warning is localized and has no SQLSTATE of its own, so treat any warning
+        # as a failure.
         if self._warning is not None:
             raise TransientError(f"the commit may not have reached the standby: {self._warning}")
         return reply
@@ -174,9 +177,10 @@ class RequestBatcher:
         self.is_pooled = not await self._database.has_dedicated_session(connection)
         timeout_ms = min(clock.to_milliseconds(self._request_timeout), _MAX_TIMEOUT_MS)
         statement = _STATEMENT.format(schema=self._database.schema, timeout_ms=timeout_ms)
-        # A server process that waits for a standby does not notice that its client has left, so
-        # each timeout would leak one. A session of our own can time out on the server too. Behind a
-        # pooler that setting would affect other programs, so cancel the overdue calls instead.
+        # A server process that is waiting for a standby does not notice that its client has
+        # disconnected, so each timeout would leak a process. A dedicated session avoids this with
+        # `statement_timeout`. Behind a pooler, that setting would affect other programs, so cancel
+        # the overdue calls instead.
         if self.is_pooled:
             with suppress(asyncpg.InsufficientPrivilegeError):
                 await connection.execute(_CANCEL_ABANDONED, statement, timeout_ms)

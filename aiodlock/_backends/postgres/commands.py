@@ -1,4 +1,4 @@
-"""The calls that `sql/entry.sql` takes, with what must be noted when one leaves or is answered."""
+"""Calls to the procedure in `sql/entry.sql`, and the client state that they update."""
 
 from __future__ import annotations
 
@@ -15,18 +15,19 @@ from ..._core.errors import NotAllowedError
 CallResult: TypeAlias = list[Any] | NotAllowedError | TransientError
 
 _TOMBSTONE_MS: Final = 60_000
-_LARGE_PAYLOAD_BYTES: Final = 20_000  # A request has one such result at most, so it stays short.
+# At most one larger payload is sent per request, to keep requests fast.
+_LARGE_PAYLOAD_BYTES: Final = 20_000
 _UNESCAPED_CHARS: Final = string.punctuation.replace("%", " ")
 
 
 @functools.lru_cache(maxsize=1024)
 def build_key(prefix: str, name: str) -> str:
-    """What stands for *name* in the tables. It is ASCII without NUL, which every database takes."""
+    """Return a lock's row key. It is ASCII without NUL, so any database encoding accepts it."""
     return quote(f"{prefix}{{{name}}}", _UNESCAPED_CHARS, errors="surrogatepass")
 
 
 class ProcedureCall:
-    """One call. What *duration_ms* and *payload* mean depends on the verb."""
+    """One call in a batch. The meaning of `duration_ms` and `payload` depends on `operation`."""
 
     owner = holder_slot = ""
     secondary_ms = 0
@@ -46,16 +47,16 @@ class ProcedureCall:
         self.future: asyncio.Future[CallResult] = asyncio.Future()
 
     def prepare_row(self) -> list[str | None]:
-        """Its row in the request that is sent now; every earlier request has ended."""
+        """Return the arguments to send now. All earlier requests have ended by this time."""
         durations = str(self.duration_ms), str(self.secondary_ms)
         return [self.operation, self.key, self.owner, self.holder_slot, *durations, self.payload]
 
     def on_skipped(self) -> None:
-        """The server has skipped it, so it is as if it had never left."""
+        """Record that the server skipped the call because its row was locked. It had no effect."""
         self.timeout_message = "the lock's row in aiodlock_lease is locked by another transaction"
 
     def on_reply(self, reply: list[Any]) -> None:
-        """The server has answered; its caller may have left."""
+        """Handle the server's reply, even if the caller has stopped waiting."""
         self.resolve(reply)
 
     def resolve(self, result: CallResult) -> None:
@@ -64,14 +65,14 @@ class ProcedureCall:
 
 
 class AcquisitionState:
-    """Of one acquisition: its acquires that got no answer, and the ends that were sent."""
+    """Counts an acquisition's unanswered acquire calls and the releases that were sent."""
 
     pending_acquires = 0
     release_count = 0
 
 
 class AcquisitionCall(ProcedureCall):
-    """A call about an acquisition; with a *value*, about exactly that grant of it."""
+    """A call for one acquisition. If `value` is given, the call applies only to that grant."""
 
     def __init__(
         self,
@@ -90,7 +91,7 @@ class AcquisitionCall(ProcedureCall):
 
 
 class AcquireCall(AcquisitionCall):
-    """Without an answer it may still arrive, also after the release."""
+    """An acquire call. If it gets no reply, it may still reach the server after the release."""
 
     sent_at = 0.0
 
@@ -126,7 +127,7 @@ class AcquireCall(AcquisitionCall):
 
 
 class ReleaseCall(AcquisitionCall):
-    """Leaves a tombstone where an acquire may still arrive."""
+    """A release call. Leaves a tombstone if a delayed acquire call may still arrive."""
 
     def __init__(
         self, prefix: str, acquisition: Acquisition[AcquisitionState], cooldown_until: float | None

@@ -1,4 +1,4 @@
-"""The way to a database: its URL, a connection, and what a failure there means."""
+"""Parse PostgreSQL URLs, open connections and translate errors."""
 
 from __future__ import annotations
 
@@ -27,18 +27,19 @@ _URL_USAGE: Final = (
     "url must look like postgresql://user:password@host:5432/database?sslmode=require, with "
     "special characters percent-encoded"
 )
-# Options for SQLAlchemy or libpq. asyncpg would send them to the server, which refuses them.
+# Options for SQLAlchemy or libpq. asyncpg would send them to the server, which rejects them.
 _IGNORED_OPTION_PATTERN: Final = re.compile(
     r"(prepared_)?statement_cache_size|prepare_threshold|async_fallback|pgbouncer"
     r"|(connect_|command_)?timeout|keepalives\w*"
 )
 _SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
-# By SQLSTATE: no such function or table. The login, the database, its schema, a right, a setting.
+# The first SQLSTATEs mean an undefined function or table. The second group covers a failed login,
+# an unknown database or schema, a missing privilege, and an unknown or invalid setting.
 _MISSING_SCHEMA_SQLSTATES: Final = ("42883", "42P01")
 _DENIED_SQLSTATES: Final = ("28", "3D000", "3F000", "42501", "42704", "22023")
-# PgBouncer has one SQLSTATE for all that goes wrong.
+# PgBouncer uses one SQLSTATE for all errors, so only the message distinguishes them.
 _POOLER_DENIED_PATTERN: Final = re.compile("authentication failed|no such|unsupported startup")
-_HOST_SPREAD_S: Final = 1.0  # Within this time each host of the URL is tried.
+_HOST_SPREAD_S: Final = 1.0  # Attempts on all hosts in the URL start within this time.
 _ADDRESS_SPREAD_S: Final = 0.5  # The same for the addresses of one host.
 _FIND_SCHEMA: Final = (
     "SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = 'aiodlock_lease'::regclass"
@@ -46,10 +47,10 @@ _FIND_SCHEMA: Final = (
 
 
 class PostgresDatabase:
-    """What a URL of asyncpg or SQLAlchemy names.
+    """The database that an asyncpg or SQLAlchemy URL refers to.
 
     Raises:
-        TypeError, ValueError: It is no such URL. The words have no part of it.
+        TypeError, ValueError: The URL is invalid. The message never includes any part of it.
     """
 
     schema = ""
@@ -58,7 +59,7 @@ class PostgresDatabase:
     def __init__(self, url: object) -> None:
         if not isinstance(url, str):
             raise TypeError(
-                "url must be a str; for a SQLAlchemy URL, pass url.render_as_string(hide_password=False)"
+                "url must be a str; with SQLAlchemy, use url.render_as_string(hide_password=False)"
             )
         if (parts := _URL_PATTERN.fullmatch(url)) is None:
             raise ValueError(_URL_USAGE)
@@ -74,7 +75,7 @@ class PostgresDatabase:
         """Connect to the first usable host, starting with the one that worked last.
 
         The connection caches no prepared statements, because a pooler would lose them. The caller
-        limits the time.
+        must apply a timeout.
         """
         hosts = self._hosts
         try:
@@ -102,20 +103,23 @@ class PostgresDatabase:
             errors = group.exceptions
         else:
             return connection
-        # A name often has an address that nothing listens on, such as ::1 for localhost. That must
-        # not hide a wrong password.
+        # A host name often has an address that nothing listens on, such as ::1 for localhost. The
+        # error from that address must not hide a wrong password.
         raise _combine_errors(
             [failure for failure in errors if not isinstance(failure, OSError)] or errors
         )
 
     async def pin_schema(self, connection: Any) -> None:
-        """Look the tables up on the search path once, so that later changes to it do not matter."""
+        """Find the tables' schema once, so that later changes to `search_path` have no effect."""
         if not self.schema:
             self.schema = await connection.fetchval(_FIND_SCHEMA)
 
     @asynccontextmanager
     async def open_connection(self, timeout: float) -> AsyncIterator[Any]:
-        """A connection for a block of so many seconds; what fails comes out as its `translate_error`."""
+        """Provide a temporary connection, and limit the whole block to `timeout` seconds.
+
+        Errors, including those from the block, are converted by `translate_error()`.
+        """
         connection = None
         try:
             async with asyncio.timeout(timeout):
@@ -127,7 +131,10 @@ class PostgresDatabase:
                 connection.terminate()
 
     async def has_dedicated_session(self, connection: Any) -> bool:
-        """Whether one process of the server is ours alone. A pooler makes up a process id."""
+        """Return whether `connection` always reaches the same server process.
+
+        A pooler is detected by the fake process ID that it reports.
+        """
         pid = connection.get_server_pid()
         return self._is_session_pooler or pid == await connection.fetchval(
             "SELECT pg_backend_pid()"
@@ -135,7 +142,7 @@ class PostgresDatabase:
 
 
 def translate_error(error: BaseException, name: str) -> NotAllowedError | TransientError:
-    """What *error* means for a call about *name*."""
+    """Convert an error from a call for lock `name` to a permanent or a transient error."""
     sqlstate = getattr(error, "sqlstate", None) or ""
     message = str(error).partition("\n")[0] or type(error).__name__
     translated: NotAllowedError | TransientError
@@ -155,7 +162,7 @@ def translate_error(error: BaseException, name: str) -> NotAllowedError | Transi
         translated = TransientError("the server is a standby, or is read-only")
     elif isinstance(error, ConnectionRefusedError):
         translated = TransientError(f"cannot connect to PostgreSQL: {message}")
-    elif isinstance(error, FileNotFoundError):  # It does not say which.
+    elif isinstance(error, FileNotFoundError):  # The error does not name the file.
         translated = TransientError(
             "file not found; check sslrootcert, sslcert, sslkey and the Unix socket path"
         )
@@ -184,7 +191,7 @@ async def _resolve_host(host: str) -> Sequence[str | None]:
 
 
 def _parse_options(query: str) -> dict[str, str]:
-    """Those of a URL, as asyncpg names them."""
+    """Parse a query string into connection options for asyncpg."""
     pairs = [
         (key, value)
         for key, value in parse_qsl(query)
@@ -203,7 +210,7 @@ def _parse_options(query: str) -> dict[str, str]:
 
 
 def _parse_hosts(netloc: str, options: dict[str, str]) -> Iterator[str]:
-    """Each with its port. They may stand among the *options*, and are taken out of them."""
+    """Yield each host with its port. Removes `host` and `port` from `options` if it uses them."""
     hosts = netloc or quote(options.pop("host", ""), safe=",:[]")
     ports = options.pop("port", "") if hosts else ""
     if hosts and "" in hosts.split(","):

@@ -15,7 +15,7 @@ async def connect_to_any(
     """Return the first target that accepts a connection, and that connection.
 
     The attempts start in order within `spread_s` seconds, and a failure starts the next one early.
-    The caller limits the total time.
+    The caller must apply a timeout.
 
     Raises:
         ExceptionGroup: Every attempt failed. It has one error per target, in the same order.

@@ -1,4 +1,4 @@
-"""From a URL to the store."""
+"""Create a PostgreSQL backend from a URL."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ except ModuleNotFoundError as missing:
 
 
 def from_url(url: str) -> BackendFactory:
-    """What opens the store in the database at *url*."""
+    """Return a factory for the database at `url`. Does not connect."""
     return PostgresFactory(PostgresDatabase(url))
 
 

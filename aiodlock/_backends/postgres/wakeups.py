@@ -1,6 +1,7 @@
-"""In place of messages, behind a pooler: of our waiters for a name, the first one asks often.
+"""Polling that replaces notifications behind a connection pooler.
 
-By itself a waiter soon asks only once a second, so a busy lock would stand idle most of the time.
+An ordinary waiter soon backs off to one poll per second, which would leave a busy lock idle most of
+the time. This client's first waiter for each lock is therefore woken more often.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Final
 
 from ..._core.backend import Waiter
 
-# The pause grows for as long as the holder stays the same.
+# The interval grows while the holder stays the same.
 _MIN_POLL_INTERVAL_S: Final = 0.01
 _BACKOFF_FACTOR: Final = 1.3
 _MAX_POLL_INTERVAL_S: Final = 1.0
@@ -22,11 +23,11 @@ _MAX_POLL_INTERVAL_S: Final = 1.0
 class _LocalWaiters:
     timer: asyncio.TimerHandle
     fencing_token: int
-    tokens: dict[str, None] = field(default_factory=dict)  # In the order in which they came.
+    tokens: dict[str, None] = field(default_factory=dict)  # In arrival order.
 
 
 class HeadWaiterPoller:
-    """Bound: a timer for each name that one of *waiters* waits for."""
+    """Periodically wakes the first local waiter of each lock, using one timer per lock."""
 
     def __init__(self, waiters: Mapping[str, Waiter]) -> None:
         self._waiters = waiters

@@ -1,5 +1,6 @@
-"""Leases on Redis or Valkey.
+"""The Redis and Valkey backend.
 
-Read `store` (what is asked), `calls` (how it is said), `connection/caller` (over which connection),
-`connection/link` (many callers, one connection).
+`backend` implements the backend interface, `commands` encodes calls to the scripts in `lua/`,
+`connection.executor` chooses a connection for each call, and `connection.multiplexer` shares one
+connection among many callers.
 """

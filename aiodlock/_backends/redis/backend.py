@@ -1,4 +1,4 @@
-"""Leases on a primary: whom the answers of the scripts concern."""
+"""The backend interface for a single Redis server, a Sentinel primary or a cluster."""
 
 from __future__ import annotations
 
@@ -50,9 +50,10 @@ from .keys import build_channel, build_keys
 
 _log = logging.getLogger("aiodlock")
 
-# A script stops the server for everybody else: so many leases take about half a millisecond.
+# A script blocks the server for all other clients. This many leases take about 0.5 ms.
 _MAX_EXTEND_BATCH: Final = 100
-# So many are remembered that may still be handed a lock: a minute of an outage.
+# The number of failed releases to remember, enough for an outage of about a minute. Their waiters
+# may still be queued and receive a hand-off.
 _MAX_UNCONFIRMED_RELEASES: Final = 1000
 
 
@@ -62,10 +63,10 @@ class RedisBackend(
     SupportsHandOver[AcquisitionState],
     SupportsResults[AcquisitionState],
 ):
-    """Redis or Valkey, over one connection to each primary and one for messages.
+    """Uses one connection to each primary for requests, and one for notifications.
 
     Args:
-        router_factory: Makes the router, given what to call when a connection was lost.
+        router_factory: Creates the router from a callback for lost connections.
         server: The server to use for listing and diagnostics.
     """
 
@@ -87,7 +88,7 @@ class RedisBackend(
         self._servers = [server]
         self._prefix = prefix
         self._request_timeout = request_timeout
-        self._waiters: dict[str, Waiter] = {}  # Bound: as many as acquire.
+        self._waiters: dict[str, Waiter] = {}  # One entry per acquiring task.
         self._subscribed_tokens: set[str] = set()
         self._notified_tokens: set[str] = set()  # Woken waiters that have not been refused since.
         self._unconfirmed_releases: dict[str, Acquisition[AcquisitionState]] = {}
@@ -137,17 +138,19 @@ class RedisBackend(
         was_notified = token in self._notified_tokens
         deadline = clock.now() + timeout
         reply = await self._executor.execute(call, timeout)
-        # One call drops a part of the dead waiters only; each such answer tells of progress.
+        # One call removes a limited number of expired waiters, so each repetition makes progress.
         while reply[0] == 0 and reply[2] == CLEANUP_INCOMPLETE and clock.now() < deadline:
             reply = await self._executor.execute(call, deadline - clock.now())
         result = call.parse_reply(reply)
         if reply[0] == 0:
             if was_notified:
                 self._notified_tokens.discard(token)
-            if waiter_ttl_ms == 0:  # Nothing is left of it, unless a copy is still on its way.
+            # A refused non-blocking attempt stores nothing, unless a copy of it is still in flight.
+            if waiter_ttl_ms == 0:
                 acquisition.needs_release = bool(acquisition.get_state().pending_connection_ids)
         elif reply[3] and token in self._waiters and token not in self._notified_tokens:
-            self._subscriber.check_health()  # It held already: a message should have told it.
+            # The lock had already been handed off to this waiter, but no notification arrived.
+            self._subscriber.check_health()
         return result
 
     async def extend(
@@ -202,7 +205,8 @@ class RedisBackend(
                 self._track_unconfirmed_release(acquisition)
             raise
         self._unconfirmed_releases.pop(acquisition.token, None)
-        if acquisition.handed_over is not None:  # After it: no late copy can hand it over any more.
+        # Release the ticket second, when a delayed hand-over request can no longer create it.
+        if acquisition.handed_over is not None:
             await self.release(
                 acquisition.handed_over, timeout=timeout, cooldown_until=cooldown_until, retry=retry
             )
@@ -242,7 +246,8 @@ class RedisBackend(
         self, lease: LeaseRef[AcquisitionState], call: ScriptCall, timeout: float
     ) -> NotOwned | None:
         state = self._context.get_state(lease.acquisition)
-        state.release_count += 1  # Unless it is answered, a release may find that it was done.
+        # Without a reply, a later release may find that this request already ended the lease.
+        state.release_count += 1
         try:
             is_owned, current_value = await self._executor.execute(call, timeout, retry=True)
         except WrongLockTypeError:
@@ -288,18 +293,18 @@ class RedisBackend(
         )
 
     async def aclose(self) -> None:
-        await self._subscriber.aclose()  # A message may start something in the background.
+        await self._subscriber.aclose()  # First, because a message can start a background task.
         await self._background.drain()
         await self._router.aclose()
 
     def _track_unconfirmed_release(self, acquisition: Acquisition[AcquisitionState]) -> None:
-        """It may be handed the lock after this, and is to be released again then."""
+        """Remember a failed release, so that it can be repeated if a hand-off arrives later."""
         self._unconfirmed_releases[acquisition.token] = acquisition
         if len(self._unconfirmed_releases) > _MAX_UNCONFIRMED_RELEASES:
             del self._unconfirmed_releases[next(iter(self._unconfirmed_releases))]
 
-    # What replies and messages say about our own waiters; called where they are read, so that a
-    # cancelled caller cannot keep the news from the one whom it concerns.
+    # These callbacks run when a reply or message is read, not in the calling task. Cancelling one
+    # caller therefore cannot prevent another waiter from being woken.
 
     def _on_release_reply(self, status: int, current_value: str) -> None:
         if status == 0:
@@ -316,7 +321,7 @@ class RedisBackend(
             waiter.wake()
 
     def _wake_waiter(self, token: str) -> None:
-        """Make a waiter poll. Any client may publish *token*, so it never proves a grant."""
+        """Make a waiter poll. Any client may publish `token`, so it never proves a grant."""
         if waiter := self._waiters.get(token):
             self._notified_tokens.add(token)
             waiter.wake()
@@ -332,9 +337,9 @@ class RedisBackend(
             self._wake_waiter(token)
 
     def _on_connection_lost(self) -> None:
-        """Another server may stand behind the next one: the inbox has to be there, too.
+        """Resubscribe, because the next connection may reach a different server.
 
-        (The nodes of a cluster pass messages on to each other.)
+        A cluster does not need this, because its nodes forward messages to each other.
         """
         if self._subscriber.is_current and self._router.has_one_primary:
             self._background.start(self._subscriber.resubscribe(), "resubscribing")
@@ -345,7 +350,7 @@ class RedisBackend(
         self._wake_all_waiters()  # Messages published before the subscription are lost.
 
     def _warn_about_polling(self, cause: str) -> None:
-        """Once for each outage, whether it is about hearing or about telling."""
+        """Log one warning per outage, whether subscribing or publishing failed."""
         if not self._has_warned:
             self._has_warned = True
             _log.warning("Notifications are unavailable, falling back to polling: %s", cause)

@@ -1,4 +1,4 @@
-"""Extends leases: those that fall due together share a call."""
+"""Extend several leases in one script call when they are due at the same time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _RELEASED_ERROR: Final = TransientError("the lease was already released")
 
 
 class ExtendCall(ScriptCall):
-    """Each copy is for those leases that have no answer, and were not released, when it leaves."""
+    """Extends a batch of leases. Each resend omits leases that were answered or released."""
 
     script = EXTEND
 
@@ -32,11 +32,11 @@ class ExtendCall(ScriptCall):
         self._ttl_ms = ttl_ms
         self._sent_indexes: dict[int, list[int]] = {}  # By connection.
         self.results: dict[int, tuple[int, Any]] = {}
-        """By place among the leases: 1 with the ms left, or 0 with what stands in the key."""
+        """By lease index: `(1, remaining ms)` if extended, or `(0, the key's current value)`."""
 
     @property
     def pending_indexes(self) -> list[int]:
-        """Of which leases nothing is known, and something is to be."""
+        """The indexes of the leases that have no result yet and have not been released."""
         return [
             index
             for index, state in enumerate(self._states)
@@ -58,16 +58,17 @@ class ExtendCall(ScriptCall):
             return
         for position, index in enumerate(self._sent_indexes[connection_id]):
             is_owned, result = reply[2 * position : 2 * position + 2]
-            # A proxy may send a call to the server of its first key: "not ours" is asked alone.
+            # A proxy may route the whole call by its first key, so a lease that is reported as not
+            # owned must be checked again on its own.
             if is_owned or len(self._leases) == 1:
                 self.results[index] = is_owned, result
 
 
 class ExtendBatcher:
-    """Asks for extensions.
+    """Sends extension requests, in batches where possible.
 
     Args:
-        max_batch: How many leases a call may have, at most.
+        max_batch: The maximum number of leases per call.
     """
 
     def __init__(self, executor: ScriptExecutor, *, max_batch: int) -> None:
@@ -77,7 +78,7 @@ class ExtendBatcher:
     async def extend(
         self, leases: Sequence[LeaseRef[AcquisitionState]], ttl_ms: int, timeout: float
     ) -> list[tuple[int, Any] | LockError | TransientError]:
-        """For each 1 with the ms left, 0 with what stands in the key, or why that is not known."""
+        """Return `(1, remaining ms)`, `(0, current value)` or an error for each lease."""
         is_shared = any(lease.acquisition.is_shared for lease in leases)
         if len(leases) > 1 and is_shared:
             return await self._extend_each(leases, ttl_ms, timeout)
@@ -91,11 +92,12 @@ class ExtendBatcher:
         except (LockError, TransientError) as failure:
             error = failure
         results: dict[int, tuple[int, Any] | LockError | TransientError] = {**call.results}
-        # What the server says about one key must not end the leases of the others.
+        # An error about one key must not cause the other leases to be lost.
         cause = None if error is None else error.__cause__
         if len(leases) > 1 and (error is None or isinstance(cause, ResponseError)):
             if isinstance(cause, ClusterCrossSlotError):
-                self.max_batch = 1  # A cluster behind a client that knows only one server.
+                # The server is a cluster, but the client is not a cluster client.
+                self.max_batch = 1
             indexes = call.pending_indexes
             pending_leases = [leases[index] for index in indexes]
             retried_results = await self._extend_each(

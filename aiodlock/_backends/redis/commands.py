@@ -1,8 +1,7 @@
-"""The script calls of leases that are handed over, and of runs whose result is kept.
+"""Encode calls to the Lua scripts, and validate and parse their replies.
 
-The script calls that differ where several may hold a name: readers, a writer, a semaphore.
-
-The script calls of an acquisition: what they ask, and what their answers mean.
+Covers exclusive locks, shared locks (read-write locks and semaphores), hand-over and cached
+results. The scripts in `lua/` document their arguments and replies.
 """
 
 from __future__ import annotations
@@ -45,11 +44,10 @@ SHARED_ACQUIRE: Final = LuaScript("shared_acquire")
 SHARED_RELEASE: Final = LuaScript("shared_release")
 SHARED_DISCARD: Final = LuaScript("shared_discard")
 
-# In place of the ms left in a refusal: there was more to do than one call does, so ask again.
+# Replaces the remaining TTL in a refusal when expired waiters remain and the call must be repeated.
 CLEANUP_INCOMPLETE: Final = -2
 
-# Of an acquire, and of a release: how many keys, four keys, four arguments. Where several may hold
-# there is a key more.
+# An acquire or release sends the key count, four keys and four arguments. Shared locks add one key.
 _BASE_ARG_COUNT: Final = 1 + 4 + 4
 _REFUSAL_TYPES: Final = (int, bytes, int, int, int)
 _PACKED_FLAGS: Final = {False: pack_bulk("0"), True: pack_bulk("1")}
@@ -57,11 +55,13 @@ READ_FLAG: Final = pack_bulk("r")
 
 
 class AcquisitionState:
-    """What is known of an acquisition on one server.
+    """The state of an acquisition on one server.
 
-    `packed_args`: the keys and the owner token, with which its calls begin. `pending_connection_ids` has the connections
-    of the acquires that were not answered: a late copy may still arrive there, after a release that
-    went over another one. `release_count` counts the releases that were sent.
+    Attributes:
+        packed_args: The encoded keys and owner token that its calls start with.
+        pending_connection_ids: The connections with an unanswered acquire request. Such a request
+            can still arrive after a release that was sent on another connection.
+        release_count: The number of release requests sent.
     """
 
     release_count = 0
@@ -73,15 +73,16 @@ class AcquisitionState:
 
 
 def noop(*_: object) -> None:
-    """Nobody waits here."""
+    """Ignore all arguments. Used as a default callback."""
 
 
 class ClientContext:
-    """What is said of this client in every call, packed; and where its names stand.
+    """The key prefix, encoded arguments and callbacks that all of a client's calls share.
 
     Args:
-        on_holder_seen: Hears who holds, as a refusal says it.
-        on_release: Hears whether a release left another holder (0) or made one (1), and which.
+        on_holder_seen: Called with the lock value when an acquire is refused.
+        on_release: Called after a release with a status and the holder's lock value or owner token.
+            The status is 0 if another owner already held the lock, and nonzero after a hand-off.
     """
 
     def __init__(
@@ -102,7 +103,7 @@ class ClientContext:
         return _pack_keys(self._prefix, name, is_shared=False)[0]
 
     def get_state(self, acquisition: Acquisition[AcquisitionState]) -> AcquisitionState:
-        """That of *acquisition*, made by its first call."""
+        """Return the state of `acquisition`, creating it on first use."""
         state = acquisition.backend_state
         if state is None:
             keys, packed = _pack_keys(self._prefix, acquisition.name, acquisition.is_shared)
@@ -113,7 +114,11 @@ class ClientContext:
 
 
 class AcquireCall(ScriptCall):
-    """Idempotent, but a late copy is a ghost: it notes where each one went, unanswered."""
+    """Acquires a lock or joins its queue.
+
+    The call is idempotent, but a delayed copy could acquire the lock after the release. The
+    connection of each unanswered copy is recorded, so that the release can leave a tombstone.
+    """
 
     acquires_lock = True
 
@@ -130,7 +135,8 @@ class AcquireCall(ScriptCall):
         self._packed_args = (
             state.packed_args + _pack_ttls(ttl_ms, waiter_ttl_ms) + context.packed_channel_prefix
         )
-        # A waiter keeps to one connection, in order; it polls again by itself.
+        # A waiter's requests stay on one connection to keep their order. Its next poll is the
+        # retry.
         self.can_hedge = waiter_ttl_ms == 0
         self.sent_at = 0.0
         self._ttl_ms = ttl_ms
@@ -155,7 +161,8 @@ class AcquireCall(ScriptCall):
     def on_sent(self, connection_id: int) -> None:
         self._state.pending_connection_ids.append(connection_id)
         self._acquisition.was_sent = self._acquisition.needs_release = True
-        if not self.sent_at:  # What a later copy finds, the first one may have done.
+        # Measure the lease from the first copy, which may be the one that acquired the lock.
+        if not self.sent_at:
             self.sent_at = clock.now()
 
     def on_reply(self, connection_id: int, reply: Any) -> None:
@@ -175,7 +182,7 @@ class AcquireCall(ScriptCall):
 
 
 class ReleaseCall(ScriptCall):
-    """Leaves a tombstone where a copy of an acquire may still come by another connection."""
+    """Releases a lock. Leaves a tombstone if an acquire may still arrive on another connection."""
 
     script = RELEASE
 
@@ -204,7 +211,7 @@ class ReleaseCall(ScriptCall):
         return SimpleScriptCall(DISCARD, self.name, [self.key], self.acquisition.token)
 
     def is_conclusive(self, reply: Any) -> bool:
-        return bool(reply[0] == 1)  # Else it may have been the first copy that removed it.
+        return bool(reply[0] == 1)  # Any other status may mean that an earlier copy released it.
 
     def on_sent(self, connection_id: int) -> None:
         self._state.release_count += 1
@@ -219,7 +226,7 @@ class ReleaseCall(ScriptCall):
 
 
 class SharedReleaseCall(ReleaseCall):
-    """Lets in whoever may enter then, several of ours perhaps."""
+    """Releases a shared lock, which can admit several waiters at once."""
 
     script = SHARED_RELEASE
 
@@ -233,14 +240,14 @@ class SharedReleaseCall(ReleaseCall):
         notify_admitted(self._context, reply)
 
     def parse_reply(self, reply: list[Any]) -> Released:
-        """What *reply* says: others that hold are no sign that ours was stolen."""
+        """Parse the reply. Other holders are not reported, since they do not imply a lost lease."""
         return Released(reply[0] == 1, None, self._state.release_count > 1)
 
 
 class ReleaseWithCooldownCall(ReleaseCall):
-    """A release after which the name stays taken until an instant on our clock.
+    """Releases a lock but keeps it unavailable until `cooldown_until` on the local clock.
 
-    Each copy says how long that is from when it is sent; the first one counts.
+    Each copy carries the time remaining when it is sent. The first copy to arrive takes effect.
     """
 
     script = RELEASE_WITH_COOLDOWN
@@ -277,7 +284,7 @@ class ReleaseWithCooldownCall(ReleaseCall):
 def select_release_call(
     *, is_shared: bool, cooldown_until: float | None
 ) -> Callable[..., ReleaseCall]:
-    """What makes the release of a name, which is to stay taken until then, if that is to come."""
+    """Return the constructor of the release call to use. A cooldown that has ended is ignored."""
     if is_shared:
         return SharedReleaseCall
     if cooldown_until is None or cooldown_until <= clock.now():
@@ -286,19 +293,19 @@ def select_release_call(
 
 
 def is_admission_reply(reply: list[Any]) -> bool:
-    """Whether *reply* is 0 or 1, followed by the owner tokens of the waiters to wake."""
+    """Return whether `reply` is 0 or 1, followed by the owner tokens of the waiters to wake."""
     return bool(reply) and reply[0] in (0, 1) and all(type(value) is bytes for value in reply[1:])
 
 
 def notify_admitted(context: ClientContext, reply: Any) -> None:
-    """Of those of our waiters who entered, as *reply* says."""
+    """Wake this client's waiters that `reply` lists as admitted."""
     if isinstance(reply, list):
         for value in reply[1:]:
             context.on_release(1, decode_text(value))
 
 
 class ConfirmCall(SimpleScriptCall):
-    """On a node of a quorum: does it stand there, and with which fencing token from now on?"""
+    """Confirms and extends a lease on a quorum node, and stores the quorum's fencing token."""
 
     can_hedge = False
 
@@ -310,16 +317,16 @@ class ConfirmCall(SimpleScriptCall):
         super().__init__(CONFIRM, acquisition.name, [keys.lock, keys.fence], *args)
 
 
-# Kept: a name is often locked again.
+# Cached because the same lock is often acquired repeatedly.
 @functools.lru_cache(maxsize=1024)
 def _pack_keys(prefix: str, name: str, is_shared: bool) -> tuple[LockKeys, bytes]:
-    """The keys of *name*; and packed, behind their number."""
+    """Return the lock's keys, and their encoding preceded by the key count."""
     keys = build_keys(prefix, name)
     script_keys = (*keys, keys.grants) if is_shared else keys
     return keys, pack_args(str(len(script_keys)), *script_keys)
 
 
-# Kept: a process has few ttls.
+# Cached because a process uses few distinct TTLs.
 @functools.lru_cache(maxsize=64)
 def _pack_ttls(ttl_ms: int, waiter_ttl_ms: int) -> bytes:
     return pack_args(str(ttl_ms), str(waiter_ttl_ms))
@@ -328,12 +335,12 @@ def _pack_ttls(ttl_ms: int, waiter_ttl_ms: int) -> bytes:
 SHARED_EXTEND: Final = LuaScript("shared_extend")
 SHARED_CONFIRM: Final = LuaScript("shared_confirm")
 
-# How many keys, five keys, four arguments.
+# The key count, five keys and four arguments.
 _DOWNGRADE_ARG_COUNT: Final = 1 + 5 + 4
 
 
 class DowngradeCall(ScriptCall):
-    """A writer gives up the right to write, and goes on as a reader."""
+    """Downgrades a write lock to a read lock."""
 
     script = SHARED_RELEASE
 
@@ -354,14 +361,14 @@ class DowngradeCall(ScriptCall):
 
 
 class _SharedHolderCall(SimpleScriptCall):
-    """Its reply is 1 with the ms left, or 0."""
+    """A call for one holder of a shared lock. The reply is `[1, remaining ms]` or `[0]`."""
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
         return reply == [0] or (len(reply) == 2 and reply[0] == 1 and type(reply[1]) is int)
 
 
 class SharedExtendCall(_SharedHolderCall):
-    """For one holder: they seldom fall due together."""
+    """Extends a lease on a shared lock. Not batched, since these are rarely due together."""
 
     def __init__(
         self, acquisition: Acquisition[AcquisitionState], value: str, *, ttl_ms: int
@@ -372,12 +379,12 @@ class SharedExtendCall(_SharedHolderCall):
         super().__init__(SHARED_EXTEND, acquisition.name, [keys.lock, keys.grants], *args)
 
     def parse_reply(self, reply: list[Any]) -> tuple[int, Any]:
-        """1 with the ms left, or 0: others that hold are no sign that ours was stolen."""
+        """Return `(1, remaining ms)` or `(0, None)`. Other holders are not reported."""
         return reply[0], reply[1] if reply[0] else None
 
 
 class SharedConfirmCall(_SharedHolderCall):
-    """On a node of a quorum, as `Confirm` for a lock; a writer that has downgraded only reads."""
+    """Like `ConfirmCall`, for a shared lock. Also marks a downgraded writer as a reader."""
 
     can_hedge = False
 
@@ -399,7 +406,7 @@ STORE_RESULT: Final = LuaScript("store_result", min_reply_length=2)
 
 
 class _ExtraArgAcquireCall(AcquireCall):
-    """An acquire with one key, or one argument, more."""
+    """An acquire call with one additional key or argument."""
 
     def encode_args(self, connection_id: int) -> tuple[int, bytes]:
         count, packed = super().encode_args(connection_id)
@@ -407,7 +414,7 @@ class _ExtraArgAcquireCall(AcquireCall):
 
 
 class AdoptCall(_ExtraArgAcquireCall):
-    """Takes only what waits for this ticket."""
+    """Acquires a lock only if it was handed over with this ticket."""
 
     _acquisition: TicketAcquisition[AcquisitionState]
 
@@ -423,7 +430,7 @@ class AdoptCall(_ExtraArgAcquireCall):
         self._packed_args += pack_bulk(acquisition.ticket.value)
 
     def parse_reply(self, reply: list[Any]) -> Granted | Refused:
-        """What *reply* says; a refusal is for good."""
+        """Parse the reply. A refusal is permanent, so it raises `LeaseLostError`."""
         if reply[0] != 0:
             return super().parse_reply(reply)
         ticket = self._acquisition.ticket
@@ -437,7 +444,7 @@ class AdoptCall(_ExtraArgAcquireCall):
 
 
 class RunOnceCall(_ExtraArgAcquireCall):
-    """Takes the lock only where no result is kept."""
+    """Acquires a lock unless a result is cached."""
 
     def __init__(
         self,
@@ -456,7 +463,7 @@ class RunOnceCall(_ExtraArgAcquireCall):
         return is_result or super().is_valid_reply(reply)
 
     def parse_reply(self, reply: list[Any]) -> Granted | Refused:
-        """What *reply* says, if it is no result."""
+        """Parse the reply. Raises `CachedResultFound` if it contains a cached result."""
         if reply[0] != 3:
             return super().parse_reply(reply)
         self._acquisition.needs_release = bool(self._state.pending_connection_ids)
@@ -467,7 +474,7 @@ ACQUIRE_CALLS: Final[dict[type[Acquisition], Callable[..., AcquireCall]]] = {
     TicketAcquisition: AdoptCall,
     OnceAcquisition: RunOnceCall,
 }
-"""Those that differ."""
+"""The call class for each type of acquisition that does not use `AcquireCall`."""
 
 
 def build_hand_over_call(lease: LeaseRef[AcquisitionState], ticket: str, ttl_ms: int) -> ScriptCall:

@@ -11,15 +11,15 @@ from redis.asyncio import Redis, RedisCluster
 
 _CLIENT_PARAMETERS: Final = inspect.signature(Redis).parameters
 
-# Options of a client that does not tell servers which library it is: one request fewer.
+# Client options that disable CLIENT SETINFO, which saves a request when connecting.
 NO_DRIVER_INFO_OPTIONS: Final[dict[str, Any]] = (
     {"driver_info": None}
     if "driver_info" in _CLIENT_PARAMETERS
-    else {"lib_name": None, "lib_version": None}  # before 7.2
+    else {"lib_name": None, "lib_version": None}  # Before redis-py 7.2.
 )
 
-# Undocumented names, which a minor release could remove. `Connection._writer` is not listed
-# because connection/stream.py falls back to redis-py's public methods without it.
+# Undocumented names, which a minor release could remove. `Connection._writer` is not listed because
+# connection/transport.py falls back to redis-py's public methods without it.
 INTERNALS: Final = (
     "redis.asyncio:ConnectionPool.get_available_connection",
     "redis.asyncio:ConnectionPool.ensure_connection",
@@ -36,10 +36,10 @@ CLUSTER_INTERNALS: Final = (
 
 
 def check_internals(names: tuple[str, ...] = INTERNALS, oldest: str = "5.3") -> None:
-    """Check that the installed redis-py has every internal in *names*.
+    """Check that the installed redis-py has every internal in `names`.
 
     Raises:
-        RuntimeError: One is missing. The message recommends versions from *oldest* on.
+        RuntimeError: An internal is missing. The message recommends `oldest` or a later version.
     """
     for name in names:
         try:
@@ -58,7 +58,7 @@ def check_cluster_support() -> None:
     Raises:
         RuntimeError: redis-py is too old, or lacks an internal that we rely on.
     """
-    # Only since 8.0 can redis-py be told which node has failed.
+    # Before 8.0, there is no way to tell redis-py which node has failed.
     if int(redis.__version__.split(".")[0]) < 8:
         raise RuntimeError(
             f"Redis Cluster requires redis-py 8.0 or newer, found {redis.__version__}. "
@@ -68,13 +68,13 @@ def check_cluster_support() -> None:
 
 
 def check_resp3_support(client: Redis | RedisCluster) -> None:
-    """Whether what *client* itself reads are the replies to its requests.
+    """Check that `client` can distinguish RESP3 push messages from replies.
 
-    In RESP3 another user can have something pushed to it, by CLIENT TRACKING. To look at the shape
-    of a reply would not do: behind a push, each request gets the reply to the one before it.
+    Another user can cause pushes to the client with CLIENT TRACKING. Validating the shape of each
+    reply would not be enough: after a push, every request would get the previous request's reply.
 
     Raises:
-        ValueError: redis-py is too old to tell a push from a reply.
+        ValueError: The client uses RESP3, and redis-py is older than 6.2.
     """
     is_old = redis.__version__.startswith(("5.", "6.0.", "6.1."))
     if is_old and str(client.get_connection_kwargs().get("protocol")) == "3":

@@ -30,7 +30,7 @@ from .inspection import RedisServer
 from .quorum.backend import QuorumBackend
 
 _URL_FORMATS: Final = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... or unix://PATH"
-# Options of redis-py that are objects: a text in their place fails later, in its midst.
+# redis-py options that must be objects. A string from a URL would only fail later, inside redis-py.
 _OBJECT_OPTION_PATTERN: Final = re.compile(
     r"[?&](credential_provider|retry|redis_connect_func|event_dispatcher|\w+_class"
     r"|maint_\w+|maintenance_\w+|driver_info|himport_registry|socket_keepalive_options)="
@@ -119,13 +119,13 @@ class RedisFactory(BackendFactory):
     def get_router_factory(
         self, *, request_timeout: float
     ) -> Callable[[Callable[[], None]], ConnectionRouter]:
-        """Makes the router, given what to call when a connection was lost."""
+        """Return a function that creates the router from a callback for lost connections."""
         if self._is_inherited:
             self.redis, self._is_inherited = copy_with_new_pool(self.redis), False
         return make_router_factory(self.redis, request_timeout=request_timeout)
 
     def reset(self) -> None:
-        # The user's is the user's to replace.
+        # A client that the user supplied is never replaced here.
         if self._client_factory is not None:
             self.redis = self._client_factory()
 
@@ -142,7 +142,7 @@ class RedisFactory(BackendFactory):
 
 
 class QuorumFactory(BackendFactory):
-    """Leases on a majority of independent servers."""
+    """Creates Redlock backends for a set of independent servers."""
 
     unsupported: Mapping[Feature, str] = {
         Feature.SEMAPHORE: (
@@ -186,7 +186,7 @@ class QuorumFactory(BackendFactory):
         return [factory.after_fork() for factory in self._node_factories]
 
     async def aclose(self) -> None:
-        async with AsyncExitStack() as stack:  # Each is closed, whichever of them fails.
+        async with AsyncExitStack() as stack:  # Closes every node, even if one of them fails.
             for factory in self._node_factories:
                 stack.push_async_callback(factory.aclose)
 
@@ -198,7 +198,7 @@ def from_url(url: str) -> RedisFactory:
 
 
 def validate_quorum_nodes(nodes: object) -> list[RedisFactory]:
-    """*nodes* as servers, if they can be a quorum; warns of an even number of them."""
+    """Validate the nodes of a quorum and return their factories. Warns if their number is even."""
     usage = "A quorum requires at least 3 independent servers"
     if isinstance(nodes, str | bytes | Redis | RedisCluster) or not isinstance(nodes, Sequence):
         raise TypeError(f"{usage} as a list of clients or URLs, got a {type(nodes).__qualname__}")
@@ -235,11 +235,11 @@ def create_client(url: str) -> Redis:
 
 
 def create_server_client(url: str) -> Redis:
-    """A new client for the server at *url*.
+    """Return a new redis-py client for the server at `url`.
 
     Raises:
-        ValueError: It is none, or has options that redis-py has not. Nothing that was said about it
-            is told: it may be a part of the password.
+        ValueError: The URL is invalid or has an option that redis-py does not support. The original
+            error is omitted, because it could contain part of the password.
         RuntimeError: The installed redis-py is not supported.
     """
     check_internals()
@@ -248,7 +248,7 @@ def create_server_client(url: str) -> Redis:
         _validate_url_parts(url)
         redis = Redis.from_url(url)
         options = redis.connection_pool.connection_kwargs
-        # Only a connection knows which options there are.
+        # redis-py only validates the options when it creates a connection object.
         redis.connection_pool.connection_class(**options)
         codecs.lookup(options.get("encoding", "utf-8"))
     except (AttributeError, LookupError, TypeError, ValueError, RedisError):
@@ -271,12 +271,11 @@ def _validate_scheme(url: str) -> None:
 
 
 def _validate_url_parts(url: str) -> None:
-    """Refuse what redis-py leaves out, silently: it may be the rest of a password."""
+    """Reject URL parts that redis-py would ignore. They may be part of an unescaped password."""
     parts = urlsplit(url)
     if parts.scheme == "unix":
-        is_well_formed = not parts.netloc.rpartition("@")[
-            2
-        ]  # A socket has no host before its path.
+        # A Unix socket URL has no host before its path.
+        is_well_formed = not parts.netloc.rpartition("@")[2]
     else:
         database = unquote(parts.path).replace("/", "")
         is_well_formed = not database or database.isdecimal()
@@ -306,9 +305,9 @@ def _create_memory_client(server_name: str) -> Redis:
 
 
 def validate_client(redis: object) -> Redis | RedisCluster:
-    """*redis* if locks can be kept there."""
+    """Return `redis` if it can be used for locks, and otherwise raise an error."""
     if not isinstance(redis, Redis | RedisCluster) or isinstance(redis, Pipeline):
-        # By its type: the thing itself may be a URL with a password.
+        # Show only the type, because the value may be a URL with a password.
         raise TypeError(
             "LockClient requires a redis.asyncio.Redis or RedisCluster (use LockClient.from_url() "
             f"for a URL); got a {type(redis).__module__}.{type(redis).__qualname__}"
@@ -330,7 +329,7 @@ def validate_client(redis: object) -> Redis | RedisCluster:
 def make_router_factory(
     redis: Redis | RedisCluster, *, request_timeout: float
 ) -> Callable[[Callable[[], None]], ConnectionRouter]:
-    """Makes the router, given what to call when a connection was lost."""
+    """Return a function that creates the router from a callback for lost connections."""
     if isinstance(redis, RedisCluster):
         return functools.partial(ClusterRouter, redis, request_timeout=request_timeout)
     router_class: type[PrimaryRouter] = SentinelRouter if uses_sentinel(redis) else PrimaryRouter
@@ -338,10 +337,10 @@ def make_router_factory(
 
 
 def copy_with_new_pool(redis: Redis | RedisCluster) -> Redis:
-    """The same server and options, with none of the connections.
+    """Return a client with the same server and options, but a new connection pool.
 
     Raises:
-        RuntimeError: redis-py cannot copy clients of a cluster or of Sentinels.
+        RuntimeError: The client is a cluster or Sentinel client, which cannot be copied.
     """
     if isinstance(redis, RedisCluster) or isinstance(redis.connection_pool, SentinelConnectionPool):
         raise RuntimeError(
@@ -359,7 +358,7 @@ def copy_with_new_pool(redis: Redis | RedisCluster) -> Redis:
 
 
 def _format_address(options: dict[str, Any]) -> str:
-    """Where a connection with *options* goes."""
+    """Return the socket path or `host:port` from redis-py connection options."""
     if options.get("path"):
         return str(options["path"])
     host = str(options.get("host", "localhost"))

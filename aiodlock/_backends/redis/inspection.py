@@ -35,20 +35,19 @@ from .keys import LockKeys, build_keys, escape_glob, parse_lock_name
 INSPECT: Final = LuaScript("inspect")
 
 _SCAN_COUNT: Final = 1000  # Blocks the server for about 0.2 ms per call.
-_HEADER_LENGTH: Final = 6  # What stands in a reply before the holders.
-_DEFAULT_WAITER_TTL_S: Final = (
-    6.0  # A waiter without an entry counts as alive until a poll gives it one.
-)
+_HEADER_LENGTH: Final = 6  # The number of reply items before the holders.
+# A waiter without an expiry entry counts as alive until a poll gives it one.
+_DEFAULT_WAITER_TTL_S: Final = 6.0
 
 
 class InspectCall(SimpleScriptCall):
-    """Who holds, and who waits; the waiters one by one if they are asked for."""
+    """Reads a lock's holders and waiter count, and optionally the individual waiters."""
 
     def __init__(self, name: str, keys: LockKeys, *, include_waiters: bool = False) -> None:
         super().__init__(INSPECT, name, [*keys, keys.grants], str(int(include_waiters)))
 
     def is_valid_reply(self, reply: list[Any]) -> bool:
-        # A refused acquire has as many items, but no text where the type of the key is.
+        # Check the key type field too, so that a refused acquire's reply is never accepted.
         return len(reply) >= _HEADER_LENGTH and len(reply) % 3 == 0 and type(reply[2]) is bytes
 
     def parse_reply(self, reply: list[Any]) -> LockSnapshot:
@@ -86,7 +85,7 @@ def _parse_waiter(
 def merge_snapshots(
     votes: Mapping[str, LockSnapshot | Exception], *, fencing: bool
 ) -> LockSnapshot:
-    """What a majority of nodes has, by what each of them says."""
+    """Combine the nodes' snapshots into the state that a majority agrees on."""
     snapshots = [vote for vote in votes.values() if isinstance(vote, LockSnapshot)]
     majority, failed_count = len(votes) // 2 + 1, len(votes) - len(snapshots)
     records_by_owner: dict[str, list[HolderRecord]] = {}
@@ -119,8 +118,8 @@ def merge_snapshots(
 def _merge_holder_records(
     records: list[HolderRecord], majority: int, *, fencing: bool
 ) -> HolderRecord:
-    """One holder: the majority is over when so many have run out that too few are left."""
-    # A node that was just healed may still have a number of its own.
+    """Merge one holder's records. Its lease lasts until fewer than a majority of them remain."""
+    # A node that was just repaired may still have a fencing token from its own counter.
     fencing_token, node_count = Counter(record.fencing_token for record in records).most_common(1)[
         0
     ]
@@ -134,12 +133,12 @@ def _merge_holder_records(
 
 
 def _ttl_sort_key(record: HolderRecord) -> float:
-    """For how long; a key without a TTL stands for ever."""
+    """Return the remaining TTL, which is infinite for a key that does not expire."""
     return math.inf if record.ttl_left is None else record.ttl_left
 
 
 def describe_vote(vote: LockSnapshot | Exception) -> str:
-    """The vote of a node, in words for people."""
+    """Return a node's status for an error message."""
     if isinstance(vote, Exception):
         return str(vote)
     if vote.foreign_type:

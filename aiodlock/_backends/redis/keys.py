@@ -1,4 +1,4 @@
-"""From the names that people use to keys and channels."""
+"""Map lock names to Redis keys and channels."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Final, NamedTuple
 
 from ..._core.validation import validate_name
 
-# Braces would move the hash tag, so that a name's keys fell into several slots of a cluster.
+# A brace in a name would change the hash tag, and could spread a lock's keys over cluster slots.
 _ESCAPES: Final = str.maketrans({"{": "%7B", "}": "%7D", "%": "%25"})
 
 
 class LockKeys(NamedTuple):
-    """The keys of one name; all of them in one hash slot."""
+    """The keys of one lock, which all share a hash slot."""
 
     lock: str
     fence: str
@@ -21,28 +21,28 @@ class LockKeys(NamedTuple):
 
     @property
     def grants(self) -> str:
-        """One more, where several may hold: which fencing token each of them has."""
+        """The key that stores the fencing token of each holder of a shared lock."""
         return f"{self.lock}:grants"
 
     @property
     def result(self) -> str:
-        """One more, where the result of a run is kept."""
+        """The key that stores the cached result of `once()`."""
         return f"{self.lock}:result"
 
 
 def build_keys(prefix: str, name: str) -> LockKeys:
-    """The keys of *name*; `{`, `}` and `%` in it are percent-encoded."""
+    """Return the keys of lock `name`, with `{`, `}` and `%` in the name percent-encoded."""
     lock = f"{prefix}{{{name.translate(_ESCAPES)}}}"
     return LockKeys(lock, f"{lock}:fence", f"{lock}:queue", f"{lock}:alive")
 
 
 def build_channel(prefix: str, client_id: str) -> str:
-    """The channel on which a client hears of hand-offs."""
+    """Return the channel on which a client receives hand-off notifications."""
     return f"{build_channel_prefix(prefix)}{client_id}"
 
 
 def build_channel_prefix(prefix: str) -> str:
-    """What every inbox channel under *prefix* begins with."""
+    """Return the common prefix of all clients' hand-off channels."""
     return f"{prefix}inbox:"
 
 

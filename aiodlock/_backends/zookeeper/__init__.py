@@ -1,1 +1,1 @@
-"""ZooKeeper, by its own protocol. Read downwards: opener, store, place, line, sessions, wire."""
+"""The ZooKeeper backend, with its own protocol client. The lock algorithm is in `contender`."""

@@ -1,8 +1,8 @@
-"""Locks on ZooKeeper: which session and which queue an acquisition gets.
+"""The backend interface for ZooKeeper: assigns a session and a queue to each acquisition.
 
-How to think about it: a session has one time-out for all its nodes. So there is one for each ttl in
-use, in whole seconds. Sessions and lines are made when they are needed, and a sweep takes away
-those that nobody uses. The lock itself is in `place`.
+A ZooKeeper session has one timeout for all of its ephemeral znodes, so the backend opens one
+session per TTL in use, rounded up to whole seconds. Sessions and queues are created on demand, and
+a periodic sweep removes idle ones. The lock algorithm is in `contender`.
 """
 
 from __future__ import annotations
@@ -44,14 +44,13 @@ _T = TypeVar("_T")
 _MAX_CONCURRENT_CREATES: Final = 100
 _SWEEP_INTERVAL_S: Final = 2.0
 _IDLE_TIMEOUT_S: Final = 10.0
-# Who only looks takes any session; if there is none, that of a lock with the default ttl.
+# Operations without a TTL use any session. If there is none, they open one for the default TTL.
 _DEFAULT_TTL_MS: Final = 30_000
 
 
 class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
-    is_subscribed = (
-        True  # Events come with the answers; the end of a connection wakes all who watch.
-    )
+    # Watch events arrive on the request connection, and losing it wakes every watching waiter.
+    is_subscribed = True
     max_extend_batch = 100
 
     def __init__(
@@ -63,7 +62,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         self._request_timeout = request_timeout
         self._requests = InflightRequests(request_timeout)
         self._create_limiter = asyncio.Semaphore(_MAX_CONCURRENT_CREATES)
-        self._sessions: dict[int, ZooKeeperSession] = {}  # By ttl.
+        self._sessions: dict[int, ZooKeeperSession] = {}  # By TTL in seconds.
         self._queues: dict[tuple[ZooKeeperSession, str], LockQueue] = {}
         self._waiters: dict[str, Waiter] = {}  # By owner token.
         self._sweep_timer: asyncio.TimerHandle | None = None
@@ -99,7 +98,10 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         return result
 
     async def _acquire_create_slot(self, timeout: float) -> None:
-        """Of thousands at once none would be through in time, and extensions would wait for all."""
+        """Limit the number of concurrent creates.
+
+        If thousands were sent at once, all would time out, and extensions would queue behind them.
+        """
         try:
             async with asyncio.timeout(timeout if self._create_limiter.locked() else None):
                 await self._create_limiter.acquire()
@@ -135,11 +137,11 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
             and cooldown_until > clock.now()
             and contender.queue is not None
         ):
-            contender.expire_at(
-                cooldown_until
-            )  # The pause of `run` after a failure: our node stays.
+            # `run()` uses a cooldown to back off after a failure. Keep the znode until it ends.
+            contender.expire_at(cooldown_until)
             return Released(True, None, False)
-        contender.expire_at(clock.now() + timeout)  # From then on it asks by itself.
+        # If the release has not succeeded by then, the contender retries in the background.
+        contender.expire_at(clock.now() + timeout)
         if retry:
             return await self._request_with_retry(acquisition.name, contender.release, timeout)
         return await self._request(acquisition.name, contender.release(), timeout)
@@ -198,7 +200,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         self._waiters[token] = waiter
 
     def subscribe(self, token: str) -> None:
-        """Each poll sets the watch."""
+        """Do nothing, because each poll sets the watch."""
 
     def remove_waiter(self, token: str) -> None:
         self._waiters.pop(token, None)
@@ -208,7 +210,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
         self._drop_idle_queues(listed_before=math.inf)
-        # A body that has not left keeps its name until the session expires.
+        # A task that is still using its lock keeps the znode until the session expires.
         queues = self._queues.values()
         holding_sessions = {
             queue.session for queue in queues if not all(p.is_abandoned for p in queue.contenders)
@@ -251,7 +253,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         return self._queues[session, name]
 
     async def _connect_session(self, ttl_ms: int) -> ZooKeeperSession:
-        """One that is connected, and long enough."""
+        """Return a connected session whose timeout is long enough for `ttl_ms`."""
         capped_sessions = (
             candidate
             for candidate in self._iter_live_sessions()
@@ -299,7 +301,10 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         )
 
     async def _delete_orphans(self, session: ZooKeeperSession) -> None:
-        """It does not count as a use of *session*: the end of an idle one deletes them too."""
+        """Delete the session's znodes that no contender owns.
+
+        Does not count as using `session`, because closing an idle session also deletes them.
+        """
         if (future := session.send_if_connected(protocol.GET_EPHEMERALS)) and (
             reply := await future
         ):
@@ -316,7 +321,7 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         for key, queue in tuple(self._queues.items()):
             if not queue.contenders and queue.listed_at < listed_before:
                 del self._queues[key]
-                # The server removes empty containers too, but only 10,000 in a minute.
+                # The server also removes empty containers, but at most 10,000 per minute.
                 if queue.container_exists or not queue.znodes:
                     queue.session.send_if_connected(protocol.pack_delete(queue.path))
 
@@ -331,5 +336,5 @@ async def _wait_for_lock_reply(name: str, request: asyncio.Task[_T], timeout: fl
 
 
 def _escape(text: str) -> str:
-    """A path has no NUL and no emoji; and a slash or a brace is not to mean anything."""
+    """Percent-encode `text`. Paths cannot contain NUL or emoji; `/` and braces are delimiters."""
     return quote(text, safe=":")

@@ -1,11 +1,12 @@
-"""A session of ZooKeeper: what our nodes hang on, over one connection after the other.
+"""A ZooKeeper session, which owns ephemeral znodes and survives reconnects.
 
-How to think about it: the leader ends a session, with all its nodes, when it has heard nothing of
-it for its time-out. The event loop itself sends the pings. So if the loop stands still the session
-ends, as a lease must.
+The leader expires a session and deletes its znodes when it has received nothing from the session
+for the session timeout. Pings are sent from the event loop, so a blocked loop lets the session
+expire, as a lease requires.
 
-Our server may be a follower. That one answers pings also when it is cut off, and it tells the
-leader of us only twice in a tick. So a ping counts only if a write succeeds half a tick later.
+The client may be connected to a follower. A follower answers pings even when it is cut off from the
+leader, and it reports active sessions to the leader only twice per tick. A ping therefore only
+counts once a write sent at least half a tick later has succeeded.
 """
 
 from __future__ import annotations
@@ -27,20 +28,21 @@ from ..urls import ParsedUrl
 from . import protocol
 from .protocol import RequestDeniedError, ZooKeeperConnection
 
-# Shares of the time-out. It has two ticks or more, so a quarter may pass until the leader knows of
-# a ping. A twelfth may pass between two pings. That leaves two thirds for a lease.
+# Fractions of the session timeout. The timeout is at least two ticks, so the leader may take a
+# quarter of it to learn of a ping. Up to a twelfth may pass between two pings. That leaves two
+# thirds for a lease.
 _PING_LAG_RATIO, _LEASE_RATIO = 1 / 4, 2 / 3
-# The longest time-out of a server has many ticks.
+# A server's maximum session timeout spans many ticks, so the lag is a smaller fraction of it.
 _CAPPED_PING_LAG_RATIO, _CAPPED_LEASE_RATIO = 1 / 8, 3 / 4
-_PINGS_PER_TIMEOUT: Final = 16  # In one time-out.
+_PINGS_PER_TIMEOUT: Final = 16
 _MAX_TIMEOUT_MS: Final = 0x7FFFFFFF
 _CLOSE_TIMEOUT_S: Final = 1.0
 
 
 class ZooKeeperSession:
-    """For leases of *ttl_s* seconds. It connects when first asked, and again until it is over.
+    """A session for leases of `ttl_s` seconds. Connects on first use and reconnects until it ends.
 
-    `timeout_ms` is what the server has granted; 0 until then.
+    `timeout_ms` is the session timeout that the server granted, or 0 before the first connection.
     """
 
     def __init__(
@@ -49,25 +51,25 @@ class ZooKeeperSession:
         self.url = url
         self.timeout_ms = 0
         self.has_ended = False
-        self.may_have_orphans = False  # A create got no answer, and its node was not found.
+        self.may_have_orphans = False  # Set when the znode of an unanswered create is not found.
         self.last_used_at = clock.now()
         self.tls = tls
         self._requested_timeout_ms = round(ttl_s * 1000 / _LEASE_RATIO)
         self._request_timeout = request_timeout
         self.servers = AddressRotation(random.sample(url.endpoints, len(url.endpoints)))
-        self._credentials = bytes(8) + protocol.pack_fields(bytes(16))  # Its id and its password.
+        self._credentials = bytes(8) + protocol.pack_fields(bytes(16))  # Session ID and password.
         self._connection: ZooKeeperConnection | None = None
-        self._last_error: Exception | None = None  # Why no server took it.
+        self._last_error: Exception | None = None  # Why no server accepted the connection.
         self._state_changed = asyncio.Event()
         self._connect_task: asyncio.Task[None] | None = None
-        self._confirmed_at = 0.0  # The leader has heard of us then, or later.
-        self._pings: deque[tuple[float, float]] = deque(
-            maxlen=_PINGS_PER_TIMEOUT
-        )  # Sent, answered.
+        # The leader was in contact with the session at or after this time.
+        self._confirmed_at = 0.0
+        # The send and reply times of each ping.
+        self._pings: deque[tuple[float, float]] = deque(maxlen=_PINGS_PER_TIMEOUT)
 
     @property
     def is_timeout_capped(self) -> bool:
-        """Whether the server gave less than was asked for."""
+        """Whether the server granted a shorter session timeout than requested."""
         return 0 < self.timeout_ms < self._requested_timeout_ms
 
     @property
@@ -76,9 +78,9 @@ class ZooKeeperSession:
         return round(self.timeout_ms * ratio)
 
     def compute_deadline(self, ttl_ms: int) -> float:
-        """That of a lease, if a write succeeds which is sent now.
+        """Return the deadline that a lease has if a write sent now succeeds.
 
-        It is less than *ttl_ms* away only if pings were left out, for the loop stood still.
+        The deadline is shortened only if pings were missed because the event loop was blocked.
         """
         now = clock.now()
         ratio = _CAPPED_PING_LAG_RATIO if self.is_timeout_capped else _PING_LAG_RATIO
@@ -90,13 +92,15 @@ class ZooKeeperSession:
         )
 
     async def get_connection(self) -> ZooKeeperConnection:
-        """Waits until it has one, or each server was tried.
+        """Return the connection, waiting until one is open or every server has been tried.
 
         Raises:
-            NoAnswer, Forbidden: No server took it; or it is over.
+            TransientError: No server accepted the connection, or the session has ended.
+            RequestDeniedError: Every server rejected the client.
         """
         self.last_used_at = clock.now()
-        # So short a lease would be over before the next ping counts. A greeting counts at once.
+        # With so little time left, a lease would expire before the next ping counts. Reconnect,
+        # because a handshake counts immediately.
         remaining_ms = (self.compute_deadline(self.timeout_ms) - self.last_used_at) * 1000
         if self._connection is not None and remaining_ms < self.max_ttl_ms / 2:
             self._connection.abort("too many pings were missed")
@@ -113,13 +117,17 @@ class ZooKeeperSession:
         raise TransientError("the session has expired")
 
     def send_if_connected(self, request: bytes) -> protocol.ReplyFuture | None:
-        """Send it only if that can be done now."""
+        """Send `request` if a connection is open, and otherwise return None."""
         if self._connection is None or self._connection.closed.done():
             return None
         return self._connection.request(request)
 
     async def aclose(self, *, keep_znodes: bool = False) -> None:
-        """Its nodes go at once; after its time-out if it *keep_znodes*, or gets no answer."""
+        """Close the session, which deletes its znodes.
+
+        If `keep_znodes` is true or the server does not respond, the znodes remain until the session
+        times out.
+        """
         try:
             with contextlib.suppress(TransientError, RequestDeniedError, TimeoutError):
                 async with asyncio.timeout(min(_CLOSE_TIMEOUT_S, self._request_timeout)):
@@ -139,7 +147,7 @@ class ZooKeeperSession:
             self._connect_task.add_done_callback(lambda _: self._state_changed.set())
 
     async def _connect(self) -> None:
-        """Until a server answers. Bound: each is tried twice a second, in the long run."""
+        """Try each server until one responds, backing off to about two rounds per second."""
         if self._connection is not None:
             self.servers.skip(self.servers.current)
         for attempt in itertools.count(1):
@@ -168,11 +176,11 @@ class ZooKeeperSession:
 
     @property
     def _read_timeout_s(self) -> float:
-        """A silent server is left while there is time to save the session on another."""
+        """The read timeout, which leaves enough time to resume the session on another server."""
         return min(self._request_timeout, self.timeout_ms / 5000 or self._request_timeout)
 
     async def _connect_to_server(self, server: ServerAddress, timeout_s: float) -> None:
-        """Connect to *server*, or learn from it that the session is over."""
+        """Connect to `server`, or set `has_ended` if it reports that the session has expired."""
         async with asyncio.timeout(timeout_s):
             _, connection = await asyncio.get_running_loop().create_connection(
                 lambda: ZooKeeperConnection(timeout_s),
@@ -197,8 +205,8 @@ class ZooKeeperSession:
                 connection.abort("the connection was closed")
 
     async def _handshake(self, connection: ZooKeeperConnection) -> None:
-        # Other clients name the last transaction that they saw. A server that has lost its data
-        # would then refuse them for ever. We name none, and have the server catch up instead.
+        # Other clients send the last zxid that they saw, and a server that has lost its data then
+        # rejects them indefinitely. Send zero, and make the server catch up with a sync instead.
         sent_at, requested_ms = clock.now(), min(self._requested_timeout_ms, _MAX_TIMEOUT_MS)
         connect_request = (
             struct.pack(">iqi", 0, 0, self.timeout_ms or requested_ms) + self._credentials + b"\0"
@@ -213,11 +221,15 @@ class ZooKeeperSession:
             reply.read_bytes(reply.read_int())
         )
         self.timeout_ms = min(timeout_ms, self.timeout_ms or timeout_ms)
-        self._confirmed_at = sent_at  # The leader itself has taken the greeting.
+        self._confirmed_at = sent_at  # A handshake always reaches the leader.
         self._pings.clear()
 
     def _ping(self, connection: ZooKeeperConnection) -> None:
-        """By a timer: the end of `asyncio.run` cancels each task, and then blocks still release."""
+        """Send a ping and schedule the next one.
+
+        Uses a timer instead of a task. `asyncio.run()` cancels all tasks on exit, and the session
+        must stay alive while those tasks release their locks.
+        """
 
         def on_pong(future: protocol.ReplyFuture) -> None:
             if future.exception() is None:

@@ -1,13 +1,16 @@
-"""The node of one acquisition, from its first request until the server has said that it is gone.
+"""The ZooKeeper lock algorithm: one acquisition's znode, from creation to confirmed deletion.
 
-How to think about it: a node lives as long as its session, and that may be for months. So each
-place has an end on our own clock. A poll or an extension moves the end; when it comes, the node is
-deleted, again and again until that is answered.
+An ephemeral znode lasts as long as its session, which may be months. Each contender therefore has
+an expiry time on the client's clock, which every poll or extension moves forward. When that time is
+reached, the client deletes the znode, and retries until the server confirms the deletion.
 
-A create or a delete without an answer leaves the place *in doubt*. The next step then looks for
-its node in the queue. But a server that was frozen may do that request even later, if we have
-greeted it again meanwhile. So a node never holds once its delete was sent; and each create has a
-name of its own, so that the store can tell a *stray* node from the one that counts.
+A create or delete that gets no response leaves the contender in doubt, and its next step searches
+the queue for its znode. However, a server that was frozen can still apply the request later, if the
+client has reconnected to it in the meantime. Two rules handle this:
+
+- A znode never holds the lock once a delete has been sent for it.
+- Every create uses a distinct name, so the backend can distinguish an orphaned znode from the
+  contender's current one.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from .lock_queue import LockQueue, LockZnode, parse_znode
 from .protocol import RequestDeniedError, ZooKeeperConnection
 
 _RETRY_DELAY_S: Final = 0.5
-# The numbers of a container end at 2**31. Before that it must run empty, and is made anew.
+# Sequence numbers overflow at 2**31. Before then, the container must drain and be recreated.
 _MAX_SEQUENCE: Final = 2_000_000_000
 
 
@@ -33,12 +36,12 @@ class ZooKeeperContender:
     """The znode of one owner token. `wake_waiter` makes that token's waiter poll."""
 
     queue: LockQueue | None = None
-    """Where something of it may be."""
+    """The queue in which this contender may have a znode."""
     is_in_doubt = False
     is_abandoned = False
     _znode: LockZnode | None = None
-    _predecessor: LockZnode | None = None  # The one that it watches, while the watch stands.
-    _delete_was_sent = False  # A delete was sent.
+    _predecessor: LockZnode | None = None  # The watched znode, while the watch is set.
+    _delete_was_sent = False
     _create_count = 0
     _expires_at = 0.0
     _timer: asyncio.TimerHandle | None = None
@@ -51,17 +54,21 @@ class ZooKeeperContender:
     ) -> None:
         self._token = token
         self.znode_prefix = f"{self._token}|"
-        """How the name of its node begins."""
+        """The start of the znode's name."""
         self._requests = requests
         self._wake_waiter = wake_waiter
-        self._mutex = asyncio.Lock()  # One at a time makes or deletes its node.
+        self._mutex = asyncio.Lock()  # Serializes creating and deleting the znode.
 
     @property
     def has_znode(self) -> bool:
         return self._znode is not None
 
     def poll_locally(self, waiter_ttl_ms: int) -> Refused | None:
-        """Without a request, while its watch stands and its line is fresh: in a long queue."""
+        """Return a refusal from the cached queue, or None if a request is needed.
+
+        The cache is used while the watch is set and the listing is fresh, which mainly helps in
+        long queues.
+        """
         queue, znode = self.queue, self._znode
         if queue is None or znode is None or self._predecessor is None or queue.is_stale:
             return None
@@ -74,7 +81,7 @@ class ZooKeeperContender:
     async def acquire(
         self, get_queue: Callable[[], Awaitable[LockQueue]], ttl_ms: int, waiter_ttl_ms: int
     ) -> Granted | Refused:
-        """One try. Bound: the time of its request."""
+        """Make one attempt to acquire the lock. The request timeout limits its duration."""
         async with self._mutex:
             if self._delete_was_sent:
                 await self._delete_znode()
@@ -104,7 +111,7 @@ class ZooKeeperContender:
         deadline = queue.session.compute_deadline(ttl_ms)
         if await connection.request(protocol.pack_touch(queue.build_path(znode))) is None:
             return NotOwned(await _fetch_holder(queue, connection))
-        if self._znode is None:  # Its end came meanwhile.
+        if self._znode is None:  # The contender expired during the request.
             return NotOwned(None)
         if not self.is_abandoned:
             self._expires_at = max(self._expires_at, clock.now() + ttl_ms / 1000)
@@ -112,7 +119,7 @@ class ZooKeeperContender:
 
     async def release(self) -> Released:
         queue = self.queue
-        if queue is None:  # No need to wait for a try that is still connecting.
+        if queue is None:  # No need to wait for an attempt that is still connecting.
             return Released(False, None, self._delete_was_sent)
         async with self._mutex:
             had_znode, was_retried = self.has_znode, self._delete_was_sent
@@ -128,7 +135,7 @@ class ZooKeeperContender:
         queue.contenders.add(self)
 
     def detach(self) -> None:
-        """Nothing of it is on the server, or nothing more can be done about it."""
+        """Forget the queue, once the znode is gone or can no longer be deleted."""
         if self.queue is not None:
             self.queue.contenders.discard(self)
         if self._timer is not None:
@@ -164,7 +171,8 @@ class ZooKeeperContender:
                 await self._recover_znode(queue, connection)
                 continue
             if self._znode is None and not may_wait:
-                # It looks first. The nodes of many who only try would keep each other out.
+                # Check the queue before creating a znode. Otherwise, the short-lived znodes of many
+                # non-blocking attempts would block each other.
                 connection.request(protocol.SYNC)
                 await queue.refresh(connection)
                 if queue.znodes:
@@ -186,7 +194,11 @@ class ZooKeeperContender:
     async def _sync_znode(
         self, queue: LockQueue, connection: ZooKeeperConnection, ttl_ms: int
     ) -> int | None:
-        """Bring *queue* up to date; the fencing token, if a write has shown that our node stands."""
+        """Create or check the znode, and update `queue`.
+
+        Returns:
+            The fencing token if a write has confirmed that the znode exists, otherwise None.
+        """
         if self._znode is None:
             return await self._create_znode(queue, connection, ttl_ms)
         if self._predecessor is not None:
@@ -204,7 +216,7 @@ class ZooKeeperContender:
     async def _locate_in_queue(
         self, queue: LockQueue, connection: ZooKeeperConnection
     ) -> int | None:
-        """How many are before it; None if it is not in the queue."""
+        """Return the number of znodes ahead of this one, or None if it is not in the queue."""
         if self._znode is None:
             return None
         if self._znode.sequence > _MAX_SEQUENCE:
@@ -218,7 +230,11 @@ class ZooKeeperContender:
     async def _wait_or_withdraw(
         self, queue: LockQueue, connection: ZooKeeperConnection, index: int, may_wait: bool
     ) -> Refused | None:
-        """None if the one before it has gone meanwhile."""
+        """Watch the predecessor, or leave the queue if `may_wait` is false.
+
+        Returns:
+            The refusal, or None if the predecessor has already been deleted.
+        """
         refused = _make_refusal(queue, index - 1)
         if not may_wait:
             await self._delete_znode()
@@ -226,7 +242,8 @@ class ZooKeeperContender:
         self._predecessor = queue.znodes[index - 1]
         path = queue.build_path(self._predecessor)
         connection.watches[path] = functools.partial(self._on_watch_event, queue, self._predecessor)
-        # A watch of its children, of which it has none: so its extensions wake nobody.
+        # Watch the predecessor's children, although it has none. Unlike a data watch, this is
+        # triggered by deletion but not by the holder's extensions.
         if await connection.request(protocol.pack_get_children(path, watch=True)):
             return refused
         connection.watches.pop(path, None)
@@ -264,19 +281,18 @@ class ZooKeeperContender:
         queue.container_exists = reply is not None
         if reply:
             return reply.read_stat().czxid
-        if (
-            container_future is not None and await container_future is None
-        ):  # The path of the URL may be missing.
+        if container_future is not None and await container_future is None:
+            # The path in the URL may not exist yet.
             parts = queue.path.split("/")
             for path in ("/".join(parts[:depth]) for depth in range(2, len(parts))):
-                if not await connection.request(
-                    protocol.pack_exists(path)
-                ):  # We may have no rights up there.
+                # Check first, because the user may not have permission to create ancestors.
+                if not await connection.request(protocol.pack_exists(path)):
                     await connection.request(create(path, protocol.PERSISTENT))
         return None
 
     async def _recover_znode(self, queue: LockQueue, connection: ZooKeeperConnection) -> None:
-        # Behind a write, for what we sent by way of another server may not be committed yet.
+        # List the queue after a write, because a request sent through another server may not have
+        # been committed yet.
         connection.request(protocol.pack_touch(queue.path))
         await queue.refresh(connection)
         self._znode = next(
@@ -287,7 +303,7 @@ class ZooKeeperContender:
         self._predecessor, self.is_in_doubt = None, False
 
     async def _delete_znode(self) -> bool:
-        """Whether its node was there."""
+        """Delete the znode, and return whether it existed."""
         queue, existed = self.queue, False
         if queue is not None and not queue.session.has_ended and (self._znode or self.is_in_doubt):
             connection = await queue.session.get_connection()

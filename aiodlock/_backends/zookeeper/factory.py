@@ -1,4 +1,4 @@
-"""From `zookeeper://user:password@a:2181,b:2181/path` to a store."""
+"""Create a ZooKeeper backend from a URL such as `zookeeper://user:password@a:2181,b/path`."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from ..urls import ParsedUrl, parse_url
 from .backend import ZooKeeperBackend
 
 _EXAMPLE_URL: Final = "zookeeper://user:password@a:2181,b:2181,c:2181/path"
-# What ZooKeeper's `PathUtils.validatePath` takes.
+# The paths that ZooKeeper's `PathUtils.validatePath` accepts.
 _PATH_PATTERN: Final = re.compile(r"(/(?!\.\.?(/|$))[ -.0-~\xa0-\ud7ff\uf900-\uffef]+)*")
 _EPHEMERAL_REASON: Final = "a ZooKeeper lock cannot outlive its process; use Redis or PostgreSQL"
 
 
 class ZooKeeperFactory(BackendFactory):
-    """The servers of one ensemble."""
+    """Creates backends for one ZooKeeper ensemble."""
 
     unsupported: Mapping[Feature, str] = {
         Feature.READ_WRITE: (
@@ -48,7 +48,7 @@ class ZooKeeperFactory(BackendFactory):
 
 
 def from_url(url: str) -> ZooKeeperFactory:
-    """Nothing is connected yet."""
+    """Return a factory for the ensemble at `url`. Does not connect."""
     parsed = parse_url(url, default_port=2181, example=_EXAMPLE_URL)
     if not _PATH_PATTERN.fullmatch(parsed.path):
         raise ValueError(

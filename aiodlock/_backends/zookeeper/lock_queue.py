@@ -1,9 +1,10 @@
-"""The queue of one name, as one session saw it last.
+"""A session's cached view of one lock's queue.
 
-How to think about it: a name is a container node. Each acquisition has an ephemeral node in it,
-`<owner token>|<ttl in ms>|<try>|<number>`. The server gives the numbers, each larger than the last.
-So nobody can come in ahead of us: an old list that has our node has all who may be before it. That
-is why the tasks of a client share one list, and seldom need a new one.
+A lock is a container znode. Each acquisition has an ephemeral sequential child named `<owner
+token>|<ttl in ms>|<attempt>|<sequence number>`. The server assigns increasing sequence numbers, so
+a new znode can never get ahead of an existing one. Any listing that includes a contender's znode,
+however old, therefore includes all of its possible predecessors. This lets the tasks of a client
+share one listing and rarely refresh it.
 """
 
 from __future__ import annotations
@@ -21,14 +22,15 @@ from .connection import ZooKeeperSession
 from .protocol import ReplyReader, ZooKeeperConnection
 
 _ZNODE_PATTERN: Final = re.compile(r"(.+)\|([0-9]{1,10})\|[0-9]+\|(-?[0-9]{1,10})")
-# For each node in it a list is good for so long: the work of listing does not grow with the queue.
+# A listing stays fresh for this long per znode, so the listing work per second does not grow with
+# the length of the queue.
 _MAX_AGE_PER_ZNODE_S: Final = 0.001
 _MAX_LISTED_WAITERS: Final = 1000
 _MAX_INSPECT_ATTEMPTS: Final = 5
 
 
 class LockZnode(NamedTuple):
-    """Who holds or waits. The server does not tell how much of `ttl_s` is left."""
+    """The znode of a holder or waiter. `ttl_s` is the full TTL; the remaining time is unknown."""
 
     sequence: int
     name: str
@@ -36,15 +38,15 @@ class LockZnode(NamedTuple):
     ttl_s: float
 
     def build_value(self, fencing_token: int = 0) -> str:
-        """What stands for it; of a stranger's node, what he wrote."""
+        """Return the lock value in the common format, or the bare token of a foreign znode."""
         value = tokens.format_value(self.token, fencing_token)
         return value if tokens.parse_value(value) else self.token
 
 
 def parse_znode(name: str) -> LockZnode | None:
-    """None if it is no node of a lock."""
+    """Parse a znode name. Return None if it is not the name of a lock znode."""
     name_match = _ZNODE_PATTERN.fullmatch(name)
-    # A counter that has run over gives negative numbers: they come last.
+    # An overflowed counter produces negative numbers, which must sort last.
     return (
         LockZnode(int(name_match[3]) % 2**32, name, name_match[1], int(name_match[2]) / 1000)
         if name_match
@@ -53,14 +55,14 @@ def parse_znode(name: str) -> LockZnode | None:
 
 
 class LockQueue:
-    """`znodes` begins with the holder; `contenders` are those of our acquisitions in it."""
+    """One lock's queue. `znodes` starts with the holder; `contenders` are this client's."""
 
     def __init__(self, session: ZooKeeperSession, path: str) -> None:
         self.session = session
         self.path = path
         self.znodes: list[LockZnode] = []
         self.contenders: set[Any] = set()
-        self.container_exists = False  # Whether its container is there, as far as we know.
+        self.container_exists = False  # The last known state.
         self.listed_at = 0.0
         self._last_reply: ReplyReader | None = None
 
@@ -76,16 +78,16 @@ class LockQueue:
         return index if self.znodes[index : index + 1] == [znode] else None
 
     def discard(self, znode: LockZnode) -> None:
-        """The server has said that it is gone."""
+        """Remove a znode that the server has reported as deleted."""
         if (index := self.find_index(znode)) is not None:
             del self.znodes[index]
 
     async def refresh(self, connection: ZooKeeperConnection) -> None:
-        """List it anew, behind all that was asked until now."""
+        """List the queue again, after all requests made so far."""
         reply = await connection.request_coalesced(protocol.pack_get_children(self.path))
         if reply is None:
             self.znodes = []
-        elif reply is not self._last_reply:  # Of those who share it, the first reads it.
+        elif reply is not self._last_reply:  # Parse a shared reply only once.
             known = {znode.name: znode for znode in self.znodes}
             parsed = (
                 known.get(name) or parse_znode(name) for name in copy.copy(reply).read_strings()
@@ -94,7 +96,10 @@ class LockQueue:
         self._last_reply, self.listed_at = reply, clock.now()
 
     async def read_snapshot(self, *, include_waiters: bool) -> LockSnapshot:
-        """Where each holder is gone before we can ask for its fencing token, without one."""
+        """Return the holder and waiters.
+
+        The fencing token is omitted if, in every attempt, the holder is gone before it can be read.
+        """
         connection = await self.session.get_connection()
         connection.request(protocol.SYNC)
         queue: list[WaiterRecord] = []

@@ -1,10 +1,10 @@
-"""One connection to one server of ZooKeeper, with the few requests that a lock needs.
+"""The subset of the ZooKeeper wire protocol that locks need, on one connection.
 
-How to think about it: each message is its length, then its fields. A request has a number; the
-server does the requests in their order, and answers them in that order. Between the answers come
-events, which say that a watched node is gone.
+Each message is a length followed by its fields. Requests are numbered with an xid, and the server
+processes and answers them in order. Watch events, which report that a znode was deleted, arrive
+between the replies.
 
-Source: `zookeeper.jute`, `ZooDefs` and `KeeperException` in ZooKeeper's source.
+Based on `zookeeper.jute`, `ZooDefs` and `KeeperException` in the ZooKeeper source code.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, cast
 from ..._core import clock
 from ..._core.backend import TransientError
 
-# What a request is, and what kind of node it makes.
+# Opcodes and create modes.
 _DELETE, _EXISTS, _GET_DATA, _SET_DATA, _GET_CHILDREN, _SYNC, _GET_EPHEMERALS = (
     2,
     3,
@@ -34,7 +34,7 @@ _ANY_VERSION, _ALL_PERMISSIONS = -1, 31
 _RESERVED_XIDS: Final = {_PING: -2, _AUTH: -4}
 _WATCH_XID, _NODE_DELETED = -1, 2
 
-_NO_EFFECT_CODES: Final = (-101, -110, -111)  # No such node; it is there already; it is not empty.
+_NO_EFFECT_CODES: Final = (-101, -110, -111)  # NoNode, NodeExists and NotEmpty.
 _DENIED_MESSAGES: Final = {
     -6: "the server is older than 3.6",
     -8: "the path in the URL is not valid on this server",
@@ -46,18 +46,19 @@ _DENIED_MESSAGES: Final = {
     -124: "the server requires another authentication scheme, such as SASL",
     -125: "the quota for the path is exceeded",
 }
-# More than a list of 500,000 names; less than the first letters of any text protocol.
+# Large enough for a list of 500,000 names. Smaller than four ASCII letters read as a length, so a
+# server that uses a text protocol is detected.
 _MAX_MESSAGE_BYTES: Final = 1 << 27
-# How soon it counts that `read_timeout_s` has become shorter.
+# A reduced `read_timeout_s` takes effect within this time.
 _TIMEOUT_CHECK_INTERVAL_S: Final = 0.25
 
 
 class RequestDeniedError(Exception):
-    """The server refuses a request, and would do so again."""
+    """The server rejected a request, and retrying would not help."""
 
 
 def pack_fields(*fields: int | str | bytes) -> bytes:
-    """A number as 32 bits, a text behind its length."""
+    """Encode integers as 32 bits, and strings and bytes with a length prefix."""
     parts = []
     for field in fields:
         if isinstance(field, int):
@@ -71,53 +72,53 @@ def pack_fields(*fields: int | str | bytes) -> bytes:
 PING: Final = pack_fields(_PING)
 CLOSE: Final = pack_fields(_CLOSE)
 SYNC: Final = pack_fields(_SYNC, "/")
-"""This server catches up with the leader before it does the next request."""
+"""Makes the server catch up with the leader before it processes the next request."""
 GET_EPHEMERALS: Final = pack_fields(_GET_EPHEMERALS, "/")
-"""Answered by the paths of all nodes of the session."""
+"""Lists the paths of all ephemeral znodes of the session."""
 GET_CONFIG: Final = pack_fields(_GET_DATA, "/zookeeper/config") + b"\0"
 
 
 def pack_auth(user: str, password: str) -> bytes:
-    """Any password is taken: a wrong one is another user."""
+    """Encode a digest login. Any password is accepted; a wrong one is a different identity."""
     return pack_fields(_AUTH, 0, "digest", f"{user}:{password}")
 
 
 def pack_create(path: str, mode: int, *, is_private: bool) -> bytes:
-    """Answered by the path with its number, then the node's birth."""
+    """Encode a create request. The reply has the created path, followed by the znode's stat."""
     acl_id = ("auth", "") if is_private else ("world", "anyone")
     opcode = _CREATE_CONTAINER if mode == CONTAINER else _CREATE
     return pack_fields(opcode, path, "", 1, _ALL_PERMISSIONS, *acl_id, mode)
 
 
 def pack_touch(path: str) -> bytes:
-    """A write, so it passes the leader and a majority. Answered by the node's birth."""
+    """Encode an empty write, which the leader and a majority must commit. Returns the stat."""
     return pack_fields(_SET_DATA, path, "", _ANY_VERSION)
 
 
 def pack_exists(path: str) -> bytes:
-    """Answered by the node's birth."""
+    """Encode an exists request. The reply is the znode's stat."""
     return pack_fields(_EXISTS, path) + b"\0"
 
 
 def pack_get_children(path: str, *, watch: bool = False) -> bytes:
-    """Answered by their count, then their names."""
+    """Encode a getChildren request. The reply is a count followed by the names."""
     return pack_fields(_GET_CHILDREN, path) + bytes([watch])
 
 
 def pack_delete(path: str) -> bytes:
-    """Not done if it has children."""
+    """Encode a delete request, which has no effect if the znode has children."""
     return pack_fields(_DELETE, path, _ANY_VERSION)
 
 
 class ZnodeStat(NamedTuple):
-    """The transaction that made a node, and the wall clock of the leader then."""
+    """The ID of the transaction that created a znode, and the leader's wall clock time then."""
 
     czxid: int
     ctime_ms: int
 
 
 class ReplyReader:
-    """The fields of a message, to be read one after the other."""
+    """Reads the fields of a message in order."""
 
     def __init__(self, message: bytes) -> None:
         self._message = message
@@ -143,11 +144,15 @@ class ReplyReader:
 
 
 ReplyFuture = asyncio.Future[ReplyReader | None]
-"""None: not done, for the node is missing, is there already, or is not empty."""
+"""The result is None if the znode was missing, already existed or was not empty."""
 
 
 class ZooKeeperConnection(asyncio.Protocol):
-    """It ends when it is lost, or owes an answer and says nothing for `read_timeout_s` seconds."""
+    """A connection to one server.
+
+    The connection is aborted if a reply is pending and nothing arrives for `read_timeout_s`
+    seconds.
+    """
 
     _transport: asyncio.Transport
 
@@ -155,11 +160,12 @@ class ZooKeeperConnection(asyncio.Protocol):
         self.read_timeout_s = read_timeout_s
         self._loop = asyncio.get_running_loop()
         self.closed: asyncio.Future[str] = self._loop.create_future()
-        """Why it has ended."""
+        """Resolves to the reason why the connection closed."""
         self.watches: dict[str, Callable[[bool], None]] = {}
-        """By path. Each is called once: True if the node is gone, False if that is not known."""
+        """One-shot callbacks by path. The argument is whether the znode is known to be deleted."""
         self._last_xid = 0
-        self._pending: deque[tuple[int | None, ReplyFuture]] = deque()  # Bound: by its patience.
+        # The read timeout limits how long a request stays here.
+        self._pending: deque[tuple[int | None, ReplyFuture]] = deque()
         self._write_buffer: list[bytes] = []
         self._coalesced: dict[bytes, ReplyFuture] = {}
         self._read_buffer = bytearray()
@@ -167,15 +173,15 @@ class ZooKeeperConnection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
 
     def handshake(self, connect_request: bytes) -> ReplyFuture:
-        """The first message, which has no number."""
+        """Send the first message, which has no xid."""
         return self._enqueue(connect_request, None, self._create_future())
 
     def request(self, request: bytes) -> ReplyFuture:
-        """All requests of one turn of the loop are written together."""
+        """Queue `request`. All requests from one event loop iteration are written together."""
         return self._enqueue_with_xid(request, self._create_future())
 
     def request_coalesced(self, request: bytes) -> ReplyFuture:
-        """Once for all who ask so in this turn of the loop, behind their other requests."""
+        """Send `request` once for all callers in this loop iteration, after the other requests."""
         if request not in self._coalesced:
             self._coalesced[request] = self._create_future()
         return asyncio.shield(self._coalesced[request])
@@ -226,7 +232,8 @@ class ZooKeeperConnection(asyncio.Protocol):
         if not self._pending or self._pending[0][0] != xid:
             raise TransientError("the server sent an unexpected response")
         if code and code not in _NO_EFFECT_CODES and code not in _DENIED_MESSAGES:
-            # Such as "session expired" or "session moved": the next connection finds out more.
+            # For example "session expired" or "session moved". Reconnecting reveals the state of
+            # the session.
             raise TransientError(f"ZooKeeper returned error {code}")
         _, future = self._pending.popleft()
         if code in _DENIED_MESSAGES:
@@ -257,7 +264,8 @@ class ZooKeeperConnection(asyncio.Protocol):
         while self._coalesced:
             self._enqueue_with_xid(*self._coalesced.popitem())
         if len(self._pending) == len(self._write_buffer):
-            self._last_reply_at = clock.now()  # It owed nothing until now.
+            # No reply was pending, so the read timeout starts now.
+            self._last_reply_at = clock.now()
         self._transport.write(b"".join(self._write_buffer))
         self._write_buffer.clear()
         if self._timer is None:
@@ -278,4 +286,4 @@ class ZooKeeperConnection(asyncio.Protocol):
 def _fail_future(future: ReplyFuture, error: Exception) -> None:
     if not future.done():
         future.set_exception(error)
-        future.exception()  # Of requests that were sent together, not each is waited for.
+        future.exception()  # Mark the error as retrieved, since some requests are never awaited.

@@ -1,1 +1,1 @@
-"""Leases on a majority of independent servers."""
+"""The Redlock backend, which holds each lock on a majority of independent Redis servers."""

@@ -1,17 +1,20 @@
-"""The same calls on independent servers: what a majority of them says is so.
+"""The Redlock algorithm, with optional fencing tokens.
 
-How to think about it: no server knows of the others, so each call is a vote. It is sent to all
-nodes at once (a `VotingRound`), and is over as soon as a majority agrees, or cannot any more. Any two
-majorities have a node in common: so nobody else can have one while we do. What a minority granted
-is in the way of others, and is given back.
+The nodes are independent, so every operation is a vote. A `VotingRound` sends the request to all
+nodes at once, and ends as soon as a majority agrees or a majority becomes impossible. Any two
+majorities share a node, so two clients cannot both hold a majority. Grants from only a minority
+would block other clients, so they are released.
 
-An acquisition has one owner token on every node (its `QuorumContender`). With fencing, a second round tells
-a majority the largest number that the first one brought; the next grant asks one of those nodes,
-and so gets a larger one. An extension that found the lease on a majority gives it back to the
-nodes that lost it (`_repair_nodes`), but never before the majority spoke: another may hold it there.
+An acquisition (a `QuorumContender`) uses the same owner token on every node. With fencing, a second
+round writes the largest fencing token from the first round to a majority. The next grant involves
+at least one of those nodes, and therefore gets a larger token.
 
-A node that was slow or silent is asked by one request at a time, and costs the others nothing
-(`QuorumNode`).
+When an extension finds the lease on a majority, it restores the lease on the nodes that lost it
+(`_repair_nodes`). This never happens before the majority has confirmed the lease, because another
+client may have acquired the lock in the meantime.
+
+A slow or unresponsive node is sent one request at a time and does not delay the others (see
+`QuorumNode`).
 """
 
 from __future__ import annotations
@@ -61,26 +64,27 @@ from .voting import VotingRound
 
 _T = TypeVar("_T")
 
-# What a node answers, or why it did not.
+# A node's reply, or the error that prevented it.
 _NodeReply: TypeAlias = "list[Any] | LockError | TransientError"
 
-# Between two rounds of what is asked until it is answered.
+# The delay before a round is retried.
 _RETRY_DELAY_S: Final = 0.05
-# What is left for a round, and less, is given to it as a whole.
+# If less time than this remains, the next round gets all of it instead of half.
 _MIN_SPLIT_TIMEOUT_S: Final = 0.3
-# The second round has so much time, also where the first one found a loop that had stood still.
+# The fencing round gets at least this long, even if a blocked event loop used up the timeout during
+# the first round.
 _MIN_CONFIRM_TIMEOUT_S: Final = 0.05
 
 
 class QuorumBackend(SupportsDowngrade[QuorumContender]):
-    """Servers that know nothing of each other; a lease is what stands on a majority of them.
+    """Holds each lease on a majority of independent servers.
 
-    Nobody queues here: each server would have a queue of its own, in another order.
+    Waiters do not queue, because each server would order its queue differently.
 
     Args:
-        nodes: What people call each, and what makes its router.
+        nodes: The router factory of each node, by display name.
         servers: The same nodes, for listing and diagnostics.
-        fencing: Whether a second round makes the fencing tokens grow from grant to grant.
+        fencing: Whether to run a second round that makes fencing tokens increase.
     """
 
     max_extend_batch = 1
@@ -113,7 +117,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             for label, router_factory in nodes.items()
         ]
         self._is_first_acquire = True
-        self._duplicate_node_message = ""  # Says which node is another one by another address.
+        self._duplicate_node_message = ""  # Set if two node addresses reach the same server.
 
     async def acquire(
         self,
@@ -123,13 +127,13 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         waiter_ttl_ms: int,
         timeout: float,
     ) -> Granted | Refused:
-        """One try. Whoever is not granted the lock is to release what stands on a minority."""
+        """Make one attempt. If it fails, the caller must release any grants from a minority."""
         contender = acquisition.backend_state = QuorumContender(
             acquisition.name, acquisition.token, len(self._nodes), is_shared=acquisition.is_shared
         )
         acquisition.needs_release = True
         sent_at = clock.now()
-        # Once, for all to be heard: two addresses may turn out to be one server.
+        # The first acquisition waits for all nodes, to detect two addresses of the same server.
         first_round: VotingRound[Granted | Refused] = VotingRound(
             len(self._nodes), timeout, wait_for_all=self._is_first_acquire
         )
@@ -141,7 +145,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 first_round.fail(index, node.skip_reason)
         outcome = await first_round.wait()
         sent_count = sum(node_state.acquisition.was_sent for node_state in contender.node_states)
-        # Fewer could not have granted it: a single try gives up at once, then.
+        # A request sent to less than a majority cannot have been granted, so a non-blocking attempt
+        # can fail immediately.
         acquisition.was_sent = sent_count >= first_round.tally.majority
         self._is_first_acquire = False
         if self._duplicate_node_message:
@@ -180,10 +185,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     async def _extend_one(
         self, lease: LeaseRef[QuorumContender], ttl_ms: int, timeout: float
     ) -> float | NotOwned | LockError | TransientError:
-        """Extended on a majority; then those who lost it are given it again.
+        """Extend the lease on a majority, then restore it on the nodes that lost it.
 
-        They count from the next round only. A round without a majority heals nothing: another may
-        have held the lock meanwhile.
+        Restored nodes only vote from the next round on. A round without a majority restores
+        nothing, because another client may have held the lock in the meantime.
         """
         contender = lease.acquisition.get_state()
         if self._duplicate_node_message:
@@ -238,7 +243,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         round_: VotingRound[Released] = VotingRound(len(self._nodes), timeout)
         for index, node_state in enumerate(contender.node_states):
             node_state.abandon()
-            # Where it does not, a late copy may still come, and needs a tombstone.
+            # Even if the node has no lease, a delayed acquire request may still arrive, and must
+            # find a tombstone.
             if (
                 node_state.needs_release
                 or self._context.get_state(node_state.acquisition).pending_connection_ids
@@ -258,15 +264,18 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
             if outcome == "yes"
             else _find_most_common(released.value for released in rejections)
         )
-        # An earlier copy may have done it on a node that says no.
+        # A node may vote no because an earlier copy of this request already released it.
         was_retried = was_released or any(released.was_retried for released in rejections)
-        # Undecided: nobody can say that it was not ours.
+        # An undecided vote counts as released, because it does not show that the lease was lost.
         return Released(outcome != "no", current_value, was_retried)
 
     async def downgrade(
         self, acquisition: Acquisition[QuorumContender], *, timeout: float
     ) -> NotOwned | None:
-        """Readers get a majority once one of the nodes that they need knows of it."""
+        """Downgrade to a read lock on a majority.
+
+        Readers can get a majority as soon as one of the nodes that they need has been downgraded.
+        """
         contender = acquisition.get_state()
         for node_state in contender.node_states:
             node_state.acquisition.is_downgraded = True
@@ -276,9 +285,9 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     async def inspect(
         self, name: str, *, timeout: float, include_waiters: bool = False
     ) -> LockSnapshot:
-        """Asked again until it is decided, for *timeout* seconds. Nobody queues here."""
+        """Return the majority's view, retrying an undecided vote for up to `timeout` seconds."""
         call = InspectCall(name, self._context.get_keys(name))
-        call.can_hedge = False  # A node that is silent is spared.
+        call.can_hedge = False  # Do not send extra requests to an unresponsive node.
         run_round = partial(self._inspect_once, call)
         deadline = clock.now() + timeout
         snapshot = await _retry_round(run_round, timeout)
@@ -289,7 +298,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         return snapshot
 
     async def _inspect_once(self, call: InspectCall, *, timeout: float) -> LockSnapshot:
-        """The votes are of all who are not much slower than the majority."""
+        """Run one round, including every node that is not much slower than the majority."""
         round_: VotingRound[LockSnapshot] = VotingRound(
             len(self._nodes), timeout, wait_for_all=True
         )
@@ -310,7 +319,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         return merge_snapshots(votes, fencing=self._fencing)
 
     def remove_waiter(self, token: str) -> None:
-        """Nobody hands anything over here."""
+        """Do nothing, because a quorum has no queue."""
 
     def key_for(self, name: str) -> str:
         return build_keys(self._prefix, name).lock
@@ -331,7 +340,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         await self._background.drain()
 
     def _select_nodes(self) -> set[int]:
-        """The nodes that are not spared; all of them where these cannot be a majority."""
+        """Return the indexes of the healthy nodes, or of all nodes if those are not a majority."""
         healthy = {index for index, node in enumerate(self._nodes) if not node.should_skip}
         return healthy if 2 * len(healthy) > len(self._nodes) else set(range(len(self._nodes)))
 
@@ -357,7 +366,7 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         round_: VotingRound[Granted | Refused] | None,
         reply: _NodeReply,
     ) -> None:
-        """`round_` is None where a node is healed, which does not vote."""
+        """Handle one node's reply. `round_` is None for a repair, which is not a vote."""
         node_state = contender.node_states[index]
         if isinstance(reply, list) and reply[0] >= 0:
             result = call.parse_reply(reply)
@@ -366,7 +375,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 self._confirm_late(contender, index)
             if round_ is None:
                 return
-            # Of a token that was asked for here once, this tells of a second way to the server.
+            # Each node is sent this owner token only once. If the node reports that the token
+            # already holds the lock, it received the request through a second address.
             is_duplicate = isinstance(result, Granted) and bool(reply[3])
             if is_duplicate:
                 label = self._nodes[index].label
@@ -385,9 +395,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     async def _confirm(
         self, contender: QuorumContender, ttl_ms: int, *, timeout: float, repair: bool = False
     ) -> float | NotOwned:
-        """The new deadline, if a majority says that it is ours; they know its fencing token now.
+        """Confirm the lease and store its fencing token on a majority. Return the new deadline.
 
-        With *repair*, who says later that it has lost it is given it again at once.
+        If `repair` is true, a node that reports the lease as missing after the round has succeeded
+        is repaired immediately.
         """
         sent_at = clock.now()
         round_: VotingRound[int | str | None] = VotingRound(len(self._nodes), timeout)
@@ -443,7 +454,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
                 repair_nodes()
 
     def _confirm_late(self, contender: QuorumContender, index: int) -> None:
-        """Who granted it by a counter of its own is to know the quorum's; it counts later."""
+        """Send the quorum's fencing token to a node that granted the lock after the vote.
+
+        The node used a token from its own counter. It votes again from the next round on.
+        """
         node_state, node = contender.node_states[index], self._nodes[index]
         if node_state.needs_release and contender.fencing_token and not contender.is_released:
             call = _build_confirm_call(contender, node_state.acquisition, ttl_ms=1)
@@ -474,7 +488,11 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     def _make_round_error(
         self, round_: VotingRound[Any], describe: Callable[[Any], str]
     ) -> LockError | TransientError:
-        """What keeps most of the nodes from answering, if it is one thing; else what each said."""
+        """Return the error for a round without a result.
+
+        If one type of permanent error prevents a majority, return that error. Otherwise, return a
+        `NoMajorityError` with the status of every node.
+        """
         for error_class in (NotAllowedError, WrongLockTypeError):
             errors = [error for error in round_.errors.values() if isinstance(error, error_class)]
             if len(errors) >= round_.tally.blocking_count:
@@ -494,7 +512,7 @@ _NO_REPLY: Final = object()
 
 
 async def _retry_round(run_round: Callable[..., Awaitable[_T]], timeout: float) -> _T:
-    """The first answer; bounded by *timeout* seconds, of which each try has half of what is left."""
+    """Retry `run_round` for up to `timeout` seconds, giving each try half the remaining time."""
     deadline = clock.now() + timeout
     while True:
         remaining = deadline - clock.now()
@@ -527,25 +545,25 @@ def _build_confirm_call(
 
 
 def _parse_owner_token(value: str | None) -> str | None:
-    """Whose *value* is; each node may have given it another fencing token."""
+    """Return the owner token in `value`, ignoring the fencing token, which can vary by node."""
     parsed = tokens.parse_value(value or "")
     return parsed.owner_token if parsed else value
 
 
 def _select_refusal(results: Iterable[Granted | Refused]) -> Refused:
-    """Of the refusals, one that names who stands on most of the nodes."""
+    """Return a refusal that names the holder reported by the most nodes."""
     refusals = [refusal for refusal in results if isinstance(refusal, Refused)]
     owner = _find_most_common(_parse_owner_token(refusal.value) for refusal in refusals)
     return next(refusal for refusal in refusals if _parse_owner_token(refusal.value) == owner)
 
 
 def _find_most_common(values: Iterable[str | None]) -> str | None:
-    """The most frequent of *values*, nothing only where there is nothing else."""
+    """Return the most common value other than None, or None if there is no such value."""
     most_common = Counter(value for value in values if value is not None).most_common(1)
     return most_common[0][0] if most_common else None
 
 
-# What a node said, in words for people.
+# Node statuses for error messages
 
 
 def _describe_value(value: str | None) -> str:

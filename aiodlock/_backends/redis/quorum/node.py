@@ -1,4 +1,4 @@
-"""One of the independent servers of a quorum: asked once, spared while it does not answer."""
+"""Send requests to one node of a quorum, and skip the node while it is unhealthy."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ from ..connection.executor import ScriptExecutor
 from ..connection.protocol import ScriptCall, translate_error
 from ..connection.router import ConnectionRouter
 
-# Who has been silent for so long is not asked more until it says something: a dead node must not
-# collect requests. Bound: what is asked in this time, of each node.
+# A node that has not replied for this long is skipped until it replies. This limits the requests
+# that accumulate for a dead node to those made within this time.
 _UNRESPONSIVE_AFTER_S: Final = 0.1
-# Who failed is asked again after a pause, which doubles with each failure in a row.
+# A failed node is retried after a delay that doubles with each consecutive failure.
 _MIN_RETRY_DELAY_S: Final = 0.02
 _MAX_RETRY_DELAY_S: Final = 1.0
 
-# Is told the reply, or why there is none.
+# Receives the reply, or the error that prevented it.
 ReplyCallback: TypeAlias = Callable[["list[Any] | LockError | TransientError"], None]
 
 
 class QuorumNode:
-    """A server with the connection to it.
+    """One server of a quorum, with its connection and health.
 
     Args:
-        label: What people call it: its address.
-        router_factory: Makes the router, given what to call when a connection was lost.
+        label: The address to show in messages.
+        router_factory: Creates the router from a callback for lost connections.
     """
 
     def __init__(
@@ -55,32 +55,30 @@ class QuorumNode:
             background,
             channel=channel,
             request_timeout=request_timeout,
-            on_publish_denied=noop,  # Nobody is handed anything here.
-            probe_once=True,  # One that is read-only or full is as good as dead.
+            on_publish_denied=noop,  # A quorum has no hand-offs.
+            probe_once=True,  # A read-only or full node counts as failed.
         )
-        # What is not answered yet, the oldest first: since when, and how it will be.
+        # The start time and future of each unanswered request, oldest first.
         self._pending: dict[int, tuple[float, asyncio.Future[Any]]] = {}
         self._last_request_id = 0
         self._last_reply_at = self._loop.time()
-        self._failure_count = 0  # In a row.
+        self._failure_count = 0  # Consecutive failures.
         self._retry_at = 0.0
-        self._last_error: LockError | TransientError = TransientError(
-            "no reply yet"
-        )  # The last one.
+        self._last_error: LockError | TransientError = TransientError("no reply yet")
 
     @property
     def should_skip(self) -> bool:
-        """Whether it is better not to ask now."""
+        """Whether the node is unresponsive or has failed recently."""
         now = self._loop.time()
         if self._failure_count:
-            return now < self._retry_at or bool(self._pending)  # One finds out for all.
+            return now < self._retry_at or bool(self._pending)  # Probe with one request at a time.
         for requested_at, _ in self._pending.values():
             return now - max(requested_at, self._last_reply_at) > _UNRESPONSIVE_AFTER_S
         return False
 
     @property
     def skip_reason(self) -> LockError | TransientError:
-        """Why it is not asked."""
+        """The error to report for a round that skips this node."""
         if isinstance(self._last_error, NotAllowedError):
             return self._last_error
         return TransientError(f"skipped ({self._last_error})")
@@ -88,9 +86,10 @@ class QuorumNode:
     def request(
         self, call: ScriptCall, timeout: float, on_reply: ReplyCallback, *, retry: bool = False
     ) -> asyncio.Future[Any]:
-        """Send *call*, and call *on_reply* once; what insists is sent again until it is answered.
+        """Send `call`, and pass its reply or error to `on_reply` exactly once.
 
-        What is returned can be cancelled, unless it insists: then nothing more is sent for it.
+        If `retry` is true, transient errors are retried for up to `timeout` seconds. Otherwise, the
+        returned future can be cancelled to prevent anything more from being sent.
         """
         self._last_request_id += 1
         request_id, now = self._last_request_id, self._loop.time()
@@ -106,7 +105,7 @@ class QuorumNode:
         return future
 
     async def aclose(self) -> None:
-        """Everything is answered, each in its own time; the connection is given back."""
+        """Wait for pending requests to finish or time out, then release the connection."""
         while self._pending:
             await asyncio.wait([future for _, future in self._pending.values()])
         await self._router.aclose()
@@ -114,7 +113,7 @@ class QuorumNode:
     def _execute_in_background(
         self, call: ScriptCall, timeout: float, *, retry: bool
     ) -> asyncio.Future[Any]:
-        """With all that it takes: connecting, checking permissions."""
+        """Run `call` in a task, which can connect and check permissions first."""
         coroutine = self._execute(call, timeout, retry=retry)
         return self._background.start(coroutine, f"request to {self.label} for", call.name)
 
@@ -164,8 +163,8 @@ class QuorumNode:
         if is_server_error(reply):
             self._last_reply_at = now
         elif reply.__cause__ is None and now - requested_at < _UNRESPONSIVE_AFTER_S:
-            return  # It was given too little time.
-        if now >= self._retry_at:  # Those that fail together are one failure.
+            return  # The timeout was too short to show that the node is unhealthy.
+        if now >= self._retry_at:  # Concurrent failures count as one.
             self._failure_count += 1
             delay = clock.compute_backoff(
                 self._failure_count, initial_s=_MIN_RETRY_DELAY_S, max_s=_MAX_RETRY_DELAY_S
@@ -175,5 +174,5 @@ class QuorumNode:
 
 
 def is_server_error(error: LockError | TransientError) -> bool:
-    """Whether the server itself said so: then what was asked was not done."""
+    """Return whether `error` is an error reply, which means that the request had no effect."""
     return isinstance(error.__cause__, ResponseError)

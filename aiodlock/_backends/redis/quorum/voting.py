@@ -1,4 +1,4 @@
-"""One question to every node of a quorum, settled as soon as its answers decide it."""
+"""Collect the votes of a quorum's nodes until the outcome is decided."""
 
 from __future__ import annotations
 
@@ -7,19 +7,20 @@ from typing import Final, Generic, Literal, TypeVar
 
 _T = TypeVar("_T")
 
-# What a node may be slower than the majority, beside as long again as that took.
+# Once a majority has replied, the other nodes get as long again as that took, plus this time.
 _GRACE_S: Final = 0.25
 
-# A timer that is later than this says that the loop stood still; the answers may be there, unread.
+# A timer that fires later than this indicates a blocked event loop, so replies may be waiting
+# unread.
 _LOOP_STALL_S: Final = 0.05
 
 VoteOutcome = Literal["yes", "no", "unreachable", "undecided"]
 
 
 class VoteTally:
-    """Counts the votes of one round; pure.
+    """Counts the votes of one round. Does no I/O.
 
-    `blocking_count` nodes keep the others from a majority.
+    `blocking_count` is the smallest number of nodes that can prevent a majority.
     """
 
     def __init__(self, node_count: int) -> None:
@@ -36,12 +37,12 @@ class VoteTally:
 
     @property
     def has_majority_replied(self) -> bool:
-        """Whether a majority said anything."""
+        """Whether a majority has voted, either yes or no."""
         return self.yes + self.no >= self.majority
 
     @property
     def outcome(self) -> VoteOutcome:
-        """What the votes say; who has not voted counts as failed."""
+        """The current outcome, counting nodes that have not voted as failed."""
         if self.yes >= self.majority:
             return "yes"
         if self.no >= self.blocking_count:
@@ -52,7 +53,7 @@ class VoteTally:
 
     @property
     def is_decided(self) -> bool:
-        """Whether no vote that is still to come can change that."""
+        """Whether the remaining votes can no longer change the outcome."""
         if self.yes >= self.majority or self.no >= self.blocking_count or self.pending == 0:
             return True
         if (
@@ -66,36 +67,35 @@ class VoteTally:
 
 
 class VotingRound(Generic[_T]):
-    """Gathers the votes; settled by a majority, by its impossibility, or by time.
+    """Collects votes until a majority agrees, a majority is impossible, or the time is up.
 
-    Where a majority has answered without deciding, the rest is waited for as long again as that
-    took, no longer: one hung node must not slow everything.
+    If a majority has replied without deciding the outcome, the other nodes get as long again as
+    that took, plus `_GRACE_S`. This keeps one hung node from slowing down every operation.
 
     Args:
-        node_count: How many there are.
-        timeout: Seconds.
-        wait_for_all: Whether a majority is not enough to go on: who is as fast is to be heard too.
+        node_count: The number of nodes in the quorum.
+        timeout: The maximum duration of the round, in seconds.
+        wait_for_all: Whether to give the other nodes that extra time even after a decision.
     """
 
     def __init__(self, node_count: int, timeout: float, *, wait_for_all: bool = False) -> None:
         self.tally = VoteTally(node_count)
         self.replies: dict[int, _T] = {}
-        """Of those who voted yes or no."""
+        """The replies of the nodes that voted, by node index."""
         self.votes: dict[int, bool] = {}
         self.errors: dict[int, Exception] = {}
         self._wait_for_all = wait_for_all
         self._loop = asyncio.get_running_loop()
         self._started_at = self._loop.time()
-        self._deadline = (
-            self._started_at + timeout
-        )  # Kept by us: uvloop's timers do not always tell.
+        # Stored here because uvloop's timer handles do not always expose their deadline.
+        self._deadline = self._started_at + timeout
         self._timer = self._loop.call_at(self._deadline, self._on_timer)
         self._has_grace = True
-        self._is_deadline_shortened = False  # Whether the rest has been given its time.
+        self._is_deadline_shortened = False
         self._finished: asyncio.Future[None] = self._loop.create_future()
 
     def vote(self, node: int, reply: _T, *, is_yes: bool) -> None:
-        """What *node* said; after the round is settled, it changes nothing."""
+        """Record a node's vote. Has no effect after the round has ended."""
         if self._finished.done():
             return
         self.replies[node] = reply
@@ -105,7 +105,7 @@ class VotingRound(Generic[_T]):
         self._check_votes()
 
     def fail(self, node: int, error: Exception) -> None:
-        """Why *node* said nothing that counts."""
+        """Record that a node could not vote because of `error`."""
         if self._finished.done():
             return
         self.errors[node] = error
@@ -114,11 +114,11 @@ class VotingRound(Generic[_T]):
 
     @property
     def has_majority(self) -> bool:
-        """Whether it ended by a majority, without those who have not voted yet."""
+        """Whether the round has ended with a majority of yes votes."""
         return self._finished.done() and self.tally.yes >= self.tally.majority
 
     async def wait(self) -> VoteOutcome:
-        """Wait for what the votes say."""
+        """Wait for the round to end, and return its outcome."""
         try:
             await self._finished
         finally:
@@ -126,7 +126,7 @@ class VotingRound(Generic[_T]):
         return self.tally.outcome
 
     def get_replies(self, *, is_yes: bool) -> dict[int, _T]:
-        """The answers of those who voted so."""
+        """Return the replies of the nodes whose vote equals `is_yes`."""
         return {node: self.replies[node] for node, vote in self.votes.items() if vote is is_yes}
 
     def _check_votes(self) -> None:
@@ -142,7 +142,8 @@ class VotingRound(Generic[_T]):
     def _on_timer(self) -> None:
         now = self._loop.time()
         if self._has_grace and now - self._deadline > _LOOP_STALL_S:
-            self._has_grace = False  # Once: a loop that is always late must time out as well.
+            # Only once, so that a loop that is always late still times out.
+            self._has_grace = False
             self._deadline = now + _LOOP_STALL_S
             self._timer = self._loop.call_at(self._deadline, self._on_timer)
         else:
@@ -150,6 +151,6 @@ class VotingRound(Generic[_T]):
 
     def _finish(self) -> None:
         self._timer.cancel()
-        # The loop is closed where a task that waits is destroyed after it.
+        # The loop is already closed if a waiting task is garbage-collected after shutdown.
         if not self._finished.done() and not self._loop.is_closed():
             self._finished.set_result(None)
