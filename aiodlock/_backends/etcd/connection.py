@@ -174,11 +174,11 @@ class EtcdGateway:
 
     @contextlib.asynccontextmanager
     async def _exchange(
-        self, path: str, login: str = "", body: Json | None = None, *, is_stream: bool = False
+        self, path: str, auth_header: str = "", body: Json | None = None, *, is_stream: bool = False
     ) -> AsyncIterator[Response]:
         """Send a request to the first member that accepts a connection."""
         http = self._http = self._http or HttpClient(self._tls)
-        headers = {**_HEADERS, "Authorization": login} if login else _HEADERS
+        headers = {**_HEADERS, "Authorization": auth_header} if auth_header else _HEADERS
         failures: list[str] = []
         cause = None
         while len(failures) < len(self._members):

@@ -135,19 +135,24 @@ class HttpClient:
 
     @contextlib.asynccontextmanager
     async def send(
-        self, exchange: Exchange, path: str, headers: Mapping[str, str], body: object, within: float
+        self,
+        exchange: Exchange,
+        path: str,
+        headers: Mapping[str, str],
+        body: object,
+        timeout: float,
     ) -> AsyncIterator[Response]:
         """POST `body` as JSON, or GET if it is None. Enters the block when the response begins.
 
-        Connecting may take `within` seconds. The rest of the exchange gets another `within`
+        Connecting may take `timeout` seconds. The rest of the exchange gets another `timeout`
         seconds, or unlimited time if it is a stream.
         """
-        connector, task, limit = self._connector, asyncio.current_task(), asyncio.timeout(within)
+        connector, task, limit = self._connector, asyncio.current_task(), asyncio.timeout(timeout)
 
         def on_connect(transport: asyncio.Transport) -> None:
             connector.users[transport], exchange.may_be_sent = exchange, True
             now = asyncio.get_running_loop().time()
-            limit.reschedule(None if exchange.is_stream else now + within)
+            limit.reschedule(None if exchange.is_stream else now + timeout)
 
         if self._session.closed:
             raise ConnectionAbortedError("the client was closed")

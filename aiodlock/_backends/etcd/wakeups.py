@@ -106,10 +106,10 @@ class DeletionWatcher:
     async def _read_stream(self) -> None:
         async with self._gateway.stream("watch", self._request) as response:
             while True:
-                said = parse_response(await response.read_line())
-                if "code" in said or said.get("canceled"):
+                message = parse_response(await response.read_line())
+                if "code" in message or message.get("canceled"):
                     return
-                self._on_response(said)
+                self._on_response(message)
 
     def _on_response(self, response: Json) -> None:
         if self._response_due_at < math.inf:
