@@ -1,4 +1,4 @@
-"""The public contract: names, signatures, refused arguments, and what each call answers."""
+"""The public API: signatures, argument validation and the result of each call."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ KEY = "aiodlock:{n}"
 
 
 def format_signature(function: Callable[..., object]) -> str:
-    """The signature without annotations; an inherited default shows as `Ellipsis`."""
+    """Format a signature without annotations, showing an `UNSET` default as `Ellipsis`."""
     signature = inspect.signature(function)
     bare = [
         parameter.replace(
@@ -130,7 +130,7 @@ CLIENT_OPTIONS = (
 def test_signature_of_each_call_is_the_designs(
     function: Callable[..., object], expected: str
 ) -> None:
-    """Names, order, keyword-only marks and defaults are a promise; what is async does I/O."""
+    """Parameter names, order, defaults and keyword-only markers are part of the public API."""
     assert format_signature(function) == expected
 
 
@@ -152,7 +152,7 @@ def test_attributes_of_lock_and_lease_are_read_only() -> None:
 
 
 def test_errors_have_the_bases_of_the_design() -> None:
-    """`except TimeoutError` and `except ConnectionError` catch what a user thinks they do."""
+    """`except TimeoutError` and `except ConnectionError` must catch the matching lock errors."""
     bases: dict[type[LockError], tuple[type[Exception], ...]] = {
         LockTimeout: (LockError, TimeoutError),
         ServerUnreachable: (LockError, ConnectionError),
@@ -189,7 +189,7 @@ def test_values_that_users_match_on_or_unpack_are_those_of_the_design() -> None:
     ids=lambda error: type(error).__name__,
 )
 def test_error_that_crosses_a_process_border_keeps_what_it_says(error: LockError) -> None:
-    """Process pools and task queues pickle exceptions; one that cannot be is worse than lost."""
+    """Process pools and task queues pickle exceptions."""
     copy = pickle.loads(pickle.dumps(error))
     assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
 
@@ -215,26 +215,26 @@ def test_lock_info_compares_and_copies_votes_and_holders() -> None:
 
 
 def test_pyinstaller_is_led_to_the_hook_that_adds_the_scripts() -> None:
-    """By the entry point that it looks for; without its hook a one-file build has no Lua."""
+    """Without the hook, a PyInstaller build would lack the Lua scripts."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     hook_dirs = pkgutil.resolve_name(project["entry-points"]["pyinstaller40"]["hook-dirs"])
     (directory,) = hook_dirs()
     assert 'collect_data_files("aiodlock")' in Path(directory, "hook-aiodlock.py").read_text()
 
 
-# Bad input.
+# Argument validation.
 
 
 make_client_with = functools.partial(LockClient.from_url, "memory://")
 
 
 def make_lock(name: object = "n", **options: Any) -> Lock:
-    """A lock whose options are looked at."""
+    """Create a lock without connecting, to exercise argument validation."""
     return make_client_with().lock(name, **options)  # type: ignore[arg-type]
 
 
 def decorate_with_template(template: object) -> object:
-    """A function of one argument, decorated with *template*."""
+    """Apply `locked(template)` to a function with one parameter, `order`."""
 
     async def settle(order: object) -> None: ...
 
@@ -258,11 +258,12 @@ REQUEST_TIMEOUT_ERROR = r"request_timeout must be .*number of seconds"
 FACTOR_ERROR = "factor must be (a number|finite|at least 1)"
 MAXIMUM_ERROR = "maximum must be (a number|finite|at least Backoff.initial)"
 JITTER_ERROR = "jitter must be (a number|finite|between 0 and 1)"
-HUGE = 10**400  # an int that no float can hold
+HUGE = 10**400  # Too large to convert to a float.
 
 Constructor: TypeAlias = Callable[[Any], object]
 
-# What is called with the bad value, what the error says; what is a TypeError, what a ValueError.
+# Each entry has a function to call with the value, the expected message, the values that raise
+# TypeError, and the values that raise ValueError.
 INVALID_ARGUMENTS: dict[str, tuple[Constructor, str, tuple[object, ...], tuple[object, ...]]] = {
     "name": (make_lock, NAME_ERROR, (None, b"x", 5, ["x"]), ("", "x" * 513, "é" * 257, "\ud800")),
     "name of an object": (make_lock, "the same in every process", (), (NAME_WITH_ADDRESS,)),
@@ -359,13 +360,12 @@ INVALID_ARGUMENTS: dict[str, tuple[Constructor, str, tuple[object, ...], tuple[o
 
 @pytest.mark.parametrize("what", INVALID_ARGUMENTS)
 def test_bad_input_is_refused_at_construction_with_what_is_allowed(what: str) -> None:
-    """Nothing runs on a wrong option: the error comes where the mistake was made."""
     construct, says, not_types, not_values = INVALID_ARGUMENTS[what]
     for error, values in ((TypeError, not_types), (ValueError, not_values)):
         for value in values:
             with pytest.raises(error, match=says) as refused:
                 construct(value)
-            # OverflowError and UnicodeError are cousins of ValueError that do not say what is
+            # Compare exact types: a subclass such as UnicodeError would not say which values are
             # allowed.
             assert type(refused.value) is error, value
 
@@ -392,12 +392,11 @@ async def test_try_is_a_coroutine_to_tasks_and_to_mocks(locks: LockClient) -> No
 
 
 def test_input_at_the_very_limit_is_taken() -> None:
-    """The limits are inclusive where the design says "at most" and "at least"."""
     for name in ("x" * 512, "é" * 256):
         make_lock(name)
     for ttl in (0.01, Fraction(1, 3), 1e12):
         make_lock(ttl=ttl)
-    assert make_lock(ttl=None).ttl == 30  # Case 065: it is not "for ever".
+    assert make_lock(ttl=None).ttl == 30  # None means the client's default, not "no expiry".
     for wait_timeout in (0, None):
         make_lock(ttl=5, max_hold=5, wait_timeout=wait_timeout)
     make_client_with(prefix="", label="A-z_0.9" + "x" * 57)
@@ -409,7 +408,7 @@ def test_input_at_the_very_limit_is_taken() -> None:
 
 
 async def test_lease_calls_with_bad_input_are_refused(locks: LockClient) -> None:
-    """`extend`, `check` and `try_acquire` check as construction does, before any I/O."""
+    """`extend`, `check` and `try_acquire` validate their arguments before any I/O."""
     async with locks.lock("n") as lease:
         for ttl in (0, -1, math.nan, math.inf):
             with pytest.raises(ValueError, match=TTL_ERROR):
@@ -426,7 +425,6 @@ async def test_lease_calls_with_bad_input_are_refused(locks: LockClient) -> None
 
 
 async def test_max_hold_beyond_all_bounds_does_not_break_the_watchdog(locks: LockClient) -> None:
-    """A number that is allowed works, however large: the arithmetic on it does not overflow."""
     for max_hold in (1e307, math.inf):
         async with locks.lock("n", ttl=0.2, max_hold=max_hold) as lease:
             assert await lease.extend() > 0
@@ -434,7 +432,7 @@ async def test_max_hold_beyond_all_bounds_does_not_break_the_watchdog(locks: Loc
             lease.check()
 
 
-# Names.
+# Key prefixes.
 
 
 @pytest.mark.parametrize("prefix", ["", "a*b:", "ключ:", "%7B"])
@@ -442,7 +440,7 @@ async def test_max_hold_beyond_all_bounds_does_not_break_the_watchdog(locks: Loc
 async def test_client_with_any_prefix_keeps_to_it(
     make_client: MakeClient, redis: Redis, prefix: str
 ) -> None:
-    """Every key begins with the prefix, and hand-offs reach another client that has it too."""
+    """Every key starts with the prefix, and hand-offs work between clients that share it."""
     ours, others = make_client(prefix=prefix), make_client(prefix=prefix)
     async with ours.lock("n") as lease:
         waiting = asyncio.create_task(others.lock("n").acquire())
@@ -462,7 +460,7 @@ async def _has_waiters(locks: LockClient, count: int, name: str = "n") -> bool:
 
 
 async def test_acquire_not_in_time_tells_who_holds(make_client: MakeClient) -> None:
-    """`LockTimeout` carries what the last answer said, but no owner token."""
+    """`LockTimeout` reports the holder and the number of waiters, but never the owner token."""
     async with make_client(label="web-1").lock("n", ttl=20) as lease:
         locks = make_client()
         waiting = [asyncio.create_task(locks.lock("n").acquire()) for _ in range(2)]
@@ -481,7 +479,7 @@ async def test_acquire_not_in_time_tells_who_holds(make_client: MakeClient) -> N
 async def test_wait_timeout_given_nearest_wins(
     make_client: MakeClient, given: tuple[float, ...]
 ) -> None:
-    """The call's before the lock's before the client's; never given up early."""
+    """The call's value overrides the lock's, which overrides the client's."""
     options: list[dict[str, Any]] = [{}, {}, {}]
     for number, seconds in enumerate(given):
         options[number]["wait_timeout"] = seconds
@@ -495,7 +493,6 @@ async def test_wait_timeout_given_nearest_wins(
 
 
 async def test_case_043_block_is_not_entered_without_the_lock(make_client: MakeClient) -> None:
-    """Not in time is an exception, by each way there is to enter."""
     async with make_client().lock("n"):
         locks = make_client()
         for wait_timeout in (0, 0.1):
@@ -509,7 +506,7 @@ async def test_case_043_block_is_not_entered_without_the_lock(make_client: MakeC
 async def test_wait_timeout_of_none_at_the_lock_overrides_the_clients(
     make_client: MakeClient,
 ) -> None:
-    """None means for ever, not "as the client says"."""
+    """None means "wait indefinitely", not "use the client's default"."""
     holder = make_client()
     locks = make_client(wait_timeout=0.05)
     lease = await holder.lock("n").acquire()
@@ -521,7 +518,7 @@ async def test_wait_timeout_of_none_at_the_lock_overrides_the_clients(
 
 
 async def test_acquire_gives_a_coroutine_by_the_abc(locks: LockClient) -> None:
-    """What asyncio takes as a coroutine; closing it unused is no error and sends nothing."""
+    """Closing the coroutine without awaiting it raises nothing and does not acquire the lock."""
     acquiring = locks.lock("n").acquire()
     assert isinstance(acquiring, collections.abc.Coroutine)
     acquiring.close()
@@ -549,7 +546,7 @@ async def await_with_gather(acquiring: Coroutine[Any, Any, Lease]) -> Lease:
 async def test_acquire_works_wherever_asyncio_takes_a_coroutine(
     locks: LockClient, redis: Redis, way: Callable[[Any], Awaitable[Lease]]
 ) -> None:
-    """Case 013: whichever task acquired the lease, any task may enter or release it."""
+    """Any task may enter or release a lease, regardless of which task acquired it."""
     async with await way(locks.lock("n").acquire()) as lease:
         assert await redis.get(KEY) == f"{lease.owner_token}/{lease.fencing_token}"
     lease = await way(locks.lock("n").acquire())
@@ -558,7 +555,6 @@ async def test_acquire_works_wherever_asyncio_takes_a_coroutine(
 
 
 async def test_acquire_object_is_used_once(locks: LockClient, redis: Redis) -> None:
-    """Awaited or entered again it says so, and takes no second lease."""
     acquiring = locks.lock("n").acquire()
     async with await acquiring as lease:
         with pytest.raises(RuntimeError, match="already awaited"):
@@ -577,7 +573,6 @@ async def test_acquire_object_is_used_once(locks: LockClient, redis: Redis) -> N
 
 
 async def test_acquire_never_awaited_warns(locks: LockClient, redis: Redis) -> None:
-    """The classic mistake, `lock.acquire()` without await, is told by Python itself."""
     with pytest.warns(RuntimeWarning, match="never awaited"):
         _drop_and_collect(locks.lock("n"))
     assert await leftover_keys(redis) == []
@@ -588,13 +583,13 @@ def _drop_and_collect(lock: Lock) -> None:
     gc.collect()
 
 
-# One lock, many entries.
+# Entering one lock object several times.
 
 
 async def test_lock_entered_by_one_task_and_left_by_another_is_released(
     locks: LockClient, redis: Redis
 ) -> None:
-    """A fixture's set-up and tear-down may be two tasks; with one entry it is clear which."""
+    """A fixture's setup and teardown may run in different tasks."""
     lock = locks.lock("n")
     lease = await asyncio.create_task(_enter(lock))
     await lock.__aexit__(None, None, None)
@@ -609,7 +604,7 @@ async def _enter(lock: Lock) -> Lease:
 async def test_lock_left_by_a_stranger_with_two_entries_says_that_it_is_unclear(
     locks: LockClient, redis: Redis
 ) -> None:
-    """To release the wrong one would be worse than an error."""
+    """Raising an error is safer than releasing the wrong lease."""
     lock = locks.lock("n", ttl=0.1, auto_extend=False)
     leases = [await asyncio.create_task(_enter(lock)) for _ in range(2)]
     with pytest.raises(RuntimeError, match="Cannot determine which lease"):
@@ -623,7 +618,7 @@ async def test_lock_left_by_a_stranger_with_two_entries_says_that_it_is_unclear(
 async def test_lock_entered_twice_by_one_task_leaves_the_newest_first(
     locks: LockClient, redis: Redis
 ) -> None:
-    """Possible where the first ran out: the inner exit is the inner lease's."""
+    """A task can enter the same lock again once its first lease has expired."""
     lock = locks.lock("n", ttl=0.15, auto_extend=False, on_lost="raise")
     with pytest.raises(LeaseLostError) as lost:
         async with lock as first:
@@ -652,7 +647,7 @@ async def test_lock_entered_twice_by_one_task_leaves_the_newest_first(
 async def test_inspect_of_a_foreign_lock_shows_its_value(
     locks: LockClient, redis: Redis, value: bytes, holder: str, px: int | None
 ) -> None:
-    """Another library's `SET NX PX` excludes us; without TTL there is no time left to tell."""
+    """A key that another library set with `SET NX` blocks acquisition, with or without a TTL."""
     await redis.set(KEY, value, px=px)
     info = await locks.lock("n").inspect()
     assert (info.held, info.holder, info.fencing_token) == (True, holder, None)
@@ -669,7 +664,7 @@ async def test_inspect_of_a_foreign_lock_shows_its_value(
 async def test_break_lock_by_the_holders_own_client_hands_on_to_its_own_waiter(
     locks: LockClient,
 ) -> None:
-    """Where all three share one client no message is sent; the reply has to wake the waiter."""
+    """No message is published within one client, so the reply itself must wake the waiter."""
     lease = await locks.lock("n", ttl=0.6).acquire()
     waiting = asyncio.create_task(locks.lock("n", ttl=30).acquire())
     await wait_until(lambda: _has_waiters(locks, 1))
@@ -685,7 +680,7 @@ async def test_break_lock_by_the_holders_own_client_hands_on_to_its_own_waiter(
 async def test_break_lock_on_a_foreign_lock_removes_it(
     make_client: MakeClient, redis: Redis, value: bytes, px: int | None
 ) -> None:
-    """What an operator wants most for a key without TTL; its waiter goes on at once."""
+    """This is how an operator removes a key without a TTL. The lock goes straight to the waiter."""
     await redis.set(KEY, value, px=px)
     lock = make_client().lock("n")
     assert await lock.break_lock(fencing_token=12) is False
@@ -698,11 +693,10 @@ async def test_break_lock_on_a_foreign_lock_removes_it(
         assert handed_off.fencing_token == lease.fencing_token
 
 
-# A lease in each of its states.
+# Lease states.
 
 
 async def test_lease_held_answers_as_held(locks: LockClient, redis: Redis) -> None:
-    """All of its questions, without I/O."""
     lease = await locks.lock("n", ttl=20).acquire()
     assert (lease.name, lease.ttl, lease.state, lease.is_held) == ("n", 20.0, "held", True)
     assert isinstance(lease.fencing_token, int)
@@ -725,7 +719,7 @@ async def test_lease_held_answers_as_held(locks: LockClient, redis: Redis) -> No
 async def test_check_for_too_little_time_in_the_body_comes_out_as_the_bodys_own(
     locks: LockClient, redis: Redis
 ) -> None:
-    """It is still held, so the body is not cancelled, and the lease is released as ever."""
+    """The lease is still held, so the body is not cancelled and the release is a normal one."""
     with pytest.raises(LeaseLostError) as lost:
         async with locks.lock("n", ttl=1) as lease:
             lease.check(min_left=5)
@@ -740,7 +734,7 @@ async def test_check_for_too_little_time_in_the_body_comes_out_as_the_bodys_own(
 async def test_lease_at_risk_is_still_held_until_the_server_answers_again(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """An unanswered extension changes the state and nothing else."""
+    """An extension that times out changes only the state of the lease."""
     locks = make_client(proxy.url, request_timeout=0.15)
     async with locks.lock("n", ttl=20) as lease:
         proxy.black_hole()
@@ -758,7 +752,7 @@ async def test_lease_at_risk_is_still_held_until_the_server_answers_again(
 
 
 async def test_lease_lost_answers_as_lost(locks: LockClient, redis: Redis) -> None:
-    """Each call says so and why; releasing it is allowed, and touches nothing."""
+    """Every call reports the loss. Releasing is allowed and leaves the new holder's key alone."""
     lease = await locks.lock("n", ttl=20).acquire()
     await redis.set(KEY, "theirs", px=5000)
     with pytest.raises(LeaseLostError, match="'n'") as lost:
@@ -782,7 +776,7 @@ async def test_lease_lost_answers_as_lost(locks: LockClient, redis: Redis) -> No
 
 
 async def test_lease_released_answers_as_released(locks: LockClient, redis: Redis) -> None:
-    """Releasing again is False; to go on using it is a mistake, told as RuntimeError."""
+    """A second release returns False, and any other use raises RuntimeError."""
     lease = await locks.lock("n", ttl=20).acquire()
     assert [await lease.release(), await lease.release()] == [True, False]
     assert (lease.state, lease.is_held, lease.remaining) == ("released", False, 0.0)
@@ -798,7 +792,7 @@ async def test_lease_released_answers_as_released(locks: LockClient, redis: Redi
 
 
 async def test_lease_released_in_its_block_leaves_in_peace(locks: LockClient, redis: Redis) -> None:
-    """An early release is no loss, and the exit does not touch who came after."""
+    """An early release is not a loss, and the exit leaves the next holder's key alone."""
     async with locks.lock("n") as lease:
         assert await lease.release() is True
         await redis.set(KEY, "theirs", px=5000)
@@ -807,7 +801,6 @@ async def test_lease_released_in_its_block_leaves_in_peace(locks: LockClient, re
 
 
 async def test_lease_entered_twice_says_so(locks: LockClient) -> None:
-    """One lease, one block."""
     async with locks.lock("n") as lease:
         with pytest.raises(RuntimeError, match="already in use"):
             async with lease:
@@ -816,7 +809,7 @@ async def test_lease_entered_twice_says_so(locks: LockClient) -> None:
 
 
 async def test_owner_token_is_unique_and_of_the_designs_shape(make_client: MakeClient) -> None:
-    """`<label>:<client id>:<n>`: one for each acquisition, and nobody can guess it."""
+    """The format is `<label>:<client id>:<n>`, where `n` is large and unguessable."""
     ours, others = make_client(label="us"), make_client(label="them")
     tokens = []
     for locks in (ours, ours, others):
@@ -834,7 +827,7 @@ async def test_owner_token_is_unique_and_of_the_designs_shape(make_client: MakeC
 async def test_repr_shows_the_state_and_never_the_owner_token(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Logs are read by more people than may release a lock."""
+    """The owner token allows releasing the lock, so it must not end up in logs."""
     locks = make_client(proxy.url, request_timeout=0.1)
     lock = locks.lock("n", ttl=20)
     lease = await lock.acquire()
@@ -864,20 +857,20 @@ async def test_repr_shows_the_state_and_never_the_owner_token(
 
 
 class Account:
-    """Something with a number, and a method under a lock."""
+    """An object with an attribute to use in name templates."""
 
     def __init__(self, number: int) -> None:
         self.number = number
 
 
 async def list_locked_names(redis: Redis) -> list[str]:
-    """The names that are locked now."""
+    """Return the names of the locks that are currently held."""
     keys = await leftover_keys(redis)
     return [key.removeprefix("aiodlock:{").removesuffix("}") for key in keys]
 
 
 async def test_decorator_fills_the_name_from_the_arguments(locks: LockClient, redis: Redis) -> None:
-    """By position, by keyword, by default, dotted, formatted; braces can be escaped."""
+    """Templates support positional, keyword and default arguments, attributes and format specs."""
 
     @locks.locked("{a}:{b}:{account.number}:{n:03d}:{{x}}")
     async def work(a: str, /, b: str = "default", *, account: Account, n: int = 7) -> list[str]:
@@ -891,7 +884,7 @@ async def test_decorator_fills_the_name_from_the_arguments(locks: LockClient, re
 
 
 async def test_decorator_on_a_method_sees_self(locks: LockClient, redis: Redis) -> None:
-    """`{self.number}` makes one lock per object; two objects do not wait for each other."""
+    """`{self.number}` gives each instance its own lock."""
     both_inside = asyncio.Barrier(2)
 
     class Guarded(Account):
@@ -906,14 +899,14 @@ async def test_decorator_on_a_method_sees_self(locks: LockClient, redis: Redis) 
 
 
 class DefaultReprObject:
-    """As an object-relational mapper makes them: it shows where in memory it is."""
+    """An object whose repr contains its memory address, like many ORM models."""
 
     id = 42
 
 
 @dataclasses.dataclass
 class CustomReprObject:
-    """It shows what it is."""
+    """An object whose repr shows its fields."""
 
     part: object
 
@@ -931,7 +924,7 @@ class CustomReprObject:
 async def test_object_that_shows_its_place_in_memory_makes_no_name(
     locks: LockClient, redis: Redis, value: object
 ) -> None:
-    """Each process would lock another one, and nobody be excluded: the field is named."""
+    """Each process would compute a different lock name, so there would be no mutual exclusion."""
 
     @locks.locked("{account.number}:{order!r}")
     async def settle(account: Account, order: object) -> None:
@@ -944,7 +937,7 @@ async def test_object_that_shows_its_place_in_memory_makes_no_name(
 
 @pytest.mark.parametrize("value", [{"a", "b"}, frozenset({1})])
 async def test_set_makes_no_name(locks: LockClient, redis: Redis, value: object) -> None:
-    """Its order is another in each process, where it has texts in it."""
+    """The iteration order of a set of strings differs between processes."""
 
     @locks.locked("tagged:{tags}")
     async def settle(tags: object) -> None:
@@ -972,7 +965,6 @@ async def test_set_makes_no_name(locks: LockClient, redis: Redis, value: object)
 async def test_value_that_is_the_same_everywhere_makes_a_name(
     locks: LockClient, redis: Redis, value: object
 ) -> None:
-    """Whatever its type."""
 
     @locks.locked("order:{order}")
     async def settle(order: object) -> list[str]:
@@ -983,7 +975,6 @@ async def test_value_that_is_the_same_everywhere_makes_a_name(
 
 
 async def test_decorator_passes_its_options_on(make_client: MakeClient, redis: Redis) -> None:
-    """The options are those of `lock`; the error of a wait that failed comes to the caller."""
     locks = make_client()
 
     @locks.locked("n", ttl=7, wait_timeout=0)
@@ -999,14 +990,13 @@ async def test_decorator_passes_its_options_on(make_client: MakeClient, redis: R
 async def test_decorator_keeps_the_function_s_face_and_its_exceptions(
     locks: LockClient, redis: Redis
 ) -> None:
-    """What wraps must look like what it wraps, and let its errors through."""
 
     @locks.locked("n:{x}")
     async def work(x: int) -> int:
-        """Its words."""
+        """Original docstring."""
         raise ValueError(x)
 
-    assert (work.__name__, work.__doc__) == ("work", "Its words.")
+    assert (work.__name__, work.__doc__) == ("work", "Original docstring.")
     assert inspect.iscoroutinefunction(work)
     assert list(inspect.signature(work).parameters) == ["x"]
     with pytest.raises(ValueError, match="5"):
@@ -1017,7 +1007,6 @@ async def test_decorator_keeps_the_function_s_face_and_its_exceptions(
 
 
 async def test_decorator_calls_of_one_name_take_turns(locks: LockClient) -> None:
-    """Each call is an acquisition of its own, in the order of the calls."""
     inside: list[int] = []
     order: list[int] = []
 
@@ -1033,11 +1022,11 @@ async def test_decorator_calls_of_one_name_take_turns(locks: LockClient) -> None
     assert order == list(range(10))
 
 
-# In memory.
+# The in-memory backend.
 
 
 async def test_memory_clients_of_one_word_share_and_others_do_not() -> None:
-    """`memory://word` is one server; `memory://` alone is private."""
+    """Clients of the same `memory://name` share a server. A bare `memory://` is private."""
     async with contextlib.AsyncExitStack() as stack:
         urls = ("memory://shared", "memory://shared", "memory://", "memory://")
         clients = [await stack.enter_async_context(LockClient.from_url(url)) for url in urls]
@@ -1051,7 +1040,7 @@ async def test_memory_clients_of_one_word_share_and_others_do_not() -> None:
             assert second.fencing_token > lease.fencing_token
 
 
-# Without asserts, without a loop.
+# Running with `python -O`, and without an event loop.
 
 OUTCOMES_SCRIPT = """
 import asyncio, sys
@@ -1091,7 +1080,7 @@ asyncio.run(main(sys.argv[1]))
 
 @pytest.mark.deep
 def test_interpreter_without_asserts_has_the_same_outcomes(server: LockServer) -> None:
-    """`python -O` drops assert statements; none of them may do anything."""
+    """`python -O` removes assert statements, so the library's asserts must have no side effects."""
     _, stdout, stderr = run_python("-O", "-W", "error", "-c", OUTCOMES_SCRIPT, server.url)
     assert stderr == ""
     assert stdout.splitlines() == [
@@ -1100,7 +1089,7 @@ def test_interpreter_without_asserts_has_the_same_outcomes(server: LockServer) -
 
 
 def test_client_and_locks_are_made_without_a_running_loop(server: LockServer) -> None:
-    """Module level code makes them; the loop comes with the first await."""
+    """Clients are often created at module level. They bind to a loop on the first await."""
     locks = LockClient.from_url(server.url)
     lock = locks.lock("n")
 

@@ -1,4 +1,4 @@
-"""A cancel at any await: nothing is left on the server or in the loop, and the cancel comes out."""
+"""Cancellation at any await propagates and leaks nothing on the server or in the loop."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ from tests.support.virtual.redis import VirtualServer
 KEY = "aiodlock:{x}"
 QUEUE = f"{KEY}:queue"
 REQUEST_TIMEOUT_S = 0.5
-# A cancelled caller waits for its release at most that long (design §7).
+# The longest time that a cancelled caller waits for its release to finish.
 CANCEL_TIMEOUT_S = 1.0
-# Timers that all requests of a connection, or all leases of a client, share.
+# Timers shared by all requests on a connection or by all leases of a client.
 SHARED_TIMERS = ("Multiplexer._on_timer", "Watchdog._wake", "Watchdog._schedule_pending")
 
 
 def find_stray_timers() -> list[str]:
-    """The timers that somebody has set, but for those that are kept for all."""
+    """Return the callback names of all pending timers except the shared ones."""
     callbacks = (getattr(timer, "_callback", None) for timer in leaks.pending_timers())
     names = (getattr(callback, "__qualname__", repr(callback)) for callback in callbacks)
     return sorted(name for name in names if not name.endswith(SHARED_TIMERS))
@@ -63,14 +63,14 @@ async def check_cancellation_safety(
     after: AsyncCallback | None = None,
     instead: Callable[[], object] | None = None,
 ) -> CancellationStats:
-    """Cancel *act* at each of its steps; *after* that all is free, and no timer is left."""
+    """Cancel `act` at each step, checking each time that the lock is free and no timer leaked."""
     timers = find_stray_timers()
 
     async def look() -> None:
         if after is not None:
             await after()
         await assert_free()
-        # A connection that is being made has timers; a forgotten waiter's lives for 1.8 s or more.
+        # A connection attempt has short-lived timers. A leaked waiter's timer lasts at least 1.8 s.
         for _ in range(100):  # `wait_until` would add a timer of its own.
             if find_stray_timers() == timers:
                 break
@@ -81,10 +81,10 @@ async def check_cancellation_safety(
 
 
 class ScenarioContext:
-    """What is the same in every scenario: who else wants the lock, and what must be left.
+    """A competing client and the cleanup checks that all scenarios share.
 
     Attributes:
-        held: What the scenario began with; released at its end.
+        held: Leases acquired during setup. They are released after each run.
     """
 
     def __init__(self, redis: Redis, rival: LockClient) -> None:
@@ -95,19 +95,19 @@ class ScenarioContext:
         self._handing: asyncio.Task[None] | None = None
 
     async def play(self, act: Scenario, **options: Any) -> CancellationStats:
-        """As `play`, on the one server."""
+        """Run `check_cancellation_safety` against the single server."""
         steps = await check_cancellation_safety(act, self.assert_clean, **options)
         await self.assert_free()
         return steps
 
     async def assert_free(self) -> None:
-        """No key but the fence, and another client acquires with its first request."""
+        """Check that only the fence key remains and that another client can acquire immediately."""
         await self.assert_clean()
         async with self.rival.acquire(wait_timeout=0):
             pass
 
     async def assert_clean(self) -> None:
-        """Release the leases that the scenario began with, and check that no key is left."""
+        """Release the leases acquired during setup, and check that no key is left."""
         self._is_over.set()
         if self._handing is not None:
             await self._handing
@@ -118,15 +118,15 @@ class ScenarioContext:
         assert await is_clean(self.redis, ignore_tombstones=True)
 
     async def hold(self, lock: Lock | None = None) -> None:
-        """Somebody holds it: the rival, if no other lock is named."""
+        """Acquire `lock`, or the rival's lock by default."""
         self.held.append(await (lock or self.rival).acquire())
 
     async def release(self) -> None:
-        """What somebody holds."""
+        """Release the first lease acquired during setup."""
         await self.held[0].release()
 
     async def hand_over(self, lock: Lock | None = None) -> None:
-        """Somebody holds it, and gives it up once another waits."""
+        """Acquire `lock`, and release it as soon as a waiter joins the queue."""
         await self.hold(lock)
         self._is_over.clear()
         self._handing = asyncio.create_task(self._hand_over())
@@ -141,21 +141,21 @@ class ScenarioContext:
 
 @pytest.fixture
 async def stage(redis: Redis, make_client: MakeClient) -> AsyncIterator[ScenarioContext]:
-    """The stage, with a rival that is connected and that hears."""
+    """Yield a scenario context with its own rival client."""
     async with make_client(label="rival") as rival:
         yield ScenarioContext(redis, rival)
 
 
 @pytest.fixture
 async def locks(locks: LockClient) -> LockClient:
-    """A warm client."""
+    """Return a client that is already connected and subscribed."""
     await warm_up(locks)
     return locks
 
 
 @pytest.fixture
 async def slow(make_client: MakeClient, proxy: ChaosProxy) -> AsyncIterator[LockClient]:
-    """A warm client, each of whose replies takes 10 ms."""
+    """Yield a warmed-up client whose replies are delayed by 10 ms."""
     async with make_client(proxy.url, request_timeout=REQUEST_TIMEOUT_S) as locks:
         await warm_up(locks)
         proxy.delay_replies(0.01)
@@ -163,7 +163,7 @@ async def slow(make_client: MakeClient, proxy: ChaosProxy) -> AsyncIterator[Lock
 
 
 async def warm_up(locks: LockClient) -> None:
-    """Connect, load the scripts, and subscribe, so that this is no step of a scenario."""
+    """Connect, load the scripts and subscribe, so that these do not count as scenario steps."""
     lock = locks.lock("warm")
     async with lock.acquire() as lease:
         await lease.extend()
@@ -201,20 +201,20 @@ async def use_reentrant_lock(locks: LockClient) -> None:
 
 
 async def use_nested_locks(locks: LockClient) -> None:
-    """The inner is released by the cancel, and so is the outer."""
+    """A cancellation must release both the inner and the outer lock."""
     async with locks.lock("x"), locks.lock("y"):
         await asyncio.sleep(0)
 
 
 async def use_multi_lock(locks: LockClient) -> None:
-    """One of the three is another's until it is waited for."""
+    """In the contended runs, the rival holds `x` until this client waits for it."""
     async with locks.all("w", "x", "y") as leases:
         await asyncio.sleep(0)
         leases.check()
 
 
 async def use_try_acquire(locks: LockClient) -> None:
-    """The lease by itself, then its block."""
+    """Acquire the lease first and enter it separately."""
     lease = await locks.lock("x").try_acquire(wait_timeout=5)
     assert lease is not None
     async with lease:
@@ -231,7 +231,7 @@ async def use_decorator(locks: LockClient) -> None:
     assert await work("x") == "x"
 
 
-# With the number of its steps on a free lock, and how many it has at least where it must wait.
+# Each scenario with its number of steps on a free lock, and its minimum number when it has to wait.
 USAGE_SCENARIOS: dict[str, tuple[Callable[[LockClient], Coroutine[Any, Any, None]], int, int]] = {
     "acquire, release": (acquire_and_release, 2, 3),
     "polling": (partial(acquire_and_release, retry=Backoff(initial=0.01, maximum=0.01)), 2, 3),
@@ -248,7 +248,7 @@ USAGE_SCENARIOS: dict[str, tuple[Callable[[LockClient], Coroutine[Any, Any, None
 
 @pytest.mark.parametrize("use", USAGE_SCENARIOS)
 async def test_use_cancelled_anywhere(stage: ScenarioContext, locks: LockClient, use: str) -> None:
-    """On a free lock, and on one that another client hands over."""
+    """Run on a free lock, and on a lock that another client hands off."""
     act, free, handed_over = USAGE_SCENARIOS[use]
     assert (await stage.play(lambda: act(locks))).steps == free
     done = await stage.play(lambda: act(locks), before=stage.hand_over)
@@ -258,7 +258,7 @@ async def test_use_cancelled_anywhere(stage: ScenarioContext, locks: LockClient,
 async def test_hand_over_in_a_client_cancelled_anywhere(
     stage: ScenarioContext, locks: LockClient
 ) -> None:
-    """Cancelled before, in, and after the tick in which the reply to the release arrives."""
+    """Cancel before, during and after the loop iteration in which the release reply arrives."""
     done = await stage.play(
         lambda: acquire_and_release(locks), before=lambda: stage.hand_over(locks.lock("x"))
     )
@@ -277,7 +277,7 @@ WAIT_SCENARIOS: dict[str, tuple[Callable[[LockClient], Awaitable[object]], int]]
 async def test_wait_in_vain_cancelled_anywhere(
     stage: ScenarioContext, locks: LockClient, wait: str
 ) -> None:
-    """The entry is gone when the cancel comes out; a wait that is over leaves in the background."""
+    """A cancelled waiter leaves the queue first. One that timed out leaves in the background."""
     start, steps = WAIT_SCENARIOS[wait]
     is_over = asyncio.Event()
 
@@ -301,7 +301,7 @@ async def test_wait_in_vain_cancelled_anywhere(
 async def test_release_that_keeps_it_cancelled_anywhere(
     stage: ScenarioContext, locks: LockClient
 ) -> None:
-    """If it was got at all, the name is taken by nobody afterwards, for as long as was asked."""
+    """If the body was entered, the full cooldown applies despite the cancellation."""
     lock = locks.lock("x", hold_at_least=20)
     got: list[Lease] = []
 
@@ -323,7 +323,7 @@ async def test_release_that_keeps_it_cancelled_anywhere(
 async def test_hold_and_extend_cancelled_anywhere(
     stage: ScenarioContext, locks: LockClient
 ) -> None:
-    """Extended by hand, twice, and by the watchdog while the body waits for it."""
+    """The lease is extended twice manually, and then by the watchdog."""
 
     async def act() -> None:
         async with locks.lock("x", ttl=0.3) as lease:
@@ -337,26 +337,26 @@ async def test_hold_and_extend_cancelled_anywhere(
 async def test_locks_in_a_task_group_cancelled_anywhere(
     stage: ScenarioContext, locks: LockClient
 ) -> None:
-    """Three children want one lock, and whoever is inside or waits is cancelled by its group."""
+    """Three child tasks compete for one lock, and the group cancels the holder and the waiters."""
 
     async def act() -> None:
         async with asyncio.TaskGroup() as group:
             for _ in range(3):
                 group.create_task(use_context_manager(locks))
-            for _ in range(10):  # Steps at which the children are in the midst of something.
+            for _ in range(10):  # Adds steps at which the child tasks are busy.
                 await locks.lock("x").inspect()
 
     assert (await stage.play(act)).steps >= 10
 
 
-# Of a lease that is held when the scenario begins.
+# Operations on a lease that is already held.
 
 
 @pytest.mark.parametrize("extending", [False, True], ids=["at rest", "while it extends"])
 async def test_release_cancelled_anywhere(
     stage: ScenarioContext, slow: LockClient, extending: bool
 ) -> None:
-    """Case 001: the key is gone when the cancelled release returns, and a second one is quiet."""
+    """The key is gone when the cancelled release returns, and a second release returns False."""
 
     async def before() -> None:
         await stage.hold(slow.lock("x", ttl=0.3))
@@ -374,7 +374,7 @@ async def test_release_cancelled_anywhere(
 async def test_release_that_hands_over_cancelled_anywhere(
     stage: ScenarioContext, slow: LockClient
 ) -> None:
-    """The waiter of another client holds when the cancel has come out."""
+    """The other client's waiter gets the lock even though the release was cancelled."""
     waiting: list[asyncio.Task[Lease]] = []
 
     async def before() -> None:
@@ -390,7 +390,7 @@ async def test_release_that_hands_over_cancelled_anywhere(
 
 
 async def test_extend_cancelled_anywhere(stage: ScenarioContext, slow: LockClient) -> None:
-    """The lease is held as before, and is released like any other."""
+    """The lease stays held and can be released normally."""
 
     async def after() -> None:
         assert stage.held[0].state == "held"
@@ -407,7 +407,6 @@ async def test_extend_cancelled_anywhere(stage: ScenarioContext, slow: LockClien
 async def test_inspect_and_break_cancelled_anywhere(
     stage: ScenarioContext, slow: LockClient
 ) -> None:
-    """To look changes nothing; to break has broken it or not, and the holder is told if so."""
 
     async def act() -> None:
         assert (await slow.lock("x").inspect()).held
@@ -427,15 +426,15 @@ async def test_wait_for_the_loss_cancelled_anywhere(
     assert (await stage.play(act, before=lambda: stage.hold(lock))).steps == 1
 
 
-# Requests of FastAPI.
+# FastAPI requests.
 
 
 class AsgiCaller:
-    """One request at a time to an app, called as its server calls it: no task between.
+    """Call an ASGI app directly in the current task, one request at a time.
 
     Attributes:
-        statuses: What was answered to each so far.
-        gone: Set: the client has hung up.
+        statuses: The response status codes so far.
+        gone: Set this event to simulate a client disconnect.
     """
 
     def __init__(self, app: FastAPI, path: str) -> None:
@@ -446,7 +445,7 @@ class AsgiCaller:
         self._is_read = False
 
     async def before(self) -> None:
-        """A new client."""
+        """Reset the connection state for the next request."""
         self.gone.clear()
         self._is_read = False
 
@@ -469,7 +468,7 @@ class AsgiCaller:
 
 
 def make_app(locks: LockClient) -> FastAPI:
-    """A route for each way in which a request holds a lock."""
+    """Create an app with one route for each way a request can hold a lock."""
     app = FastAPI()
     install(app, locks)
 
@@ -508,7 +507,7 @@ def make_app(locks: LockClient) -> FastAPI:
 async def test_request_that_ends_anywhere_leaves_nothing(
     stage: ScenarioContext, locks: LockClient, route: str, how: str
 ) -> None:
-    """Its task is cancelled at each await, or its client hangs up there: the lock is free."""
+    """At each await, either the task is cancelled or the client disconnects."""
     if ANYIO_VERSION < (4, 16) and (route, how) == ("stream", "cancelled"):
         pytest.skip("an older anyio swallows the cancel")
     await abort_request_at_every_step(stage, locks, route, how)
@@ -538,15 +537,15 @@ async def abort_request_at_every_step(
     assert set(asking.statuses) == {200}
 
 
-# The client itself.
+# Opening and closing the client.
 
 
 class CloseScenario:
-    """Clients with a lease, a body, and a waiter; each is closed, and its close is cancelled.
+    """Close a client that has a bare lease, a running `async with` body and a waiter.
 
     Args:
-        make: Makes a client.
-        left: What is left on the server.
+        make: Creates a client.
+        left: Returns the keys that remain on the server.
     """
 
     def __init__(self, make: Callable[[], LockClient], left: AsyncCallback) -> None:
@@ -573,7 +572,7 @@ class CloseScenario:
         await self._locks.aclose()
 
     async def after(self) -> None:
-        """Each was told, and nothing is left of them although the close was cancelled."""
+        """Check that the close notified every task and cleaned up, despite being cancelled."""
         ends = await asyncio.gather(*self._tasks, return_exceptions=True)
         assert [type(end) for end in ends] == [RuntimeError, LeaseLostError]
         names = [task.get_name() for task in asyncio.all_tasks()]
@@ -591,7 +590,7 @@ async def test_close_cancelled_anywhere(stage: ScenarioContext, make_client: Mak
 async def test_first_acquire_cancelled_anywhere(
     stage: ScenarioContext, make_client: MakeClient, is_free: bool
 ) -> None:
-    """Connecting, loading the scripts, subscribing are under way."""
+    """The steps include connecting, loading the scripts and subscribing."""
     clients: list[LockClient] = []
 
     async def before() -> None:
@@ -611,7 +610,7 @@ async def test_first_acquire_cancelled_anywhere(
 async def test_life_of_a_client_cancelled_anywhere(
     stage: ScenarioContext, make_client: MakeClient
 ) -> None:
-    """`async with client`, `async with lock`: what a script does."""
+    """Open a client, use a lock and close the client, as a short script would."""
 
     async def act() -> None:
         async with make_client() as locks:
@@ -620,7 +619,7 @@ async def test_life_of_a_client_cancelled_anywhere(
     assert (await stage.play(act)).steps >= 5
 
 
-# On a bad network.
+# With network faults.
 
 
 @pytest.mark.parametrize("late", ["requests", "replies"])
@@ -637,7 +636,7 @@ async def test_use_on_a_slow_way_cancelled_anywhere(
     steps: int,
     late: str,
 ) -> None:
-    """The server has not heard of it when the release is sent behind it; or has done it already."""
+    """The cleanup release is sent either before or after the server has processed the acquire."""
     async with make_client(proxy.url, request_timeout=REQUEST_TIMEOUT_S) as locks:
         await warm_up(locks)
         if late == "requests":
@@ -655,7 +654,7 @@ async def test_use_on_a_slow_way_cancelled_anywhere(
 async def test_use_with_a_lost_reply_cancelled_anywhere(
     stage: ScenarioContext, make_client: MakeClient, proxy: ChaosProxy, lost: str
 ) -> None:
-    """The connection breaks when the reply comes, which the server has sent."""
+    """The server processes the request, but the connection closes before the reply arrives."""
     async with make_client(proxy.url, request_timeout=REQUEST_TIMEOUT_S) as locks:
         await warm_up(locks)
 
@@ -678,7 +677,7 @@ async def test_use_with_a_lost_reply_cancelled_anywhere(
 
 
 async def measure_cancel_s(work: Coroutine[Any, Any, object]) -> float:
-    """How long a cancel takes to come out, once nothing answers."""
+    """Start `work`, cancel it, and return the seconds until the cancellation propagates."""
     task = asyncio.create_task(work)
     await asyncio.sleep(0.05)
     cancelled_at = time.monotonic()
@@ -692,7 +691,7 @@ async def measure_cancel_s(work: Coroutine[Any, Any, object]) -> float:
 async def test_call_in_a_black_hole_is_cancelled_within_a_second(
     stage: ScenarioContext, make_client: MakeClient, proxy: ChaosProxy, what: str
 ) -> None:
-    """Nothing answers: the caller waits for its release at most 1 s; it is done later."""
+    """The caller waits at most 1 s for the release, which then finishes in the background."""
     async with make_client(proxy.url, request_timeout=3) as locks:
         await warm_up(locks)
         lock = locks.lock("x")
@@ -707,7 +706,7 @@ async def test_call_in_a_black_hole_is_cancelled_within_a_second(
 async def test_acquire_that_cannot_connect_is_cancelled_at_once(
     stage: ScenarioContext, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """Nothing was sent, so nothing is to be given up, and nobody is waited for."""
+    """No request was sent, so there is no release to wait for."""
     proxy.black_hole()
     async with make_client(proxy.url, request_timeout=1) as locks:
         assert await measure_cancel_s(locks.lock("x").acquire()) == approx_s(0)
@@ -720,7 +719,7 @@ async def test_acquire_that_cannot_connect_is_cancelled_at_once(
 async def test_native_cancel_in_the_clean_up_of_a_cancelled_scope_is_not_swallowed(
     stage: ScenarioContext, slow: LockClient, proxy: ChaosProxy
 ) -> None:
-    """The scope catches its own cancel, not the one of the task, which came while we cleaned up."""
+    """A `task.cancel()` during cleanup must propagate past the already cancelled anyio scope."""
     await stage.hold()
     scope = anyio.CancelScope()
     went_on = False
@@ -744,15 +743,12 @@ async def test_native_cancel_in_the_clean_up_of_a_cancelled_scope_is_not_swallow
     await stage.assert_free()
 
 
-# Over a quorum: nothing is left on any node.
-
-
-# A mark on a parameter makes these CPU-heavy tests deep but leaves them on the virtual clock.
+# On a quorum, where no key may remain on any node.
 
 
 @pytest.fixture
 async def quorum(nodes: QuorumNodes) -> AsyncIterator[LockClient]:
-    """A client on all five, through the proxies, connected to all."""
+    """Yield a quorum client that is connected to all five nodes through their proxies."""
     async with nodes.open_client(request_timeout=REQUEST_TIMEOUT_S) as locks:
         await quorum_servers.warm_up(locks)
         yield locks
@@ -762,7 +758,7 @@ async def quorum(nodes: QuorumNodes) -> AsyncIterator[LockClient]:
 async def test_quorum_with_slow_nodes_cancelled_anywhere(
     nodes: QuorumNodes, quorum: LockClient
 ) -> None:
-    """Replies of some are on their way, requests of others."""
+    """One node has delayed replies, and two have delayed requests."""
     nodes.proxies[0].delay_replies(0.02)
     nodes.proxies[1].delay_requests(0.02, n=None)
     nodes.proxies[2].delay_requests(0.04, n=None)
@@ -773,7 +769,7 @@ async def test_quorum_with_slow_nodes_cancelled_anywhere(
 
 @pytest.mark.virtual
 async def test_quorum_first_acquire_cancelled_anywhere(nodes: QuorumNodes) -> None:
-    """Connecting and loading the scripts are under way, on each node by itself."""
+    """The steps include connecting and loading the scripts on each node."""
     clients: list[LockClient] = []
 
     async def before() -> None:
@@ -791,7 +787,7 @@ async def test_quorum_first_acquire_cancelled_anywhere(nodes: QuorumNodes) -> No
 
 @pytest.mark.virtual
 async def test_quorum_minority_cancelled_anywhere(nodes: QuorumNodes, quorum: LockClient) -> None:
-    """Another stands on three of five; cancelled while trying, giving back, pausing."""
+    """Another client holds three of five nodes, so each attempt is rolled back and retried."""
     lock = quorum.lock("n", retry=Backoff(initial=0.01, maximum=0.02))
     another = ["another", None, "another", None, "another"]
 
@@ -818,7 +814,7 @@ async def test_quorum_minority_cancelled_anywhere(nodes: QuorumNodes, quorum: Lo
 async def test_quorum_with_one_stopped_cancelled_anywhere(
     nodes: QuorumNodes, quorum: LockClient
 ) -> None:
-    """On those that run at once, and on the stopped one when it goes on, its ttl at the latest."""
+    """The running nodes are cleaned up at once, and the paused node after it resumes."""
     nodes.servers[3].pause()
     running = QuorumNodes(nodes.servers[:3] + nodes.servers[4:], [])
 
@@ -837,7 +833,7 @@ async def test_quorum_with_one_stopped_cancelled_anywhere(
 async def test_quorum_hold_and_extend_cancelled_anywhere(
     nodes: QuorumNodes, quorum: LockClient
 ) -> None:
-    """By hand, by the watchdog, and with a node that is healed by it."""
+    """The lease is extended manually and by the watchdog, and a deleted key is restored."""
 
     # Synchronous, because redis-py's asyncio client sometimes swallows a cancellation.
     admin = FakeRedis(server=cast(VirtualServer, nodes.servers[1]).data)
@@ -857,7 +853,7 @@ async def test_quorum_hold_and_extend_cancelled_anywhere(
 async def test_quorum_release_cancelled(
     nodes: QuorumNodes, quorum: LockClient, slow_s: float
 ) -> None:
-    """A second one is quiet."""
+    """The lease counts as released, and a second release returns False."""
     leases: list[Lease] = []
     for proxy in nodes.proxies if slow_s else []:
         proxy.delay_replies(slow_s)
@@ -883,7 +879,7 @@ async def test_quorum_close_cancelled_anywhere(nodes: QuorumNodes) -> None:
     )
 
 
-# Case 007: cancelled and handed the lock in one tick.
+# Cancellation that races with a hand-off.
 
 
 @pytest.mark.parametrize("turns", [0, 1, 2, 3, 4])
@@ -892,8 +888,7 @@ async def test_quorum_close_cancelled_anywhere(nodes: QuorumNodes) -> None:
 async def test_waiter_cancelled_when_it_is_handed_the_lock_passes_it_on(
     stage: ScenarioContext, locks: LockClient, holder: str, first: str, turns: int
 ) -> None:
-    """Both orders, with some turns of the loop between; a third waiter gets it, then nobody."""
-    # Case 007.
+    """Try both orders, a few loop iterations apart. The next waiter must always get the lock."""
     lock = locks.lock("x")
     await stage.hold(lock if holder == "the same client" else None)
     second = asyncio.create_task(lock.acquire())
@@ -912,18 +907,18 @@ async def test_waiter_cancelled_when_it_is_handed_the_lock_passes_it_on(
     await asyncio.wait([second])
     assert await releasing
     if not second.cancelled():
-        # It had the lock before the cancel came.
+        # The waiter acquired the lock before it was cancelled.
         assert (first, turns > 0) == ("release", True)
         await second.result().release()
     assert await (await third).release()
     await stage.assert_free()
 
 
-# What people put around an acquisition; each raises TimeoutError when the time is over.
+# Common ways to put a timeout around a call. Each raises TimeoutError.
 
 
 async def run_with_wait_for(work: Coroutine[Any, Any, Any], seconds: float) -> Any:
-    """On 3.11 in a task of its own."""
+    """On Python 3.11, `wait_for` runs `work` in a separate task."""
     return await asyncio.wait_for(work, seconds)
 
 
@@ -938,7 +933,7 @@ async def run_with_fail_after(work: Coroutine[Any, Any, Any], seconds: float) ->
 
 
 async def run_in_failing_task_group(work: Coroutine[Any, Any, Any], seconds: float) -> Any:
-    """A sibling that fails cancels it."""
+    """Cancel `work` by making a sibling task fail."""
 
     async def fail() -> None:
         await asyncio.sleep(seconds)
@@ -964,7 +959,7 @@ async def run_in_failing_task_group(work: Coroutine[Any, Any, Any], seconds: flo
 async def test_bound_around_an_acquire_or_a_body_ends_it_and_leaves_nothing(
     stage: ScenarioContext, locks: LockClient, bound: Callable[..., Coroutine[Any, Any, Any]]
 ) -> None:
-    """Its entry in the queue is gone when the error comes out; a body can clean up first."""
+    """The waiter leaves the queue before the error propagates, and a body can clean up first."""
     await stage.hold()
     with pytest.raises(TimeoutError) as ended:
         await bound(locks.lock("x").acquire(), 0.05)
@@ -972,9 +967,9 @@ async def test_bound_around_an_acquire_or_a_body_ends_it_and_leaves_nothing(
     current = asyncio.current_task()
     assert current is not None
     assert current.cancelling() == 0
-    await stage.assert_free()  # Nobody is in the queue.
+    await stage.assert_free()  # The queue is empty.
 
-    # Whichever task acquired, this one enters, extends, and releases.
+    # This task can enter, extend and release the lease even if another task acquired it.
     async with await bound(locks.lock("x").acquire(), 60) as lease:
         assert await lease.extend() > 0
     assert lease.state == "released"
@@ -1002,7 +997,7 @@ async def test_bound_around_an_acquire_or_a_body_ends_it_and_leaves_nothing(
 async def test_eager_tasks_cancelled_leave_the_queue(
     stage: ScenarioContext, locks: LockClient
 ) -> None:
-    """Tasks that run at their creation: holders, waiters, cancels."""
+    """Eager tasks start running as soon as they are created."""
     loop = asyncio.get_running_loop()
     loop.set_task_factory(getattr(asyncio, "eager_task_factory"))  # noqa: B009 - not on 3.11
     order: list[int] = []
@@ -1027,12 +1022,12 @@ async def test_eager_tasks_cancelled_leave_the_queue(
         loop.set_task_factory(None)
 
 
-# The end of the loop cancels everything at once, our own tasks too.
+# Loop shutdown cancels all tasks at once, including the library's own.
 
 
 @pytest.mark.realtime
 async def test_loop_that_ends_leaves_nothing(server: LockServer, redis: Redis) -> None:
-    """`asyncio.run` cancels all tasks: the reader and writer beside those who need them."""
+    """`asyncio.run` cancels the connection's tasks together with the tasks that depend on them."""
     script = f"""
 import asyncio
 from redis import Redis

@@ -1,4 +1,4 @@
-"""The end of a client: closed, left with its loop, forked; the end of a lease: thrown away."""
+"""Closing a client, and what happens on loop shutdown, fork and garbage collection."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from tests.support.redis.traffic import logged_warnings
 from tests.support.timing import approx_s
 
 QUEUE = f"{KEY}:queue"
-# How long a closing client waits for bodies (design §3).
+# How long `aclose()` waits for `async with` bodies to exit.
 BODY_EXIT_TIMEOUT_S = 5.0
 
 
@@ -50,7 +50,7 @@ def list_library_tasks() -> list[str]:
 
 
 def get_tracked_tokens(locks: LockClient) -> list[str]:
-    """The acquisitions that the client still knows of."""
+    """Return the owner tokens of the waiters and leases that the client still tracks."""
     session = locks._runtime
     assert session is not None
     holds = [hold.token for own in session._controllers.values() for hold in own]
@@ -58,17 +58,17 @@ def get_tracked_tokens(locks: LockClient) -> list[str]:
 
 
 async def start_closing(locks: LockClient, holder: HolderTask) -> asyncio.Task[None]:
-    """The client is being closed, and the body was told."""
+    """Start closing the client, and return the closing task once the body has been cancelled."""
     closing = asyncio.create_task(locks.aclose())
     await wait_until(lambda: holder.cancel_count, 0.01)
     return closing
 
 
-# What each one is told, and in which order.
+# Who is notified of a close, and in which order.
 
 
 async def test_close_tells_all_and_leaves_nothing(make_client: MakeClient, redis: Redis) -> None:
-    """A waiter, a body, a lease without one, a newcomer; no key, no task, no timer is left."""
+    """Covers waiters, a body, a bare lease and later calls. No key, task or timer remains."""
     timers = len(leaks.pending_timers())
     locks = make_client()
     holder = HolderTask(locks.lock("n"))
@@ -92,7 +92,7 @@ async def test_close_tells_all_and_leaves_nothing(make_client: MakeClient, redis
 
 
 async def test_close_lets_nobody_in_while_it_waits(make_client: MakeClient, redis: Redis) -> None:
-    """The lock stands, and the queue is empty: waiters leave first."""
+    """Waiters leave the queue first. The lock stays held until the body exits."""
     locks = make_client()
     holder = HolderTask(locks.lock("n"), cleanup_s=0.3)
     await holder.wait_acquired()
@@ -114,7 +114,7 @@ async def test_close_lets_nobody_in_while_it_waits(make_client: MakeClient, redi
 
 
 async def test_close_waits_for_who_is_not_cancelled(make_client: MakeClient, redis: Redis) -> None:
-    """`on_lost="raise"`: told at the exit only."""
+    """With `on_lost="raise"`, the body is not cancelled and the error is raised on exit."""
     locks = make_client()
     with pytest.raises(LeaseLostError) as lost:
         async with locks.lock("n", on_lost="raise") as lease:
@@ -154,7 +154,7 @@ async def record_grants(redis: Redis) -> AsyncIterator[list[str]]:
 async def test_lock_of_a_closing_client_goes_to_another_clients_waiter_not_to_its_own(
     make_client: MakeClient, redis: Redis, has_body: bool
 ) -> None:
-    """Its own waiter stands first; were the lock released before it left, it would be handed it."""
+    """The client's own waiter is first in the queue, so it must leave before the release."""
     locks, other = make_client(), make_client()
     async with record_grants(redis) as granted:
         holder = HolderTask(locks.lock("n")) if has_body else None
@@ -177,7 +177,7 @@ async def test_lock_of_a_closing_client_goes_to_another_clients_waiter_not_to_it
 async def test_lease_of_a_body_that_a_closing_client_waits_for_is_still_extended(
     make_client: MakeClient, redis: Redis, closed_after_s: float
 ) -> None:
-    """Closed before, and after, the first extension: the key stands until the body has left."""
+    """The client is closed either before or after the first extension."""
     locks = make_client()
     holder = HolderTask(locks.lock("n", ttl=1.0), cleanup_s=2.0)
     lease = await holder.wait_acquired()
@@ -196,7 +196,7 @@ async def test_lease_of_a_body_that_a_closing_client_waits_for_is_still_extended
 async def test_lease_that_a_closing_client_lost_to_another_is_not_asked_for_without_end(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """While its body cleans up the watchdog must not storm the server about what is gone."""
+    """While the body cleans up, the watchdog must not flood the server with extensions."""
     locks = make_client(proxy.url)
     holder = HolderTask(locks.lock("n", ttl=0.6), cleanup_s=1.0)
     await holder.wait_acquired()
@@ -204,7 +204,7 @@ async def test_lease_that_a_closing_client_lost_to_another_is_not_asked_for_with
     await redis.set(KEY, "somebody else")
     before = proxy.requests["EVALSHA"]
     await closing
-    # It may extend at 0.2 s, learns that it is not ours, and releases at the end.
+    # The client extends at 0.2 s, finds that it no longer owns the lock, and releases at the end.
     assert proxy.requests["EVALSHA"] - before <= 3
     assert await redis.get(KEY) == "somebody else"
     await holder.wait_lost()
@@ -213,7 +213,7 @@ async def test_lease_that_a_closing_client_lost_to_another_is_not_asked_for_with
 async def test_client_whose_body_does_not_leave_is_closed_after_five_seconds(
     make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """One warning; then nothing extends the lease, and its ttl ends it."""
+    """The client logs one warning and stops extending the lease, which then expires."""
     locks = make_client()
     holder = HolderTask(locks.lock("n", ttl=1.0), cleanup_s=2 * BODY_EXIT_TIMEOUT_S)
     await holder.wait_acquired()
@@ -234,7 +234,7 @@ async def test_client_whose_body_does_not_leave_is_closed_after_five_seconds(
 async def test_body_that_closes_its_own_client_is_not_waited_for(
     make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It is not cancelled, it is told at its exit; the lease is left to its ttl."""
+    """The body is not cancelled. It gets the error on exit, and the lease is left to expire."""
     locks = make_client()
     steps = 0
     began = time.monotonic()
@@ -258,7 +258,7 @@ async def test_body_that_closes_its_own_client_is_not_waited_for(
 async def test_lease_entered_while_its_client_closes_is_not_held_in_vain(
     make_client: MakeClient, redis: Redis, turns: int
 ) -> None:
-    """Entering is refused, or the body is told; never a body that believes in what is given up."""
+    """Either entering fails or the body is notified. It never relies on a released lease."""
     locks = make_client()
     lease = await locks.lock("n").acquire()
     closing = asyncio.create_task(locks.aclose())
@@ -272,7 +272,6 @@ async def test_lease_entered_while_its_client_closes_is_not_held_in_vain(
 
 
 async def test_close_by_several_is_done_for_each(make_client: MakeClient, redis: Redis) -> None:
-    """Each returns when it is done."""
     locks = make_client()
     holder = HolderTask(locks.lock("n"), cleanup_s=0.1)
     await holder.wait_acquired()
@@ -300,7 +299,7 @@ async def test_close_lets_the_blocks_error_out(make_client: MakeClient, redis: R
     assert list_library_tasks() == []
 
 
-# Without a server.
+# With the server unreachable.
 
 
 @pytest.mark.parametrize("gone", ["killed", "stopped", "black hole"])
@@ -312,7 +311,7 @@ async def test_client_whose_server_is_gone_is_closed_all_the_same(
     caplog: pytest.LogCaptureFixture,
     gone: str,
 ) -> None:
-    """Each step has the time of a request; one warning for a lease, no exception, no task."""
+    """The close raises nothing, leaks no task and logs one warning for the unreleased lease."""
     request_timeout = 0.4
     locks = make_client(proxy.url, request_timeout=request_timeout)
     holder = HolderTask(locks.lock("n"))
@@ -323,8 +322,8 @@ async def test_client_whose_server_is_gone_is_closed_all_the_same(
     {"killed": server.kill, "stopped": server.pause, "black hole": proxy.black_hole}[gone]()
     began = time.monotonic()
     await locks.aclose()
-    # The waiter's poll, its leaving, the leases' releases: one request's time each.
-    # A connection's timer may fire up to 5 ms late.
+    # Three steps can each take one request timeout: the waiter's poll, leaving the queue, and
+    # releasing the leases. A connection's timer may fire up to 5 ms late.
     assert time.monotonic() - began <= 3 * (request_timeout + 0.005)
     with pytest.raises(RuntimeError, match="closed"):
         await waiter
@@ -339,7 +338,7 @@ async def test_client_whose_server_is_gone_is_closed_all_the_same(
 async def test_waiter_whose_request_is_in_flight_when_its_client_closes_is_told(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """The answer, a grant, is on its way: it is given back."""
+    """The server has already granted the lock, so the client must release it."""
     locks = make_client(proxy.url)
     await (await locks.lock("warm").acquire()).release()
     proxy.delay_replies(0.3, b"EVALSHA", n=1)
@@ -352,7 +351,6 @@ async def test_waiter_whose_request_is_in_flight_when_its_client_closes_is_told(
 
 
 async def test_close_tells_who_still_connects(make_client: MakeClient, proxy: ChaosProxy) -> None:
-    """Nothing was sent yet, and nothing answers."""
     request_timeout = 0.4
     proxy.black_hole()
     locks = make_client(proxy.url, request_timeout=request_timeout)
@@ -366,11 +364,11 @@ async def test_close_tells_who_still_connects(make_client: MakeClient, proxy: Ch
     assert list_library_tasks() == []
 
 
-# What is over is forgotten.
+# Finished acquisitions are no longer tracked.
 
 
 async def test_lost_lease_thrown_away_leaves_no_task(make_client: MakeClient, redis: Redis) -> None:
-    """Its watchdog has ended with the loss, and its token is forgotten."""
+    """The loss stops the watchdog, and the client stops tracking the owner token."""
     locks = make_client(ttl=6)
     lease: Lease | None = await locks.lock("n", ttl=0.9).acquire()
     assert lease is not None
@@ -388,7 +386,7 @@ async def test_lost_lease_thrown_away_leaves_no_task(make_client: MakeClient, re
 async def test_waiters_that_are_gone_are_forgotten(
     locks: LockClient, make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """After a timeout, when they have left the queue; cancelled before there is a connection."""
+    """Covers waiters that timed out and waiters that were cancelled while connecting."""
     lock = locks.lock("n")
     async with lock as lease:
         tries = (lock.try_acquire(wait_timeout=0.2) for _ in range(50))
@@ -406,11 +404,11 @@ async def test_waiters_that_are_gone_are_forgotten(
     assert get_tracked_tokens(behind) == []
 
 
-# Loops.
+# Reusing a client, and event loops.
 
 
 async def test_closed_client_can_be_entered_again(make_client: MakeClient, redis: Redis) -> None:
-    """In the same loop, three times; between them it is closed. One never used can be, too."""
+    """This also works for a client that was closed before its first use."""
     locks = make_client()
     await locks.aclose()
     for _ in range(3):
@@ -427,7 +425,7 @@ async def test_closed_client_can_be_entered_again(make_client: MakeClient, redis
 
 
 async def test_client_of_the_users_redis_gives_its_connections_back(server: LockServer) -> None:
-    """It stays theirs to close: a pool of three serves one client after the other, and them."""
+    """A pool of three connections serves several lock clients in turn and stays usable."""
     async with Redis.from_url(server.url, max_connections=3) as users:
         for _ in range(3):
             async with LockClient(users) as locks:
@@ -437,9 +435,9 @@ async def test_client_of_the_users_redis_gives_its_connections_back(server: Lock
 
 
 def test_client_used_from_another_loop_says_so(server: LockServer) -> None:
-    """Acquiring, closing, entering: a clear RuntimeError; the first loop goes on with it.
+    """Acquiring, closing and entering all raise, and the first loop can still use the client.
 
-    When it has closed the client, the next one may use it.
+    Once the first loop has closed the client, another loop may use it.
     """
 
     async def acquire() -> Lease:
@@ -467,11 +465,11 @@ def test_client_used_from_another_loop_says_so(server: LockServer) -> None:
         second.run(enter())
 
 
-# Programs.
+# Whole programs in a subprocess.
 
 
 def run_script(server: LockServer, script: str, *options: str, **env: str) -> tuple[int, str, str]:
-    """Run a program that has a client, `locks`: its exit code, stdout and stderr."""
+    """Run `script` with a client `locks` defined. Return its exit code, stdout and stderr."""
     begin = f"""
 import asyncio, gc, logging, os
 from aiodlock import LockClient, LeaseLostError
@@ -481,13 +479,13 @@ locks = LockClient.from_url(url, request_timeout=30)
     return processes.run_script(begin + script, "-W", "ignore::ResourceWarning", *options, **env)
 
 
-# What asyncio says of the tasks that such a program leaves is no matter of ours.
+# These programs abandon tasks on purpose, so asyncio's log messages about them are expected.
 DISABLE_ASYNCIO_LOG = 'logging.getLogger("asyncio").disabled = True\n'
 
 
 @pytest.mark.deep
 def test_client_whose_loop_was_closed_counts_as_left_with_one_warning(server: LockServer) -> None:
-    """A held lease with its watchdog, somebody who waits for its loss, a waiter: all forgotten."""
+    """The old loop's lease, watchdog, `wait_lost()` call and waiter are all discarded."""
     script = """
 from redis import Redis
 logging.basicConfig(format="%(name)s %(levelname)s %(message)s", level=logging.WARNING)
@@ -531,7 +529,7 @@ asyncio.run(second())
 
 
 def test_client_whose_close_the_loop_cut_off_can_be_used_again(server: LockServer) -> None:
-    """A loop stopped in the middle of `aclose` must not leave the client closing for ever."""
+    """Stopping the loop during `aclose()` must not leave the client in the closing state."""
     script = """
 cancelled = asyncio.Event()
 async def stubborn():
@@ -563,7 +561,7 @@ asyncio.run(second())
 
 @pytest.mark.deep
 def test_thousand_tasks_that_compete_and_a_close_leave_no_warning(server: LockServer) -> None:
-    """Case 009: asyncio's debug mode, every warning an error, nothing on stderr."""
+    """Runs in asyncio's debug mode with warnings as errors, and expects an empty stderr."""
     script = """
 async def compete(number, got):
     lease = await locks.lock(f"x{number % 10}").try_acquire()
@@ -594,7 +592,7 @@ gc.collect()
 
 
 def test_program_that_ends_with_a_client_left_open_says_nothing(server: LockServer) -> None:
-    """A module-level client that nobody closes: no 'Exception ignored', no 'never awaited'."""
+    """A module-level client that is never closed causes no output at interpreter exit."""
     script = """
 async def main():
     async with locks.lock("x"):
@@ -608,7 +606,7 @@ asyncio.run(main())
 @pytest.mark.deep
 @pytest.mark.parametrize("block", ["locks", 'locks, locks.lock("x")'])
 def test_client_block_is_destroyed_with_its_loop_quietly(server: LockServer, block: str) -> None:
-    """`async with client` suspended when its loop is closed: nothing can be awaited any more."""
+    """The loop is closed while `async with client` is suspended, so the exit cannot await."""
     script = f"""
 async def program():
     locks = LockClient.from_url(url)
@@ -635,7 +633,7 @@ gc.collect()
 
 
 def test_client_block_of_a_task_that_is_thrown_away_is_closed(server: LockServer) -> None:
-    """Nothing may be awaited where the coroutine is destroyed, but the loop still runs."""
+    """The exit cannot await during garbage collection, but the running loop can do the cleanup."""
     script = """
 async def program():
     async with LockClient.from_url(url) as locks, locks.lock("n"):
@@ -665,7 +663,7 @@ asyncio.run(main())
 
 
 async def run_in_fork(work: Callable[[], object]) -> Any:
-    """What *work* returns in a forked child, while this loop goes on."""
+    """Run `work` in a forked child and return its result, without blocking this loop."""
     reading, writing = os.pipe()
 
     def say() -> None:
@@ -675,10 +673,11 @@ async def run_in_fork(work: Callable[[], object]) -> Any:
             said = repr(error)
         os.write(writing, json.dumps(said).encode())
 
-    # It ends in the usual way, with its destructors.
+    # multiprocessing lets the child exit normally, so its destructors run.
     process = multiprocessing.get_context("fork").Process(target=say)
     with warnings.catch_warnings():
-        # Python 3.12 warns of forks beside threads; those of the tests hold no locks of ours.
+        # Python 3.12 warns about forking with threads. The test threads hold no mutex that the
+        # child needs.
         warnings.simplefilter("ignore", DeprecationWarning)
         process.start()
     os.close(writing)
@@ -691,7 +690,7 @@ async def run_in_fork(work: Callable[[], object]) -> Any:
 
 
 def probe_in_child(locks: LockClient, inherited: Lease) -> dict[str, object]:
-    """What a forked child finds: the lease is lost, and it can lock by itself."""
+    """Report the state of the inherited lease in a forked child, and whether locking works."""
     with pytest.raises(LeaseLostError) as lost:
         inherited.check()
 
@@ -727,9 +726,9 @@ EXPECTED_CHILD_RESULTS = {
 async def test_child_forked_inside_a_coroutine_takes_nothing_from_its_parent(
     make_client: MakeClient, proxy: ChaosProxy, server: LockServer, redis: Redis
 ) -> None:
-    """Case 035: While the parent holds, waits, and listens: its lock and its inbox still work."""
+    """The parent's lease, waiter and subscription all keep working after the fork."""
     locks, other = make_client(proxy.url, label="parent"), make_client()
-    # The child goes past the proxy, which is a part of its parent.
+    # The child bypasses the proxy, which runs in the parent process.
     childs = make_client(label="child")
     await ensure_subscribed(locks)
     connections = proxy.connections
@@ -756,7 +755,7 @@ async def test_child_forked_inside_a_coroutine_takes_nothing_from_its_parent(
 async def test_child_forked_inside_a_coroutine_uses_the_client_it_inherited(
     server: LockServer, redis: Redis, is_users: bool
 ) -> None:
-    """The same client object: new connections, a new client id, the same options."""
+    """The inherited client keeps its options but gets new connections and a new client ID."""
     async with (
         Redis.from_url(server.url) as users,
         LockClient(users, label="both")
@@ -774,7 +773,7 @@ async def test_child_forked_inside_a_coroutine_uses_the_client_it_inherited(
 
 @pytest.mark.realtime
 async def test_child_that_leaves_a_block_releases_nothing(locks: LockClient, redis: Redis) -> None:
-    """The fork went into the body: its exit raises the loss and sends nothing."""
+    """Exiting an inherited block raises LeaseLostError and leaves the parent's key alone."""
 
     def leave() -> str:
         with pytest.raises(LeaseLostError) as lost:
@@ -788,7 +787,7 @@ async def test_child_that_leaves_a_block_releases_nothing(locks: LockClient, red
 
 
 def test_child_forked_in_a_thread_in_debug_mode_takes_nothing(server: LockServer) -> None:
-    """As `Process.start` in an executor: each client is forgotten, the parent's loop left alone."""
+    """Simulates `Process.start` in an executor. Every client's lease is lost in the child only."""
     script = """
 clients = [LockClient.from_url(url) for _ in range(3)]
 async def hold(number):
@@ -820,7 +819,7 @@ asyncio.run(main(), debug=True)
 @pytest.mark.deep
 @pytest.mark.parametrize("block", ['locks.lock("x")', 'locks.lock("x").acquire()', "locks"])
 def test_child_writes_nothing_to_the_loop_of_its_parent(server: LockServer, block: str) -> None:
-    """A body that is garbage in both: its exit in the child must not wake the parent's loop."""
+    """The child garbage-collects a suspended body that belongs to the parent's loop."""
     script = f"""
 gc.disable()
 async def body():
@@ -867,7 +866,7 @@ asyncio.run(main())
 async def test_case_009_client_closes_among_a_thousand_who_compete(
     make_client: MakeClient,
 ) -> None:
-    """No task of the library is left pending, and asyncio has nothing to warn of."""
+    """No library task is left pending, and asyncio reports no errors."""
     locks = make_client(request_timeout=30)
 
     async def compete() -> bool:
@@ -891,7 +890,7 @@ async def test_case_009_client_closes_among_a_thousand_who_compete(
 async def test_clean_up_of_a_wait_that_is_over_holds_nobody_up_but_the_close(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Its release takes a second; `aclose` waits for that, the caller does not."""
+    """Leaving the queue takes a second. `aclose()` waits for that, but the caller does not."""
     name, locks = ScriptDriver(redis, "n"), make_client(proxy.url)
     await warm_up(locks)
     await name.expect_granted(TOKEN_A)

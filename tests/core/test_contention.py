@@ -1,4 +1,4 @@
-"""A hundred waiters on one name: what their turns cost the server, and in which order they go."""
+"""The request cost and the ordering of a hundred waiters on one lock."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ACQUISITIONS_PER_TASK = 6
 async def test_hundred_waiters_of_one_client_go_in_order_for_three_calls_each(
     make_client: MakeClient, server: LockServer, redis: Redis, driver: ScriptDriver
 ) -> None:
-    """Over two connections; each turn queues, confirms the hand-off, and releases."""
+    """Each turn joins the queue, confirms the hand-off and releases, using two connections."""
     locks = make_client(f"{server.url}?client_name=crowd")
     order: list[int] = []
     calls: list[int] = []
@@ -54,7 +54,8 @@ async def test_hundred_waiters_of_one_client_go_in_order_for_three_calls_each(
         await wait_until(lambda: len(order) > TASK_COUNT, 30.0)
         assert await has_two_connections()
     assert order == [*range(TASK_COUNT)] * ACQUISITIONS_PER_TASK
-    # Not the first round, for which all were queued before; nor the last, after which none is.
+    # Skip the first round, for which all tasks were already queued, and the last, after which none
+    # queues again.
     per_turn = (calls[-2] - calls[0]) / (TASK_COUNT * (ACQUISITIONS_PER_TASK - 2))
     print(f"\n{per_turn:.2f} EVALSHA per turn of {TASK_COUNT} waiters, 2 connections")
     # A waiter also polls whenever it has been idle for 1.8 s or more.

@@ -1,4 +1,4 @@
-"""The end of a body: what cancels it, which exception comes out, that its lease is given up."""
+"""Exiting an `async with` block: cancellation, the resulting exception and the release."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.support.redis import traffic
 from tests.support.redis.keys import is_clean
 
 TTL_S = 0.3
-# Of a lease that is to be lost: nothing but its first step must come before its end.
+# The TTL of leases that a test lets expire. It only has to outlast the body's first step.
 SHORT_S = 0.15
 KEY = "aiodlock:{x}"
 FOREIGN_VALUE = "somebody else"
@@ -48,7 +48,7 @@ def get_current_task() -> asyncio.Task[Any]:
 
 
 async def assert_no_pending_cancel() -> None:
-    """Nothing of a cancel is left in this task: neither its count, nor one still to come."""
+    """Assert that the current task has no cancellation counted or waiting to be delivered."""
     assert get_current_task().cancelling() == 0
     await asyncio.sleep(0)
     await asyncio.sleep(0)
@@ -57,20 +57,20 @@ async def assert_no_pending_cancel() -> None:
 
 @contextlib.asynccontextmanager
 async def raises_lease_lost() -> AsyncIterator[pytest.ExceptionInfo[LeaseLostError]]:
-    """LeaseLostError comes out, and no cancel is left."""
+    """Expect LeaseLostError, with no cancellation left pending afterwards."""
     with pytest.raises(LeaseLostError) as lost:
         yield lost
     await assert_no_pending_cancel()
 
 
 def stall_past_deadline(lease: Lease) -> None:
-    """The loop stands still until the lease's time is over, so that no timer can tell."""
+    """Block the loop until the lease expires, so that no timer can report the loss."""
     while lease.remaining > 0:
         time.sleep(lease.remaining)
 
 
 def expire_leases(*leases: Lease) -> None:
-    """Lose them in this very tick: their time runs out, and check() finds it."""
+    """Let the leases expire and detect the loss with `check()`, without yielding to the loop."""
     for lease in leases:
         stall_past_deadline(lease)
         with pytest.raises(LeaseLostError):
@@ -83,13 +83,13 @@ async def expire_and_wait(*leases: Lease) -> None:
 
 
 def get_notes(error: BaseException) -> list[str]:
-    """What we said on somebody else's exception."""
+    """Return the notes that aiodlock added to `error`."""
     return [note for note in getattr(error, "__notes__", []) if note.startswith("aiodlock: ")]
 
 
 @contextlib.contextmanager
 def record_notes(seen: list[list[str]]) -> Iterator[None]:
-    """Write down what we said on the cancel that passes."""
+    """Append the aiodlock notes of a propagating CancelledError to `seen`."""
     try:
         yield
     except asyncio.CancelledError as error:
@@ -98,15 +98,16 @@ def record_notes(seen: list[list[str]]) -> Iterator[None]:
 
 
 def make_short_lock(client: LockClient, name: str = "x") -> Lock:
-    """A lock whose lease runs out, so that `expire_leases` can lose it."""
+    """Create a lock with a short TTL and no watchdog, for use with `expire_leases`."""
     return client.lock(name, ttl=SHORT_S, auto_extend=False)
 
 
-# How somebody else cancels: each runs a block, hands it what cancels it, and knows the outcome.
+# Sources of external cancellation. Each runs `block`, passes it a callback that triggers the
+# cancellation, and checks the outcome.
 
 
 async def cancel_by_task(block: CancellableBody) -> None:
-    """`task.cancel()`; the cancel comes out, counted once."""
+    """Cancel with `task.cancel()`, and expect the cancellation to be counted once."""
 
     async def run() -> None:
         try:
@@ -121,14 +122,14 @@ async def cancel_by_task(block: CancellableBody) -> None:
 
 
 async def cancel_by_timeout(block: CancellableBody) -> None:
-    """`asyncio.timeout`: TimeoutError."""
+    """Cancel with `asyncio.timeout`, and expect TimeoutError."""
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(None) as bound:
             await block(lambda: bound.reschedule(0))
 
 
 async def cancel_by_task_group(block: CancellableBody) -> None:
-    """`asyncio.TaskGroup`: the sibling's error alone."""
+    """Cancel by failing a sibling in a `TaskGroup`, and expect only the sibling's error."""
     fail = asyncio.Event()
 
     async def sibling() -> None:
@@ -143,7 +144,7 @@ async def cancel_by_task_group(block: CancellableBody) -> None:
 
 
 async def cancel_by_anyio_scope(block: CancellableBody) -> None:
-    """`anyio.CancelScope`: it catches its cancel."""
+    """Cancel with `anyio.CancelScope`, and expect the scope to catch the cancellation."""
     with anyio.CancelScope() as scope:
         await block(scope.cancel)
     assert scope.cancelled_caught
@@ -156,14 +157,14 @@ parametrize_cancel_method = pytest.mark.parametrize(
 )
 
 
-# The loss cancels the body.
+# Losing the lease cancels the body.
 
 
 @pytest.mark.parametrize(("standing", "reason"), [(None, "DELETED"), (FOREIGN_VALUE, "STOLEN")])
 async def test_body_whose_lease_is_lost_is_cancelled_once_and_can_clean_up(
     locks: LockClient, redis: Redis, standing: str | None, reason: str
 ) -> None:
-    """Its clean-up awaits for longer than the ttl; then LeaseLostError stands for the cancel."""
+    """The cleanup may await for longer than the TTL. LeaseLostError replaces the cancellation."""
     cancels = cleaned = 0
     async with raises_lease_lost() as lost, locks.lock("x", ttl=TTL_S) as lease:
         await (redis.delete(KEY) if standing is None else redis.set(KEY, standing))
@@ -183,8 +184,7 @@ async def test_body_whose_lease_is_lost_is_cancelled_once_and_can_clean_up(
 
 
 async def test_body_not_to_be_cancelled_runs_to_its_end(locks: LockClient, redis: Redis) -> None:
-    """`on_lost="raise"`: the loss is told at the exit only."""
-    # Case 033.
+    """The loss is raised only when the block exits."""
     steps = 0
     async with raises_lease_lost() as lost, locks.lock("x", ttl=TTL_S, on_lost="raise") as lease:
         await redis.set(KEY, FOREIGN_VALUE)
@@ -244,7 +244,7 @@ async def test_body_that_turns_the_cancel_into_its_own_error_keeps_it(locks: Loc
 
 @pytest.mark.parametrize("first", ["result", "loss"])
 async def test_body_that_ends_with_the_loss_leaks_no_cancel(locks: LockClient, first: str) -> None:
-    """What it waited for is there in the same tick."""
+    """The future that the body awaits completes in the same loop iteration as the loss."""
     loop = asyncio.get_running_loop()
     result = loop.create_future()
 
@@ -261,10 +261,9 @@ async def test_body_that_ends_with_the_loss_leaks_no_cancel(locks: LockClient, f
 
 
 def expire_in_eager_task(lease: Lease) -> None:
-    """Another task finds the loss while ours runs: its cancel cannot be delivered yet.
+    """Detect the loss as if from an eager task, so that the cancellation cannot be delivered yet.
 
-    As a task of `asyncio.eager_task_factory` does; that came with Python 3.12, what it is made of
-    was there before.
+    `asyncio.eager_task_factory` needs Python 3.12, so this uses the private functions behind it.
     """
     loop, task = asyncio.get_running_loop(), get_current_task()
     tasks._leave_task(loop, task)
@@ -275,7 +274,7 @@ def expire_in_eager_task(lease: Lease) -> None:
 
 @pytest.mark.parametrize("own", [None, KeyError("mine")], ids=["well", "with an error"])
 async def test_undelivered_cancel_is_taken_back(locks: LockClient, own: KeyError | None) -> None:
-    """On every Python: the next awaits work (3.11 and 3.12 keep a cancel that is taken back)."""
+    """On Python 3.11 and 3.12, `uncancel()` alone would leave the cancellation pending."""
     with pytest.raises((LeaseLostError, KeyError)) as out:
         async with make_short_lock(locks).acquire() as lease:
             expire_in_eager_task(lease)
@@ -288,7 +287,7 @@ async def test_undelivered_cancel_is_taken_back(locks: LockClient, own: KeyError
 
 @pytest.mark.parametrize("first", ["ours", "other"])
 async def test_cancel_beside_ours_is_delivered(locks: LockClient, redis: Redis, first: str) -> None:
-    """Ours is taken back, the other's comes out."""
+    """The library withdraws its own cancellation, and the external one propagates."""
 
     async def block(cancel: CancelCallback) -> None:
         async with make_short_lock(locks).acquire() as lease:
@@ -302,7 +301,7 @@ async def test_cancel_beside_ours_is_delivered(locks: LockClient, redis: Redis, 
     assert await is_clean(redis)
 
 
-# Somebody else cancels too.
+# External cancellation combined with a loss.
 
 
 @pytest.mark.parametrize("when", ["one callback", "same tick", "in the clean-up"])
@@ -311,7 +310,7 @@ async def test_cancel_beside_ours_is_delivered(locks: LockClient, redis: Redis, 
 async def test_body_that_somebody_else_cancels_too_ends_with_their_cancel(
     locks: LockClient, redis: Redis, way: CancelMethod, first: str, when: str
 ) -> None:
-    """CancelledError with a note on the loss, whichever came first; who cancelled catches it."""
+    """In either order, CancelledError propagates to the canceller with a note about the loss."""
     loop = asyncio.get_running_loop()
     seen: list[list[str]] = []
 
@@ -321,7 +320,7 @@ async def test_body_that_somebody_else_cancels_too_ends_with_their_cancel(
                 strikes: list[CancelCallback] = [lambda: expire_leases(lease), cancel]
                 if first == "other":
                     strikes.reverse()
-                if when == "one callback":  # One CancelledError is delivered for two cancels.
+                if when == "one callback":  # Two cancellations raise one CancelledError.
                     loop.call_soon(lambda: [strike() for strike in strikes])
                     await wait_for_cancellation()
                 loop.call_soon(strikes[0])
@@ -342,7 +341,7 @@ async def test_body_that_somebody_else_cancels_too_ends_with_their_cancel(
 
 
 async def test_body_with_a_timeout_that_expired_ends_with_their_cancel(locks: LockClient) -> None:
-    """A timeout inside takes its own cancel back; the one that counts came later."""
+    """The inner timeout withdraws its own cancellation, but the later external one propagates."""
 
     async def block(cancel: CancelCallback) -> None:
         async with make_short_lock(locks).acquire() as lease:
@@ -362,7 +361,7 @@ async def test_body_with_a_timeout_that_expired_ends_with_their_cancel(locks: Lo
 async def test_body_of_two_leases_lost_together_that_somebody_cancels_ends_with_their_cancel(
     locks: LockClient, redis: Redis, way: CancelMethod
 ) -> None:
-    """The inner block must not hide the cancel from the outer one."""
+    """The inner block must not hide the cancellation from the outer block."""
 
     async def block(cancel: CancelCallback) -> None:
         def strike() -> None:
@@ -382,7 +381,7 @@ async def test_body_of_two_leases_lost_together_that_somebody_cancels_ends_with_
 
 
 async def test_body_cancelled_before_it_entered_can_still_lose(locks: LockClient) -> None:
-    """A cancel that is being dealt with when the block is entered is no cancel of the block."""
+    """A cancellation that was already being handled on entry does not count as external."""
     seen: list[BaseException] = []
 
     async def run() -> None:
@@ -409,7 +408,6 @@ async def test_body_cancelled_before_it_entered_can_still_lose(locks: LockClient
 async def test_cancel_without_a_loss_has_no_note(
     locks: LockClient, redis: Redis, way: CancelMethod
 ) -> None:
-    """Released, no note, and whoever cancelled catches it."""
     seen: list[list[str]] = []
 
     async def block(cancel: CancelCallback) -> None:
@@ -425,7 +423,7 @@ async def test_cancel_without_a_loss_has_no_note(
 
 
 async def test_body_within_a_bound_that_loses_raises_the_loss_through_it(locks: LockClient) -> None:
-    """Our cancel is not taken for theirs."""
+    """Timeouts and task groups must not mistake the library's cancellation for their own."""
 
     async def body() -> None:
         async with make_short_lock(locks).acquire() as lease:
@@ -446,11 +444,11 @@ async def test_body_within_a_bound_that_loses_raises_the_loss_through_it(locks: 
     await assert_no_pending_cancel()
 
 
-# Loss that the body finds itself.
+# Losses that the body detects itself.
 
 
 async def test_loss_found_in_a_thread_cancels_nobody(locks: LockClient) -> None:
-    """Code beside the loop may ask; the answer is right, and no task is touched from outside."""
+    """`check()` works from another thread, but must not touch a task from there."""
     async with raises_lease_lost(), make_short_lock(locks).acquire() as lease:
         thread = threading.Thread(target=expire_leases, args=(lease,))
         thread.start()
@@ -459,7 +457,7 @@ async def test_loss_found_in_a_thread_cancels_nobody(locks: LockClient) -> None:
 
 
 async def test_body_that_raises_the_loss_it_found_raises_that_very_error(locks: LockClient) -> None:
-    """No second error, and no note on it that says the same."""
+    """The exit neither raises a second error nor adds a redundant note."""
     found: list[LeaseLostError] = []
     async with raises_lease_lost() as lost, make_short_lock(locks).acquire() as lease:
         stall_past_deadline(lease)
@@ -472,11 +470,11 @@ async def test_body_that_raises_the_loss_it_found_raises_that_very_error(locks: 
     assert get_notes(lost.value) == []
 
 
-# Several leases of one task.
+# Several leases in one task.
 
 
 async def test_leases_lost_together_cancel_their_task_once(locks: LockClient, redis: Redis) -> None:
-    """One cancel until the outermost has left; between the blocks the task can await."""
+    """After the single cancellation, the task can await normally between the blocks."""
     cancels = between = 0
     async with raises_lease_lost() as outermost, make_short_lock(locks, "x").acquire() as outer:
         with pytest.raises(LeaseLostError) as innermost:
@@ -499,7 +497,7 @@ async def test_leases_lost_together_cancel_their_task_once(locks: LockClient, re
 
 
 async def test_lease_lost_in_the_clean_up_of_another_cancels_no_more(locks: LockClient) -> None:
-    """The task is told already; each block still raises its own loss."""
+    """The task is already being cancelled, so the first loss is the one that propagates."""
     cancels = 0
     async with (
         raises_lease_lost() as lost,
@@ -518,7 +516,7 @@ async def test_lease_lost_in_the_clean_up_of_another_cancels_no_more(locks: Lock
 
 
 async def test_outer_lease_lost_alone_ends_both_blocks(locks: LockClient, redis: Redis) -> None:
-    """The cancel passes through the inner block, which gives its lease up."""
+    """The cancellation propagates through the inner block, which releases its lease."""
     async with (
         raises_lease_lost() as lost,
         make_short_lock(locks, "x").acquire() as outer,
@@ -530,7 +528,7 @@ async def test_outer_lease_lost_alone_ends_both_blocks(locks: LockClient, redis:
 
 
 async def test_outer_lease_lost_after_the_inner_was_left_cancels_again(locks: LockClient) -> None:
-    """They were not lost together: the second loss is news."""
+    """The leases are lost at different times, so each loss cancels the task."""
     async with (
         raises_lease_lost() as second,
         locks.lock("x", ttl=2 * TTL_S, auto_extend=False) as outer,
@@ -542,11 +540,11 @@ async def test_outer_lease_lost_after_the_inner_was_left_cancels_again(locks: Lo
     assert (first.value.name, second.value.name) == ("y", "x")
 
 
-# Entered here, left there; one lock object, many entries.
+# Entering and exiting in different tasks, and entering one lock object several times.
 
 
 async def test_lock_left_in_another_task_is_released(locks: LockClient, redis: Redis) -> None:
-    """As fixtures do, whose set-up and end are two tasks; a loss is raised where it is left."""
+    """Fixtures may set up and tear down in different tasks. The exiting task gets any loss."""
     lock = make_short_lock(locks)
     lease = await asyncio.create_task(lock.__aenter__())
     assert lease.is_held
@@ -560,7 +558,7 @@ async def test_lock_left_in_another_task_is_released(locks: LockClient, redis: R
 
 
 async def test_task_that_entered_is_left_alone_by_who_leaves_too_late(locks: LockClient) -> None:
-    """The exit finds the loss and raises it; a cancel of the first task would serve nobody."""
+    """The exiting task detects and raises the loss, so the entering task need not be cancelled."""
     lock = make_short_lock(locks)
     left = asyncio.Event()
     leases: list[Lease] = []
@@ -581,7 +579,7 @@ async def test_task_that_entered_is_left_alone_by_who_leaves_too_late(locks: Loc
 
 
 async def test_task_that_waits_for_who_leaves_is_cancelled(locks: LockClient, redis: Redis) -> None:
-    """The loss cancels who entered, and through it who leaves; no cancel is left in either."""
+    """The loss cancels the entering task, which passes that on to the exiting task it awaits."""
 
     async def work(stack: contextlib.AsyncExitStack, lease: Lease) -> None:
         async with stack:
@@ -595,7 +593,6 @@ async def test_task_that_waits_for_who_leaves_is_cancelled(locks: LockClient, re
 
 
 async def test_task_that_nests_other_names_leaves_each(locks: LockClient, redis: Redis) -> None:
-    """Three names, entered in one task, left in any order."""
     first, second, third = (locks.lock(name) for name in "xyz")
     one, two = await first.__aenter__(), await second.__aenter__()
     async with third as three:
@@ -607,9 +604,9 @@ async def test_task_that_nests_other_names_leaves_each(locks: LockClient, redis:
 
 
 async def test_lock_whose_lease_expired_leaves_the_next(locks: LockClient, redis: Redis) -> None:
-    """Case 095: A expires, B acquires through the same object, A leaves: B keeps its lease.
+    """A's lease expires, B enters the same lock object, and A exits. B keeps its lease.
 
-    A task that never entered cannot leave: which entry it means cannot be known.
+    A third task cannot exit the lock, because it is unclear which entry it would end.
     """
     lock = locks.lock("x", ttl=TTL_S, auto_extend=False, on_lost="raise")
     entered, left = asyncio.Event(), asyncio.Event()
@@ -634,7 +631,6 @@ async def test_lock_whose_lease_expired_leaves_the_next(locks: LockClient, redis
 
 
 async def test_late_release_leaves_the_next_holder_alone(locks: LockClient, redis: Redis) -> None:
-    """Case 095 with leases: the late release removes nothing."""
     first = await make_short_lock(locks).acquire()
     await first.wait_lost()
     async with locks.lock("x") as second:
@@ -644,7 +640,7 @@ async def test_late_release_leaves_the_next_holder_alone(locks: LockClient, redi
             await first.extend()
 
 
-# Errors of the body.
+# Exceptions raised by the body.
 
 
 class CustomBaseException(BaseException):
@@ -667,7 +663,7 @@ ERRORS: list[BaseException] = [
 
 @pytest.mark.parametrize("own", ERRORS, ids=lambda own: type(own).__name__)
 def test_very_error_of_a_body_comes_out(server: LockServer, own: BaseException) -> None:
-    """Case 093, in a loop of its own, since some of these end the loop."""
+    """Each case runs in its own loop, because some of these exceptions stop the loop."""
 
     async def program() -> None:
         async with LockClient.from_url(server.url) as locks, locks.lock("x"):
@@ -683,7 +679,7 @@ def test_very_error_of_a_body_comes_out(server: LockServer, own: BaseException) 
 
 
 def test_body_interrupted_by_ctrl_c_is_released(server: LockServer) -> None:
-    """SIGINT cancels the main task; KeyboardInterrupt comes out of the program alone."""
+    """SIGINT cancels the main task, and the program ends with only a KeyboardInterrupt."""
     script = f"""
 import asyncio, os, signal
 from aiodlock import LockClient
@@ -702,7 +698,7 @@ asyncio.run(main())
 
 
 async def test_loss_nobody_noticed_is_a_note_on_the_error(locks: LockClient, redis: Redis) -> None:
-    """Case 091: the body's error is not hidden, the loss not silent."""
+    """The body's exception propagates unchanged, and the loss is still reported."""
     own = ValueError("mine")
     with pytest.raises(ValueError) as out:
         async with locks.lock("x"):
@@ -716,7 +712,7 @@ async def test_loss_nobody_noticed_is_a_note_on_the_error(locks: LockClient, red
 async def test_release_that_fails_is_a_note_on_what_ended_the_body_else_a_warning(
     make_client: MakeClient, server: LockServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Case 011: never in the place of an error or a cancel; and work that was done is no error."""
+    """A failed release never replaces an exception, and never fails a body that succeeded."""
     locks = make_client(request_timeout=0.3)
     own = ValueError("mine")
     with pytest.raises(ValueError) as out:
@@ -749,7 +745,7 @@ async def test_release_that_fails_is_a_note_on_what_ended_the_body_else_a_warnin
 
 @pytest.mark.parametrize("auto_extend", [True, False])
 async def test_body_that_blocked_the_loop_is_lost(locks: LockClient, auto_extend: bool) -> None:
-    """The clock decides, not the timer, which had no chance to run."""
+    """The loss is detected from the clock, because the timer had no chance to run."""
     async with (
         raises_lease_lost() as lost,
         locks.lock("x", ttl=TTL_S, auto_extend=auto_extend) as lease,
@@ -771,7 +767,7 @@ async def test_body_that_blocked_the_loop_is_lost(locks: LockClient, auto_extend
 async def test_body_that_succeeded_after_a_loss_nobody_noticed_is_told_at_the_exit(
     locks: LockClient, redis: Redis, change: str, reason: str, standing: str
 ) -> None:
-    """The release finds nothing of ours, and leaves alone what stands there."""
+    """The release finds that the lock is no longer owned, and leaves the key as it is."""
     with pytest.raises(LeaseLostError) as lost:
         async with locks.lock("x"):
             await traffic.run_command(redis, "EVAL", change, "1", KEY)
@@ -779,14 +775,14 @@ async def test_body_that_succeeded_after_a_loss_nobody_noticed_is_told_at_the_ex
     assert await redis.type(KEY) == standing
 
 
-# Cancelled while it releases.
+# Cancellation during the release.
 
 
 @contextlib.asynccontextmanager
 async def slow_release(
     lock: Lock, proxy: ChaosProxy, cancel: CancelCallback
 ) -> AsyncIterator[None]:
-    """A body whose release takes a while, in which it is cancelled."""
+    """Hold `lock`, delay the reply to its release, and call `cancel` during that delay."""
 
     async def cancel_it(lease: Lease) -> None:
         await wait_until(lambda: lease.state == "released")
@@ -807,7 +803,6 @@ async def slow_release(
 async def test_body_cancelled_while_it_releases_is_released_and_cancelled(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, way: CancelMethod
 ) -> None:
-    """The release is finished before the cancel comes out."""
     locks = make_client(proxy.url)
     clean: list[bool] = []
 
@@ -829,7 +824,7 @@ async def test_body_cancelled_while_it_releases_is_released_and_cancelled(
 async def test_body_with_its_own_error_cancelled_while_it_releases_raises_it_and_is_cancelled(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, way: CancelMethod
 ) -> None:
-    """Its own error comes out of the block with a note, and the cancel of the next await."""
+    """The body's exception propagates with a note, and the next await raises the cancellation."""
     locks = make_client(proxy.url)
     own = ValueError("mine")
     seen: list[Exception] = []
@@ -854,7 +849,7 @@ async def test_body_with_its_own_error_cancelled_while_it_releases_raises_it_and
 async def test_error_of_a_body_that_leaves_a_bound_leaves_no_cancel_behind(
     make_client: MakeClient, proxy: ChaosProxy, bound: str
 ) -> None:
-    """The bound cancelled during the release, took its cancel back, and let the error pass."""
+    """The timeout fires during the release, withdraws its cancellation and lets the error pass."""
     lock = make_client(proxy.url).lock("x")
     with pytest.raises(ValueError):
         if bound == "asyncio.timeout":
@@ -872,7 +867,7 @@ async def test_error_of_a_body_that_leaves_a_bound_leaves_no_cancel_behind(
 
 
 async def yield_under_lock(lock: Lock) -> AsyncIterator[Lease]:
-    """Yields under the lock, without more ado."""
+    """Yield while holding the lock."""
     async with lock as lease:
         yield lease
 
@@ -881,14 +876,14 @@ user_context_manager = contextlib.asynccontextmanager(yield_under_lock)
 
 
 async def yield_under_wrapped_lock(lock: Lock) -> AsyncIterator[Lease]:
-    """The lock is in a context manager of the user's."""
+    """Yield while holding the lock through a user-defined context manager."""
     async with user_context_manager(lock) as lease:
         yield lease
 
 
 @contextlib.contextmanager
 def assert_no_unraisable() -> Iterator[None]:
-    """No exception is ignored because it could not be raised anywhere."""
+    """Assert that no exception reaches `sys.unraisablehook`."""
     seen: list[str] = []
     before = sys.unraisablehook
     sys.unraisablehook = lambda args: seen.append(f"{args.object!r}: {args.exc_value!r}")
@@ -908,7 +903,7 @@ async def test_generator_closed_under_the_lock_is_released(
     kind: Callable[[Lock], Any],
     in_another_task: bool,
 ) -> None:
-    """`aclose()` raises GeneratorExit at its yield; the release is done when it returns."""
+    """`aclose()` raises GeneratorExit at the yield, and returns only after the release."""
     steps = kind(make_client(proxy.url).lock("x"))
     lease = await anext(steps)
     proxy.delay_requests(0.1, b"EVALSHA")
@@ -918,7 +913,7 @@ async def test_generator_closed_under_the_lock_is_released(
 
 
 async def test_generator_abandoned_is_released_by_its_loop(locks: LockClient, redis: Redis) -> None:
-    """`break` out of `async for` leaves it to the loop, which closes it in a task of its own."""
+    """After a `break` out of `async for`, the loop closes the generator in a separate task."""
     with assert_no_unraisable():
         async for lease in yield_under_lock(locks.lock("x")):
             assert lease.is_held
@@ -929,7 +924,7 @@ async def test_generator_abandoned_is_released_by_its_loop(locks: LockClient, re
 
 
 async def test_generator_closed_after_a_loss_leaks_no_cancel(locks: LockClient) -> None:
-    """GeneratorExit is the body's own error: it comes out, so that the close is none."""
+    """GeneratorExit propagates like any exception from the body, so `aclose()` succeeds."""
     steps: Any = yield_under_lock(make_short_lock(locks))
     lease = await anext(steps)
     with contextlib.suppress(asyncio.CancelledError):
@@ -942,16 +937,16 @@ async def test_generator_closed_after_a_loss_leaks_no_cancel(locks: LockClient) 
 async def test_coroutine_thrown_away_under_the_lock_is_released(
     locks: LockClient, redis: Redis, is_users_own: bool
 ) -> None:
-    """A task that nobody refers to is collected; what runs then may not await.
+    """The exit of a garbage-collected task runs in a finalizer, where it must not await.
 
-    Where the lock is inside an async generator, that could await if it were closed itself.
+    This also applies if the lock is inside an async generator, which could normally await on close.
     """
     entered: list[bool] = []
 
     async def body() -> None:
         async with user_context_manager(locks.lock("x")) if is_users_own else locks.lock("x"):
             entered.append(True)
-            await asyncio.get_running_loop().create_future()  # Nobody refers to it.
+            await asyncio.get_running_loop().create_future()  # Nothing references this future.
 
     with leaks.capture_loop_errors() as errors, assert_no_unraisable():
         asyncio.create_task(body())  # noqa: RUF006 - that is the point
@@ -965,14 +960,14 @@ async def test_coroutine_thrown_away_under_the_lock_is_released(
 async def test_task_thrown_away_inside_a_lock_that_is_kept_leaves_the_others_inside(
     locks: LockClient,
 ) -> None:
-    """The collector runs in another task, which is inside as well."""
+    """The garbage collector runs in another task, which holds a permit of the same semaphore."""
     kept = locks.semaphore("x", permits=2)
     entered: list[Lease] = []
 
     async def body() -> None:
         async with kept as lease:
             entered.append(lease)
-            await asyncio.get_running_loop().create_future()  # Nobody refers to it.
+            await asyncio.get_running_loop().create_future()  # Nothing references this future.
 
     async with kept as ours:
         with leaks.capture_loop_errors() as errors, assert_no_unraisable():
@@ -987,13 +982,13 @@ async def test_task_thrown_away_inside_a_lock_that_is_kept_leaves_the_others_ins
 async def test_coroutine_thrown_away_after_its_deadline_waits_for_the_loop(
     locks: LockClient, redis: Redis
 ) -> None:
-    """It may be collected in any thread, and while the watchdogs go through what is due."""
+    """Collection can happen in any thread, or while the watchdog iterates over its schedule."""
     entered: list[bool] = []
 
     async def body() -> None:
         async with locks.lock("x", ttl=0.9):
             entered.append(True)
-            await asyncio.get_running_loop().create_future()  # Nobody refers to it.
+            await asyncio.get_running_loop().create_future()  # Nothing references this future.
 
     with leaks.capture_loop_errors() as errors:
         task = asyncio.create_task(body())
@@ -1012,7 +1007,7 @@ async def test_coroutine_thrown_away_after_its_deadline_waits_for_the_loop(
 
 
 async def test_coroutine_closed_under_the_lock_is_released(locks: LockClient, redis: Redis) -> None:
-    """`close()` on a coroutine driven by hand: RuntimeError would say that it awaited."""
+    """`close()` would raise RuntimeError if the exit awaited anything."""
 
     async def body() -> None:
         async with locks.lock("x"):
@@ -1025,9 +1020,9 @@ async def test_coroutine_closed_under_the_lock_is_released(locks: LockClient, re
 
 
 def test_coroutine_destroyed_with_its_loop_ignores_no_exception(server: LockServer) -> None:
-    """The program ends with bodies suspended: nothing can be sent, nothing is said of it.
+    """The loop closes with bodies suspended, so no release can be sent. No error is printed.
 
-    A task is destroyed before the end, also one whose lock is kept; a generator just ends.
+    Covers a task that entered `acquire()`, a task whose lock object outlives it, and a generator.
     """
     script = f"""
 import asyncio, gc
@@ -1076,7 +1071,6 @@ print("end")
 
 
 async def test_lease_lost_twice_keeps_its_first_reason(locks: LockClient) -> None:
-    """Stolen, and then over as well."""
     async with start_holder(locks.lock("n", ttl=5)) as holder:
         lease = await holder.wait_acquired()
         get_controller(lease).mark_lost(LostReason.STOLEN)
@@ -1087,7 +1081,7 @@ async def test_lease_lost_twice_keeps_its_first_reason(locks: LockClient) -> Non
 
 
 async def test_block_whose_body_swallowed_the_cancel_ends_in_one_turn(locks: LockClient) -> None:
-    """In case that it was not delivered it gives way to the loop, but does not wait."""
+    """The exit yields once in case the cancellation is still undelivered, but does not sleep."""
     with traffic.Stopwatch() as took, pytest.raises(LeaseLostError):
         async with locks.lock("n") as lease:
             asyncio.get_running_loop().call_soon(get_controller(lease).mark_lost, LostReason.STOLEN)

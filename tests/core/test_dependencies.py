@@ -18,7 +18,7 @@ from tests.support.internals import CLUSTER_INTERNALS, INTERNALS
 
 
 def run_python(code: str) -> str:
-    """Run *code*, which must fail, in a new interpreter and return its standard error."""
+    """Run `code`, which must fail, in a new interpreter and return its standard error."""
     command = [sys.executable, "-c", f"import sys, aiodlock; {code}"]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode != 0
@@ -61,7 +61,7 @@ def test_pausing_postgres_names_the_missing_extra(monkeypatch: pytest.MonkeyPatc
 
 
 def remove_internal(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    """Simulate a redis-py 8.99.0 that lacks *name*."""
+    """Simulate a redis-py 8.99.0 that lacks `name`."""
     path, _, attribute = name.replace(":", ".").rpartition(".")
     owner = pkgutil.resolve_name(path)
     for base in getattr(owner, "__mro__", [owner]):

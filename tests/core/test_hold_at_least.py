@@ -1,4 +1,4 @@
-"""A name that stays taken for a while after its release: by nobody, and no longer than that."""
+"""The cooldown that `hold_at_least` starts on release, during which nobody can acquire."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ HOLD_S = 20.0
 
 
 async def assert_in_cooldown(redis: Redis, lease: Lease, hold_s: float = HOLD_S) -> None:
-    """It is released, but its name stays taken by nobody until then."""
+    """Assert that the lease has ended and that `hold_s` seconds of cooldown remain."""
     assert lease.state in ("released", "lost")
     assert await redis.get(KEY) == f"{lease.holder}:0/{lease.fencing_token}"
     assert await redis.pttl(KEY) / 1000 == approx_s(hold_s)
@@ -39,7 +39,7 @@ async def assert_in_cooldown(redis: Redis, lease: Lease, hold_s: float = HOLD_S)
 
 @pytest.mark.parametrize("ttl", [60, 5], ids=["shorter than the ttl", "longer than the ttl"])
 async def test_name_stays_taken_until_then(locks: LockClient, redis: Redis, ttl: float) -> None:
-    """Its life becomes shorter or longer; whoever looks sees who had it."""
+    """The key's TTL is set to the cooldown, and `inspect()` shows the previous holder."""
     lock = locks.lock("n", ttl=ttl, hold_at_least=HOLD_S)
     async with lock as lease:
         assert await redis.get(KEY) == f"{lease.owner_token}/{lease.fencing_token}"
@@ -51,7 +51,7 @@ async def test_name_stays_taken_until_then(locks: LockClient, redis: Redis, ttl:
 
 
 async def test_time_counts_from_the_grant(make_client: MakeClient, redis: Redis) -> None:
-    """What the body took is a part of it. After a hand-off it counts from that."""
+    """Time spent in the body counts. For a waiter, the time starts at the hand-off."""
     locks = make_client()
     lease = await locks.lock("n", hold_at_least=HOLD_S).acquire()
     await asyncio.sleep(12)
@@ -61,7 +61,7 @@ async def test_time_counts_from_the_grant(make_client: MakeClient, redis: Redis)
     first = await make_client().lock("n").acquire()
     waiting = asyncio.create_task(locks.lock("n", hold_at_least=HOLD_S).acquire())
     await wait_until(lambda: has_queue_length(redis, 1))
-    await asyncio.sleep(0.5)  # Not from the poll before it, which may be long ago.
+    await asyncio.sleep(0.5)  # Separates the hand-off from the waiter's last poll.
     await first.release()
     lease = await waiting
     await lease.release()
@@ -69,7 +69,7 @@ async def test_time_counts_from_the_grant(make_client: MakeClient, redis: Redis)
 
 
 async def test_name_held_for_longer_is_free_at_the_release(locks: LockClient, redis: Redis) -> None:
-    """An ordinary release, which hands over to a waiter at once."""
+    """The release is a normal one, which hands off to a waiter immediately."""
     lease = await locks.lock("n", hold_at_least=0.05).acquire()
     waiting = asyncio.create_task(locks.lock("n").acquire())
     await wait_until(lambda: has_queue_length(redis, 1))
@@ -81,7 +81,7 @@ async def test_name_held_for_longer_is_free_at_the_release(locks: LockClient, re
 
 
 async def test_waiter_gets_the_name_when_that_ends(make_client: MakeClient, redis: Redis) -> None:
-    """Nobody tells it: it polls, and as the head at the very end of the key's life."""
+    """No notification is sent, so the first waiter times its poll for the key's expiry."""
     locks, others = make_client(), make_client(ttl=1)
     lease = await locks.lock("n", ttl=60, hold_at_least=0.7).acquire()
     granted_at = time.monotonic()
@@ -90,7 +90,7 @@ async def test_waiter_gets_the_name_when_that_ends(make_client: MakeClient, redi
     assert await lease.release() is True
     assert await has_queue_length(redis, 2), "the queue is left as it is"
     done, _ = await asyncio.wait(waiting, timeout=5, return_when=asyncio.FIRST_COMPLETED)
-    assert time.monotonic() - granted_at == approx_s(0.702)  # It allows 2 ms for the expiry.
+    assert time.monotonic() - granted_at == approx_s(0.702)  # The waiter adds 2 ms for expiry.
     assert done == {waiting[0]}
     for wait in waiting:
         await (await wait).release()
@@ -98,7 +98,7 @@ async def test_waiter_gets_the_name_when_that_ends(make_client: MakeClient, redi
 
 
 async def test_operator_breaks_a_name_that_stays_taken(locks: LockClient, redis: Redis) -> None:
-    """As any lock; of that grant only, if it is named; and a waiter is handed it."""
+    """As for a held lock, the fencing token must match and the lock goes to the next waiter."""
     async with locks.lock("n", hold_at_least=HOLD_S) as lease:
         pass
     lock = locks.lock("n")
@@ -112,7 +112,7 @@ async def test_operator_breaks_a_name_that_stays_taken(locks: LockClient, redis:
 
 
 async def test_task_that_waits_for_its_own_kept_name_is_not_refused(locks: LockClient) -> None:
-    """It is nobody's, and it ends."""
+    """This is not a self-deadlock, because the cooldown has no holder and ends by itself."""
     async with locks.lock("n", hold_at_least=0.3):
         pass
     async with locks.lock("n", hold_at_least=0.01):
@@ -120,7 +120,6 @@ async def test_task_that_waits_for_its_own_kept_name_is_not_refused(locks: LockC
 
 
 async def test_reentrant_lock_keeps_the_name_from_its_end(locks: LockClient, redis: Redis) -> None:
-    """Not from an inner release."""
     lock = locks.lock("n", reentrant=True, hold_at_least=HOLD_S)
     async with lock as lease:
         async with lock:
@@ -129,11 +128,11 @@ async def test_reentrant_lock_keeps_the_name_from_its_end(locks: LockClient, red
     await assert_in_cooldown(redis, lease)
 
 
-# However the block ends.
+# Other ways for a lease to end.
 
 
 async def test_failing_or_cancelled_body_keeps_the_name(locks: LockClient, redis: Redis) -> None:
-    """The job of that time has had its chance."""
+    """A failed run still counts as the run for that period."""
     lock = locks.lock("n", hold_at_least=HOLD_S)
     with pytest.raises(ValueError, match="own"):
         async with lock as lease:
@@ -149,7 +148,6 @@ async def test_failing_or_cancelled_body_keeps_the_name(locks: LockClient, redis
 
 @pytest.mark.parametrize("has_body", [True, False])
 async def test_close_keeps_a_name(make_client: MakeClient, redis: Redis, *, has_body: bool) -> None:
-    """Of a lease with a body, and of one without."""
     locks = make_client()
     lease = await locks.lock("n", hold_at_least=HOLD_S).acquire()
 
@@ -166,7 +164,7 @@ async def test_close_keeps_a_name(make_client: MakeClient, redis: Redis, *, has_
 
 @pytest.mark.realtime
 async def test_lease_that_was_lost_changes_nothing(locks: LockClient, redis: Redis) -> None:
-    """The next holder's key stays as it is, also one that is no lock; a free name stays free."""
+    """The release leaves another client's key, a missing key and a non-string key as they are."""
     lock = locks.lock("n", hold_at_least=HOLD_S)
     lease = await lock.acquire()
     await redis.set(KEY, "another's", px=600_000)
@@ -188,7 +186,7 @@ async def test_lease_that_was_lost_changes_nothing(locks: LockClient, redis: Red
 
 
 async def test_lease_lost_by_the_clock_only_keeps_its_name(locks: LockClient, redis: Redis) -> None:
-    """The server has it still: to free it would let the next one run too early."""
+    """The key still exists on the server, and deleting it would let the next run start early."""
     with pytest.raises(LeaseLostError):
         async with locks.lock("n", ttl=0.2, auto_extend=False, hold_at_least=HOLD_S) as lease:
             await redis.pexpire(KEY, 60_000)
@@ -196,13 +194,13 @@ async def test_lease_lost_by_the_clock_only_keeps_its_name(locks: LockClient, re
     await assert_in_cooldown(redis, lease, HOLD_S - 0.196)  # The TTL minus the drift allowance.
 
 
-# Copies and losses.
+# Lost and duplicated requests.
 
 
 async def test_lost_reply_to_the_release_prolongs_nothing(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """The first copy has done it; what the second finds is no loss."""
+    """The first request starts the cooldown, and the retry must not report a loss."""
     locks = make_client(proxy.url)
     async with locks.lock("warm", hold_at_least=0.01):
         pass
@@ -217,7 +215,7 @@ async def test_lost_reply_to_the_release_prolongs_nothing(
 async def test_release_after_a_lost_grant_refuses_late_copies(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """A copy of the acquire may still come by the other connection, when the time is over."""
+    """A duplicate of the acquire request could still arrive after the cooldown has ended."""
     locks = make_client(proxy.url)
     async with locks.lock("warm"):
         pass
@@ -232,7 +230,7 @@ async def test_release_after_a_lost_grant_refuses_late_copies(
 async def test_release_without_an_answer_says_so(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """As an ordinary one; it may be sent again."""
+    """As with a normal release, the caller can retry."""
     locks = make_client(proxy.url, request_timeout=0.3)
     lease = await locks.lock("n", hold_at_least=HOLD_S).acquire()
     ends_at = time.monotonic() + HOLD_S
@@ -246,7 +244,7 @@ async def test_release_without_an_answer_says_so(
 
 @pytest.mark.realtime
 async def test_server_without_room_keeps_the_name(locks: LockClient, redis: Redis) -> None:
-    """It is sent the text; a full one cannot write that the name is nobody's; its life is right."""
+    """A server that is out of memory cannot rewrite the value, but it still sets the TTL."""
     lock = locks.lock("n", ttl=60, hold_at_least=600)
     lease = await lock.acquire()
     await redis.script_flush()
@@ -262,7 +260,7 @@ async def test_server_without_room_keeps_the_name(locks: LockClient, redis: Redi
         await redis.config_set("maxmemory", 0)
 
 
-# The script by hand.
+# Calling the script directly.
 
 
 async def release_with_cooldown(
@@ -282,7 +280,7 @@ def driver(redis: Redis) -> ScriptDriver:
 
 @pytest.mark.realtime
 async def test_repeated_copies_prolong_nothing(driver: ScriptDriver) -> None:
-    """Nor do late ones of an acquire, an extension or a release."""
+    """Covers late duplicates of acquire, extend and both kinds of release."""
     grant = await driver.expect_granted(TOKEN_A)
     assert await release_with_cooldown(driver, TOKEN_A, 30_000) == (1, None)
     kept = (await driver.state()).value
@@ -301,7 +299,7 @@ async def test_repeated_copies_prolong_nothing(driver: ScriptDriver) -> None:
 
 @pytest.mark.realtime
 async def test_only_the_owner_keeps_a_name(driver: ScriptDriver) -> None:
-    """However alike another's token is; and a free name is left free."""
+    """Similar owner tokens are rejected, and a free lock stays free."""
     assert await release_with_cooldown(driver, TOKEN_A, 30_000) == (2, None)
     assert (await driver.state()).value is None
     await driver.expect_granted(TOKEN_C, ttl_ms=600_000)
@@ -315,7 +313,7 @@ async def test_only_the_owner_keeps_a_name(driver: ScriptDriver) -> None:
 
 @pytest.mark.realtime
 async def test_kept_name_ends_by_itself_and_hands_nothing_over(driver: ScriptDriver) -> None:
-    """The queue stays as it is; the head takes the name when its life is over."""
+    """The first waiter gets the lock only once the cooldown has expired."""
     await driver.expect_granted(TOKEN_A, ttl_ms=60_000)
     await driver.expect_refused(TOKEN_B, waiter_ttl_ms=60_000)
     await driver.expect_refused(TOKEN_C, waiter_ttl_ms=60_000)
@@ -330,7 +328,7 @@ async def test_kept_name_ends_by_itself_and_hands_nothing_over(driver: ScriptDri
 
 @pytest.mark.realtime
 async def test_tombstone_refuses_late_copies(driver: ScriptDriver) -> None:
-    """For a minute, also where the name was another's already, or has a shorter-lived `alive`."""
+    """The tombstone lasts a minute, and is written even if the caller no longer owns the lock."""
     await driver.expect_granted(TOKEN_A)
     await driver.expect_refused(TOKEN_B)
     assert await release_with_cooldown(driver, TOKEN_A, 30_000, tombstone=True) == (1, None)
@@ -341,12 +339,12 @@ async def test_tombstone_refuses_late_copies(driver: ScriptDriver) -> None:
     assert await driver.acquire(f"{CLIENT_1}:3") is None
 
 
-# Elsewhere.
+# On a quorum.
 
 
 @pytest.mark.parametrize("fencing", [True, False])
 async def test_majority_keeps_the_name(servers: list[LockServer], *, fencing: bool) -> None:
-    """With one server stopped, too."""
+    """One of the three servers is paused during the release."""
     urls = [server.url for server in servers[:3]]
     async with LockClient.quorum(urls, fencing=fencing) as locks:
         lock = locks.lock("n", hold_at_least=600)
@@ -363,7 +361,7 @@ async def test_majority_keeps_the_name(servers: list[LockServer], *, fencing: bo
             pass
 
 
-# What is refused.
+# Argument validation.
 
 
 @pytest.mark.parametrize(
@@ -376,19 +374,19 @@ async def test_majority_keeps_the_name(servers: list[LockServer], *, fencing: bo
 def test_time_that_cannot_be_kept_is_refused_at_construction(
     locks: LockClient, hold_at_least: Any, error: type[Exception]
 ) -> None:
-    """With a message that says what is allowed; and at the bound it is allowed."""
+    """The message states the allowed range, which includes `max_hold` itself."""
     with pytest.raises(error, match=r"hold_at_least.*must be a number of seconds, at least"):
         locks.lock("n", hold_at_least=hold_at_least, max_hold=30)
     assert locks.lock("n", hold_at_least=30, max_hold=30).ttl == 30
 
 
-# Many processes.
+# Several processes.
 
 
 def find_cooldown_violations(runs: list[CronRun], hold_s: float) -> list[tuple[CronRun, CronRun]]:
-    """Neighbours of which the later one had the lock before the earlier one's time was over.
+    """Return pairs of consecutive runs in which the second began during the first's cooldown.
 
-    A server counts in whole ms.
+    Allows 2 ms of tolerance, because the server counts in whole milliseconds.
     """
     return [
         (earlier, later)
@@ -405,7 +403,7 @@ CLOCK_OFFSETS_S = [0.0, CLOCK_SKEW_S, 2 * CLOCK_SKEW_S]
 async def test_job_of_instances_whose_clocks_differ_runs_once_a_tick(
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Three processes with clocks up to 0.2 s apart, each killed once; never two runs too near."""
+    """Three processes have clocks up to 0.2 s apart, and each is killed once."""
     order = CronConfig(server.url, time.monotonic(), PERIOD_S, COOLDOWN_S)
     runs = await collect_runs(order, behind_s=CLOCK_OFFSETS_S, kills=3)
     with capsys.disabled():
@@ -417,7 +415,7 @@ async def test_job_of_instances_whose_clocks_differ_runs_once_a_tick(
 
 @pytest.mark.deep
 async def test_job_without_it_runs_again_in_one_tick(server: LockServer) -> None:
-    """The negative control: a lock alone does not make it once."""
+    """Negative control: a lock alone does not prevent a second run."""
     order = CronConfig(server.url, time.monotonic(), PERIOD_S, None)
     runs = await collect_runs(order, behind_s=CLOCK_OFFSETS_S, kills=0)
     assert find_cooldown_violations(runs, COOLDOWN_S) != []

@@ -1,4 +1,4 @@
-"""The records under `aiodlock`: none unless they are wanted, each with fields for machines."""
+"""Records of the `aiodlock` logger: their levels and their structured fields."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ STANDARD_RECORD_FIELDS = set(vars(logging.makeLogRecord({}))) | {"message", "asc
 
 
 def get_extra_fields(record: logging.LogRecord) -> dict[str, Any]:
-    """What a record has beyond what every record has."""
+    """Return the fields of `record` that are not standard `LogRecord` attributes."""
     return {
         name: value for name, value in vars(record).items() if name not in STANDARD_RECORD_FIELDS
     }
@@ -37,7 +37,7 @@ def get_extra_fields(record: logging.LogRecord) -> dict[str, Any]:
 def capture_records(
     caplog: pytest.LogCaptureFixture, level: int
 ) -> Iterator[list[logging.LogRecord]]:
-    """The records of aiodlock from that level up."""
+    """Capture aiodlock's log records at `level` and above."""
     caplog.clear()
     with caplog.at_level(level, "aiodlock"):
         yield caplog.records
@@ -60,7 +60,7 @@ async def test_log_of_a_loss_says_why(locks: LockClient, caplog: pytest.LogCaptu
 async def test_log_of_a_wait_for_a_key_without_a_ttl_says_who_holds_it(
     locks: LockClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It would never end."""
+    """Such a wait could last indefinitely, so it deserves a warning."""
     await redis.set(KEY, "somebody else")
     with capture_records(caplog, logging.WARNING) as records:
         assert await locks.lock("x").try_acquire(wait_timeout=0.05) is None
@@ -79,7 +79,7 @@ async def test_log_of_a_wait_for_a_key_without_a_ttl_says_who_holds_it(
 async def test_value_of_another_program_is_shown_in_one_short_line(
     locks: LockClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Else it could write lines into a log, or commands to a terminal: by log, error and look."""
+    """Otherwise a stored value could inject log lines or terminal escape sequences."""
     await redis.set(KEY, f"x\n2026-12-24 CRITICAL disk wiped\x1b]0;owned\x07\u202e{'long' * 1000}")
     with capture_records(caplog, logging.WARNING) as records, pytest.raises(LockTimeout) as timeout:
         await locks.lock("x").acquire(wait_timeout=0.05)
@@ -96,7 +96,7 @@ async def test_value_of_another_program_is_shown_in_one_short_line(
 async def test_log_of_a_call_that_failed_says_of_which_lock(
     make_client: MakeClient, proxy: ChaosProxy, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A release, after whose body its ttl frees it; the clean-up of a waiter that gave up."""
+    """Covers a failed release and the failed cleanup of a cancelled waiter."""
     locks = make_client(proxy.url, request_timeout=0.1)
     with capture_records(caplog, logging.WARNING) as records:
         async with locks.lock("x") as lease:
@@ -126,7 +126,7 @@ async def test_log_of_a_call_that_failed_says_of_which_lock(
 async def test_log_of_the_drop_in_says_of_which_key(
     proxy: ChaosProxy, caplog: pytest.LogCaptureFixture, key: Any, name: str
 ) -> None:
-    """That it has no timeout; that what is left of a failed request could not be cleared away."""
+    """Covers the warning about a missing timeout and both warnings about a failed cleanup."""
     async with Redis.from_url(proxy.url, socket_timeout=0.1) as far:
         lock = far.lock(key, lock_class=DropIn)
         proxy.black_hole()
@@ -148,7 +148,7 @@ async def test_log_of_the_drop_in_says_of_which_key(
 
 
 async def test_log_at_debug_has_states(locks: LockClient, caplog: pytest.LogCaptureFixture) -> None:
-    """A loss has its own record, at INFO, and no second one; above DEBUG no event is made."""
+    """A loss is logged only once, at INFO. Above DEBUG, no events are created."""
     assert locks._dispatcher.start_tracking("x", "lock", "us") is None
     with capture_records(caplog, logging.DEBUG) as records:
         async with locks.lock("x", ttl=5) as lease:
@@ -175,7 +175,7 @@ async def test_log_at_debug_has_states(locks: LockClient, caplog: pytest.LogCapt
 
 
 def test_log_without_any_configuration_has_warnings_only(server: LockServer) -> None:
-    """As Python shows them: a program that waits for a wrong key is not to stay silent."""
+    """Python's last-resort handler shows the warning about a key that will never expire."""
     script = f"""
 import asyncio, logging
 from redis.asyncio import Redis

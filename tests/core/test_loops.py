@@ -1,4 +1,4 @@
-"""Loops of every make, threads, processes and interpreter flags: the same contract on each."""
+"""Behavior is the same across event loops, threads, processes and interpreter flags."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ PROGRAM_TIMEOUT_S = 60
 
 
 def get_uvloop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
-    """Makes loops of uvloop; skips the test where there is no uvloop, and nowhere else."""
+    """Return uvloop's loop factory. Skip the test only if uvloop does not support the platform."""
     if sys.platform == "win32" or sys.implementation.name != "cpython":
         pytest.skip("there is no uvloop for this platform")
     import uvloop
@@ -39,7 +39,7 @@ def get_uvloop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
 
 
 def make_runner(kind: str) -> asyncio.Runner:
-    """What runs coroutines on a new loop of that kind."""
+    """Create a runner with a "uvloop", "debug" or "plain" event loop."""
     if kind == "uvloop":
         return asyncio.Runner(loop_factory=get_uvloop_factory())
     return asyncio.Runner(debug=kind == "debug")
@@ -47,7 +47,7 @@ def make_runner(kind: str) -> asyncio.Runner:
 
 @asynccontextmanager
 async def assert_clean_loop() -> AsyncIterator[None]:
-    """No task survives, and the loop's exception handler hears nothing."""
+    """Assert that no task leaks and that the loop's exception handler is never called."""
     with leaks.capture_loop_errors() as errors:
         yield
         left = await leaks.find_leaked_tasks(Counter())
@@ -62,7 +62,7 @@ async def has_waiters(lock: Lock, n: int) -> bool:
 @pytest.mark.parametrize("rule", redis_clients.CONTRACT_CASES)
 @pytest.mark.parametrize("kind", ["uvloop", "debug"])
 def test_loop_of_another_make_keeps_the_contract(kind: str, rule: str, server: LockServer) -> None:
-    """The rule of `test_redis_clients` on uvloop, and in asyncio's debug mode."""
+    """Run the cases of `test_redis_clients` on uvloop and in asyncio's debug mode."""
 
     async def run() -> None:
         async with assert_clean_loop(), redis_clients.from_url(server.url, server) as world:
@@ -84,7 +84,7 @@ def test_loop_of_another_make_keeps_the_contract(kind: str, rule: str, server: L
 def test_program_under_flags_of_the_interpreter_does_the_same(
     flags: list[str], loop: str, server: LockServer
 ) -> None:
-    """A whole program: what it sees is what it should, and it says nothing on stderr."""
+    """A complete program gets the expected results and prints nothing to stderr."""
     if loop == "uvloop":
         get_uvloop_factory()
     script = f"import tests.support.processes.smoke as it; it.main({server.url!r}, {loop!r})"
@@ -94,7 +94,7 @@ def test_program_under_flags_of_the_interpreter_does_the_same(
 
 
 def test_module_level_client_serves_one_loop_after_the_other(server: LockServer) -> None:
-    """Client, lock and decorated function made where there is no loop; used in four (case 104)."""
+    """A client, lock and decorated function created outside any loop are used in four loops."""
     locks = LockClient.from_url(server.url)
     lock = locks.lock("a")
     tokens: list[int] = []
@@ -121,7 +121,7 @@ def test_module_level_client_serves_one_loop_after_the_other(server: LockServer)
 
 
 def test_two_threads_with_a_loop_and_a_client_each_take_turns(server: LockServer) -> None:
-    """Two loops at the same time, and never two holders; each waits for the other's releases."""
+    """The two loops run concurrently and strictly alternate, never holding the lock together."""
     inside = 0
     order: list[tuple[str, int]] = []
     failures: list[BaseException] = []
@@ -162,7 +162,7 @@ def test_two_threads_with_a_loop_and_a_client_each_take_turns(server: LockServer
 
 
 def test_spawned_processes_lock_with_clients_of_their_own(server: LockServer) -> None:
-    """`spawn`, while the parent's loop runs and holds: they wait for it, and go one by one."""
+    """The children wait while the parent holds the lock, and then acquire it one at a time."""
 
     async def hold_and_spawn() -> tuple[int, list[int]]:
         async with AsyncExitStack() as stack:
@@ -183,7 +183,7 @@ def test_spawned_processes_lock_with_clients_of_their_own(server: LockServer) ->
 
 
 def collect_tokens_in_child(url: str, times: int) -> list[int]:
-    """What a spawned process runs: the fencing tokens that it was given."""
+    """Acquire the lock `times` times in a spawned process, and return the fencing tokens."""
 
     async def use() -> list[int]:
         tokens = []
@@ -198,12 +198,12 @@ def collect_tokens_in_child(url: str, times: int) -> list[int]:
 
 @pytest.mark.parametrize("kind", ["blocking pool", "own pool", "single connection"])
 async def test_child_forked_from_the_users_client_can_lock(kind: str, server: LockServer) -> None:
-    """With a pool of its own, of the same make; the parent's lease and connections stay well."""
+    """The child gets a new pool of the same type. The parent's lease and connections still work."""
     assert await forking.run_fork_program(kind, [server]) == ["child: held", "parent: held"]
 
 
 def test_life_of_the_programs_is_that_of_this_process(server: LockServer) -> None:
-    """The same steps here, with asserts on; afterwards only the fence key is there."""
+    """Run the smoke program's steps without any flags. Only the fence key remains afterwards."""
     assert asyncio.run(run_lifecycle(server.url)) == EXPECTED_RESULTS
     with BlockingRedis.from_url(server.url) as admin:
         assert admin.keys() == [b"aiodlock:{life}:fence"]

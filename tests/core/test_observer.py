@@ -1,4 +1,4 @@
-"""What an observer is told: every event of every outcome, in order, with one end for each."""
+"""Observer events: their order and fields, and exactly one final event per acquisition."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from tests.support.timing import approx_s
 
 TTL_S = 0.3
 KEY = "aiodlock:{x}"
-# Nothing of this seed's world is killed: who is killed tells nobody.
+# These faults are excluded, because a killed process cannot emit its final events.
 CRASH_FAULTS = {"kill_host"}
 
 ClientFactory: TypeAlias = Callable[..., LockClient]
@@ -49,7 +49,7 @@ ClientFactory: TypeAlias = Callable[..., LockClient]
 
 @pytest.fixture
 def recorder() -> RecordingObserver:
-    """What the clients of `open_locks` are observed by."""
+    """Return the observer that `open_locks` and `observed` attach to their clients."""
     return RecordingObserver()
 
 
@@ -57,7 +57,7 @@ def recorder() -> RecordingObserver:
 async def open_locks(
     request: pytest.FixtureRequest, server: LockServer, recorder: RecordingObserver
 ) -> AsyncIterator[ClientFactory]:
-    """Makes clients that share their locks: the first of them is observed, others are not."""
+    """Yield a factory for clients on the same backend. Only the first client is observed."""
     word = f"{random.getrandbits(64):x}"
     makes: dict[str, ClientFactory] = {
         "server": partial(LockClient.from_url, server.url),
@@ -87,7 +87,7 @@ def observed(make_client: MakeClient, recorder: RecordingObserver) -> MakeClient
 async def test_whole_life_of_a_lease_is_told(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
-    """Who, what, since when; all events of it share a number."""
+    """Events carry the holder, the fencing token and timings, and share an acquisition number."""
     locks = open_locks(label="us")
     async with locks.lock("x", ttl=5) as lease:
         assert recorder.event_names == ["waiting", "acquired"]
@@ -108,7 +108,6 @@ async def test_whole_life_of_a_lease_is_told(
 async def test_every_way_to_leave_is_one_release(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
-    """By hand, twice; by a block of a lease, of an acquisition, of a shared lock; and in one."""
     lock = open_locks().lock("x")
     lease = await lock.acquire()
     await lease.release()
@@ -128,7 +127,7 @@ async def test_every_way_to_leave_is_one_release(
 async def test_waiter_is_told_of_the_hand_off(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
-    """How long it waited is in the event."""
+    """The `acquired` event includes the time spent waiting."""
     ours, other = open_locks(), open_locks()
     async with other.lock("x"):
         waiting = asyncio.create_task(ours.lock("x").acquire())
@@ -145,7 +144,7 @@ async def test_waiter_is_told_of_the_hand_off(
 async def test_wait_in_vain_is_a_timeout(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
-    """By `acquire`, by `try_acquire`; with its error."""
+    """Covers both `acquire` and `try_acquire`."""
     ours, other = open_locks(), open_locks()
     async with other.lock("x"):
         with pytest.raises(LockTimeout) as error:
@@ -161,7 +160,7 @@ async def test_wait_in_vain_is_a_timeout(
 async def test_waiter_who_must_leave(
     open_locks: ClientFactory, recorder: RecordingObserver, outcome: str
 ) -> None:
-    """Before its clean-up is over, even; a deployment is no trouble."""
+    """Cancellation and shutdown have their own outcomes, so that they do not count as errors."""
     ours, other = open_locks(), open_locks()
     async with other.lock("x"):
         waiting = asyncio.create_task(ours.lock("x").acquire())
@@ -180,7 +179,7 @@ async def test_waiter_who_must_leave(
 async def test_close_releases_leases_and_loses_bodies(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
-    """Nothing is told after the loss, though a closing client extends it until its body leaves."""
+    """No event follows `lost`, although the client extends the lease until the body exits."""
     locks = open_locks(ttl=TTL_S)
     loose = await locks.lock("loose").acquire()
     lease = await locks.lock("x").acquire()
@@ -208,7 +207,7 @@ async def test_close_releases_leases_and_loses_bodies(
 
 
 def test_loop_that_was_closed_tells_nothing_more(recorder: RecordingObserver) -> None:
-    """Neither by what is destroyed with the loop, nor by the next loop's own work."""
+    """Neither destroying the old loop's objects nor using a new loop emits events for them."""
     locks = LockClient.from_url("memory://", observer=recorder)
 
     async def work() -> None:
@@ -219,7 +218,7 @@ def test_loop_that_was_closed_tells_nothing_more(recorder: RecordingObserver) ->
     loop = asyncio.new_event_loop()
     lease = loop.run_until_complete(locks.lock("x").acquire())
     waiting = locks.lock("x").acquire()
-    loop.call_soon(waiting.send, None)  # As far as its first request.
+    loop.call_soon(waiting.send, None)  # Runs up to the first request.
     loop.run_until_complete(asyncio.sleep(0))
     tasks = asyncio.all_tasks(loop)
     for task in tasks:
@@ -237,11 +236,12 @@ def test_loop_that_was_closed_tells_nothing_more(recorder: RecordingObserver) ->
 async def test_forked_child_tells_nothing(
     observed: MakeClient, recorder: RecordingObserver
 ) -> None:
-    """It may be in the middle of something, with a lock that nobody in the child will open."""
+    """The fork may have copied the observer while another thread held one of its mutexes."""
     async with observed().lock("x") as lease:
         reading, writing = os.pipe()
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)  # 3.12: of forks beside threads.
+            # Python 3.12 warns about forking with threads.
+            warnings.simplefilter("ignore", DeprecationWarning)
             pid = os.fork()
         if not pid:
             os.write(writing, f"{lease.state} {recorder.event_names}".encode())
@@ -256,7 +256,7 @@ async def test_forked_child_tells_nothing(
 async def test_each_extension_is_told(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
-    """By the watchdog, as often as it extends; by hand, with how long it lasts."""
+    """Covers extensions by the watchdog and by `extend()`."""
     async with open_locks().lock("x", ttl=TTL_S) as lease:
         await wait_until(lambda: recorder.event_names.count("extended") == 2)
         await lease.extend(20)
@@ -264,14 +264,14 @@ async def test_each_extension_is_told(
     assert recorder.event_names == ["waiting", "acquired", *["extended"] * 3, "released"]
 
 
-# Losing.
+# Lost leases.
 
 
 @pytest.mark.parametrize("found_by", ["extension", "release", "release of a stolen one"])
 async def test_loss_is_told_when_found(
     open_locks: ClientFactory, recorder: RecordingObserver, found_by: str
 ) -> None:
-    """What raises `LeaseLostError` at the end of a block is no release."""
+    """A block that raises `LeaseLostError` on exit emits `lost` instead of `released`."""
     ours, other = open_locks(), open_locks()
     async with contextlib.AsyncExitStack() as stack:
         with pytest.raises(LeaseLostError) as error:
@@ -301,7 +301,7 @@ async def test_lease_whose_time_is_over_is_told_why(
     options: dict[str, Any],
     reason: LostReason,
 ) -> None:
-    """By its timer, before its holder does anything."""
+    """The deadline timer emits the event, without any call from the holder."""
     lease = await open_locks().lock("x", **options).acquire()
     await wait_until(lambda: "lost" in recorder.event_names)
     assert recorder.last("lost").reason is reason
@@ -316,7 +316,6 @@ async def test_lease_whose_time_is_over_is_told_why(
 async def test_loop_that_stood_still_is_told(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
-    """The task that blocked is the one that is told."""
     with pytest.raises(LeaseLostError):
         async with open_locks().lock("x", ttl=0.1):
             time.sleep(0.3)  # noqa: ASYNC251 - that is the point
@@ -325,7 +324,7 @@ async def test_loop_that_stood_still_is_told(
 
 
 class _ReentrantObserver(Observer):
-    """At each loss it looks at all the leases that it knows, and ends those that it finds lost."""
+    """An observer that calls `check()` on all of its leases whenever one is lost."""
 
     def __init__(self) -> None:
         self.leases: list[Lease] = []
@@ -339,7 +338,7 @@ class _ReentrantObserver(Observer):
 async def test_observer_that_finds_other_losses_keeps_no_body_from_being_told(
     make_client: MakeClient,
 ) -> None:
-    """All fall due together, after the loop stood still."""
+    """The loop is blocked, so all the leases expire at the same time."""
     auditor = _ReentrantObserver()
     locks = make_client(observer=auditor)
 
@@ -356,13 +355,13 @@ async def test_observer_that_finds_other_losses_keeps_no_body_from_being_told(
     assert {type(end) for end in ends} == {LeaseLostError}
 
 
-# Without a server.
+# With the server unreachable.
 
 
 async def test_states_of_a_lease_follow_the_server(
     observed: MakeClient, recorder: RecordingObserver, proxy: ChaosProxy
 ) -> None:
-    """At risk, once; extended, where it recovers; at risk again, then lost."""
+    """Each outage emits `at_risk` once, followed by `extended` on recovery or by `lost`."""
     with pytest.raises(LeaseLostError):
         async with observed(proxy.url, request_timeout=0.2).lock("x", ttl=1):
             proxy.black_hole()
@@ -382,7 +381,7 @@ async def test_states_of_a_lease_follow_the_server(
 async def test_release_is_told_once_however_it_ends(
     observed: MakeClient, recorder: RecordingObserver, proxy: ChaosProxy
 ) -> None:
-    """Cancelled, it goes on in the background; without an answer, it was given up all the same."""
+    """`released` is emitted even if the release is cancelled or times out."""
     locks = observed(proxy.url, request_timeout=0.2)
     lease = await locks.lock("x", ttl=5).acquire()
     proxy.delay_replies(0.05, n=1)
@@ -402,7 +401,7 @@ async def test_release_is_told_once_however_it_ends(
 async def test_trouble_with_the_server_or_the_key_is_told(
     observed: MakeClient, recorder: RecordingObserver, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """With the error, whose cause says more."""
+    """The `not_acquired` event carries the exception."""
     assert await redis.rpush(KEY, "not a lock") == 1
     locks = observed(proxy.url, request_timeout=0.1)
     with pytest.raises(WrongLockTypeError) as taken:
@@ -415,13 +414,13 @@ async def test_trouble_with_the_server_or_the_key_is_told(
     assert told == [("error", taken.value), ("unreachable", unreachable.value)]
 
 
-# Thrown away.
+# Garbage collection.
 
 
 async def test_lease_thrown_away_is_told_as_expired(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
-    """In the loop, a turn later: nothing extends it."""
+    """Nothing extends the lease any more. The event is emitted in a later loop iteration."""
     leases = [await open_locks().lock("x", ttl=5).acquire()]
     with pytest.warns(ResourceWarning):
         leases.clear()
@@ -433,11 +432,11 @@ async def test_lease_thrown_away_is_told_as_expired(
 async def test_coroutine_thrown_away_is_told_later(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
-    """The garbage collector may run inside of the observer, which must not be entered again."""
+    """The garbage collector may run inside an observer method, which must not be re-entered."""
     ours, other = open_locks(), open_locks()
     async with other.lock("x"):
         acquiring = ours.lock("x").acquire()
-        acquiring.send(None)  # As far as its first request.
+        acquiring.send(None)  # Runs up to the first request.
         assert recorder.event_names == ["waiting"]
         acquiring.close()
         assert recorder.event_names == ["waiting"]
@@ -448,7 +447,7 @@ async def test_coroutine_thrown_away_is_told_later(
 async def test_body_thrown_away_tells_its_release(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
-    """The loop goes on, so the release is sent."""
+    """The loop is still running, so the release is sent."""
     locks, entered = open_locks(), asyncio.Event()
 
     async def body() -> None:
@@ -465,13 +464,13 @@ async def test_body_thrown_away_tells_its_release(
     assert recorder.event_names == ["waiting", "acquired", "released"]
 
 
-# Other kinds of locks.
+# Other lock types.
 
 
 async def test_reentrant_lock_is_one_acquisition(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
-    """Entering again is none; and an election is one, whose term has the fencing token."""
+    """Re-entering emits no events. An election emits the same events as a lock."""
     locks = open_locks()
     lock = locks.lock("x", reentrant=True)
     async with lock:
@@ -486,7 +485,7 @@ async def test_reentrant_lock_is_one_acquisition(
 async def test_several_names_are_told_of_each(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
-    """Also where the second is not got, and the first given back."""
+    """If the second lock times out, the release of the first is reported too."""
     ours, other = open_locks(), open_locks()
     async with ours.all("w", "x"):
         pass
@@ -505,7 +504,7 @@ async def test_several_names_are_told_of_each(
 async def test_lock_that_several_may_hold_is_told_of_each_holder(
     observed: MakeClient, recorder: RecordingObserver, kind: str
 ) -> None:
-    """And of what kind the lock is; a waiter is told as ever."""
+    """Each event also carries the lock type."""
     options = {"permits": 1} if kind == "semaphore" else {}
     lock = getattr(observed(), kind)("x", **options)
     async with lock as lease:
@@ -527,11 +526,11 @@ async def test_quorum_without_fencing_has_no_token(recorder: RecordingObserver) 
         assert recorder.last("acquired").fencing_token is None
 
 
-# An observer that fails, or is none.
+# Observers that raise or are invalid.
 
 
 class FailingObserver(RecordingObserver):
-    """Raises in every method, once it has written it down."""
+    """An observer that records each event and then raises."""
 
     def __getattribute__(self, name: str) -> Any:
         found = super().__getattribute__(name)
@@ -546,7 +545,7 @@ class FailingObserver(RecordingObserver):
 async def test_observer_that_raises_breaks_no_lock_and_is_logged_once_for_each_method(
     make_client: MakeClient, caplog: pytest.LogCaptureFixture, name: str
 ) -> None:
-    """Whatever it raises; each method has its own record, with the bound in its text."""
+    """This includes CancelledError. The message says that further errors are not logged."""
     failing = FailingObserver()
     locks = make_client(observer=failing)
     for _ in range(3):
@@ -569,7 +568,7 @@ async def test_observer_that_raises_breaks_no_lock_and_is_logged_once_for_each_m
 async def test_observer_that_raises_keeps_no_watchdog_from_its_work(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """At risk, extended: the lease outlives both."""
+    """The observer raises in both `at_risk` and `extended`."""
     failing = FailingObserver()
     async with make_client(proxy.url, observer=failing).lock("x", ttl=1) as lease:
         proxy.black_hole()
@@ -581,7 +580,7 @@ async def test_observer_that_raises_keeps_no_watchdog_from_its_work(
 
 class AsyncObserver(Observer):
     async def lost(self, event: LockEvent) -> None:  # type: ignore[override]
-        """Nobody would await it."""
+        """An async method is invalid, because observer methods are never awaited."""
 
 
 @pytest.mark.parametrize("observer", [1, RecordingObserver, object(), AsyncObserver()])
@@ -596,13 +595,13 @@ def test_observer_that_cannot_be_told_is_refused(observer: Any) -> None:
             make(observer=observer)
 
 
-# Whatever happens.
+# Randomized workloads.
 
 
 async def test_random_work_has_an_end_for_each_start(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
-    """Waiters that give up, are cancelled, lose their lease, leave it lying; then a close."""
+    """Tasks time out, are cancelled and lose their leases at random. Then the client closes."""
     ours, other = open_locks(ttl=0.2), open_locks(ttl=0.2)
     chance = random.Random(8)
 
@@ -632,7 +631,7 @@ async def test_random_work_has_an_end_for_each_start(
 @pytest.mark.deep
 @pytest.mark.parametrize("is_quorum", [False, True])
 def test_chaos_has_an_end_for_each_start(monkeypatch: pytest.MonkeyPatch, is_quorum: bool) -> None:
-    """On a virtual clock, seed by seed, with every fault but the death of a process."""
+    """Run seeded simulations with every type of fault except process crashes."""
     told: set[str] = set()
     survived = sorted((QUORUM_FAULTS if is_quorum else FAULTS).keys() - CRASH_FAULTS)
     for seed in range(20):
@@ -641,4 +640,4 @@ def test_chaos_has_an_end_for_each_start(monkeypatch: pytest.MonkeyPatch, is_quo
         simulate(seed, is_quorum=is_quorum, faults=random.Random(seed).sample(survived, 4))
         assert recorder.find_violations() == [], f"seed {seed}"
         told |= set(recorder.event_names)
-    assert told == set(OBSERVER_METHODS) - {"job_failed"}  # Of jobs only.
+    assert told == set(OBSERVER_METHODS) - {"job_failed"}  # Only jobs emit this event.

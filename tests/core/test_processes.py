@@ -1,4 +1,4 @@
-"""Many tasks in several processes on one name, with workers killed: who was inside when."""
+"""Mutual exclusion among many tasks in several processes, while processes are killed."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def kill_workers(crowd: ContenderPool, workers: int, *, kills: int, grants
 
 
 async def wait_for_grants(crowd: ContenderPool, workers: int, grants: int) -> None:
-    """Wait for *grants* new grants, including at least one in every process."""
+    """Wait for `grants` new grants, including at least one in every process."""
     since_ns = time.monotonic_ns()
     async with asyncio.timeout(HANG_TIMEOUT_S):
         while True:
@@ -58,7 +58,7 @@ async def wait_for_grants(crowd: ContenderPool, workers: int, grants: int) -> No
 async def test_forty_tasks_in_four_processes_never_overlap_while_workers_are_killed(
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Case 069: seven kills; one inside, numbers in order."""
+    """Across seven kills, holders never overlap and fencing tokens always increase."""
     order = WorkerConfig(server.url, "aiodlock", tasks=TASKS, ttl=TTL_S)
     async with ContenderPool(order, workers=WORKERS, redis=redis) as crowd:
         await kill_workers(crowd, WORKERS, kills=7, grants=300)
@@ -73,9 +73,9 @@ async def test_forty_tasks_in_four_processes_never_overlap_while_workers_are_kil
         )
     assert find_live_overlaps(history) == []
     assert find_out_of_order(history) == []
-    # Every task had its turn, whatever died beside it.
+    # Every task acquired the lock at least once, despite the kills.
     assert len({interval.worker for interval in history}) == WORKERS * TASKS
-    # The dead leave nothing behind for longer than the queue's life.
+    # Killed workers leave only queue entries behind, which expire.
     await wait_until(lambda: _has_no_lock(redis))
     assert set(await leftover_keys(redis)) <= {f"{KEY}:queue", f"{KEY}:alive"}
 
@@ -88,7 +88,7 @@ async def test_naive_lock_under_such_a_load_overlaps(
     lock: str,
     slow_every: int,
 ) -> None:
-    """The checker sees what it is there to see: the negative control of the test above."""
+    """Negative control for the previous test: the checker detects overlaps."""
     order = WorkerConfig(server.url, lock, tasks=TASKS, ttl=TTL_S, slow_every=slow_every)
     async with ContenderPool(order, workers=2, redis=redis) as crowd:
         began = time.monotonic()
@@ -105,11 +105,11 @@ async def _has_no_lock(redis: Redis) -> bool:
     return not await redis.exists(KEY)
 
 
-# Readers, a writer and permits.
+# Read-write locks and semaphores.
 
 
 def list_concurrent_holders(history: Iterable[Interval]) -> Iterator[list[Interval]]:
-    """After each entry, all who were inside, but for those who were killed there."""
+    """Yield the current holders after each acquisition, ignoring any that were killed."""
     inside: list[Interval] = []
     for interval in sorted(history, key=lambda interval: interval.enter_ns):
         if not interval.was_killed:
@@ -118,22 +118,22 @@ def list_concurrent_holders(history: Iterable[Interval]) -> Iterator[list[Interv
 
 
 def get_worker_number(interval: Interval) -> int:
-    """Its process."""
+    """Return the number of the process that recorded `interval`."""
     return interval.worker // 1000
 
 
 def has_non_exclusive_writer(inside: list[Interval]) -> bool:
-    """Whether one is not alone."""
+    """Return whether a writer holds the lock together with another holder."""
     return len(inside) > 1 and any(get_worker_number(interval) == 0 for interval in inside)
 
 
 def exceeds_permits(inside: list[Interval]) -> bool:
-    """Whether there are more than any of them bears."""
+    """Return whether there are more holders than the lowest permit limit among them."""
     return len(inside) > min(permits_for_worker(get_worker_number(interval)) for interval in inside)
 
 
 def find_unordered_writers(history: list[Interval]) -> list[tuple[Interval, Interval]]:
-    """A writer beside one that left before it entered, with tokens that do not grow."""
+    """Return (earlier holder, writer) pairs in which the writer's fencing token is not larger."""
     left = sorted(history, key=lambda interval: interval.leave_ns)
     return [
         (earlier, writer)
@@ -157,7 +157,7 @@ async def test_processes_that_are_killed_keep_the_rule_of_entry(
     is_wrong: Callable[[list[Interval]], bool],
     together: int,
 ) -> None:
-    """Four kills; and as many are inside at once as may be."""
+    """Across four kills, the limits are never exceeded and holders do run concurrently."""
     order = WorkerConfig(server.url, lock, tasks=6, ttl=TTL_S, work_s=0.004)
     async with ContenderPool(order, workers=3, redis=redis) as crowd:
         await kill_workers(crowd, 3, kills=4, grants=200)
@@ -180,7 +180,7 @@ async def test_processes_that_are_killed_keep_the_rule_of_entry(
 async def test_checker_sees_a_naive_lock_let_too_many_in(
     server: LockServer, redis: Redis, is_wrong: Callable[[list[Interval]], bool]
 ) -> None:
-    """The negative control: many look whether the key is there, then set it."""
+    """Negative control: the checker detects too many concurrent holders."""
     order = WorkerConfig(server.url, "SET NX, DEL", tasks=8, ttl=0.1, work_s=0.05, slow_every=2)
     async with ContenderPool(order, workers=2, redis=redis) as crowd:
         await wait_until(lambda: any(map(is_wrong, list_concurrent_holders(crowd.history))))
@@ -188,7 +188,6 @@ async def test_checker_sees_a_naive_lock_let_too_many_in(
 
 
 def test_checker_of_the_order_sees_a_writer_with_a_smaller_token() -> None:
-    """A reader that left before it entered has a larger one."""
     reader = Interval(1000, 0, 10, fencing_token=7)
     assert find_unordered_writers([reader, Interval(0, 20, 30, fencing_token=7)]) != []
     assert find_unordered_writers([reader, Interval(0, 20, 30, fencing_token=8)]) == []

@@ -1,4 +1,4 @@
-"""Thousands of cycles of every kind leave nothing: no task, timer, connection, byte, word."""
+"""Repeated operations leak no tasks, timers, connections, keys or memory, and log nothing."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ pytestmark = pytest.mark.deep
 
 KEY = "aiodlock:{x}"
 CONCURRENCY = 25
-"""How many wait together in cycles that are about waiting."""
+"""The number of concurrent waiters in the scenarios that wait."""
 
 
 class ScenarioContext(NamedTuple):
-    """Two clients of one server, and a look at it from outside."""
+    """Two lock clients on one server, and a plain Redis client for inspecting it."""
 
     ours: LockClient
     others: LockClient
@@ -41,7 +41,7 @@ class ScenarioContext(NamedTuple):
     server: LockServer
 
     async def queued(self, count: int) -> None:
-        """Until so many wait."""
+        """Wait until exactly `count` waiters are queued."""
 
         async def is_so() -> bool:
             return int(await self.redis.zcard(f"{KEY}:queue")) == count
@@ -51,7 +51,7 @@ class ScenarioContext(NamedTuple):
 
 @pytest.fixture(autouse=True)
 def no_tight_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Renew long leases every 0.2 s, and give the last try of a wait time for its reply."""
+    """Extend long leases every 0.2 s, and give a wait's last attempt ample time for its reply."""
     monkeypatch.setattr(_clock, "compute_extension_delay", lambda *_: 0.2)
     monkeypatch.setattr(_acquire, "LAST_ATTEMPT_TIMEOUT_S", 30)
 
@@ -70,7 +70,7 @@ async def cancel_all(tasks: list[asyncio.Task[Any]]) -> None:
     await asyncio.wait(tasks)
 
 
-# The cycles.
+# The scenarios that are repeated.
 
 
 async def acquire_and_release(stage: ScenarioContext) -> None:
@@ -85,7 +85,7 @@ async def extend_manually(stage: ScenarioContext) -> None:
 
 
 async def extend_by_watchdog(stage: ScenarioContext) -> None:
-    """Many leases at the same time, each until its watchdog has extended it."""
+    """Hold many leases at once until the watchdog has extended each of them."""
     locks = [stage.ours.lock(f"x{n}") for n in range(2 * CONCURRENCY)]
     leases = await asyncio.gather(*(lock.acquire() for lock in locks))
     await wait_for_renewal(*leases)
@@ -125,7 +125,7 @@ async def cancel_in_queue(stage: ScenarioContext) -> None:
 
 
 async def cancel_in_flight(stage: ScenarioContext) -> None:
-    """Free locks, and tasks that are cancelled before they hear."""
+    """Cancel acquisitions of free locks before their replies arrive."""
     names = (f"x{n}" for n in range(CONCURRENCY))
     asking = [asyncio.create_task(stage.ours.lock(name).acquire()) for name in names]
     await asyncio.sleep(0)
@@ -140,7 +140,7 @@ async def lose_lease(stage: ScenarioContext) -> None:
 
 
 async def hand_off_and_back(stage: ScenarioContext) -> None:
-    """From one client to another, and back."""
+    """Hand the lock off to another client and back again."""
     first = await stage.ours.lock("x").acquire()
     waiting = asyncio.create_task(stage.others.lock("x").acquire())
     await stage.queued(1)
@@ -152,7 +152,7 @@ async def hand_off_and_back(stage: ScenarioContext) -> None:
 
 
 async def open_and_close_client(stage: ScenarioContext) -> None:
-    """A client with a life of its own: a lease, a waiter, a body that is told."""
+    """Open a new client, and close it while it has a lease and a waiter."""
     async with LockClient.from_url(stage.server.url) as locks:
         lease = await locks.lock("x").acquire()
         waiting = asyncio.create_task(locks.lock("x").acquire())
@@ -189,8 +189,7 @@ REPETITIONS: dict[Callable[[ScenarioContext], Awaitable[None]], int] = {
 async def test_cycles_of_every_kind_leave_nothing(
     stage: ScenarioContext, cycle: Callable[[ScenarioContext], Awaitable[None]]
 ) -> None:
-    """Neither in the loop nor at the server nor in memory, and without a word."""
-    is_quiet = cycle is not lose_lease  # Each lease that is lost is logged, as INFO.
+    is_quiet = cycle is not lose_lease  # Each lost lease is logged at INFO.
     times = REPETITIONS[cycle]
     assert await find_leaks(lambda: cycle(stage), stage.redis, times=times, quiet=is_quiet) == {}
 
@@ -202,7 +201,7 @@ DELIBERATE_LEAKS: dict[str, Callable[[ScenarioContext], Any]] = {
     "keys": lambda stage: stage.redis.set(f"aiodlock:{{{time.monotonic_ns()}}}", "x", ex=60),
     "bytes": lambda _: [None] * 10,
     "records": lambda _: logging.getLogger("some.library").info("here I am"),
-    "warnings": lambda _: bool(socket.socket()),  # It is collected unclosed.
+    "warnings": lambda _: bool(socket.socket()),  # Garbage-collected without being closed.
     "errors": lambda _: asyncio.get_running_loop().call_soon(lambda: 1 / 0),
 }
 
@@ -211,7 +210,7 @@ DELIBERATE_LEAKS: dict[str, Callable[[ScenarioContext], Any]] = {
 async def test_check_sees_what_is_kept(
     stage: ScenarioContext, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The negative control: a cycle that leaves just that, and the finding that names it."""
+    """Negative control: each deliberate leak is reported under its own category only."""
     monkeypatch.setattr(leaks, "RESOURCE_SETTLE_TIMEOUT_S", 0.1)
     kept: list[Any] = []
 
@@ -234,7 +233,7 @@ async def test_check_sees_what_is_kept(
 
 
 async def exercise_client(locks: LockClient) -> None:
-    """First use, every call, a watchdog at work, a hand-off, the end of the client."""
+    """Connect, make every type of call, let the watchdog extend, hand off and close."""
 
     async def is_waited_for() -> bool:
         return (await locks.lock("x").inspect()).waiters > 0
@@ -256,11 +255,11 @@ async def exercise_client(locks: LockClient) -> None:
 
 @pytest.mark.parametrize("where", ["server", "memory"])
 async def test_no_call_blocks_the_loop(server: LockServer, where: str) -> None:
-    """Case 057: From the first await of a client to its last.
+    """Covers everything from the client's first await to its last.
 
-    Constructing one is outside: redis-py looks at files for it.
+    Creating the client is excluded, because redis-py accesses files at that point.
     """
-    # Read once in a process: its scripts are files.
+    # Creating the client also reads the Lua scripts from disk, once per process.
     locks = LockClient.from_url(server.url if where == "server" else "memory://")
     if where == "memory":
         async with locks, locks.lock("warm"):  # fakeredis reads a file at its first command.
@@ -271,7 +270,7 @@ async def test_no_call_blocks_the_loop(server: LockServer, where: str) -> None:
 
 
 async def test_check_sees_a_call_that_blocks() -> None:
-    """Negative control: a sleep and a file, although somebody swallows their refusal."""
+    """Negative control: a sleep and a file read are recorded even if the error is suppressed."""
     with capture_blocking_calls() as blocking:
         await asyncio.sleep(0)
         with suppress(Exception):
@@ -284,7 +283,7 @@ async def test_check_sees_a_call_that_blocks() -> None:
 
 
 def test_first_use_in_a_process_reads_no_file_in_the_loop(server: LockServer) -> None:
-    """The scripts are read when the client is made."""
+    """The Lua scripts are read when the client is created."""
     program = (
         "import asyncio, os, sys\n"
         "from aiodlock import LockClient\n"
@@ -295,7 +294,7 @@ def test_first_use_in_a_process_reads_no_file_in_the_loop(server: LockServer) ->
         "        async with locks, locks.lock('x'): pass\n"
         "    assert blocking == [], blocking\n"
         "asyncio.run(main())\n"
-        "os._exit(0)"  # What was patched to note it may crash an interpreter that ends.
+        "os._exit(0)"  # The patches that detect blocking calls can crash interpreter shutdown.
     )
     code, _, stderr = run_python("-c", program, server.url)
     assert code == 0, stderr

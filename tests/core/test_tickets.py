@@ -1,4 +1,7 @@
-"""A lease that goes on in another process: never free in between, one adopter, and no other way."""
+"""Handing a lease over to another process with a ticket.
+
+The lock is never free during a hand-over, and only one client can adopt the ticket.
+"""
 
 from __future__ import annotations
 
@@ -32,24 +35,24 @@ TICKET_TTL_S = 600.0
 
 @pytest.fixture(params=["server", "memory"])
 def url(request: pytest.FixtureRequest, server: LockServer) -> str:
-    """Each store, empty."""
+    """Return the URL of an empty backend."""
     return server.url if request.param == "server" else f"memory://{uuid.uuid4()}"
 
 
 @pytest.fixture
 def locks(make_client: MakeClient, url: str) -> LockClient:
-    """The giver's client."""
+    """Return the client that hands the lease over."""
     return make_client(url)
 
 
 @pytest.fixture
 def theirs(make_client: MakeClient, url: str) -> LockClient:
-    """Another client on the same store."""
+    """Return a second client on the same backend."""
     return make_client(url)
 
 
 async def get_adoption_failure(adopting: Awaitable[Lease]) -> LostReason:
-    """Why it came too late."""
+    """Await an adoption that must fail, and return the reason."""
     with pytest.raises(LeaseLostError) as error:
         await adopting
     assert error.value.name == "n"
@@ -58,7 +61,7 @@ async def get_adoption_failure(adopting: Awaitable[Lease]) -> LostReason:
 
 @pytest.mark.realtime
 async def test_lease_goes_on_elsewhere(locks: LockClient, theirs: LockClient) -> None:
-    """The name is never free, the giver's part is over, and the number is larger."""
+    """The lock is never free, the original lease ends, and the fencing token increases."""
     third = theirs.lock("n")
     async with locks.lock("n") as lease:
         ticket = await lease.hand_over(within=TICKET_TTL_S)
@@ -83,13 +86,13 @@ async def test_lease_goes_on_elsewhere(locks: LockClient, theirs: LockClient) ->
 async def test_ticket_is_made_of_nothing_that_others_see(
     locks: LockClient, theirs: LockClient
 ) -> None:
-    """Neither of the owner token, which a message may have had, nor of what `inspect()` tells."""
+    """Neither the owner token nor the output of `inspect()` is enough to build a valid ticket."""
     lease = await locks.lock("n").acquire()
     ticket = await lease.hand_over(within=TICKET_TTL_S)
     for owner_token in (lease.owner_token, f"{lease.holder}:1"):
         forged = Ticket("n", f"{owner_token}/0{lease.fencing_token}")
         assert await get_adoption_failure(theirs.adopt(str(forged))) is LostReason.EXPIRED
-    with pytest.raises(ValueError, match="ticket must be"):  # What a kept name looks like.
+    with pytest.raises(ValueError, match="ticket must be"):  # The value of a cooldown.
         theirs.adopt(str(Ticket("n", f"{lease.holder}:0/0{lease.fencing_token}")))
     await (await theirs.adopt(ticket)).release()
 
@@ -97,7 +100,7 @@ async def test_ticket_is_made_of_nothing_that_others_see(
 async def test_name_is_free_though_the_server_was_away_when_it_was_handed_over(
     make_client: MakeClient, server: LockServer, redis: Redis
 ) -> None:
-    """Nobody has the ticket, which would wait for an hour."""
+    """The caller never received the ticket, which would otherwise block the lock for an hour."""
     locks = make_client(ttl=1, request_timeout=0.3)
     async with locks.lock("warm") as warm:
         await (await locks.adopt(await warm.hand_over(within=9))).release()
@@ -114,7 +117,7 @@ async def test_name_is_free_though_the_server_was_away_when_it_was_handed_over(
 async def test_late_copy_of_the_givers_acquire_gets_nothing(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """The network held it back, and another copy got the lock, which was handed over."""
+    """The network delays the first request until its retry's lease was handed over and released."""
     giver, worker = make_client(proxy.url, request_timeout=0.4), make_client()
     async with giver.lock("warm"):
         pass
@@ -128,7 +131,7 @@ async def test_late_copy_of_the_givers_acquire_gets_nothing(
 
 @pytest.mark.realtime
 async def test_one_of_all_who_have_the_ticket_adopts(locks: LockClient, theirs: LockClient) -> None:
-    """The giver too; the others are told whether somebody is at it, or nobody any more."""
+    """The original holder may compete too. The reason says whether an adopter is still active."""
     ticket = await (await locks.lock("n").acquire()).hand_over(within=TICKET_TTL_S)
     tries = [client.adopt(ticket) for client in (locks, theirs) for _ in range(3)]
     ends = await asyncio.gather(*tries, return_exceptions=True)
@@ -137,14 +140,14 @@ async def test_one_of_all_who_have_the_ticket_adopts(locks: LockClient, theirs: 
     assert [error.reason for error in lost] == [LostReason.ADOPTED] * 5
     await adopted.release()
     assert await get_adoption_failure(locks.adopt(ticket)) is LostReason.EXPIRED
-    async with theirs.lock("n"):  # Nobody who has the ticket.
+    async with theirs.lock("n"):  # This holder did not adopt the ticket.
         assert await get_adoption_failure(locks.adopt(ticket)) is LostReason.EXPIRED
 
 
 async def test_ticket_ends_after_the_time_asked_for_whatever_the_ttl(
     locks: LockClient, theirs: LockClient
 ) -> None:
-    """Then the next waiter has the lock."""
+    """The next waiter then acquires the lock."""
     waiting = None
     async with locks.lock("n", ttl=30) as lease:
         waiting = asyncio.create_task(theirs.lock("n", ttl=1).acquire())
@@ -168,7 +171,7 @@ async def test_adopted_lease_is_renewed_beyond_its_ttl(make_client: MakeClient) 
 
 
 async def test_waiter_gets_it_from_the_adopter(make_client: MakeClient, redis: Redis) -> None:
-    """It keeps its place; and no late extension of the giver's makes the ticket live on."""
+    """The waiter keeps its position. A late extension of the old lease cannot extend the ticket."""
     locks = make_client()
     lease = await locks.lock("n").acquire()
     waiting = asyncio.create_task(make_client().lock("n").acquire())
@@ -187,7 +190,7 @@ async def test_waiter_gets_it_from_the_adopter(make_client: MakeClient, redis: R
 async def test_ticket_is_short_and_safe_and_never_told(
     make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """For the longest name and label, too; its secret stands in no log, error or holder."""
+    """Uses the longest name and label. The secret appears in no log, error or repr."""
     caplog.set_level(logging.DEBUG)
     locks, name = make_client(label="x" * 64), "ü" * 256
     lease = await locks.lock(name).acquire()
@@ -222,7 +225,6 @@ async def test_other_leases_stay_where_they_are(make_client: MakeClient, kind: s
 
 
 async def test_no_ticket_over_a_quorum() -> None:
-    """Neither given nor taken."""
     async with LockClient.quorum([f"memory://{n}" for n in "abc"]) as locks:
         async with locks.lock("n") as lease:
             with pytest.raises(RuntimeError, match="use one server"):
@@ -255,7 +257,7 @@ async def test_arguments_are_checked(make_client: MakeClient) -> None:
 async def test_lease_that_was_taken_is_not_handed_over(
     make_client: MakeClient, redis: Redis
 ) -> None:
-    """It is lost, as anywhere; what stands there is left alone."""
+    """The call raises LeaseLostError and leaves the new holder's key alone."""
 
     async def hand_over() -> None:
         async with make_client().lock("n") as lease:
@@ -276,7 +278,7 @@ async def test_lease_that_was_taken_is_not_handed_over(
 async def test_lost_reply_is_asked_for_again(
     make_client: MakeClient, proxy: ChaosProxy, script: str, is_silent: bool
 ) -> None:
-    """The same ticket, the same lease."""
+    """The retry returns the same ticket or the same lease."""
     locks = make_client(proxy.url)
     await (await locks.adopt(await (await locks.lock("m").acquire()).hand_over(within=1))).release()
     fault = (traffic.stall_replies if is_silent else traffic.drop_script_replies)(proxy, script, 1)
@@ -291,7 +293,7 @@ async def test_lost_reply_is_asked_for_again(
 async def test_late_copy_of_an_adoption_gets_nothing(
     make_client: MakeClient, driver: ScriptDriver
 ) -> None:
-    """Its release left a tombstone; who comes next has a larger number, whatever the clock says."""
+    """A tombstone rejects it. The next fencing token is larger, regardless of the clock."""
     locks = make_client()
     ticket = await (await locks.lock("name").acquire()).hand_over(within=TICKET_TTL_S)
     value = str((await driver.state()).value)
@@ -308,7 +310,7 @@ async def test_late_copy_of_an_adoption_gets_nothing(
 async def test_hand_over_without_an_answer_frees_the_name(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """The server has done it, but nobody has the ticket."""
+    """The server completed the hand-over, but the caller never received the ticket."""
     locks = make_client(proxy.url, request_timeout=0.2)
     lease = await locks.lock("n").acquire()
     await redis.script_load(script_source("hand_over"))  # Otherwise only NOSCRIPT replies are lost.
@@ -320,7 +322,7 @@ async def test_hand_over_without_an_answer_frees_the_name(
 
 
 async def test_cancelled_anywhere(make_client: MakeClient, redis: Redis) -> None:
-    """The name is free, or whoever has the ticket can adopt it."""
+    """Afterwards, either the lock is free or the ticket can still be adopted."""
     locks, tickets = make_client(), list[str]()
 
     async def pass_on() -> None:
@@ -357,7 +359,7 @@ asyncio.run(main(*sys.argv[1:]))
 async def test_lease_goes_from_process_to_process(
     server: LockServer, make_client: MakeClient
 ) -> None:
-    """Each giver is killed; who tries all the time never gets it."""
+    """Each process is killed after its hand-over. A competing client never gets the lock."""
     theirs, ticket, tokens, tries = make_client(), list[str](), list[int](), 0
 
     async def try_it() -> None:

@@ -1,4 +1,4 @@
-"""Waiting: how long it takes at most, what ends it, what it costs, and in which order."""
+"""Waiting for a lock: timeouts, outages, request cost and ordering."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.timing import approx_s
 from tests.support.virtual.redis import VirtualServer
 
 LAST_ATTEMPT_S = 0.1
-"""How long the answer to the last try is awaited (design, issue 2)."""
+"""How long the client waits for the reply to its last attempt."""
 
 
 def key_for(name: str) -> str:
@@ -42,7 +42,7 @@ async def has_queue_length(redis: Redis, n: int, name: str = "a") -> bool:
 async def proxied_client(
     server: LockServer, query: str = "", **options: Any
 ) -> AsyncIterator[tuple[ChaosProxy, LockClient]]:
-    """A warm client behind a proxy of its own, for cases that run at the same time."""
+    """Yield a new proxy and a warmed-up client behind it, for cases that run concurrently."""
     async with (
         ChaosProxy(server.port) as proxy,
         LockClient.from_url(proxy.url + query, **options) as locks,
@@ -51,25 +51,25 @@ async def proxied_client(
 
 
 def start_waiters(locks: LockClient, n: int = 1, name: str = "a", **options: Any) -> list[Any]:
-    """Tasks that wait for *name*."""
+    """Start `n` tasks that acquire the lock `name`."""
     return [asyncio.create_task(locks.lock(name, **options).acquire()) for _ in range(n)]
 
 
 async def wait_until_subscribed(locks: LockClient) -> None:
-    """Until its inbox hears, and who waits has polled, as it does whenever that begins."""
+    """Wait until the client has subscribed and its waiters have made the poll that follows."""
     await wait_until(lambda: has_subscription(locks))
     await asyncio.sleep(0.1)
 
 
 async def set_foreign_lock(redis: Redis, name: str = "a", ms: int = 60_000) -> None:
-    """A lock of another library: nobody extends it, and its release wakes nobody."""
+    """Simulate another library's lock, which is never extended and sends no notification."""
     await redis.set(key_for(name), "another library", px=ms)
 
 
 async def queue_behind_foreign_lock(
     redis: Redis, locks: LockClient, n: int, name: str = "a", **options: Any
 ) -> Any:
-    """Tasks that wait behind another library's lock, and hear."""
+    """Queue `n` waiters behind a foreign lock, and return their tasks once subscribed."""
     await warm_up(locks)
     await set_foreign_lock(redis, name)
     waiting = start_waiters(locks, n, name, **options)
@@ -84,12 +84,12 @@ async def cancel_all(tasks: list[Any]) -> None:
     await asyncio.wait(tasks)
 
 
-# Servers that do not answer.
+# Unresponsive servers.
 
 
 @asynccontextmanager
 async def inject_fault(kind: str, server: LockServer, proxy: ChaosProxy) -> AsyncIterator[None]:
-    """With the server, or on the way to it, until the end of the block."""
+    """Inject a server or network fault for the duration of the block."""
     match kind:
         case "slow":
             proxy.delay_replies(0.5)
@@ -99,7 +99,7 @@ async def inject_fault(kind: str, server: LockServer, proxy: ChaosProxy) -> Asyn
             server.pause()
         case "killed":
             server.kill()
-        case "refusing":  # The old connections are reset too.
+        case "refusing":  # Existing connections are reset too.
             proxy.server_port = 1
             proxy.kill_connections()
         case "dropping":  # Connections are accepted, and reset at the first script.
@@ -120,12 +120,12 @@ async def inject_fault(kind: str, server: LockServer, proxy: ChaosProxy) -> Asyn
 async def test_wait_on_a_server_in_trouble_ends_in_time_and_not_before(
     make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis, kind: str
 ) -> None:
-    """`wait_timeout` bounds all of it: connecting, asking, the last try; and nothing is left.
+    """`wait_timeout` covers connecting and all requests, plus the time for the last attempt.
 
-    Of a lock that is held the waiter was told a moment ago who holds it: that is the answer.
-    A single request is bounded by `request_timeout`; trouble is never `None`.
+    A waiter that recently saw the holder raises LockTimeout. The others raise ServerUnreachable and
+    never return None. A single attempt is limited by `request_timeout`.
     """
-    # A refused connection is retried, and the last try may begin when the timeout ends.
+    # A refused connection is retried, and the last attempt may begin just as the timeout ends.
     single_s = 0.25 + (LAST_ATTEMPT_S if kind == "refusing" else 0)
     new, connected, polling = (make_client(proxy.url) for _ in range(3))
     single = make_client(proxy.url, request_timeout=0.25)
@@ -151,17 +151,20 @@ async def test_wait_on_a_server_in_trouble_ends_in_time_and_not_before(
     assert 0.5 <= round(held_for.elapsed_s, 3) <= 0.5 + LAST_ATTEMPT_S
     assert caught.value.holder == "another library"
     for locks in (new, connected, polling, single):
-        await locks.aclose()  # its clean-up goes on until here
+        await locks.aclose()  # Waits for the background cleanup.
 
     async def only_held() -> bool:
         return await leftover_keys(redis, ignore_tombstones=True) == [key_for("held")]
 
-    # In trouble for longer than its `request_timeout`, "single" may have to be left to the ttl.
+    # The outage outlasts the `request_timeout` of "single", so its key may be left to expire.
     await wait_until(only_held, 1)
 
 
 async def assert_unreachable(lock: Lock, wait_timeout: float, up_to: float | None = None) -> None:
-    """An acquisition that ends with `ServerUnreachable`, on the dot; or by *up_to* seconds."""
+    """Assert that `ServerUnreachable` is raised after `wait_timeout` and by `up_to` seconds.
+
+    By default, `up_to` is `wait_timeout` plus the time for the last attempt.
+    """
     latest = wait_timeout + LAST_ATTEMPT_S if up_to is None else up_to
     with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable) as caught:
         await lock.try_acquire(wait_timeout=wait_timeout)
@@ -174,8 +177,7 @@ async def assert_unreachable(lock: Lock, wait_timeout: float, up_to: float | Non
 async def test_connecting_and_asking_are_bounded_together(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """A connection that took most of the time leaves the request the rest, not all of it again."""
-    # Case 041.
+    """After a slow connect, the request gets only the remainder of the timeout."""
     proxy.delay_replies(0.5, b"HELLO")
     traffic.stall_replies(proxy, n=60)
 
@@ -210,9 +212,9 @@ async def test_try_acquire_is_one_request_that_does_not_queue(
 async def test_last_try_is_awaited_for_a_tenth_of_a_second(
     server: LockServer, redis: Redis
 ) -> None:
-    """Freed between two polls by somebody who wakes nobody: the waiter tries again at the end.
+    """The lock is freed between two polls without a notification, so the last attempt gets it.
 
-    The answer counts if it comes by then; if not, what was taken is given back.
+    If the reply arrives too late, the client releases the lock again.
     """
 
     async def try_last(name: str, delay_s: float, *, is_got: bool) -> None:
@@ -243,7 +245,7 @@ async def test_last_try_is_awaited_for_a_tenth_of_a_second(
 async def test_last_try_is_made_where_a_request_took_all_of_the_time(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """The first reply comes just too late; the last try finds that the lock is ours."""
+    """The first reply is just too late. The last attempt finds that the client owns the lock."""
     locks = await warm_up(make_client(proxy.url))
     late = proxy.delay_replies(0.43, traffic.original_script_sha("acquire"), 1)
     lease = await locks.lock("a").acquire(wait_timeout=0.4)
@@ -257,7 +259,7 @@ async def test_last_try_is_made_where_a_request_took_all_of_the_time(
 async def test_acquiring_rides_out_a_server_that_comes_back(
     make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis, kind: str
 ) -> None:
-    """Begun before or meanwhile, with a time limit or none: all are granted soon after."""
+    """Acquisitions started before or during the outage all succeed, with or without a timeout."""
     await set_foreign_lock(redis, "held", ms=300)
     locks = await warm_up(make_client(proxy.url))
     waiting = start_waiters(locks, 5, "held", ttl=5)
@@ -270,7 +272,7 @@ async def test_acquiring_rides_out_a_server_that_comes_back(
         await asyncio.sleep(0.4)
     with traffic.Stopwatch() as watch:
         leases = await asyncio.gather(*acquiring)
-    assert watch.elapsed_s < 1  # the longest pause between two tries
+    assert watch.elapsed_s < 1  # The maximum delay between two attempts.
     assert [lease.is_held for lease in leases] == [True] * 5
     assert await asyncio.gather(*(lease.release() for lease in leases)) == [True] * 5
     tokens = []
@@ -282,13 +284,13 @@ async def test_acquiring_rides_out_a_server_that_comes_back(
     assert len(tokens) == 5
 
 
-# What comes out: the table of design §3.
+# Which exception ends a wait.
 
 
 async def test_wait_that_was_answered_lately_ends_with_what_it_was_told(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Holder, ttl left and waiters of the last answer, younger than the bound."""
+    """The error carries the holder, remaining TTL and waiter count from the last reply."""
     locks = await warm_up(make_client(proxy.url, request_timeout=0.4))
     theirs = await make_client(label="them").lock("a", ttl=5).acquire()
     others = start_waiters(make_client(), 2)
@@ -311,7 +313,7 @@ async def test_wait_that_was_answered_lately_ends_with_what_it_was_told(
 async def test_wait_whose_last_answer_is_old_ends_with_server_unreachable(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Older than `request_timeout` + alive/3 (0.2 + 0.33 s): nobody knows who holds it now."""
+    """A reply is stale after `request_timeout` plus a third of the waiter TTL (0.2 + 0.33 s)."""
     locks = await warm_up(make_client(proxy.url, request_timeout=0.2))
     await set_foreign_lock(redis)
     waiting = asyncio.create_task(locks.lock("a", ttl=1).acquire(wait_timeout=0.8))
@@ -327,14 +329,14 @@ async def test_wait_whose_last_answer_is_old_ends_with_server_unreachable(
 async def test_wait_for_ever_ends_after_thirty_seconds_of_silence(
     make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis, kind: str
 ) -> None:
-    """Not before, whether or not there was an answer at first."""
+    """This applies whether or not the server ever replied."""
     locks = await warm_up(make_client(proxy.url, request_timeout=0.2))
     await set_foreign_lock(redis)
 
     async def lose_patience(waiting: asyncio.Task[Lease]) -> None:
         with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
             await waiting
-        # Each of the last two polls adds at most a pause and a `request_timeout`.
+        # Each of the last two polls adds at most one poll interval and one `request_timeout`.
         assert 30 <= watch.elapsed_s < 30 + 2 * (0.2 + 1 / 3)
 
     (refused,) = start_waiters(locks, ttl=1)
@@ -349,9 +351,9 @@ async def test_wait_for_ever_ends_after_thirty_seconds_of_silence(
 async def test_wait_for_ever_ends_by_silence_alone(
     make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """It outlasts the patience while the server answers, and `LockTimeout` is never its end.
+    """The wait continues past 30 s while the server responds, and never raises `LockTimeout`.
 
-    `request_timeout` + alive/3 is longer than the patience.
+    Here the last reply is not yet stale when the 30 s outage limit is reached.
     """
     locks = await warm_up(make_client(proxy.url, request_timeout=60))
     await set_foreign_lock(redis)
@@ -377,7 +379,7 @@ async def test_wait_for_ever_ends_by_silence_alone(
     ids=repr,
 )
 def test_backoff_pause_is_the_formula(backoff: Backoff, chance: float) -> None:
-    """Pause k: `min(maximum, initial * factor**k)` times a random number in [1 - jitter, 1]."""
+    """Delay k is `min(maximum, initial * factor**k)` times a random value in [1 - jitter, 1]."""
     for k in range(12):
         longest = min(backoff.maximum, backoff.initial * backoff.factor**k)
         pause = backoff.pause(k, chance)
@@ -386,7 +388,7 @@ def test_backoff_pause_is_the_formula(backoff: Backoff, chance: float) -> None:
 
 
 def test_backoff_pause_of_a_very_long_wait_is_the_maximum() -> None:
-    """The power overflows long before a patient waiter gives up."""
+    """`factor**k` would overflow during a long wait."""
     assert Backoff(factor=10, maximum=3, jitter=0).pause(10_000, 0.0) == 3
     assert Backoff(jitter=0).pause(0, 0.5) == 0.05
 
@@ -394,7 +396,7 @@ def test_backoff_pause_of_a_very_long_wait_is_the_maximum() -> None:
 async def test_backoff_waiter_polls_at_its_pauses_at_a_third_of_its_liveness_and_at_the_end(
     server: LockServer, redis: Redis
 ) -> None:
-    """Case 039: It never subscribes, and pauses that would cost it its place are cut."""
+    """Delays are capped by a third of the waiter TTL and by the timeout. It never subscribes."""
 
     async def poll_in_vain(
         name: str, retry: Backoff, ttl: float, wait_timeout: float, expected: list[float]
@@ -408,7 +410,7 @@ async def test_backoff_waiter_polls_at_its_pauses_at_a_third_of_its_liveness_and
         assert log["SUBSCRIBE"] == 0
         polls = [at for at, command in log.entries if command == "EVALSHA"][
             :-1
-        ]  # Then it cleans up.
+        ]  # The last request is the cleanup.
         pauses = [after - before for before, after in itertools.pairwise(polls)]
         assert pauses == [approx_s(pause) for pause in expected]
 
@@ -425,7 +427,7 @@ async def test_backoff_waiter_polls_at_its_pauses_at_a_third_of_its_liveness_and
 async def test_waiters_of_both_kinds_are_served_in_order_of_arrival(
     make_client: MakeClient, redis: Redis
 ) -> None:
-    """Hand-off and backoff, of three clients, in one queue."""
+    """Subscribed and polling waiters from three clients share one queue."""
     first = await make_client().lock("a").acquire()
     clients = [make_client() for _ in range(3)]
     order: list[int] = []
@@ -443,14 +445,13 @@ async def test_waiters_of_both_kinds_are_served_in_order_of_arrival(
     assert order == list(range(9))
 
 
-# What waiting costs.
+# The cost of waiting.
 
 
 async def test_idle_waiters_cost_little(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Fifty of ttl 6 s: at most 0.6 commands per second and waiter, over two connections."""
-    # Case 055.
+    """Fifty waiters with a 6 s TTL each send at most 0.6 commands/s, over two connections."""
     waiting = await queue_behind_foreign_lock(redis, make_client(proxy.url), 50, ttl=6)
     before, connections = proxy.requests.total(), proxy.connections
     with traffic.Stopwatch() as watch:
@@ -467,7 +468,7 @@ async def test_idle_waiters_cost_little(
 async def test_server_in_trouble_is_not_stormed_by_its_waiters(
     server: LockServer, redis: Redis
 ) -> None:
-    """A hundred waiters connect no oftener than a few would: twenty times a second at most."""
+    """A hundred waiters make at most twenty connection attempts per second in total."""
 
     async def count_connects(kind: str) -> None:
         async with proxied_client(server) as (proxy, locks):
@@ -492,7 +493,7 @@ async def test_server_in_trouble_is_not_stormed_by_its_waiters(
 async def test_inbox_that_is_cut_again_and_again_is_no_storm(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Something between us and the server closes each subscription: pauses grow."""
+    """The proxy closes every subscription, so the reconnect delay must grow."""
     waiting = await queue_behind_foreign_lock(redis, make_client(proxy.url), 20)
     log = traffic.log_requests(proxy)
     with traffic.Stopwatch() as watch:
@@ -529,7 +530,7 @@ async def test_waiters_without_the_right_to_subscribe_poll_with_one_warning(
     redis: Redis,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Everyone is served; and a new try for each short wait would be a connection each."""
+    """Every waiter is served, and short waits do not each open a connection to try again."""
     cast(VirtualServer, server).denied_commands.add(b"SUBSCRIBE")
     locks = make_client(proxy.url)
     theirs = await make_client().lock("a").acquire()
@@ -540,7 +541,8 @@ async def test_waiters_without_the_right_to_subscribe_poll_with_one_warning(
     with traffic.Stopwatch() as watch:
         for task in waiting:
             assert await (await task).release()
-    assert watch.elapsed_s < 0.2  # A backoff pause, not the 2 s between polls with a subscription.
+    # One backoff delay, not the 2 s between polls with a subscription.
+    assert watch.elapsed_s < 0.2
     before = proxy.connections
     with traffic.Stopwatch() as watch:
         for _ in range(20):
@@ -558,7 +560,7 @@ async def test_waiters_without_the_right_to_subscribe_poll_with_one_warning(
 async def test_free_name_behind_many_dead_waiters_is_got_at_the_first_try(
     locks: LockClient, redis: Redis, kind: str
 ) -> None:
-    """One script call drops only some of them: the client asks again."""
+    """One script call removes only some of the dead waiters, so the client repeats the call."""
     tail = "w" if kind == "writer" else ""
     dead = {f"gone:{'0' * 32}:{n}{tail}": n for n in range(1, 251)}
     await redis.zadd(f"{key_for('a')}:queue", dead)
@@ -569,13 +571,13 @@ async def test_free_name_behind_many_dead_waiters_is_got_at_the_first_try(
     assert await has_queue_length(redis, 0)
 
 
-# The inbox.
+# The Pub/Sub subscription.
 
 
 async def test_deaf_inbox_is_found_out_and_replaced_with_one_warning(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Half-open: the hand-off is found by a poll, a PING is not answered, messages come again."""
+    """A poll finds the missed hand-off, the PING times out, and the client resubscribes."""
     others = make_client()
     locks = await warm_up(make_client(proxy.url, request_timeout=0.4))
     short, long = await others.lock("a").acquire(), await others.lock("b").acquire()
@@ -587,12 +589,12 @@ async def test_deaf_inbox_is_found_out_and_replaced_with_one_warning(
     with traffic.Stopwatch() as watch:
         await short.release()
         lease = await soon
-    assert watch.elapsed_s < 1 / 3  # at its poll, a third of its liveness later at most
+    assert watch.elapsed_s < 1 / 3  # The next poll is at most a third of the waiter TTL away.
     assert await lease.release()
     await wait_until(lambda: log["SUBSCRIBE"] == 1, 0.5)
     assert log["PING"] == 1
     await wait_until_subscribed(locks)
-    # The new one hears: the polls of these waiters are up to two seconds apart.
+    # The new subscription must work, because these waiters poll only every two seconds.
     with traffic.Stopwatch() as watch:
         await long.release()
         for task in late:
@@ -604,7 +606,7 @@ async def test_deaf_inbox_is_found_out_and_replaced_with_one_warning(
 async def test_inbox_lost_while_it_is_asked_is_replaced_once_without_a_warning(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The question ends with its connection: the next one must not be taken for deaf."""
+    """The PING belongs to the old connection, so its timeout must not affect the new one."""
     locks = make_client(proxy.url, request_timeout=0.4)
     waiting = await queue_behind_foreign_lock(redis, locks, 1)
     log = traffic.log_requests(proxy)
@@ -612,7 +614,7 @@ async def test_inbox_lost_while_it_is_asked_is_replaced_once_without_a_warning(
     get_subscriber(locks).check_health()
     await wait_until(lambda: asked.hits)
     proxy.kill_connections("inbox")
-    await asyncio.sleep(0.8)  # longer than the answer to the PING may take
+    await asyncio.sleep(0.8)  # Longer than the PING timeout.
     assert log["SUBSCRIBE"] == 1
     assert traffic.logged_warnings(caplog) == []
     await cancel_all(waiting)
@@ -622,7 +624,7 @@ async def test_inbox_lost_while_it_is_asked_is_replaced_once_without_a_warning(
 async def test_inbox_lost_before_it_is_asked_is_replaced_without_a_warning(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The question finds its connection lost before who listens there does: it is not deaf."""
+    """The health check sees the reset before the reader does. That is not a half-open socket."""
     locks = make_client(proxy.url)
     waiting = await queue_behind_foreign_lock(redis, locks, 1)
     log, inbox = traffic.log_requests(proxy), get_subscriber(locks)
@@ -638,13 +640,13 @@ async def test_inbox_lost_before_it_is_asked_is_replaced_without_a_warning(
 async def test_inbox_that_was_just_cut_is_not_asked(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """redis-py would connect it anew for that, while it goes back to the pool, to others."""
+    """A PING would make redis-py reconnect a connection that is being returned to the pool."""
     locks = make_client(proxy.url, request_timeout=0.4)
     waiting = await queue_behind_foreign_lock(redis, locks, 1)
     log, inbox = traffic.log_requests(proxy), get_subscriber(locks)
     await inbox.resubscribe()
     inbox.check_health()
-    await asyncio.sleep(0.8)  # longer than the answer to a PING may take
+    await asyncio.sleep(0.8)  # Longer than the PING timeout.
     assert (log["SUBSCRIBE"], log["PING"]) == (1, 0)
     assert traffic.logged_warnings(caplog) == []
     await cancel_all(waiting)
@@ -653,7 +655,7 @@ async def test_inbox_that_was_just_cut_is_not_asked(
 async def test_message_lost_on_a_healthy_inbox_costs_a_ping_and_no_warning(
     make_client: MakeClient, server: LockServer, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A poll finds the hand-off; the inbox answers, in RESP2 and in RESP3, and is kept."""
+    """A poll finds the hand-off. The subscription answers the PING and is kept, in RESP2 and 3."""
 
     async def lose_one(protocol: int) -> None:
         name = f"resp{protocol}"
@@ -672,7 +674,7 @@ async def test_message_lost_on_a_healthy_inbox_costs_a_ping_and_no_warning(
                 lease = await waiting
             assert watch.elapsed_s < 1 / 3
             assert lost.hits == 1
-            await asyncio.sleep(0.5)  # longer than the answer to a PING may take
+            await asyncio.sleep(0.5)  # Longer than the PING timeout.
             assert (log["PING"], log["SUBSCRIBE"]) == (1, 0)
             assert await lease.release()
 
@@ -684,7 +686,7 @@ async def test_message_lost_on_a_healthy_inbox_costs_a_ping_and_no_warning(
 async def test_flood_of_messages_leaves_the_loop_to_others(
     locks: LockClient, server: LockServer, redis: Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Anybody may publish: what lies in the buffer is not read in one go, or leases are lost."""
+    """Anyone can publish. Reading the whole buffer without yielding could make leases expire."""
     waiting = await queue_behind_foreign_lock(redis, locks, 1)
     inbox = get_subscriber(locks)
     heard: list[str] = []
@@ -698,7 +700,7 @@ async def test_flood_of_messages_leaves_the_loop_to_others(
         await asyncio.sleep(0)
         turns += 1
     assert turns >= 20
-    # Bytes that are no text take a second to decode where there are 25 MB of them.
+    # Long messages are truncated, because decoding 25 MB of invalid UTF-8 takes a second.
     await redis.publish(inbox._channel, b"\xff" * 100_000)
     await wait_until(lambda: len(heard) > 2000)
     assert len(heard[-1]) <= 1000
@@ -709,7 +711,7 @@ async def test_flood_of_messages_leaves_the_loop_to_others(
 async def test_inbox_bears_what_another_client_has_sent_to_it(
     make_client: MakeClient, server: LockServer, redis: Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who may CLIENT TRACKING can have invalidations sent to whoever subscribes, in RESP2."""
+    """In RESP2, `CLIENT TRACKING ... REDIRECT` can send invalidations to any subscriber."""
     await set_foreign_lock(redis)
     locks = await warm_up(make_client(f"{server.url}?protocol=2"))
     waiting = start_waiters(locks)
@@ -731,7 +733,7 @@ async def test_inbox_bears_what_another_client_has_sent_to_it(
 async def test_inbox_that_hears_what_no_server_says_is_replaced(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """A proxy may lose the thread: whatever we, or redis-py, stumble over is the end of it."""
+    """A faulty proxy can corrupt the stream, so any parsing error must drop the connection."""
     waiting = await queue_behind_foreign_lock(redis, make_client(proxy.url), 1)
     log = traffic.log_requests(proxy)
     proxy.send_to_subscribers(b"*2\r\n$7\r\nmessage\r\n$-1\r\n")
@@ -744,7 +746,7 @@ async def test_inbox_that_hears_what_no_server_says_is_replaced(
 async def test_waiters_poll_once_after_a_connection_was_lost(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, kind: Any
 ) -> None:
-    """Whatever was said meanwhile is not missed, and the server is not flooded."""
+    """Polling catches any hand-off missed in the meantime, without flooding the server."""
     waiting = await queue_behind_foreign_lock(redis, make_client(proxy.url), 20)
     log = traffic.log_requests(proxy)
     assert proxy.kill_connections(kind) == 1
@@ -754,7 +756,7 @@ async def test_waiters_poll_once_after_a_connection_was_lost(
     await wait_until(lambda: log["EVALSHA"] >= 20, 0.5)
     await asyncio.sleep(0.3)
     assert log["EVALSHA"] <= 60
-    # The inbox follows the requests, for another server may be there now.
+    # The subscription reconnects with the command connection, in case there was a failover.
     assert log["SUBSCRIBE"] == 1
     await cancel_all(waiting)
 
@@ -762,7 +764,7 @@ async def test_waiters_poll_once_after_a_connection_was_lost(
 async def test_waiter_misses_no_hand_off_while_a_connection_is_lost(
     make_client: MakeClient, server: LockServer, redis: Redis
 ) -> None:
-    """Released in the very moment: it has the lock long before its next poll, 2 s away."""
+    """The waiter acquires the lock long before its next regular poll, which is 2 s away."""
     others = make_client()
 
     async def hand_over(kind: Any) -> None:
@@ -790,7 +792,7 @@ async def test_waiter_misses_no_hand_off_while_a_connection_is_lost(
 async def test_head_gets_a_crashed_holders_lock_when_it_expires(
     make_client: MakeClient, redis: Redis
 ) -> None:
-    """Not a poll interval (2 s) later."""
+    """The waiter does not wait for its next regular poll, which is 2 s away."""
     await set_foreign_lock(redis, ms=700)
     waiting = start_waiters(make_client(), 2)
     await wait_until(lambda: has_queue_length(redis, 2))
@@ -803,14 +805,14 @@ async def test_head_gets_a_crashed_holders_lock_when_it_expires(
         assert await (await task).release()
 
 
-# What is told of a server that is silent.
+# Logging of outages.
 
 
 @pytest.mark.parametrize("count", [1, 3])
 async def test_silence_of_a_server_is_told_once_with_its_address_and_the_reason(
     count: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Else a wrong host looks like a busy lock until the wait is over."""
+    """Otherwise a wrong host name would look like a busy lock until the wait times out."""
     urls = [f"redis://localhost:{port}" for port in range(1, count + 1)]
     made = LockClient.from_url(urls[0]) if count == 1 else LockClient.quorum(urls)
     async with made as locks:
@@ -825,13 +827,13 @@ async def test_silence_of_a_server_is_told_once_with_its_address_and_the_reason(
 async def test_silence_is_told_again_after_an_answer_and_a_minute(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Not to a wait that was told of before."""
+    """A wait that was already reported is not reported again."""
     silence = _acquire.OutageLogger("localhost:1")
     for now, since, told in [
-        (1000.0, 996.0, 0),  # too early
+        (1000.0, 996.0, 0),  # Too early.
         (1001.0, 996.0, 1),
-        (1002.0, 996.5, 1),  # another wait
-        (1100.0, 996.0, 1),  # the first one, still
+        (1002.0, 996.5, 1),  # Another wait in the same outage.
+        (1100.0, 996.0, 1),  # Still the first wait.
         (1100.0, 1050.0, 2),
     ]:
         monkeypatch.setattr(_clock, "now", lambda now=now: now)
@@ -843,7 +845,7 @@ async def test_silence_is_told_again_after_an_answer_and_a_minute(
 async def test_case_049_greedy_holder_takes_turns_with_a_waiter(
     make_client: MakeClient, *, is_shared: bool
 ) -> None:
-    """It locks again at once, without a pause; still they alternate strictly."""
+    """A holder that releases and immediately acquires again goes to the back of the queue."""
     clients = [make_client()] * 2 if is_shared else [make_client(), make_client()]
     order: list[int] = []
 
@@ -852,9 +854,9 @@ async def test_case_049_greedy_holder_takes_turns_with_a_waiter(
         for _ in range(20):
             async with lock:
                 order.append(who)
-                # Long enough for the other's request, which left when this grant was made.
+                # Gives the other task time to rejoin the queue.
                 await asyncio.sleep(0.01)
 
     await asyncio.gather(work(0), work(1))
-    # At either end one of them may be alone.
+    # At the start and at the end, one task may have no competitor.
     assert all(a != b for a, b in itertools.pairwise(order[1:39])), order

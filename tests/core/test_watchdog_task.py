@@ -253,7 +253,7 @@ async def test_callers_context_is_neither_inherited_nor_kept_alive(
 async def test_watchdog_has_ended_when_a_release_that_never_waits_returns(
     locks: LockClient, redis: Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A store that answers at once leaves the task no turn of the loop to end in."""
+    """A backend that replies without yielding gives the task no loop iteration in which to end."""
 
     async def at_once(acquisition: Acquisition, **options: object) -> Released:
         return Released(True, None, False)
