@@ -127,9 +127,7 @@ CLIENT_OPTIONS = (
     ],
     ids=lambda value: getattr(value, "__qualname__", ""),
 )
-def test_signature_of_each_call_is_the_designs(
-    function: Callable[..., object], expected: str
-) -> None:
+def test_public_signatures(function: Callable[..., object], expected: str) -> None:
     """Parameter names, order, defaults and keyword-only markers are part of the public API."""
     assert format_signature(function) == expected
 
@@ -151,7 +149,7 @@ def test_attributes_of_lock_and_lease_are_read_only() -> None:
             assert attribute.fset is None
 
 
-def test_errors_have_the_bases_of_the_design() -> None:
+def test_error_base_classes() -> None:
     """`except TimeoutError` and `except ConnectionError` must catch the matching lock errors."""
     bases: dict[type[LockError], tuple[type[Exception], ...]] = {
         LockTimeout: (LockError, TimeoutError),
@@ -164,7 +162,7 @@ def test_errors_have_the_bases_of_the_design() -> None:
     assert {error: error.__bases__ for error in bases} == bases
 
 
-def test_values_that_users_match_on_or_unpack_are_those_of_the_design() -> None:
+def test_lost_reason_values_and_backoff_defaults_are_stable() -> None:
     assert [reason.name for reason in LostReason] == [
         *("EXPIRED", "STOLEN", "DELETED", "UNREACHABLE", "LOOP_STALLED"),
         *("MAX_HOLD", "CLOSED", "ADOPTED", "TOO_LITTLE_TIME"),
@@ -188,14 +186,14 @@ def test_values_that_users_match_on_or_unpack_are_those_of_the_design() -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_error_that_crosses_a_process_border_keeps_what_it_says(error: LockError) -> None:
+def test_errors_survive_pickling(error: LockError) -> None:
     """Process pools and task queues pickle exceptions."""
     copy = pickle.loads(pickle.dumps(error))
     assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
 
 
 @pytest.mark.parametrize("reason", LostReason)
-def test_lease_lost_error_explains_the_reason_in_words(reason: LostReason) -> None:
+def test_lease_lost_error_describes_the_reason(reason: LostReason) -> None:
     message = str(LeaseLostError(name="n", fencing_token=7, reason=reason))
     subject = "The lease" if reason is LostReason.TOO_LITTLE_TIME else "Lost the lease"
     assert message.startswith(f"{subject} on 'n' (fencing token 7)")
@@ -214,7 +212,7 @@ def test_lock_info_compares_and_copies_votes_and_holders() -> None:
             value.holder = "other"  # type: ignore[misc]
 
 
-def test_pyinstaller_is_led_to_the_hook_that_adds_the_scripts() -> None:
+def test_pyinstaller_entry_point_provides_the_hook() -> None:
     """Without the hook, a PyInstaller build would lack the Lua scripts."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     hook_dirs = pkgutil.resolve_name(project["entry-points"]["pyinstaller40"]["hook-dirs"])
@@ -359,7 +357,7 @@ INVALID_ARGUMENTS: dict[str, tuple[Constructor, str, tuple[object, ...], tuple[o
 
 
 @pytest.mark.parametrize("what", INVALID_ARGUMENTS)
-def test_bad_input_is_refused_at_construction_with_what_is_allowed(what: str) -> None:
+def test_invalid_argument_is_rejected_with_the_allowed_values(what: str) -> None:
     construct, says, not_types, not_values = INVALID_ARGUMENTS[what]
     for error, values in ((TypeError, not_types), (ValueError, not_values)):
         for value in values:
@@ -379,7 +377,7 @@ def test_unknown_option_is_rejected(call: str) -> None:
         getattr(target, call)(*args, timeout=1)
 
 
-async def test_try_is_a_coroutine_to_tasks_and_to_mocks(locks: LockClient) -> None:
+async def test_try_acquire_works_with_tasks_and_mocks(locks: LockClient) -> None:
     async with locks.lock("n"), anyio.create_task_group() as group:
         group.start_soon(locks.lock("n").try_acquire)
         trying = locks.lock("n").try_acquire()
@@ -391,7 +389,7 @@ async def test_try_is_a_coroutine_to_tasks_and_to_mocks(locks: LockClient) -> No
         assert await mock.try_acquire() is mock.try_acquire.return_value
 
 
-def test_input_at_the_very_limit_is_taken() -> None:
+def test_boundary_values_are_accepted() -> None:
     for name in ("x" * 512, "é" * 256):
         make_lock(name)
     for ttl in (0.01, Fraction(1, 3), 1e12):
@@ -407,7 +405,7 @@ def test_input_at_the_very_limit_is_taken() -> None:
         decorate_with_template(template)
 
 
-async def test_lease_calls_with_bad_input_are_refused(locks: LockClient) -> None:
+async def test_invalid_call_arguments_are_rejected(locks: LockClient) -> None:
     """`extend`, `check` and `try_acquire` validate their arguments before any I/O."""
     async with locks.lock("n") as lease:
         for ttl in (0, -1, math.nan, math.inf):
@@ -424,7 +422,7 @@ async def test_lease_calls_with_bad_input_are_refused(locks: LockClient) -> None
         assert lease.state == "held"
 
 
-async def test_max_hold_beyond_all_bounds_does_not_break_the_watchdog(locks: LockClient) -> None:
+async def test_huge_max_hold_does_not_overflow_in_the_watchdog(locks: LockClient) -> None:
     for max_hold in (1e307, math.inf):
         async with locks.lock("n", ttl=0.2, max_hold=max_hold) as lease:
             assert await lease.extend() > 0
@@ -437,7 +435,7 @@ async def test_max_hold_beyond_all_bounds_does_not_break_the_watchdog(locks: Loc
 
 @pytest.mark.parametrize("prefix", ["", "a*b:", "ключ:", "%7B"])
 @pytest.mark.realtime
-async def test_client_with_any_prefix_keeps_to_it(
+async def test_client_uses_its_prefix_for_all_keys(
     make_client: MakeClient, redis: Redis, prefix: str
 ) -> None:
     """Every key starts with the prefix, and hand-offs work between clients that share it."""
@@ -459,7 +457,7 @@ async def _has_waiters(locks: LockClient, count: int, name: str = "n") -> bool:
 # Acquiring.
 
 
-async def test_acquire_not_in_time_tells_who_holds(make_client: MakeClient) -> None:
+async def test_acquire_timeout_reports_the_holder(make_client: MakeClient) -> None:
     """`LockTimeout` reports the holder and the number of waiters, but never the owner token."""
     async with make_client(label="web-1").lock("n", ttl=20) as lease:
         locks = make_client()
@@ -476,7 +474,7 @@ async def test_acquire_not_in_time_tells_who_holds(make_client: MakeClient) -> N
 
 
 @pytest.mark.parametrize("given", [(0.1,), (300, 0.1), (300, 300, 0.1)], ids=len)
-async def test_wait_timeout_given_nearest_wins(
+async def test_most_specific_wait_timeout_wins(
     make_client: MakeClient, given: tuple[float, ...]
 ) -> None:
     """The call's value overrides the lock's, which overrides the client's."""
@@ -492,7 +490,7 @@ async def test_wait_timeout_given_nearest_wins(
         assert 0.1 <= time.monotonic() - began == approx_s(0.1)
 
 
-async def test_case_043_block_is_not_entered_without_the_lock(make_client: MakeClient) -> None:
+async def test_block_is_not_entered_after_a_timeout(make_client: MakeClient) -> None:
     async with make_client().lock("n"):
         locks = make_client()
         for wait_timeout in (0, 0.1):
@@ -503,7 +501,7 @@ async def test_case_043_block_is_not_entered_without_the_lock(make_client: MakeC
                         pytest.fail("entered")
 
 
-async def test_wait_timeout_of_none_at_the_lock_overrides_the_clients(
+async def test_lock_wait_timeout_of_none_overrides_the_client_default(
     make_client: MakeClient,
 ) -> None:
     """None means "wait indefinitely", not "use the client's default"."""
@@ -517,7 +515,7 @@ async def test_wait_timeout_of_none_at_the_lock_overrides_the_clients(
     await (await waiting).release()
 
 
-async def test_acquire_gives_a_coroutine_by_the_abc(locks: LockClient) -> None:
+async def test_acquire_returns_a_coroutine(locks: LockClient) -> None:
     """Closing the coroutine without awaiting it raises nothing and does not acquire the lock."""
     acquiring = locks.lock("n").acquire()
     assert isinstance(acquiring, collections.abc.Coroutine)
@@ -554,7 +552,7 @@ async def test_acquire_works_wherever_asyncio_takes_a_coroutine(
     assert await leftover_keys(redis) == []
 
 
-async def test_acquire_object_is_used_once(locks: LockClient, redis: Redis) -> None:
+async def test_acquire_result_cannot_be_reused(locks: LockClient, redis: Redis) -> None:
     acquiring = locks.lock("n").acquire()
     async with await acquiring as lease:
         with pytest.raises(RuntimeError, match="already awaited"):
@@ -586,7 +584,7 @@ def _drop_and_collect(lock: Lock) -> None:
 # Entering one lock object several times.
 
 
-async def test_lock_entered_by_one_task_and_left_by_another_is_released(
+async def test_lock_entered_and_exited_by_different_tasks_is_released(
     locks: LockClient, redis: Redis
 ) -> None:
     """A fixture's setup and teardown may run in different tasks."""
@@ -601,9 +599,7 @@ async def _enter(lock: Lock) -> Lease:
     return await lock.__aenter__()
 
 
-async def test_lock_left_by_a_stranger_with_two_entries_says_that_it_is_unclear(
-    locks: LockClient, redis: Redis
-) -> None:
+async def test_ambiguous_exit_from_another_task_raises(locks: LockClient, redis: Redis) -> None:
     """Raising an error is safer than releasing the wrong lease."""
     lock = locks.lock("n", ttl=0.1, auto_extend=False)
     leases = [await asyncio.create_task(_enter(lock)) for _ in range(2)]
@@ -615,9 +611,7 @@ async def test_lock_left_by_a_stranger_with_two_entries_says_that_it_is_unclear(
     assert await leftover_keys(redis) == []
 
 
-async def test_lock_entered_twice_by_one_task_leaves_the_newest_first(
-    locks: LockClient, redis: Redis
-) -> None:
+async def test_nested_entries_exit_innermost_first(locks: LockClient, redis: Redis) -> None:
     """A task can enter the same lock again once its first lease has expired."""
     lock = locks.lock("n", ttl=0.15, auto_extend=False, on_lost="raise")
     with pytest.raises(LeaseLostError) as lost:
@@ -661,7 +655,7 @@ async def test_inspect_of_a_foreign_lock_shows_its_value(
 # break_lock().
 
 
-async def test_break_lock_by_the_holders_own_client_hands_on_to_its_own_waiter(
+async def test_break_lock_hands_off_to_a_waiter_on_the_same_client(
     locks: LockClient,
 ) -> None:
     """No message is published within one client, so the reply itself must wake the waiter."""
@@ -696,7 +690,7 @@ async def test_break_lock_on_a_foreign_lock_removes_it(
 # Lease states.
 
 
-async def test_lease_held_answers_as_held(locks: LockClient, redis: Redis) -> None:
+async def test_held_lease_behavior(locks: LockClient, redis: Redis) -> None:
     lease = await locks.lock("n", ttl=20).acquire()
     assert (lease.name, lease.ttl, lease.state, lease.is_held) == ("n", 20.0, "held", True)
     assert isinstance(lease.fencing_token, int)
@@ -716,7 +710,7 @@ async def test_lease_held_answers_as_held(locks: LockClient, redis: Redis) -> No
     assert await asyncio.wait_for(waiting, 0.003) is None
 
 
-async def test_check_for_too_little_time_in_the_body_comes_out_as_the_bodys_own(
+async def test_failed_min_left_check_propagates_and_releases_the_lease(
     locks: LockClient, redis: Redis
 ) -> None:
     """The lease is still held, so the body is not cancelled and the release is a normal one."""
@@ -731,7 +725,7 @@ async def test_check_for_too_little_time_in_the_body_comes_out_as_the_bodys_own(
     assert task.cancelling() == 0
 
 
-async def test_lease_at_risk_is_still_held_until_the_server_answers_again(
+async def test_lease_is_at_risk_but_held_until_the_server_responds(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """An extension that times out changes only the state of the lease."""
@@ -751,7 +745,7 @@ async def test_lease_at_risk_is_still_held_until_the_server_answers_again(
         assert (lease.state, lease.is_held) == ("held", True)
 
 
-async def test_lease_lost_answers_as_lost(locks: LockClient, redis: Redis) -> None:
+async def test_lost_lease_behavior(locks: LockClient, redis: Redis) -> None:
     """Every call reports the loss. Releasing is allowed and leaves the new holder's key alone."""
     lease = await locks.lock("n", ttl=20).acquire()
     await redis.set(KEY, "theirs", px=5000)
@@ -775,7 +769,7 @@ async def test_lease_lost_answers_as_lost(locks: LockClient, redis: Redis) -> No
     assert await redis.get(KEY) == "theirs"
 
 
-async def test_lease_released_answers_as_released(locks: LockClient, redis: Redis) -> None:
+async def test_released_lease_behavior(locks: LockClient, redis: Redis) -> None:
     """A second release returns False, and any other use raises RuntimeError."""
     lease = await locks.lock("n", ttl=20).acquire()
     assert [await lease.release(), await lease.release()] == [True, False]
@@ -791,7 +785,7 @@ async def test_lease_released_answers_as_released(locks: LockClient, redis: Redi
     assert await leftover_keys(redis) == []
 
 
-async def test_lease_released_in_its_block_leaves_in_peace(locks: LockClient, redis: Redis) -> None:
+async def test_release_inside_the_block_exits_cleanly(locks: LockClient, redis: Redis) -> None:
     """An early release is not a loss, and the exit leaves the next holder's key alone."""
     async with locks.lock("n") as lease:
         assert await lease.release() is True
@@ -800,7 +794,7 @@ async def test_lease_released_in_its_block_leaves_in_peace(locks: LockClient, re
     assert await redis.get(KEY) == "theirs"
 
 
-async def test_lease_entered_twice_says_so(locks: LockClient) -> None:
+async def test_entering_a_lease_twice_raises(locks: LockClient) -> None:
     async with locks.lock("n") as lease:
         with pytest.raises(RuntimeError, match="already in use"):
             async with lease:
@@ -808,7 +802,7 @@ async def test_lease_entered_twice_says_so(locks: LockClient) -> None:
         lease.check()
 
 
-async def test_owner_token_is_unique_and_of_the_designs_shape(make_client: MakeClient) -> None:
+async def test_owner_token_is_unique_and_well_formed(make_client: MakeClient) -> None:
     """The format is `<label>:<client id>:<n>`, where `n` is large and unguessable."""
     ours, others = make_client(label="us"), make_client(label="them")
     tokens = []
@@ -869,7 +863,7 @@ async def list_locked_names(redis: Redis) -> list[str]:
     return [key.removeprefix("aiodlock:{").removesuffix("}") for key in keys]
 
 
-async def test_decorator_fills_the_name_from_the_arguments(locks: LockClient, redis: Redis) -> None:
+async def test_locked_formats_the_name_from_the_arguments(locks: LockClient, redis: Redis) -> None:
     """Templates support positional, keyword and default arguments, attributes and format specs."""
 
     @locks.locked("{a}:{b}:{account.number}:{n:03d}:{{x}}")
@@ -883,7 +877,7 @@ async def test_decorator_fills_the_name_from_the_arguments(locks: LockClient, re
     assert await leftover_keys(redis) == []
 
 
-async def test_decorator_on_a_method_sees_self(locks: LockClient, redis: Redis) -> None:
+async def test_locked_template_can_refer_to_self(locks: LockClient, redis: Redis) -> None:
     """`{self.number}` gives each instance its own lock."""
     both_inside = asyncio.Barrier(2)
 
@@ -921,7 +915,7 @@ class CustomReprObject:
         list_locked_names,
     ],
 )
-async def test_object_that_shows_its_place_in_memory_makes_no_name(
+async def test_locked_rejects_values_that_contain_a_memory_address(
     locks: LockClient, redis: Redis, value: object
 ) -> None:
     """Each process would compute a different lock name, so there would be no mutual exclusion."""
@@ -936,7 +930,7 @@ async def test_object_that_shows_its_place_in_memory_makes_no_name(
 
 
 @pytest.mark.parametrize("value", [{"a", "b"}, frozenset({1})])
-async def test_set_makes_no_name(locks: LockClient, redis: Redis, value: object) -> None:
+async def test_locked_rejects_sets(locks: LockClient, redis: Redis, value: object) -> None:
     """The iteration order of a set of strings differs between processes."""
 
     @locks.locked("tagged:{tags}")
@@ -962,7 +956,7 @@ async def test_set_makes_no_name(locks: LockClient, redis: Redis, value: object)
         ),
     ],
 )
-async def test_value_that_is_the_same_everywhere_makes_a_name(
+async def test_locked_accepts_values_with_a_stable_string_form(
     locks: LockClient, redis: Redis, value: object
 ) -> None:
 
@@ -974,7 +968,7 @@ async def test_value_that_is_the_same_everywhere_makes_a_name(
     assert name == f"order:{value}".replace("{", "%7B").replace("}", "%7D")
 
 
-async def test_decorator_passes_its_options_on(make_client: MakeClient, redis: Redis) -> None:
+async def test_locked_passes_its_options_to_the_lock(make_client: MakeClient, redis: Redis) -> None:
     locks = make_client()
 
     @locks.locked("n", ttl=7, wait_timeout=0)
@@ -987,7 +981,7 @@ async def test_decorator_passes_its_options_on(make_client: MakeClient, redis: R
             await work()
 
 
-async def test_decorator_keeps_the_function_s_face_and_its_exceptions(
+async def test_locked_preserves_metadata_and_propagates_exceptions(
     locks: LockClient, redis: Redis
 ) -> None:
 
@@ -1006,7 +1000,9 @@ async def test_decorator_keeps_the_function_s_face_and_its_exceptions(
     assert await leftover_keys(redis) == []
 
 
-async def test_decorator_calls_of_one_name_take_turns(locks: LockClient) -> None:
+async def test_locked_calls_with_the_same_name_run_one_at_a_time_in_order(
+    locks: LockClient,
+) -> None:
     inside: list[int] = []
     order: list[int] = []
 
@@ -1025,7 +1021,7 @@ async def test_decorator_calls_of_one_name_take_turns(locks: LockClient) -> None
 # The in-memory backend.
 
 
-async def test_memory_clients_of_one_word_share_and_others_do_not() -> None:
+async def test_memory_clients_share_locks_only_by_name() -> None:
     """Clients of the same `memory://name` share a server. A bare `memory://` is private."""
     async with contextlib.AsyncExitStack() as stack:
         urls = ("memory://shared", "memory://shared", "memory://", "memory://")
@@ -1079,7 +1075,7 @@ asyncio.run(main(sys.argv[1]))
 
 
 @pytest.mark.deep
-def test_interpreter_without_asserts_has_the_same_outcomes(server: LockServer) -> None:
+def test_behavior_is_the_same_with_asserts_disabled(server: LockServer) -> None:
     """`python -O` removes assert statements, so the library's asserts must have no side effects."""
     _, stdout, stderr = run_python("-O", "-W", "error", "-c", OUTCOMES_SCRIPT, server.url)
     assert stderr == ""
@@ -1088,7 +1084,7 @@ def test_interpreter_without_asserts_has_the_same_outcomes(server: LockServer) -
     ]
 
 
-def test_client_and_locks_are_made_without_a_running_loop(server: LockServer) -> None:
+def test_client_and_lock_can_be_created_without_a_running_loop(server: LockServer) -> None:
     """Clients are often created at module level. They bind to a loop on the first await."""
     locks = LockClient.from_url(server.url)
     lock = locks.lock("n")

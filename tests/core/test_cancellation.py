@@ -247,7 +247,9 @@ USAGE_SCENARIOS: dict[str, tuple[Callable[[LockClient], Coroutine[Any, Any, None
 
 
 @pytest.mark.parametrize("use", USAGE_SCENARIOS)
-async def test_use_cancelled_anywhere(stage: ScenarioContext, locks: LockClient, use: str) -> None:
+async def test_lock_usage_cancelled_anywhere(
+    stage: ScenarioContext, locks: LockClient, use: str
+) -> None:
     """Run on a free lock, and on a lock that another client hands off."""
     act, free, handed_over = USAGE_SCENARIOS[use]
     assert (await stage.play(lambda: act(locks))).steps == free
@@ -255,7 +257,7 @@ async def test_use_cancelled_anywhere(stage: ScenarioContext, locks: LockClient,
     assert done.steps >= handed_over
 
 
-async def test_hand_over_in_a_client_cancelled_anywhere(
+async def test_hand_off_within_a_client_cancelled_anywhere(
     stage: ScenarioContext, locks: LockClient
 ) -> None:
     """Cancel before, during and after the loop iteration in which the release reply arrives."""
@@ -274,7 +276,7 @@ WAIT_SCENARIOS: dict[str, tuple[Callable[[LockClient], Awaitable[object]], int]]
 
 
 @pytest.mark.parametrize("wait", WAIT_SCENARIOS)
-async def test_wait_in_vain_cancelled_anywhere(
+async def test_wait_that_times_out_cancelled_anywhere(
     stage: ScenarioContext, locks: LockClient, wait: str
 ) -> None:
     """A cancelled waiter leaves the queue first. One that timed out leaves in the background."""
@@ -298,7 +300,7 @@ async def test_wait_in_vain_cancelled_anywhere(
     assert (await stage.play(act, before=stage.hold, after=after)).steps >= steps
 
 
-async def test_release_that_keeps_it_cancelled_anywhere(
+async def test_release_with_cooldown_cancelled_anywhere(
     stage: ScenarioContext, locks: LockClient
 ) -> None:
     """If the body was entered, the full cooldown applies despite the cancellation."""
@@ -371,7 +373,7 @@ async def test_release_cancelled_anywhere(
     await stage.play(stage.release, before=before, after=after)
 
 
-async def test_release_that_hands_over_cancelled_anywhere(
+async def test_release_with_hand_off_cancelled_anywhere(
     stage: ScenarioContext, slow: LockClient
 ) -> None:
     """The other client's waiter gets the lock even though the release was cancelled."""
@@ -415,9 +417,7 @@ async def test_inspect_and_break_cancelled_anywhere(
     assert (await stage.play(act, before=stage.hold)).steps == 3
 
 
-async def test_wait_for_the_loss_cancelled_anywhere(
-    stage: ScenarioContext, locks: LockClient
-) -> None:
+async def test_wait_lost_cancelled_anywhere(stage: ScenarioContext, locks: LockClient) -> None:
     lock = locks.lock("x", ttl=0.05, auto_extend=False)
 
     async def act() -> None:
@@ -504,7 +504,7 @@ def make_app(locks: LockClient) -> FastAPI:
 
 @pytest.mark.parametrize("how", ["cancelled", "hung up"])
 @pytest.mark.parametrize("route", ["function", "request", "stream"])
-async def test_request_that_ends_anywhere_leaves_nothing(
+async def test_request_aborted_anywhere_frees_the_lock(
     stage: ScenarioContext, locks: LockClient, route: str, how: str
 ) -> None:
     """At each await, either the task is cancelled or the client disconnects."""
@@ -515,7 +515,7 @@ async def test_request_that_ends_anywhere_leaves_nothing(
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("how", ["cancelled", "hung up"])
-async def test_threaded_request_that_ends_anywhere_leaves_nothing(
+async def test_threaded_request_aborted_anywhere_frees_the_lock(
     stage: ScenarioContext, locks: LockClient, how: str
 ) -> None:
     await abort_request_at_every_step(stage, locks, "thread", how)
@@ -607,7 +607,7 @@ async def test_first_acquire_cancelled_anywhere(
     assert done.steps >= 4
 
 
-async def test_life_of_a_client_cancelled_anywhere(
+async def test_client_lifecycle_cancelled_anywhere(
     stage: ScenarioContext, make_client: MakeClient
 ) -> None:
     """Open a client, use a lock and close the client, as a short script would."""
@@ -628,7 +628,7 @@ async def test_life_of_a_client_cancelled_anywhere(
     [(use_context_manager, 3), (use_multi_lock, 5)],
     ids=["block", "several names"],
 )
-async def test_use_on_a_slow_way_cancelled_anywhere(
+async def test_slow_network_cancelled_anywhere(
     stage: ScenarioContext,
     make_client: MakeClient,
     proxy: ChaosProxy,
@@ -651,7 +651,7 @@ async def test_use_on_a_slow_way_cancelled_anywhere(
 
 
 @pytest.mark.parametrize("lost", ["acquire", "extend", "release"])
-async def test_use_with_a_lost_reply_cancelled_anywhere(
+async def test_lost_reply_cancelled_anywhere(
     stage: ScenarioContext, make_client: MakeClient, proxy: ChaosProxy, lost: str
 ) -> None:
     """The server processes the request, but the connection closes before the reply arrives."""
@@ -688,7 +688,7 @@ async def measure_cancel_s(work: Coroutine[Any, Any, object]) -> float:
 
 
 @pytest.mark.parametrize("what", ["acquire", "release"])
-async def test_call_in_a_black_hole_is_cancelled_within_a_second(
+async def test_cancellation_takes_one_second_if_the_server_is_unresponsive(
     stage: ScenarioContext, make_client: MakeClient, proxy: ChaosProxy, what: str
 ) -> None:
     """The caller waits at most 1 s for the release, which then finishes in the background."""
@@ -716,7 +716,7 @@ async def test_acquire_that_cannot_connect_is_cancelled_at_once(
 @pytest.mark.skipif(
     ANYIO_VERSION < (4, 16), reason="anyio before 4.16 swallows that cancel by itself"
 )
-async def test_native_cancel_in_the_clean_up_of_a_cancelled_scope_is_not_swallowed(
+async def test_task_cancel_during_anyio_scope_cleanup_is_not_swallowed(
     stage: ScenarioContext, slow: LockClient, proxy: ChaosProxy
 ) -> None:
     """A `task.cancel()` during cleanup must propagate past the already cancelled anyio scope."""
@@ -811,7 +811,7 @@ async def test_quorum_minority_cancelled_anywhere(nodes: QuorumNodes, quorum: Lo
 
 
 @pytest.mark.virtual
-async def test_quorum_with_one_stopped_cancelled_anywhere(
+async def test_quorum_with_a_paused_node_cancelled_anywhere(
     nodes: QuorumNodes, quorum: LockClient
 ) -> None:
     """The running nodes are cleaned up at once, and the paused node after it resumes."""
@@ -885,7 +885,7 @@ async def test_quorum_close_cancelled_anywhere(nodes: QuorumNodes) -> None:
 @pytest.mark.parametrize("turns", [0, 1, 2, 3, 4])
 @pytest.mark.parametrize("first", ["cancel", "release"])
 @pytest.mark.parametrize("holder", ["another client", "the same client"])
-async def test_waiter_cancelled_when_it_is_handed_the_lock_passes_it_on(
+async def test_waiter_cancelled_during_a_hand_off_passes_the_lock_on(
     stage: ScenarioContext, locks: LockClient, holder: str, first: str, turns: int
 ) -> None:
     """Try both orders, a few loop iterations apart. The next waiter must always get the lock."""
@@ -956,7 +956,7 @@ async def run_in_failing_task_group(work: Coroutine[Any, Any, Any], seconds: flo
     [run_with_wait_for, run_with_timeout, run_with_fail_after, run_in_failing_task_group],
     ids=lambda it: it.__name__,
 )
-async def test_bound_around_an_acquire_or_a_body_ends_it_and_leaves_nothing(
+async def test_outer_timeout_ends_an_acquire_or_a_body_cleanly(
     stage: ScenarioContext, locks: LockClient, bound: Callable[..., Coroutine[Any, Any, Any]]
 ) -> None:
     """The waiter leaves the queue before the error propagates, and a body can clean up first."""
@@ -994,7 +994,7 @@ async def test_bound_around_an_acquire_or_a_body_ends_it_and_leaves_nothing(
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks came with Python 3.12")
-async def test_eager_tasks_cancelled_leave_the_queue(
+async def test_cancelled_eager_tasks_leave_the_queue(
     stage: ScenarioContext, locks: LockClient
 ) -> None:
     """Eager tasks start running as soon as they are created."""
@@ -1026,7 +1026,7 @@ async def test_eager_tasks_cancelled_leave_the_queue(
 
 
 @pytest.mark.realtime
-async def test_loop_that_ends_leaves_nothing(server: LockServer, redis: Redis) -> None:
+async def test_loop_shutdown_leaves_no_keys(server: LockServer, redis: Redis) -> None:
     """`asyncio.run` cancels the connection's tasks together with the tasks that depend on them."""
     script = f"""
 import asyncio

@@ -67,7 +67,9 @@ async def start_closing(locks: LockClient, holder: HolderTask) -> asyncio.Task[N
 # Who is notified of a close, and in which order.
 
 
-async def test_close_tells_all_and_leaves_nothing(make_client: MakeClient, redis: Redis) -> None:
+async def test_close_notifies_every_task_and_leaks_nothing(
+    make_client: MakeClient, redis: Redis
+) -> None:
     """Covers waiters, a body, a bare lease and later calls. No key, task or timer remains."""
     timers = len(leaks.pending_timers())
     locks = make_client()
@@ -91,7 +93,9 @@ async def test_close_tells_all_and_leaves_nothing(make_client: MakeClient, redis
     assert len(leaks.pending_timers()) == timers
 
 
-async def test_close_lets_nobody_in_while_it_waits(make_client: MakeClient, redis: Redis) -> None:
+async def test_close_rejects_new_calls_while_it_waits_for_a_body(
+    make_client: MakeClient, redis: Redis
+) -> None:
     """Waiters leave the queue first. The lock stays held until the body exits."""
     locks = make_client()
     holder = HolderTask(locks.lock("n"), cleanup_s=0.3)
@@ -113,7 +117,9 @@ async def test_close_lets_nobody_in_while_it_waits(make_client: MakeClient, redi
     assert await is_clean(redis)
 
 
-async def test_close_waits_for_who_is_not_cancelled(make_client: MakeClient, redis: Redis) -> None:
+async def test_close_waits_for_a_body_that_is_not_cancelled(
+    make_client: MakeClient, redis: Redis
+) -> None:
     """With `on_lost="raise"`, the body is not cancelled and the error is raised on exit."""
     locks = make_client()
     with pytest.raises(LeaseLostError) as lost:
@@ -151,7 +157,7 @@ async def record_grants(redis: Redis) -> AsyncIterator[list[str]]:
 
 @pytest.mark.parametrize("has_body", [True, False], ids=["body", "lease"])
 @pytest.mark.realtime
-async def test_lock_of_a_closing_client_goes_to_another_clients_waiter_not_to_its_own(
+async def test_closing_client_does_not_hand_off_to_its_own_waiter(
     make_client: MakeClient, redis: Redis, has_body: bool
 ) -> None:
     """The client's own waiter is first in the queue, so it must leave before the release."""
@@ -174,7 +180,7 @@ async def test_lock_of_a_closing_client_goes_to_another_clients_waiter_not_to_it
 
 
 @pytest.mark.parametrize("closed_after_s", [0.0, 0.5], ids=["before", "after"])
-async def test_lease_of_a_body_that_a_closing_client_waits_for_is_still_extended(
+async def test_closing_client_extends_a_lease_until_its_body_exits(
     make_client: MakeClient, redis: Redis, closed_after_s: float
 ) -> None:
     """The client is closed either before or after the first extension."""
@@ -193,7 +199,7 @@ async def test_lease_of_a_body_that_a_closing_client_waits_for_is_still_extended
     assert await is_clean(redis)
 
 
-async def test_lease_that_a_closing_client_lost_to_another_is_not_asked_for_without_end(
+async def test_closing_client_stops_extending_a_stolen_lease(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """While the body cleans up, the watchdog must not flood the server with extensions."""
@@ -210,7 +216,7 @@ async def test_lease_that_a_closing_client_lost_to_another_is_not_asked_for_with
     await holder.wait_lost()
 
 
-async def test_client_whose_body_does_not_leave_is_closed_after_five_seconds(
+async def test_close_stops_waiting_for_a_body_after_five_seconds(
     make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The client logs one warning and stops extending the lease, which then expires."""
@@ -231,7 +237,7 @@ async def test_client_whose_body_does_not_leave_is_closed_after_five_seconds(
     await asyncio.wait([holder.task])
 
 
-async def test_body_that_closes_its_own_client_is_not_waited_for(
+async def test_close_from_inside_a_body_does_not_wait_for_that_body(
     make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The body is not cancelled. It gets the error on exit, and the lease is left to expire."""
@@ -255,7 +261,7 @@ async def test_body_that_closes_its_own_client_is_not_waited_for(
 
 
 @pytest.mark.parametrize("turns", range(8))
-async def test_lease_entered_while_its_client_closes_is_not_held_in_vain(
+async def test_entering_a_lease_during_close_raises(
     make_client: MakeClient, redis: Redis, turns: int
 ) -> None:
     """Either entering fails or the body is notified. It never relies on a released lease."""
@@ -271,7 +277,9 @@ async def test_lease_entered_while_its_client_closes_is_not_held_in_vain(
     assert await is_clean(redis)
 
 
-async def test_close_by_several_is_done_for_each(make_client: MakeClient, redis: Redis) -> None:
+async def test_concurrent_closes_all_wait_for_completion(
+    make_client: MakeClient, redis: Redis
+) -> None:
     locks = make_client()
     holder = HolderTask(locks.lock("n"), cleanup_s=0.1)
     await holder.wait_acquired()
@@ -286,7 +294,9 @@ async def test_close_by_several_is_done_for_each(make_client: MakeClient, redis:
     await holder.wait_lost()
 
 
-async def test_close_lets_the_blocks_error_out(make_client: MakeClient, redis: Redis) -> None:
+async def test_client_exit_propagates_the_original_exception(
+    make_client: MakeClient, redis: Redis
+) -> None:
     error = ValueError("mine")
     with pytest.raises(ValueError) as out:
         async with make_client() as locks:
@@ -303,7 +313,7 @@ async def test_close_lets_the_blocks_error_out(make_client: MakeClient, redis: R
 
 
 @pytest.mark.parametrize("gone", ["killed", "stopped", "black hole"])
-async def test_client_whose_server_is_gone_is_closed_all_the_same(
+async def test_close_completes_when_the_server_is_unreachable(
     make_client: MakeClient,
     server: LockServer,
     redis: Redis,
@@ -335,7 +345,7 @@ async def test_client_whose_server_is_gone_is_closed_all_the_same(
     proxy.heal()
 
 
-async def test_waiter_whose_request_is_in_flight_when_its_client_closes_is_told(
+async def test_close_fails_a_waiter_with_a_request_in_flight(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The server has already granted the lock, so the client must release it."""
@@ -350,7 +360,9 @@ async def test_waiter_whose_request_is_in_flight_when_its_client_closes_is_told(
     assert await is_clean(redis)
 
 
-async def test_close_tells_who_still_connects(make_client: MakeClient, proxy: ChaosProxy) -> None:
+async def test_close_fails_a_waiter_that_is_still_connecting(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
     request_timeout = 0.4
     proxy.black_hole()
     locks = make_client(proxy.url, request_timeout=request_timeout)
@@ -367,7 +379,9 @@ async def test_close_tells_who_still_connects(make_client: MakeClient, proxy: Ch
 # Finished acquisitions are no longer tracked.
 
 
-async def test_lost_lease_thrown_away_leaves_no_task(make_client: MakeClient, redis: Redis) -> None:
+async def test_garbage_collected_lost_lease_leaves_no_task(
+    make_client: MakeClient, redis: Redis
+) -> None:
     """The loss stops the watchdog, and the client stops tracking the owner token."""
     locks = make_client(ttl=6)
     lease: Lease | None = await locks.lock("n", ttl=0.9).acquire()
@@ -383,7 +397,7 @@ async def test_lost_lease_thrown_away_leaves_no_task(make_client: MakeClient, re
     assert list_library_tasks() == []
 
 
-async def test_waiters_that_are_gone_are_forgotten(
+async def test_finished_waiters_are_no_longer_tracked(
     locks: LockClient, make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """Covers waiters that timed out and waiters that were cancelled while connecting."""
@@ -424,7 +438,7 @@ async def test_closed_client_can_be_entered_again(make_client: MakeClient, redis
         assert list_library_tasks() == []
 
 
-async def test_client_of_the_users_redis_gives_its_connections_back(server: LockServer) -> None:
+async def test_close_returns_connections_to_the_users_pool(server: LockServer) -> None:
     """A pool of three connections serves several lock clients in turn and stays usable."""
     async with Redis.from_url(server.url, max_connections=3) as users:
         for _ in range(3):
@@ -434,7 +448,7 @@ async def test_client_of_the_users_redis_gives_its_connections_back(server: Lock
             assert await asyncio.gather(*(users.exists(KEY) for _ in range(3))) == [0, 0, 0]
 
 
-def test_client_used_from_another_loop_says_so(server: LockServer) -> None:
+def test_using_a_client_from_another_loop_raises(server: LockServer) -> None:
     """Acquiring, closing and entering all raise, and the first loop can still use the client.
 
     Once the first loop has closed the client, another loop may use it.
@@ -484,7 +498,7 @@ DISABLE_ASYNCIO_LOG = 'logging.getLogger("asyncio").disabled = True\n'
 
 
 @pytest.mark.deep
-def test_client_whose_loop_was_closed_counts_as_left_with_one_warning(server: LockServer) -> None:
+def test_client_resets_with_one_warning_after_its_loop_was_closed(server: LockServer) -> None:
     """The old loop's lease, watchdog, `wait_lost()` call and waiter are all discarded."""
     script = """
 from redis import Redis
@@ -528,7 +542,7 @@ asyncio.run(second())
     assert "never awaited" not in errors
 
 
-def test_client_whose_close_the_loop_cut_off_can_be_used_again(server: LockServer) -> None:
+def test_client_is_reusable_after_its_loop_stopped_during_close(server: LockServer) -> None:
     """Stopping the loop during `aclose()` must not leave the client in the closing state."""
     script = """
 cancelled = asyncio.Event()
@@ -560,7 +574,7 @@ asyncio.run(second())
 
 
 @pytest.mark.deep
-def test_thousand_tasks_that_compete_and_a_close_leave_no_warning(server: LockServer) -> None:
+def test_close_under_heavy_contention_emits_no_warnings(server: LockServer) -> None:
     """Runs in asyncio's debug mode with warnings as errors, and expects an empty stderr."""
     script = """
 async def compete(number, got):
@@ -591,7 +605,7 @@ gc.collect()
         assert [key for key in look.keys("aiodlock:*") if not key.endswith(b":fence")] == []
 
 
-def test_program_that_ends_with_a_client_left_open_says_nothing(server: LockServer) -> None:
+def test_program_exits_silently_with_an_unclosed_client(server: LockServer) -> None:
     """A module-level client that is never closed causes no output at interpreter exit."""
     script = """
 async def main():
@@ -605,7 +619,7 @@ asyncio.run(main())
 
 @pytest.mark.deep
 @pytest.mark.parametrize("block", ["locks", 'locks, locks.lock("x")'])
-def test_client_block_is_destroyed_with_its_loop_quietly(server: LockServer, block: str) -> None:
+def test_client_block_destroyed_after_its_loop_is_silent(server: LockServer, block: str) -> None:
     """The loop is closed while `async with client` is suspended, so the exit cannot await."""
     script = f"""
 async def program():
@@ -632,7 +646,7 @@ gc.collect()
     assert run_script(server, DISABLE_ASYNCIO_LOG + script) == (0, "GeneratorExit\n", "")
 
 
-def test_client_block_of_a_task_that_is_thrown_away_is_closed(server: LockServer) -> None:
+def test_client_of_a_garbage_collected_task_is_closed(server: LockServer) -> None:
     """The exit cannot await during garbage collection, but the running loop can do the cleanup."""
     script = """
 async def program():
@@ -723,7 +737,7 @@ EXPECTED_CHILD_RESULTS = {
 
 
 @pytest.mark.realtime
-async def test_child_forked_inside_a_coroutine_takes_nothing_from_its_parent(
+async def test_fork_inside_a_coroutine_does_not_affect_the_parent(
     make_client: MakeClient, proxy: ChaosProxy, server: LockServer, redis: Redis
 ) -> None:
     """The parent's lease, waiter and subscription all keep working after the fork."""
@@ -752,7 +766,7 @@ async def test_child_forked_inside_a_coroutine_takes_nothing_from_its_parent(
 
 @pytest.mark.parametrize("is_users", [False, True], ids=["of a URL", "on the user's redis"])
 @pytest.mark.realtime
-async def test_child_forked_inside_a_coroutine_uses_the_client_it_inherited(
+async def test_forked_child_can_use_the_inherited_client(
     server: LockServer, redis: Redis, is_users: bool
 ) -> None:
     """The inherited client keeps its options but gets new connections and a new client ID."""
@@ -772,7 +786,9 @@ async def test_child_forked_inside_a_coroutine_uses_the_client_it_inherited(
 
 
 @pytest.mark.realtime
-async def test_child_that_leaves_a_block_releases_nothing(locks: LockClient, redis: Redis) -> None:
+async def test_forked_child_does_not_release_the_parents_lease(
+    locks: LockClient, redis: Redis
+) -> None:
     """Exiting an inherited block raises LeaseLostError and leaves the parent's key alone."""
 
     def leave() -> str:
@@ -786,7 +802,7 @@ async def test_child_that_leaves_a_block_releases_nothing(locks: LockClient, red
         assert await lease.extend() > 0
 
 
-def test_child_forked_in_a_thread_in_debug_mode_takes_nothing(server: LockServer) -> None:
+def test_fork_from_a_thread_in_debug_mode_does_not_affect_the_parent(server: LockServer) -> None:
     """Simulates `Process.start` in an executor. Every client's lease is lost in the child only."""
     script = """
 clients = [LockClient.from_url(url) for _ in range(3)]
@@ -818,7 +834,7 @@ asyncio.run(main(), debug=True)
 
 @pytest.mark.deep
 @pytest.mark.parametrize("block", ['locks.lock("x")', 'locks.lock("x").acquire()', "locks"])
-def test_child_writes_nothing_to_the_loop_of_its_parent(server: LockServer, block: str) -> None:
+def test_forked_child_does_not_wake_the_parents_loop(server: LockServer, block: str) -> None:
     """The child garbage-collects a suspended body that belongs to the parent's loop."""
     script = f"""
 gc.disable()
@@ -863,7 +879,7 @@ asyncio.run(main())
 
 
 @pytest.mark.realtime
-async def test_case_009_client_closes_among_a_thousand_who_compete(
+async def test_close_under_heavy_contention_leaks_no_tasks(
     make_client: MakeClient,
 ) -> None:
     """No library task is left pending, and asyncio reports no errors."""
@@ -887,7 +903,7 @@ async def test_case_009_client_closes_among_a_thousand_who_compete(
     assert {type(task.exception()) for task in late} <= {RuntimeError, LeaseLostError, type(None)}
 
 
-async def test_clean_up_of_a_wait_that_is_over_holds_nobody_up_but_the_close(
+async def test_cleanup_after_a_timeout_delays_only_the_close(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """Leaving the queue takes a second. `aclose()` waits for that, but the caller does not."""

@@ -33,7 +33,7 @@ async def test_decorators_accept_unresolvable_annotations(locks: LockClient) -> 
 
 
 @deferred_annotations
-async def test_run_and_share_accept_unresolvable_annotations(locks: LockClient) -> None:
+async def test_run_and_partition_accept_unresolvable_annotations(locks: LockClient) -> None:
     served = asyncio.Queue[str]()
 
     async def work(lease: Lease) -> None:

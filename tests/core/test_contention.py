@@ -21,7 +21,7 @@ TASK_COUNT = 100
 ACQUISITIONS_PER_TASK = 6
 
 
-async def test_hundred_waiters_of_one_client_go_in_order_for_three_calls_each(
+async def test_hundred_waiters_are_served_in_order_with_three_calls_each(
     make_client: MakeClient, server: LockServer, redis: Redis, driver: ScriptDriver
 ) -> None:
     """Each turn joins the queue, confirms the hand-off and releases, using two connections."""

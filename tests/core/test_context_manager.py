@@ -161,7 +161,7 @@ parametrize_cancel_method = pytest.mark.parametrize(
 
 
 @pytest.mark.parametrize(("standing", "reason"), [(None, "DELETED"), (FOREIGN_VALUE, "STOLEN")])
-async def test_body_whose_lease_is_lost_is_cancelled_once_and_can_clean_up(
+async def test_lost_lease_cancels_the_body_once_and_allows_cleanup(
     locks: LockClient, redis: Redis, standing: str | None, reason: str
 ) -> None:
     """The cleanup may await for longer than the TTL. LeaseLostError replaces the cancellation."""
@@ -183,7 +183,7 @@ async def test_body_whose_lease_is_lost_is_cancelled_once_and_can_clean_up(
     assert await redis.get(KEY) == standing
 
 
-async def test_body_not_to_be_cancelled_runs_to_its_end(locks: LockClient, redis: Redis) -> None:
+async def test_on_lost_raise_lets_the_body_finish(locks: LockClient, redis: Redis) -> None:
     """The loss is raised only when the block exits."""
     steps = 0
     async with raises_lease_lost() as lost, locks.lock("x", ttl=TTL_S, on_lost="raise") as lease:
@@ -216,7 +216,7 @@ async def detect_by_swallowed_cancel(lease: Lease, redis: Redis) -> None:
     [(detect_by_check, SHORT_S), (detect_by_extend, 30), (detect_by_swallowed_cancel, SHORT_S)],
     ids=["check", "extend", "cancel"],
 )
-async def test_body_that_knows_of_the_loss_may_go_on_and_is_told_again_at_the_exit(
+async def test_body_may_continue_after_a_loss_but_the_exit_still_raises(
     locks: LockClient,
     redis: Redis,
     find: Callable[[Lease, Redis], Awaitable[None]],
@@ -231,7 +231,7 @@ async def test_body_that_knows_of_the_loss_may_go_on_and_is_told_again_at_the_ex
     assert steps == 3
 
 
-async def test_body_that_turns_the_cancel_into_its_own_error_keeps_it(locks: LockClient) -> None:
+async def test_exception_raised_in_place_of_the_cancellation_propagates(locks: LockClient) -> None:
     with pytest.raises(KeyError) as own:
         async with make_short_lock(locks).acquire() as lease:
             try:
@@ -243,7 +243,9 @@ async def test_body_that_turns_the_cancel_into_its_own_error_keeps_it(locks: Loc
 
 
 @pytest.mark.parametrize("first", ["result", "loss"])
-async def test_body_that_ends_with_the_loss_leaks_no_cancel(locks: LockClient, first: str) -> None:
+async def test_loss_as_the_body_finishes_leaks_no_cancellation(
+    locks: LockClient, first: str
+) -> None:
     """The future that the body awaits completes in the same loop iteration as the loss."""
     loop = asyncio.get_running_loop()
     result = loop.create_future()
@@ -273,7 +275,9 @@ def expire_in_eager_task(lease: Lease) -> None:
 
 
 @pytest.mark.parametrize("own", [None, KeyError("mine")], ids=["well", "with an error"])
-async def test_undelivered_cancel_is_taken_back(locks: LockClient, own: KeyError | None) -> None:
+async def test_undelivered_cancellation_is_withdrawn(
+    locks: LockClient, own: KeyError | None
+) -> None:
     """On Python 3.11 and 3.12, `uncancel()` alone would leave the cancellation pending."""
     with pytest.raises((LeaseLostError, KeyError)) as out:
         async with make_short_lock(locks).acquire() as lease:
@@ -286,7 +290,9 @@ async def test_undelivered_cancel_is_taken_back(locks: LockClient, own: KeyError
 
 
 @pytest.mark.parametrize("first", ["ours", "other"])
-async def test_cancel_beside_ours_is_delivered(locks: LockClient, redis: Redis, first: str) -> None:
+async def test_external_cancellation_survives_the_withdrawal(
+    locks: LockClient, redis: Redis, first: str
+) -> None:
     """The library withdraws its own cancellation, and the external one propagates."""
 
     async def block(cancel: CancelCallback) -> None:
@@ -307,7 +313,7 @@ async def test_cancel_beside_ours_is_delivered(locks: LockClient, redis: Redis, 
 @pytest.mark.parametrize("when", ["one callback", "same tick", "in the clean-up"])
 @pytest.mark.parametrize("first", ["ours", "other"])
 @parametrize_cancel_method
-async def test_body_that_somebody_else_cancels_too_ends_with_their_cancel(
+async def test_external_cancellation_takes_precedence_over_a_loss(
     locks: LockClient, redis: Redis, way: CancelMethod, first: str, when: str
 ) -> None:
     """In either order, CancelledError propagates to the canceller with a note about the loss."""
@@ -340,7 +346,7 @@ async def test_body_that_somebody_else_cancels_too_ends_with_their_cancel(
     await assert_no_pending_cancel()
 
 
-async def test_body_with_a_timeout_that_expired_ends_with_their_cancel(locks: LockClient) -> None:
+async def test_external_cancellation_propagates_after_an_inner_timeout(locks: LockClient) -> None:
     """The inner timeout withdraws its own cancellation, but the later external one propagates."""
 
     async def block(cancel: CancelCallback) -> None:
@@ -358,7 +364,7 @@ async def test_body_with_a_timeout_that_expired_ends_with_their_cancel(locks: Lo
 
 
 @parametrize_cancel_method
-async def test_body_of_two_leases_lost_together_that_somebody_cancels_ends_with_their_cancel(
+async def test_external_cancellation_takes_precedence_over_two_losses(
     locks: LockClient, redis: Redis, way: CancelMethod
 ) -> None:
     """The inner block must not hide the cancellation from the outer block."""
@@ -380,7 +386,7 @@ async def test_body_of_two_leases_lost_together_that_somebody_cancels_ends_with_
     await assert_no_pending_cancel()
 
 
-async def test_body_cancelled_before_it_entered_can_still_lose(locks: LockClient) -> None:
+async def test_block_entered_while_cancelling_still_raises_the_loss(locks: LockClient) -> None:
     """A cancellation that was already being handled on entry does not count as external."""
     seen: list[BaseException] = []
 
@@ -405,7 +411,7 @@ async def test_body_cancelled_before_it_entered_can_still_lose(locks: LockClient
 
 
 @parametrize_cancel_method
-async def test_cancel_without_a_loss_has_no_note(
+async def test_cancellation_without_a_loss_has_no_note(
     locks: LockClient, redis: Redis, way: CancelMethod
 ) -> None:
     seen: list[list[str]] = []
@@ -422,7 +428,7 @@ async def test_cancel_without_a_loss_has_no_note(
     await assert_no_pending_cancel()
 
 
-async def test_body_within_a_bound_that_loses_raises_the_loss_through_it(locks: LockClient) -> None:
+async def test_loss_propagates_through_timeouts_and_task_groups(locks: LockClient) -> None:
     """Timeouts and task groups must not mistake the library's cancellation for their own."""
 
     async def body() -> None:
@@ -447,7 +453,7 @@ async def test_body_within_a_bound_that_loses_raises_the_loss_through_it(locks: 
 # Losses that the body detects itself.
 
 
-async def test_loss_found_in_a_thread_cancels_nobody(locks: LockClient) -> None:
+async def test_loss_detected_in_a_thread_cancels_no_task(locks: LockClient) -> None:
     """`check()` works from another thread, but must not touch a task from there."""
     async with raises_lease_lost(), make_short_lock(locks).acquire() as lease:
         thread = threading.Thread(target=expire_leases, args=(lease,))
@@ -456,7 +462,7 @@ async def test_loss_found_in_a_thread_cancels_nobody(locks: LockClient) -> None:
         assert (lease.state, get_current_task().cancelling()) == ("lost", 0)
 
 
-async def test_body_that_raises_the_loss_it_found_raises_that_very_error(locks: LockClient) -> None:
+async def test_loss_raised_by_the_body_propagates_unchanged(locks: LockClient) -> None:
     """The exit neither raises a second error nor adds a redundant note."""
     found: list[LeaseLostError] = []
     async with raises_lease_lost() as lost, make_short_lock(locks).acquire() as lease:
@@ -496,7 +502,7 @@ async def test_leases_lost_together_cancel_their_task_once(locks: LockClient, re
     assert await is_clean(redis)
 
 
-async def test_lease_lost_in_the_clean_up_of_another_cancels_no_more(locks: LockClient) -> None:
+async def test_second_loss_during_cleanup_does_not_cancel_again(locks: LockClient) -> None:
     """The task is already being cancelled, so the first loss is the one that propagates."""
     cancels = 0
     async with (
@@ -515,7 +521,7 @@ async def test_lease_lost_in_the_clean_up_of_another_cancels_no_more(locks: Lock
     assert (cancels, lost.value.name) == (1, "y")
 
 
-async def test_outer_lease_lost_alone_ends_both_blocks(locks: LockClient, redis: Redis) -> None:
+async def test_losing_the_outer_lease_exits_both_blocks(locks: LockClient, redis: Redis) -> None:
     """The cancellation propagates through the inner block, which releases its lease."""
     async with (
         raises_lease_lost() as lost,
@@ -527,7 +533,7 @@ async def test_outer_lease_lost_alone_ends_both_blocks(locks: LockClient, redis:
     assert await is_clean(redis)
 
 
-async def test_outer_lease_lost_after_the_inner_was_left_cancels_again(locks: LockClient) -> None:
+async def test_outer_loss_after_the_inner_block_exited_cancels_again(locks: LockClient) -> None:
     """The leases are lost at different times, so each loss cancels the task."""
     async with (
         raises_lease_lost() as second,
@@ -543,7 +549,7 @@ async def test_outer_lease_lost_after_the_inner_was_left_cancels_again(locks: Lo
 # Entering and exiting in different tasks, and entering one lock object several times.
 
 
-async def test_lock_left_in_another_task_is_released(locks: LockClient, redis: Redis) -> None:
+async def test_lock_exited_in_another_task_is_released(locks: LockClient, redis: Redis) -> None:
     """Fixtures may set up and tear down in different tasks. The exiting task gets any loss."""
     lock = make_short_lock(locks)
     lease = await asyncio.create_task(lock.__aenter__())
@@ -557,7 +563,7 @@ async def test_lock_left_in_another_task_is_released(locks: LockClient, redis: R
         await asyncio.create_task(lock.__aexit__(None, None, None))
 
 
-async def test_task_that_entered_is_left_alone_by_who_leaves_too_late(locks: LockClient) -> None:
+async def test_loss_detected_on_exit_does_not_cancel_the_entering_task(locks: LockClient) -> None:
     """The exiting task detects and raises the loss, so the entering task need not be cancelled."""
     lock = make_short_lock(locks)
     left = asyncio.Event()
@@ -578,7 +584,9 @@ async def test_task_that_entered_is_left_alone_by_who_leaves_too_late(locks: Loc
     assert await entering == 0
 
 
-async def test_task_that_waits_for_who_leaves_is_cancelled(locks: LockClient, redis: Redis) -> None:
+async def test_loss_cancels_an_entering_task_that_awaits_the_exiting_task(
+    locks: LockClient, redis: Redis
+) -> None:
     """The loss cancels the entering task, which passes that on to the exiting task it awaits."""
 
     async def work(stack: contextlib.AsyncExitStack, lease: Lease) -> None:
@@ -592,7 +600,7 @@ async def test_task_that_waits_for_who_leaves_is_cancelled(locks: LockClient, re
     assert await is_clean(redis)
 
 
-async def test_task_that_nests_other_names_leaves_each(locks: LockClient, redis: Redis) -> None:
+async def test_different_locks_can_be_exited_in_any_order(locks: LockClient, redis: Redis) -> None:
     first, second, third = (locks.lock(name) for name in "xyz")
     one, two = await first.__aenter__(), await second.__aenter__()
     async with third as three:
@@ -603,7 +611,9 @@ async def test_task_that_nests_other_names_leaves_each(locks: LockClient, redis:
     assert await is_clean(redis)
 
 
-async def test_lock_whose_lease_expired_leaves_the_next(locks: LockClient, redis: Redis) -> None:
+async def test_exit_after_expiry_does_not_release_the_next_entry(
+    locks: LockClient, redis: Redis
+) -> None:
     """A's lease expires, B enters the same lock object, and A exits. B keeps its lease.
 
     A third task cannot exit the lock, because it is unclear which entry it would end.
@@ -662,7 +672,7 @@ ERRORS: list[BaseException] = [
 
 
 @pytest.mark.parametrize("own", ERRORS, ids=lambda own: type(own).__name__)
-def test_very_error_of_a_body_comes_out(server: LockServer, own: BaseException) -> None:
+def test_body_exception_propagates_unchanged(server: LockServer, own: BaseException) -> None:
     """Each case runs in its own loop, because some of these exceptions stop the loop."""
 
     async def program() -> None:
@@ -678,7 +688,7 @@ def test_very_error_of_a_body_comes_out(server: LockServer, own: BaseException) 
         assert look.keys("aiodlock:*") == [f"{KEY}:fence".encode()]
 
 
-def test_body_interrupted_by_ctrl_c_is_released(server: LockServer) -> None:
+def test_ctrl_c_releases_the_lock(server: LockServer) -> None:
     """SIGINT cancels the main task, and the program ends with only a KeyboardInterrupt."""
     script = f"""
 import asyncio, os, signal
@@ -697,7 +707,9 @@ asyncio.run(main())
         assert look.keys("aiodlock:*") == [f"{KEY}:fence".encode()]
 
 
-async def test_loss_nobody_noticed_is_a_note_on_the_error(locks: LockClient, redis: Redis) -> None:
+async def test_undetected_loss_is_added_as_a_note_to_the_body_exception(
+    locks: LockClient, redis: Redis
+) -> None:
     """The body's exception propagates unchanged, and the loss is still reported."""
     own = ValueError("mine")
     with pytest.raises(ValueError) as out:
@@ -709,7 +721,7 @@ async def test_loss_nobody_noticed_is_a_note_on_the_error(locks: LockClient, red
     assert "the lock was deleted" in note
 
 
-async def test_release_that_fails_is_a_note_on_what_ended_the_body_else_a_warning(
+async def test_failed_release_adds_a_note_or_logs_a_warning(
     make_client: MakeClient, server: LockServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A failed release never replaces an exception, and never fails a body that succeeded."""
@@ -744,7 +756,9 @@ async def test_release_that_fails_is_a_note_on_what_ended_the_body_else_a_warnin
 
 
 @pytest.mark.parametrize("auto_extend", [True, False])
-async def test_body_that_blocked_the_loop_is_lost(locks: LockClient, auto_extend: bool) -> None:
+async def test_blocking_the_loop_past_the_deadline_loses_the_lease(
+    locks: LockClient, auto_extend: bool
+) -> None:
     """The loss is detected from the clock, because the timer had no chance to run."""
     async with (
         raises_lease_lost() as lost,
@@ -764,7 +778,7 @@ async def test_body_that_blocked_the_loop_is_lost(locks: LockClient, auto_extend
     ids=["deleted", "stolen", "no string"],
 )
 @pytest.mark.realtime
-async def test_body_that_succeeded_after_a_loss_nobody_noticed_is_told_at_the_exit(
+async def test_undetected_loss_is_raised_on_exit(
     locks: LockClient, redis: Redis, change: str, reason: str, standing: str
 ) -> None:
     """The release finds that the lock is no longer owned, and leaves the key as it is."""
@@ -800,7 +814,7 @@ async def slow_release(
 
 
 @parametrize_cancel_method
-async def test_body_cancelled_while_it_releases_is_released_and_cancelled(
+async def test_release_finishes_before_a_cancellation_propagates(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, way: CancelMethod
 ) -> None:
     locks = make_client(proxy.url)
@@ -821,7 +835,7 @@ async def test_body_cancelled_while_it_releases_is_released_and_cancelled(
 
 
 @parametrize_cancel_method
-async def test_body_with_its_own_error_cancelled_while_it_releases_raises_it_and_is_cancelled(
+async def test_cancellation_during_release_is_deferred_after_a_body_error(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, way: CancelMethod
 ) -> None:
     """The body's exception propagates with a note, and the next await raises the cancellation."""
@@ -846,7 +860,7 @@ async def test_body_with_its_own_error_cancelled_while_it_releases_raises_it_and
 
 
 @pytest.mark.parametrize("bound", ["asyncio.timeout", "anyio scope"])
-async def test_error_of_a_body_that_leaves_a_bound_leaves_no_cancel_behind(
+async def test_timeout_during_release_after_a_body_error_leaks_no_cancellation(
     make_client: MakeClient, proxy: ChaosProxy, bound: str
 ) -> None:
     """The timeout fires during the release, withdraws its cancellation and lets the error pass."""
@@ -896,7 +910,7 @@ def assert_no_unraisable() -> Iterator[None]:
 
 @pytest.mark.parametrize("in_another_task", [False, True])
 @pytest.mark.parametrize("kind", [yield_under_lock, yield_under_wrapped_lock])
-async def test_generator_closed_under_the_lock_is_released(
+async def test_closing_a_generator_releases_its_lock(
     make_client: MakeClient,
     proxy: ChaosProxy,
     redis: Redis,
@@ -912,7 +926,7 @@ async def test_generator_closed_under_the_lock_is_released(
     assert await is_clean(redis)
 
 
-async def test_generator_abandoned_is_released_by_its_loop(locks: LockClient, redis: Redis) -> None:
+async def test_abandoned_generator_releases_its_lock(locks: LockClient, redis: Redis) -> None:
     """After a `break` out of `async for`, the loop closes the generator in a separate task."""
     with assert_no_unraisable():
         async for lease in yield_under_lock(locks.lock("x")):
@@ -923,7 +937,7 @@ async def test_generator_abandoned_is_released_by_its_loop(locks: LockClient, re
     await wait_until(lambda: is_clean(redis), 0.01)
 
 
-async def test_generator_closed_after_a_loss_leaks_no_cancel(locks: LockClient) -> None:
+async def test_closing_a_generator_after_a_loss_leaks_no_cancellation(locks: LockClient) -> None:
     """GeneratorExit propagates like any exception from the body, so `aclose()` succeeds."""
     steps: Any = yield_under_lock(make_short_lock(locks))
     lease = await anext(steps)
@@ -934,7 +948,7 @@ async def test_generator_closed_after_a_loss_leaks_no_cancel(locks: LockClient) 
 
 
 @pytest.mark.parametrize("is_users_own", [False, True])
-async def test_coroutine_thrown_away_under_the_lock_is_released(
+async def test_garbage_collected_task_releases_its_lock(
     locks: LockClient, redis: Redis, is_users_own: bool
 ) -> None:
     """The exit of a garbage-collected task runs in a finalizer, where it must not await.
@@ -957,7 +971,7 @@ async def test_coroutine_thrown_away_under_the_lock_is_released(
     await wait_until(lambda: is_clean(redis), 0.01)
 
 
-async def test_task_thrown_away_inside_a_lock_that_is_kept_leaves_the_others_inside(
+async def test_garbage_collected_task_releases_only_its_own_permit(
     locks: LockClient,
 ) -> None:
     """The garbage collector runs in another task, which holds a permit of the same semaphore."""
@@ -979,7 +993,7 @@ async def test_task_thrown_away_inside_a_lock_that_is_kept_leaves_the_others_ins
         assert ours.is_held
 
 
-async def test_coroutine_thrown_away_after_its_deadline_waits_for_the_loop(
+async def test_garbage_collection_defers_watchdog_changes_to_the_loop(
     locks: LockClient, redis: Redis
 ) -> None:
     """Collection can happen in any thread, or while the watchdog iterates over its schedule."""
@@ -1006,7 +1020,7 @@ async def test_coroutine_thrown_away_after_its_deadline_waits_for_the_loop(
     await wait_until(lambda: is_clean(redis), 0.01)
 
 
-async def test_coroutine_closed_under_the_lock_is_released(locks: LockClient, redis: Redis) -> None:
+async def test_closing_a_coroutine_releases_its_lock(locks: LockClient, redis: Redis) -> None:
     """`close()` would raise RuntimeError if the exit awaited anything."""
 
     async def body() -> None:
@@ -1019,7 +1033,7 @@ async def test_coroutine_closed_under_the_lock_is_released(locks: LockClient, re
     await wait_until(lambda: is_clean(redis), 0.01)
 
 
-def test_coroutine_destroyed_with_its_loop_ignores_no_exception(server: LockServer) -> None:
+def test_coroutines_destroyed_after_their_loop_print_no_errors(server: LockServer) -> None:
     """The loop closes with bodies suspended, so no release can be sent. No error is printed.
 
     Covers a task that entered `acquire()`, a task whose lock object outlives it, and a generator.
@@ -1080,7 +1094,7 @@ async def test_lease_lost_twice_keeps_its_first_reason(locks: LockClient) -> Non
         assert (holder.cancel_count, holder.has_cleaned_up) == (1, True)
 
 
-async def test_block_whose_body_swallowed_the_cancel_ends_in_one_turn(locks: LockClient) -> None:
+async def test_exit_does_not_wait_after_a_swallowed_cancellation(locks: LockClient) -> None:
     """The exit yields once in case the cancellation is still undelivered, but does not sleep."""
     with traffic.Stopwatch() as took, pytest.raises(LeaseLostError):
         async with locks.lock("n") as lease:

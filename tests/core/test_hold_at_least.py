@@ -38,7 +38,7 @@ async def assert_in_cooldown(redis: Redis, lease: Lease, hold_s: float = HOLD_S)
 
 
 @pytest.mark.parametrize("ttl", [60, 5], ids=["shorter than the ttl", "longer than the ttl"])
-async def test_name_stays_taken_until_then(locks: LockClient, redis: Redis, ttl: float) -> None:
+async def test_release_starts_the_cooldown(locks: LockClient, redis: Redis, ttl: float) -> None:
     """The key's TTL is set to the cooldown, and `inspect()` shows the previous holder."""
     lock = locks.lock("n", ttl=ttl, hold_at_least=HOLD_S)
     async with lock as lease:
@@ -50,7 +50,7 @@ async def test_name_stays_taken_until_then(locks: LockClient, redis: Redis, ttl:
     assert (info.holder, info.fencing_token) == (lease.holder, lease.fencing_token)
 
 
-async def test_time_counts_from_the_grant(make_client: MakeClient, redis: Redis) -> None:
+async def test_cooldown_is_measured_from_the_grant(make_client: MakeClient, redis: Redis) -> None:
     """Time spent in the body counts. For a waiter, the time starts at the hand-off."""
     locks = make_client()
     lease = await locks.lock("n", hold_at_least=HOLD_S).acquire()
@@ -68,7 +68,9 @@ async def test_time_counts_from_the_grant(make_client: MakeClient, redis: Redis)
     await assert_in_cooldown(redis, lease)
 
 
-async def test_name_held_for_longer_is_free_at_the_release(locks: LockClient, redis: Redis) -> None:
+async def test_no_cooldown_if_the_lock_was_held_long_enough(
+    locks: LockClient, redis: Redis
+) -> None:
     """The release is a normal one, which hands off to a waiter immediately."""
     lease = await locks.lock("n", hold_at_least=0.05).acquire()
     waiting = asyncio.create_task(locks.lock("n").acquire())
@@ -80,7 +82,9 @@ async def test_name_held_for_longer_is_free_at_the_release(locks: LockClient, re
     assert await is_clean(redis)
 
 
-async def test_waiter_gets_the_name_when_that_ends(make_client: MakeClient, redis: Redis) -> None:
+async def test_waiter_acquires_when_the_cooldown_ends(
+    make_client: MakeClient, redis: Redis
+) -> None:
     """No notification is sent, so the first waiter times its poll for the key's expiry."""
     locks, others = make_client(), make_client(ttl=1)
     lease = await locks.lock("n", ttl=60, hold_at_least=0.7).acquire()
@@ -97,7 +101,7 @@ async def test_waiter_gets_the_name_when_that_ends(make_client: MakeClient, redi
     assert await is_clean(redis)
 
 
-async def test_operator_breaks_a_name_that_stays_taken(locks: LockClient, redis: Redis) -> None:
+async def test_break_lock_ends_the_cooldown(locks: LockClient, redis: Redis) -> None:
     """As for a held lock, the fencing token must match and the lock goes to the next waiter."""
     async with locks.lock("n", hold_at_least=HOLD_S) as lease:
         pass
@@ -111,7 +115,7 @@ async def test_operator_breaks_a_name_that_stays_taken(locks: LockClient, redis:
     assert await is_clean(redis)
 
 
-async def test_task_that_waits_for_its_own_kept_name_is_not_refused(locks: LockClient) -> None:
+async def test_task_can_wait_for_its_own_cooldown(locks: LockClient) -> None:
     """This is not a self-deadlock, because the cooldown has no holder and ends by itself."""
     async with locks.lock("n", hold_at_least=0.3):
         pass
@@ -119,7 +123,9 @@ async def test_task_that_waits_for_its_own_kept_name_is_not_refused(locks: LockC
         pass
 
 
-async def test_reentrant_lock_keeps_the_name_from_its_end(locks: LockClient, redis: Redis) -> None:
+async def test_reentrant_lock_starts_the_cooldown_on_the_outermost_exit(
+    locks: LockClient, redis: Redis
+) -> None:
     lock = locks.lock("n", reentrant=True, hold_at_least=HOLD_S)
     async with lock as lease:
         async with lock:
@@ -131,7 +137,9 @@ async def test_reentrant_lock_keeps_the_name_from_its_end(locks: LockClient, red
 # Other ways for a lease to end.
 
 
-async def test_failing_or_cancelled_body_keeps_the_name(locks: LockClient, redis: Redis) -> None:
+async def test_failed_or_cancelled_body_starts_the_cooldown(
+    locks: LockClient, redis: Redis
+) -> None:
     """A failed run still counts as the run for that period."""
     lock = locks.lock("n", hold_at_least=HOLD_S)
     with pytest.raises(ValueError, match="own"):
@@ -147,7 +155,9 @@ async def test_failing_or_cancelled_body_keeps_the_name(locks: LockClient, redis
 
 
 @pytest.mark.parametrize("has_body", [True, False])
-async def test_close_keeps_a_name(make_client: MakeClient, redis: Redis, *, has_body: bool) -> None:
+async def test_close_starts_the_cooldown(
+    make_client: MakeClient, redis: Redis, *, has_body: bool
+) -> None:
     locks = make_client()
     lease = await locks.lock("n", hold_at_least=HOLD_S).acquire()
 
@@ -163,7 +173,7 @@ async def test_close_keeps_a_name(make_client: MakeClient, redis: Redis, *, has_
 
 
 @pytest.mark.realtime
-async def test_lease_that_was_lost_changes_nothing(locks: LockClient, redis: Redis) -> None:
+async def test_lease_lost_on_the_server_starts_no_cooldown(locks: LockClient, redis: Redis) -> None:
     """The release leaves another client's key, a missing key and a non-string key as they are."""
     lock = locks.lock("n", hold_at_least=HOLD_S)
     lease = await lock.acquire()
@@ -185,7 +195,9 @@ async def test_lease_that_was_lost_changes_nothing(locks: LockClient, redis: Red
     assert await redis.lrange(KEY, 0, -1) == ["not a lock"]
 
 
-async def test_lease_lost_by_the_clock_only_keeps_its_name(locks: LockClient, redis: Redis) -> None:
+async def test_lease_that_expired_only_locally_starts_the_cooldown(
+    locks: LockClient, redis: Redis
+) -> None:
     """The key still exists on the server, and deleting it would let the next run start early."""
     with pytest.raises(LeaseLostError):
         async with locks.lock("n", ttl=0.2, auto_extend=False, hold_at_least=HOLD_S) as lease:
@@ -197,7 +209,7 @@ async def test_lease_lost_by_the_clock_only_keeps_its_name(locks: LockClient, re
 # Lost and duplicated requests.
 
 
-async def test_lost_reply_to_the_release_prolongs_nothing(
+async def test_retried_release_does_not_extend_the_cooldown(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The first request starts the cooldown, and the retry must not report a loss."""
@@ -212,7 +224,7 @@ async def test_lost_reply_to_the_release_prolongs_nothing(
     assert await lease.release() is False
 
 
-async def test_release_after_a_lost_grant_refuses_late_copies(
+async def test_release_after_a_retried_acquire_leaves_a_tombstone(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """A duplicate of the acquire request could still arrive after the cooldown has ended."""
@@ -227,7 +239,7 @@ async def test_release_after_a_lost_grant_refuses_late_copies(
     assert await redis.zrange(f"{KEY}:alive", 0, -1) == [f"!{lease.owner_token}"]
 
 
-async def test_release_without_an_answer_says_so(
+async def test_release_raises_if_the_server_is_unreachable(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """As with a normal release, the caller can retry."""
@@ -243,7 +255,9 @@ async def test_release_without_an_answer_says_so(
 
 
 @pytest.mark.realtime
-async def test_server_without_room_keeps_the_name(locks: LockClient, redis: Redis) -> None:
+async def test_cooldown_survives_script_flush_and_out_of_memory(
+    locks: LockClient, redis: Redis
+) -> None:
     """A server that is out of memory cannot rewrite the value, but it still sets the TTL."""
     lock = locks.lock("n", ttl=60, hold_at_least=600)
     lease = await lock.acquire()
@@ -279,7 +293,7 @@ def driver(redis: Redis) -> ScriptDriver:
 
 
 @pytest.mark.realtime
-async def test_repeated_copies_prolong_nothing(driver: ScriptDriver) -> None:
+async def test_duplicate_requests_do_not_change_the_cooldown(driver: ScriptDriver) -> None:
     """Covers late duplicates of acquire, extend and both kinds of release."""
     grant = await driver.expect_granted(TOKEN_A)
     assert await release_with_cooldown(driver, TOKEN_A, 30_000) == (1, None)
@@ -298,7 +312,7 @@ async def test_repeated_copies_prolong_nothing(driver: ScriptDriver) -> None:
 
 
 @pytest.mark.realtime
-async def test_only_the_owner_keeps_a_name(driver: ScriptDriver) -> None:
+async def test_only_the_owner_can_start_a_cooldown(driver: ScriptDriver) -> None:
     """Similar owner tokens are rejected, and a free lock stays free."""
     assert await release_with_cooldown(driver, TOKEN_A, 30_000) == (2, None)
     assert (await driver.state()).value is None
@@ -312,7 +326,7 @@ async def test_only_the_owner_keeps_a_name(driver: ScriptDriver) -> None:
 
 
 @pytest.mark.realtime
-async def test_kept_name_ends_by_itself_and_hands_nothing_over(driver: ScriptDriver) -> None:
+async def test_cooldown_does_not_hand_off_or_change_the_queue(driver: ScriptDriver) -> None:
     """The first waiter gets the lock only once the cooldown has expired."""
     await driver.expect_granted(TOKEN_A, ttl_ms=60_000)
     await driver.expect_refused(TOKEN_B, waiter_ttl_ms=60_000)
@@ -327,7 +341,7 @@ async def test_kept_name_ends_by_itself_and_hands_nothing_over(driver: ScriptDri
 
 
 @pytest.mark.realtime
-async def test_tombstone_refuses_late_copies(driver: ScriptDriver) -> None:
+async def test_tombstone_rejects_late_duplicates(driver: ScriptDriver) -> None:
     """The tombstone lasts a minute, and is written even if the caller no longer owns the lock."""
     await driver.expect_granted(TOKEN_A)
     await driver.expect_refused(TOKEN_B)
@@ -343,7 +357,7 @@ async def test_tombstone_refuses_late_copies(driver: ScriptDriver) -> None:
 
 
 @pytest.mark.parametrize("fencing", [True, False])
-async def test_majority_keeps_the_name(servers: list[LockServer], *, fencing: bool) -> None:
+async def test_cooldown_works_on_a_quorum(servers: list[LockServer], *, fencing: bool) -> None:
     """One of the three servers is paused during the release."""
     urls = [server.url for server in servers[:3]]
     async with LockClient.quorum(urls, fencing=fencing) as locks:
@@ -371,7 +385,7 @@ async def test_majority_keeps_the_name(servers: list[LockServer], *, fencing: bo
         *[(value, TypeError) for value in (True, "5")],
     ],
 )
-def test_time_that_cannot_be_kept_is_refused_at_construction(
+def test_invalid_hold_at_least_is_rejected(
     locks: LockClient, hold_at_least: Any, error: type[Exception]
 ) -> None:
     """The message states the allowed range, which includes `max_hold` itself."""
@@ -400,7 +414,7 @@ CLOCK_OFFSETS_S = [0.0, CLOCK_SKEW_S, 2 * CLOCK_SKEW_S]
 
 
 @pytest.mark.deep
-async def test_job_of_instances_whose_clocks_differ_runs_once_a_tick(
+async def test_job_runs_once_per_tick_despite_clock_skew(
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Three processes have clocks up to 0.2 s apart, and each is killed once."""
@@ -414,7 +428,7 @@ async def test_job_of_instances_whose_clocks_differ_runs_once_a_tick(
 
 
 @pytest.mark.deep
-async def test_job_without_it_runs_again_in_one_tick(server: LockServer) -> None:
+async def test_job_without_a_cooldown_runs_twice_in_one_tick(server: LockServer) -> None:
     """Negative control: a lock alone does not prevent a second run."""
     order = CronConfig(server.url, time.monotonic(), PERIOD_S, None)
     runs = await collect_runs(order, behind_s=CLOCK_OFFSETS_S, kills=0)

@@ -43,7 +43,9 @@ def capture_records(
         yield caplog.records
 
 
-async def test_log_of_a_loss_says_why(locks: LockClient, caplog: pytest.LogCaptureFixture) -> None:
+async def test_loss_is_logged_with_its_reason(
+    locks: LockClient, caplog: pytest.LogCaptureFixture
+) -> None:
     with capture_records(caplog, logging.INFO) as records:
         lease = await locks.lock("x", ttl=0.1, auto_extend=False).acquire()
         await lease.wait_lost()
@@ -57,7 +59,7 @@ async def test_log_of_a_loss_says_why(locks: LockClient, caplog: pytest.LogCaptu
     await lease.release()
 
 
-async def test_log_of_a_wait_for_a_key_without_a_ttl_says_who_holds_it(
+async def test_waiting_for_a_key_without_a_ttl_logs_the_holder(
     locks: LockClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Such a wait could last indefinitely, so it deserves a warning."""
@@ -76,7 +78,7 @@ async def test_log_of_a_wait_for_a_key_without_a_ttl_says_who_holds_it(
     }
 
 
-async def test_value_of_another_program_is_shown_in_one_short_line(
+async def test_foreign_value_is_escaped_and_truncated(
     locks: LockClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Otherwise a stored value could inject log lines or terminal escape sequences."""
@@ -93,7 +95,7 @@ async def test_value_of_another_program_is_shown_in_one_short_line(
         assert len(text) < 300
 
 
-async def test_log_of_a_call_that_failed_says_of_which_lock(
+async def test_failed_cleanup_is_logged_with_the_lock_name(
     make_client: MakeClient, proxy: ChaosProxy, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Covers a failed release and the failed cleanup of a cancelled waiter."""
@@ -123,7 +125,7 @@ async def test_log_of_a_call_that_failed_says_of_which_lock(
 
 
 @pytest.mark.parametrize(("key", "name"), [("x", "x"), (b"x\xff", r"x\xff"), (7, "7")])
-async def test_log_of_the_drop_in_says_of_which_key(
+async def test_drop_in_lock_logs_its_key(
     proxy: ChaosProxy, caplog: pytest.LogCaptureFixture, key: Any, name: str
 ) -> None:
     """Covers the warning about a missing timeout and both warnings about a failed cleanup."""
@@ -147,7 +149,9 @@ async def test_log_of_the_drop_in_says_of_which_key(
     assert [get_extra_fields(record) for record in records] == [{"lock_name": name}] * 3
 
 
-async def test_log_at_debug_has_states(locks: LockClient, caplog: pytest.LogCaptureFixture) -> None:
+async def test_debug_level_logs_every_state_change(
+    locks: LockClient, caplog: pytest.LogCaptureFixture
+) -> None:
     """A loss is logged only once, at INFO. Above DEBUG, no events are created."""
     assert locks._dispatcher.start_tracking("x", "lock", "us") is None
     with capture_records(caplog, logging.DEBUG) as records:
@@ -174,7 +178,7 @@ async def test_log_at_debug_has_states(locks: LockClient, caplog: pytest.LogCapt
     }
 
 
-def test_log_without_any_configuration_has_warnings_only(server: LockServer) -> None:
+def test_only_warnings_are_shown_without_logging_configuration(server: LockServer) -> None:
     """Python's last-resort handler shows the warning about a key that will never expire."""
     script = f"""
 import asyncio, logging

@@ -61,7 +61,7 @@ async def has_waiters(lock: Lock, n: int) -> bool:
 
 @pytest.mark.parametrize("rule", redis_clients.CONTRACT_CASES)
 @pytest.mark.parametrize("kind", ["uvloop", "debug"])
-def test_loop_of_another_make_keeps_the_contract(kind: str, rule: str, server: LockServer) -> None:
+def test_contract_holds_on_other_event_loops(kind: str, rule: str, server: LockServer) -> None:
     """Run the cases of `test_redis_clients` on uvloop and in asyncio's debug mode."""
 
     async def run() -> None:
@@ -81,7 +81,7 @@ def test_loop_of_another_make_keeps_the_contract(kind: str, rule: str, server: L
     ],
     ids=["-O", "-W error -X dev", "uvloop, all of them"],
 )
-def test_program_under_flags_of_the_interpreter_does_the_same(
+def test_interpreter_flags_do_not_change_behavior(
     flags: list[str], loop: str, server: LockServer
 ) -> None:
     """A complete program gets the expected results and prints nothing to stderr."""
@@ -93,7 +93,7 @@ def test_program_under_flags_of_the_interpreter_does_the_same(
     assert json.loads(said) == EXPECTED_RESULTS
 
 
-def test_module_level_client_serves_one_loop_after_the_other(server: LockServer) -> None:
+def test_module_level_client_works_in_successive_loops(server: LockServer) -> None:
     """A client, lock and decorated function created outside any loop are used in four loops."""
     locks = LockClient.from_url(server.url)
     lock = locks.lock("a")
@@ -120,7 +120,7 @@ def test_module_level_client_serves_one_loop_after_the_other(server: LockServer)
     assert tokens == sorted(set(tokens))
 
 
-def test_two_threads_with_a_loop_and_a_client_each_take_turns(server: LockServer) -> None:
+def test_two_threads_with_their_own_clients_take_turns(server: LockServer) -> None:
     """The two loops run concurrently and strictly alternate, never holding the lock together."""
     inside = 0
     order: list[tuple[str, int]] = []
@@ -161,7 +161,7 @@ def test_two_threads_with_a_loop_and_a_client_each_take_turns(server: LockServer
     assert turns == 59
 
 
-def test_spawned_processes_lock_with_clients_of_their_own(server: LockServer) -> None:
+def test_spawned_processes_lock_with_their_own_clients(server: LockServer) -> None:
     """The children wait while the parent holds the lock, and then acquire it one at a time."""
 
     async def hold_and_spawn() -> tuple[int, list[int]]:
@@ -197,12 +197,14 @@ def collect_tokens_in_child(url: str, times: int) -> list[int]:
 
 
 @pytest.mark.parametrize("kind", ["blocking pool", "own pool", "single connection"])
-async def test_child_forked_from_the_users_client_can_lock(kind: str, server: LockServer) -> None:
+async def test_forked_child_can_lock_with_a_user_supplied_redis_client(
+    kind: str, server: LockServer
+) -> None:
     """The child gets a new pool of the same type. The parent's lease and connections still work."""
     assert await forking.run_fork_program(kind, [server]) == ["child: held", "parent: held"]
 
 
-def test_life_of_the_programs_is_that_of_this_process(server: LockServer) -> None:
+def test_smoke_lifecycle_gives_the_same_results_in_process(server: LockServer) -> None:
     """Run the smoke program's steps without any flags. Only the fence key remains afterwards."""
     assert asyncio.run(run_lifecycle(server.url)) == EXPECTED_RESULTS
     with BlockingRedis.from_url(server.url) as admin:

@@ -84,7 +84,7 @@ def observed(make_client: MakeClient, recorder: RecordingObserver) -> MakeClient
 # Acquiring, holding, releasing.
 
 
-async def test_whole_life_of_a_lease_is_told(
+async def test_lease_emits_waiting_acquired_and_released(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
     """Events carry the holder, the fencing token and timings, and share an acquisition number."""
@@ -105,7 +105,7 @@ async def test_whole_life_of_a_lease_is_told(
     assert (acquired.held_for, released.held_for) == (approx_s(0), approx_s(0.5))
 
 
-async def test_every_way_to_leave_is_one_release(
+async def test_every_way_to_release_emits_one_released_event(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
     lock = open_locks().lock("x")
@@ -124,7 +124,7 @@ async def test_every_way_to_leave_is_one_release(
     assert recorder.find_violations() == []
 
 
-async def test_waiter_is_told_of_the_hand_off(
+async def test_hand_off_emits_acquired(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
     """The `acquired` event includes the time spent waiting."""
@@ -141,7 +141,7 @@ async def test_waiter_is_told_of_the_hand_off(
     await lease.release()
 
 
-async def test_wait_in_vain_is_a_timeout(
+async def test_timeout_emits_not_acquired(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
     """Covers both `acquire` and `try_acquire`."""
@@ -157,7 +157,7 @@ async def test_wait_in_vain_is_a_timeout(
 
 
 @pytest.mark.parametrize("outcome", ["cancelled", "closed"])
-async def test_waiter_who_must_leave(
+async def test_cancelled_or_closed_waiter_emits_not_acquired(
     open_locks: ClientFactory, recorder: RecordingObserver, outcome: str
 ) -> None:
     """Cancellation and shutdown have their own outcomes, so that they do not count as errors."""
@@ -176,7 +176,7 @@ async def test_waiter_who_must_leave(
     assert recorder.last("not_acquired").outcome == outcome
 
 
-async def test_close_releases_leases_and_loses_bodies(
+async def test_close_emits_released_for_bare_leases_and_lost_for_bodies(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
     """No event follows `lost`, although the client extends the lease until the body exits."""
@@ -206,7 +206,7 @@ async def test_close_releases_leases_and_loses_bodies(
     assert loose.state == "released"
 
 
-def test_loop_that_was_closed_tells_nothing_more(recorder: RecordingObserver) -> None:
+def test_no_events_are_emitted_for_a_closed_loop(recorder: RecordingObserver) -> None:
     """Neither destroying the old loop's objects nor using a new loop emits events for them."""
     locks = LockClient.from_url("memory://", observer=recorder)
 
@@ -233,7 +233,7 @@ def test_loop_that_was_closed_tells_nothing_more(recorder: RecordingObserver) ->
 
 
 @pytest.mark.realtime
-async def test_forked_child_tells_nothing(
+async def test_forked_child_emits_no_events(
     observed: MakeClient, recorder: RecordingObserver
 ) -> None:
     """The fork may have copied the observer while another thread held one of its mutexes."""
@@ -253,7 +253,7 @@ async def test_forked_child_tells_nothing(
     assert recorder.event_names == ["waiting", "acquired", "released"]
 
 
-async def test_each_extension_is_told(
+async def test_each_extension_emits_extended(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
     """Covers extensions by the watchdog and by `extend()`."""
@@ -268,7 +268,7 @@ async def test_each_extension_is_told(
 
 
 @pytest.mark.parametrize("found_by", ["extension", "release", "release of a stolen one"])
-async def test_loss_is_told_when_found(
+async def test_loss_emits_lost_when_it_is_detected(
     open_locks: ClientFactory, recorder: RecordingObserver, found_by: str
 ) -> None:
     """A block that raises `LeaseLostError` on exit emits `lost` instead of `released`."""
@@ -295,7 +295,7 @@ async def test_loss_is_told_when_found(
         ({"ttl": 0.4, "max_hold": 0.5}, LostReason.MAX_HOLD),
     ],
 )
-async def test_lease_whose_time_is_over_is_told_why(
+async def test_expiry_emits_lost_with_the_reason(
     open_locks: ClientFactory,
     recorder: RecordingObserver,
     options: dict[str, Any],
@@ -313,7 +313,7 @@ async def test_lease_whose_time_is_over_is_told_why(
     assert recorder.find_violations() == []
 
 
-async def test_loop_that_stood_still_is_told(
+async def test_blocked_loop_emits_lost(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
     with pytest.raises(LeaseLostError):
@@ -335,7 +335,7 @@ class _ReentrantObserver(Observer):
                 lease.check()
 
 
-async def test_observer_that_finds_other_losses_keeps_no_body_from_being_told(
+async def test_observer_that_checks_leases_does_not_prevent_cancellation(
     make_client: MakeClient,
 ) -> None:
     """The loop is blocked, so all the leases expire at the same time."""
@@ -358,7 +358,7 @@ async def test_observer_that_finds_other_losses_keeps_no_body_from_being_told(
 # With the server unreachable.
 
 
-async def test_states_of_a_lease_follow_the_server(
+async def test_outages_emit_at_risk_then_extended_or_lost(
     observed: MakeClient, recorder: RecordingObserver, proxy: ChaosProxy
 ) -> None:
     """Each outage emits `at_risk` once, followed by `extended` on recovery or by `lost`."""
@@ -378,7 +378,7 @@ async def test_states_of_a_lease_follow_the_server(
     assert recorder.find_violations() == []
 
 
-async def test_release_is_told_once_however_it_ends(
+async def test_interrupted_release_emits_released_once(
     observed: MakeClient, recorder: RecordingObserver, proxy: ChaosProxy
 ) -> None:
     """`released` is emitted even if the release is cancelled or times out."""
@@ -398,7 +398,7 @@ async def test_release_is_told_once_however_it_ends(
     assert recorder.last("released").held_for == approx_s(0)
 
 
-async def test_trouble_with_the_server_or_the_key_is_told(
+async def test_server_and_key_errors_emit_not_acquired(
     observed: MakeClient, recorder: RecordingObserver, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The `not_acquired` event carries the exception."""
@@ -417,7 +417,7 @@ async def test_trouble_with_the_server_or_the_key_is_told(
 # Garbage collection.
 
 
-async def test_lease_thrown_away_is_told_as_expired(
+async def test_garbage_collected_lease_emits_lost(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
     """Nothing extends the lease any more. The event is emitted in a later loop iteration."""
@@ -429,7 +429,7 @@ async def test_lease_thrown_away_is_told_as_expired(
     assert recorder.last("lost").reason is LostReason.EXPIRED
 
 
-async def test_coroutine_thrown_away_is_told_later(
+async def test_closed_acquire_coroutine_emits_its_event_later(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
     """The garbage collector may run inside an observer method, which must not be re-entered."""
@@ -444,7 +444,7 @@ async def test_coroutine_thrown_away_is_told_later(
         assert recorder.last("not_acquired").outcome == "cancelled"
 
 
-async def test_body_thrown_away_tells_its_release(
+async def test_garbage_collected_body_emits_released(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
     """The loop is still running, so the release is sent."""
@@ -482,7 +482,7 @@ async def test_reentrant_lock_is_one_acquisition(
     assert recorder.event_names == ["waiting", "acquired", "released"] * 2
 
 
-async def test_several_names_are_told_of_each(
+async def test_multi_lock_emits_events_for_each_lock(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
     """If the second lock times out, the release of the first is reported too."""
@@ -501,7 +501,7 @@ async def test_several_names_are_told_of_each(
 
 
 @pytest.mark.parametrize("kind", ["reader", "writer", "semaphore"])
-async def test_lock_that_several_may_hold_is_told_of_each_holder(
+async def test_shared_lock_emits_events_for_each_holder(
     observed: MakeClient, recorder: RecordingObserver, kind: str
 ) -> None:
     """Each event also carries the lock type."""
@@ -542,7 +542,7 @@ class FailingObserver(RecordingObserver):
 
 
 @pytest.mark.parametrize("name", ["x", "cancelled"])
-async def test_observer_that_raises_breaks_no_lock_and_is_logged_once_for_each_method(
+async def test_observer_errors_are_contained_and_logged_once_per_method(
     make_client: MakeClient, caplog: pytest.LogCaptureFixture, name: str
 ) -> None:
     """This includes CancelledError. The message says that further errors are not logged."""
@@ -565,7 +565,7 @@ async def test_observer_that_raises_breaks_no_lock_and_is_logged_once_for_each_m
     assert failing.find_violations() == []
 
 
-async def test_observer_that_raises_keeps_no_watchdog_from_its_work(
+async def test_observer_errors_do_not_stop_the_watchdog(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """The observer raises in both `at_risk` and `extended`."""
@@ -584,7 +584,7 @@ class AsyncObserver(Observer):
 
 
 @pytest.mark.parametrize("observer", [1, RecordingObserver, object(), AsyncObserver()])
-def test_observer_that_cannot_be_told_is_refused(observer: Any) -> None:
+def test_invalid_observer_is_rejected(observer: Any) -> None:
     says = r"observer must be an aiodlock\.Observer or None|lost\(\) is async"
     for make in (
         partial(LockClient, Redis()),
@@ -598,7 +598,7 @@ def test_observer_that_cannot_be_told_is_refused(observer: Any) -> None:
 # Randomized workloads.
 
 
-async def test_random_work_has_an_end_for_each_start(
+async def test_every_acquisition_has_a_final_event_under_a_random_workload(
     open_locks: ClientFactory, recorder: RecordingObserver
 ) -> None:
     """Tasks time out, are cancelled and lose their leases at random. Then the client closes."""
@@ -630,7 +630,9 @@ async def test_random_work_has_an_end_for_each_start(
 
 @pytest.mark.deep
 @pytest.mark.parametrize("is_quorum", [False, True])
-def test_chaos_has_an_end_for_each_start(monkeypatch: pytest.MonkeyPatch, is_quorum: bool) -> None:
+def test_every_acquisition_has_a_final_event_under_simulated_faults(
+    monkeypatch: pytest.MonkeyPatch, is_quorum: bool
+) -> None:
     """Run seeded simulations with every type of fault except process crashes."""
     told: set[str] = set()
     survived = sorted((QUORUM_FAULTS if is_quorum else FAULTS).keys() - CRASH_FAULTS)

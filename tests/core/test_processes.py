@@ -81,7 +81,7 @@ async def test_forty_tasks_in_four_processes_never_overlap_while_workers_are_kil
 
 
 @pytest.mark.parametrize(("lock", "slow_every"), [("check then set", 0), ("SET NX, DEL", 8)])
-async def test_naive_lock_under_such_a_load_overlaps(
+async def test_naive_lock_overlaps_under_the_same_load(
     server: LockServer,
     redis: Redis,
     capsys: pytest.CaptureFixture[str],
@@ -149,7 +149,7 @@ def find_unordered_writers(history: list[Interval]) -> list[tuple[Interval, Inte
     ("lock", "is_wrong", "together"),
     [("readers, writer", has_non_exclusive_writer, 4), ("semaphore", exceeds_permits, 3)],
 )
-async def test_processes_that_are_killed_keep_the_rule_of_entry(
+async def test_shared_locks_enforce_their_limits_while_workers_are_killed(
     server: LockServer,
     redis: Redis,
     capsys: pytest.CaptureFixture[str],
@@ -177,7 +177,7 @@ async def test_processes_that_are_killed_keep_the_rule_of_entry(
 
 
 @pytest.mark.parametrize("is_wrong", [has_non_exclusive_writer, exceeds_permits])
-async def test_checker_sees_a_naive_lock_let_too_many_in(
+async def test_checker_detects_too_many_holders_of_a_naive_lock(
     server: LockServer, redis: Redis, is_wrong: Callable[[list[Interval]], bool]
 ) -> None:
     """Negative control: the checker detects too many concurrent holders."""
@@ -187,7 +187,7 @@ async def test_checker_sees_a_naive_lock_let_too_many_in(
         assert crowd.crashed == 0
 
 
-def test_checker_of_the_order_sees_a_writer_with_a_smaller_token() -> None:
+def test_checker_detects_a_writer_whose_token_did_not_increase() -> None:
     reader = Interval(1000, 0, 10, fencing_token=7)
     assert find_unordered_writers([reader, Interval(0, 20, 30, fencing_token=7)]) != []
     assert find_unordered_writers([reader, Interval(0, 20, 30, fencing_token=8)]) == []

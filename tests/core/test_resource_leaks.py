@@ -186,7 +186,7 @@ REPETITIONS: dict[Callable[[ScenarioContext], Awaitable[None]], int] = {
 
 
 @pytest.mark.parametrize("cycle", REPETITIONS, ids=lambda cycle: cycle.__name__)
-async def test_cycles_of_every_kind_leave_nothing(
+async def test_repeated_operations_leak_nothing(
     stage: ScenarioContext, cycle: Callable[[ScenarioContext], Awaitable[None]]
 ) -> None:
     is_quiet = cycle is not lose_lease  # Each lost lease is logged at INFO.
@@ -207,7 +207,7 @@ DELIBERATE_LEAKS: dict[str, Callable[[ScenarioContext], Any]] = {
 
 
 @pytest.mark.parametrize("kind", DELIBERATE_LEAKS)
-async def test_check_sees_what_is_kept(
+async def test_leak_check_detects_deliberate_leaks(
     stage: ScenarioContext, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Negative control: each deliberate leak is reported under its own category only."""
@@ -269,7 +269,7 @@ async def test_no_call_blocks_the_loop(server: LockServer, where: str) -> None:
     assert blocking == []
 
 
-async def test_check_sees_a_call_that_blocks() -> None:
+async def test_blocking_check_detects_blocking_calls() -> None:
     """Negative control: a sleep and a file read are recorded even if the error is suppressed."""
     with capture_blocking_calls() as blocking:
         await asyncio.sleep(0)

@@ -60,7 +60,7 @@ async def get_adoption_failure(adopting: Awaitable[Lease]) -> LostReason:
 
 
 @pytest.mark.realtime
-async def test_lease_goes_on_elsewhere(locks: LockClient, theirs: LockClient) -> None:
+async def test_another_client_can_adopt_a_lease(locks: LockClient, theirs: LockClient) -> None:
     """The lock is never free, the original lease ends, and the fencing token increases."""
     third = theirs.lock("n")
     async with locks.lock("n") as lease:
@@ -83,9 +83,7 @@ async def test_lease_goes_on_elsewhere(locks: LockClient, theirs: LockClient) ->
 
 
 @pytest.mark.realtime
-async def test_ticket_is_made_of_nothing_that_others_see(
-    locks: LockClient, theirs: LockClient
-) -> None:
+async def test_ticket_cannot_be_forged(locks: LockClient, theirs: LockClient) -> None:
     """Neither the owner token nor the output of `inspect()` is enough to build a valid ticket."""
     lease = await locks.lock("n").acquire()
     ticket = await lease.hand_over(within=TICKET_TTL_S)
@@ -97,7 +95,7 @@ async def test_ticket_is_made_of_nothing_that_others_see(
     await (await theirs.adopt(ticket)).release()
 
 
-async def test_name_is_free_though_the_server_was_away_when_it_was_handed_over(
+async def test_hand_over_during_an_outage_frees_the_lock_afterwards(
     make_client: MakeClient, server: LockServer, redis: Redis
 ) -> None:
     """The caller never received the ticket, which would otherwise block the lock for an hour."""
@@ -114,7 +112,7 @@ async def test_name_is_free_though_the_server_was_away_when_it_was_handed_over(
     await wait_until(lambda: is_clean(redis), 1.01)  # A failed release is retried every second.
 
 
-async def test_late_copy_of_the_givers_acquire_gets_nothing(
+async def test_late_duplicate_of_the_original_acquire_is_rejected(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The network delays the first request until its retry's lease was handed over and released."""
@@ -130,7 +128,7 @@ async def test_late_copy_of_the_givers_acquire_gets_nothing(
 
 
 @pytest.mark.realtime
-async def test_one_of_all_who_have_the_ticket_adopts(locks: LockClient, theirs: LockClient) -> None:
+async def test_only_one_concurrent_adoption_succeeds(locks: LockClient, theirs: LockClient) -> None:
     """The original holder may compete too. The reason says whether an adopter is still active."""
     ticket = await (await locks.lock("n").acquire()).hand_over(within=TICKET_TTL_S)
     tries = [client.adopt(ticket) for client in (locks, theirs) for _ in range(3)]
@@ -144,7 +142,7 @@ async def test_one_of_all_who_have_the_ticket_adopts(locks: LockClient, theirs: 
         assert await get_adoption_failure(locks.adopt(ticket)) is LostReason.EXPIRED
 
 
-async def test_ticket_ends_after_the_time_asked_for_whatever_the_ttl(
+async def test_ticket_expires_after_its_own_timeout_regardless_of_the_ttl(
     locks: LockClient, theirs: LockClient
 ) -> None:
     """The next waiter then acquires the lock."""
@@ -170,7 +168,9 @@ async def test_adopted_lease_is_renewed_beyond_its_ttl(make_client: MakeClient) 
         assert await giver.lock("n").try_acquire() is None
 
 
-async def test_waiter_gets_it_from_the_adopter(make_client: MakeClient, redis: Redis) -> None:
+async def test_waiter_acquires_after_the_adopter_releases(
+    make_client: MakeClient, redis: Redis
+) -> None:
     """The waiter keeps its position. A late extension of the old lease cannot extend the ticket."""
     locks = make_client()
     lease = await locks.lock("n").acquire()
@@ -187,7 +187,7 @@ async def test_waiter_gets_it_from_the_adopter(make_client: MakeClient, redis: R
     assert 995 < await redis.pttl(KEY) <= 1000
 
 
-async def test_ticket_is_short_and_safe_and_never_told(
+async def test_ticket_is_short_url_safe_and_never_logged(
     make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Uses the longest name and label. The secret appears in no log, error or repr."""
@@ -217,14 +217,16 @@ NON_TRANSFERABLE_LOCKS: dict[str, Callable[[LockClient], Any]] = {
 
 
 @pytest.mark.parametrize("kind", NON_TRANSFERABLE_LOCKS)
-async def test_other_leases_stay_where_they_are(make_client: MakeClient, kind: str) -> None:
+async def test_reentrant_and_shared_leases_cannot_be_handed_over(
+    make_client: MakeClient, kind: str
+) -> None:
     async with NON_TRANSFERABLE_LOCKS[kind](make_client()) as lease:
         with pytest.raises(RuntimeError, match="reentrant and shared locks are not supported"):
             await lease.hand_over(within=1)
         assert lease.is_held
 
 
-async def test_no_ticket_over_a_quorum() -> None:
+async def test_quorum_supports_neither_hand_over_nor_adopt() -> None:
     async with LockClient.quorum([f"memory://{n}" for n in "abc"]) as locks:
         async with locks.lock("n") as lease:
             with pytest.raises(RuntimeError, match="use one server"):
@@ -235,7 +237,7 @@ async def test_no_ticket_over_a_quorum() -> None:
 
 
 @pytest.mark.parametrize("ticket", ["", "a ticket", "YWJj", "é", "bg", "Og==", "\udc80"])
-async def test_text_that_is_no_ticket_is_refused_at_once(
+async def test_malformed_ticket_is_rejected_immediately(
     make_client: MakeClient, ticket: str
 ) -> None:
     with pytest.raises(ValueError, match="ticket must be a str"):
@@ -254,9 +256,7 @@ async def test_arguments_are_checked(make_client: MakeClient) -> None:
 
 
 @pytest.mark.realtime
-async def test_lease_that_was_taken_is_not_handed_over(
-    make_client: MakeClient, redis: Redis
-) -> None:
+async def test_stolen_lease_cannot_be_handed_over(make_client: MakeClient, redis: Redis) -> None:
     """The call raises LeaseLostError and leaves the new holder's key alone."""
 
     async def hand_over() -> None:
@@ -275,7 +275,7 @@ async def test_lease_that_was_taken_is_not_handed_over(
 
 @pytest.mark.parametrize("is_silent", [False, True], ids=["reset", "silent"])
 @pytest.mark.parametrize("script", ["hand_over", "adopt"])
-async def test_lost_reply_is_asked_for_again(
+async def test_request_is_retried_after_a_lost_reply(
     make_client: MakeClient, proxy: ChaosProxy, script: str, is_silent: bool
 ) -> None:
     """The retry returns the same ticket or the same lease."""
@@ -290,7 +290,7 @@ async def test_lost_reply_is_asked_for_again(
 
 
 @pytest.mark.realtime
-async def test_late_copy_of_an_adoption_gets_nothing(
+async def test_late_duplicate_of_an_adoption_is_rejected(
     make_client: MakeClient, driver: ScriptDriver
 ) -> None:
     """A tombstone rejects it. The next fencing token is larger, regardless of the clock."""
@@ -307,7 +307,7 @@ async def test_late_copy_of_an_adoption_gets_nothing(
         assert lease.fencing_token == ahead + 1
 
 
-async def test_hand_over_without_an_answer_frees_the_name(
+async def test_hand_over_without_a_reply_frees_the_lock(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The server completed the hand-over, but the caller never received the ticket."""
@@ -321,7 +321,9 @@ async def test_hand_over_without_an_answer_frees_the_name(
     await wait_until(lambda: is_clean(redis, ignore_tombstones=True), 0.2)
 
 
-async def test_cancelled_anywhere(make_client: MakeClient, redis: Redis) -> None:
+async def test_hand_over_and_adopt_cancelled_anywhere(
+    make_client: MakeClient, redis: Redis
+) -> None:
     """Afterwards, either the lock is free or the ticket can still be adopted."""
     locks, tickets = make_client(), list[str]()
 
@@ -356,7 +358,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @pytest.mark.deep
-async def test_lease_goes_from_process_to_process(
+async def test_lease_is_relayed_between_processes(
     server: LockServer, make_client: MakeClient
 ) -> None:
     """Each process is killed after its hand-over. A competing client never gets the lock."""

@@ -117,7 +117,7 @@ async def inject_fault(kind: str, server: LockServer, proxy: ChaosProxy) -> Asyn
 
 
 @pytest.mark.parametrize("kind", ["slow", "packets vanish", "stopped", "refusing"])
-async def test_wait_on_a_server_in_trouble_ends_in_time_and_not_before(
+async def test_wait_timeout_is_honored_during_an_outage(
     make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis, kind: str
 ) -> None:
     """`wait_timeout` covers connecting and all requests, plus the time for the last attempt.
@@ -174,7 +174,7 @@ async def assert_unreachable(lock: Lock, wait_timeout: float, up_to: float | Non
 
 
 @REQUIRES_REDIS_PY_8  # Older versions do not send HELLO.
-async def test_connecting_and_asking_are_bounded_together(
+async def test_connect_and_request_share_one_timeout(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """After a slow connect, the request gets only the remainder of the timeout."""
@@ -209,9 +209,7 @@ async def test_try_acquire_is_one_request_that_does_not_queue(
 # The end of a wait.
 
 
-async def test_last_try_is_awaited_for_a_tenth_of_a_second(
-    server: LockServer, redis: Redis
-) -> None:
+async def test_last_attempt_waits_100_ms_for_its_reply(server: LockServer, redis: Redis) -> None:
     """The lock is freed between two polls without a notification, so the last attempt gets it.
 
     If the reply arrives too late, the client releases the lock again.
@@ -242,7 +240,7 @@ async def test_last_try_is_awaited_for_a_tenth_of_a_second(
     assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
-async def test_last_try_is_made_where_a_request_took_all_of_the_time(
+async def test_last_attempt_is_made_after_a_request_used_up_the_timeout(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """The first reply is just too late. The last attempt finds that the client owns the lock."""
@@ -256,7 +254,7 @@ async def test_last_try_is_made_where_a_request_took_all_of_the_time(
 @pytest.mark.parametrize(
     "kind", ["packets vanish", "packets vanish, then a reset", "stopped", "killed", "refusing"]
 )
-async def test_acquiring_rides_out_a_server_that_comes_back(
+async def test_acquire_survives_a_short_outage(
     make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis, kind: str
 ) -> None:
     """Acquisitions started before or during the outage all succeed, with or without a timeout."""
@@ -287,7 +285,7 @@ async def test_acquiring_rides_out_a_server_that_comes_back(
 # Which exception ends a wait.
 
 
-async def test_wait_that_was_answered_lately_ends_with_what_it_was_told(
+async def test_timeout_after_a_recent_reply_raises_lock_timeout(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The error carries the holder, remaining TTL and waiter count from the last reply."""
@@ -310,7 +308,7 @@ async def test_wait_that_was_answered_lately_ends_with_what_it_was_told(
     await theirs.release()
 
 
-async def test_wait_whose_last_answer_is_old_ends_with_server_unreachable(
+async def test_timeout_after_a_stale_reply_raises_server_unreachable(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """A reply is stale after `request_timeout` plus a third of the waiter TTL (0.2 + 0.33 s)."""
@@ -326,7 +324,7 @@ async def test_wait_whose_last_answer_is_old_ends_with_server_unreachable(
 
 
 @pytest.mark.parametrize("kind", ["packets vanish", "refusing"])
-async def test_wait_for_ever_ends_after_thirty_seconds_of_silence(
+async def test_unlimited_wait_fails_after_a_30_second_outage(
     make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis, kind: str
 ) -> None:
     """This applies whether or not the server ever replied."""
@@ -348,7 +346,7 @@ async def test_wait_for_ever_ends_after_thirty_seconds_of_silence(
         )
 
 
-async def test_wait_for_ever_ends_by_silence_alone(
+async def test_unlimited_wait_fails_only_because_of_an_outage(
     make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The wait continues past 30 s while the server responds, and never raises `LockTimeout`.
@@ -378,7 +376,7 @@ async def test_wait_for_ever_ends_by_silence_alone(
     ],
     ids=repr,
 )
-def test_backoff_pause_is_the_formula(backoff: Backoff, chance: float) -> None:
+def test_backoff_delay_follows_the_formula(backoff: Backoff, chance: float) -> None:
     """Delay k is `min(maximum, initial * factor**k)` times a random value in [1 - jitter, 1]."""
     for k in range(12):
         longest = min(backoff.maximum, backoff.initial * backoff.factor**k)
@@ -387,13 +385,13 @@ def test_backoff_pause_is_the_formula(backoff: Backoff, chance: float) -> None:
         assert longest * (1 - backoff.jitter) <= pause <= longest
 
 
-def test_backoff_pause_of_a_very_long_wait_is_the_maximum() -> None:
+def test_backoff_delay_is_capped_after_many_attempts() -> None:
     """`factor**k` would overflow during a long wait."""
     assert Backoff(factor=10, maximum=3, jitter=0).pause(10_000, 0.0) == 3
     assert Backoff(jitter=0).pause(0, 0.5) == 0.05
 
 
-async def test_backoff_waiter_polls_at_its_pauses_at_a_third_of_its_liveness_and_at_the_end(
+async def test_polling_waiter_follows_its_backoff_schedule(
     server: LockServer, redis: Redis
 ) -> None:
     """Delays are capped by a third of the waiter TTL and by the timeout. It never subscribes."""
@@ -424,7 +422,7 @@ async def test_backoff_waiter_polls_at_its_pauses_at_a_third_of_its_liveness_and
     await traffic.run_concurrently(cases)
 
 
-async def test_waiters_of_both_kinds_are_served_in_order_of_arrival(
+async def test_subscribed_and_polling_waiters_are_served_in_arrival_order(
     make_client: MakeClient, redis: Redis
 ) -> None:
     """Subscribed and polling waiters from three clients share one queue."""
@@ -448,7 +446,7 @@ async def test_waiters_of_both_kinds_are_served_in_order_of_arrival(
 # The cost of waiting.
 
 
-async def test_idle_waiters_cost_little(
+async def test_idle_waiters_send_few_requests(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """Fifty waiters with a 6 s TTL each send at most 0.6 commands/s, over two connections."""
@@ -465,9 +463,7 @@ async def test_idle_waiters_cost_little(
     await cancel_all(waiting)
 
 
-async def test_server_in_trouble_is_not_stormed_by_its_waiters(
-    server: LockServer, redis: Redis
-) -> None:
+async def test_waiters_do_not_cause_a_reconnect_storm(server: LockServer, redis: Redis) -> None:
     """A hundred waiters make at most twenty connection attempts per second in total."""
 
     async def count_connects(kind: str) -> None:
@@ -490,7 +486,7 @@ async def test_server_in_trouble_is_not_stormed_by_its_waiters(
     )
 
 
-async def test_inbox_that_is_cut_again_and_again_is_no_storm(
+async def test_resubscribing_backs_off_after_repeated_disconnects(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The proxy closes every subscription, so the reconnect delay must grow."""
@@ -523,7 +519,7 @@ async def test_waiters_are_served_when_a_real_server_denies_subscribe(
         await locks.aclose()
 
 
-async def test_waiters_without_the_right_to_subscribe_poll_with_one_warning(
+async def test_waiters_poll_and_warn_once_if_subscribe_is_denied(
     make_client: MakeClient,
     server: LockServer,
     proxy: ChaosProxy,
@@ -557,7 +553,7 @@ async def test_waiters_without_the_right_to_subscribe_poll_with_one_warning(
 
 @pytest.mark.parametrize("kind", ["lock", "writer"])
 @pytest.mark.realtime
-async def test_free_name_behind_many_dead_waiters_is_got_at_the_first_try(
+async def test_try_acquire_gets_a_free_lock_behind_many_dead_waiters(
     locks: LockClient, redis: Redis, kind: str
 ) -> None:
     """One script call removes only some of the dead waiters, so the client repeats the call."""
@@ -574,7 +570,7 @@ async def test_free_name_behind_many_dead_waiters_is_got_at_the_first_try(
 # The Pub/Sub subscription.
 
 
-async def test_deaf_inbox_is_found_out_and_replaced_with_one_warning(
+async def test_half_open_subscription_is_replaced_with_one_warning(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A poll finds the missed hand-off, the PING times out, and the client resubscribes."""
@@ -603,7 +599,7 @@ async def test_deaf_inbox_is_found_out_and_replaced_with_one_warning(
     assert len(traffic.logged_warnings(caplog)) == 1
 
 
-async def test_inbox_lost_while_it_is_asked_is_replaced_once_without_a_warning(
+async def test_subscription_lost_during_a_ping_is_replaced_once_silently(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The PING belongs to the old connection, so its timeout must not affect the new one."""
@@ -621,7 +617,7 @@ async def test_inbox_lost_while_it_is_asked_is_replaced_once_without_a_warning(
 
 
 @pytest.mark.realtime  # Only a real socket fails on a write before its reader sees the reset.
-async def test_inbox_lost_before_it_is_asked_is_replaced_without_a_warning(
+async def test_subscription_lost_before_a_ping_is_replaced_silently(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The health check sees the reset before the reader does. That is not a half-open socket."""
@@ -637,7 +633,7 @@ async def test_inbox_lost_before_it_is_asked_is_replaced_without_a_warning(
     await cancel_all(waiting)
 
 
-async def test_inbox_that_was_just_cut_is_not_asked(
+async def test_subscription_that_was_just_closed_is_not_pinged(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A PING would make redis-py reconnect a connection that is being returned to the pool."""
@@ -652,7 +648,7 @@ async def test_inbox_that_was_just_cut_is_not_asked(
     await cancel_all(waiting)
 
 
-async def test_message_lost_on_a_healthy_inbox_costs_a_ping_and_no_warning(
+async def test_lost_message_causes_one_ping_and_no_warning(
     make_client: MakeClient, server: LockServer, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A poll finds the hand-off. The subscription answers the PING and is kept, in RESP2 and 3."""
@@ -683,7 +679,7 @@ async def test_message_lost_on_a_healthy_inbox_costs_a_ping_and_no_warning(
 
 
 @pytest.mark.realtime
-async def test_flood_of_messages_leaves_the_loop_to_others(
+async def test_message_flood_does_not_starve_the_loop(
     locks: LockClient, server: LockServer, redis: Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Anyone can publish. Reading the whole buffer without yielding could make leases expire."""
@@ -708,7 +704,7 @@ async def test_flood_of_messages_leaves_the_loop_to_others(
 
 
 @pytest.mark.realtime
-async def test_inbox_bears_what_another_client_has_sent_to_it(
+async def test_subscription_ignores_redirected_invalidations(
     make_client: MakeClient, server: LockServer, redis: Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In RESP2, `CLIENT TRACKING ... REDIRECT` can send invalidations to any subscriber."""
@@ -730,7 +726,7 @@ async def test_inbox_bears_what_another_client_has_sent_to_it(
     await cancel_all(waiting)
 
 
-async def test_inbox_that_hears_what_no_server_says_is_replaced(
+async def test_subscription_is_replaced_after_a_malformed_message(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """A faulty proxy can corrupt the stream, so any parsing error must drop the connection."""
@@ -789,7 +785,7 @@ async def test_waiter_misses_no_hand_off_while_a_connection_is_lost(
     )
 
 
-async def test_head_gets_a_crashed_holders_lock_when_it_expires(
+async def test_first_waiter_acquires_as_soon_as_a_dead_holders_lock_expires(
     make_client: MakeClient, redis: Redis
 ) -> None:
     """The waiter does not wait for its next regular poll, which is 2 s away."""
@@ -809,7 +805,7 @@ async def test_head_gets_a_crashed_holders_lock_when_it_expires(
 
 
 @pytest.mark.parametrize("count", [1, 3])
-async def test_silence_of_a_server_is_told_once_with_its_address_and_the_reason(
+async def test_outage_is_logged_once_with_the_address_and_the_cause(
     count: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Otherwise a wrong host name would look like a busy lock until the wait times out."""
@@ -824,7 +820,7 @@ async def test_silence_of_a_server_is_told_once_with_its_address_and_the_reason(
     assert "nothing listens on virtual port" in said
 
 
-async def test_silence_is_told_again_after_an_answer_and_a_minute(
+async def test_outage_is_logged_again_after_a_reply_and_a_minute(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A wait that was already reported is not reported again."""
@@ -842,7 +838,7 @@ async def test_silence_is_told_again_after_an_answer_and_a_minute(
 
 
 @pytest.mark.parametrize("is_shared", [True, False], ids=["one client", "two clients"])
-async def test_case_049_greedy_holder_takes_turns_with_a_waiter(
+async def test_greedy_holder_alternates_with_a_waiter(
     make_client: MakeClient, *, is_shared: bool
 ) -> None:
     """A holder that releases and immediately acquires again goes to the back of the queue."""
