@@ -266,7 +266,7 @@ class LockClient:
                 reentrant lock of this client with the same name. The task gets the same lease,
                 with its original options and without a round trip. The lock is released when
                 every acquisition has been matched by a release.
-            hold_at_least: Seconds after acquisition during which nobody else can acquire the lock,
+            hold_at_least: Seconds after acquisition during which the lock cannot be acquired again,
                 even if it is released sooner. Between 0.001 and `max_hold`. By default, the lock
                 is available as soon as it is released.
 
@@ -389,7 +389,7 @@ class LockClient:
             auto_extend: Whether the watchdog extends the lease until it is released.
             on_lost: What happens to an `async with` block when the lease is lost.
             max_hold: Seconds after adoption at which the lease is lost.
-            hold_at_least: Seconds after adoption during which nobody else can acquire the lock.
+            hold_at_least: Seconds after adoption during which the lock cannot be acquired again.
 
         Raises:
             LeaseLostError: The ticket is no longer valid. If the reason is `ADOPTED`, another
@@ -418,7 +418,7 @@ class LockClient:
         work: Callable[[Lease], Coroutine[Any, Any, object]],
         *,
         every: float | None = None,
-        retry: Backoff = Backoff(initial=1, factor=2, maximum=60),  # noqa: B008 - it is frozen
+        retry: Backoff = Backoff(initial=1, factor=2, maximum=60),  # noqa: B008 - immutable
         ttl: float | None = None,
         max_hold: float | None = None,
     ) -> Coroutine[Any, Any, None]:
@@ -474,7 +474,7 @@ class LockClient:
         serve: Callable[[str, Lease], Coroutine[Any, Any, object]] | None = None,
         *,
         refresh: float = 30.0,
-        retry: Backoff = Backoff(initial=1, factor=2, maximum=60),  # noqa: B008 - it is frozen
+        retry: Backoff = Backoff(initial=1, factor=2, maximum=60),  # noqa: B008 - immutable
         ttl: float | None = None,
         wait_timeout: float | Unset | None = UNSET,
     ) -> Partitioner:
@@ -865,7 +865,7 @@ def _make_backend_factory(redis: Redis | RedisCluster | BackendFactory) -> Backe
 def _reset_clients_after_fork() -> None:
     for client in tuple(_clients):
         try:
-            client._reset_after_fork()  # noqa: SLF001 - a part of the class
+            client._reset_after_fork()  # noqa: SLF001 - this hook belongs to LockClient
         except Exception:  # One failure must not prevent the other clients from being reset.
             _log.exception("Failed to reset a LockClient in a forked child process")
 

@@ -298,4 +298,4 @@ class Lease:
 
 def get_controller(lease: Lease) -> LeaseController:
     """Return the controller of a lease. For internal use by recipes and integrations."""
-    return lease._controller  # noqa: SLF001 - the one door
+    return lease._controller  # noqa: SLF001 - the only access from outside Lease

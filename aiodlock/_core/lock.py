@@ -97,9 +97,8 @@ class Lock:
         self._name = name
         self._options = options
         self._policy = policy
-        self._entered_leases: list[
-            Lease
-        ] = []  # The leases of active `async with lock` blocks, newest last.
+        # The leases of active `async with lock` blocks, newest last.
+        self._entered_leases: list[Lease] = []
 
     @property
     def name(self) -> str:

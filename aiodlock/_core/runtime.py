@@ -162,7 +162,8 @@ class ClientRuntime:
             if controller.scopes:
                 controller.mark_lost(LostReason.CLOSED, cancel_scopes=controller.task is not caller)
             else:
-                controller.mark_released()  # Prevent entry before the release task starts.
+                # Mark it now, so that no block can enter it before the release task starts.
+                controller.mark_released()
                 self.background.start(controller.release(), "releasing", controller.name)
         await self._wait_for_scopes(entered)
         await self.background.drain()

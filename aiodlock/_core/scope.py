@@ -187,7 +187,8 @@ class LeaseScope:
 def start_releases(controllers: Sequence[LeaseController]) -> list[asyncio.Task[Exception | None]]:
     """Release each lease in its own task, which continues if the caller is cancelled."""
     for controller in controllers:
-        controller.mark_released()  # The lease must not appear held until its task starts.
+        # Mark it now, so that the lease does not appear held while its task is waiting to start.
+        controller.mark_released()
     return [
         controller.background.start(controller.release_on_exit(), "releasing", controller.name)
         for controller in controllers
