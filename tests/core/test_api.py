@@ -141,8 +141,8 @@ def test_locked_takes_a_template_and_the_options_of_lock() -> None:
 
 
 def test_attributes_of_lock_and_lease_are_read_only() -> None:
-    of_lease = ("holder", "owner_token", "fencing_token", "state", "remaining", "is_held")
-    for cls, names in ((Lock, ("name", "ttl")), (Lease, ("name", "ttl", *of_lease))):
+    lease_attributes = ("holder", "owner_token", "fencing_token", "state", "remaining", "is_held")
+    for cls, names in ((Lock, ("name", "ttl")), (Lease, ("name", "ttl", *lease_attributes))):
         for name in names:
             attribute = inspect.getattr_static(cls, name)
             assert isinstance(attribute, property)
@@ -264,7 +264,7 @@ Constructor: TypeAlias = Callable[[Any], object]
 # TypeError, and the values that raise ValueError.
 INVALID_ARGUMENTS: dict[str, tuple[Constructor, str, tuple[object, ...], tuple[object, ...]]] = {
     "name": (make_lock, NAME_ERROR, (None, b"x", 5, ["x"]), ("", "x" * 513, "é" * 257, "\ud800")),
-    "name of an object": (make_lock, "the same in every process", (), (NAME_WITH_ADDRESS,)),
+    "name with an address": (make_lock, "the same in every process", (), (NAME_WITH_ADDRESS,)),
     "all": (
         lambda v: make_client_with().all("a", v),
         "the same in every",
@@ -345,7 +345,7 @@ INVALID_ARGUMENTS: dict[str, tuple[Constructor, str, tuple[object, ...], tuple[o
         ("{missing}", "a:{order}:{missing.id}", "{}", "{0}", "{order[0]}", "{order.}"),
     ),
     "nested field": (decorate_with_template, r"a parameter \(order\)", (), ("{order:{width}}",)),
-    "name of a template": (decorate_with_template, NAME_ERROR, (), ("", "x" * 513)),
+    "template name": (decorate_with_template, NAME_ERROR, (), ("", "x" * 513)),
     "function": (
         *(make_client_with().locked("n"), "requires an async function"),
         *((lambda: None, 5, len, Backoff, generator), ()),
@@ -356,16 +356,16 @@ INVALID_ARGUMENTS: dict[str, tuple[Constructor, str, tuple[object, ...], tuple[o
 }
 
 
-@pytest.mark.parametrize("what", INVALID_ARGUMENTS)
-def test_invalid_argument_is_rejected_with_the_allowed_values(what: str) -> None:
-    construct, says, not_types, not_values = INVALID_ARGUMENTS[what]
-    for error, values in ((TypeError, not_types), (ValueError, not_values)):
+@pytest.mark.parametrize("argument", INVALID_ARGUMENTS)
+def test_invalid_argument_is_rejected_with_the_allowed_values(argument: str) -> None:
+    construct, message, wrong_types, wrong_values = INVALID_ARGUMENTS[argument]
+    for error, values in ((TypeError, wrong_types), (ValueError, wrong_values)):
         for value in values:
-            with pytest.raises(error, match=says) as refused:
+            with pytest.raises(error, match=message) as raised:
                 construct(value)
             # Compare exact types: a subclass such as UnicodeError would not say which values are
             # allowed.
-            assert type(refused.value) is error, value
+            assert type(raised.value) is error, value
 
 
 @pytest.mark.parametrize(
@@ -463,12 +463,12 @@ async def test_acquire_timeout_reports_the_holder(make_client: MakeClient) -> No
         locks = make_client()
         waiting = [asyncio.create_task(locks.lock("n").acquire()) for _ in range(2)]
         await wait_until(lambda: _has_waiters(locks, 2))
-        with pytest.raises(LockTimeout, match=r"'n'.*web-1") as refused:
+        with pytest.raises(LockTimeout, match=r"'n'.*web-1") as raised:
             await locks.lock("n").acquire(wait_timeout=0)
         for task in waiting:
             task.cancel()
         await asyncio.wait(waiting)
-        error = refused.value
+        error = raised.value
         assert (error.name, error.waiters, error.holder) == ("n", 2, lease.holder)
         assert lease.owner_token not in str(error)
 
@@ -481,12 +481,12 @@ async def test_most_specific_wait_timeout_wins(
     options: list[dict[str, Any]] = [{}, {}, {}]
     for number, seconds in enumerate(given):
         options[number]["wait_timeout"] = seconds
-    of_client, of_lock, of_call = options
+    client_options, lock_options, call_options = options
     async with make_client().lock("n"):
-        lock = make_client(**of_client).lock("n", **of_lock)
+        lock = make_client(**client_options).lock("n", **lock_options)
         began = time.monotonic()
         with pytest.raises(LockTimeout):
-            await lock.acquire(**of_call)
+            await lock.acquire(**call_options)
         assert 0.1 <= time.monotonic() - began == approx_s(0.1)
 
 
@@ -535,19 +535,19 @@ async def await_with_gather(acquiring: Coroutine[Any, Any, Lease]) -> Lease:
 
 
 @pytest.mark.parametrize(
-    "way",
+    "await_with",
     [
         *(asyncio.create_task, await_in_task_group, await_with_gather, asyncio.shield),
         functools.partial(asyncio.wait_for, timeout=5),
     ],
 )
 async def test_acquire_works_wherever_asyncio_takes_a_coroutine(
-    locks: LockClient, redis: Redis, way: Callable[[Any], Awaitable[Lease]]
+    locks: LockClient, redis: Redis, await_with: Callable[[Any], Awaitable[Lease]]
 ) -> None:
     """Any task may enter or release a lease, regardless of which task acquired it."""
-    async with await way(locks.lock("n").acquire()) as lease:
+    async with await await_with(locks.lock("n").acquire()) as lease:
         assert await redis.get(KEY) == f"{lease.owner_token}/{lease.fencing_token}"
-    lease = await way(locks.lock("n").acquire())
+    lease = await await_with(locks.lock("n").acquire())
     assert await asyncio.create_task(lease.release()) is True
     assert await leftover_keys(redis) == []
 
@@ -646,10 +646,10 @@ async def test_inspect_of_a_foreign_lock_shows_its_value(
     info = await locks.lock("n").inspect()
     assert (info.held, info.holder, info.fencing_token) == (True, holder, None)
     assert (info.ttl_left is None) == (px is None)
-    with pytest.raises(LockTimeout) as refused:
+    with pytest.raises(LockTimeout) as raised:
         await locks.lock("n").acquire(wait_timeout=0)
-    assert refused.value.holder == holder
-    assert (refused.value.ttl_left is None) == (px is None)
+    assert raised.value.holder == holder
+    assert (raised.value.ttl_left is None) == (px is None)
 
 
 # break_lock().
@@ -1027,8 +1027,8 @@ async def test_memory_clients_share_locks_only_by_name() -> None:
         urls = ("memory://shared", "memory://shared", "memory://", "memory://")
         clients = [await stack.enter_async_context(LockClient.from_url(url)) for url in urls]
         lease = await clients[0].lock("n").acquire()
-        answers = [await locks.lock("n").try_acquire() for locks in clients[1:]]
-        assert [answer is None for answer in answers] == [True, False, False]
+        results = [await locks.lock("n").try_acquire() for locks in clients[1:]]
+        assert [result is None for result in results] == [True, False, False]
         waiting = asyncio.create_task(clients[1].lock("n").acquire())
         await wait_until(lambda: _has_waiters(clients[0], 1))
         await lease.release()

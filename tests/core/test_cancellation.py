@@ -61,12 +61,12 @@ async def check_cancellation_safety(
     *,
     before: AsyncCallback | None = None,
     after: AsyncCallback | None = None,
-    instead: Callable[[], object] | None = None,
+    interrupt: Callable[[], object] | None = None,
 ) -> CancellationStats:
     """Cancel `act` at each step, checking each time that the lock is free and no timer leaked."""
     timers = find_stray_timers()
 
-    async def look() -> None:
+    async def check_clean() -> None:
         if after is not None:
             await after()
         await assert_free()
@@ -77,7 +77,7 @@ async def check_cancellation_safety(
             await asyncio.sleep(0.01)
         assert find_stray_timers() == timers
 
-    return await cancel_at_every_step(act, look, before=before, interrupt=instead)
+    return await cancel_at_every_step(act, check_clean, before=before, interrupt=interrupt)
 
 
 class ScenarioContext:
@@ -91,10 +91,10 @@ class ScenarioContext:
         self.redis = redis
         self.rival = rival.lock("x", ttl=30)
         self.held: list[Lease] = []
-        self._is_over = asyncio.Event()
-        self._handing: asyncio.Task[None] | None = None
+        self._finished = asyncio.Event()
+        self._releasing: asyncio.Task[None] | None = None
 
-    async def play(self, act: Scenario, **options: Any) -> CancellationStats:
+    async def check_cancellation(self, act: Scenario, **options: Any) -> CancellationStats:
         """Run `check_cancellation_safety` against the single server."""
         steps = await check_cancellation_safety(act, self.assert_clean, **options)
         await self.assert_free()
@@ -108,13 +108,13 @@ class ScenarioContext:
 
     async def assert_clean(self) -> None:
         """Release the leases acquired during setup, and check that no key is left."""
-        self._is_over.set()
-        if self._handing is not None:
-            await self._handing
+        self._finished.set()
+        if self._releasing is not None:
+            await self._releasing
         assert await self.redis.exists(QUEUE) == 0
         for lease in self.held:
             await lease.release()
-        self._handing, self.held = None, []
+        self._releasing, self.held = None, []
         assert await is_clean(self.redis, ignore_tombstones=True)
 
     async def hold(self, lock: Lock | None = None) -> None:
@@ -125,22 +125,22 @@ class ScenarioContext:
         """Release the first lease acquired during setup."""
         await self.held[0].release()
 
-    async def hand_over(self, lock: Lock | None = None) -> None:
+    async def hold_until_contended(self, lock: Lock | None = None) -> None:
         """Acquire `lock`, and release it as soon as a waiter joins the queue."""
         await self.hold(lock)
-        self._is_over.clear()
-        self._handing = asyncio.create_task(self._hand_over())
+        self._finished.clear()
+        self._releasing = asyncio.create_task(self._release_when_contended())
 
-    async def _hand_over(self) -> None:
-        async def is_time() -> bool:
-            return self._is_over.is_set() or await self.redis.exists(QUEUE) > 0
+    async def _release_when_contended(self) -> None:
+        async def should_release() -> bool:
+            return self._finished.is_set() or await self.redis.exists(QUEUE) > 0
 
-        await wait_until(is_time)
+        await wait_until(should_release)
         await self.release()
 
 
 @pytest.fixture
-async def stage(redis: Redis, make_client: MakeClient) -> AsyncIterator[ScenarioContext]:
+async def context(redis: Redis, make_client: MakeClient) -> AsyncIterator[ScenarioContext]:
     """Yield a scenario context with its own rival client."""
     async with make_client(label="rival") as rival:
         yield ScenarioContext(redis, rival)
@@ -154,7 +154,7 @@ async def locks(locks: LockClient) -> LockClient:
 
 
 @pytest.fixture
-async def slow(make_client: MakeClient, proxy: ChaosProxy) -> AsyncIterator[LockClient]:
+async def slow_locks(make_client: MakeClient, proxy: ChaosProxy) -> AsyncIterator[LockClient]:
     """Yield a warmed-up client whose replies are delayed by 10 ms."""
     async with make_client(proxy.url, request_timeout=REQUEST_TIMEOUT_S) as locks:
         await warm_up(locks)
@@ -240,7 +240,7 @@ USAGE_SCENARIOS: dict[str, tuple[Callable[[LockClient], Coroutine[Any, Any, None
     "block": (use_context_manager, 3, 4),
     "nested reentrant blocks": (use_reentrant_lock, 5, 6),
     "nested locks": (use_nested_locks, 5, 6),
-    "several names": (use_multi_lock, 5, 6),
+    "multi-lock": (use_multi_lock, 5, 6),
     "try_acquire": (use_try_acquire, 3, 4),
     "decorated": (use_decorator, 3, 4),
 }
@@ -248,21 +248,22 @@ USAGE_SCENARIOS: dict[str, tuple[Callable[[LockClient], Coroutine[Any, Any, None
 
 @pytest.mark.parametrize("use", USAGE_SCENARIOS)
 async def test_lock_usage_cancelled_anywhere(
-    stage: ScenarioContext, locks: LockClient, use: str
+    context: ScenarioContext, locks: LockClient, use: str
 ) -> None:
     """Run on a free lock, and on a lock that another client hands off."""
-    act, free, handed_over = USAGE_SCENARIOS[use]
-    assert (await stage.play(lambda: act(locks))).steps == free
-    done = await stage.play(lambda: act(locks), before=stage.hand_over)
-    assert done.steps >= handed_over
+    act, free, contended = USAGE_SCENARIOS[use]
+    assert (await context.check_cancellation(lambda: act(locks))).steps == free
+    done = await context.check_cancellation(lambda: act(locks), before=context.hold_until_contended)
+    assert done.steps >= contended
 
 
 async def test_hand_off_within_a_client_cancelled_anywhere(
-    stage: ScenarioContext, locks: LockClient
+    context: ScenarioContext, locks: LockClient
 ) -> None:
     """Cancel before, during and after the loop iteration in which the release reply arrives."""
-    done = await stage.play(
-        lambda: acquire_and_release(locks), before=lambda: stage.hand_over(locks.lock("x"))
+    done = await context.check_cancellation(
+        lambda: acquire_and_release(locks),
+        before=lambda: context.hold_until_contended(locks.lock("x")),
     )
     assert done.steps >= 3
 
@@ -271,59 +272,59 @@ WAIT_SCENARIOS: dict[str, tuple[Callable[[LockClient], Awaitable[object]], int]]
     "acquire": (lambda locks: locks.lock("x").acquire(wait_timeout=0.05), 3),
     "try_acquire": (lambda locks: locks.lock("x").try_acquire(wait_timeout=0.05), 3),
     "one request": (lambda locks: locks.lock("x").try_acquire(), 1),
-    "several names": (lambda locks: locks.all("w", "x", "y", wait_timeout=0.05).__aenter__(), 4),
+    "multi-lock": (lambda locks: locks.all("w", "x", "y", wait_timeout=0.05).__aenter__(), 4),
 }
 
 
 @pytest.mark.parametrize("wait", WAIT_SCENARIOS)
 async def test_wait_that_times_out_cancelled_anywhere(
-    stage: ScenarioContext, locks: LockClient, wait: str
+    context: ScenarioContext, locks: LockClient, wait: str
 ) -> None:
     """A cancelled waiter leaves the queue first. One that timed out leaves in the background."""
     start, steps = WAIT_SCENARIOS[wait]
-    is_over = asyncio.Event()
+    finished = asyncio.Event()
 
     async def act() -> None:
         with suppress(LockTimeout):
             assert await start(locks) is None
-        is_over.set()
+        finished.set()
 
     async def after() -> None:
         async def only_the_holder_is_left() -> bool:
-            return await leftover_keys(stage.redis, ignore_tombstones=True) == [KEY]
+            return await leftover_keys(context.redis, ignore_tombstones=True) == [KEY]
 
-        if is_over.is_set():
+        if finished.is_set():
             await wait_until(only_the_holder_is_left, 0.01)
-        is_over.clear()
+        finished.clear()
         assert await only_the_holder_is_left()
 
-    assert (await stage.play(act, before=stage.hold, after=after)).steps >= steps
+    assert (await context.check_cancellation(act, before=context.hold, after=after)).steps >= steps
 
 
 async def test_release_with_cooldown_cancelled_anywhere(
-    stage: ScenarioContext, locks: LockClient
+    context: ScenarioContext, locks: LockClient
 ) -> None:
     """If the body was entered, the full cooldown applies despite the cancellation."""
     lock = locks.lock("x", hold_at_least=20)
-    got: list[Lease] = []
+    acquired: list[Lease] = []
 
     async def act() -> None:
         async with lock as lease:
-            got.append(lease)
+            acquired.append(lease)
             await asyncio.sleep(0)
 
     async def after() -> None:
-        if got:
-            lease = got.pop()
-            assert await stage.redis.get(KEY) == f"{lease.holder}:0/{lease.fencing_token}"
-            assert 19_995 < await stage.redis.pttl(KEY) <= 20_000
-            await stage.redis.delete(KEY)
+        if acquired:
+            lease = acquired.pop()
+            assert await context.redis.get(KEY) == f"{lease.holder}:0/{lease.fencing_token}"
+            assert 19_995 < await context.redis.pttl(KEY) <= 20_000
+            await context.redis.delete(KEY)
 
-    assert (await stage.play(act, after=after)).steps == 3
+    assert (await context.check_cancellation(act, after=after)).steps == 3
 
 
 async def test_hold_and_extend_cancelled_anywhere(
-    stage: ScenarioContext, locks: LockClient
+    context: ScenarioContext, locks: LockClient
 ) -> None:
     """The lease is extended twice manually, and then by the watchdog."""
 
@@ -333,11 +334,11 @@ async def test_hold_and_extend_cancelled_anywhere(
             await lease.extend(1)
             await asyncio.sleep(0.15)
 
-    assert (await stage.play(act)).steps >= 5
+    assert (await context.check_cancellation(act)).steps >= 5
 
 
 async def test_locks_in_a_task_group_cancelled_anywhere(
-    stage: ScenarioContext, locks: LockClient
+    context: ScenarioContext, locks: LockClient
 ) -> None:
     """Three child tasks compete for one lock, and the group cancels the holder and the waiters."""
 
@@ -348,82 +349,82 @@ async def test_locks_in_a_task_group_cancelled_anywhere(
             for _ in range(10):  # Adds steps at which the child tasks are busy.
                 await locks.lock("x").inspect()
 
-    assert (await stage.play(act)).steps >= 10
+    assert (await context.check_cancellation(act)).steps >= 10
 
 
 # Operations on a lease that is already held.
 
 
-@pytest.mark.parametrize("extending", [False, True], ids=["at rest", "while it extends"])
+@pytest.mark.parametrize("extending", [False, True], ids=["idle", "extending"])
 async def test_release_cancelled_anywhere(
-    stage: ScenarioContext, slow: LockClient, extending: bool
+    context: ScenarioContext, slow_locks: LockClient, extending: bool
 ) -> None:
     """The key is gone when the cancelled release returns, and a second release returns False."""
 
     async def before() -> None:
-        await stage.hold(slow.lock("x", ttl=0.3))
+        await context.hold(slow_locks.lock("x", ttl=0.3))
         if extending:
             await wait_until(lambda: "aiodlock watchdog batch" in watchdog_task_names())
 
     async def after() -> None:
-        assert stage.held[0].state == "released"
-        assert await stage.redis.exists(KEY) == 0
-        assert not await stage.held[0].release()
+        assert context.held[0].state == "released"
+        assert await context.redis.exists(KEY) == 0
+        assert not await context.held[0].release()
 
-    await stage.play(stage.release, before=before, after=after)
+    await context.check_cancellation(context.release, before=before, after=after)
 
 
 async def test_release_with_hand_off_cancelled_anywhere(
-    stage: ScenarioContext, slow: LockClient
+    context: ScenarioContext, slow_locks: LockClient
 ) -> None:
     """The other client's waiter gets the lock even though the release was cancelled."""
     waiting: list[asyncio.Task[Lease]] = []
 
     async def before() -> None:
-        await stage.hold(slow.lock("x", ttl=30))
-        waiting.append(asyncio.create_task(stage.rival.acquire(wait_timeout=20)))
-        await wait_until(lambda: has_queue_length(stage.redis, 1, KEY))
+        await context.hold(slow_locks.lock("x", ttl=30))
+        waiting.append(asyncio.create_task(context.rival.acquire(wait_timeout=20)))
+        await wait_until(lambda: has_queue_length(context.redis, 1, KEY))
 
     async def after() -> None:
         assert await (await waiting.pop()).release() is True
-        assert stage.held[0].state == "released"
+        assert context.held[0].state == "released"
 
-    await stage.play(stage.release, before=before, after=after)
+    await context.check_cancellation(context.release, before=before, after=after)
 
 
-async def test_extend_cancelled_anywhere(stage: ScenarioContext, slow: LockClient) -> None:
+async def test_extend_cancelled_anywhere(context: ScenarioContext, slow_locks: LockClient) -> None:
     """The lease stays held and can be released normally."""
 
     async def after() -> None:
-        assert stage.held[0].state == "held"
-        assert stage.held[0].remaining > 29
-        assert await stage.held[0].release() is True
+        assert context.held[0].state == "held"
+        assert context.held[0].remaining > 29
+        assert await context.held[0].release() is True
 
-    await stage.play(
-        lambda: stage.held[0].extend(60),
-        before=lambda: stage.hold(slow.lock("x", ttl=30)),
+    await context.check_cancellation(
+        lambda: context.held[0].extend(60),
+        before=lambda: context.hold(slow_locks.lock("x", ttl=30)),
         after=after,
     )
 
 
 async def test_inspect_and_break_cancelled_anywhere(
-    stage: ScenarioContext, slow: LockClient
+    context: ScenarioContext, slow_locks: LockClient
 ) -> None:
 
     async def act() -> None:
-        assert (await slow.lock("x").inspect()).held
-        await slow.lock("x").break_lock(fencing_token=stage.held[0].fencing_token)
+        assert (await slow_locks.lock("x").inspect()).held
+        await slow_locks.lock("x").break_lock(fencing_token=context.held[0].fencing_token)
 
-    assert (await stage.play(act, before=stage.hold)).steps == 3
+    assert (await context.check_cancellation(act, before=context.hold)).steps == 3
 
 
-async def test_wait_lost_cancelled_anywhere(stage: ScenarioContext, locks: LockClient) -> None:
+async def test_wait_lost_cancelled_anywhere(context: ScenarioContext, locks: LockClient) -> None:
     lock = locks.lock("x", ttl=0.05, auto_extend=False)
 
     async def act() -> None:
-        await stage.held[0].wait_lost()
+        await context.held[0].wait_lost()
 
-    assert (await stage.play(act, before=lambda: stage.hold(lock))).steps == 1
+    assert (await context.check_cancellation(act, before=lambda: context.hold(lock))).steps == 1
 
 
 # FastAPI requests.
@@ -434,19 +435,19 @@ class AsgiCaller:
 
     Attributes:
         statuses: The response status codes so far.
-        gone: Set this event to simulate a client disconnect.
+        disconnected: Set this event to simulate a client disconnect.
     """
 
     def __init__(self, app: FastAPI, path: str) -> None:
         self.app = app
         self.statuses: list[int] = []
-        self.gone = asyncio.Event()
+        self.disconnected = asyncio.Event()
         self._path = path
         self._is_read = False
 
     async def before(self) -> None:
         """Reset the connection state for the next request."""
-        self.gone.clear()
+        self.disconnected.clear()
         self._is_read = False
 
     async def __call__(self) -> None:
@@ -458,7 +459,7 @@ class AsgiCaller:
         if not self._is_read:
             self._is_read = True
             return {"type": "http.request", "body": b"", "more_body": False}
-        await self.gone.wait()
+        await self.disconnected.wait()
         return {"type": "http.disconnect"}
 
     async def _send(self, message: Any) -> None:
@@ -502,39 +503,39 @@ def make_app(locks: LockClient) -> FastAPI:
     return app
 
 
-@pytest.mark.parametrize("how", ["cancelled", "hung up"])
+@pytest.mark.parametrize("how", ["cancelled", "disconnected"])
 @pytest.mark.parametrize("route", ["function", "request", "stream"])
 async def test_request_aborted_anywhere_frees_the_lock(
-    stage: ScenarioContext, locks: LockClient, route: str, how: str
+    context: ScenarioContext, locks: LockClient, route: str, how: str
 ) -> None:
     """At each await, either the task is cancelled or the client disconnects."""
     if ANYIO_VERSION < (4, 16) and (route, how) == ("stream", "cancelled"):
-        pytest.skip("an older anyio swallows the cancel")
-    await abort_request_at_every_step(stage, locks, route, how)
+        pytest.skip("anyio before 4.16 swallows the cancellation")
+    await abort_request_at_every_step(context, locks, route, how)
 
 
 @pytest.mark.realtime
-@pytest.mark.parametrize("how", ["cancelled", "hung up"])
+@pytest.mark.parametrize("how", ["cancelled", "disconnected"])
 async def test_threaded_request_aborted_anywhere_frees_the_lock(
-    stage: ScenarioContext, locks: LockClient, how: str
+    context: ScenarioContext, locks: LockClient, how: str
 ) -> None:
-    await abort_request_at_every_step(stage, locks, "thread", how)
+    await abort_request_at_every_step(context, locks, "thread", how)
 
 
 async def abort_request_at_every_step(
-    stage: ScenarioContext, locks: LockClient, route: str, how: str
+    context: ScenarioContext, locks: LockClient, route: str, how: str
 ) -> None:
-    asking = AsgiCaller(make_app(locks), f"/{route}")
+    caller = AsgiCaller(make_app(locks), f"/{route}")
 
     async def before_held() -> None:
-        await asking.before()
-        await stage.hand_over()
+        await caller.before()
+        await context.hold_until_contended()
 
-    for before in (asking.before, before_held):
-        instead = asking.gone.set if how == "hung up" else None
-        done = await stage.play(asking, before=before, instead=instead)
+    for before in (caller.before, before_held):
+        interrupt = caller.disconnected.set if how == "disconnected" else None
+        done = await context.check_cancellation(caller, before=before, interrupt=interrupt)
         assert done.runs >= done.steps >= 3
-    assert set(asking.statuses) == {200}
+    assert set(caller.statuses) == {200}
 
 
 # Opening and closing the client.
@@ -545,12 +546,12 @@ class CloseScenario:
 
     Args:
         make: Creates a client.
-        left: Returns the keys that remain on the server.
+        get_leftovers: Returns the keys that remain on the server.
     """
 
-    def __init__(self, make: Callable[[], LockClient], left: AsyncCallback) -> None:
+    def __init__(self, make: Callable[[], LockClient], get_leftovers: AsyncCallback) -> None:
         self._make = make
-        self._left = left
+        self._get_leftovers = get_leftovers
 
     async def before(self) -> None:
         self._locks = self._make()
@@ -573,22 +574,22 @@ class CloseScenario:
 
     async def after(self) -> None:
         """Check that the close notified every task and cleaned up, despite being cancelled."""
-        ends = await asyncio.gather(*self._tasks, return_exceptions=True)
-        assert [type(end) for end in ends] == [RuntimeError, LeaseLostError]
+        results = await asyncio.gather(*self._tasks, return_exceptions=True)
+        assert [type(result) for result in results] == [RuntimeError, LeaseLostError]
         names = [task.get_name() for task in asyncio.all_tasks()]
         assert [name for name in names if name.startswith("aiodlock closing")] == []
         assert self._lease.state == "released"
-        assert not await self._left()
+        assert not await self._get_leftovers()
 
 
-async def test_close_cancelled_anywhere(stage: ScenarioContext, make_client: MakeClient) -> None:
-    closing = CloseScenario(make_client, lambda: leftover_keys(stage.redis))
-    await stage.play(closing.close, before=closing.before, after=closing.after)
+async def test_close_cancelled_anywhere(context: ScenarioContext, make_client: MakeClient) -> None:
+    closing = CloseScenario(make_client, lambda: leftover_keys(context.redis))
+    await context.check_cancellation(closing.close, before=closing.before, after=closing.after)
 
 
-@pytest.mark.parametrize("is_free", [True, False], ids=["free", "handed over"])
+@pytest.mark.parametrize("is_free", [True, False], ids=["free", "contended"])
 async def test_first_acquire_cancelled_anywhere(
-    stage: ScenarioContext, make_client: MakeClient, is_free: bool
+    context: ScenarioContext, make_client: MakeClient, is_free: bool
 ) -> None:
     """The steps include connecting, loading the scripts and subscribing."""
     clients: list[LockClient] = []
@@ -596,19 +597,21 @@ async def test_first_acquire_cancelled_anywhere(
     async def before() -> None:
         clients.append(make_client())
         if not is_free:
-            await stage.hand_over()
+            await context.hold_until_contended()
 
     async def after() -> None:
-        await stage.assert_clean()
-        assert await is_clean(stage.redis)
+        await context.assert_clean()
+        assert await is_clean(context.redis)
         await clients[-1].aclose()
 
-    done = await stage.play(lambda: use_context_manager(clients[-1]), before=before, after=after)
+    done = await context.check_cancellation(
+        lambda: use_context_manager(clients[-1]), before=before, after=after
+    )
     assert done.steps >= 4
 
 
 async def test_client_lifecycle_cancelled_anywhere(
-    stage: ScenarioContext, make_client: MakeClient
+    context: ScenarioContext, make_client: MakeClient
 ) -> None:
     """Open a client, use a lock and close the client, as a short script would."""
 
@@ -616,7 +619,7 @@ async def test_client_lifecycle_cancelled_anywhere(
         async with make_client() as locks:
             await use_context_manager(locks)
 
-    assert (await stage.play(act)).steps >= 5
+    assert (await context.check_cancellation(act)).steps >= 5
 
 
 # With network faults.
@@ -626,10 +629,10 @@ async def test_client_lifecycle_cancelled_anywhere(
 @pytest.mark.parametrize(
     ("use", "steps"),
     [(use_context_manager, 3), (use_multi_lock, 5)],
-    ids=["block", "several names"],
+    ids=["block", "multi-lock"],
 )
 async def test_slow_network_cancelled_anywhere(
-    stage: ScenarioContext,
+    context: ScenarioContext,
     make_client: MakeClient,
     proxy: ChaosProxy,
     use: Callable[[LockClient], Coroutine[Any, Any, None]],
@@ -643,16 +646,24 @@ async def test_slow_network_cancelled_anywhere(
             proxy.delay_requests(0.02, n=None)
         else:
             proxy.delay_replies(0.01)
-        assert (await stage.play(lambda: use(locks))).steps == steps
-        assert (await stage.play(lambda: use(locks), before=stage.hand_over)).steps >= steps
+        assert (await context.check_cancellation(lambda: use(locks))).steps == steps
+        assert (
+            await context.check_cancellation(
+                lambda: use(locks), before=context.hold_until_contended
+            )
+        ).steps >= steps
         if late == "replies" and use is use_context_manager:
             proxy.delay_messages(0.02, n=None)  # Now the hand-off arrives after the refusal.
-            assert (await stage.play(lambda: use(locks), before=stage.hand_over)).steps > steps
+            assert (
+                await context.check_cancellation(
+                    lambda: use(locks), before=context.hold_until_contended
+                )
+            ).steps > steps
 
 
 @pytest.mark.parametrize("lost", ["acquire", "extend", "release"])
 async def test_lost_reply_cancelled_anywhere(
-    stage: ScenarioContext, make_client: MakeClient, proxy: ChaosProxy, lost: str
+    context: ScenarioContext, make_client: MakeClient, proxy: ChaosProxy, lost: str
 ) -> None:
     """The server processes the request, but the connection closes before the reply arrives."""
     async with make_client(proxy.url, request_timeout=REQUEST_TIMEOUT_S) as locks:
@@ -673,7 +684,7 @@ async def test_lost_reply_cancelled_anywhere(
             proxy.heal()
             await warm_up(locks)
 
-        assert (await stage.play(act, after=after)).steps >= 4
+        assert (await context.check_cancellation(act, after=after)).steps >= 4
 
 
 async def measure_cancel_s(work: Coroutine[Any, Any, object]) -> float:
@@ -687,60 +698,58 @@ async def measure_cancel_s(work: Coroutine[Any, Any, object]) -> float:
     return time.monotonic() - cancelled_at
 
 
-@pytest.mark.parametrize("what", ["acquire", "release"])
+@pytest.mark.parametrize("operation", ["acquire", "release"])
 async def test_cancellation_takes_one_second_if_the_server_is_unresponsive(
-    stage: ScenarioContext, make_client: MakeClient, proxy: ChaosProxy, what: str
+    context: ScenarioContext, make_client: MakeClient, proxy: ChaosProxy, operation: str
 ) -> None:
     """The caller waits at most 1 s for the release, which then finishes in the background."""
     async with make_client(proxy.url, request_timeout=3) as locks:
         await warm_up(locks)
         lock = locks.lock("x")
-        call = lock.acquire if what == "acquire" else (await lock.acquire()).release
+        call = lock.acquire if operation == "acquire" else (await lock.acquire()).release
         proxy.black_hole()
         assert await measure_cancel_s(call()) == approx_s(CANCEL_TIMEOUT_S)
         proxy.heal()
-        await wait_until(lambda: is_clean(stage.redis), 0.01)
-    await stage.assert_free()
+        await wait_until(lambda: is_clean(context.redis), 0.01)
+    await context.assert_free()
 
 
 async def test_acquire_that_cannot_connect_is_cancelled_at_once(
-    stage: ScenarioContext, make_client: MakeClient, proxy: ChaosProxy
+    context: ScenarioContext, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """No request was sent, so there is no release to wait for."""
     proxy.black_hole()
     async with make_client(proxy.url, request_timeout=1) as locks:
         assert await measure_cancel_s(locks.lock("x").acquire()) == approx_s(0)
-    await stage.assert_free()
+    await context.assert_free()
 
 
-@pytest.mark.skipif(
-    ANYIO_VERSION < (4, 16), reason="anyio before 4.16 swallows that cancel by itself"
-)
+@pytest.mark.skipif(ANYIO_VERSION < (4, 16), reason="anyio before 4.16 swallows the cancellation")
 async def test_task_cancel_during_anyio_scope_cleanup_is_not_swallowed(
-    stage: ScenarioContext, slow: LockClient, proxy: ChaosProxy
+    context: ScenarioContext, slow_locks: LockClient, proxy: ChaosProxy
 ) -> None:
     """A `task.cancel()` during cleanup must propagate past the already cancelled anyio scope."""
-    await stage.hold()
+    await context.hold()
     scope = anyio.CancelScope()
-    went_on = False
+    continued = False
 
     async def run() -> None:
-        nonlocal went_on
+        nonlocal continued
         with scope:
-            await slow.lock("x").acquire()
-        went_on = True
+            await slow_locks.lock("x").acquire()
+        continued = True
 
     task = asyncio.create_task(run())
-    await wait_until(lambda: has_queue_length(stage.redis, 1, KEY))
+    await wait_until(lambda: has_queue_length(context.redis, 1, KEY))
     proxy.delay_replies(0.4)
     scope.cancel()
-    await wait_until(lambda: has_queue_length(stage.redis, 0, KEY))
+    await wait_until(lambda: has_queue_length(context.redis, 0, KEY))
     assert not task.done()
     task.cancel()
     await asyncio.wait([task])
     assert task.cancelled()
-    assert not went_on
-    await stage.assert_free()
+    assert not continued
+    await context.assert_free()
 
 
 # On a quorum, where no key may remain on any node.
@@ -795,10 +804,10 @@ async def test_quorum_minority_cancelled_anywhere(nodes: QuorumNodes, quorum: Lo
         assert await lock.try_acquire(wait_timeout=0.06) is None
 
     async def after() -> None:
-        async def is_given_back() -> bool:
+        async def is_rolled_back() -> bool:
             return await nodes.get_values() == another
 
-        await wait_until(is_given_back, 0.01)
+        await wait_until(is_rolled_back, 0.01)
         await nodes.delete(quorum_servers.KEY, 0, 2, 4)
 
     done = await check_cancellation_safety(
@@ -886,20 +895,20 @@ async def test_quorum_close_cancelled_anywhere(nodes: QuorumNodes) -> None:
 @pytest.mark.parametrize("first", ["cancel", "release"])
 @pytest.mark.parametrize("holder", ["another client", "the same client"])
 async def test_waiter_cancelled_during_a_hand_off_passes_the_lock_on(
-    stage: ScenarioContext, locks: LockClient, holder: str, first: str, turns: int
+    context: ScenarioContext, locks: LockClient, holder: str, first: str, turns: int
 ) -> None:
     """Try both orders, a few loop iterations apart. The next waiter must always get the lock."""
     lock = locks.lock("x")
-    await stage.hold(lock if holder == "the same client" else None)
+    await context.hold(lock if holder == "the same client" else None)
     second = asyncio.create_task(lock.acquire())
-    await wait_until(lambda: has_queue_length(stage.redis, 1, KEY))
-    third = asyncio.create_task(stage.rival.acquire(wait_timeout=5))
-    await wait_until(lambda: has_queue_length(stage.redis, 2, KEY))
+    await wait_until(lambda: has_queue_length(context.redis, 1, KEY))
+    third = asyncio.create_task(context.rival.acquire(wait_timeout=5))
+    await wait_until(lambda: has_queue_length(context.redis, 2, KEY))
     if first == "cancel":
         second.cancel()
         for _ in range(turns):
             await asyncio.sleep(0)
-    releasing = asyncio.create_task(stage.held[0].release())
+    releasing = asyncio.create_task(context.held[0].release())
     if first == "release":
         for _ in range(turns):
             await asyncio.sleep(0)
@@ -911,7 +920,7 @@ async def test_waiter_cancelled_during_a_hand_off_passes_the_lock_on(
         assert (first, turns > 0) == ("release", True)
         await second.result().release()
     assert await (await third).release()
-    await stage.assert_free()
+    await context.assert_free()
 
 
 # Common ways to put a timeout around a call. Each raises TimeoutError.
@@ -952,25 +961,27 @@ async def run_in_failing_task_group(work: Coroutine[Any, Any, Any], seconds: flo
 
 
 @pytest.mark.parametrize(
-    "bound",
+    "run_with_limit",
     [run_with_wait_for, run_with_timeout, run_with_fail_after, run_in_failing_task_group],
     ids=lambda it: it.__name__,
 )
 async def test_outer_timeout_ends_an_acquire_or_a_body_cleanly(
-    stage: ScenarioContext, locks: LockClient, bound: Callable[..., Coroutine[Any, Any, Any]]
+    context: ScenarioContext,
+    locks: LockClient,
+    run_with_limit: Callable[..., Coroutine[Any, Any, Any]],
 ) -> None:
     """The waiter leaves the queue before the error propagates, and a body can clean up first."""
-    await stage.hold()
+    await context.hold()
     with pytest.raises(TimeoutError) as ended:
-        await bound(locks.lock("x").acquire(), 0.05)
+        await run_with_limit(locks.lock("x").acquire(), 0.05)
     assert not isinstance(ended.value, LockTimeout)
     current = asyncio.current_task()
     assert current is not None
     assert current.cancelling() == 0
-    await stage.assert_free()  # The queue is empty.
+    await context.assert_free()  # The queue is empty.
 
     # This task can enter, extend and release the lease even if another task acquired it.
-    async with await bound(locks.lock("x").acquire(), 60) as lease:
+    async with await run_with_limit(locks.lock("x").acquire(), 60) as lease:
         assert await lease.extend() > 0
     assert lease.state == "released"
 
@@ -983,19 +994,19 @@ async def test_outer_timeout_ends_an_acquire_or_a_body_cleanly(
                 await wait_for_cancellation()
             finally:
                 with anyio.CancelScope(shield=True):
-                    await stage.redis.ping()
+                    await context.redis.ping()
                 lease.check()
                 has_cleaned_up = True
 
     with pytest.raises(TimeoutError):
-        await bound(work(), 0.05)
+        await run_with_limit(work(), 0.05)
     assert has_cleaned_up
-    await stage.assert_free()
+    await context.assert_free()
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks came with Python 3.12")
 async def test_cancelled_eager_tasks_leave_the_queue(
-    stage: ScenarioContext, locks: LockClient
+    context: ScenarioContext, locks: LockClient
 ) -> None:
     """Eager tasks start running as soon as they are created."""
     loop = asyncio.get_running_loop()
@@ -1010,14 +1021,14 @@ async def test_cancelled_eager_tasks_leave_the_queue(
     try:
         await asyncio.gather(*(work(number) for number in range(10)))
         assert order == list(range(10))
-        await stage.hold()
+        await context.hold()
         waiting = [asyncio.create_task(work(number)) for number in range(10)]
-        await wait_until(lambda: has_queue_length(stage.redis, 10, KEY))
+        await wait_until(lambda: has_queue_length(context.redis, 10, KEY))
         for task in waiting:
             task.cancel()
         await asyncio.wait(waiting)
         assert all(task.cancelled() for task in waiting)
-        await stage.assert_free()
+        await context.assert_free()
     finally:
         loop.set_task_factory(None)
 
@@ -1050,8 +1061,8 @@ asyncio.run(main())
 print([task.cancelled() for task in tasks])
 """
     # If the shutdown waited for a request to time out, the program would exceed its hang limit.
-    _, said, errors = await asyncio.to_thread(processes.run_script, script)
-    assert said == "[True, True, True, True]\n", errors
+    _, stdout, errors = await asyncio.to_thread(processes.run_script, script)
+    assert stdout == "[True, True, True, True]\n", errors
     assert "Exception ignored" not in errors
     assert "never" not in errors
     assert await is_clean(redis, ignore_tombstones=True)

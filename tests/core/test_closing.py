@@ -51,10 +51,10 @@ def list_library_tasks() -> list[str]:
 
 def get_tracked_tokens(locks: LockClient) -> list[str]:
     """Return the owner tokens of the waiters and leases that the client still tracks."""
-    session = locks._runtime
-    assert session is not None
-    holds = [hold.token for own in session._controllers.values() for hold in own]
-    return [*vars(session.backend)["_waiters"], *holds]
+    runtime = locks._runtime
+    assert runtime is not None
+    tokens = [controller.token for own in runtime._controllers.values() for controller in own]
+    return [*vars(runtime.backend)["_waiters"], *tokens]
 
 
 async def start_closing(locks: LockClient, holder: HolderTask) -> asyncio.Task[None]:
@@ -81,8 +81,10 @@ async def test_close_notifies_every_task_and_leaks_nothing(
     lost = asyncio.create_task(lease.wait_lost())
     await wait_until(lambda: has_queue_length(redis, 2))
     await locks.aclose()
-    ends = await asyncio.gather(waiter, trying, return_exceptions=True)
-    assert [(type(end), "closed" in str(end)) for end in ends] == [(RuntimeError, True)] * 2
+    results = await asyncio.gather(waiter, trying, return_exceptions=True)
+    assert [(type(result), "closed" in str(result)) for result in results] == [
+        (RuntimeError, True)
+    ] * 2
     assert ((await holder.wait_lost()).reason, holder.cancel_count) == (LostReason.CLOSED, 1)
     assert (lease.state, await lost) == ("released", None)
     for act in (locks.lock("n").acquire, locks.lock("n").try_acquire):
@@ -312,14 +314,14 @@ async def test_client_exit_propagates_the_original_exception(
 # With the server unreachable.
 
 
-@pytest.mark.parametrize("gone", ["killed", "stopped", "black hole"])
+@pytest.mark.parametrize("fault", ["killed", "stopped", "black hole"])
 async def test_close_completes_when_the_server_is_unreachable(
     make_client: MakeClient,
     server: LockServer,
     redis: Redis,
     proxy: ChaosProxy,
     caplog: pytest.LogCaptureFixture,
-    gone: str,
+    fault: str,
 ) -> None:
     """The close raises nothing, leaks no task and logs one warning for the unreleased lease."""
     request_timeout = 0.4
@@ -329,7 +331,7 @@ async def test_close_completes_when_the_server_is_unreachable(
     lease = await locks.lock("y").acquire()
     waiter = asyncio.create_task(locks.lock("n").acquire())
     await wait_until(lambda: has_queue_length(redis, 1))
-    {"killed": server.kill, "stopped": server.pause, "black hole": proxy.black_hole}[gone]()
+    {"killed": server.kill, "stopped": server.pause, "black hole": proxy.black_hole}[fault]()
     began = time.monotonic()
     await locks.aclose()
     # Three steps can each take one request timeout: the waiter's poll, leaving the queue, and
@@ -403,19 +405,19 @@ async def test_finished_waiters_are_no_longer_tracked(
     """Covers waiters that timed out and waiters that were cancelled while connecting."""
     lock = locks.lock("n")
     async with lock as lease:
-        tries = (lock.try_acquire(wait_timeout=0.2) for _ in range(50))
-        assert await asyncio.gather(*tries) == [None] * 50
+        attempts = (lock.try_acquire(wait_timeout=0.2) for _ in range(50))
+        assert await asyncio.gather(*attempts) == [None] * 50
         await wait_until(lambda: has_queue_length(redis, 0), 0.01)
         await wait_until(lambda: get_tracked_tokens(locks) == [lease.owner_token], 0.01)
     assert get_tracked_tokens(locks) == []
     proxy.black_hole()
-    behind = make_client(proxy.url, request_timeout=5)
-    waiting = [asyncio.create_task(behind.lock("n").acquire()) for _ in range(20)]
+    proxied = make_client(proxy.url, request_timeout=5)
+    waiting = [asyncio.create_task(proxied.lock("n").acquire()) for _ in range(20)]
     await wait_until(lambda: proxy.connections)
     for task in waiting:
         task.cancel()
     await asyncio.wait(waiting)
-    assert get_tracked_tokens(behind) == []
+    assert get_tracked_tokens(proxied) == []
 
 
 # Reusing a client, and event loops.
@@ -440,12 +442,12 @@ async def test_closed_client_can_be_entered_again(make_client: MakeClient, redis
 
 async def test_close_returns_connections_to_the_users_pool(server: LockServer) -> None:
     """A pool of three connections serves several lock clients in turn and stays usable."""
-    async with Redis.from_url(server.url, max_connections=3) as users:
+    async with Redis.from_url(server.url, max_connections=3) as user_redis:
         for _ in range(3):
-            async with LockClient(users) as locks:
+            async with LockClient(user_redis) as locks:
                 await ensure_subscribed(locks)
             assert list_library_tasks() == []
-            assert await asyncio.gather(*(users.exists(KEY) for _ in range(3))) == [0, 0, 0]
+            assert await asyncio.gather(*(user_redis.exists(KEY) for _ in range(3))) == [0, 0, 0]
 
 
 def test_using_a_client_from_another_loop_raises(server: LockServer) -> None:
@@ -534,10 +536,10 @@ with Redis.from_url(url) as admin:
     admin.flushall()  # As if the keys had expired.
 asyncio.run(second())
 """
-    _, said, errors = run_script(server, DISABLE_ASYNCIO_LOG + script)
-    assert said == "True True True\nlost CLOSED\n1\n", errors
-    (told,) = [line for line in errors.splitlines() if line.startswith("aiodlock ")]
-    assert "still open when its event loop closed" in told
+    _, stdout, errors = run_script(server, DISABLE_ASYNCIO_LOG + script)
+    assert stdout == "True True True\nlost CLOSED\n1\n", errors
+    (logged,) = [line for line in errors.splitlines() if line.startswith("aiodlock ")]
+    assert "still open when its event loop closed" in logged
     assert "Exception ignored" not in errors, errors
     assert "never awaited" not in errors
 
@@ -569,8 +571,8 @@ loop.run_until_complete(first())
 loop.close()
 asyncio.run(second())
 """
-    _, said, errors = run_script(server, DISABLE_ASYNCIO_LOG + script)
-    assert said == "True\n", errors
+    _, stdout, errors = run_script(server, DISABLE_ASYNCIO_LOG + script)
+    assert stdout == "True\n", errors
 
 
 @pytest.mark.deep
@@ -601,8 +603,8 @@ gc.collect()
         "True True 1\n",
         "",
     )
-    with BlockingRedis.from_url(server.url) as look:
-        assert [key for key in look.keys("aiodlock:*") if not key.endswith(b":fence")] == []
+    with BlockingRedis.from_url(server.url) as admin:
+        assert [key for key in admin.keys("aiodlock:*") if not key.endswith(b":fence")] == []
 
 
 def test_program_exits_silently_with_an_unclosed_client(server: LockServer) -> None:
@@ -669,8 +671,8 @@ asyncio.run(main())
         "",
         "",
     )
-    with BlockingRedis.from_url(server.url) as look:
-        assert look.keys("aiodlock:*") == [f"{KEY}:fence".encode()]
+    with BlockingRedis.from_url(server.url) as admin:
+        assert admin.keys("aiodlock:*") == [f"{KEY}:fence".encode()]
 
 
 # Forks.
@@ -680,15 +682,15 @@ async def run_in_fork(work: Callable[[], object]) -> Any:
     """Run `work` in a forked child and return its result, without blocking this loop."""
     reading, writing = os.pipe()
 
-    def say() -> None:
+    def report() -> None:
         try:
-            said = work()
+            stdout = work()
         except BaseException as error:
-            said = repr(error)
-        os.write(writing, json.dumps(said).encode())
+            stdout = repr(error)
+        os.write(writing, json.dumps(stdout).encode())
 
     # multiprocessing lets the child exit normally, so its destructors run.
-    process = multiprocessing.get_context("fork").Process(target=say)
+    process = multiprocessing.get_context("fork").Process(target=report)
     with warnings.catch_warnings():
         # Python 3.12 warns about forking with threads. The test threads hold no mutex that the
         # child needs.
@@ -698,9 +700,9 @@ async def run_in_fork(work: Callable[[], object]) -> Any:
     await wait_until(lambda: process.exitcode is not None)
     assert process.exitcode == 0
     process.close()
-    said = os.read(reading, 65536)
+    stdout = os.read(reading, 65536)
     os.close(reading)
-    return json.loads(said)
+    return json.loads(stdout)
 
 
 def probe_in_child(locks: LockClient, inherited: Lease) -> dict[str, object]:
@@ -743,18 +745,20 @@ async def test_fork_inside_a_coroutine_does_not_affect_the_parent(
     """The parent's lease, waiter and subscription all keep working after the fork."""
     locks, other = make_client(proxy.url, label="parent"), make_client()
     # The child bypasses the proxy, which runs in the parent process.
-    childs = make_client(label="child")
+    child_locks = make_client(label="child")
     await ensure_subscribed(locks)
     connections = proxy.connections
     async with locks.lock("held") as lease:
         others = await other.lock("n").acquire()
         waiter = asyncio.create_task(locks.lock("n", ttl=30).acquire())
         await wait_until(lambda: has_queue_length(redis, 1))
-        assert await run_in_fork(lambda: probe_in_child(childs, lease)) == EXPECTED_CHILD_RESULTS
+        assert (
+            await run_in_fork(lambda: probe_in_child(child_locks, lease)) == EXPECTED_CHILD_RESULTS
+        )
         assert await lease.extend() > 0
         lease.check()
-        inbox = get_subscriber(locks)
-        with patch.object(inbox, "_on_message", wraps=inbox._on_message) as on_message:
+        subscriber = get_subscriber(locks)
+        with patch.object(subscriber, "_on_message", wraps=subscriber._on_message) as on_message:
             await others.release()
             await wait_until(lambda: on_message.called)
         handed = await waiter
@@ -764,16 +768,16 @@ async def test_fork_inside_a_coroutine_does_not_affect_the_parent(
         assert again.is_held
 
 
-@pytest.mark.parametrize("is_users", [False, True], ids=["of a URL", "on the user's redis"])
+@pytest.mark.parametrize("is_user_client", [False, True], ids=["from URL", "user client"])
 @pytest.mark.realtime
 async def test_forked_child_can_use_the_inherited_client(
-    server: LockServer, redis: Redis, is_users: bool
+    server: LockServer, redis: Redis, is_user_client: bool
 ) -> None:
     """The inherited client keeps its options but gets new connections and a new client ID."""
     async with (
-        Redis.from_url(server.url) as users,
-        LockClient(users, label="both")
-        if is_users
+        Redis.from_url(server.url) as user_redis,
+        LockClient(user_redis, label="both")
+        if is_user_client
         else LockClient.from_url(server.url, label="both") as locks,
         locks.lock("held") as lease,
     ):
@@ -781,7 +785,7 @@ async def test_forked_child_can_use_the_inherited_client(
         assert await lease.extend() > 0
         async with locks.lock("n") as other:
             assert other.is_held
-        assert await users.ping()
+        assert await user_redis.ping()
     assert await is_clean(redis)
 
 
@@ -827,9 +831,9 @@ async def main():
         await client.aclose()
 asyncio.run(main(), debug=True)
 """
-    code, said, errors = run_script(server, script, "-W", "ignore::DeprecationWarning")
+    code, stdout, errors = run_script(server, script, "-W", "ignore::DeprecationWarning")
     assert (code, errors) == (0, "")
-    assert said.splitlines() == ["['lost', 'lost', 'lost']", "0", *["True True None"] * 3]
+    assert stdout.splitlines() == ["['lost', 'lost', 'lost']", "0", *["True True None"] * 3]
 
 
 @pytest.mark.deep
@@ -911,9 +915,9 @@ async def test_cleanup_after_a_timeout_delays_only_the_close(
     await warm_up(locks)
     await name.expect_granted(TOKEN_A)
     late = proxy.delay_requests(1.0, traffic.original_script_sha("release"))
-    with traffic.Stopwatch() as took, pytest.raises(LockTimeout):
+    with traffic.Stopwatch() as stopwatch, pytest.raises(LockTimeout):
         await locks.lock("n").acquire(wait_timeout=0.1)
-    assert took.elapsed_s < 0.9
+    assert stopwatch.elapsed_s < 0.9
     await locks.aclose()
     assert late.hits == 1
     assert (await name.state()).queue == []

@@ -118,14 +118,14 @@ async def cancel_by_task(block: CancellableBody) -> None:
 
     task = asyncio.create_task(run())
     await asyncio.wait([task])
-    assert task.cancelled(), f"it survived its cancel: {task.exception()!r}"
+    assert task.cancelled(), f"the task was not cancelled: {task.exception()!r}"
 
 
 async def cancel_by_timeout(block: CancellableBody) -> None:
     """Cancel with `asyncio.timeout`, and expect TimeoutError."""
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(None) as bound:
-            await block(lambda: bound.reschedule(0))
+        async with asyncio.timeout(None) as limit:
+            await block(lambda: limit.reschedule(0))
 
 
 async def cancel_by_task_group(block: CancellableBody) -> None:
@@ -151,23 +151,25 @@ async def cancel_by_anyio_scope(block: CancellableBody) -> None:
 
 
 parametrize_cancel_method = pytest.mark.parametrize(
-    "way",
+    "cancel_method",
     [cancel_by_task, cancel_by_timeout, cancel_by_task_group, cancel_by_anyio_scope],
-    ids=lambda way: way.__name__,
+    ids=lambda cancel_method: cancel_method.__name__,
 )
 
 
 # Losing the lease cancels the body.
 
 
-@pytest.mark.parametrize(("standing", "reason"), [(None, "DELETED"), (FOREIGN_VALUE, "STOLEN")])
+@pytest.mark.parametrize(
+    ("current_value", "reason"), [(None, "DELETED"), (FOREIGN_VALUE, "STOLEN")]
+)
 async def test_lost_lease_cancels_the_body_once_and_allows_cleanup(
-    locks: LockClient, redis: Redis, standing: str | None, reason: str
+    locks: LockClient, redis: Redis, current_value: str | None, reason: str
 ) -> None:
     """The cleanup may await for longer than the TTL. LeaseLostError replaces the cancellation."""
     cancels = cleaned = 0
     async with raises_lease_lost() as lost, locks.lock("x", ttl=TTL_S) as lease:
-        await (redis.delete(KEY) if standing is None else redis.set(KEY, standing))
+        await (redis.delete(KEY) if current_value is None else redis.set(KEY, current_value))
         try:
             await wait_for_cancellation()
         except asyncio.CancelledError:
@@ -180,7 +182,7 @@ async def test_lost_lease_cancels_the_body_once_and_allows_cleanup(
     assert lost.value.reason is LostReason[reason]
     assert (lost.value.name, lost.value.fencing_token) == ("x", lease.fencing_token)
     assert isinstance(lost.value.__context__, asyncio.CancelledError)
-    assert await redis.get(KEY) == standing
+    assert await redis.get(KEY) == current_value
 
 
 async def test_on_lost_raise_lets_the_body_finish(locks: LockClient, redis: Redis) -> None:
@@ -232,13 +234,13 @@ async def test_body_may_continue_after_a_loss_but_the_exit_still_raises(
 
 
 async def test_exception_raised_in_place_of_the_cancellation_propagates(locks: LockClient) -> None:
-    with pytest.raises(KeyError) as own:
+    with pytest.raises(KeyError) as body_error:
         async with make_short_lock(locks).acquire() as lease:
             try:
                 await expire_and_wait(lease)
             except asyncio.CancelledError:
                 raise KeyError("mine") from None
-    assert len(get_notes(own.value)) == 1
+    assert len(get_notes(body_error.value)) == 1
     await assert_no_pending_cancel()
 
 
@@ -274,18 +276,22 @@ def expire_in_eager_task(lease: Lease) -> None:
     assert task.cancelling() > 0
 
 
-@pytest.mark.parametrize("own", [None, KeyError("mine")], ids=["well", "with an error"])
+@pytest.mark.parametrize("body_error", [None, KeyError("mine")], ids=["success", "error"])
 async def test_undelivered_cancellation_is_withdrawn(
-    locks: LockClient, own: KeyError | None
+    locks: LockClient, body_error: KeyError | None
 ) -> None:
     """On Python 3.11 and 3.12, `uncancel()` alone would leave the cancellation pending."""
-    with pytest.raises((LeaseLostError, KeyError)) as out:
+    with pytest.raises((LeaseLostError, KeyError)) as raised:
         async with make_short_lock(locks).acquire() as lease:
             expire_in_eager_task(lease)
-            if own:
-                raise own
-    assert isinstance(out.value, LeaseLostError) if own is None else out.value is own
-    assert len(get_notes(out.value)) == (own is not None)
+            if body_error:
+                raise body_error
+    assert (
+        isinstance(raised.value, LeaseLostError)
+        if body_error is None
+        else raised.value is body_error
+    )
+    assert len(get_notes(raised.value)) == (body_error is not None)
     await assert_no_pending_cancel()
 
 
@@ -310,11 +316,11 @@ async def test_external_cancellation_survives_the_withdrawal(
 # External cancellation combined with a loss.
 
 
-@pytest.mark.parametrize("when", ["one callback", "same tick", "in the clean-up"])
+@pytest.mark.parametrize("when", ["one callback", "same tick", "during cleanup"])
 @pytest.mark.parametrize("first", ["ours", "other"])
 @parametrize_cancel_method
 async def test_external_cancellation_takes_precedence_over_a_loss(
-    locks: LockClient, redis: Redis, way: CancelMethod, first: str, when: str
+    locks: LockClient, redis: Redis, cancel_method: CancelMethod, first: str, when: str
 ) -> None:
     """In either order, CancelledError propagates to the canceller with a note about the loss."""
     loop = asyncio.get_running_loop()
@@ -323,23 +329,23 @@ async def test_external_cancellation_takes_precedence_over_a_loss(
     async def block(cancel: CancelCallback) -> None:
         with record_notes(seen):
             async with make_short_lock(locks).acquire() as lease:
-                strikes: list[CancelCallback] = [lambda: expire_leases(lease), cancel]
+                triggers: list[CancelCallback] = [lambda: expire_leases(lease), cancel]
                 if first == "other":
-                    strikes.reverse()
+                    triggers.reverse()
                 if when == "one callback":  # Two cancellations raise one CancelledError.
-                    loop.call_soon(lambda: [strike() for strike in strikes])
+                    loop.call_soon(lambda: [trigger() for trigger in triggers])
                     await wait_for_cancellation()
-                loop.call_soon(strikes[0])
+                loop.call_soon(triggers[0])
                 if when == "same tick":
-                    loop.call_soon(strikes[1])
+                    loop.call_soon(triggers[1])
                 try:
                     await wait_for_cancellation()
                 finally:
-                    if when == "in the clean-up":
-                        loop.call_soon(strikes[1])
+                    if when == "during cleanup":
+                        loop.call_soon(triggers[1])
                         await wait_for_cancellation()
 
-    await way(block)
+    await cancel_method(block)
     ((note,),) = seen
     assert "Lost the lease" in note
     assert await is_clean(redis)
@@ -365,12 +371,12 @@ async def test_external_cancellation_propagates_after_an_inner_timeout(locks: Lo
 
 @parametrize_cancel_method
 async def test_external_cancellation_takes_precedence_over_two_losses(
-    locks: LockClient, redis: Redis, way: CancelMethod
+    locks: LockClient, redis: Redis, cancel_method: CancelMethod
 ) -> None:
     """The inner block must not hide the cancellation from the outer block."""
 
     async def block(cancel: CancelCallback) -> None:
-        def strike() -> None:
+        def trigger() -> None:
             expire_leases(outer, inner)
             cancel()
 
@@ -378,10 +384,10 @@ async def test_external_cancellation_takes_precedence_over_two_losses(
             make_short_lock(locks, "x").acquire() as outer,
             make_short_lock(locks, "y").acquire() as inner,
         ):
-            asyncio.get_running_loop().call_soon(strike)
+            asyncio.get_running_loop().call_soon(trigger)
             await wait_for_cancellation()
 
-    await way(block)
+    await cancel_method(block)
     assert await is_clean(redis)
     await assert_no_pending_cancel()
 
@@ -412,7 +418,7 @@ async def test_block_entered_while_cancelling_still_raises_the_loss(locks: LockC
 
 @parametrize_cancel_method
 async def test_cancellation_without_a_loss_has_no_note(
-    locks: LockClient, redis: Redis, way: CancelMethod
+    locks: LockClient, redis: Redis, cancel_method: CancelMethod
 ) -> None:
     seen: list[list[str]] = []
 
@@ -422,7 +428,7 @@ async def test_cancellation_without_a_loss_has_no_note(
                 asyncio.get_running_loop().call_soon(cancel)
                 await wait_for_cancellation()
 
-    await way(block)
+    await cancel_method(block)
     assert seen == [[]]
     assert await is_clean(redis)
     await assert_no_pending_cancel()
@@ -671,21 +677,21 @@ ERRORS: list[BaseException] = [
 ]
 
 
-@pytest.mark.parametrize("own", ERRORS, ids=lambda own: type(own).__name__)
-def test_body_exception_propagates_unchanged(server: LockServer, own: BaseException) -> None:
+@pytest.mark.parametrize("body_error", ERRORS, ids=lambda body_error: type(body_error).__name__)
+def test_body_exception_propagates_unchanged(server: LockServer, body_error: BaseException) -> None:
     """Each case runs in its own loop, because some of these exceptions stop the loop."""
 
     async def program() -> None:
         async with LockClient.from_url(server.url) as locks, locks.lock("x"):
-            assert look.get(KEY) is not None
-            raise own
+            assert admin.get(KEY) is not None
+            raise body_error
 
-    with BlockingRedis.from_url(server.url) as look:
-        with pytest.raises(type(own)) as out:
+    with BlockingRedis.from_url(server.url) as admin:
+        with pytest.raises(type(body_error)) as raised:
             asyncio.run(program())
-        assert out.value is own
-        assert get_notes(own) == []
-        assert look.keys("aiodlock:*") == [f"{KEY}:fence".encode()]
+        assert raised.value is body_error
+        assert get_notes(body_error) == []
+        assert admin.keys("aiodlock:*") == [f"{KEY}:fence".encode()]
 
 
 def test_ctrl_c_releases_the_lock(server: LockServer) -> None:
@@ -703,21 +709,21 @@ asyncio.run(main())
     assert code == -2, errors
     assert errors.rstrip().endswith("KeyboardInterrupt")
     assert "Exception ignored" not in errors
-    with BlockingRedis.from_url(server.url) as look:
-        assert look.keys("aiodlock:*") == [f"{KEY}:fence".encode()]
+    with BlockingRedis.from_url(server.url) as admin:
+        assert admin.keys("aiodlock:*") == [f"{KEY}:fence".encode()]
 
 
 async def test_undetected_loss_is_added_as_a_note_to_the_body_exception(
     locks: LockClient, redis: Redis
 ) -> None:
     """The body's exception propagates unchanged, and the loss is still reported."""
-    own = ValueError("mine")
-    with pytest.raises(ValueError) as out:
+    body_error = ValueError("mine")
+    with pytest.raises(ValueError) as raised:
         async with locks.lock("x"):
             await redis.delete(KEY)
-            raise own
-    assert out.value is own
-    (note,) = get_notes(own)
+            raise body_error
+    assert raised.value is body_error
+    (note,) = get_notes(body_error)
     assert "the lock was deleted" in note
 
 
@@ -726,14 +732,14 @@ async def test_failed_release_adds_a_note_or_logs_a_warning(
 ) -> None:
     """A failed release never replaces an exception, and never fails a body that succeeded."""
     locks = make_client(request_timeout=0.3)
-    own = ValueError("mine")
-    with pytest.raises(ValueError) as out:
+    body_error = ValueError("mine")
+    with pytest.raises(ValueError) as raised:
         async with locks.lock("x"):
             server.pause()
-            raise own
+            raise body_error
     server.resume()
-    assert out.value is own
-    seen = [get_notes(own)]
+    assert raised.value is body_error
+    seen = [get_notes(body_error)]
 
     async def block(cancel: CancelCallback) -> None:
         with record_notes(seen):
@@ -769,24 +775,24 @@ async def test_blocking_the_loop_past_the_deadline_loses_the_lease(
 
 
 @pytest.mark.parametrize(
-    ("change", "reason", "standing"),
+    ("change", "reason", "current_value"),
     [
         ("redis.call('DEL', KEYS[1])", "DELETED", "none"),
         ("redis.call('SET', KEYS[1], 'theirs')", "STOLEN", "string"),
         ("redis.call('DEL', KEYS[1]) redis.call('RPUSH', KEYS[1], 'theirs')", "STOLEN", "list"),
     ],
-    ids=["deleted", "stolen", "no string"],
+    ids=["deleted", "stolen", "wrong type"],
 )
 @pytest.mark.realtime
 async def test_undetected_loss_is_raised_on_exit(
-    locks: LockClient, redis: Redis, change: str, reason: str, standing: str
+    locks: LockClient, redis: Redis, change: str, reason: str, current_value: str
 ) -> None:
     """The release finds that the lock is no longer owned, and leaves the key as it is."""
     with pytest.raises(LeaseLostError) as lost:
         async with locks.lock("x"):
             await traffic.run_command(redis, "EVAL", change, "1", KEY)
     assert lost.value.reason is LostReason[reason]
-    assert await redis.type(KEY) == standing
+    assert await redis.type(KEY) == current_value
 
 
 # Cancellation during the release.
@@ -815,7 +821,7 @@ async def slow_release(
 
 @parametrize_cancel_method
 async def test_release_finishes_before_a_cancellation_propagates(
-    make_client: MakeClient, proxy: ChaosProxy, redis: Redis, way: CancelMethod
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis, cancel_method: CancelMethod
 ) -> None:
     locks = make_client(proxy.url)
     clean: list[bool] = []
@@ -829,44 +835,44 @@ async def test_release_finishes_before_a_cancellation_propagates(
                 clean.append(await is_clean(redis))
             raise
 
-    await way(block)
+    await cancel_method(block)
     assert clean == [True]
     await assert_no_pending_cancel()
 
 
 @parametrize_cancel_method
 async def test_cancellation_during_release_is_deferred_after_a_body_error(
-    make_client: MakeClient, proxy: ChaosProxy, redis: Redis, way: CancelMethod
+    make_client: MakeClient, proxy: ChaosProxy, redis: Redis, cancel_method: CancelMethod
 ) -> None:
     """The body's exception propagates with a note, and the next await raises the cancellation."""
     locks = make_client(proxy.url)
-    own = ValueError("mine")
+    body_error = ValueError("mine")
     seen: list[Exception] = []
 
     async def block(cancel: CancelCallback) -> None:
         try:
             async with slow_release(locks.lock("x"), proxy, cancel):
-                raise own
+                raise body_error
         except ValueError as error:
             seen.append(error)
         await wait_for_cancellation()
 
-    await way(block)
-    assert seen == [own]
-    (note,) = get_notes(own)
+    await cancel_method(block)
+    assert seen == [body_error]
+    (note,) = get_notes(body_error)
     assert "cancelled while" in note
     assert await is_clean(redis)
     await assert_no_pending_cancel()
 
 
-@pytest.mark.parametrize("bound", ["asyncio.timeout", "anyio scope"])
+@pytest.mark.parametrize("limit", ["asyncio.timeout", "anyio scope"])
 async def test_timeout_during_release_after_a_body_error_leaks_no_cancellation(
-    make_client: MakeClient, proxy: ChaosProxy, bound: str
+    make_client: MakeClient, proxy: ChaosProxy, limit: str
 ) -> None:
     """The timeout fires during the release, withdraws its cancellation and lets the error pass."""
     lock = make_client(proxy.url).lock("x")
     with pytest.raises(ValueError):
-        if bound == "asyncio.timeout":
+        if limit == "asyncio.timeout":
             async with asyncio.timeout(None) as timeout:
                 async with slow_release(lock, proxy, lambda: timeout.reschedule(0)):
                     raise ValueError("mine")
@@ -947,9 +953,9 @@ async def test_closing_a_generator_after_a_loss_leaks_no_cancellation(locks: Loc
     await assert_no_pending_cancel()
 
 
-@pytest.mark.parametrize("is_users_own", [False, True])
+@pytest.mark.parametrize("is_wrapped", [False, True])
 async def test_garbage_collected_task_releases_its_lock(
-    locks: LockClient, redis: Redis, is_users_own: bool
+    locks: LockClient, redis: Redis, is_wrapped: bool
 ) -> None:
     """The exit of a garbage-collected task runs in a finalizer, where it must not await.
 
@@ -958,12 +964,12 @@ async def test_garbage_collected_task_releases_its_lock(
     entered: list[bool] = []
 
     async def body() -> None:
-        async with user_context_manager(locks.lock("x")) if is_users_own else locks.lock("x"):
+        async with user_context_manager(locks.lock("x")) if is_wrapped else locks.lock("x"):
             entered.append(True)
             await asyncio.get_running_loop().create_future()  # Nothing references this future.
 
     with leaks.capture_loop_errors() as errors, assert_no_unraisable():
-        asyncio.create_task(body())  # noqa: RUF006 - that is the point
+        asyncio.create_task(body())  # noqa: RUF006 - deliberately unreferenced
         await wait_until(lambda: entered)
         gc.collect()
         await asyncio.sleep(0)
@@ -975,17 +981,17 @@ async def test_garbage_collected_task_releases_only_its_own_permit(
     locks: LockClient,
 ) -> None:
     """The garbage collector runs in another task, which holds a permit of the same semaphore."""
-    kept = locks.semaphore("x", permits=2)
+    semaphore = locks.semaphore("x", permits=2)
     entered: list[Lease] = []
 
     async def body() -> None:
-        async with kept as lease:
+        async with semaphore as lease:
             entered.append(lease)
             await asyncio.get_running_loop().create_future()  # Nothing references this future.
 
-    async with kept as ours:
+    async with semaphore as ours:
         with leaks.capture_loop_errors() as errors, assert_no_unraisable():
-            asyncio.create_task(body())  # noqa: RUF006 - that is the point
+            asyncio.create_task(body())  # noqa: RUF006 - deliberately unreferenced
             await wait_until(lambda: entered)
             gc.collect()
             await wait_until(lambda: entered[0].state == "released")
@@ -1007,7 +1013,7 @@ async def test_garbage_collection_defers_watchdog_changes_to_the_loop(
     with leaks.capture_loop_errors() as errors:
         task = asyncio.create_task(body())
         await wait_until(lambda: entered)
-        time.sleep(1)  # noqa: ASYNC251 - nobody notices the deadline
+        time.sleep(1)  # noqa: ASYNC251 - the deadline must pass unnoticed
         assert locks._runtime is not None
         watchdog = locks._runtime._watchdog
         before = {step: set(due) for step, due in watchdog._scheduled.items()}
@@ -1072,16 +1078,16 @@ del held, suspended
 gc.collect()
 print("end")
 """
-    code, said, errors = processes.run_script(script)
+    code, stdout, errors = processes.run_script(script)
     assert code == 0, errors
-    assert [line.split()[0] for line in said.splitlines()] == ["GeneratorExit"] * 2 + ["end"]
+    assert [line.split()[0] for line in stdout.splitlines()] == ["GeneratorExit"] * 2 + ["end"]
     assert "Exception ignored" not in errors, errors
     assert "never awaited" not in errors
     assert "Error" not in errors
-    with BlockingRedis.from_url(server.url) as look:
-        left = sorted(key for key in look.keys("aiodlock:*") if not key.endswith(b":fence"))
+    with BlockingRedis.from_url(server.url) as admin:
+        left = sorted(key for key in admin.keys("aiodlock:*") if not key.endswith(b":fence"))
         assert left == [b"aiodlock:{x}", b"aiodlock:{y}", b"aiodlock:{z}"]
-        assert all(look.pttl(key) > 0 for key in left)
+        assert all(admin.pttl(key) > 0 for key in left)
 
 
 async def test_lease_lost_twice_keeps_its_first_reason(locks: LockClient) -> None:
@@ -1096,9 +1102,9 @@ async def test_lease_lost_twice_keeps_its_first_reason(locks: LockClient) -> Non
 
 async def test_exit_does_not_wait_after_a_swallowed_cancellation(locks: LockClient) -> None:
     """The exit yields once in case the cancellation is still undelivered, but does not sleep."""
-    with traffic.Stopwatch() as took, pytest.raises(LeaseLostError):
+    with traffic.Stopwatch() as stopwatch, pytest.raises(LeaseLostError):
         async with locks.lock("n") as lease:
             asyncio.get_running_loop().call_soon(get_controller(lease).mark_lost, LostReason.STOLEN)
             with suppress(asyncio.CancelledError):
                 await wait_for_cancellation()
-    assert took.elapsed_s < 0.7
+    assert stopwatch.elapsed_s < 0.7

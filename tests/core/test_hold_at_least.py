@@ -92,7 +92,7 @@ async def test_waiter_acquires_when_the_cooldown_ends(
     waiting = [asyncio.create_task(others.lock("n").acquire()) for _ in range(2)]
     await wait_until(lambda: has_queue_length(redis, 2))
     assert await lease.release() is True
-    assert await has_queue_length(redis, 2), "the queue is left as it is"
+    assert await has_queue_length(redis, 2), "the release changed the queue"
     done, _ = await asyncio.wait(waiting, timeout=5, return_when=asyncio.FIRST_COMPLETED)
     assert time.monotonic() - granted_at == approx_s(0.702)  # The waiter adds 2 ms for expiry.
     assert done == {waiting[0]}
@@ -148,8 +148,8 @@ async def test_failed_or_cancelled_body_starts_the_cooldown(
     await assert_in_cooldown(redis, lease)
     await redis.delete(KEY)
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(None) as bound, lock as lease:
-            bound.reschedule(0)
+        async with asyncio.timeout(None) as timeout, lock as lease:
+            timeout.reschedule(0)
             await wait_for_cancellation()
     await assert_in_cooldown(redis, lease)
 
@@ -278,13 +278,13 @@ async def test_cooldown_survives_script_flush_and_out_of_memory(
 
 
 async def release_with_cooldown(
-    name: ScriptDriver, token: str, life_ms: int, *, tombstone: bool = False
+    name: ScriptDriver, token: str, cooldown_ms: int, *, tombstone: bool = False
 ) -> tuple[int, str | None]:
     keys = (name.keys.lock, name.keys.alive)[: 1 + tombstone]
-    answer, value = await name._run_script(
-        "release_with_cooldown", keys, token, _tokens.make_cooldown_token(token), str(life_ms)
+    status, value = await name._run_script(
+        "release_with_cooldown", keys, token, _tokens.make_cooldown_token(token), str(cooldown_ms)
     )
-    return int(answer), value
+    return int(status), value
 
 
 @pytest.fixture
@@ -297,8 +297,8 @@ async def test_duplicate_requests_do_not_change_the_cooldown(driver: ScriptDrive
     """Covers late duplicates of acquire, extend and both kinds of release."""
     grant = await driver.expect_granted(TOKEN_A)
     assert await release_with_cooldown(driver, TOKEN_A, 30_000) == (1, None)
-    kept = (await driver.state()).value
-    assert kept == f"{CLIENT_1}:0/{grant.fencing_token}"
+    cooldown_value = (await driver.state()).value
+    assert cooldown_value == f"{CLIENT_1}:0/{grant.fencing_token}"
     for copy in (
         lambda: release_with_cooldown(driver, TOKEN_A, 60_000),
         lambda: driver.extend(f"{TOKEN_A}/{grant.fencing_token}", ttl_ms=60_000),
@@ -307,8 +307,8 @@ async def test_duplicate_requests_do_not_change_the_cooldown(driver: ScriptDrive
     ):
         await copy()
         state = await driver.state()
-        assert state.value == kept, "a copy changed what stands there"
-        assert state.ttls_ms["lock"] <= 30_000, "a copy prolonged it"
+        assert state.value == cooldown_value, "a duplicate changed the value"
+        assert state.ttls_ms["lock"] <= 30_000, "a duplicate extended the cooldown"
 
 
 @pytest.mark.realtime
@@ -322,7 +322,7 @@ async def test_only_the_owner_can_start_a_cooldown(driver: ScriptDriver) -> None
         assert await release_with_cooldown(driver, other, 60_000) == (0, value)
         state = await driver.state()
         assert state.value == value
-        assert 570_000 < state.ttls_ms["lock"] <= 600_000, "another changed its life"
+        assert 570_000 < state.ttls_ms["lock"] <= 600_000, "a non-owner changed the TTL"
 
 
 @pytest.mark.realtime
@@ -346,10 +346,13 @@ async def test_tombstone_rejects_late_duplicates(driver: ScriptDriver) -> None:
     await driver.expect_granted(TOKEN_A)
     await driver.expect_refused(TOKEN_B)
     assert await release_with_cooldown(driver, TOKEN_A, 30_000, tombstone=True) == (1, None)
-    kept = (await driver.state()).value
+    cooldown_value = (await driver.state()).value
     assert await driver.acquire(TOKEN_A) is None
     assert 30_000 < (await driver.state()).ttls_ms["alive"] <= 60_000
-    assert await release_with_cooldown(driver, f"{CLIENT_1}:3", 1, tombstone=True) == (0, kept)
+    assert await release_with_cooldown(driver, f"{CLIENT_1}:3", 1, tombstone=True) == (
+        0,
+        cooldown_value,
+    )
     assert await driver.acquire(f"{CLIENT_1}:3") is None
 
 
@@ -418,8 +421,8 @@ async def test_job_runs_once_per_tick_despite_clock_skew(
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Three processes have clocks up to 0.2 s apart, and each is killed once."""
-    order = CronConfig(server.url, time.monotonic(), PERIOD_S, COOLDOWN_S)
-    runs = await collect_runs(order, behind_s=CLOCK_OFFSETS_S, kills=3)
+    config = CronConfig(server.url, time.monotonic(), PERIOD_S, COOLDOWN_S)
+    runs = await collect_runs(config, behind_s=CLOCK_OFFSETS_S, kills=3)
     with capsys.disabled():
         print(f"\nhold_at_least: {len(runs)} runs of {runs[-1].tick - runs[0].tick + 1} ticks")
     assert find_cooldown_violations(runs, COOLDOWN_S) == []
@@ -430,6 +433,6 @@ async def test_job_runs_once_per_tick_despite_clock_skew(
 @pytest.mark.deep
 async def test_job_without_a_cooldown_runs_twice_in_one_tick(server: LockServer) -> None:
     """Negative control: a lock alone does not prevent a second run."""
-    order = CronConfig(server.url, time.monotonic(), PERIOD_S, None)
-    runs = await collect_runs(order, behind_s=CLOCK_OFFSETS_S, kills=0)
+    config = CronConfig(server.url, time.monotonic(), PERIOD_S, None)
+    runs = await collect_runs(config, behind_s=CLOCK_OFFSETS_S, kills=0)
     assert find_cooldown_violations(runs, COOLDOWN_S) != []

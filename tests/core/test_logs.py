@@ -129,8 +129,8 @@ async def test_drop_in_lock_logs_its_key(
     proxy: ChaosProxy, caplog: pytest.LogCaptureFixture, key: Any, name: str
 ) -> None:
     """Covers the warning about a missing timeout and both warnings about a failed cleanup."""
-    async with Redis.from_url(proxy.url, socket_timeout=0.1) as far:
-        lock = far.lock(key, lock_class=DropIn)
+    async with Redis.from_url(proxy.url, socket_timeout=0.1) as proxied:
+        lock = proxied.lock(key, lock_class=DropIn)
         proxy.black_hole()
         with capture_records(caplog, logging.WARNING) as records:
             with pytest.raises(RedisTimeoutError):
@@ -159,13 +159,13 @@ async def test_debug_level_logs_every_state_change(
             await lease.extend()
             assert await locks.lock("x").try_acquire() is None
         with pytest.raises(LeaseLostError):
-            async with locks.lock("x", ttl=5) as gone:
+            async with locks.lock("x", ttl=5) as broken:
                 await locks.lock("x").break_lock()
-                await gone.extend()
+                await broken.extend()
     *states, lost = [record.message for record in records]
     assert lost == "Lost the lease on 'x': the lock was deleted before its TTL expired"
-    told = "waiting acquired extended waiting not-acquired released waiting acquired"
-    assert states == [f"{state.replace('-', ' ')}: 'x'" for state in told.split()]
+    expected = "waiting acquired extended waiting not-acquired released waiting acquired"
+    assert states == [f"{state.replace('-', ' ')}: 'x'" for state in expected.split()]
     waiting, acquired, _ = [get_extra_fields(record) for record in records[:3]]
     assert 0 < acquired.pop("lock_waited") == approx_s(0)
     assert 0 <= acquired.pop("lock_held_for") == approx_s(0)
@@ -198,6 +198,6 @@ async def main():
 
 asyncio.run(main())
 """
-    code, said, errors = processes.run_script(script)
-    assert (code, said) == (0, "expired\n")
+    code, stdout, errors = processes.run_script(script)
+    assert (code, stdout) == (0, "expired\n")
     assert re.fullmatch("Still waiting for lock 'x' after .*: held by somebody else .*\n", errors)

@@ -50,8 +50,8 @@ async def assert_clean_loop() -> AsyncIterator[None]:
     """Assert that no task leaks and that the loop's exception handler is never called."""
     with leaks.capture_loop_errors() as errors:
         yield
-        left = await leaks.find_leaked_tasks(Counter())
-    assert dict(left) == {}
+        leaked = await leaks.find_leaked_tasks(Counter())
+    assert dict(leaked) == {}
     assert errors == []
 
 
@@ -59,14 +59,14 @@ async def has_waiters(lock: Lock, n: int) -> bool:
     return (await lock.inspect()).waiters == n
 
 
-@pytest.mark.parametrize("rule", redis_clients.CONTRACT_CASES)
+@pytest.mark.parametrize("case", redis_clients.CONTRACT_CASES)
 @pytest.mark.parametrize("kind", ["uvloop", "debug"])
-def test_contract_holds_on_other_event_loops(kind: str, rule: str, server: LockServer) -> None:
+def test_contract_holds_on_other_event_loops(kind: str, case: str, server: LockServer) -> None:
     """Run the cases of `test_redis_clients` on uvloop and in asyncio's debug mode."""
 
     async def run() -> None:
-        async with assert_clean_loop(), redis_clients.from_url(server.url, server) as world:
-            await redis_clients.CONTRACT_CASES[rule](world)
+        async with assert_clean_loop(), redis_clients.from_url(server.url, server) as harness:
+            await redis_clients.CONTRACT_CASES[case](harness)
 
     with make_runner(kind) as loop:
         loop.run(run())
@@ -79,7 +79,7 @@ def test_contract_holds_on_other_event_loops(kind: str, rule: str, server: LockS
         (["-W", "error", "-X", "dev"], "asyncio"),
         (["-W", "error", "-X", "dev", "-O"], "uvloop"),
     ],
-    ids=["-O", "-W error -X dev", "uvloop, all of them"],
+    ids=["-O", "-W error -X dev", "uvloop, all flags"],
 )
 def test_interpreter_flags_do_not_change_behavior(
     flags: list[str], loop: str, server: LockServer
@@ -88,9 +88,9 @@ def test_interpreter_flags_do_not_change_behavior(
     if loop == "uvloop":
         get_uvloop_factory()
     script = f"import tests.support.processes.smoke as it; it.main({server.url!r}, {loop!r})"
-    code, said, errors = processes.run_script(script, *flags, PYTHONPATH=str(processes.ROOT))
+    code, stdout, errors = processes.run_script(script, *flags, PYTHONPATH=str(processes.ROOT))
     assert (errors, code) == ("", 0)
-    assert json.loads(said) == EXPECTED_RESULTS
+    assert json.loads(stdout) == EXPECTED_RESULTS
 
 
 def test_module_level_client_works_in_successive_loops(server: LockServer) -> None:
@@ -127,7 +127,7 @@ def test_two_threads_with_their_own_clients_take_turns(server: LockServer) -> No
     failures: list[BaseException] = []
     both_are_up = threading.Barrier(2, timeout=30)
 
-    async def use(who: str) -> None:
+    async def use(thread_name: str) -> None:
         nonlocal inside
         async with assert_clean_loop(), LockClient.from_url(server.url) as locks:
             await locks.lock("warm").inspect()
@@ -138,13 +138,13 @@ def test_two_threads_with_their_own_clients_take_turns(server: LockServer) -> No
                     if len(order) < 59:  # Hold the lock until the other thread is queued.
                         await wait_until(lambda: has_waiters(locks.lock("a"), 1))
                     assert inside == 1
-                    order.append((who, lease.fencing_token))
+                    order.append((thread_name, lease.fencing_token))
                     inside -= 1
 
-    def run(who: str, kind: str) -> None:
+    def run(thread_name: str, kind: str) -> None:
         try:
             with make_runner(kind) as loop:
-                loop.run(use(who))
+                loop.run(use(thread_name))
         except BaseException as failure:
             failures.append(failure)
             both_are_up.abort()
@@ -155,7 +155,7 @@ def test_two_threads_with_their_own_clients_take_turns(server: LockServer) -> No
     for thread in threads:
         thread.join(PROGRAM_TIMEOUT_S)
     assert failures == []
-    assert sorted(who for who, _ in order) == ["one"] * 30 + ["two"] * 30
+    assert sorted(thread_name for thread_name, _ in order) == ["one"] * 30 + ["two"] * 30
     assert [token for _, token in order] == sorted(token for _, token in order)
     turns = sum(one != two for (one, _), (two, _) in itertools.pairwise(order))
     assert turns == 59

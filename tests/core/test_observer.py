@@ -58,18 +58,18 @@ async def open_locks(
     request: pytest.FixtureRequest, server: LockServer, recorder: RecordingObserver
 ) -> AsyncIterator[ClientFactory]:
     """Yield a factory for clients on the same backend. Only the first client is observed."""
-    word = f"{random.getrandbits(64):x}"
-    makes: dict[str, ClientFactory] = {
+    server_name = f"{random.getrandbits(64):x}"
+    factories: dict[str, ClientFactory] = {
         "server": partial(LockClient.from_url, server.url),
-        "memory": partial(LockClient.from_url, f"memory://{word}"),
-        "quorum": partial(LockClient.quorum, [f"memory://{word}{n}" for n in range(3)]),
+        "memory": partial(LockClient.from_url, f"memory://{server_name}"),
+        "quorum": partial(LockClient.quorum, [f"memory://{server_name}{n}" for n in range(3)]),
     }
     async with contextlib.AsyncExitStack() as stack:
         clients: list[LockClient] = []
 
         def make(**options: Any) -> LockClient:
             observer = None if clients else recorder
-            clients.append(makes[request.param](observer=observer, **options))
+            clients.append(factories[request.param](observer=observer, **options))
             stack.push_async_callback(clients[-1].aclose)
             return clients[-1]
 
@@ -153,7 +153,9 @@ async def test_timeout_emits_not_acquired(
         assert recorder.last("not_acquired").waited >= 0.05
         assert await ours.lock("x").try_acquire() is None
     assert recorder.event_names == ["waiting", "not_acquired"] * 2
-    assert [e.outcome for what, e in recorder.events if what == "not_acquired"] == ["timeout"] * 2
+    assert [e.outcome for event_name, e in recorder.events if event_name == "not_acquired"] == [
+        "timeout"
+    ] * 2
 
 
 @pytest.mark.parametrize("outcome", ["cancelled", "closed"])
@@ -197,7 +199,7 @@ async def test_close_emits_released_for_bare_leases_and_lost_for_bodies(
     await locks.aclose()
     with pytest.raises(LeaseLostError):
         await working
-    assert {event.name: what for what, event in recorder.events} == {
+    assert {event.name: event_name for event_name, event in recorder.events} == {
         "loose": "released",
         "x": "lost",
     }
@@ -228,8 +230,15 @@ def test_no_events_are_emitted_for_a_closed_loop(recorder: RecordingObserver) ->
     waiting.close()
     asyncio.run(work())
     assert lease.state == "lost"
-    told = [f"{what} {event.name}" for what, event in recorder.events]
-    assert told == ["waiting x", "acquired x", "waiting x", "waiting y", "acquired y", "released y"]
+    emitted = [f"{event_name} {event.name}" for event_name, event in recorder.events]
+    assert emitted == [
+        "waiting x",
+        "acquired x",
+        "waiting x",
+        "waiting y",
+        "acquired y",
+        "released y",
+    ]
 
 
 @pytest.mark.realtime
@@ -246,10 +255,10 @@ async def test_forked_child_emits_no_events(
         if not pid:
             os.write(writing, f"{lease.state} {recorder.event_names}".encode())
             os._exit(0)
-        os.waitpid(pid, 0)  # noqa: ASYNC222 - it says one line
+        os.waitpid(pid, 0)  # noqa: ASYNC222 - the child exits immediately
         os.close(writing)
-        with open(reading) as told:  # noqa: ASYNC230, PTH123
-            assert told.read() == "lost ['waiting', 'acquired']"
+        with open(reading) as emitted:  # noqa: ASYNC230, PTH123
+            assert emitted.read() == "lost ['waiting', 'acquired']"
     assert recorder.event_names == ["waiting", "acquired", "released"]
 
 
@@ -267,7 +276,7 @@ async def test_each_extension_emits_extended(
 # Lost leases.
 
 
-@pytest.mark.parametrize("found_by", ["extension", "release", "release of a stolen one"])
+@pytest.mark.parametrize("found_by", ["extension", "release", "release after theft"])
 async def test_loss_emits_lost_when_it_is_detected(
     open_locks: ClientFactory, recorder: RecordingObserver, found_by: str
 ) -> None:
@@ -282,7 +291,7 @@ async def test_loss_emits_lost_when_it_is_detected(
                         await lease.extend()
                 elif found_by != "release":
                     await stack.enter_async_context(other.lock("x"))
-        is_stolen = found_by == "release of a stolen one"
+        is_stolen = found_by == "release after theft"
         assert error.value.reason is (LostReason.STOLEN if is_stolen else LostReason.DELETED)
     assert recorder.event_names == ["waiting", "acquired", "lost"]
     assert recorder.last("lost").reason is error.value.reason
@@ -318,7 +327,7 @@ async def test_blocked_loop_emits_lost(
 ) -> None:
     with pytest.raises(LeaseLostError):
         async with open_locks().lock("x", ttl=0.1):
-            time.sleep(0.3)  # noqa: ASYNC251 - that is the point
+            time.sleep(0.3)  # noqa: ASYNC251 - blocks the loop on purpose
     assert recorder.event_names == ["waiting", "acquired", "lost"]
     assert recorder.last("lost").reason is LostReason.LOOP_STALLED
 
@@ -349,10 +358,10 @@ async def test_observer_that_checks_leases_does_not_prevent_cancellation(
 
     bodies = [asyncio.create_task(body(f"n{n}")) for n in range(5)]
     await wait_until(lambda: len(auditor.leases) == 5)
-    time.sleep(0.4)  # noqa: ASYNC251 - this is the fault
+    time.sleep(0.4)  # noqa: ASYNC251 - blocks the loop on purpose
     async with asyncio.timeout(0.01):
-        ends = await asyncio.gather(*bodies, return_exceptions=True)
-    assert {type(end) for end in ends} == {LeaseLostError}
+        results = await asyncio.gather(*bodies, return_exceptions=True)
+    assert {type(result) for result in results} == {LeaseLostError}
 
 
 # With the server unreachable.
@@ -371,8 +380,8 @@ async def test_outages_emit_at_risk_then_extended_or_lost(
             await wait_until(lambda: "extended" in recorder.event_names)
             proxy.black_hole()
             await wait_for_cancellation()
-    told = [what for what in recorder.event_names if what != "extended"]
-    assert told == ["waiting", "acquired", "at_risk", "at_risk", "lost"]
+    emitted = [event_name for event_name in recorder.event_names if event_name != "extended"]
+    assert emitted == ["waiting", "acquired", "at_risk", "at_risk", "lost"]
     assert recorder.event_names.index("extended") == 3
     assert recorder.last("lost").reason is LostReason.UNREACHABLE
     assert recorder.find_violations() == []
@@ -404,14 +413,14 @@ async def test_server_and_key_errors_emit_not_acquired(
     """The `not_acquired` event carries the exception."""
     assert await redis.rpush(KEY, "not a lock") == 1
     locks = observed(proxy.url, request_timeout=0.1)
-    with pytest.raises(WrongLockTypeError) as taken:
+    with pytest.raises(WrongLockTypeError) as wrong_type:
         await locks.lock("x").acquire()
     proxy.black_hole()
     with pytest.raises(ServerUnreachable) as unreachable:
         await locks.lock("y").acquire(wait_timeout=0.2)
     assert recorder.event_names == ["waiting", "not_acquired"] * 2
-    told = [(event.outcome, event.error) for what, event in recorder.events[1::2]]
-    assert told == [("error", taken.value), ("unreachable", unreachable.value)]
+    emitted = [(event.outcome, event.error) for event_name, event in recorder.events[1::2]]
+    assert emitted == [("error", wrong_type.value), ("unreachable", unreachable.value)]
 
 
 # Garbage collection.
@@ -457,7 +466,7 @@ async def test_garbage_collected_body_emits_released(
 
     with leaks.capture_loop_errors(), warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)  # The lease may be collected first.
-        asyncio.create_task(body())  # noqa: RUF006 - that is the point
+        asyncio.create_task(body())  # noqa: RUF006 - deliberately unreferenced
         await entered.wait()
         gc.collect()
         await wait_until(lambda: "released" in recorder.event_names)
@@ -496,8 +505,8 @@ async def test_multi_lock_emits_events_for_each_lock(
             async with ours.all("w", "x", wait_timeout=0.05):
                 pass
         await wait_until(lambda: "released" in recorder.event_names)
-    told = [f"{what} {event.name}" for what, event in recorder.events]
-    assert told == ["waiting w", "acquired w", "waiting x", "not_acquired x", "released w"]
+    emitted = [f"{event_name} {event.name}" for event_name, event in recorder.events]
+    assert emitted == ["waiting w", "acquired w", "waiting x", "not_acquired x", "released w"]
 
 
 @pytest.mark.parametrize("kind", ["reader", "writer", "semaphore"])
@@ -536,8 +545,8 @@ class FailingObserver(RecordingObserver):
         found = super().__getattribute__(name)
         return partial(self._fail, found) if name in OBSERVER_METHODS else found
 
-    def _fail(self, note: Callable[[LockEvent], None], event: LockEvent) -> None:
-        note(event)
+    def _fail(self, record: Callable[[LockEvent], None], event: LockEvent) -> None:
+        record(event)
         raise asyncio.CancelledError if event.name == "cancelled" else ZeroDivisionError
 
 
@@ -585,13 +594,13 @@ class AsyncObserver(Observer):
 
 @pytest.mark.parametrize("observer", [1, RecordingObserver, object(), AsyncObserver()])
 def test_invalid_observer_is_rejected(observer: Any) -> None:
-    says = r"observer must be an aiodlock\.Observer or None|lost\(\) is async"
+    message = r"observer must be an aiodlock\.Observer or None|lost\(\) is async"
     for make in (
         partial(LockClient, Redis()),
         partial(LockClient.from_url, "redis://"),
         partial(LockClient.quorum, [f"redis://127.0.0.1:{port}" for port in (1, 2, 3)]),
     ):
-        with pytest.raises(TypeError, match=says):
+        with pytest.raises(TypeError, match=message):
             make(observer=observer)
 
 
@@ -603,19 +612,19 @@ async def test_every_acquisition_has_a_final_event_under_a_random_workload(
 ) -> None:
     """Tasks time out, are cancelled and lose their leases at random. Then the client closes."""
     ours, other = open_locks(ttl=0.2), open_locks(ttl=0.2)
-    chance = random.Random(8)
+    rng = random.Random(8)
 
     async def work(locks: LockClient) -> None:
         for _ in range(12):
-            lock = locks.lock(chance.choice("ab"), auto_extend=chance.random() < 0.5)
+            lock = locks.lock(rng.choice("ab"), auto_extend=rng.random() < 0.5)
             with contextlib.suppress(LockTimeout, LeaseLostError, TimeoutError, RuntimeError):
-                async with asyncio.timeout(chance.choice((0.01, 0.1, 5))):
-                    wait_timeout = chance.choice((0, 0.05, 5))
+                async with asyncio.timeout(rng.choice((0.01, 0.1, 5))):
+                    wait_timeout = rng.choice((0, 0.05, 5))
                     async with lock.acquire(wait_timeout=wait_timeout) as lease:
-                        await asyncio.sleep(chance.random() * 0.02)
-                        if chance.random() < 0.2:
+                        await asyncio.sleep(rng.random() * 0.02)
+                        if rng.random() < 0.2:
                             await lock.break_lock()
-                        elif chance.random() < 0.2:
+                        elif rng.random() < 0.2:
                             await lease.extend()
 
     working = [asyncio.create_task(work(locks)) for locks in (ours, ours, ours, other)]
@@ -634,12 +643,12 @@ def test_every_acquisition_has_a_final_event_under_simulated_faults(
     monkeypatch: pytest.MonkeyPatch, is_quorum: bool
 ) -> None:
     """Run seeded simulations with every type of fault except process crashes."""
-    told: set[str] = set()
+    emitted: set[str] = set()
     survived = sorted((QUORUM_FAULTS if is_quorum else FAULTS).keys() - CRASH_FAULTS)
     for seed in range(20):
         recorder = RecordingObserver()
         monkeypatch.setattr(workload, "OBSERVER", recorder)
         simulate(seed, is_quorum=is_quorum, faults=random.Random(seed).sample(survived, 4))
         assert recorder.find_violations() == [], f"seed {seed}"
-        told |= set(recorder.event_names)
-    assert told == set(OBSERVER_METHODS) - {"job_failed"}  # Only jobs emit this event.
+        emitted |= set(recorder.event_names)
+    assert emitted == set(OBSERVER_METHODS) - {"job_failed"}  # Only jobs emit this event.

@@ -28,28 +28,32 @@ WORKERS, TASKS = 4, 10
 TTL_S = 0.5
 
 
-async def kill_workers(crowd: ContenderPool, workers: int, *, kills: int, grants: int) -> None:
+async def kill_workers(pool: ContenderPool, workers: int, *, kills: int, grants: int) -> None:
     """Kill a holder and a random worker in turn, and let the lock recover after each kill.
 
     The contract tests check how soon it recovers.
     """
-    chosen = random.Random(7)
-    await wait_for_grants(crowd, workers, grants)
+    rng = random.Random(7)
+    await wait_for_grants(pool, workers, grants)
     for count in range(kills):
         if count % 2:
-            await crowd.kill(chosen.randrange(workers))
+            await pool.kill(rng.randrange(workers))
         else:
-            await crowd.kill_holder()
-        await wait_for_grants(crowd, workers, grants)
-    assert crowd.crashed == 0
+            await pool.kill_holder()
+        await wait_for_grants(pool, workers, grants)
+    assert pool.crashed == 0
 
 
-async def wait_for_grants(crowd: ContenderPool, workers: int, grants: int) -> None:
+async def wait_for_grants(pool: ContenderPool, workers: int, grants: int) -> None:
     """Wait for `grants` new grants, including at least one in every process."""
     since_ns = time.monotonic_ns()
     async with asyncio.timeout(HANG_TIMEOUT_S):
         while True:
-            new = [get_worker_number(stay) for stay in crowd.history if stay.enter_ns > since_ns]
+            new = [
+                get_worker_number(interval)
+                for interval in pool.history
+                if interval.enter_ns > since_ns
+            ]
             if len(new) >= grants and len(set(new)) == workers:
                 return
             await asyncio.sleep(0.05)
@@ -59,17 +63,17 @@ async def test_forty_tasks_in_four_processes_never_overlap_while_workers_are_kil
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Across seven kills, holders never overlap and fencing tokens always increase."""
-    order = WorkerConfig(server.url, "aiodlock", tasks=TASKS, ttl=TTL_S)
-    async with ContenderPool(order, workers=WORKERS, redis=redis) as crowd:
-        await kill_workers(crowd, WORKERS, kills=7, grants=300)
-    history = crowd.history
-    hits = [kill for kill in crowd.kills if kill.hit_holder]
+    config = WorkerConfig(server.url, "aiodlock", tasks=TASKS, ttl=TTL_S)
+    async with ContenderPool(config, workers=WORKERS, redis=redis) as pool:
+        await kill_workers(pool, WORKERS, kills=7, grants=300)
+    history = pool.history
+    hits = [kill for kill in pool.kills if kill.hit_holder]
     with capsys.disabled():
         print(
             f"\n{WORKERS} processes x {TASKS} tasks: {len(history)} grants, "
-            f"{len(crowd.kills)} kills, {len(hits)} of a holder "
-            f"({sum(stay.was_killed for stay in history)} inside its section), "
-            f"{len(find_overlaps(history))} overlaps, {crowd.losses} leases lost"
+            f"{len(pool.kills)} kills, {len(hits)} of a holder "
+            f"({sum(interval.was_killed for interval in history)} inside its section), "
+            f"{len(find_overlaps(history))} overlaps, {pool.losses} leases lost"
         )
     assert find_live_overlaps(history) == []
     assert find_out_of_order(history) == []
@@ -89,15 +93,15 @@ async def test_naive_lock_overlaps_under_the_same_load(
     slow_every: int,
 ) -> None:
     """Negative control for the previous test: the checker detects overlaps."""
-    order = WorkerConfig(server.url, lock, tasks=TASKS, ttl=TTL_S, slow_every=slow_every)
-    async with ContenderPool(order, workers=2, redis=redis) as crowd:
+    config = WorkerConfig(server.url, lock, tasks=TASKS, ttl=TTL_S, slow_every=slow_every)
+    async with ContenderPool(config, workers=2, redis=redis) as pool:
         began = time.monotonic()
-        await wait_until(lambda: find_live_overlaps(crowd.history))
+        await wait_until(lambda: find_live_overlaps(pool.history))
         seconds = time.monotonic() - began
-        assert crowd.crashed == 0
-    found = find_live_overlaps(crowd.history)
+        assert pool.crashed == 0
+    found = find_live_overlaps(pool.history)
     with capsys.disabled():
-        print(f"\n{lock}: {len(crowd.history)} grants, {len(found)} overlaps in {seconds:.1f} s")
+        print(f"\n{lock}: {len(pool.history)} grants, {len(found)} overlaps in {seconds:.1f} s")
     assert len(found) > 0
 
 
@@ -110,11 +114,11 @@ async def _has_no_lock(redis: Redis) -> bool:
 
 def list_concurrent_holders(history: Iterable[Interval]) -> Iterator[list[Interval]]:
     """Yield the current holders after each acquisition, ignoring any that were killed."""
-    inside: list[Interval] = []
+    holders: list[Interval] = []
     for interval in sorted(history, key=lambda interval: interval.enter_ns):
         if not interval.was_killed:
-            inside = [i for i in inside if i.leave_ns > interval.enter_ns] + [interval]
-            yield inside
+            holders = [i for i in holders if i.leave_ns > interval.enter_ns] + [interval]
+            yield holders
 
 
 def get_worker_number(interval: Interval) -> int:
@@ -122,14 +126,16 @@ def get_worker_number(interval: Interval) -> int:
     return interval.worker // 1000
 
 
-def has_non_exclusive_writer(inside: list[Interval]) -> bool:
+def has_non_exclusive_writer(holders: list[Interval]) -> bool:
     """Return whether a writer holds the lock together with another holder."""
-    return len(inside) > 1 and any(get_worker_number(interval) == 0 for interval in inside)
+    return len(holders) > 1 and any(get_worker_number(interval) == 0 for interval in holders)
 
 
-def exceeds_permits(inside: list[Interval]) -> bool:
+def exceeds_permits(holders: list[Interval]) -> bool:
     """Return whether there are more holders than the lowest permit limit among them."""
-    return len(inside) > min(permits_for_worker(get_worker_number(interval)) for interval in inside)
+    return len(holders) > min(
+        permits_for_worker(get_worker_number(interval)) for interval in holders
+    )
 
 
 def find_unordered_writers(history: list[Interval]) -> list[tuple[Interval, Interval]]:
@@ -146,7 +152,7 @@ def find_unordered_writers(history: list[Interval]) -> list[tuple[Interval, Inte
 
 
 @pytest.mark.parametrize(
-    ("lock", "is_wrong", "together"),
+    ("lock", "is_violation", "min_concurrent"),
     [("readers, writer", has_non_exclusive_writer, 4), ("semaphore", exceeds_permits, 3)],
 )
 async def test_shared_locks_enforce_their_limits_while_workers_are_killed(
@@ -154,37 +160,37 @@ async def test_shared_locks_enforce_their_limits_while_workers_are_killed(
     redis: Redis,
     capsys: pytest.CaptureFixture[str],
     lock: str,
-    is_wrong: Callable[[list[Interval]], bool],
-    together: int,
+    is_violation: Callable[[list[Interval]], bool],
+    min_concurrent: int,
 ) -> None:
     """Across four kills, the limits are never exceeded and holders do run concurrently."""
-    order = WorkerConfig(server.url, lock, tasks=6, ttl=TTL_S, work_s=0.004)
-    async with ContenderPool(order, workers=3, redis=redis) as crowd:
-        await kill_workers(crowd, 3, kills=4, grants=200)
-    seen = list(list_concurrent_holders(crowd.history))
+    config = WorkerConfig(server.url, lock, tasks=6, ttl=TTL_S, work_s=0.004)
+    async with ContenderPool(config, workers=3, redis=redis) as pool:
+        await kill_workers(pool, 3, kills=4, grants=200)
+    seen = list(list_concurrent_holders(pool.history))
     largest = max(map(len, seen))
     with capsys.disabled():
         print(
             f"\n{lock}: 3 processes x 6 tasks: {len(seen)} grants, "
-            f"{len(crowd.kills)} kills, at most {largest} inside, {crowd.losses} leases lost"
+            f"{len(pool.kills)} kills, at most {largest} inside, {pool.losses} leases lost"
         )
-    assert [inside for inside in seen if is_wrong(inside)] == []
-    assert largest >= together
+    assert [holders for holders in seen if is_violation(holders)] == []
+    assert largest >= min_concurrent
     assert len(seen) > 300
-    assert {get_worker_number(interval) for interval in crowd.history} == set(range(3))
+    assert {get_worker_number(interval) for interval in pool.history} == set(range(3))
     if lock != "semaphore":
-        assert find_unordered_writers(crowd.history) == []
+        assert find_unordered_writers(pool.history) == []
 
 
-@pytest.mark.parametrize("is_wrong", [has_non_exclusive_writer, exceeds_permits])
+@pytest.mark.parametrize("is_violation", [has_non_exclusive_writer, exceeds_permits])
 async def test_checker_detects_too_many_holders_of_a_naive_lock(
-    server: LockServer, redis: Redis, is_wrong: Callable[[list[Interval]], bool]
+    server: LockServer, redis: Redis, is_violation: Callable[[list[Interval]], bool]
 ) -> None:
     """Negative control: the checker detects too many concurrent holders."""
-    order = WorkerConfig(server.url, "SET NX, DEL", tasks=8, ttl=0.1, work_s=0.05, slow_every=2)
-    async with ContenderPool(order, workers=2, redis=redis) as crowd:
-        await wait_until(lambda: any(map(is_wrong, list_concurrent_holders(crowd.history))))
-        assert crowd.crashed == 0
+    config = WorkerConfig(server.url, "SET NX, DEL", tasks=8, ttl=0.1, work_s=0.05, slow_every=2)
+    async with ContenderPool(config, workers=2, redis=redis) as pool:
+        await wait_until(lambda: any(map(is_violation, list_concurrent_holders(pool.history))))
+        assert pool.crashed == 0
 
 
 def test_checker_detects_a_writer_whose_token_did_not_increase() -> None:

@@ -40,13 +40,13 @@ class ScenarioContext(NamedTuple):
     redis: Redis
     server: LockServer
 
-    async def queued(self, count: int) -> None:
+    async def wait_for_waiters(self, count: int) -> None:
         """Wait until exactly `count` waiters are queued."""
 
-        async def is_so() -> bool:
+        async def has_count() -> bool:
             return int(await self.redis.zcard(f"{KEY}:queue")) == count
 
-        await wait_until(is_so)
+        await wait_until(has_count)
 
 
 @pytest.fixture(autouse=True)
@@ -57,7 +57,7 @@ def no_tight_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-async def stage(
+async def context(
     make_client: MakeClient, redis: Redis, server: LockServer
 ) -> AsyncIterator[ScenarioContext]:
     async with make_client(request_timeout=30) as ours, make_client(request_timeout=30) as others:
@@ -73,99 +73,101 @@ async def cancel_all(tasks: list[asyncio.Task[Any]]) -> None:
 # The scenarios that are repeated.
 
 
-async def acquire_and_release(stage: ScenarioContext) -> None:
-    async with stage.ours.lock("x"):
+async def acquire_and_release(context: ScenarioContext) -> None:
+    async with context.ours.lock("x"):
         pass
 
 
-async def extend_manually(stage: ScenarioContext) -> None:
-    lease = await stage.ours.lock("x").acquire()
+async def extend_manually(context: ScenarioContext) -> None:
+    lease = await context.ours.lock("x").acquire()
     await lease.extend()
     await lease.release()
 
 
-async def extend_by_watchdog(stage: ScenarioContext) -> None:
+async def extend_by_watchdog(context: ScenarioContext) -> None:
     """Hold many leases at once until the watchdog has extended each of them."""
-    locks = [stage.ours.lock(f"x{n}") for n in range(2 * CONCURRENCY)]
+    locks = [context.ours.lock(f"x{n}") for n in range(2 * CONCURRENCY)]
     leases = await asyncio.gather(*(lock.acquire() for lock in locks))
     await wait_for_renewal(*leases)
     for lease in leases:
         await lease.release()
 
 
-async def fail_try_acquire(stage: ScenarioContext) -> None:
-    async with stage.others.lock("x"):
-        assert await stage.ours.lock("x").try_acquire() is None
+async def fail_try_acquire(context: ScenarioContext) -> None:
+    async with context.others.lock("x"):
+        assert await context.ours.lock("x").try_acquire() is None
 
 
-async def time_out_in_queue(stage: ScenarioContext) -> None:
-    async with stage.others.lock("x"):
-        waits = (stage.ours.lock("x").acquire(wait_timeout=0.02) for _ in range(CONCURRENCY))
-        ends = await asyncio.gather(*waits, return_exceptions=True)
-        assert {type(end) for end in ends} == {LockTimeout}
-        await stage.queued(0)
+async def time_out_in_queue(context: ScenarioContext) -> None:
+    async with context.others.lock("x"):
+        waits = (context.ours.lock("x").acquire(wait_timeout=0.02) for _ in range(CONCURRENCY))
+        results = await asyncio.gather(*waits, return_exceptions=True)
+        assert {type(result) for result in results} == {LockTimeout}
+        await context.wait_for_waiters(0)
 
 
-async def time_out_while_polling(stage: ScenarioContext) -> None:
+async def time_out_while_polling(context: ScenarioContext) -> None:
     polling = Backoff(initial=0.01, maximum=0.01)
-    async with stage.others.lock("x"):
-        lock = stage.ours.lock("x", retry=polling)
-        ends = await asyncio.gather(
+    async with context.others.lock("x"):
+        lock = context.ours.lock("x", retry=polling)
+        results = await asyncio.gather(
             *(lock.try_acquire(wait_timeout=0.02) for _ in range(CONCURRENCY))
         )
-        assert set(ends) == {None}
-        await stage.queued(0)
+        assert set(results) == {None}
+        await context.wait_for_waiters(0)
 
 
-async def cancel_in_queue(stage: ScenarioContext) -> None:
-    async with stage.others.lock("x"):
-        waiting = [asyncio.create_task(stage.ours.lock("x").acquire()) for _ in range(CONCURRENCY)]
-        await stage.queued(CONCURRENCY)
+async def cancel_in_queue(context: ScenarioContext) -> None:
+    async with context.others.lock("x"):
+        waiting = [
+            asyncio.create_task(context.ours.lock("x").acquire()) for _ in range(CONCURRENCY)
+        ]
+        await context.wait_for_waiters(CONCURRENCY)
         await cancel_all(waiting)
 
 
-async def cancel_in_flight(stage: ScenarioContext) -> None:
+async def cancel_in_flight(context: ScenarioContext) -> None:
     """Cancel acquisitions of free locks before their replies arrive."""
     names = (f"x{n}" for n in range(CONCURRENCY))
-    asking = [asyncio.create_task(stage.ours.lock(name).acquire()) for name in names]
+    acquiring = [asyncio.create_task(context.ours.lock(name).acquire()) for name in names]
     await asyncio.sleep(0)
-    await cancel_all(asking)
+    await cancel_all(acquiring)
 
 
-async def lose_lease(stage: ScenarioContext) -> None:
+async def lose_lease(context: ScenarioContext) -> None:
     with suppress(LeaseLostError):
-        async with stage.ours.lock("x") as lease:
-            await stage.redis.delete(KEY)
+        async with context.ours.lock("x") as lease:
+            await context.redis.delete(KEY)
             await lease.extend()
 
 
-async def hand_off_and_back(stage: ScenarioContext) -> None:
+async def hand_off_and_back(context: ScenarioContext) -> None:
     """Hand the lock off to another client and back again."""
-    first = await stage.ours.lock("x").acquire()
-    waiting = asyncio.create_task(stage.others.lock("x").acquire())
-    await stage.queued(1)
-    again = asyncio.create_task(stage.ours.lock("x").acquire())
-    await stage.queued(2)
+    first = await context.ours.lock("x").acquire()
+    waiting = asyncio.create_task(context.others.lock("x").acquire())
+    await context.wait_for_waiters(1)
+    again = asyncio.create_task(context.ours.lock("x").acquire())
+    await context.wait_for_waiters(2)
     await first.release()
     await (await waiting).release()
     await (await again).release()
 
 
-async def open_and_close_client(stage: ScenarioContext) -> None:
+async def open_and_close_client(context: ScenarioContext) -> None:
     """Open a new client, and close it while it has a lease and a waiter."""
-    async with LockClient.from_url(stage.server.url) as locks:
+    async with LockClient.from_url(context.server.url) as locks:
         lease = await locks.lock("x").acquire()
         waiting = asyncio.create_task(locks.lock("x").acquire())
-        await stage.queued(1)
+        await context.wait_for_waiters(1)
     assert lease.state == "released"
     with suppress(RuntimeError):
         await waiting
 
 
-async def inspect_and_break(stage: ScenarioContext) -> None:
-    lease = await stage.ours.lock("x").acquire()
-    assert (await stage.others.lock("x").inspect()).held
-    assert await stage.others.lock("x").break_lock()
+async def inspect_and_break(context: ScenarioContext) -> None:
+    lease = await context.ours.lock("x").acquire()
+    assert (await context.others.lock("x").inspect()).held
+    assert await context.others.lock("x").break_lock()
     assert not await lease.release()
 
 
@@ -187,18 +189,20 @@ REPETITIONS: dict[Callable[[ScenarioContext], Awaitable[None]], int] = {
 
 @pytest.mark.parametrize("cycle", REPETITIONS, ids=lambda cycle: cycle.__name__)
 async def test_repeated_operations_leak_nothing(
-    stage: ScenarioContext, cycle: Callable[[ScenarioContext], Awaitable[None]]
+    context: ScenarioContext, cycle: Callable[[ScenarioContext], Awaitable[None]]
 ) -> None:
     is_quiet = cycle is not lose_lease  # Each lost lease is logged at INFO.
     times = REPETITIONS[cycle]
-    assert await find_leaks(lambda: cycle(stage), stage.redis, times=times, quiet=is_quiet) == {}
+    assert (
+        await find_leaks(lambda: cycle(context), context.redis, times=times, quiet=is_quiet) == {}
+    )
 
 
 DELIBERATE_LEAKS: dict[str, Callable[[ScenarioContext], Any]] = {
     "tasks": lambda _: asyncio.create_task(asyncio.Event().wait()),
     "timers": lambda _: asyncio.get_running_loop().call_later(3600, lambda: None),
-    "connections": lambda stage: asyncio.open_connection("127.0.0.1", stage.server.port),
-    "keys": lambda stage: stage.redis.set(f"aiodlock:{{{time.monotonic_ns()}}}", "x", ex=60),
+    "connections": lambda context: asyncio.open_connection("127.0.0.1", context.server.port),
+    "keys": lambda context: context.redis.set(f"aiodlock:{{{time.monotonic_ns()}}}", "x", ex=60),
     "bytes": lambda _: [None] * 10,
     "records": lambda _: logging.getLogger("some.library").info("here I am"),
     "warnings": lambda _: bool(socket.socket()),  # Garbage-collected without being closed.
@@ -208,25 +212,25 @@ DELIBERATE_LEAKS: dict[str, Callable[[ScenarioContext], Any]] = {
 
 @pytest.mark.parametrize("kind", DELIBERATE_LEAKS)
 async def test_leak_check_detects_deliberate_leaks(
-    stage: ScenarioContext, kind: str, monkeypatch: pytest.MonkeyPatch
+    context: ScenarioContext, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Negative control: each deliberate leak is reported under its own category only."""
     monkeypatch.setattr(leaks, "RESOURCE_SETTLE_TIMEOUT_S", 0.1)
     kept: list[Any] = []
 
-    async def keep() -> None:
-        one = DELIBERATE_LEAKS[kind](stage)
-        kept.append(await one if inspect.iscoroutine(one) else one)
+    async def leak() -> None:
+        resource = DELIBERATE_LEAKS[kind](context)
+        kept.append(await resource if inspect.iscoroutine(resource) else resource)
         await asyncio.sleep(0)
 
-    left = await find_leaks(keep, stage.redis, times=1000 if kind == "bytes" else 5)
-    for one in kept:
+    leaked = await find_leaks(leak, context.redis, times=1000 if kind == "bytes" else 5)
+    for resource in kept:
         if kind == "connections":
-            one[1].close()
-            await one[1].wait_closed()
+            resource[1].close()
+            await resource[1].wait_closed()
         elif kind in ("tasks", "timers"):
-            one.cancel()
-    assert list(left) == [kind], left
+            resource.cancel()
+    assert list(leaked) == [kind], leaked
 
 
 # The loop is never blocked.
@@ -235,7 +239,7 @@ async def test_leak_check_detects_deliberate_leaks(
 async def exercise_client(locks: LockClient) -> None:
     """Connect, make every type of call, let the watchdog extend, hand off and close."""
 
-    async def is_waited_for() -> bool:
+    async def has_waiters() -> bool:
         return (await locks.lock("x").inspect()).waiters > 0
 
     async with locks:
@@ -244,11 +248,11 @@ async def exercise_client(locks: LockClient) -> None:
             await wait_for_renewal(lease)
             assert await locks.lock("x").try_acquire() is None
             waiting = asyncio.create_task(locks.lock("x").acquire())
-            await wait_until(is_waited_for)
+            await wait_until(has_waiters)
         second = await waiting
-        in_vain = asyncio.create_task(locks.lock("x").acquire())
-        await wait_until(is_waited_for)
-        await cancel_all([in_vain])
+        abandoned = asyncio.create_task(locks.lock("x").acquire())
+        await wait_until(has_waiters)
+        await cancel_all([abandoned])
         await second.release()
         await locks.lock("x").break_lock()
 
@@ -274,7 +278,7 @@ async def test_blocking_check_detects_blocking_calls() -> None:
     with capture_blocking_calls() as blocking:
         await asyncio.sleep(0)
         with suppress(Exception):
-            time.sleep(0)  # noqa: ASYNC251 - it must be seen
+            time.sleep(0)  # noqa: ASYNC251 - must be detected
         with suppress(Exception):
             Path(__file__).read_bytes()  # noqa: ASYNC240
     functions = [seen.partition(" at ")[0] for seen in blocking]

@@ -116,11 +116,11 @@ async def test_late_duplicate_of_the_original_acquire_is_rejected(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The network delays the first request until its retry's lease was handed over and released."""
-    giver, worker = make_client(proxy.url, request_timeout=0.4), make_client()
-    async with giver.lock("warm"):
+    sender, worker = make_client(proxy.url, request_timeout=0.4), make_client()
+    async with sender.lock("warm"):
         pass
     late = proxy.delay_requests(0.8, b"{n}")
-    lease = await giver.lock("n").acquire(wait_timeout=5)
+    lease = await sender.lock("n").acquire(wait_timeout=5)
     assert late.hits == 1
     await (await worker.adopt(await lease.hand_over(within=TICKET_TTL_S))).release()
     await asyncio.sleep(1)
@@ -131,10 +131,10 @@ async def test_late_duplicate_of_the_original_acquire_is_rejected(
 async def test_only_one_concurrent_adoption_succeeds(locks: LockClient, theirs: LockClient) -> None:
     """The original holder may compete too. The reason says whether an adopter is still active."""
     ticket = await (await locks.lock("n").acquire()).hand_over(within=TICKET_TTL_S)
-    tries = [client.adopt(ticket) for client in (locks, theirs) for _ in range(3)]
-    ends = await asyncio.gather(*tries, return_exceptions=True)
-    (adopted,) = [end for end in ends if isinstance(end, Lease)]
-    lost = [end for end in ends if isinstance(end, LeaseLostError)]
+    attempts = [client.adopt(ticket) for client in (locks, theirs) for _ in range(3)]
+    results = await asyncio.gather(*attempts, return_exceptions=True)
+    (adopted,) = [result for result in results if isinstance(result, Lease)]
+    lost = [result for result in results if isinstance(result, LeaseLostError)]
     assert [error.reason for error in lost] == [LostReason.ADOPTED] * 5
     await adopted.release()
     assert await get_adoption_failure(locks.adopt(ticket)) is LostReason.EXPIRED
@@ -161,11 +161,11 @@ async def test_ticket_expires_after_its_own_timeout_regardless_of_the_ttl(
 
 
 async def test_adopted_lease_is_renewed_beyond_its_ttl(make_client: MakeClient) -> None:
-    giver, adopter = make_client(), make_client(ttl=1)
-    ticket = await (await giver.lock("n").acquire()).hand_over(within=1)
+    sender, adopter = make_client(), make_client(ttl=1)
+    ticket = await (await sender.lock("n").acquire()).hand_over(within=1)
     async with adopter.adopt(ticket):
         await asyncio.sleep(3)
-        assert await giver.lock("n").try_acquire() is None
+        assert await sender.lock("n").try_acquire() is None
 
 
 async def test_waiter_acquires_after_the_adopter_releases(
@@ -181,9 +181,9 @@ async def test_waiter_acquires_after_the_adopter_releases(
     await adopted.release()
     await (await asyncio.wait_for(waiting, 0.003)).release()
     lease = await locks.lock("n").acquire()
-    hold = get_controller(lease)
+    controller = get_controller(lease)
     await lease.hand_over(within=1)
-    await hold.extend_once(30, timeout=1)
+    await controller.extend_once(30, timeout=1)
     assert 995 < await redis.pttl(KEY) <= 1000
 
 
@@ -362,12 +362,12 @@ async def test_lease_is_relayed_between_processes(
     server: LockServer, make_client: MakeClient
 ) -> None:
     """Each process is killed after its hand-over. A competing client never gets the lock."""
-    theirs, ticket, tokens, tries = make_client(), list[str](), list[int](), 0
+    theirs, ticket, tokens, attempts = make_client(), list[str](), list[int](), 0
 
-    async def try_it() -> None:
-        nonlocal tries
+    async def compete() -> None:
+        nonlocal attempts
         while (lease := await theirs.lock("n").try_acquire()) is None:
-            tries += 1
+            attempts += 1
             await asyncio.sleep(0.001)
         await lease.release()
 
@@ -376,10 +376,10 @@ async def test_lease_is_relayed_between_processes(
         async with PythonProcess("-c", RELAY_SCRIPT, server.url, *ticket) as relay:
             token, *ticket = (await relay.expect_line(" ")).split()
             tokens.append(int(token))
-        trying = trying or asyncio.create_task(try_it())
+        trying = trying or asyncio.create_task(compete())
     assert trying is not None
     assert not trying.done()
-    assert tries > 0
+    assert attempts > 0
     assert tokens == sorted(set(tokens))
     await (await theirs.adopt(*ticket)).release()
     await trying

@@ -93,7 +93,7 @@ async def inject_fault(kind: str, server: LockServer, proxy: ChaosProxy) -> Asyn
     match kind:
         case "slow":
             proxy.delay_replies(0.5)
-        case "packets vanish" | "packets vanish, then a reset":
+        case "black hole" | "black hole, then a reset":
             proxy.black_hole()
         case "stopped":  # The kernel still accepts connections.
             server.pause()
@@ -116,7 +116,7 @@ async def inject_fault(kind: str, server: LockServer, proxy: ChaosProxy) -> Asyn
             server.restart()
 
 
-@pytest.mark.parametrize("kind", ["slow", "packets vanish", "stopped", "refusing"])
+@pytest.mark.parametrize("kind", ["slow", "black hole", "stopped", "refusing"])
 async def test_wait_timeout_is_honored_during_an_outage(
     make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis, kind: str
 ) -> None:
@@ -181,14 +181,14 @@ async def test_connect_and_request_share_one_timeout(
     proxy.delay_replies(0.5, b"HELLO")
     traffic.stall_replies(proxy, n=60)
 
-    async def ask(call: str, expected_s: float, **options: float) -> None:
+    async def time_call(call: str, expected_s: float, **options: float) -> None:
         with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
             await getattr(make_client(proxy.url, **options).lock("a"), call)()
         assert watch.elapsed_s == approx_s(expected_s)
 
-    cases = {call: ask(call, 0.7, request_timeout=0.7) for call in ("try_acquire", "inspect")}
+    cases = {call: time_call(call, 0.7, request_timeout=0.7) for call in ("try_acquire", "inspect")}
     await traffic.run_concurrently(
-        {**cases, "acquire": ask("acquire", 0.7 + LAST_ATTEMPT_S, wait_timeout=0.7)}
+        {**cases, "acquire": time_call("acquire", 0.7 + LAST_ATTEMPT_S, wait_timeout=0.7)}
     )
     proxy.heal(deliver=False)
 
@@ -215,7 +215,7 @@ async def test_last_attempt_waits_100_ms_for_its_reply(server: LockServer, redis
     If the reply arrives too late, the client releases the lock again.
     """
 
-    async def try_last(name: str, delay_s: float, *, is_got: bool) -> None:
+    async def run_last_attempt(name: str, delay_s: float, *, is_acquired: bool) -> None:
         async with proxied_client(server) as (proxy, locks):
             await set_foreign_lock(redis, name)
             with traffic.Stopwatch() as watch:
@@ -226,15 +226,15 @@ async def test_last_attempt_waits_100_ms_for_its_reply(server: LockServer, redis
                 proxy.delay_replies(delay_s, traffic.original_script_sha("acquire"))
                 lease = await trying
             assert watch.elapsed_s == approx_s(0.5 + min(delay_s, LAST_ATTEMPT_S))
-            assert (lease is not None) == is_got
+            assert (lease is not None) == is_acquired
             if lease is not None:
                 assert await lease.release()
             proxy.heal()
 
     await traffic.run_concurrently(
         {
-            "in time": try_last("in time", 0.095, is_got=True),
-            "too late": try_last("too late", 0.105, is_got=False),
+            "in time": run_last_attempt("in time", 0.095, is_acquired=True),
+            "too late": run_last_attempt("too late", 0.105, is_acquired=False),
         }
     )
     assert await leftover_keys(redis, ignore_tombstones=True) == []
@@ -252,7 +252,7 @@ async def test_last_attempt_is_made_after_a_request_used_up_the_timeout(
 
 
 @pytest.mark.parametrize(
-    "kind", ["packets vanish", "packets vanish, then a reset", "stopped", "killed", "refusing"]
+    "kind", ["black hole", "black hole, then a reset", "stopped", "killed", "refusing"]
 )
 async def test_acquire_survives_a_short_outage(
     make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis, kind: str
@@ -323,7 +323,7 @@ async def test_timeout_after_a_stale_reply_raises_server_unreachable(
     proxy.heal()
 
 
-@pytest.mark.parametrize("kind", ["packets vanish", "refusing"])
+@pytest.mark.parametrize("kind", ["black hole", "refusing"])
 async def test_unlimited_wait_fails_after_a_30_second_outage(
     make_client: MakeClient, server: LockServer, proxy: ChaosProxy, redis: Redis, kind: str
 ) -> None:
@@ -331,7 +331,7 @@ async def test_unlimited_wait_fails_after_a_30_second_outage(
     locks = await warm_up(make_client(proxy.url, request_timeout=0.2))
     await set_foreign_lock(redis)
 
-    async def lose_patience(waiting: asyncio.Task[Lease]) -> None:
+    async def expect_unreachable(waiting: asyncio.Task[Lease]) -> None:
         with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
             await waiting
         # Each of the last two polls adds at most one poll interval and one `request_timeout`.
@@ -342,7 +342,7 @@ async def test_unlimited_wait_fails_after_a_30_second_outage(
     async with inject_fault(kind, server, proxy):
         (unanswered,) = start_waiters(locks, 1, "b", ttl=1)
         await traffic.run_concurrently(
-            {"refused": lose_patience(refused), "unanswered": lose_patience(unanswered)}
+            {"refused": expect_unreachable(refused), "unanswered": expect_unreachable(unanswered)}
         )
 
 
@@ -366,7 +366,7 @@ async def test_unlimited_wait_fails_only_because_of_an_outage(
 # Backoff.
 
 
-@pytest.mark.parametrize("chance", [0.0, 0.25, 0.999])
+@pytest.mark.parametrize("random_value", [0.0, 0.25, 0.999])
 @pytest.mark.parametrize(
     "backoff",
     [
@@ -376,12 +376,12 @@ async def test_unlimited_wait_fails_only_because_of_an_outage(
     ],
     ids=repr,
 )
-def test_backoff_delay_follows_the_formula(backoff: Backoff, chance: float) -> None:
+def test_backoff_delay_follows_the_formula(backoff: Backoff, random_value: float) -> None:
     """Delay k is `min(maximum, initial * factor**k)` times a random value in [1 - jitter, 1]."""
     for k in range(12):
         longest = min(backoff.maximum, backoff.initial * backoff.factor**k)
-        pause = backoff.pause(k, chance)
-        assert pause == pytest.approx(longest * (1 - backoff.jitter * chance))
+        pause = backoff.pause(k, random_value)
+        assert pause == pytest.approx(longest * (1 - backoff.jitter * random_value))
         assert longest * (1 - backoff.jitter) <= pause <= longest
 
 
@@ -396,7 +396,7 @@ async def test_polling_waiter_follows_its_backoff_schedule(
 ) -> None:
     """Delays are capped by a third of the waiter TTL and by the timeout. It never subscribes."""
 
-    async def poll_in_vain(
+    async def poll_until_timeout(
         name: str, retry: Backoff, ttl: float, wait_timeout: float, expected: list[float]
     ) -> None:
         async with proxied_client(server) as (proxy, locks):
@@ -415,9 +415,9 @@ async def test_polling_waiter_follows_its_backoff_schedule(
     growing = Backoff(initial=0.1, factor=2, maximum=0.4, jitter=0)
     slow = Backoff(initial=10, maximum=10, jitter=0)
     cases = {
-        "growing": poll_in_vain("growing", growing, 30, 1.0, [0.1, 0.2, 0.4, 0.3]),
-        "a third": poll_in_vain("a third", slow, 0.5, 0.8, [0.333, 0.333, 0.133]),
-        "what is left": poll_in_vain("what is left", slow, 30, 0.3, [0.3]),
+        "growing": poll_until_timeout("growing", growing, 30, 1.0, [0.1, 0.2, 0.4, 0.3]),
+        "a third": poll_until_timeout("a third", slow, 0.5, 0.8, [0.333, 0.333, 0.133]),
+        "what is left": poll_until_timeout("what is left", slow, 30, 0.3, [0.3]),
     }
     await traffic.run_concurrently(cases)
 
@@ -498,9 +498,7 @@ async def test_resubscribing_backs_off_after_repeated_disconnects(
             await asyncio.sleep(0.01)
     subscriptions, polls = log["SUBSCRIBE"], log["EVALSHA"] / 20
     await cancel_all(waiting)
-    print(
-        f"cut inbox: {subscriptions} subscriptions, {polls:.0f} polls each in {watch.elapsed_s:.1f} s"
-    )
+    print(f"{subscriptions} subscriptions, {polls:.0f} polls per waiter in {watch.elapsed_s:.1f} s")
     assert 2 <= subscriptions <= 10
     assert polls <= 25
 
@@ -557,8 +555,8 @@ async def test_try_acquire_gets_a_free_lock_behind_many_dead_waiters(
     locks: LockClient, redis: Redis, kind: str
 ) -> None:
     """One script call removes only some of the dead waiters, so the client repeats the call."""
-    tail = "w" if kind == "writer" else ""
-    dead = {f"gone:{'0' * 32}:{n}{tail}": n for n in range(1, 251)}
+    suffix = "w" if kind == "writer" else ""
+    dead = {f"gone:{'0' * 32}:{n}{suffix}": n for n in range(1, 251)}
     await redis.zadd(f"{key_for('a')}:queue", dead)
     await redis.zadd(f"{key_for('a')}:alive", dead)
     lease = await getattr(locks, kind)("a").try_acquire()
@@ -606,9 +604,9 @@ async def test_subscription_lost_during_a_ping_is_replaced_once_silently(
     locks = make_client(proxy.url, request_timeout=0.4)
     waiting = await queue_behind_foreign_lock(redis, locks, 1)
     log = traffic.log_requests(proxy)
-    asked = proxy.delay_requests(0.2, b"PING")
+    delayed_ping = proxy.delay_requests(0.2, b"PING")
     get_subscriber(locks).check_health()
-    await wait_until(lambda: asked.hits)
+    await wait_until(lambda: delayed_ping.hits)
     proxy.kill_connections("inbox")
     await asyncio.sleep(0.8)  # Longer than the PING timeout.
     assert log["SUBSCRIBE"] == 1
@@ -623,10 +621,10 @@ async def test_subscription_lost_before_a_ping_is_replaced_silently(
     """The health check sees the reset before the reader does. That is not a half-open socket."""
     locks = make_client(proxy.url)
     waiting = await queue_behind_foreign_lock(redis, locks, 1)
-    log, inbox = traffic.log_requests(proxy), get_subscriber(locks)
+    log, subscriber = traffic.log_requests(proxy), get_subscriber(locks)
     proxy.kill_connections("inbox")
-    while inbox.is_subscribed:
-        inbox.check_health()
+    while subscriber.is_subscribed:
+        subscriber.check_health()
         await asyncio.sleep(0)
     await wait_until(lambda: log["SUBSCRIBE"] == 1)
     assert traffic.logged_warnings(caplog) == []
@@ -639,9 +637,9 @@ async def test_subscription_that_was_just_closed_is_not_pinged(
     """A PING would make redis-py reconnect a connection that is being returned to the pool."""
     locks = make_client(proxy.url, request_timeout=0.4)
     waiting = await queue_behind_foreign_lock(redis, locks, 1)
-    log, inbox = traffic.log_requests(proxy), get_subscriber(locks)
-    await inbox.resubscribe()
-    inbox.check_health()
+    log, subscriber = traffic.log_requests(proxy), get_subscriber(locks)
+    await subscriber.resubscribe()
+    subscriber.check_health()
     await asyncio.sleep(0.8)  # Longer than the PING timeout.
     assert (log["SUBSCRIBE"], log["PING"]) == (1, 0)
     assert traffic.logged_warnings(caplog) == []
@@ -684,22 +682,22 @@ async def test_message_flood_does_not_starve_the_loop(
 ) -> None:
     """Anyone can publish. Reading the whole buffer without yielding could make leases expire."""
     waiting = await queue_behind_foreign_lock(redis, locks, 1)
-    inbox = get_subscriber(locks)
-    heard: list[str] = []
-    monkeypatch.setattr(inbox, "_on_message", heard.append)
+    subscriber = get_subscriber(locks)
+    received: list[str] = []
+    monkeypatch.setattr(subscriber, "_on_message", received.append)
     with BlockingRedis.from_url(server.url) as flood, flood.pipeline(transaction=False) as pipe:
         for _ in range(2000):
-            pipe.publish(inbox._channel, "")
+            pipe.publish(subscriber._channel, "")
         pipe.execute()
     turns = 0
-    while len(heard) < 2000:
+    while len(received) < 2000:
         await asyncio.sleep(0)
         turns += 1
     assert turns >= 20
     # Long messages are truncated, because decoding 25 MB of invalid UTF-8 takes a second.
-    await redis.publish(inbox._channel, b"\xff" * 100_000)
-    await wait_until(lambda: len(heard) > 2000)
-    assert len(heard[-1]) <= 1000
+    await redis.publish(subscriber._channel, b"\xff" * 100_000)
+    await wait_until(lambda: len(received) > 2000)
+    assert len(received[-1]) <= 1000
     await cancel_all(waiting)
 
 
@@ -713,16 +711,16 @@ async def test_subscription_ignores_redirected_invalidations(
     waiting = start_waiters(locks)
     await wait_until_subscribed(locks)
     assert locks._runtime is not None
-    inbox = cast(RedisBackend, locks._runtime.backend)._subscriber
-    heard: list[str] = []
-    monkeypatch.setattr(inbox, "_on_message", heard.append)
-    (to,) = [client["id"] for client in await redis.client_list() if client["sub"] == "1"]
+    subscriber = cast(RedisBackend, locks._runtime.backend)._subscriber
+    received: list[str] = []
+    monkeypatch.setattr(subscriber, "_on_message", received.append)
+    (client_id,) = [client["id"] for client in await redis.client_list() if client["sub"] == "1"]
     with BlockingRedis.from_url(server.url, single_connection_client=True) as other:
-        other.execute_command("CLIENT", "TRACKING", "ON", "REDIRECT", to, "BCAST")
+        other.execute_command("CLIENT", "TRACKING", "ON", "REDIRECT", client_id, "BCAST")
         other.set("their key", "")
-        other.publish(inbox._channel, "from us")
-    await wait_until(lambda: heard)
-    assert heard == ["from us"]
+        other.publish(subscriber._channel, "from us")
+    await wait_until(lambda: received)
+    assert received == ["from us"]
     await cancel_all(waiting)
 
 
@@ -763,7 +761,7 @@ async def test_waiter_misses_no_hand_off_while_a_connection_is_lost(
     """The waiter acquires the lock long before its next regular poll, which is 2 s away."""
     others = make_client()
 
-    async def hand_over(kind: Any) -> None:
+    async def hand_off(kind: Any) -> None:
         name = f"lost: {kind}"
         async with proxied_client(server) as (proxy, locks):
             for _ in range(4):
@@ -781,7 +779,7 @@ async def test_waiter_misses_no_hand_off_while_a_connection_is_lost(
                 assert await lease.release()
 
     await traffic.run_concurrently(
-        {str(kind): hand_over(kind) for kind in ("inbox", "commands", None)}
+        {str(kind): hand_off(kind) for kind in ("inbox", "commands", None)}
     )
 
 
@@ -810,22 +808,22 @@ async def test_outage_is_logged_once_with_the_address_and_the_cause(
 ) -> None:
     """Otherwise a wrong host name would look like a busy lock until the wait times out."""
     urls = [f"redis://localhost:{port}" for port in range(1, count + 1)]
-    made = LockClient.from_url(urls[0]) if count == 1 else LockClient.quorum(urls)
-    async with made as locks:
+    client = LockClient.from_url(urls[0]) if count == 1 else LockClient.quorum(urls)
+    async with client as locks:
         waits = (locks.lock(f"{n}").acquire(wait_timeout=8) for n in range(5))
         errors = await asyncio.gather(*waits, return_exceptions=True)
     assert all(isinstance(error, ServerUnreachable) for error in errors)
-    (said,) = [text for text in caplog.messages if text.startswith("Still waiting for lock")]
-    assert "s outage of localhost:1" in said
-    assert "nothing listens on virtual port" in said
+    (message,) = [text for text in caplog.messages if text.startswith("Still waiting for lock")]
+    assert "s outage of localhost:1" in message
+    assert "nothing listens on virtual port" in message
 
 
 async def test_outage_is_logged_again_after_a_reply_and_a_minute(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A wait that was already reported is not reported again."""
-    silence = _acquire.OutageLogger("localhost:1")
-    for now, since, told in [
+    outage_logger = _acquire.OutageLogger("localhost:1")
+    for now, since, expected_count in [
         (1000.0, 996.0, 0),  # Too early.
         (1001.0, 996.0, 1),
         (1002.0, 996.5, 1),  # Another wait in the same outage.
@@ -833,8 +831,8 @@ async def test_outage_is_logged_again_after_a_reply_and_a_minute(
         (1100.0, 1050.0, 2),
     ]:
         monkeypatch.setattr(_clock, "now", lambda now=now: now)
-        silence.log("a", since, None)
-        assert len(caplog.messages) == told
+        outage_logger.log("a", since, None)
+        assert len(caplog.messages) == expected_count
 
 
 @pytest.mark.parametrize("is_shared", [True, False], ids=["one client", "two clients"])
@@ -845,11 +843,11 @@ async def test_greedy_holder_alternates_with_a_waiter(
     clients = [make_client()] * 2 if is_shared else [make_client(), make_client()]
     order: list[int] = []
 
-    async def work(who: int) -> None:
-        lock = clients[who].lock("n")
+    async def work(index: int) -> None:
+        lock = clients[index].lock("n")
         for _ in range(20):
             async with lock:
-                order.append(who)
+                order.append(index)
                 # Gives the other task time to rejoin the queue.
                 await asyncio.sleep(0.01)
 

@@ -30,19 +30,19 @@ def break_extensions(
     monkeypatch: pytest.MonkeyPatch, lease: Lease, *, failures: int
 ) -> list[list[str]]:
     """Fail the first requests that include `lease` and hang the rest. Return their lock names."""
-    store = get_controller(lease)._context.backend
-    real_extend = store.extend
+    backend = get_controller(lease)._context.backend
+    real_extend = backend.extend
     requests: list[list[str]] = []
 
-    async def extend(holds: Sequence[Any], **options: Any) -> Any:
-        if get_controller(lease) not in holds:
-            return await real_extend(holds, **options)
-        requests.append(sorted(hold.name for hold in holds))
+    async def extend(leases: Sequence[Any], **options: Any) -> Any:
+        if get_controller(lease) not in leases:
+            return await real_extend(leases, **options)
+        requests.append(sorted(ref.name for ref in leases))
         if len(requests) > failures:
             await wait_for_cancellation()
-        return [TransientError()] * len(holds)
+        return [TransientError()] * len(leases)
 
-    monkeypatch.setattr(store, "extend", extend)
+    monkeypatch.setattr(backend, "extend", extend)
     return requests
 
 
@@ -190,8 +190,8 @@ def test_asyncio_run_exits_promptly_with_a_lease_held(
             await asyncio.sleep(cleanup_s)
             states.append(lease.state)
 
-    async def extend(holds: Sequence[Any], *, ttl_ms: int, timeout: float) -> list[float]:
-        return [_clock.compute_deadline(_clock.now(), ttl_ms)] * len(holds)
+    async def extend(leases: Sequence[Any], *, ttl_ms: int, timeout: float) -> list[float]:
+        return [_clock.compute_deadline(_clock.now(), ttl_ms)] * len(leases)
 
     async def main() -> float:
         lease = await LockClient.from_url("memory://").lock("shutdown", ttl=0.6).acquire()
@@ -227,20 +227,20 @@ async def test_callers_context_is_neither_inherited_nor_kept_alive(
 ) -> None:
     current = contextvars.ContextVar[Request]("current")
     async with locks.lock("connect", auto_extend=False) as first:
-        store = get_controller(first)._context.backend
-    real_extend = store.extend
+        backend = get_controller(first)._context.backend
+    real_extend = backend.extend
     seen: list[Request | None] = []
 
-    async def extend(holds: Sequence[Any], **options: Any) -> Any:
+    async def extend(leases: Sequence[Any], **options: Any) -> Any:
         seen.append(current.get(None))
-        return await real_extend(holds, **options)
+        return await real_extend(leases, **options)
 
     async def handle() -> tuple[Lease, weakref.ref[Request]]:
         current.set(Request())
         lease = await locks.lock("n", ttl=ttl, auto_extend=auto_extend).acquire()
         return lease, weakref.ref(current.get())
 
-    monkeypatch.setattr(store, "extend", extend)
+    monkeypatch.setattr(backend, "extend", extend)
     lease, request = await asyncio.create_task(handle())
     await asyncio.sleep(0.01)
     gc.collect()
@@ -258,10 +258,10 @@ async def test_watchdog_has_ended_when_a_release_that_never_waits_returns(
     async def at_once(acquisition: Acquisition, **options: object) -> Released:
         return Released(True, None, False)
 
-    tries = itertools.count()
+    attempts = itertools.count()
 
     async def never(*_: object, **__: object) -> list[TransientError]:
-        if next(tries):
+        if next(attempts):
             await wait_for_cancellation()
         return [TransientError()]
 
