@@ -35,7 +35,7 @@ CONCURRENCY = 25
 class ScenarioContext(NamedTuple):
     """Two lock clients on one server, and a plain Redis client for inspecting it."""
 
-    ours: LockClient
+    locks: LockClient
     others: LockClient
     redis: Redis
     server: LockServer
@@ -60,8 +60,8 @@ def no_tight_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
 async def context(
     make_client: MakeClient, redis: Redis, server: LockServer
 ) -> AsyncIterator[ScenarioContext]:
-    async with make_client(request_timeout=30) as ours, make_client(request_timeout=30) as others:
-        yield ScenarioContext(ours, others, redis, server)
+    async with make_client(request_timeout=30) as locks, make_client(request_timeout=30) as others:
+        yield ScenarioContext(locks, others, redis, server)
 
 
 async def cancel_all(tasks: list[asyncio.Task[Any]]) -> None:
@@ -74,19 +74,19 @@ async def cancel_all(tasks: list[asyncio.Task[Any]]) -> None:
 
 
 async def acquire_and_release(context: ScenarioContext) -> None:
-    async with context.ours.lock("x"):
+    async with context.locks.lock("x"):
         pass
 
 
 async def extend_manually(context: ScenarioContext) -> None:
-    lease = await context.ours.lock("x").acquire()
+    lease = await context.locks.lock("x").acquire()
     await lease.extend()
     await lease.release()
 
 
 async def extend_by_watchdog(context: ScenarioContext) -> None:
     """Hold many leases at once until the watchdog has extended each of them."""
-    locks = [context.ours.lock(f"x{n}") for n in range(2 * CONCURRENCY)]
+    locks = [context.locks.lock(f"x{n}") for n in range(2 * CONCURRENCY)]
     leases = await asyncio.gather(*(lock.acquire() for lock in locks))
     await wait_for_renewal(*leases)
     for lease in leases:
@@ -95,12 +95,12 @@ async def extend_by_watchdog(context: ScenarioContext) -> None:
 
 async def fail_try_acquire(context: ScenarioContext) -> None:
     async with context.others.lock("x"):
-        assert await context.ours.lock("x").try_acquire() is None
+        assert await context.locks.lock("x").try_acquire() is None
 
 
 async def time_out_in_queue(context: ScenarioContext) -> None:
     async with context.others.lock("x"):
-        waits = (context.ours.lock("x").acquire(wait_timeout=0.02) for _ in range(CONCURRENCY))
+        waits = (context.locks.lock("x").acquire(wait_timeout=0.02) for _ in range(CONCURRENCY))
         results = await asyncio.gather(*waits, return_exceptions=True)
         assert {type(result) for result in results} == {LockTimeout}
         await context.wait_for_waiters(0)
@@ -109,7 +109,7 @@ async def time_out_in_queue(context: ScenarioContext) -> None:
 async def time_out_while_polling(context: ScenarioContext) -> None:
     polling = Backoff(initial=0.01, maximum=0.01)
     async with context.others.lock("x"):
-        lock = context.ours.lock("x", retry=polling)
+        lock = context.locks.lock("x", retry=polling)
         results = await asyncio.gather(
             *(lock.try_acquire(wait_timeout=0.02) for _ in range(CONCURRENCY))
         )
@@ -120,7 +120,7 @@ async def time_out_while_polling(context: ScenarioContext) -> None:
 async def cancel_in_queue(context: ScenarioContext) -> None:
     async with context.others.lock("x"):
         waiting = [
-            asyncio.create_task(context.ours.lock("x").acquire()) for _ in range(CONCURRENCY)
+            asyncio.create_task(context.locks.lock("x").acquire()) for _ in range(CONCURRENCY)
         ]
         await context.wait_for_waiters(CONCURRENCY)
         await cancel_all(waiting)
@@ -129,24 +129,24 @@ async def cancel_in_queue(context: ScenarioContext) -> None:
 async def cancel_in_flight(context: ScenarioContext) -> None:
     """Cancel acquisitions of free locks before their replies arrive."""
     names = (f"x{n}" for n in range(CONCURRENCY))
-    acquiring = [asyncio.create_task(context.ours.lock(name).acquire()) for name in names]
+    acquiring = [asyncio.create_task(context.locks.lock(name).acquire()) for name in names]
     await asyncio.sleep(0)
     await cancel_all(acquiring)
 
 
 async def lose_lease(context: ScenarioContext) -> None:
     with suppress(LeaseLostError):
-        async with context.ours.lock("x") as lease:
+        async with context.locks.lock("x") as lease:
             await context.redis.delete(KEY)
             await lease.extend()
 
 
 async def hand_off_and_back(context: ScenarioContext) -> None:
     """Hand the lock off to another client and back again."""
-    first = await context.ours.lock("x").acquire()
+    first = await context.locks.lock("x").acquire()
     waiting = asyncio.create_task(context.others.lock("x").acquire())
     await context.wait_for_waiters(1)
-    again = asyncio.create_task(context.ours.lock("x").acquire())
+    again = asyncio.create_task(context.locks.lock("x").acquire())
     await context.wait_for_waiters(2)
     await first.release()
     await (await waiting).release()
@@ -165,7 +165,7 @@ async def open_and_close_client(context: ScenarioContext) -> None:
 
 
 async def inspect_and_break(context: ScenarioContext) -> None:
-    lease = await context.ours.lock("x").acquire()
+    lease = await context.locks.lock("x").acquire()
     assert (await context.others.lock("x").inspect()).held
     assert await context.others.lock("x").break_lock()
     assert not await lease.release()
