@@ -13,7 +13,7 @@ parse_test_url = functools.partial(
 )
 
 
-def test_url_with_every_part_is_read_and_shown_without_its_secrets() -> None:
+def test_full_url_is_parsed_and_displayed_without_secrets() -> None:
     url = parse_test_url("s://m%40e:se%2Fc:r@et@a.example:1,b,[::1]:3/x/y/?ca=/a%20b+c")
     assert (url.user, url.password, url.options) == ("m@e", "se/c:r@et", {"ca": "/a b+c"})
     assert url.endpoints == (("a.example", 1), ("b", 7), ("::1", 3))
@@ -40,7 +40,7 @@ def test_url_with_every_part_is_read_and_shown_without_its_secrets() -> None:
         *("me:secret", "me:secret@", ":secret@a", "me:1/secret@a", "me:1?ca=secret@a", "a#secret"),
     ],
 )
-def test_bad_url_is_refused_and_not_shown(rest: str) -> None:
+def test_invalid_url_is_rejected_without_leaking_secrets(rest: str) -> None:
     with pytest.raises(ValueError, match=r"must look like s://a:7,b:7|s://: ca=") as error:
         parse_test_url(f"s://{rest}")
     assert "secret" not in str(error.value)

@@ -30,7 +30,9 @@ async def exercise_lock(url: str, prefix: str = "aiodlock:") -> None:
         await ensure_subscribed(locks)
 
 
-async def test_tls_checks_both_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tls_verifies_server_and_client_certificates(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     authority, ca, pem = trustme.CA(), tmp_path / "ca.pem", tmp_path / "both.pem"
     authority.cert_pem.write_to_path(ca)
     authority.issue_cert("127.0.0.1", "etcd.test").private_key_and_cert_chain_pem.write_to_path(pem)
@@ -63,7 +65,7 @@ async def test_each_address_of_a_host_name_is_a_member(
     assert warnings == int("etcd-old-version" in kinds)
 
 
-async def test_user_needs_the_prefix_alone_and_logs_in_again() -> None:
+async def test_user_needs_only_prefix_access_and_reauthenticates() -> None:
     """When logins are switched on, when its token has ended, and after a restart."""
     async with EtcdServer() as etcd:
         for name in ("root", "app"):
@@ -95,7 +97,7 @@ async def test_user_needs_the_prefix_alone_and_logs_in_again() -> None:
             assert "cret" not in str(error.value)
 
 
-async def test_full_quota_is_named_and_a_holder_goes_on() -> None:
+async def test_full_quota_is_reported_and_holder_can_still_extend() -> None:
     async with (
         EtcdServer("--quota-backend-bytes=500000") as etcd,
         LockClient.from_url(etcd.url, request_timeout=30) as locks,
@@ -112,7 +114,7 @@ async def test_full_quota_is_named_and_a_holder_goes_on() -> None:
         assert "etcd-quota-full" in await diagnose_finding_ids(etcd.url)
 
 
-async def test_doctor_sees_a_lone_member_and_its_history(
+async def test_doctor_reports_single_member_and_missing_compaction(
     etcd: EtcdServer, harness: EtcdHarness
 ) -> None:
     passing = {"etcd-no-compaction", "etcd-whole-seconds"}
@@ -127,7 +129,7 @@ async def test_doctor_sees_a_lone_member_and_its_history(
     assert await diagnose_finding_ids(harness.url_for_port(_find_free_port())) == {"unreachable"}
 
 
-async def test_commands_list_show_break_wait_and_run(
+async def test_cli_ls_show_break_wait_and_run(
     etcd: EtcdServer,
     harness: EtcdHarness,
     capsys: pytest.CaptureFixture[str],

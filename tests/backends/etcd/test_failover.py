@@ -30,7 +30,7 @@ async def members() -> AsyncIterator[list[EtcdServer]]:
         yield made
 
 
-async def test_lock_and_queue_outlive_the_leader(members: list[EtcdServer]) -> None:
+async def test_lease_and_queue_survive_leader_crash(members: list[EtcdServer]) -> None:
     url = cluster_url(*members)
     assert "failover" in await diagnose_finding_ids(url)
     assert "etcd-one-address" in await diagnose_finding_ids(members[0].url)
@@ -53,7 +53,7 @@ async def test_lock_and_queue_outlive_the_leader(members: list[EtcdServer]) -> N
     assert "etcd-member-away" in await diagnose_finding_ids(url)
 
 
-async def test_holder_at_a_member_without_a_majority_is_told_in_time(
+async def test_lease_is_lost_in_time_when_member_loses_its_majority(
     members: list[EtcdServer],
 ) -> None:
     """A leader that is alone goes on renewing lives for a while: that must not count."""

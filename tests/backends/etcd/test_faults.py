@@ -54,7 +54,7 @@ class DelayedWrite:
             await self._gateway.request("kv/txn", self._body)
 
 
-async def test_acquire_that_arrives_after_the_release_takes_nothing(harness: EtcdHarness) -> None:
+async def test_delayed_acquire_after_release_does_not_take_the_lock(harness: EtcdHarness) -> None:
     locks = await harness.new_client()
     copy = DelayedWrite(locks)
     assert await (await locks.lock("a").acquire(wait_timeout=30)).release()
@@ -62,7 +62,7 @@ async def test_acquire_that_arrives_after_the_release_takes_nothing(harness: Etc
     assert await harness.leftovers() == []
 
 
-async def test_extension_that_arrives_after_a_longer_one_shortens_nothing(
+async def test_delayed_extension_does_not_shorten_a_longer_one(
     harness: EtcdHarness,
 ) -> None:
     locks = await harness.new_client()
@@ -85,7 +85,7 @@ async def test_deadline_is_measured_from_before_the_request(harness: EtcdHarness
         assert lease.remaining <= 29
 
 
-async def test_release_that_was_repeated_is_no_loss(harness: EtcdHarness) -> None:
+async def test_retried_release_is_not_reported_as_a_lost_lease(harness: EtcdHarness) -> None:
     locks, way = await harness.new_proxied_client()
     async with locks.lock("a") as lease:
         lost = way.drop_replies("release")
@@ -93,7 +93,7 @@ async def test_release_that_was_repeated_is_no_loss(harness: EtcdHarness) -> Non
 
 
 @pytest.mark.parametrize("call", [b"lease/grant", b"DESCEND", b"timetolive", b"/watch", b"LESS"])
-async def test_waiter_who_loses_any_reply_gets_the_lock(harness: EtcdHarness, call: bytes) -> None:
+async def test_waiter_acquires_after_any_reply_is_lost(harness: EtcdHarness, call: bytes) -> None:
     others, (locks, way) = await harness.new_client(), await harness.new_proxied_client()
     await (await locks.lock("warm up", ttl=60).acquire()).release()
     async with others.lock("a"):
@@ -106,7 +106,7 @@ async def test_waiter_who_loses_any_reply_gets_the_lock(harness: EtcdHarness, ca
     assert await harness.leftovers() == []
 
 
-async def test_every_other_call_cancelled_anywhere_leaves_nothing(harness: EtcdHarness) -> None:
+async def test_cancelling_multi_lock_extend_or_inspect_leaves_no_keys(harness: EtcdHarness) -> None:
     locks = await harness.enter_async_context(
         LockClient.from_url(harness.url_for_port(harness.port), request_timeout=30)
     )
@@ -122,7 +122,7 @@ async def test_every_other_call_cancelled_anywhere_leaves_nothing(harness: EtcdH
     assert (await cancel_at_every_step(use, lambda: wait_until(is_empty))).steps >= 5
 
 
-async def test_lives_are_used_again_replaced_when_revoked_and_ended_at_last(
+async def test_etcd_leases_are_reused_replaced_if_revoked_and_revoked_on_close(
     harness: EtcdHarness,
 ) -> None:
     async def lives() -> set[str]:
@@ -138,7 +138,7 @@ async def test_lives_are_used_again_replaced_when_revoked_and_ended_at_last(
     assert await lives() <= before
 
 
-async def test_what_etcd_cannot_do_is_refused_and_the_lease_stands(harness: EtcdHarness) -> None:
+async def test_unsupported_operations_raise_and_keep_the_lease(harness: EtcdHarness) -> None:
     async with (await harness.new_client()).lock("a") as lease:
         with pytest.raises(NotAllowedError, match="too large lease TTL"):
             await lease.extend(1e11)
@@ -147,7 +147,7 @@ async def test_what_etcd_cannot_do_is_refused_and_the_lease_stands(harness: Etcd
         assert await lease.extend() > 20
 
 
-async def test_waiter_of_a_paused_client_keeps_nobody_out(harness: EtcdHarness) -> None:
+async def test_waiter_of_a_paused_client_does_not_block_others(harness: EtcdHarness) -> None:
     locks = await harness.new_client()
     lease = await locks.lock("a").acquire()
     waiting = await start_waiter(locks)
@@ -228,7 +228,7 @@ async def test_release_wakes_the_waiter_even_if_it_overtakes_the_poll_response(
     assert await waiting.result().release()
 
 
-async def test_watch_that_went_silent_costs_a_poll_and_is_given_up(
+async def test_unresponsive_watch_falls_back_to_polling_and_is_replaced(
     harness: EtcdHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_etcd_wakeups, "_IDLE_TIMEOUT_S", 600)
@@ -282,7 +282,7 @@ async def test_cooldown_ends_but_never_early(harness: EtcdHarness, ended_by: str
     assert time.monotonic() - started >= 2.05
 
 
-async def test_kept_name_and_key_of_another_library_can_be_broken(harness: EtcdHarness) -> None:
+async def test_break_lock_removes_cooldown_and_foreign_key(harness: EtcdHarness) -> None:
     lock = (await harness.new_client()).lock("a", hold_at_least=600)
     await (await lock.acquire()).release()
     await harness.request("kv/put", key=b64("aiodlock:a/forever"))
@@ -293,7 +293,7 @@ async def test_kept_name_and_key_of_another_library_can_be_broken(harness: EtcdH
     assert await harness.leftovers() == []
 
 
-async def test_lock_of_etcdctl_stands_in_the_same_queue(harness: EtcdHarness) -> None:
+async def test_native_etcd_lock_shares_the_queue(harness: EtcdHarness) -> None:
     locks, life = await harness.new_client(), await harness.request("lease/grant", TTL=30)
     async with locks.lock("a"):
         theirs = asyncio.create_task(
@@ -308,7 +308,7 @@ async def test_lock_of_etcdctl_stands_in_the_same_queue(harness: EtcdHarness) ->
 # Many tasks, other processes.
 
 
-async def test_crowd_goes_one_by_one_over_few_connections(
+async def test_many_waiters_acquire_in_turn_over_few_connections(
     harness: EtcdHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Those who are too many wait in the client."""
@@ -327,7 +327,7 @@ async def test_crowd_goes_one_by_one_over_few_connections(
     assert (await harness.leftovers(), get_backend(locks)._local_waiters) == ([], {})
 
 
-async def test_releases_share_a_request_and_each_has_its_own_answer(harness: EtcdHarness) -> None:
+async def test_batched_releases_return_individual_results(harness: EtcdHarness) -> None:
     locks, way = await harness.new_proxied_client()
     leases = [await locks.lock(name).acquire() for name in "abcd"]
     await harness.delete("c")
@@ -339,7 +339,7 @@ async def test_releases_share_a_request_and_each_has_its_own_answer(harness: Etc
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-async def test_client_goes_on_after_a_fork_and_after_its_close(etcd: EtcdServer) -> None:
+async def test_client_works_after_fork_and_after_reopening(etcd: EtcdServer) -> None:
     locks = LockClient.from_url(etcd.url, request_timeout=30)
 
     async def in_child() -> None:

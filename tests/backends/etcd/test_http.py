@@ -122,7 +122,7 @@ async def test_request_on_a_broken_connection_is_not_resent(
     assert len(member.requests) == 2
 
 
-async def test_connect_timeout_means_that_nothing_was_sent(
+async def test_connect_timeout_raises_connect_error(
     gateway: EtcdGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("aiohappyeyeballs.start_connection", lambda **_: asyncio.sleep(60))

@@ -28,13 +28,13 @@ from tests.support.virtual.loop import VirtualLoop
         ("etcd+x://me:secret@a", "must look like"),
     ],
 )
-def test_bad_url_is_refused_at_once(url: str, words: str) -> None:
+def test_invalid_url_is_rejected_without_leaking_secrets(url: str, words: str) -> None:
     with pytest.raises(ValueError, match=words) as error:
         LockClient.from_url(url)
     assert "secret" not in str(error.value)
 
 
-def test_other_kinds_are_refused_with_a_sentence() -> None:
+def test_unsupported_recipes_raise_a_helpful_error() -> None:
     locks = LockClient.from_url("etcd://a")
     for method, options in [
         ("semaphore", {"permits": 2}),
@@ -48,7 +48,7 @@ def test_other_kinds_are_refused_with_a_sentence() -> None:
 
 
 @pytest.mark.realtime
-async def test_closed_ports_are_named_and_leave_nothing_to_release(
+async def test_connection_error_lists_all_members_and_logs_nothing(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     one, other = (f"127.0.0.1:{_find_free_port()}" for _ in range(2))
@@ -67,7 +67,7 @@ async def test_closed_ports_are_named_and_leave_nothing_to_release(
         b"-ERR unknown command\r\n\r\n",
     ],
 )
-async def test_another_service_grants_nothing(
+async def test_non_etcd_server_raises_server_unreachable(
     virtual_loop: VirtualLoop, monkeypatch: pytest.MonkeyPatch, reply: bytes
 ) -> None:
     connect_without_sockets(monkeypatch)
@@ -96,7 +96,7 @@ async def test_another_service_grants_nothing(
         b'{"error": {"code": 14, "message": "no leader"}}',
     ],
 )
-def test_errors_of_calls_and_streams_are_read_in_both_forms(text: bytes) -> None:
+def test_call_and_stream_errors_are_parsed_in_both_formats(text: bytes) -> None:
     """3.6 has another version of the gateway than 3.4 and 3.5."""
     assert parse_response(bytearray(text)) == {"code": 14, "message": "no leader"}
 
@@ -115,7 +115,7 @@ def test_errors_of_calls_and_streams_are_read_in_both_forms(text: bytes) -> None
         ({"voters": 0}, "could-not-see"),
     ],
 )
-def test_doctor_finds_what_is_wrong_with_one_member(change: Any, kind: str | None) -> None:
+def test_doctor_reports_problem_of_a_single_member(change: Any, kind: str | None) -> None:
     well = _etcd_diagnostics.MemberStatus("1", 3, "3.5.28", 79, 100, False, 5, True)
     found = _etcd_diagnostics.build_findings([well._replace(**change), well], [], ttl=30)
     assert [id_ for id_, _ in found if FINDING_KINDS[id_].why] == ([kind] if kind else [])

@@ -45,7 +45,7 @@ async def test_frozen_member_costs_half_a_request_timeout(fake: FakeEtcd, hosts:
         assert 1 < time.monotonic() - started < 1.1
 
 
-async def test_frozen_member_is_left_before_a_short_lease_ends(fake: FakeEtcd) -> None:
+async def test_client_leaves_frozen_member_before_a_short_lease_expires(fake: FakeEtcd) -> None:
     async with create_client("all", request_timeout=30) as locks, locks.lock("a", ttl=3) as lease:
         fake.members[0].is_frozen = True
         await asyncio.sleep(6)

@@ -25,7 +25,7 @@ def cli(
     return CliRunner(capsys, monkeypatch, pg.url)
 
 
-async def test_set_up_is_asked_for_and_the_documented_rights_are_enough(
+async def test_missing_setup_is_reported_and_documented_privileges_suffice(
     pg: PostgresHarness, cli: CliRunner, caplog: pytest.LogCaptureFixture
 ) -> None:
     await pg.admin.execute("CREATE SCHEMA s; CREATE USER app; GRANT USAGE ON SCHEMA s TO app")
@@ -62,7 +62,7 @@ async def test_set_up_is_asked_for_and_the_documented_rights_are_enough(
     assert "failed" not in caplog.text.lower()
 
 
-async def test_printed_sql_runs_on_every_driver_at_once_beside_a_writer(
+async def test_setup_sql_runs_concurrently_on_all_drivers_during_a_write(
     pg: PostgresHarness, postgres: LockServer, cli: CliRunner
 ) -> None:
     sql = (await cli("postgres", "sql")).out
@@ -77,7 +77,7 @@ async def test_printed_sql_runs_on_every_driver_at_once_beside_a_writer(
     assert "%" not in sql
 
 
-async def test_operator_sees_and_breaks_a_lock(pg: PostgresHarness, cli: CliRunner) -> None:
+async def test_cli_lists_shows_and_breaks_a_lock(pg: PostgresHarness, cli: CliRunner) -> None:
     locks, name = await pg.new_client(), "鍵{%41}"
     lease = await locks.lock(name).acquire()
     waiting = asyncio.create_task(locks.lock(name).acquire())
@@ -121,7 +121,7 @@ async def test_guard_that_outlives_its_lease_is_reported(
     assert await (await waiting).release()
 
 
-async def test_doctor_tells_of_each_danger_only_where_it_is(
+async def test_doctor_reports_each_problem_only_when_present(
     pg: PostgresHarness, cli: CliRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def found(url: str) -> set[str]:
@@ -141,7 +141,7 @@ async def test_doctor_tells_of_each_danger_only_where_it_is(
         assert await found(pooler.url) == {"no-fsync", "pooler", "standby-lags", "dead-rows"}
 
 
-async def test_demo_shows_what_it_should_on_its_own_server() -> None:
+async def test_demo_succeeds_on_a_temporary_server() -> None:
     argv = (*PROGRAM, "demo", "--store", "postgres", "--seconds", "10")
     process = await asyncio.create_subprocess_exec(*argv, stdout=asyncio.subprocess.PIPE)
     said = (await process.communicate())[0].decode()

@@ -46,7 +46,7 @@ async def measure_peak_holders(locks: Sequence[Lock]) -> int:
     return most
 
 
-async def test_downgrade_lets_in_more_readers_than_one_call_does(pg: PostgresHarness) -> None:
+async def test_downgrade_admits_more_readers_than_fit_in_one_call(pg: PostgresHarness) -> None:
     ours, others = await new_client_pair(pg)
     async with ours.writer("a") as lease:
         readers = asyncio.gather(*(others.reader("a").acquire() for _ in range(120)))
@@ -60,7 +60,7 @@ async def test_downgrade_lets_in_more_readers_than_one_call_does(pg: PostgresHar
     assert await pg.leftovers() == []
 
 
-async def test_smallest_number_of_permits_counts_and_kinds_do_not_mix(pg: PostgresHarness) -> None:
+async def test_smallest_permit_count_applies_and_lock_types_do_not_mix(pg: PostgresHarness) -> None:
     locks = await pg.new_client()
     async with locks.semaphore("a", permits=2), locks.semaphore("a", permits=9):
         assert await locks.semaphore("a", permits=9).try_acquire() is None
@@ -72,7 +72,7 @@ async def test_smallest_number_of_permits_counts_and_kinds_do_not_mix(pg: Postgr
             await locks.reader("a").try_acquire()
 
 
-async def test_crowd_shares_one_connection_and_does_not_deadlock(pg: PostgresHarness) -> None:
+async def test_concurrent_acquires_share_a_connection_without_deadlock(pg: PostgresHarness) -> None:
     (one, way), other = await pg.new_proxied_client(), await pg.new_client()
     names = [str(number) for number in range(300)]
     await measure_peak_holders([*map(one.lock, names), *map(other.lock, reversed(names))])
@@ -80,7 +80,7 @@ async def test_crowd_shares_one_connection_and_does_not_deadlock(pg: PostgresHar
     assert await pg.leftovers(ignore_tombstones=True) == []
 
 
-async def test_row_that_is_locked_by_hand_stops_only_its_own_name(pg: PostgresHarness) -> None:
+async def test_externally_locked_row_blocks_only_its_own_lock(pg: PostgresHarness) -> None:
     locks, way = await pg.new_proxied_client()
     block = AsyncExitStack()
     await block.enter_async_context(await locks.lock("a").acquire())
@@ -112,13 +112,13 @@ async def test_extension_overtakes_large_results(pg: PostgresHarness) -> None:
         assert not all(run.done() for run in runs)
 
 
-async def test_largest_result_of_any_bytes_comes_back(pg: PostgresHarness) -> None:
+async def test_once_returns_largest_allowed_binary_result(pg: PostgresHarness) -> None:
     result = bytes(range(250)) * 4000
     run = (await pg.new_client()).once("a", keep=20, dumps=bytes, loads=bytes)(asyncio.sleep)
     assert await run(0, result) == await run(0, b"not run") == result
 
 
-async def test_acquire_that_arrives_after_its_release_takes_nothing(pg: PostgresHarness) -> None:
+async def test_delayed_acquire_after_release_does_not_take_the_lock(pg: PostgresHarness) -> None:
     locks, way = await pg.new_proxied_client()
     await locks.lock("a").inspect()
     late = way.proxy.delay_requests(1.5, b"acquire")
@@ -159,14 +159,14 @@ async def test_fencing_token_increases_after_the_clock_is_set_back(
         assert lease.fencing_token > last_token
 
 
-async def test_silent_connection_is_replaced(pg: PostgresHarness) -> None:
+async def test_unresponsive_connection_is_replaced(pg: PostgresHarness) -> None:
     locks, way = await pg.new_proxied_client(request_timeout=0.5)
     way.proxy.drop_replies(matching=b"acquire")
     async with locks.lock("a", wait_timeout=20):
         assert way.proxy.connections > 1
 
 
-async def test_lease_shorter_than_a_request_outlives_a_silent_connection(
+async def test_lease_shorter_than_request_timeout_survives_a_dead_connection(
     pg: PostgresHarness,
 ) -> None:
     locks, way = await pg.new_proxied_client()
@@ -176,7 +176,7 @@ async def test_lease_shorter_than_a_request_outlives_a_silent_connection(
         way.proxy.kill_connections()  # Otherwise the release waits for the silent one.
 
 
-async def test_stranger_who_reads_the_tables_cannot_forge_a_grant(pg: PostgresHarness) -> None:
+async def test_forged_notification_does_not_grant_the_lock(pg: PostgresHarness) -> None:
     ours, others = await new_client_pair(pg)
     await ensure_subscribed(others)
     async with ours.lock("a") as lease:
@@ -188,7 +188,9 @@ async def test_stranger_who_reads_the_tables_cannot_forge_a_grant(pg: PostgresHa
     await (await waiting).release()
 
 
-async def test_lease_outlives_a_stop_and_a_crash(pg: PostgresHarness, postgres: LockServer) -> None:
+async def test_lease_survives_server_freeze_and_crash(
+    pg: PostgresHarness, postgres: LockServer
+) -> None:
     """Also where the default is not to wait for the disk."""
     ours, others = (
         await pg.new_client_from_url(f"{pg.url}&synchronous_commit=off"),
@@ -210,7 +212,7 @@ async def test_lease_outlives_a_stop_and_a_crash(pg: PostgresHarness, postgres: 
         assert later.fencing_token > lease.fencing_token
 
 
-async def test_rows_that_were_deleted_by_hand_keep_nobody_waiting(pg: PostgresHarness) -> None:
+async def test_manually_deleted_rows_do_not_block_waiters(pg: PostgresHarness) -> None:
     ours, others = await new_client_pair(pg)
     lease = await ours.lock("a").acquire()
     waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
@@ -240,7 +242,7 @@ async def test_old_rows_are_purged_unless_they_are_in_use(pg: PostgresHarness) -
 
 
 @pytest.mark.parametrize("is_pooled", [False, True])
-async def test_serializable_default_beside_a_long_transaction_fails_no_call(
+async def test_calls_succeed_with_serializable_default_and_a_long_transaction(
     pg: PostgresHarness, is_pooled: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A call that failed would leave a tombstone."""
@@ -260,7 +262,9 @@ async def test_serializable_default_beside_a_long_transaction_fails_no_call(
 
 
 @pytest.mark.usefixtures("no_periodic_polls")
-async def test_first_waiter_behind_a_pooler_asks_before_its_own_time(pg: PostgresHarness) -> None:
+async def test_first_waiter_behind_a_pooler_polls_before_its_backoff_ends(
+    pg: PostgresHarness,
+) -> None:
     pooler = await pg.enter_async_context(PgBouncer(pg.port))
     ours, others = await pg.new_client(), await pg.new_client_from_url(pooler.url)
     async with ours.lock("a", ttl=600):
@@ -270,7 +274,7 @@ async def test_first_waiter_behind_a_pooler_asks_before_its_own_time(pg: Postgre
     await (await asyncio.wait_for(waiting, HANG_TIMEOUT_S)).release()
 
 
-async def test_crowd_behind_a_pooler_asks_as_seldom_as_one_that_hears(pg: PostgresHarness) -> None:
+async def test_many_waiters_behind_a_pooler_switch_to_slow_polling(pg: PostgresHarness) -> None:
     locks = await pg.new_client_from_url((await pg.enter_async_context(PgBouncer(pg.port))).url)
     async with locks.lock("a"):
         waiting = asyncio.gather(measure_peak_holders([locks.lock("a") for _ in range(110)]))
@@ -279,7 +283,7 @@ async def test_crowd_behind_a_pooler_asks_as_seldom_as_one_that_hears(pg: Postgr
 
 
 @pytest.mark.usefixtures("no_periodic_polls")
-async def test_pooler_in_session_mode_passes_messages_on(pg: PostgresHarness) -> None:
+async def test_pooler_in_session_mode_delivers_notifications(pg: PostgresHarness) -> None:
     pooler = await pg.enter_async_context(PgBouncer(pg.port, "pool_mode = session"))
     ours, others = (
         await pg.new_client(),
@@ -328,7 +332,7 @@ async def test_tls_and_password_are_checked(pg: PostgresHarness) -> None:
         "postgresql://postgres@/postgres?host=127.0.0.1,127.0.0.1&port={silent},{port}",
     ],
 )
-async def test_url_of_asyncpg_or_sqlalchemy_is_taken(pg: PostgresHarness, url: str) -> None:
+async def test_asyncpg_and_sqlalchemy_urls_are_accepted(pg: PostgresHarness, url: str) -> None:
     _, way = await pg.new_proxied_client()
     way.black_hole()
     locks = await pg.new_client_from_url(url.format(port=pg.port, silent=way.proxy.port))
@@ -348,7 +352,7 @@ loop.run_until_complete(locks.aclose())
 """
 
 
-async def test_forked_child_leaves_the_parents_connection_alone(pg: PostgresHarness) -> None:
+async def test_forked_child_does_not_affect_the_parents_connection(pg: PostgresHarness) -> None:
     _, way = await pg.new_proxied_client()
     url = pg.url_for_port(way.proxy.port)
     await check_output("-c", FORK_SCRIPT, url)

@@ -39,7 +39,7 @@ async def desk(pg: PostgresHarness, request: pytest.FixtureRequest) -> SqlConnec
 @pytest.mark.parametrize("desk", POSTGRES_CONNECTIONS, indirect=True)
 @pytest.mark.parametrize("kind", ["lock", "writer"])
 @pytest.mark.usefixtures("no_periodic_polls")
-async def test_next_holder_begins_when_the_transaction_ends(
+async def test_next_holder_acquires_only_after_the_transaction_ends(
     pg: PostgresHarness, desk: SqlConnection, kind: str
 ) -> None:
     """Not before, though the lock was broken; the old one then gets into no other."""
@@ -88,7 +88,7 @@ async def test_guard_does_not_block_extension(
 
 @pytest.mark.parametrize("desk", ["asyncpg", "psycopg", "sqlalchemy-session"], indirect=True)
 @pytest.mark.parametrize("isolation", ["REPEATABLE READ", "SERIALIZABLE"])
-async def test_old_snapshot_does_not_let_a_late_holder_in(
+async def test_guard_rejects_stale_holder_despite_an_old_snapshot(
     pg: PostgresHarness, desk: SqlConnection, isolation: str
 ) -> None:
     """Whether the next one was granted the name, or took it by an update that no row lock sees."""
@@ -106,7 +106,7 @@ async def test_old_snapshot_does_not_let_a_late_holder_in(
         assert lost.value.reason is LostReason.STOLEN
 
 
-async def test_no_write_is_lost_under_leases_that_run_out(pg: PostgresHarness) -> None:
+async def test_no_write_is_lost_when_guarded_leases_expire(pg: PostgresHarness) -> None:
     await pg.admin.execute("CREATE TABLE total AS SELECT 0 AS n")
     locks, commits = await pg.new_client(), list[int]()
 
@@ -129,7 +129,7 @@ async def test_no_write_is_lost_under_leases_that_run_out(pg: PostgresHarness) -
     assert await pg.admin.fetchval("SELECT n FROM total") == len(commits)
 
 
-async def test_term_and_reader_are_guarded_also_against_the_purge(
+async def test_guard_protects_term_and_read_lock_even_from_purging(
     pg: PostgresHarness, desk: SqlConnection
 ) -> None:
     locks = await pg.new_client()
@@ -145,7 +145,7 @@ async def test_term_and_reader_are_guarded_also_against_the_purge(
         pass
 
 
-async def test_no_adopter_and_no_other_kind_gets_past(
+async def test_guard_blocks_adoption_and_other_lock_types(
     pg: PostgresHarness, desk: SqlConnection
 ) -> None:
     locks = await pg.new_client()
@@ -163,9 +163,7 @@ async def test_no_adopter_and_no_other_kind_gets_past(
 
 
 @pytest.mark.parametrize("desk", ["asyncpg", "psycopg-autocommit"], indirect=True)
-async def test_guard_that_would_protect_nothing_is_refused(
-    pg: PostgresHarness, desk: SqlConnection
-) -> None:
+async def test_ineffective_guard_raises(pg: PostgresHarness, desk: SqlConnection) -> None:
     lock = (await pg.new_client()).lock("a")
     async with lock as lease, connect_sqlite3(":memory:") as sqlite:
         with pytest.raises(RuntimeError, match="inside a transaction"):
@@ -183,7 +181,7 @@ async def test_guard_that_would_protect_nothing_is_refused(
                 await lease.guard(desk.connection)
 
 
-async def test_holder_cancelled_anywhere_leaves_nothing(
+async def test_cancellation_at_any_step_leaves_no_rows(
     pg: PostgresHarness, desk: SqlConnection
 ) -> None:
     """With a guard, an extension, a ticket, a downgrade and a kept result."""

@@ -15,19 +15,19 @@ from tests.support.processes.base import run_script
         *("h?sslmode=secret", "h?pooler=secret", "h?port=secret", "?host=h:secret", "h,/d"),
     ],
 )
-def test_bad_url_is_refused_at_once_and_not_shown(rest: str) -> None:
+def test_invalid_url_is_rejected_without_leaking_secrets(rest: str) -> None:
     with pytest.raises(ValueError, match=r"url must look like|URL must be") as error:
         LockClient.from_url(f"postgresql://{rest}")
     assert "secret" not in str(error.value)
 
 
-async def test_guard_on_another_store_names_the_fence(locks: LockClient) -> None:
+async def test_guard_on_another_backend_suggests_sql_fence(locks: LockClient) -> None:
     async with locks.lock("a") as lease:
         with pytest.raises(RuntimeError, match="SqlFence"):
             await lease.guard(None)
 
 
-def test_only_a_url_of_postgres_needs_the_driver() -> None:
+def test_asyncpg_is_required_only_for_connecting() -> None:
     program = (
         "import sys; sys.modules['asyncpg'] = None; from aiodlock.cli import main;"
         "main(['postgres', 'sql']); main(['postgres', 'create', '--url', 'postgresql://'])"

@@ -15,7 +15,7 @@ from tests.support.polling import wait_until
 pytestmark = pytest.mark.deep
 
 
-async def test_names_are_shared_out_and_come_back(pg: PostgresHarness) -> None:
+async def test_partition_rebalances_when_a_member_joins_and_leaves(pg: PostgresHarness) -> None:
     async def serve(name: str, lease: Lease) -> None:
         await asyncio.Future()
 
@@ -31,7 +31,9 @@ async def test_names_are_shared_out_and_come_back(pg: PostgresHarness) -> None:
 
 
 @pytest.mark.parametrize("kind", ["lock", "writer"])
-async def test_pause_lets_another_in_only_before_the_guard(pg: PostgresHarness, kind: str) -> None:
+async def test_paused_holder_loses_the_lock_unless_it_is_guarded(
+    pg: PostgresHarness, kind: str
+) -> None:
     locks = await pg.new_client()
     lease = await getattr(locks, kind)("a").acquire()
     async with paused(locks) as other, getattr(other, kind)("a", wait_timeout=0):
@@ -45,7 +47,7 @@ async def test_pause_lets_another_in_only_before_the_guard(pg: PostgresHarness, 
             assert await getattr(other, kind)("a").try_acquire() is None
 
 
-async def test_lease_outlives_a_short_absence_and_can_be_taken_away(pg: PostgresHarness) -> None:
+async def test_lease_survives_server_unreachable_but_not_lose_lease(pg: PostgresHarness) -> None:
     locks = await pg.new_client()
     lease = await locks.lock("a").acquire()
     async with server_unreachable(locks, 20):

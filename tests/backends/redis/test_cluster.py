@@ -115,7 +115,7 @@ async def has_no_keys(node: LockServer, name: str) -> bool:
 # Connections and messages.
 
 
-async def test_message_crosses_from_any_node_to_the_inbox(
+async def test_hand_off_message_from_any_node_reaches_the_subscriber(
     cluster: LocalCluster, messages: list[str]
 ) -> None:
     """Three names on three nodes, one inbox: two of the three messages come from elsewhere.
@@ -154,7 +154,9 @@ async def hand_off_leases(
         await wait_for_message(messages, waiter.result())
 
 
-async def test_client_has_one_connection_for_each_node_and_one_inbox(cluster: LocalCluster) -> None:
+async def test_client_uses_one_connection_per_node_and_one_subscription(
+    cluster: LocalCluster,
+) -> None:
     """Sixty names and sixty waiters: four connections that lock, and none when it is closed.
 
     redis-py keeps one or two more of its own, which last asked for something else. Case 071: the
@@ -191,7 +193,7 @@ async def test_client_has_one_connection_for_each_node_and_one_inbox(cluster: Lo
     assert await lines("") == []
 
 
-async def test_client_of_a_cluster_that_is_not_there_says_so() -> None:
+async def test_unreachable_cluster_raises_with_cause_after_wait_timeout() -> None:
     """No node answers: the wait is waited out, and the cause is told."""
     redis = RedisCluster(host=redis_servers.HOST, port=_find_free_port())
     async with aclosing(redis), LockClient(redis) as locks:
@@ -202,7 +204,7 @@ async def test_client_of_a_cluster_that_is_not_there_says_so() -> None:
         assert error.value.__cause__ is not None
 
 
-async def test_client_of_the_wrong_kind_is_told_so(
+async def test_wrong_redis_client_type_is_reported(
     cluster: LocalCluster, server: LockServer
 ) -> None:
     """A plain `Redis` knows one node of a cluster; a `RedisCluster` needs more than one server."""
@@ -218,7 +220,7 @@ async def test_client_of_the_wrong_kind_is_told_so(
             await locks.lock("a").acquire(wait_timeout=0.3)
 
 
-async def test_child_forked_from_a_cluster_client_is_told_to_make_one(
+async def test_cluster_client_raises_in_forked_child(
     cluster: LocalCluster,
 ) -> None:
     """redis-py cannot copy it without its connections, which are the parent's: said, not tried."""
@@ -244,7 +246,7 @@ async def open_acl_client(
         await execute_command(node, "ACL", "DELUSER", "somebody")
 
 
-async def test_user_with_the_least_permissions_locks_on_a_cluster(cluster: LocalCluster) -> None:
+async def test_minimal_permissions_suffice_on_a_cluster(cluster: LocalCluster) -> None:
     """What one server asks for, and what redis-py needs to find its way: no more."""
     async with open_acl_client(cluster, *MINIMAL_PERMISSIONS, *CLUSTER_PERMISSIONS) as locks:
         for name in (await pick_name_per_primary(cluster)).values():
@@ -258,7 +260,7 @@ async def test_user_with_the_least_permissions_locks_on_a_cluster(cluster: Local
 
 
 @pytest.mark.parametrize("missing", [*CLUSTER_PERMISSIONS, "password"])
-async def test_user_who_cannot_see_the_cluster_is_refused(
+async def test_missing_cluster_permission_raises_not_allowed(
     cluster: LocalCluster, missing: str
 ) -> None:
     """Without any one of these redis-py finds no node: refused at once, the word is named."""
@@ -278,7 +280,7 @@ async def plan_slot_migration(cluster: LocalCluster) -> tuple[str, int, LockServ
     return name, lock_slot(name), source, target
 
 
-async def test_lease_and_waiter_follow_a_slot_that_moves(cluster: LocalCluster) -> None:
+async def test_lease_and_waiter_survive_slot_migration(cluster: LocalCluster) -> None:
     """The slot goes to another node, with its keys: the lease is kept, and then handed over."""
     name, slot, source, target = await plan_slot_migration(cluster)
     async with open_client(cluster) as ours, open_client(cluster, "others") as others:
@@ -297,7 +299,7 @@ async def test_lease_and_waiter_follow_a_slot_that_moves(cluster: LocalCluster) 
         assert await has_no_keys(target, name)
 
 
-async def test_first_lock_on_a_node_whose_slot_has_moved_is_got(cluster: LocalCluster) -> None:
+async def test_acquire_follows_redirect_after_slot_migration(cluster: LocalCluster) -> None:
     """The client knows the map, has no connection there yet, and the map is old."""
     name, slot, source, target = await plan_slot_migration(cluster)
     async with open_client(cluster) as locks:
@@ -313,7 +315,7 @@ async def test_first_lock_on_a_node_whose_slot_has_moved_is_got(cluster: LocalCl
 
 @pytest.mark.parametrize("kind", ["lock", "reader"])
 @pytest.mark.parametrize("keys_are", ["here", "there"])
-async def test_half_moved_slot_is_waited_out(
+async def test_acquire_waits_for_partial_slot_migration(
     cluster: LocalCluster, keys_are: str, kind: str
 ) -> None:
     """Between two nodes: extended, released by its one key, and got when it is whole.
@@ -345,7 +347,7 @@ async def test_half_moved_slot_is_waited_out(
     assert [await has_no_keys(node, name) for node in (source, target)] == [True, True]
 
 
-async def test_waiter_in_a_slot_that_begins_to_move_is_served_next(
+async def test_hand_off_works_at_the_start_of_slot_migration(
     cluster: LocalCluster, messages: list[str]
 ) -> None:
     """All four keys are there, so nothing is refused: the hand-off works as ever."""
@@ -455,7 +457,7 @@ async def test_client_leaves_primary_that_reports_cluster_down(cluster: LocalClu
                 assert not await has_no_keys(replica, name)
 
 
-async def test_lost_node_is_asked_last(
+async def test_failed_node_is_queried_last_for_the_slot_map(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It stands still, and redis-py's shuffle would have it asked first, each time.
@@ -484,7 +486,7 @@ async def test_lost_node_is_asked_last(
         victim.resume()
 
 
-async def test_lock_of_a_primary_that_stands_still_is_got_elsewhere(cluster: LocalCluster) -> None:
+async def test_lock_on_frozen_primary_is_acquired_after_failover(cluster: LocalCluster) -> None:
     """The client knows the map and has no connection there; it is got once the replica is primary.
 
     Connecting to what stands still does not fail: the kernel answers for it.
@@ -500,7 +502,7 @@ async def test_lock_of_a_primary_that_stands_still_is_got_elsewhere(cluster: Loc
             assert await cluster.has_moved(lock_slot(name), victim)
 
 
-async def test_node_that_pauses_for_less_than_a_failover_is_ridden_out(
+async def test_lease_and_waiter_survive_a_short_node_pause(
     cluster: LocalCluster,
 ) -> None:
     """Half a second without any answer: no lease is lost, no waiter fails."""
@@ -518,7 +520,7 @@ async def test_node_that_pauses_for_less_than_a_failover_is_ridden_out(
             assert next_lease.fencing_token > lease.fencing_token
 
 
-async def test_workers_through_failovers_and_moves_never_overlap(cluster: LocalCluster) -> None:
+async def test_holders_never_overlap_during_failovers_and_migrations(cluster: LocalCluster) -> None:
     """Two orderly failovers and a slot moved there and back, under load: nobody loses, no overlap.
 
     (A failover on command hands over all that was written; one after a crash need not.)

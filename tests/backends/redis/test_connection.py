@@ -79,7 +79,7 @@ async def has_connections(redis: Redis, name: str, n: int) -> bool:
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.realtime
-async def test_link_has_a_reader_task_only_where_the_connection_is_tapped(
+async def test_reader_task_is_used_only_without_transport_access(
     server: LockServer, protocol: int
 ) -> None:
     """If a new redis-py hid its transport, everything else would still pass, only slower."""
@@ -95,7 +95,9 @@ async def test_link_has_a_reader_task_only_where_the_connection_is_tapped(
 
 
 @pytest.mark.realtime
-async def test_link_callers_of_one_tick_are_few_writes(server: LockServer, redis: Redis) -> None:
+async def test_concurrent_requests_are_batched_into_few_writes(
+    server: LockServer, redis: Redis
+) -> None:
     """The first of a hundred leaves at once, the others by the batch, so that the server begins."""
 
     async def reads() -> int:
@@ -115,14 +117,14 @@ async def test_link_callers_of_one_tick_are_few_writes(server: LockServer, redis
 
 
 @pytest.mark.realtime
-async def test_link_gives_each_caller_its_own_reply(locks: LockClient, redis: Redis) -> None:
+async def test_each_caller_receives_its_own_reply(locks: LockClient, redis: Redis) -> None:
     leases = await acquire_many(locks, 200)
     assert await are_stored(redis, *leases)
     assert await release_many(leases) == [True] * 200
     assert await leftover_keys(redis) == []
 
 
-async def test_link_cancelled_callers_leave_the_others_their_own_replies(
+async def test_cancelled_callers_do_not_affect_other_replies(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """Every second caller leaves while its reply is on the way: no reconnect, no mix-up."""
@@ -143,7 +145,9 @@ async def test_link_cancelled_callers_leave_the_others_their_own_replies(
         assert await leftover_keys(redis) == []
 
 
-async def test_link_gives_late_replies_to_nobody_else(proxy: ChaosProxy, redis: Redis) -> None:
+async def test_late_replies_are_not_delivered_to_other_callers(
+    proxy: ChaosProxy, redis: Redis
+) -> None:
     """Thirty callers give up in a black hole; what they asked for is answered, to nobody."""
     tap = traffic.ConnectionSpy()
     async with traffic.create_spied_client(proxy.url, tap) as client, LockClient(client) as locks:
@@ -164,7 +168,7 @@ async def test_link_gives_late_replies_to_nobody_else(proxy: ChaosProxy, redis: 
     assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
-async def test_client_on_the_slow_path_has_three_connections(
+async def test_stalled_connection_adds_only_one_spare_connection(
     proxy: ChaosProxy, redis: Redis
 ) -> None:
     """Ten leases are kept over one borrowed connection at a time while the link is silent."""
@@ -196,7 +200,9 @@ async def assert_acquire_gives_up(
     assert wait_timeout <= watch.elapsed_s < wait_timeout + 0.1 + within_s
 
 
-async def test_request_has_its_own_deadline(make_client: MakeClient, proxy: ChaosProxy) -> None:
+async def test_each_request_has_its_own_deadline(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
     """Two that go out together into a black hole end each at its own time."""
     async with make_client(proxy.url) as locks:
         await warm_up(locks)
@@ -207,7 +213,7 @@ async def test_request_has_its_own_deadline(make_client: MakeClient, proxy: Chao
         proxy.heal()
 
 
-async def test_link_silent_for_request_timeout_is_given_up(
+async def test_unresponsive_connection_is_replaced_after_request_timeout(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """Not before, and then the next one serves whoever still waits."""
@@ -225,7 +231,7 @@ async def test_link_silent_for_request_timeout_is_given_up(
         assert await lease.release()
 
 
-async def test_request_out_of_time_drops_no_other(
+async def test_timed_out_request_does_not_affect_other_requests(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """A short wait ends on a slow server; the one behind it is answered over the same link."""
@@ -248,7 +254,7 @@ async def test_request_out_of_time_drops_no_other(
         pytest.param(5.0, 0.2, id="a wait on a slow server"),
     ],
 )
-async def test_loop_that_stalls_does_not_drop_the_link(
+async def test_blocked_event_loop_does_not_drop_the_connection(
     make_client: MakeClient, proxy: ChaosProxy, wait_timeout: float, delay_s: float
 ) -> None:
     """The loop stood still for longer than `request_timeout`, not the server."""
@@ -263,7 +269,9 @@ async def test_loop_that_stalls_does_not_drop_the_link(
         assert proxy.connections == before
 
 
-async def test_wait_ends_in_a_loop_that_stalls(make_client: MakeClient, proxy: ChaosProxy) -> None:
+async def test_wait_times_out_on_a_continually_blocked_event_loop(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
     """A busy loop is late at every turn; a deadline that waits for a punctual one never comes."""
 
     async def stall() -> None:
@@ -283,7 +291,9 @@ async def test_wait_ends_in_a_loop_that_stalls(make_client: MakeClient, proxy: C
             proxy.heal()
 
 
-async def test_short_waits_spoil_no_long_one(make_client: MakeClient, proxy: ChaosProxy) -> None:
+async def test_short_waits_do_not_starve_a_long_wait(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
     """A new client on a slow server: what is asked once for all is not bounded by the hastiest."""
     locks = make_client(proxy.url)
 
@@ -314,7 +324,7 @@ async def test_short_waits_spoil_no_long_one(make_client: MakeClient, proxy: Cha
 
 
 @pytest.mark.parametrize("call", ["try_acquire", "acquire"])
-async def test_first_acquire_cancelled_in_a_black_hole_spoils_no_later_one(
+async def test_cancelled_first_acquire_does_not_affect_later_ones(
     make_client: MakeClient, proxy: ChaosProxy, call: str
 ) -> None:
     """Its failure is its own, though it was the one that asked first."""
@@ -336,7 +346,7 @@ async def test_first_acquire_cancelled_in_a_black_hole_spoils_no_later_one(
 # Connections that are killed.
 
 
-async def test_link_killed_while_idle_is_replaced_unnoticed(
+async def test_killed_idle_connection_is_replaced_transparently(
     make_client: MakeClient, server: LockServer, redis: Redis
 ) -> None:
     async with make_client(f"{server.url}?client_name=idle") as locks:
@@ -351,7 +361,7 @@ async def test_link_killed_while_idle_is_replaced_unnoticed(
 
 
 @pytest.mark.realtime
-async def test_lock_stands_in_the_database_of_the_clients_options(
+async def test_lock_uses_the_database_from_the_client_options(
     server: LockServer, redis: Redis
 ) -> None:
     """Not where `select` has left a connection of the pool: a reset would lead back from there."""
@@ -361,7 +371,7 @@ async def test_lock_stands_in_the_database_of_the_clients_options(
             assert await redis.exists("aiodlock:{n}") == 1
 
 
-async def test_link_killed_with_requests_outstanding_is_replaced_for_all(
+async def test_pending_requests_are_retried_after_connection_is_killed(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """Forty acquires lose their replies together, three times: each is granted, once."""
@@ -379,7 +389,9 @@ async def test_link_killed_with_requests_outstanding_is_replaced_for_all(
         assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
-async def test_server_may_restart(server: LockServer, locks: LockClient, redis: Redis) -> None:
+async def test_client_reconnects_and_reloads_scripts_after_server_restart(
+    server: LockServer, locks: LockClient, redis: Redis
+) -> None:
     """Connections, scripts and data are gone: it connects and loads them anew."""
     await warm_up(locks)
     server.restart()
@@ -390,7 +402,7 @@ async def test_server_may_restart(server: LockServer, locks: LockClient, redis: 
     assert await release_many(leases) == [True] * 20
 
 
-async def test_scripts_forgotten_are_sent_once_each_however_many_call(
+async def test_flushed_scripts_are_resent_once_for_all_callers(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """One `EVAL` per script; the rest go by digest behind it."""
@@ -411,7 +423,7 @@ async def test_scripts_forgotten_are_sent_once_each_however_many_call(
         assert await release_many(leases) == [True] * 50
 
 
-async def test_acquire_given_up_before_noscript_is_not_sent_again(
+async def test_cancelled_acquire_is_not_resent_after_noscript(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """It would come after its own release; that one is sent with its text, and runs."""
@@ -522,7 +534,7 @@ def was_refused(locks: LockClient, words: str) -> bool:
     ],
 )
 @pytest.mark.realtime
-async def test_server_that_cannot_now_is_ridden_out(
+async def test_lease_and_waiter_survive_temporary_server_error(
     trouble: Callable[[Redis], AbstractAsyncContextManager[None]], words: str
 ) -> None:
     """A waiter gets the lock afterwards, and a held lease is kept."""
@@ -546,7 +558,7 @@ async def test_server_that_cannot_now_is_ridden_out(
 
 @pytest.mark.deep
 @pytest.mark.parametrize("refusal", ["READONLY", "NOAUTH"])
-async def test_server_that_refuses_each_connection_gets_20_a_second_at_most(refusal: str) -> None:
+async def test_reconnects_are_limited_to_20_per_second(refusal: str) -> None:
     """However many wait: as after a failover, where the old name leads to the demoted primary."""
     login: dict[str, Any] = {"protocol": 2, "driver_info": None}  # It says nothing before a script.
     with lock_server() as server:
@@ -574,7 +586,7 @@ async def test_server_that_refuses_each_connection_gets_20_a_second_at_most(refu
 
 
 @pytest.mark.realtime
-async def test_server_that_loads_is_ridden_out(tmp_path: Path, redis: Redis) -> None:
+async def test_waiter_acquires_after_server_finishes_loading(tmp_path: Path, redis: Redis) -> None:
     """LOADING: it is up, and reads its snapshot slowly until the test speeds it up."""
     if not await redis.config_get("loading-process-events-interval-bytes"):
         pytest.skip("Redis 6.2 does not respond while it loads a small snapshot")
@@ -607,7 +619,7 @@ async def test_server_that_loads_is_ridden_out(tmp_path: Path, redis: Redis) -> 
 
 
 @pytest.mark.realtime
-async def test_wrong_password_is_told_at_once(proxy: ChaosProxy) -> None:
+async def test_wrong_password_raises_without_retries(proxy: ChaosProxy) -> None:
     """Also where redis-py would try ten times more, as a `Redis(host=...)` does by default."""
     client = Redis(port=proxy.port, username="nobody", password="wrong")
     async with client, LockClient(client, request_timeout=120) as locks:
@@ -626,7 +638,9 @@ async def test_wrong_password_is_told_at_once(proxy: ChaosProxy) -> None:
     ],
 )
 @pytest.mark.realtime
-async def test_login_is_told_what_it_lacks(option: tuple[str, ...], query: str, need: str) -> None:
+async def test_login_error_says_what_is_missing(
+    option: tuple[str, ...], query: str, need: str
+) -> None:
     """At once: waiting is no use."""
     with lock_server(*option) as server:
         async with LockClient.from_url(f"{server.url}{query}") as locks:
@@ -636,7 +650,7 @@ async def test_login_is_told_what_it_lacks(option: tuple[str, ...], query: str, 
 
 @pytest.mark.parametrize("rule", ["-evalsha", "-zadd"])
 @pytest.mark.realtime
-async def test_user_who_may_not_is_told_about_the_lock_it_asked_for(
+async def test_permission_error_names_each_callers_lock(
     server: LockServer, redis: Redis, rule: str
 ) -> None:
     """Five names at once, one question to the server about all: each error has its own name."""
@@ -654,14 +668,14 @@ async def test_user_who_may_not_is_told_about_the_lock_it_asked_for(
     assert await leftover_keys(redis) == []
 
 
-async def test_refused_port_is_told_within_the_wait_of_a_client_with_retries() -> None:
+async def test_redis_py_retries_do_not_exceed_wait_timeout() -> None:
     """Its ten retries would take four seconds."""
     async with Redis(port=1) as client, LockClient(client) as locks:
         for wait in (0.0, 0.3):
             await assert_acquire_gives_up(locks, wait)
 
 
-async def test_waiter_waits_on_while_no_token_can_be_had(server: LockServer) -> None:
+async def test_waiter_survives_credential_provider_outage(server: LockServer) -> None:
     # Unlike Redis, fakeredis rejects AUTH for a user without a password.
     async with redis_servers.create_acl_user(server, "~*", "&*", "+@all") as user:
         cloud = redis_servers.FlakyCredentialProvider(user)
@@ -706,7 +720,7 @@ async def rewriting_proxy(
         yield f"redis://127.0.0.1:{port}", instead
 
 
-async def test_credentials_that_the_server_dropped_are_given_again(
+async def test_client_reauthenticates_after_noauth(
     proxy: ChaosProxy, make_client: MakeClient
 ) -> None:
     """NOAUTH on a connection that was logged in: a new one is, and nobody notices."""
@@ -742,7 +756,7 @@ async def test_credentials_that_the_server_dropped_are_given_again(
         ("inspect", "{0, 'a refused acquire', 1, 0, 0, 7}"),
     ],
 )
-async def test_reply_of_another_shape_is_no_answer(
+async def test_malformed_reply_raises_server_unreachable(
     make_client: MakeClient, server: LockServer, reply: str, act: str
 ) -> None:
     """A broken proxy sent it: the caller neither waits for ever nor gets an error of ours."""
@@ -762,7 +776,7 @@ async def test_reply_of_another_shape_is_no_answer(
 
 
 @pytest.mark.realtime
-async def test_connection_with_an_error_left_of_its_login_is_not_used(
+async def test_connection_with_unread_handshake_error_is_not_used(
     server: LockServer, redis: Redis
 ) -> None:
     """As where redis-py before 6.2 took a push for that reply; the next push could be a grant."""
@@ -783,7 +797,7 @@ async def test_connection_with_an_error_left_of_its_login_is_not_used(
 
 
 @REQUIRES_REDIS_PY_8
-async def test_users_pool_is_handed_back_as_it_was(server: LockServer, redis: Redis) -> None:
+async def test_users_pool_is_unchanged_after_close(server: LockServer, redis: Redis) -> None:
     """Settings, counts and use: after `aclose()` nothing says that we were there."""
 
     class Mine(Retry):
@@ -809,7 +823,9 @@ async def test_users_pool_is_handed_back_as_it_was(server: LockServer, redis: Re
         assert await client.ping()
 
 
-async def test_users_client_stays_open_and_ours_is_closed(server: LockServer, redis: Redis) -> None:
+async def test_close_keeps_users_client_open_and_closes_owned_client(
+    server: LockServer, redis: Redis
+) -> None:
     """A user's connections outside the lock client are not touched by its end."""
 
     async def id_of(connection: Any) -> int:
@@ -831,7 +847,7 @@ async def test_users_client_stays_open_and_ours_is_closed(server: LockServer, re
     await wait_until(lambda: has_connections(redis, "ours", 0))
 
 
-async def test_users_client_closed_too_early_leaves_a_working_lock_and_no_connection(
+async def test_closing_users_client_early_keeps_locks_working_without_leaks(
     server: LockServer, redis: Redis
 ) -> None:
     """redis-py closes our connections, too, and would open them anew in the caller's own task."""
@@ -855,7 +871,7 @@ class _FailingPool(ConnectionPool):
         raise ValueError("mine")
 
 
-async def test_users_pool_that_fails_to_take_a_connection_back_stops_nobody(
+async def test_error_from_pool_release_is_logged_and_locking_continues(
     server: LockServer, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Nobody waits for that, so it is logged; requests and messages go on over new ones."""
@@ -876,7 +892,7 @@ async def test_users_pool_that_fails_to_take_a_connection_back_stops_nobody(
     await pool.disconnect()
 
 
-async def test_clients_on_one_pool_hinder_nobody(server: LockServer, redis: Redis) -> None:
+async def test_clients_sharing_a_pool_are_independent(server: LockServer, redis: Redis) -> None:
     """Each has its two connections; the end of one leaves the other its own."""
     async with Redis.from_url(f"{server.url}?client_name=shared") as client:
         async with LockClient(client) as one, LockClient(client) as two:
@@ -911,7 +927,7 @@ async def test_clients_on_one_pool_hinder_nobody(server: LockServer, redis: Redi
         *("redis://h?retry=3", "redis://h?protocol=9", "redis://h?encoding=s3cret"),
     ],
 )
-def test_url_that_is_wrong_is_refused_where_the_client_is_made(url: str, door: str) -> None:
+def test_invalid_url_is_rejected_without_leaking_secrets(url: str, door: str) -> None:
     """Any part of it may be one of the password."""
     with pytest.raises(ValueError, match="Invalid Redis URL") as refused:
         if door == "from_url":
@@ -922,7 +938,7 @@ def test_url_that_is_wrong_is_refused_where_the_client_is_made(url: str, door: s
     assert "percent-encoded" in str(refused.value)
 
 
-def test_pool_of_one_connection_is_refused() -> None:
+def test_pool_of_one_connection_is_rejected() -> None:
     """At construction: a request and a subscription cannot share it."""
     with pytest.raises(ValueError, match="at least 2 connections"):
         LockClient(Redis(max_connections=1))
@@ -958,7 +974,7 @@ async def test_pool_of_two_connections_is_enough(
         assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
-async def test_pool_without_room_for_the_inbox_means_polling_with_one_warning(
+async def test_exhausted_pool_falls_back_to_polling_with_one_warning(
     make_client: MakeClient, server: LockServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Two waits one after the other, one warning; no waiter fails, and later it subscribes."""
@@ -988,7 +1004,9 @@ async def test_pool_without_room_for_the_inbox_means_polling_with_one_warning(
             assert await (await waiting).release()
 
 
-async def test_blocking_pool_is_not_waited_for(make_client: MakeClient, server: LockServer) -> None:
+async def test_exhausted_blocking_pool_does_not_block_waiters(
+    make_client: MakeClient, server: LockServer
+) -> None:
     """Exhausted, it costs the inbox only; what we give back wakes a task that waits for it."""
     pool = BlockingConnectionPool.from_url(server.url, max_connections=2, timeout=5)
     async with Redis.from_pool(pool) as client, make_client() as others:
@@ -1010,7 +1028,7 @@ async def test_blocking_pool_is_not_waited_for(make_client: MakeClient, server: 
         await pool.release(taken)
 
 
-async def test_client_of_one_connection_lends_us_others(server: LockServer, redis: Redis) -> None:
+async def test_single_connection_client_is_supported(server: LockServer, redis: Redis) -> None:
     """`single_connection_client=True` keeps its own for its commands."""
     client = Redis(port=server.port, single_connection_client=True, client_name="single")
     async with client:
@@ -1028,7 +1046,7 @@ async def test_client_of_one_connection_lends_us_others(server: LockServer, redi
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("decode", [False, True])
 @pytest.mark.parametrize("encoding", ["utf-8", "latin-1"])
-async def test_client_however_it_decodes_locks_the_same(
+async def test_locking_is_independent_of_protocol_and_decoding(
     server: LockServer, redis: Redis, protocol: int, decode: bool, encoding: str
 ) -> None:
     """Keys, holders, foreign values and hand-offs by message do not depend on the user's choice."""
@@ -1067,7 +1085,7 @@ async def test_client_however_it_decodes_locks_the_same(
         assert await locks.lock(name).break_lock()
 
 
-async def test_case_031_053_body_that_uses_up_the_pool_keeps_its_lock_before_fifty_waiters(
+async def test_lease_and_waiters_survive_when_the_body_exhausts_the_pool(
     proxy: ChaosProxy,
 ) -> None:
     """Commands, extensions, release and hand-offs go on, all over one pool of the user's."""
@@ -1099,7 +1117,7 @@ async def test_case_031_053_body_that_uses_up_the_pool_keeps_its_lock_before_fif
 # What of redis-py is used.
 
 
-def test_store_uses_only_public_names_of_redis_py() -> None:
+def test_backend_uses_only_public_redis_py_names() -> None:
     """No attribute with an underscore of anything but our own objects, save the transport."""
     rooms = sorted((Path(aiodlock.__file__).parent / "_backends" / "redis").rglob("*.py"))
     assert len(rooms) >= 5
@@ -1129,7 +1147,7 @@ def find_private_names(source: str) -> list[str]:
     return found
 
 
-async def test_users_socket_timeout_does_not_end_an_idle_connection(proxy: ChaosProxy) -> None:
+async def test_users_socket_timeout_does_not_close_an_idle_connection(proxy: ChaosProxy) -> None:
     """The reader waits for as long as nobody asks anything."""
     tap = traffic.ConnectionSpy()
     async with (

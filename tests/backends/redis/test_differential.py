@@ -452,7 +452,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
 ]
 
 
-def test_model_and_server_after_calls_made_by_hand_agree(server: LockServer) -> None:
+def test_model_matches_server_on_handwritten_sequences(server: LockServer) -> None:
     """Answers, messages and keys; and there is no branch of the model that was not compared."""
     with DifferentialHarness(server) as world:
         world.run([Acquire(0, TOKEN_A), Release(0, TOKEN_A)])
@@ -464,6 +464,6 @@ def test_model_and_server_after_calls_made_by_hand_agree(server: LockServer) -> 
         assert world.branches.missed == []
 
 
-def test_model_and_server_after_any_calls_agree(server: LockServer) -> None:
+def test_model_matches_server_on_random_sequences(server: LockServer) -> None:
     with DifferentialHarness(server) as world:
         check_random_sequences(world, sequences)

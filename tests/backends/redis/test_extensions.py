@@ -56,7 +56,7 @@ def make_extensions_due(locks: LockClient, leases: list[Lease]) -> None:
         watchdog._schedule(hold, 0)
 
 
-async def test_hundred_leases_at_most_share_a_call(
+async def test_batch_contains_at_most_100_leases(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """Each gets its own answer."""
@@ -72,7 +72,7 @@ async def test_hundred_leases_at_most_share_a_call(
         assert min(await read_ttls_ms(redis, leases)) > 10_000
 
 
-async def test_watchdogs_that_fall_due_at_once_share_calls(
+async def test_watchdog_batches_extensions_that_are_due_together(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """100 leases through three extensions each need far fewer than 300 calls."""
@@ -85,7 +85,9 @@ async def test_watchdogs_that_fall_due_at_once_share_calls(
 
 
 @pytest.mark.realtime
-async def test_lease_that_is_gone_costs_others_nothing(locks: LockClient, redis: Redis) -> None:
+async def test_lost_lease_does_not_affect_the_rest_of_its_batch(
+    locks: LockClient, redis: Redis
+) -> None:
     """Deleted, stolen, or a list: the others of the call live on."""
     async with hold_leases(locks, 5) as leases:
         await redis.delete("aiodlock:{n0}", "aiodlock:{n2}")
@@ -99,7 +101,7 @@ async def test_lease_that_is_gone_costs_others_nothing(locks: LockClient, redis:
         await redis.delete("aiodlock:{n2}")
 
 
-async def test_leases_that_are_all_gone_are_told_of_by_one_try(
+async def test_batch_reports_all_leases_lost_after_flushall(
     locks: LockClient, redis: Redis
 ) -> None:
     """As after a FLUSHALL: no answer is ours, and that is an answer."""
@@ -108,7 +110,7 @@ async def test_leases_that_are_all_gone_are_told_of_by_one_try(
         assert await extend_in_batch(leases) == [NotOwned(None)] * 3
 
 
-async def test_leases_whose_extension_is_cancelled_are_extended_all_the_same(
+async def test_leases_are_extended_after_the_batch_task_is_cancelled(
     locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Somebody cancels every task that there is; or a part of the user's raises what it should not.
@@ -135,7 +137,7 @@ async def test_leases_whose_extension_is_cancelled_are_extended_all_the_same(
         assert [lease.state for lease in leases] == ["held"] * 3
 
 
-async def test_released_lease_of_a_closing_client_is_not_extended(locks: LockClient) -> None:
+async def test_lease_of_a_closing_client_is_extended_only_until_released(locks: LockClient) -> None:
     """Its block counts until the release is answered."""
     with pytest.raises(LeaseLostError):
         async with locks.lock("n") as lease:
@@ -162,7 +164,7 @@ async def test_released_lease_is_not_extended(
 
 
 @pytest.mark.parametrize("fault", ["the connection breaks", "the reply is lost"])
-async def test_call_that_fails_is_asked_again_by_each(
+async def test_failed_batch_is_retried_without_losing_leases(
     make_client: MakeClient, proxy: ChaosProxy, fault: str
 ) -> None:
     """A trouble of the shared call is nobody's loss."""
@@ -180,7 +182,9 @@ async def test_call_that_fails_is_asked_again_by_each(
         assert [lease.state for lease in leases] == ["held"] * 20
 
 
-async def test_silent_server_loses_all_in_time(make_client: MakeClient, proxy: ChaosProxy) -> None:
+async def test_unresponsive_server_loses_all_leases_by_their_deadlines(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
     """Twenty of them: each is told by its own deadline, not by the shared call's end."""
     locks = make_client(proxy.url)
     async with hold_leases(locks, 20, ttl=0.6) as leases:
@@ -196,7 +200,7 @@ async def test_silent_server_loses_all_in_time(make_client: MakeClient, proxy: C
 
 @pytest.mark.parametrize("command", ["get", "pttl", "pexpire"])
 @pytest.mark.realtime
-async def test_lease_that_is_forbidden_for_now_is_held(server: LockServer, command: str) -> None:
+async def test_lease_stays_held_while_extension_is_denied(server: LockServer, command: str) -> None:
     """An extension that is forbidden is a trouble that may end: nothing else stands in the key."""
     async with (
         redis_servers.create_acl_user(server, "~*", "&*", "+@all") as user,
@@ -213,7 +217,7 @@ async def test_lease_that_is_forbidden_for_now_is_held(server: LockServer, comma
 
 
 @pytest.mark.realtime
-async def test_leases_beside_a_forbidden_one_live_on(server: LockServer) -> None:
+async def test_denied_lease_does_not_affect_the_rest_of_its_batch(server: LockServer) -> None:
     """They fall due with it and share its calls: each of them is asked alone then."""
     async with (
         redis_servers.create_acl_user(server, "~*", "&*", "+@all") as user,
@@ -229,7 +233,7 @@ async def test_leases_beside_a_forbidden_one_live_on(server: LockServer) -> None
         await redis_servers.execute_command(server, "ACL", "SETUSER", user.name, "~*")
 
 
-async def test_lease_with_little_time_hurries_nobody(
+async def test_urgent_lease_is_not_batched_with_longer_timeouts(
     locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It shares no call with those that may wait longer."""
@@ -252,7 +256,7 @@ async def test_lease_with_little_time_hurries_nobody(
 
 
 @pytest.mark.deep
-async def test_leases_on_a_cluster_of_one_shard_behind_a_plain_client_live_on() -> None:
+async def test_batching_is_disabled_on_single_shard_cluster_with_plain_client() -> None:
     """CROSSSLOT says that calls cannot be shared there: each is asked alone from then on."""
     async with lock_server("--cluster-enabled", "yes") as server:
         await redis_servers.execute_command(server, "CLUSTER", "ADDSLOTS", *range(16384))
@@ -270,7 +274,7 @@ async def test_leases_on_a_cluster_of_one_shard_behind_a_plain_client_live_on() 
             assert min(await asyncio.gather(*(lease.extend(60) for lease in leases))) > 30
 
 
-async def test_not_ours_in_a_shared_answer_is_asked_alone(
+async def test_not_owned_result_in_a_batch_is_rechecked_individually(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """A proxy may have sent the call to the server of its first key; the lease stands elsewhere."""
@@ -290,7 +294,7 @@ async def test_not_ours_in_a_shared_answer_is_asked_alone(
 
 
 @pytest.mark.parametrize("turns", range(5))
-async def test_extension_under_way_when_a_client_closes_ends(locks: LockClient, turns: int) -> None:
+async def test_pending_extension_ends_when_the_client_closes(locks: LockClient, turns: int) -> None:
     """Whichever step it has come to: nobody waits for ever."""
     async with hold_leases(locks, 2) as leases:
         extending = [asyncio.ensure_future(lease.extend(60)) for lease in leases]

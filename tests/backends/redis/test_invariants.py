@@ -149,7 +149,7 @@ async def test_owner_expiry_and_break_lock_remove_a_lock(
 
 
 @pytest.mark.realtime
-async def test_grants_go_by_arrival(driver: InvariantCheckingDriver) -> None:
+async def test_grants_follow_arrival_order(driver: InvariantCheckingDriver) -> None:
     """Whoever polls, however often and in whatever order; those who went away are passed over."""
     # Case 047.
     waiters = [f"{client}:{n}" for n in (2, 3) for client in (CLIENT_1, CLIENT_2, CLIENT_3)]
@@ -176,7 +176,9 @@ async def test_grants_go_by_arrival(driver: InvariantCheckingDriver) -> None:
 
 
 @pytest.mark.realtime
-async def test_newcomer_finds_the_lock_just_freed(driver: InvariantCheckingDriver) -> None:
+async def test_newcomer_does_not_overtake_waiter_on_a_free_lock(
+    driver: InvariantCheckingDriver,
+) -> None:
     """There is no lock and no liveness left, only a queue: still it does not overtake."""
     await set_up_queue(driver, TOKEN_A, TOKEN_B)
     await driver.redis.delete(driver.keys.lock, driver.keys.alive)
@@ -185,7 +187,9 @@ async def test_newcomer_finds_the_lock_just_freed(driver: InvariantCheckingDrive
 
 
 @pytest.mark.realtime
-async def test_slow_head_that_polls_keeps_its_place(driver: InvariantCheckingDriver) -> None:
+async def test_slow_first_waiter_keeps_its_position_by_polling(
+    driver: InvariantCheckingDriver,
+) -> None:
     """Its liveness has passed, but nobody dropped it yet: its own poll is in time."""
     await set_up_queue(driver, TOKEN_A, TOKEN_B, TOKEN_C)
     await driver.expire_waiters(TOKEN_B)
@@ -194,7 +198,7 @@ async def test_slow_head_that_polls_keeps_its_place(driver: InvariantCheckingDri
 
 
 @pytest.mark.realtime
-async def test_clock_step_keeps_the_order(driver: InvariantCheckingDriver) -> None:
+async def test_queue_order_survives_clock_set_back(driver: InvariantCheckingDriver) -> None:
     """The queue was filled before the clock stepped back an hour: newcomers still stand behind."""
     await driver.expect_granted(TOKEN_A)
     hour_ahead_us = (await driver.now_ms() + 3_600_000) * 1000
@@ -206,7 +210,9 @@ async def test_clock_step_keeps_the_order(driver: InvariantCheckingDriver) -> No
 
 
 @pytest.mark.realtime
-async def test_waiter_without_liveness_is_not_overtaken(driver: InvariantCheckingDriver) -> None:
+async def test_waiter_without_heartbeat_deadline_is_not_overtaken(
+    driver: InvariantCheckingDriver,
+) -> None:
     """Its liveness was evicted: it counts as live, for a release and for the poll of another."""
     await set_up_queue(driver, TOKEN_A, TOKEN_B, TOKEN_C, TOKEN_D)
     await driver.redis.delete(driver.keys.alive)
@@ -222,7 +228,7 @@ async def test_waiter_without_liveness_is_not_overtaken(driver: InvariantCheckin
 @pytest.mark.parametrize("by_release", [True, False])
 @pytest.mark.parametrize("dead", [1, 25, 50])
 @pytest.mark.realtime
-async def test_dead_waiters_are_passed_over(
+async def test_dead_waiters_are_skipped(
     driver: InvariantCheckingDriver, dead: int, *, by_release: bool
 ) -> None:
     """By a release, and by the poll of another; the live ones after them keep their order.
@@ -254,7 +260,9 @@ async def test_dead_waiters_are_passed_over(
 
 
 @pytest.mark.realtime
-async def test_free_lock_goes_to_a_waiter_at_once(driver: InvariantCheckingDriver) -> None:
+async def test_free_lock_goes_to_first_waiter_on_next_release_or_poll(
+    driver: InvariantCheckingDriver,
+) -> None:
     """By the release that frees it, else by the next poll, whoever makes it."""
     calls: list[Callable[[ScriptDriver], Awaitable[object]]] = [
         lambda driver: driver.expect_refused(TOKEN_C),
@@ -295,7 +303,7 @@ async def test_free_lock_goes_to_a_waiter_when_another_leaves(
 
 @pytest.mark.parametrize("fence", ["", "is ahead of the clock", "is lost before each grant"])
 @pytest.mark.realtime
-async def test_fencing_tokens_grow(driver: InvariantCheckingDriver, fence: str) -> None:
+async def test_fencing_tokens_increase(driver: InvariantCheckingDriver, fence: str) -> None:
     """On every way to a grant; where its key expired or was evicted, the clock carries it on."""
     first = 2**52 + 1
     if fence == "is ahead of the clock":
@@ -364,7 +372,7 @@ async def assert_acquired_in_time(waiting: list[asyncio.Task[float]], crashed_at
     assert held_after_s == sorted(held_after_s)
 
 
-async def test_crash_of_holder_and_head(
+async def test_waiters_acquire_in_time_after_holder_and_first_waiters_crash(
     driver: InvariantCheckingDriver, proxy: ChaosProxy, make_client: MakeClient
 ) -> None:
     """The holder and the two waiters at the head are gone; every message is lost."""
@@ -379,7 +387,7 @@ async def test_crash_of_holder_and_head(
     assert lost.hits > 0
 
 
-async def test_hand_off_to_a_crashed_waiter(
+async def test_waiters_acquire_in_time_after_hand_off_to_a_crashed_waiter(
     driver: InvariantCheckingDriver, proxy: ChaosProxy, make_client: MakeClient
 ) -> None:
     """The holder lives and releases, to the two waiters at the head who are gone."""
@@ -409,7 +417,7 @@ async def confirm_grant(
 
 
 @pytest.mark.realtime
-async def test_confirmation_never_shortens_a_life(driver: InvariantCheckingDriver) -> None:
+async def test_confirmation_never_shortens_the_ttl(driver: InvariantCheckingDriver) -> None:
     """With a shorter ttl as with a longer one, with a fencing token and without."""
     countdown = TtlCountdown()
     for token, fencing in ((TOKEN_A, True), (TOKEN_B, False)):
@@ -423,7 +431,9 @@ async def test_confirmation_never_shortens_a_life(driver: InvariantCheckingDrive
 
 
 @pytest.mark.realtime
-async def test_confirmation_makes_nothing(driver: InvariantCheckingDriver) -> None:
+async def test_confirmation_never_creates_or_takes_over_a_lock(
+    driver: InvariantCheckingDriver,
+) -> None:
     """What is gone stays gone; what is another's stays his, also if its token begins alike."""
     granted = await driver.expect_granted(TOKEN_C)
     await driver.expire_lock()

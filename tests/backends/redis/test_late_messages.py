@@ -104,7 +104,7 @@ async def test_missing_message_is_detected_after_an_earlier_wake_up(harness: Scr
 
 
 @pytest.mark.parametrize("asked", [[], [77]])
-async def test_hand_off_to_one_given_up_without_an_answer_is_given_back(
+async def test_hand_off_to_an_abandoned_waiter_is_released(
     harness: ScriptHarness, asked: list[int]
 ) -> None:
     """The next one gets the lock; a copy of an acquire that may still come finds a tombstone."""
@@ -124,7 +124,7 @@ async def test_hand_off_to_one_given_up_without_an_answer_is_given_back(
         assert (f"!{gone.token}" in entries) == bool(asked)
 
 
-async def test_hand_off_that_is_heard_while_the_client_closes_is_given_back(
+async def test_hand_off_received_during_close_is_released(
     harness: ScriptHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What its message starts ends before the connection does."""
@@ -146,7 +146,9 @@ async def test_hand_off_that_is_heard_while_the_client_closes_is_given_back(
     assert not [task for task in asyncio.all_tasks() if "stray hand-off" in task.get_name()]
 
 
-async def test_message_does_not_free_a_name_that_stays_taken(harness: ScriptHarness) -> None:
+async def test_message_does_not_release_a_lock_with_a_pending_cooldown(
+    harness: ScriptHarness,
+) -> None:
     """A release without an answer is sent again by itself, and not for whoever has the token."""
     store = get_backend(harness.locks)
     gone = Acquisition("name", TOKEN_A, was_sent=True)
@@ -160,7 +162,7 @@ async def test_message_does_not_free_a_name_that_stays_taken(harness: ScriptHarn
     assert (await harness.driver.state()).holder == TOKEN_A
 
 
-async def test_message_does_not_break_a_lock_that_break_lock_did_not_reach(
+async def test_message_does_not_release_a_lock_after_failed_break_lock(
     harness: ScriptHarness, make_client: MakeClient
 ) -> None:
     """Whoever may subscribe may have read the owner token of that lock, and publish it."""
@@ -182,7 +184,7 @@ async def test_message_does_not_break_a_lock_that_break_lock_did_not_reach(
 @pytest.mark.parametrize(
     "end", ["cancelled, free", "cancelled, held", "timed out, free", "timed out, held", "lease"]
 )
-async def test_acquire_that_arrives_after_its_release_leaves_no_ghost(
+async def test_delayed_acquire_after_release_does_not_take_the_lock(
     harness: ScriptHarness, end: str
 ) -> None:
     """Neither a lock nor a place in the queue: a tombstone refuses it.
@@ -233,7 +235,7 @@ async def test_acquire_and_release_over_one_connection_need_no_tombstone(
 
 
 @pytest.mark.parametrize("by_hand_off", [True, False])
-async def test_token_granted_twice_is_lost_and_given_back(
+async def test_lease_granted_twice_is_lost_and_can_be_released(
     harness: ScriptHarness, *, by_hand_off: bool
 ) -> None:
     """By a queue that a failover brought back: the new primary does not know of the first grant.

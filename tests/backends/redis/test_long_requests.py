@@ -15,7 +15,9 @@ pytestmark = pytest.mark.realtime
 
 
 @pytest.mark.parametrize(("policy", "stays"), [("volatile-lru", False), ("noeviction", True)])
-async def test_long_request_takes_a_lock_only_by_eviction(policy: str, stays: bool) -> None:
+async def test_large_request_removes_a_lock_only_if_eviction_is_enabled(
+    policy: str, stays: bool
+) -> None:
     async with (
         lock_server("--maxmemory", "8mb", "--maxmemory-policy", policy) as server,
         Redis.from_url(server.url) as redis,

@@ -148,7 +148,7 @@ async def test_acquire_whose_reply_is_lost_is_granted(
     await run_under_each_fault(server, scenario)
 
 
-async def test_second_copy_is_not_sent_once_the_first_was_answered(server: LockServer) -> None:
+async def test_request_is_not_resent_once_its_reply_has_arrived(server: LockServer) -> None:
     """The reply comes while a connection for the copy is made; the lease is over before that is."""
     async with open_proxied_client(server, request_timeout=0.8) as slow:
         slow.proxy.delay_replies(
@@ -166,7 +166,7 @@ async def test_second_copy_is_not_sent_once_the_first_was_answered(server: LockS
 
 
 @pytest.mark.parametrize("wait_timeout", [0.0, 2.0])
-async def test_first_acquire_of_a_client_whose_first_reply_is_lost_is_granted(
+async def test_first_acquire_succeeds_when_the_clients_first_reply_is_lost(
     server: LockServer, wait_timeout: float
 ) -> None:
     """Whatever it asks first, losing the reply to that is like losing any other."""
@@ -185,7 +185,7 @@ async def test_first_acquire_of_a_client_whose_first_reply_is_lost_is_granted(
 
 
 @pytest.mark.parametrize("wait_timeout", [0.0, 3.0])
-async def test_grant_that_arrives_after_its_ttl_is_not_believed(
+async def test_grant_that_arrives_after_its_ttl_is_discarded(
     server: LockServer, wait_timeout: float
 ) -> None:
     """It is over when its reply comes; asked again, the lock is granted anew."""
@@ -198,7 +198,7 @@ async def test_grant_that_arrives_after_its_ttl_is_not_believed(
         assert await lease.release()
 
 
-async def test_grants_that_all_arrive_after_their_ttl_are_given_up(server: LockServer) -> None:
+async def test_acquire_fails_when_all_grants_arrive_after_their_ttl(server: LockServer) -> None:
     """On a server slower than the ttl there is no lease, and nothing is left of the tries."""
     async with open_proxied_client(server, request_timeout=2) as slow:
         slow.proxy.delay_replies(0.3, traffic.original_script_sha("acquire"))
@@ -209,7 +209,7 @@ async def test_grants_that_all_arrive_after_their_ttl_are_given_up(server: LockS
         assert await slow.left() == []
 
 
-async def test_waiter_whose_grant_is_lost_is_granted(server: LockServer) -> None:
+async def test_waiter_acquires_when_the_reply_with_its_grant_is_lost(server: LockServer) -> None:
     """No message comes either: the poll that found the lock free has to be repeated."""
 
     async def scenario(case: ProxiedClient) -> None:
@@ -232,7 +232,7 @@ async def test_waiter_whose_grant_is_lost_is_granted(server: LockServer) -> None
     await run_under_each_fault(server, scenario, ttl=1)
 
 
-async def test_try_acquire_whose_reply_is_lost_says_none_only_of_a_lock_that_another_has(
+async def test_try_acquire_retries_a_lost_refusal_and_returns_none(
     server: LockServer,
 ) -> None:
     """A refusal that was lost is asked for again, and comes out as it was."""
@@ -246,7 +246,7 @@ async def test_try_acquire_whose_reply_is_lost_says_none_only_of_a_lock_that_ano
     await run_under_each_fault(server, scenario)
 
 
-async def test_try_acquire_without_any_answer_raises_and_leaves_nothing(
+async def test_try_acquire_without_any_reply_raises_and_cleans_up(
     server: LockServer,
 ) -> None:
     """It may have been granted: that is no `None`, and it is given back."""
@@ -268,7 +268,7 @@ async def test_try_acquire_without_any_answer_raises_and_leaves_nothing(
 # Release, extend, inspect: sent again within `request_timeout`, over a connection that works.
 
 
-async def test_release_whose_reply_is_lost_frees_the_lock_without_an_exception(
+async def test_release_with_lost_reply_frees_the_lock_without_raising(
     server: LockServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Case 005: By hand or at the end of a block, whose body succeeded under the lock."""
@@ -295,7 +295,7 @@ async def test_release_whose_reply_is_lost_frees_the_lock_without_an_exception(
     assert traffic.logged_warnings(caplog) == []
 
 
-async def test_release_whose_reply_is_lost_has_handed_over_once(server: LockServer) -> None:
+async def test_release_with_lost_reply_hands_off_only_once(server: LockServer) -> None:
     """The second copy must not take the lock from the waiter who got it by the first."""
 
     async def scenario(case: ProxiedClient) -> None:
@@ -314,7 +314,7 @@ async def test_release_whose_reply_is_lost_has_handed_over_once(server: LockServ
     await run_under_each_fault(server, scenario, (reset_instead_of_reply, drop_reply))
 
 
-async def test_extend_and_inspect_whose_replies_are_lost_answer(server: LockServer) -> None:
+async def test_extend_and_inspect_succeed_after_a_lost_reply(server: LockServer) -> None:
     async def scenario(case: ProxiedClient) -> None:
         async with case.locks.lock("a", ttl=5) as lease:
             fault = case.strike("extend")
@@ -330,7 +330,7 @@ async def test_extend_and_inspect_whose_replies_are_lost_answer(server: LockServ
     await run_under_each_fault(server, scenario, request_timeout=2)
 
 
-async def test_watchdog_whose_reply_is_lost_keeps_the_lease(server: LockServer) -> None:
+async def test_watchdog_keeps_the_lease_after_a_lost_reply(server: LockServer) -> None:
     """A body of twice the ttl ends with its lock."""
 
     async def scenario(case: ProxiedClient) -> None:
@@ -367,7 +367,7 @@ class EveryNthFault(FaultRule):
         return is_hit
 
 
-async def test_cycles_that_lose_every_nth_reply_all_succeed(server: LockServer) -> None:
+async def test_lock_cycles_succeed_when_every_nth_reply_is_lost(server: LockServer) -> None:
     """Acquire, extend and release are hit in turn; tokens grow, nothing is left, none is lost."""
 
     async def cycles(n: int) -> None:
@@ -409,7 +409,7 @@ class DelayedRequest:
         await asyncio.sleep(self._due - self._now() + RESOLUTION_S)
 
 
-async def test_copy_that_arrives_late_leaves_the_holder_alone(server: LockServer) -> None:
+async def test_delayed_duplicate_request_does_not_affect_the_holder(server: LockServer) -> None:
     """Of an acquire: its own lease; of a release or an extension: the next one's."""
 
     async def scenario(script: str) -> None:
@@ -443,7 +443,7 @@ async def test_copy_that_arrives_late_leaves_the_holder_alone(server: LockServer
     )
 
 
-async def test_try_acquire_whose_first_copy_is_late_does_not_take_the_lock_it_was_refused(
+async def test_delayed_copy_of_refused_try_acquire_does_not_take_the_lock(
     server: LockServer,
 ) -> None:
     """Told `None`, the caller is gone; the copy comes when the lock is free again."""
@@ -460,7 +460,7 @@ async def test_try_acquire_whose_first_copy_is_late_does_not_take_the_lock_it_wa
 
 
 @pytest.mark.realtime
-async def test_requests_that_arrive_twice_are_done_once(server: LockServer, redis: Redis) -> None:
+async def test_script_calls_are_idempotent(server: LockServer, redis: Redis) -> None:
     """Each script is run again, by somebody else, right behind: nothing differs."""
     tap = traffic.ConnectionSpy()
     async with traffic.create_spied_client(server.url, tap) as client, LockClient(client) as locks:
@@ -509,7 +509,7 @@ async def acquire_without_reply(case: ProxiedClient) -> None:
 
 
 @pytest.mark.parametrize("what", ["block", "acquisition"])
-async def test_release_goes_on_in_the_background_until_it_is_answered(
+async def test_release_is_retried_in_the_background_until_it_succeeds(
     server: LockServer, what: str
 ) -> None:
     """Else a pause of some seconds takes the name for the rest of a long ttl."""
@@ -525,7 +525,7 @@ async def test_release_goes_on_in_the_background_until_it_is_answered(
         await wait_until(away.is_free, timeout_s=1 + RESOLUTION_S)  # One attempt per second.
 
 
-async def test_client_that_closes_does_not_wait_for_a_release_that_goes_on(
+async def test_close_does_not_wait_for_background_release_retries(
     server: LockServer,
 ) -> None:
     """It tries once more itself, for as long as a request may take."""
@@ -536,7 +536,7 @@ async def test_client_that_closes_does_not_wait_for_a_release_that_goes_on(
             await away.locks.aclose()
 
 
-async def test_client_that_closes_tries_once_more_to_release_what_it_gave_up(
+async def test_close_retries_the_release_of_an_abandoned_acquire(
     server: LockServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It has no lease of it. Now the server is back."""
@@ -549,7 +549,9 @@ async def test_client_that_closes_tries_once_more_to_release_what_it_gave_up(
         assert await away.is_free()
 
 
-async def test_releases_on_a_silent_link_borrow_one_connection(proxy: ChaosProxy) -> None:
+async def test_releases_on_a_stalled_connection_share_one_spare_connection(
+    proxy: ChaosProxy,
+) -> None:
     """Ten of them, each a call of its own: one connection more than the link is open."""
     tap = traffic.ConnectionSpy()
     async with (
@@ -565,7 +567,9 @@ async def test_releases_on_a_silent_link_borrow_one_connection(proxy: ChaosProxy
         assert tap.max_open == 2
 
 
-async def test_silent_link_is_not_waited_for(make_client: MakeClient, proxy: ChaosProxy) -> None:
+async def test_later_requests_bypass_a_stalled_connection(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
     """The first one found that out, in half of its time; the next one does not wait for that."""
     locks = make_client(proxy.url, request_timeout=4.0)
     await warm_up(locks)

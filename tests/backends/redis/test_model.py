@@ -82,7 +82,7 @@ def take_snapshot(hand: ModelDriver) -> ModelSnapshot:
     )
 
 
-def test_key_at_the_end_of_its_life_is_gone_a_millisecond_later() -> None:
+def test_key_expires_one_millisecond_after_its_ttl_ends() -> None:
     """As on a real server: at the very millisecond it is still there, with 0 ms left."""
     hand = ModelDriver()
     hand.acquire(A, ttl_ms=100)
@@ -93,9 +93,7 @@ def test_key_at_the_end_of_its_life_is_gone_a_millisecond_later() -> None:
 
 
 @pytest.mark.parametrize("writes_back", [False, True])
-def test_largest_counter_of_a_majority_grows_only_if_it_is_written_back(
-    *, writes_back: bool
-) -> None:
+def test_quorum_fencing_token_increases_only_with_write_back(*, writes_back: bool) -> None:
     """Five nodes, of which the clock of one is ahead: the counter-example of the page on quorums.
 
     The next majority has not got that node; nothing has failed.
@@ -204,7 +202,7 @@ def expected_holder(move: ModelStep, before: ModelSnapshot, now_ms: int) -> byte
 @pytest.mark.deep
 @settings(max_examples=500, deadline=None)
 @given(sequences)
-def test_model_whose_clock_steps_keeps_the_rules(sequence: list[ModelStep]) -> None:
+def test_invariants_hold_under_clock_steps(sequence: list[ModelStep]) -> None:
     """TTLs, grants in the order of arrival, tokens that grow, lives that are not cut.
 
     They hold on the server too, for `test_differential` finds no difference.
@@ -227,7 +225,7 @@ def test_model_whose_clock_steps_keeps_the_rules(sequence: list[ModelStep]) -> N
         ("if head in (None, token):", "if True:"),
     ],
 )
-def test_model_with_a_spoilt_line_breaks_a_rule(old: str, new: str) -> None:
+def test_mutated_model_violates_an_invariant(old: str, new: str) -> None:
     """The negative control."""
 
     @settings(max_examples=2000, deadline=None, derandomize=True, phases=[Phase.generate])

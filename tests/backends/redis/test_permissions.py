@@ -99,7 +99,7 @@ async def start_waiter(lock: Lock) -> asyncio.Task[Lease]:
     return waiting
 
 
-async def test_user_with_the_least_permissions_can_do_everything(
+async def test_minimal_permissions_allow_every_operation(
     server: LockServer, locks: LockClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Case 079: Every operation, every script sent by its text first, without a word in the log."""
@@ -114,7 +114,7 @@ async def test_user_with_the_least_permissions_can_do_everything(
     "missing", [rule for rule in MINIMAL_PERMISSIONS if rule not in PUBSUB_PERMISSIONS]
 )
 @pytest.mark.parametrize("cache", ["cold", "warm"])
-async def test_user_without_one_of_the_least_permissions_gets_no_lock(
+async def test_acquire_is_denied_without_any_required_permission(
     server: LockServer, redis: Redis, missing: str, cache: str
 ) -> None:
     """Refused at once, naming what is missing, and nothing stands on the server.
@@ -139,7 +139,7 @@ async def test_user_without_one_of_the_least_permissions_gets_no_lock(
 
 
 @pytest.mark.parametrize("missing", PUBSUB_PERMISSIONS)
-async def test_user_without_messages_polls_after_one_warning(
+async def test_user_without_pubsub_permission_polls_and_warns_once(
     server: LockServer, locks: LockClient, caplog: pytest.LogCaptureFixture, missing: str
 ) -> None:
     """All works, both ways, more slowly; the log says it once, with the server's own words.
@@ -155,7 +155,7 @@ async def test_user_without_messages_polls_after_one_warning(
     assert re.search(denial_pattern(word), traffic.logged_warnings(caplog)[0])
 
 
-async def test_user_of_another_prefix_is_not_allowed(server: LockServer, redis: Redis) -> None:
+async def test_permissions_must_match_the_prefix(server: LockServer, redis: Redis) -> None:
     """The prefix is in every key and channel: with that one allowed it works, else not at all."""
     rules = [rule.replace("aiodlock:", "app1:locks:") for rule in MINIMAL_PERMISSIONS]
     async with open_acl_client(server, *rules) as strangers:
@@ -168,7 +168,7 @@ async def test_user_of_another_prefix_is_not_allowed(server: LockServer, redis: 
     assert [key async for key in redis.scan_iter()] == ["app1:locks:{a}:fence"]
 
 
-async def test_user_who_may_not_select_a_database_is_not_allowed_there(server: LockServer) -> None:
+async def test_other_database_requires_select_permission(server: LockServer) -> None:
     """A database other than 0 needs `+select`, and nothing more."""
     async with open_acl_client(server, *MINIMAL_PERMISSIONS, path="/3") as strangers:
         await assert_denied(strangers, "select")
@@ -190,7 +190,7 @@ async def test_user_who_may_not_select_a_database_is_not_allowed_there(server: L
         (("-script",), None),
     ],
 )
-async def test_user_with_a_common_restriction(
+async def test_common_acl_restriction_allows_everything_or_denies_acquire(
     server: LockServer, locks: LockClient, rules: tuple[str, ...], word: str | None
 ) -> None:
     """What administrators take away from everybody (case 077): it works wholly, or not at all."""
@@ -198,7 +198,7 @@ async def test_user_with_a_common_restriction(
         await (assert_denied(ours, word) if word else exercise_lock(ours, locks))
 
 
-async def test_user_who_may_only_look_can_inspect(server: LockServer, locks: LockClient) -> None:
+async def test_read_only_user_can_inspect(server: LockServer, locks: LockClient) -> None:
     """For a dashboard: who holds, without the right to hold."""
     rules = ("~aiodlock:*", "+eval", "+evalsha", "+time", "+get", "+pttl", "+zcard")
     async with open_acl_client(server, *rules) as onlooker, locks.lock("a") as lease:
@@ -210,7 +210,7 @@ async def test_user_who_may_only_look_can_inspect(server: LockServer, locks: Loc
         await lease.extend()
 
 
-async def test_user_whose_rights_shrink_while_it_holds_is_told(
+async def test_permission_revoked_while_holding_is_reported_on_release(
     server: LockServer, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A release that is refused raises; at the end of a body it is a warning: the ttl frees it."""
@@ -230,7 +230,7 @@ async def test_user_whose_rights_shrink_while_it_holds_is_told(
         assert not any(get_controller(each).needs_extension() for each in (lease, scoped))
 
 
-def test_least_permissions_name_no_command_that_no_script_uses() -> None:
+def test_minimal_permissions_list_only_commands_that_scripts_use() -> None:
     """Whoever takes a command out of the scripts takes it out of this list as well."""
     lua = Path(_redis_package.__file__).parent / "lua"
     scripts = "\n".join(path.read_text() for path in lua.glob("*.lua"))

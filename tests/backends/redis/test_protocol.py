@@ -37,7 +37,7 @@ TOMBSTONE_MS = 60_000
 
 
 @pytest.mark.realtime
-async def test_nothing_shortens_the_lock(driver: ScriptDriver) -> None:
+async def test_no_script_shortens_the_lock_ttl(driver: ScriptDriver) -> None:
     """Neither its owner with a smaller ttl, nor anybody else; answers tell what is really left."""
     countdown = TtlCountdown()
     fencing_token = (await driver.expect_granted(TOKEN_A, ttl_ms=30_000)).fencing_token
@@ -55,7 +55,7 @@ async def test_nothing_shortens_the_lock(driver: ScriptDriver) -> None:
 
 
 @pytest.mark.realtime
-async def test_nothing_shortens_a_hand_off(driver: ScriptDriver) -> None:
+async def test_poll_does_not_shorten_a_hand_off_ttl(driver: ScriptDriver) -> None:
     """A waiter with a small ttl was handed a lock for 6 s: its poll leaves it at that."""
     countdown = TtlCountdown()
     await driver.expect_granted(TOKEN_A)
@@ -66,7 +66,7 @@ async def test_nothing_shortens_a_hand_off(driver: ScriptDriver) -> None:
 
 
 @pytest.mark.realtime
-async def test_lock_asked_with_a_larger_ttl_lives_longer(driver: ScriptDriver) -> None:
+async def test_larger_ttl_extends_the_lock(driver: ScriptDriver) -> None:
     """By poll and by extension; one that somebody made persistent gets its ttl back."""
     countdown = TtlCountdown()
     fencing_token = (await driver.expect_granted(TOKEN_A, ttl_ms=30_000)).fencing_token
@@ -81,7 +81,7 @@ async def test_lock_asked_with_a_larger_ttl_lives_longer(driver: ScriptDriver) -
     assert countdown.matches((await driver.state()).ttls_ms["lock"], 30_000)
 
 
-async def test_lease_extended_by_less_than_it_has_keeps_its_deadline(
+async def test_extend_with_a_shorter_ttl_keeps_the_deadline(
     driver: ScriptDriver, locks: LockClient
 ) -> None:
     """A whole client: what it is told is what is really left, also by a lock with a small ttl."""
@@ -97,7 +97,7 @@ async def test_lease_extended_by_less_than_it_has_keeps_its_deadline(
 
 @pytest.mark.parametrize("waiters", [0, 1])
 @pytest.mark.realtime
-async def test_body_whose_key_was_deleted_is_told_so_whoever_waits(
+async def test_deleted_key_is_reported_as_deleted_even_with_waiters(
     driver: ScriptDriver, locks: LockClient, waiters: int
 ) -> None:
     """Its own release hands the free lock on; that is nobody's theft."""
@@ -111,14 +111,14 @@ async def test_body_whose_key_was_deleted_is_told_so_whoever_waits(
 
 
 @pytest.mark.realtime
-async def test_extension_of_what_is_gone_creates_nothing(driver: ScriptDriver) -> None:
+async def test_extend_does_not_recreate_an_expired_lock(driver: ScriptDriver) -> None:
     fencing_token = (await driver.expect_granted(TOKEN_A)).fencing_token
     await driver.expire_lock()
     assert await driver.extend(f"{TOKEN_A}/{fencing_token}") is None
     assert (await driver.state()).value is None
 
 
-async def test_waiters_of_different_ttl_share_a_queue(driver: ScriptDriver) -> None:
+async def test_waiters_with_different_ttls_share_a_queue(driver: ScriptDriver) -> None:
     """One of ttl 30 (alive 6 s), one of ttl 0.5 (alive 1 s): none shortens the other's life."""
     countdown = TtlCountdown()
     await driver.expect_granted(TOKEN_A)
@@ -137,7 +137,7 @@ async def test_waiters_of_different_ttl_share_a_queue(driver: ScriptDriver) -> N
 
 
 @pytest.mark.realtime
-async def test_liveness_far_ahead_is_cut_to_six_seconds(driver: ScriptDriver) -> None:
+async def test_heartbeat_deadline_far_ahead_is_capped_at_six_seconds(driver: ScriptDriver) -> None:
     """Of the head: the clock stepped back since it polled. Those behind it are not looked at."""
     countdown = TtlCountdown()
     await driver.expect_granted(TOKEN_A)
@@ -159,7 +159,9 @@ async def test_liveness_far_ahead_is_cut_to_six_seconds(driver: ScriptDriver) ->
 
 @pytest.mark.parametrize("evicted", ["lock", "fence", "queue", "alive"])
 @pytest.mark.realtime
-async def test_name_with_one_key_evicted_goes_on(driver: ScriptDriver, evicted: str) -> None:
+async def test_lock_keeps_working_after_any_key_is_evicted(
+    driver: ScriptDriver, evicted: str
+) -> None:
     """Waiters are granted in their order, tokens grow, nothing stays behind."""
     grants = [(await driver.expect_granted(TOKEN_A)).fencing_token]
     await driver.expect_refused(TOKEN_B)
@@ -183,7 +185,7 @@ async def test_name_with_one_key_evicted_goes_on(driver: ScriptDriver, evicted: 
 
 
 @pytest.mark.realtime
-async def test_tombstone_refuses_its_acquisition_only(driver: ScriptDriver) -> None:
+async def test_tombstone_rejects_only_its_own_token(driver: ScriptDriver) -> None:
     """For a minute, free or held; it is no waiter, and gets no hand-off."""
     countdown = TtlCountdown()
     await driver.release(TOKEN_B, tombstone=True)
@@ -219,7 +221,7 @@ async def test_tombstone_outlives_the_polls_of_others(driver: ScriptDriver) -> N
 
 
 @pytest.mark.realtime
-async def test_tombstone_is_purged_when_its_minute_is_over(driver: ScriptDriver) -> None:
+async def test_expired_tombstone_is_purged(driver: ScriptDriver) -> None:
     """By the next poll of anybody; one that is not over stays."""
     await driver.expect_granted(TOKEN_A)
     await driver.release(TOKEN_B, tombstone=True)
@@ -233,7 +235,7 @@ async def test_tombstone_is_purged_when_its_minute_is_over(driver: ScriptDriver)
 
 
 @pytest.mark.realtime
-async def test_purge_takes_fifty_at_a_time(driver: ScriptDriver) -> None:
+async def test_purge_removes_at_most_50_entries_per_call(driver: ScriptDriver) -> None:
     """Of dead waiters and of old tombstones alike, so that no call blocks the server for long."""
     await driver.expect_granted(TOKEN_A)
     dead = [f"{TOKEN_B}{n}" for n in range(125)]
@@ -308,7 +310,7 @@ async def test_ttl_at_its_limits_is_exact(driver: ScriptDriver, ttl_ms: int) -> 
 @pytest.mark.parametrize("key", ["lock", "fence", "queue", "alive"])
 @pytest.mark.parametrize("held", [True, False])
 @pytest.mark.realtime
-async def test_key_of_another_type_is_refused_and_left_alone(
+async def test_key_of_wrong_type_raises_and_is_left_intact(
     driver: ScriptDriver, make_client: MakeClient, key: str, *, held: bool
 ) -> None:
     """A `WrongLockTypeError` for whoever acquires; nothing is written, above all no key without ttl."""
@@ -333,7 +335,7 @@ async def test_key_of_another_type_is_refused_and_left_alone(
 
 @pytest.mark.parametrize("key", ["fence", "queue", "alive"])
 @pytest.mark.realtime
-async def test_release_beside_a_key_of_another_type_frees_the_lock(
+async def test_release_succeeds_despite_auxiliary_key_of_wrong_type(
     driver: ScriptDriver, key: str
 ) -> None:
     """What stands in a side key is no reason to hold the lock until its ttl is over."""
@@ -371,7 +373,7 @@ async def test_foreign_lock_is_opaque(driver: ScriptDriver) -> None:
 
 
 @pytest.mark.realtime
-async def test_hand_off_is_told_once_and_to_its_waiter_only(driver: ScriptDriver) -> None:
+async def test_hand_off_is_published_once_and_only_to_its_waiter(driver: ScriptDriver) -> None:
     """By release and by the poll of another; not where the reply of the release tells it."""
     to_a, to_b = (
         _keys.build_channel("aiodlock:", parse_client_id(token)) for token in (TOKEN_A, TOKEN_B)
@@ -413,7 +415,7 @@ async def test_hand_off_is_told_once_and_to_its_waiter_only(driver: ScriptDriver
 
 @pytest.mark.parametrize("by_release", [True, False])
 @pytest.mark.realtime
-async def test_refused_channel_does_not_undo_a_hand_off(
+async def test_denied_publish_does_not_undo_a_hand_off(
     driver: ScriptDriver, server: LockServer, *, by_release: bool
 ) -> None:
     """The releasing user may not publish: the waiter holds all the same, and learns it by poll."""
@@ -462,7 +464,7 @@ def test_two_names_never_share_a_key(one: str, other: str) -> None:
     ["{}", "}", "a}{b", "%7B", " two words ", "line\nbreak\r\n", "\0", "naïve ☃", "'\"\\", "*?["],
 )
 @pytest.mark.realtime
-async def test_name_of_any_characters_is_locked_and_handed_over(
+async def test_name_with_special_characters_can_be_locked_and_handed_off(
     make_client: MakeClient, redis: Redis, odd: str
 ) -> None:
     """The waiter belongs to another client."""

@@ -81,7 +81,7 @@ USER_CLIENT: Any = Redis(host="a", password="secret")
         (USER_CLIENT, "redis://a:6379"),
     ],
 )
-def test_quorum_with_a_server_twice_is_refused(one: Any, other: Any) -> None:
+def test_duplicate_node_is_rejected(one: Any, other: Any) -> None:
     """However its address is written; the message names it, without its password."""
     with pytest.raises(ValueError, match=r"servers, got .* twice") as refused:
         LockClient.quorum([one, "redis://b:2", other])
@@ -107,13 +107,13 @@ def test_quorum_with_a_server_twice_is_refused(one: Any, other: Any) -> None:
         ),
     ],
 )
-def test_quorum_of_other_things_is_refused(nodes: Any, error: type[Exception], words: str) -> None:
+def test_invalid_node_list_is_rejected(nodes: Any, error: type[Exception], words: str) -> None:
     with pytest.raises(error, match=words) as refused:
         LockClient.quorum(nodes)
     assert "secret" not in str(refused.value)
 
 
-def test_quorum_of_an_even_number_is_made_with_a_warning() -> None:
+def test_even_number_of_nodes_warns() -> None:
     """It is shown where the user's call is; an odd number needs none, nor a running loop."""
     with pytest.warns(UserWarning, match="quorum of 4 tolerates .* quorum of 3") as seen:
         LockClient.quorum(ADDRESSES[:4])
@@ -133,7 +133,7 @@ def test_quorum_of_an_even_number_is_made_with_a_warning() -> None:
         *((ValueError, {"wait_timeout": -1}), (TypeError, {"request_timeout": None})),
     ],
 )
-def test_quorum_refuses_wrong_options(error: type[Exception], options: dict[str, Any]) -> None:
+def test_invalid_options_are_rejected(error: type[Exception], options: dict[str, Any]) -> None:
     (name,) = options
     with pytest.raises(error, match=name):
         LockClient.quorum(ADDRESSES, **options)
@@ -141,9 +141,7 @@ def test_quorum_refuses_wrong_options(error: type[Exception], options: dict[str,
 
 @pytest.mark.parametrize("count", [3, 5])
 @pytest.mark.virtual
-async def test_quorum_with_a_server_by_two_addresses_is_refused(
-    nodes: QuorumNodes, count: int
-) -> None:
+async def test_same_server_under_two_addresses_is_detected(nodes: QuorumNodes, count: int) -> None:
     """`RuntimeError` at the first acquire and at each after it; nothing is left anywhere."""
     twin = [nodes.servers[0].url, nodes.proxies[0].url, *nodes.urls[1:]][:count]
     async with nodes.open_client(nodes=twin) as locks:
@@ -157,7 +155,9 @@ async def test_quorum_with_a_server_by_two_addresses_is_refused(
 
 
 @pytest.mark.virtual
-async def test_wait_on_slow_nodes_is_no_outage(nodes: QuorumNodes, locks: LockClient) -> None:
+async def test_wait_on_slow_nodes_raises_lock_timeout(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
     """The last try has less time than a reply takes; what the tries before were told counts."""
     async with nodes.open_client() as others:
         await warm_up(others)
@@ -171,7 +171,7 @@ async def test_wait_on_slow_nodes_is_no_outage(nodes: QuorumNodes, locks: LockCl
 
 
 @pytest.mark.virtual
-async def test_waiters_pauses_are_those_of_the_backoff(
+async def test_waiter_retries_according_to_its_backoff(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
     """0.2 s: five tries, each perhaps with a release where no answer came in time."""
@@ -185,7 +185,7 @@ async def test_waiters_pauses_are_those_of_the_backoff(
 
 
 @pytest.mark.virtual
-async def test_minority_is_given_back_between_two_tries(
+async def test_minority_grants_are_released_between_attempts(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
     """Case 085: while it pauses, nothing of it stands in anybody's way; nor after a single try."""
@@ -234,7 +234,7 @@ async def test_processes_never_overlap(
     assert find_out_of_order(stays) == []
 
 
-async def test_fork_of_a_holder_locks_by_itself_and_leaves_the_parents_alone(
+async def test_forked_child_locks_independently_of_its_parent(
     nodes: QuorumNodes,
 ) -> None:
     """The child has lost the parent's lease, and locks over connections of its own."""
@@ -261,7 +261,7 @@ DOWN_REASON = "nothing listens"
     ids=["all are down", "most are down", "nobody can decide"],
 )
 @pytest.mark.virtual
-async def test_try_without_a_majority_says_why(
+async def test_quorum_error_reports_outcome_and_node_status(
     nodes: QuorumNodes, outcome: str, said: list[str]
 ) -> None:
     """Case 089: at once where it is certain, and what was granted is given back."""
@@ -299,7 +299,7 @@ async def test_try_without_a_majority_says_why(
 
 @pytest.mark.parametrize("refusal", [NotAllowedError, WrongLockTypeError])
 @pytest.mark.parametrize("count", [2, 3])
-async def test_nodes_that_refuse_are_borne_as_a_minority_and_told_as_a_majority(
+async def test_permanent_errors_are_raised_only_for_a_majority(
     nodes: QuorumNodes, count: int, refusal: type[NotAllowedError | WrongLockTypeError]
 ) -> None:
     """Two, or three, of five forbid scripts, or have a list under the name, which stays."""
@@ -331,7 +331,7 @@ async def test_nodes_that_refuse_are_borne_as_a_minority_and_told_as_a_majority(
                 assert await admin.lrange(KEY, 0, -1) == ["not a lock"]
 
 
-async def test_minority_with_a_wrong_password_costs_nothing(nodes: QuorumNodes) -> None:
+async def test_wrong_password_on_a_minority_is_tolerated(nodes: QuorumNodes) -> None:
     """Two of five: no error; the password is in no message."""
     urls = [url.replace("//", "//nobody:secret@") for url in nodes.urls[:2]] + nodes.urls[2:]
     async with nodes.open_client(nodes=urls) as locks:
@@ -373,7 +373,7 @@ async def test_inspection_shows_every_vote_with_a_dead_and_a_dissenting_node(
 
 
 @pytest.mark.virtual
-async def test_inspection_of_a_free_lock_bears_a_minority(
+async def test_inspect_reports_lock_held_on_a_minority_as_free(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
     await nodes.set_value(KEY, "another", 0, 1)
@@ -383,7 +383,7 @@ async def test_inspection_of_a_free_lock_bears_a_minority(
 
 
 @pytest.mark.parametrize(("endless", "left_s"), [(1, 30), (2, 30), (3, None)])
-async def test_inspection_of_keys_without_ttl_says_how_long_a_majority_stands(
+async def test_inspect_reports_majority_ttl_when_some_keys_never_expire(
     nodes: QuorumNodes, locks: LockClient, endless: int, left_s: int | None
 ) -> None:
     """Those without one stand the longest; the majority is over when the first of its keys is."""
@@ -394,7 +394,7 @@ async def test_inspection_of_keys_without_ttl_says_how_long_a_majority_stands(
 
 
 @pytest.mark.parametrize("lost", ["the replies", "the connections"])
-async def test_inspection_is_asked_for_again(
+async def test_inspect_is_retried_after_connection_errors(
     nodes: QuorumNodes, locks: LockClient, lost: str
 ) -> None:
     """On every node at once: it changes nothing, so that it can be repeated while there is time."""
@@ -407,7 +407,7 @@ async def test_inspection_is_asked_for_again(
 
 
 @pytest.mark.virtual
-async def test_inspection_after_healing_tells_the_token(
+async def test_inspect_reports_the_lease_token_after_healing(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
     """Its counter is far ahead of what the quorum agreed on; the grant can still be broken."""
@@ -425,7 +425,7 @@ async def test_inspection_after_healing_tells_the_token(
     assert await lease.release() is False
 
 
-async def test_break_of_a_foreign_lock_frees_it_everywhere(
+async def test_break_lock_removes_a_foreign_lock_from_all_nodes(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
     """What another library wrote to most of the nodes."""
@@ -448,7 +448,7 @@ async def grant_on(nodes: QuorumNodes, locks: LockClient, majority: tuple[int, .
     return token
 
 
-async def test_fencing_tokens_grow_over_any_majorities(
+async def test_fencing_tokens_increase_across_all_majorities(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
     """From each majority of five to each other one, with counters that are years apart.
@@ -462,7 +462,7 @@ async def test_fencing_tokens_grow_over_any_majorities(
         assert earlier < await grant_on(nodes, locks, second), (first, second)
 
 
-async def test_fencing_tokens_grow_while_minorities_forget(
+async def test_fencing_tokens_increase_when_a_minority_loses_its_data(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
     """Forty grants on random majorities; before each, one node outside the last one is emptied.
@@ -481,7 +481,7 @@ async def test_fencing_tokens_grow_while_minorities_forget(
         last = token
 
 
-async def test_fencing_token_stands_on_a_majority_at_once(
+async def test_fencing_token_is_stored_on_a_majority_before_acquire_returns(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
     """In the lock and in the counter; on the others a moment later, each with a TTL."""
@@ -515,7 +515,7 @@ async def test_quorum_without_fencing_has_no_tokens_and_one_round(nodes: QuorumN
 
 
 @pytest.mark.virtual
-async def test_quorum_without_fencing_extends_is_shown_and_lost_like_another(
+async def test_quorum_without_fencing_supports_extend_inspect_and_loss(
     nodes: QuorumNodes,
 ) -> None:
     """`fencing_token` is None where it is told."""
@@ -539,7 +539,7 @@ async def test_quorum_without_fencing_extends_is_shown_and_lost_like_another(
 
 
 @pytest.mark.virtual
-async def test_loop_that_stood_still_takes_the_replies_that_lie_there(nodes: QuorumNodes) -> None:
+async def test_replies_received_while_the_loop_was_blocked_are_counted(nodes: QuorumNodes) -> None:
     """Longer than a request may take: as on one server, it was the loop and not the nodes."""
     async with nodes.open_client(nodes=nodes.urls, request_timeout=0.3) as locks:
         await warm_up(locks)
@@ -556,7 +556,7 @@ async def test_loop_that_stood_still_takes_the_replies_that_lie_there(nodes: Quo
 
 
 @pytest.mark.virtual
-async def test_clients_that_decode_and_speak_differently_make_one_quorum(
+async def test_nodes_with_different_protocols_and_encodings_form_a_quorum(
     nodes: QuorumNodes,
 ) -> None:
     """RESP 2 and 3, str and bytes, two encodings, a URL: values are compared as the same text."""
@@ -586,7 +586,7 @@ async def test_clients_that_decode_and_speak_differently_make_one_quorum(
 
 
 @pytest.mark.virtual
-async def test_close_waits_for_the_nodes_that_are_slow(nodes: QuorumNodes) -> None:
+async def test_close_waits_for_slow_nodes(nodes: QuorumNodes) -> None:
     """What they are to do is done when it returns: no key, task, timer or connection is left."""
     tasks, timers = leaks.count_tasks(), len(leaks.pending_timers())
     async with nodes.open_client() as locks:
@@ -622,7 +622,9 @@ async def test_close_with_a_stopped_node_leaves_no_task(nodes: QuorumNodes) -> N
 
 
 @pytest.mark.virtual
-async def test_ballots_live_as_long_as_acquisitions(nodes: QuorumNodes, locks: LockClient) -> None:
+async def test_contenders_are_freed_with_their_acquisitions(
+    nodes: QuorumNodes, locks: LockClient
+) -> None:
     """Whatever became of the leases: released, lost, not got, thrown away."""
     held = await locks.lock("n").acquire(wait_timeout=5)
     assert await locks.lock("n").try_acquire() is None
@@ -643,7 +645,7 @@ async def test_ballots_live_as_long_as_acquisitions(nodes: QuorumNodes, locks: L
 
 
 @pytest.mark.virtual
-async def test_release_after_one_that_nobody_answered_is_no_loss(nodes: QuorumNodes) -> None:
+async def test_retried_release_is_not_reported_as_a_lost_lease(nodes: QuorumNodes) -> None:
     """The first one did it, as the second one finds out."""
     async with nodes.open_client(request_timeout=0.3) as locks:
         await warm_up(locks)
@@ -657,7 +659,7 @@ async def test_release_after_one_that_nobody_answered_is_no_loss(nodes: QuorumNo
     await nodes.wait_until_clean()
 
 
-def test_client_that_was_closed_can_be_entered_again(servers: list[LockServer]) -> None:
+def test_closed_client_can_be_reopened(servers: list[LockServer]) -> None:
     """In the same loop and in another; and it says so where it was not."""
     quorum_servers.reset_servers(servers)
     locks = LockClient.quorum([server.url for server in servers])

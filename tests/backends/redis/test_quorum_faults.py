@@ -173,7 +173,7 @@ async def test_locking_continues_when_two_real_nodes_fail(nodes: QuorumNodes, fa
 @pytest.mark.parametrize("which", [(4,), (0, 3)], ids=["one of five", "two of five"])
 @pytest.mark.parametrize("fault", VIRTUAL_FAULTS)
 @pytest.mark.virtual
-async def test_minority_that_fails_is_not_noticed_by_who_acquires_holds_or_releases(
+async def test_failing_minority_does_not_affect_acquire_extend_or_release(
     nodes: QuorumNodes, fault: str, which: tuple[int, ...]
 ) -> None:
     """One lease outlasts its ttl twice; others come and go; what was held before is released."""
@@ -200,7 +200,7 @@ async def test_minority_that_fails_is_not_noticed_by_who_acquires_holds_or_relea
 
 @pytest.mark.parametrize("fault", VIRTUAL_FAULTS)
 @pytest.mark.virtual
-async def test_minority_that_had_failed_before_is_not_noticed(
+async def test_new_client_is_not_delayed_by_a_failed_minority(
     nodes: QuorumNodes, fault: str
 ) -> None:
     """Cold connections: the first acquire takes a moment, no time-out."""
@@ -248,7 +248,7 @@ async def test_watchdog_keeps_short_lease_on_slow_majority(
 
 @pytest.mark.parametrize("fault", [name for name in FAULTS if FAULTS[name].loses])
 @pytest.mark.virtual
-async def test_majority_that_fails_loses_the_lease_by_its_deadline(
+async def test_lease_is_lost_by_its_deadline_when_a_majority_fails(
     nodes: QuorumNodes, fault: str
 ) -> None:
     """UNREACHABLE; at risk before; whoever acquires is told what keeps him from it."""
@@ -271,9 +271,7 @@ async def test_majority_that_fails_loses_the_lease_by_its_deadline(
 
 
 @pytest.mark.parametrize("fault", [name for name in FAULTS if not FAULTS[name].loses])
-async def test_majority_that_is_slow_or_full_keeps_the_lease(
-    nodes: QuorumNodes, fault: str
-) -> None:
+async def test_lease_survives_a_slow_or_full_majority(nodes: QuorumNodes, fault: str) -> None:
     """Slow nodes do all of it; full ones extend and release, and grant nothing new."""
     struck = FAULTS[fault]
     async with nodes.open_client(nodes=struck.urls(nodes)) as locks:
@@ -293,7 +291,7 @@ async def test_majority_that_is_slow_or_full_keeps_the_lease(
 @pytest.mark.parametrize(
     ("stands", "reason"), [(None, LostReason.DELETED), ("x", LostReason.STOLEN)]
 )
-async def test_majority_that_says_not_yours_loses_the_lease_at_once(
+async def test_lease_is_lost_immediately_when_a_majority_rejects_extension(
     nodes: QuorumNodes, locks: LockClient, stands: str | None, reason: LostReason
 ) -> None:
     """By its next extension, long before its deadline; nothing is created, what is left removed."""
@@ -333,7 +331,7 @@ async def restart_node(nodes: QuorumNodes, node: int) -> None:
 @pytest.mark.parametrize(
     "loss", [delete_lock_key, flush_node, restart_node], ids=lambda loss: loss.__name__
 )
-async def test_minority_that_lost_its_keys_is_given_them_again_and_counts_from_then_on(
+async def test_extension_heals_a_minority_that_lost_its_keys(
     nodes: QuorumNodes, loss: Callable[[QuorumNodes, int], Awaitable[None]]
 ) -> None:
     """With the lease's value; then two others may be lost, with which the healed ones are three."""
@@ -385,7 +383,7 @@ async def test_round_without_a_majority_heals_nothing(
 
 
 @pytest.mark.virtual
-async def test_lease_released_meanwhile_is_healed_nowhere(
+async def test_lease_released_during_extension_is_not_healed(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
     """The release overtook the reply of an extension, and one node had lost the key."""
@@ -407,7 +405,7 @@ async def test_lease_released_meanwhile_is_healed_nowhere(
 
 @pytest.mark.parametrize("is_cut", [False, True], ids=["one connection", "cut in between"])
 @pytest.mark.virtual
-async def test_acquire_that_arrives_after_its_release_leaves_no_ghost(
+async def test_delayed_acquire_after_release_does_not_take_the_lock(
     nodes: QuorumNodes, locks: LockClient, *, is_cut: bool
 ) -> None:
     """On one connection it is before the release; on two, the tombstone refuses it."""
@@ -426,7 +424,7 @@ async def test_acquire_that_arrives_after_its_release_leaves_no_ghost(
 
 @pytest.mark.parametrize("count", [2, 3, 5])
 @pytest.mark.virtual
-async def test_release_unanswered_is_no_loss(
+async def test_lost_release_replies_do_not_mark_the_lease_lost(
     nodes: QuorumNodes, locks: LockClient, count: int
 ) -> None:
     """It is sent again; that the second copy finds nothing does not mean that it was not ours."""
@@ -440,7 +438,7 @@ async def test_release_unanswered_is_no_loss(
 
 @pytest.mark.parametrize("count", [2, 5])
 @pytest.mark.virtual
-async def test_extension_unheard_is_no_vote(
+async def test_extension_succeeds_despite_lost_replies(
     nodes: QuorumNodes, locks: LockClient, count: int
 ) -> None:
     """Of a minority it is not noticed; of all it is asked for again."""
@@ -454,7 +452,7 @@ async def test_extension_unheard_is_no_vote(
 
 
 @pytest.mark.virtual
-async def test_acquire_unheard_is_given_back_everywhere(
+async def test_grants_with_lost_replies_are_released_on_all_nodes(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
     """On three of five: there was no majority, and the keys are gone before the next try."""
@@ -471,7 +469,7 @@ async def test_acquire_unheard_is_given_back_everywhere(
 
 
 @pytest.mark.virtual
-async def test_acquire_given_up_before_it_is_connected_is_never_sent(nodes: QuorumNodes) -> None:
+async def test_acquire_abandoned_before_connecting_is_never_sent(nodes: QuorumNodes) -> None:
     """Not even a counter is on that node, which every grant leaves."""
     nodes.proxies[4].black_hole()
     async with nodes.open_client() as locks:
@@ -489,7 +487,7 @@ async def test_acquire_given_up_before_it_is_connected_is_never_sent(nodes: Quor
 
 
 @pytest.mark.virtual
-async def test_node_that_is_dead_collects_no_requests(nodes: QuorumNodes) -> None:
+async def test_requests_do_not_accumulate_for_a_dead_node(nodes: QuorumNodes) -> None:
     """Case 087: of 200 cycles, it is asked by those of the first tenth of a second."""
     most_asked = most_tasks = 0
     async with nodes.open_client(request_timeout=20) as locks:
@@ -521,7 +519,7 @@ async def test_node_that_is_dead_collects_no_requests(nodes: QuorumNodes) -> Non
 
 
 @pytest.mark.virtual
-async def test_node_that_comes_back_is_asked_again(nodes: QuorumNodes) -> None:
+async def test_recovered_node_is_used_again(nodes: QuorumNodes) -> None:
     """Soon: within the longest pause, and by one request."""
     async with nodes.open_client(nodes=nodes.urls) as locks:
         await warm_up(locks)

@@ -58,7 +58,7 @@ async def open_client(watched: SentinelDeployment, **options: Any) -> AsyncItera
         yield locks
 
 
-async def test_client_without_a_token_for_the_master_has_no_answer(
+async def test_credential_provider_error_raises_server_unreachable(
     watched: SentinelDeployment,
 ) -> None:
     """Whatever the provider of credentials raises."""
@@ -73,9 +73,7 @@ async def test_client_without_a_token_for_the_master_has_no_answer(
 
 
 @pytest.mark.parametrize("how", ["SENTINEL FAILOVER", "SIGKILL", "SIGSTOP"])
-async def test_lease_that_was_copied_outlives_the_master(
-    watched: SentinelDeployment, how: str
-) -> None:
+async def test_replicated_lease_survives_failover(watched: SentinelDeployment, how: str) -> None:
     """The replica has it: the same grant goes on there, and is handed to the waiters in order."""
     order: list[int] = []
 
@@ -108,7 +106,7 @@ async def test_lease_that_was_copied_outlives_the_master(
 
 
 @pytest.mark.parametrize("how", ["SIGKILL", "SIGSTOP"])
-async def test_lease_that_was_not_copied_ends_by_its_deadline(
+async def test_unreplicated_lease_is_lost_by_its_deadline(
     watched: SentinelDeployment, how: str
 ) -> None:
     """The new master knows nothing of it: nobody believes in it beyond its deadline.
@@ -144,7 +142,7 @@ async def test_lease_that_was_not_copied_ends_by_its_deadline(
             assert next_lease.fencing_token > lease.fencing_token
 
 
-async def test_master_that_is_a_replica_for_a_second_loses_nobody(
+async def test_calls_survive_brief_demotion_of_the_primary(
     watched: SentinelDeployment,
 ) -> None:
     """READONLY, then a master again: all that was asked is done, and nothing raised (case 075)."""
@@ -177,7 +175,7 @@ async def test_master_that_is_a_replica_for_a_second_loses_nobody(
         assert min((await get_ttls(admin)).values()) > 0
 
 
-async def test_service_that_no_sentinel_knows_is_unreachable(watched: SentinelDeployment) -> None:
+async def test_unknown_service_name_is_reported_in_the_error(watched: SentinelDeployment) -> None:
     """A wrong name for the service: the error names it."""
     async with (
         watched.client("no such service") as redis,
@@ -188,7 +186,7 @@ async def test_service_that_no_sentinel_knows_is_unreachable(watched: SentinelDe
         assert "MasterNotFound" in type(error.value.__cause__).__name__
 
 
-async def test_child_forked_from_a_client_on_sentinels_is_told_so(
+async def test_sentinel_client_raises_in_forked_child(
     watched: SentinelDeployment,
 ) -> None:
     """It has connections to the Sentinels, too, which are the parent's."""

@@ -148,7 +148,7 @@ async def test_frozen_sentinels_delay_no_request_or_reconnection(
     assert not leaks.count_tasks()
 
 
-async def test_old_primary_extends_nothing_after_blocked_loop(
+async def test_old_primary_cannot_extend_after_blocked_loop(
     deployment: SentinelDeployment,
 ) -> None:
     lease = await (await deployment.locks()).lock("n").acquire()

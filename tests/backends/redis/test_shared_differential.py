@@ -403,13 +403,15 @@ HANDWRITTEN_SEQUENCES: Final[dict[str, list[list[Step]]]] = {
 
 
 @pytest.mark.parametrize("about", HANDWRITTEN_SEQUENCES)
-def test_calls_on_shared_names_made_by_hand_agree(server: LockServer, about: str) -> None:
+def test_shared_model_matches_server_on_handwritten_sequences(
+    server: LockServer, about: str
+) -> None:
     with SharedDifferentialHarness(server) as world:
         for sequence in HANDWRITTEN_SEQUENCES[about]:
             world.run(sequence)
 
 
-def test_model_and_server_after_any_calls_on_shared_names_agree(server: LockServer) -> None:
+def test_shared_model_matches_server_on_random_sequences(server: LockServer) -> None:
     """Answers, messages and keys; and there is no branch of the model that was not compared."""
     with SharedDifferentialHarness(server) as world:
         for sequence in itertools.chain(*HANDWRITTEN_SEQUENCES.values()):

@@ -63,7 +63,7 @@ async def grant_writer_on(nodes: QuorumNodes, locks: LockClient, majority: tuple
     return token
 
 
-async def test_writers_numbers_grow_over_grants_of_every_two_majorities(
+async def test_writer_fencing_tokens_increase_across_all_majorities(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
     """From each majority of five to each other one, with counters that are years apart."""
@@ -74,7 +74,7 @@ async def test_writers_numbers_grow_over_grants_of_every_two_majorities(
         assert earlier < await grant_writer_on(nodes, locks, second), (first, second)
 
 
-async def test_writers_number_stands_on_every_node_a_moment_later(
+async def test_writer_fencing_token_reaches_every_node(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
     """That of the quorum, not the node's own: whoever looks at any node sees the same."""
@@ -90,7 +90,7 @@ async def test_writers_number_stands_on_every_node_a_moment_later(
     await nodes.wait_until_clean()
 
 
-async def test_writer_that_reads_is_healed_as_a_reader(
+async def test_downgraded_writer_is_healed_as_a_reader(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
     """Two nodes lost it and have it again: then a majority with both of them lets a reader in."""
@@ -181,7 +181,7 @@ def test_holder_on_a_minority_is_not_shown() -> None:
     )
 
 
-def test_holder_is_shown_with_the_time_after_which_no_majority_has_it() -> None:
+def test_holder_ttl_is_the_time_until_it_loses_its_majority() -> None:
     """Of three nodes the second to end; the first to end of all holders comes first."""
     nodes = ([make_holder_record(R, left, 1), make_holder_record(S, 8, 2)] for left in (9, 3, 7))
     assert get_majority_holders(*nodes) == [
@@ -190,7 +190,7 @@ def test_holder_is_shown_with_the_time_after_which_no_majority_has_it() -> None:
     ]
 
 
-def test_holder_is_shown_with_the_number_that_a_majority_gave_it() -> None:
+def test_holder_fencing_token_is_the_one_a_majority_stores() -> None:
     """A node that was healed may have one of its own still; without fencing all have."""
     nodes = [
         [make_holder_record(R, 9, 8)],
@@ -204,7 +204,7 @@ def test_holder_is_shown_with_the_number_that_a_majority_gave_it() -> None:
     assert [holder.fencing_token for holder in get_majority_holders(*nodes[:2], [])] == [None]
 
 
-def test_writer_is_shown_as_reading_where_one_node_knows_of_it() -> None:
+def test_writer_is_shown_as_reading_if_any_node_has_the_downgrade() -> None:
     """It has said so, and goes on telling the others."""
     writing = [make_holder_record(W, 9, 5, "writing")]
     assert [
@@ -213,7 +213,7 @@ def test_writer_is_shown_as_reading_where_one_node_knows_of_it() -> None:
     assert [holder.access for holder in get_majority_holders(writing, writing, [])] == ["writing"]
 
 
-def test_silent_node_that_could_make_a_majority_leaves_it_undecided() -> None:
+def test_result_is_undecided_if_a_missing_vote_could_make_a_majority() -> None:
     """It could have what one of the others has."""
     held = [make_holder_record(f"{CLIENT_1}:1", 9, 7, None)]
     assert merge_votes(held, [], None).undecided
@@ -222,7 +222,7 @@ def test_silent_node_that_could_make_a_majority_leaves_it_undecided() -> None:
     assert not merge_votes(held, [make_holder_record(f"{CLIENT_2}:1", 9, 7, None)], []).undecided
 
 
-def test_key_that_is_no_lock_counts_on_a_majority_of_nodes_only() -> None:
+def test_foreign_key_type_is_reported_only_for_a_majority() -> None:
     """One node's foreign key is no reason to stop."""
     other, nothing = LockSnapshot(foreign_type="hash"), LockSnapshot()
     assert (

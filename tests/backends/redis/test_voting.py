@@ -47,7 +47,7 @@ class VoteCounts(NamedTuple):
 
 
 @pytest.mark.parametrize("nodes", NODE_COUNTS)
-def test_tally_is_settled_where_no_vote_to_come_can_change_it_and_nowhere_else(nodes: int) -> None:
+def test_tally_is_decided_exactly_when_pending_votes_cannot_change_it(nodes: int) -> None:
     """Exhaustive, against every completion; then the outcome is the one that all of them have."""
     settled_early = 0
     for counts in itertools.product(range(nodes + 1), repeat=3):
@@ -186,7 +186,7 @@ def test_round_ends(ends: str) -> None:
     run_on_virtual_clock(scene)
 
 
-def test_round_that_is_cancelled_leaves_no_timer_and_hears_no_more() -> None:
+def test_cancelled_round_leaves_no_timer_and_ignores_later_votes() -> None:
     async def scene(_: VirtualTimeLoop) -> None:
         round_: VotingRound[str] = VotingRound(5, TIMEOUT_S)
         round_.vote(0, "granted", is_yes=True)
@@ -202,7 +202,7 @@ def test_round_that_is_cancelled_leaves_no_timer_and_hears_no_more() -> None:
     run_on_virtual_clock(scene)
 
 
-def test_round_whose_timer_is_late_takes_what_came_meanwhile() -> None:
+def test_round_counts_votes_that_arrived_while_the_loop_was_blocked() -> None:
     """The loop stood still, not the nodes: their replies are read in the turns that follow."""
 
     async def scene(loop: VirtualTimeLoop) -> None:

@@ -57,7 +57,7 @@ async def test_waiter_whose_message_overtakes_the_reply_polls_again(harness: Scr
     await lease.release()
 
 
-async def test_waiter_whose_lock_is_freed_before_it_subscribed_is_woken_by_that(
+async def test_waiter_polls_after_subscribing_and_finds_lock_free(
     redis: Redis, proxy: ChaosProxy, make_client: MakeClient
 ) -> None:
     """Case 045: the release falls between the failed poll and the subscription."""
@@ -80,7 +80,7 @@ async def test_waiter_whose_lock_is_freed_before_it_subscribed_is_woken_by_that(
         await lease.release()
 
 
-async def test_waiter_is_woken_where_its_address_leads_to_another_server(
+async def test_waiter_is_woken_after_address_moves_to_another_server(
     harness: ScriptHarness, virtual_loop: VirtualLoop
 ) -> None:
     """The old one is still there, and would keep the inbox: messages come from the new one only."""
@@ -98,7 +98,7 @@ async def test_waiter_is_woken_where_its_address_leads_to_another_server(
 
 
 @pytest.mark.parametrize("step", [b"HELLO", b"SUBSCRIBE"])
-async def test_inbox_that_connects_while_its_address_is_moved_follows(
+async def test_subscriber_follows_address_change_while_connecting(
     redis: Redis,
     proxy: ChaosProxy,
     make_client: MakeClient,
@@ -126,7 +126,7 @@ async def test_inbox_that_connects_while_its_address_is_moved_follows(
     assert traffic.logged_warnings(caplog) == []
 
 
-async def test_inbox_does_not_stay_where_requests_no_longer_go(
+async def test_subscriber_follows_requests_to_the_new_server(
     virtual_loop: VirtualLoop, redis: Redis, proxy: ChaosProxy, make_client: MakeClient
 ) -> None:
     """It could connect to the old server; requests hung, and went to the new one a second later."""
@@ -149,7 +149,7 @@ async def test_inbox_does_not_stay_where_requests_no_longer_go(
 
 
 @pytest.mark.parametrize("how", ["reset", "silent"])
-async def test_waiter_of_the_client_whose_release_is_not_answered_is_woken(
+async def test_local_waiter_is_woken_when_the_release_reply_is_lost(
     harness: ScriptHarness, how: str
 ) -> None:
     """No message is sent to it, for the reply names it; and the reply is lost."""
@@ -185,7 +185,7 @@ async def test_waiter_of_the_releasing_client_is_woken_by_the_reply(harness: Scr
 
 
 @pytest.mark.parametrize("alive_ms", [0, 6_000])
-async def test_head_of_a_lock_freed_by_nobody_is_woken_by_any_poll(
+async def test_first_waiter_is_woken_by_any_poll_after_expiry(
     harness: ScriptHarness, alive_ms: int
 ) -> None:
     """The lock expired, or a foreign client deleted it; another's poll hands it to the head."""
@@ -197,7 +197,7 @@ async def test_head_of_a_lock_freed_by_nobody_is_woken_by_any_poll(
         await (await waiting).release()
 
 
-async def test_head_handed_the_lock_by_a_poll_of_its_own_client_is_woken(
+async def test_first_waiter_is_woken_by_a_poll_of_its_own_client(
     harness: ScriptHarness,
 ) -> None:
     """By the reply to that poll, though the message is lost."""
@@ -211,7 +211,7 @@ async def test_head_handed_the_lock_by_a_poll_of_its_own_client_is_woken(
 
 
 @pytest.mark.parametrize("call", ["acquire", "extend", "release"])
-async def test_waiter_that_holds_and_was_not_told_is_woken_by_a_reply_to_another(
+async def test_waiter_that_missed_its_message_is_woken_by_another_reply(
     harness: ScriptHarness, call: str
 ) -> None:
     """A "not mine" reply names the holder: it is a waiter of ours, so it polls."""
@@ -241,7 +241,7 @@ INVALID_MESSAGES = {
 
 
 @pytest.mark.parametrize("garbage", INVALID_MESSAGES.values(), ids=INVALID_MESSAGES)
-async def test_waiter_hears_the_next_message_after_one_that_is_garbage(
+async def test_waiter_receives_hand_off_after_an_invalid_message(
     harness: ScriptHarness, garbage: str | bytes
 ) -> None:
     """Anybody may publish on an inbox: what is no hand-off changes nothing."""
@@ -276,7 +276,7 @@ async def test_messages_with_guessed_tokens_cause_no_requests(harness: ScriptHar
 
 
 @pytest.mark.realtime
-async def test_what_others_have_pushed_is_no_subscription(
+async def test_unrelated_push_message_does_not_confirm_the_subscription(
     server: LockServer, redis: Redis, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """An invalidation, sent there by CLIENT TRACKING while SUBSCRIBE is on its way."""
@@ -299,7 +299,7 @@ async def test_what_others_have_pushed_is_no_subscription(
     await (await waiting).release()
 
 
-async def test_waiter_on_a_foreign_lock_without_a_ttl_gets_it_when_it_goes(
+async def test_waiter_acquires_after_foreign_lock_without_ttl_is_deleted(
     harness: ScriptHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Case 059: Its release wakes nobody; it is warned of, once."""
@@ -318,7 +318,9 @@ async def test_waiter_on_a_foreign_lock_without_a_ttl_gets_it_when_it_goes(
     await lease.release()
 
 
-async def test_reply_without_a_caller_wakes(make_client: MakeClient, proxy: ChaosProxy) -> None:
+async def test_reply_to_a_cancelled_release_wakes_the_next_waiter(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
     """The reply to a cancelled release still wakes the waiter that it names."""
     locks = make_client(proxy.url)
     await warm_up(locks)  # Otherwise the delayed reply is only a NOSCRIPT.
@@ -340,7 +342,7 @@ async def test_reply_without_a_caller_wakes(make_client: MakeClient, proxy: Chao
     await handed.release()
 
 
-async def test_waiters_poll_once_their_first_subscription_stands(
+async def test_waiters_poll_once_the_first_subscription_is_confirmed(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The lock was freed before it did, and nothing else would wake them for two seconds."""
@@ -359,7 +361,9 @@ async def test_waiters_poll_once_their_first_subscription_stands(
     await lease.release()
 
 
-async def test_inbox_is_asked_once(make_client: MakeClient, proxy: ChaosProxy) -> None:
+async def test_missed_messages_trigger_only_one_subscriber_ping(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
     """Five waiters find themselves holding while the answer to the first PING is awaited.
 
     A sixth goes on waiting, so that the inbox is needed.

@@ -13,7 +13,7 @@ from tests.support.servers.zookeeper import ensemble_url, start_ensemble, wait_f
 pytestmark = pytest.mark.deep
 
 
-async def test_lease_and_queue_outlive_the_leader() -> None:
+async def test_lease_and_queue_survive_leader_crash() -> None:
     with start_ensemble() as servers:
         url = ensemble_url(servers).replace("//", "//me:secret@")
         ours, others = (LockClient.from_url(url, request_timeout=30) for _ in range(2))

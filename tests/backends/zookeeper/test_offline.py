@@ -18,7 +18,7 @@ async def fail_if_called(lease: Lease) -> None:
 
 
 @pytest.mark.parametrize("path", ["//a", "/a/../b", "/.", "/a%00", "/🔒"])
-def test_path_that_zookeeper_would_refuse_is_refused_at_once(path: str) -> None:
+def test_invalid_path_is_rejected(path: str) -> None:
     with pytest.raises(ValueError, match="must look like /apps/locks"):
         LockClient.from_url(URL + path)
 
@@ -36,13 +36,13 @@ def test_path_that_zookeeper_would_refuse_is_refused_at_once(path: str) -> None:
         lambda locks: locks.run("a", fail_if_called, every=1),
     ],
 )
-def test_what_it_lacks_is_refused_with_a_sentence(make: Callable[[LockClient], object]) -> None:
+def test_unsupported_features_raise_a_helpful_error(make: Callable[[LockClient], object]) -> None:
     with pytest.raises(ValueError, match=r"ZooKeeper.*Redis"):
         make(LockClient.from_url(URL))
 
 
 @pytest.mark.parametrize("words", [b"HTTP/1.1 400 Bad Request\r\n", b"\0\0\0\2ab"])
-async def test_server_of_another_protocol_is_named_without_the_password(
+async def test_non_zookeeper_server_is_reported_without_the_password(
     virtual_loop: VirtualLoop, words: bytes
 ) -> None:
     class Stranger(asyncio.Protocol):

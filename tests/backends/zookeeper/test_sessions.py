@@ -74,7 +74,7 @@ def block_event_loop(seconds: float) -> None:
 # Time.
 
 
-async def test_ttl_that_is_too_long_is_refused_with_the_longest(harness: ZooKeeperHarness) -> None:
+async def test_too_long_ttl_is_rejected_with_the_server_maximum(harness: ZooKeeperHarness) -> None:
     locks, way = await harness.new_proxied_client()
     for ttl in (1e12, 30.001, 60):
         with pytest.raises(NotAllowedError, match="ttl must be at most 30 s") as error:
@@ -84,7 +84,7 @@ async def test_ttl_that_is_too_long_is_refused_with_the_longest(harness: ZooKeep
     assert way.proxy.connections == 1
 
 
-async def test_extension_neither_shortens_nor_goes_beyond_the_session(
+async def test_extension_never_shortens_the_lease_or_exceeds_the_session(
     harness: ZooKeeperHarness,
 ) -> None:
     locks, started = await harness.new_client(), time.monotonic()
@@ -101,7 +101,7 @@ async def test_extension_neither_shortens_nor_goes_beyond_the_session(
 
 
 @pytest.mark.parametrize("options", [{"auto_extend": False}, {"max_hold": 2 * TTL_S}])
-async def test_lease_that_is_over_by_our_clock_loses_its_node(
+async def test_znode_is_deleted_when_the_lease_expires_locally(
     harness: ZooKeeperHarness, options: Any
 ) -> None:
     """Although nobody releases it, and its session goes on."""
@@ -111,7 +111,7 @@ async def test_lease_that_is_over_by_our_clock_loses_its_node(
         assert not lease.is_held
 
 
-async def test_session_of_each_ttl_is_closed_when_it_is_idle(
+async def test_idle_sessions_are_closed(
     harness: ZooKeeperHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its containers go, too; one with a lease stays."""
@@ -131,7 +131,7 @@ async def test_session_of_each_ttl_is_closed_when_it_is_idle(
     assert await harness.children(harness.path) == []
 
 
-async def test_blocked_loop_loses_its_name_while_it_is_blocked(harness: ZooKeeperHarness) -> None:
+async def test_lock_expires_while_the_event_loop_is_blocked(harness: ZooKeeperHarness) -> None:
     async with LockClient.from_url(harness.url, ttl=2) as locks:
         lease = await locks.lock("a").acquire()
         assert lease.owner_token in harness.server.send_command("dump")
@@ -144,7 +144,7 @@ async def test_blocked_loop_loses_its_name_while_it_is_blocked(harness: ZooKeepe
         assert await acquire_and_release(locks) > lease.fencing_token
 
 
-async def test_lease_after_a_pause_in_the_pings_counts_from_the_last_ping(
+async def test_lease_after_a_gap_in_pings_is_measured_from_the_last_ping(
     harness: ZooKeeperHarness,
 ) -> None:
     """A follower may die before it has told the leader of the write."""
@@ -169,7 +169,7 @@ async def test_deadline_is_measured_from_before_the_request(harness: ZooKeeperHa
         assert lease.remaining <= 29
 
 
-async def test_lease_in_a_session_that_nearly_expired_has_its_whole_ttl(
+async def test_lease_in_a_nearly_expired_session_has_its_full_ttl(
     harness: ZooKeeperHarness,
 ) -> None:
     """From the last ping it would have 1 s, and be lost before the next ping counts."""
@@ -181,7 +181,7 @@ async def test_lease_in_a_session_that_nearly_expired_has_its_whole_ttl(
         assert lease.remaining + (time.monotonic() - started) > 3.9
 
 
-async def test_client_that_closes_leaves_the_name_to_a_body_that_still_runs(
+async def test_close_keeps_the_lock_while_its_body_is_running(
     harness: ZooKeeperHarness,
 ) -> None:
     ours, others = await new_client_pair(harness)
@@ -192,7 +192,7 @@ async def test_client_that_closes_leaves_the_name_to_a_body_that_still_runs(
     assert await acquire_and_release(others) > lease.fencing_token
 
 
-async def test_session_that_expires_takes_all_its_leases(harness: ZooKeeperHarness) -> None:
+async def test_session_expiry_loses_all_its_leases(harness: ZooKeeperHarness) -> None:
     """The leases are lost before another client acquires, and the waiter queues again."""
     locks, way = await harness.new_proxied_client(ttl=2)
     others = await harness.new_client()
@@ -208,7 +208,7 @@ async def test_session_that_expires_takes_all_its_leases(harness: ZooKeeperHarne
     assert await harness.leftovers() == []
 
 
-async def test_job_that_fails_pauses_on_every_instance(harness: ZooKeeperHarness) -> None:
+async def test_failed_job_backs_off_on_every_instance(harness: ZooKeeperHarness) -> None:
     starts: list[float] = []
 
     async def work(lease: Lease) -> None:
@@ -239,7 +239,7 @@ async def test_lease_has_its_full_ttl_after_waiting(harness: ZooKeeperHarness) -
 
 
 @pytest.mark.parametrize("close", [True, False], ids=["cut", "silent"])
-async def test_create_without_an_answer_is_found_again(
+async def test_znode_is_recovered_after_the_create_reply_is_lost(
     harness: ZooKeeperHarness, close: bool
 ) -> None:
     locks, way = await harness.new_proxied_client(ttl=10)  # Reconnects after 3 s of silence.
@@ -250,7 +250,7 @@ async def test_create_without_an_answer_is_found_again(
         assert await harness.get_value("a") == expected_value(lease)
 
 
-async def test_create_without_an_answer_is_deleted_after_a_cancel(
+async def test_znode_with_lost_create_reply_is_deleted_on_cancellation(
     harness: ZooKeeperHarness,
 ) -> None:
     locks, way = await harness.new_proxied_client(request_timeout=1)
@@ -263,7 +263,7 @@ async def test_create_without_an_answer_is_deleted_after_a_cancel(
     await wait_until(lambda: are_free(harness, "a"))
 
 
-async def test_create_that_comes_after_the_release_makes_no_node(harness: ZooKeeperHarness) -> None:
+async def test_delayed_create_after_release_leaves_no_znode(harness: ZooKeeperHarness) -> None:
     locks, way = await harness.new_proxied_client()
     await acquire_and_release(locks)
     (link,) = way.proxy._connections
@@ -275,7 +275,7 @@ async def test_create_that_comes_after_the_release_makes_no_node(harness: ZooKee
     assert (fault.hits, await harness.leftovers()) == (1, [])
 
 
-async def test_node_of_a_create_that_was_overtaken_is_deleted(harness: ZooKeeperHarness) -> None:
+async def test_duplicate_znode_from_a_delayed_create_is_deleted(harness: ZooKeeperHarness) -> None:
     """A server that was frozen may do it late. It has the owner token of the holder, who stays."""
     locks, way = await harness.new_proxied_client()
     create, ask = harness.request_patterns["acquire"], _zk_protocol.ZooKeeperConnection.request
@@ -293,7 +293,7 @@ async def test_node_of_a_create_that_was_overtaken_is_deleted(harness: ZooKeeper
         assert await harness.get_value("a") == expected_value(lease)
 
 
-async def test_node_with_an_unanswered_delete_never_holds(harness: ZooKeeperHarness) -> None:
+async def test_znode_with_a_pending_delete_never_acquires(harness: ZooKeeperHarness) -> None:
     """That delete may still come."""
     ours, (others, way) = await harness.new_client(), await harness.new_proxied_client(ttl=2)
     lease = await ours.lock("a").acquire()
@@ -307,7 +307,7 @@ async def test_node_with_an_unanswered_delete_never_holds(harness: ZooKeeperHarn
         assert node not in await harness.leftovers()
 
 
-async def test_node_is_deleted_until_the_server_has_said_so() -> None:
+async def test_delete_is_retried_until_the_server_confirms_it() -> None:
     """Long after the lease and its release have given up, in a session that outlasts both."""
     with ZooKeeperServer("minSessionTimeout=40000") as server:
         async with ZooKeeperHarness(server) as world:
@@ -331,7 +331,9 @@ async def test_each_address_of_a_host_name_is_a_server(
             assert await acquire_and_release(locks) > 0
 
 
-async def test_cancel_at_each_turn_of_the_loop_leaves_no_node(harness: ZooKeeperHarness) -> None:
+async def test_cancellation_at_any_loop_iteration_leaves_no_znode(
+    harness: ZooKeeperHarness,
+) -> None:
     """Also between the requests of one try, which are no steps of the caller."""
     async with LockClient.from_url(harness.url, request_timeout=30) as locks, locks.lock("held"):
         for turns, name in itertools.product(range(60), ("free", "held")):
@@ -347,7 +349,7 @@ async def test_cancel_at_each_turn_of_the_loop_leaves_no_node(harness: ZooKeeper
 
 
 @pytest.mark.parametrize("client", ["locks", "contextlib.nullcontext()"], ids=["closed", "open"])
-def test_end_of_asyncio_run_frees_the_name(zookeeper: ZooKeeperServer, client: str) -> None:
+def test_end_of_asyncio_run_releases_the_lock(zookeeper: ZooKeeperServer, client: str) -> None:
     """It cancels every task, and does not wait for one that the release would start."""
     program = f"""if True:
         import asyncio, contextlib, aiodlock
@@ -372,7 +374,7 @@ def test_end_of_asyncio_run_frees_the_name(zookeeper: ZooKeeperServer, client: s
 # Queues.
 
 
-async def test_many_tasks_go_in_their_order(
+async def test_many_tasks_acquire_in_arrival_order(
     harness: ZooKeeperHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -385,7 +387,7 @@ async def test_many_tasks_go_in_their_order(
     assert await harness.leftovers() == []
 
 
-async def test_waiter_whose_node_was_deleted_does_not_hold(harness: ZooKeeperHarness) -> None:
+async def test_waiter_whose_znode_was_deleted_queues_again(harness: ZooKeeperHarness) -> None:
     """The one before it goes, but now it is behind another."""
     ours, others = await new_client_pair(harness)
     lease = await ours.lock("a").acquire()
@@ -398,7 +400,7 @@ async def test_waiter_whose_node_was_deleted_does_not_hold(harness: ZooKeeperHar
         assert (await first).is_held
 
 
-async def test_queue_whose_numbers_are_used_up_begins_anew(
+async def test_queue_is_recreated_when_sequence_numbers_run_out(
     harness: ZooKeeperHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_zk_contender, "_MAX_SEQUENCE", 2)
@@ -413,7 +415,7 @@ async def test_queue_whose_numbers_are_used_up_begins_anew(
 
 
 @pytest.mark.parametrize("login", ["", "me:wrong@", "you:secret@"])
-async def test_nodes_of_a_user_are_refused_to_others(
+async def test_znodes_are_inaccessible_to_other_users(
     zookeeper: ZooKeeperServer, login: str
 ) -> None:
     url = f"zookeeper://{{}}127.0.0.1:{zookeeper.port}/mine"
@@ -435,7 +437,7 @@ async def test_nodes_of_a_user_are_refused_to_others(
         assert await lease.extend() > 20
 
 
-async def test_tls_trusts_only_the_authorities_of_the_system(
+async def test_tls_verifies_certificate_and_host_name(
     harness: ZooKeeperHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     authority, tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
@@ -462,7 +464,7 @@ async def test_tls_trusts_only_the_authorities_of_the_system(
             await use("other.test")
 
 
-async def test_commands_see_break_and_take_a_lock(
+async def test_cli_ls_show_break_wait_and_run(
     harness: ZooKeeperHarness, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     operator, locks, name = (
@@ -486,7 +488,7 @@ async def test_commands_see_break_and_take_a_lock(
         assert (await program.wait_for_exit(), await harness.leftovers()) == (7, [])
 
 
-async def test_doctor_tells_of_each_danger(
+async def test_doctor_reports_each_problem(
     harness: ZooKeeperHarness, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = harness.url.replace("//", f"//127.0.0.1:{_find_free_port()},")
