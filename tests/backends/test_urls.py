@@ -1,4 +1,4 @@
-"""URLs that name several servers."""
+"""Parsing URLs that list several servers."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from tests.support.servers.etcd import EtcdServer
 
 
 async def diagnose_finding_ids(url: str, ttl: float = 30) -> set[str]:
-    """What the doctor finds."""
+    """Return the IDs of the findings that `aiodlock doctor` reports for `url`."""
     findings, _ = await run_diagnostics([url], DiagnosticsConfig(ttl=ttl))
     return {finding.kind.id for finding in findings}
 
@@ -23,7 +23,7 @@ def b64(text: str) -> str:
 
 
 def key_range(name: str | None) -> dict[str, str]:
-    """The range of those of *name*, or of all."""
+    """Return the key range of the lock `name`, or of all keys if `name` is None."""
     if name is None:
         return {"key": b64("\0"), "range_end": b64("\0")}
     path = "aiodlock:" + name.replace("%", "%25").replace("/", "%2F")
@@ -31,7 +31,7 @@ def key_range(name: str | None) -> dict[str, str]:
 
 
 class EtcdHarness(UrlHarness):
-    """Empty when it is entered."""
+    """Test harness for one etcd server. Entering it deletes all keys."""
 
     label = "etcd"
     expiry_granularity_s = 2.0
@@ -53,7 +53,7 @@ class EtcdHarness(UrlHarness):
         return f"etcd://127.0.0.1:{port}"
 
     async def list_keys(self, name: str | None = None) -> list[Any]:
-        """The oldest first."""
+        """Return the key-value records of a lock, or of all locks, oldest first."""
         kvs = (await self.request("kv/range", **key_range(name))).get("kvs", [])
         return sorted(kvs, key=lambda kv: int(kv["create_revision"]))
 
@@ -64,7 +64,7 @@ class EtcdHarness(UrlHarness):
         return None
 
     async def get_ttl_s(self, name: str) -> float:
-        """It is told rounded down, so it is exact at the moment in which it falls."""
+        """Return the holder's TTL. etcd rounds TTLs down, so wait until the value is exact."""
         first = (await self.list_keys(name))[0]
         ttl_s = await self.get_key_ttl_s(first)
         while ttl_s > 1 and await self.get_key_ttl_s(first) == ttl_s:  # noqa: ASYNC110
@@ -72,7 +72,7 @@ class EtcdHarness(UrlHarness):
         return ttl_s
 
     async def get_key_ttl_s(self, kv: Any) -> int:
-        """What is left of a key, rounded down."""
+        """Return the remaining TTL of a key, rounded down to whole seconds."""
         return int((await self.request("lease/timetolive", ID=kv["lease"])).get("TTL", 0))
 
     async def get_all_ttls_s(self) -> list[float]:
@@ -91,7 +91,7 @@ class EtcdHarness(UrlHarness):
         await self.request("kv/deleterange", key=(await self.list_keys(name))[0]["key"])
 
     async def delete_fencing_counter(self, name: str) -> None:
-        """The most that etcd forgets: all its history."""
+        """Compact the history, which is the closest etcd gets to losing its counter."""
         response = await self.request("kv/range", **key_range(name))
         await self.request("kv/compaction", revision=response["header"]["revision"])
 

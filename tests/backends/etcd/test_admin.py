@@ -1,4 +1,4 @@
-"""What operators set up and do: TLS, users, a quota, the commands."""
+"""Operating locks on etcd: TLS, authentication, the storage quota and the CLI."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.deep
 
 
 async def exercise_lock(url: str, prefix: str = "aiodlock:") -> None:
-    """Hold, wait, hear and release."""
+    """Acquire a lock, start the watch and release the lock."""
     async with (
         LockClient.from_url(url, prefix=prefix, request_timeout=30) as locks,
         locks.lock("tried", wait_timeout=0),
@@ -66,7 +66,7 @@ async def test_each_address_of_a_host_name_is_a_member(
 
 
 async def test_user_needs_only_prefix_access_and_reauthenticates() -> None:
-    """When logins are switched on, when its token has ended, and after a restart."""
+    """The client logs in when auth is enabled, its token is revoked, or etcd restarts."""
     async with EtcdServer() as etcd:
         for name in ("root", "app"):
             await etcd.request("auth/user/add", name=name, password="se/cret")

@@ -1,4 +1,4 @@
-"""Three members, of which one dies, is silent, or is alone."""
+"""A three-member etcd cluster whose leader crashes or loses its majority."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.deep
 
 @pytest.fixture
 async def members() -> AsyncIterator[list[EtcdServer]]:
-    """The leader is the first."""
+    """Start a cluster and return its members, the leader first."""
     with start_cluster() as made:
 
         async def find_leader() -> bool:
@@ -44,19 +44,20 @@ async def test_lease_and_queue_survive_leader_crash(members: list[EtcdServer]) -
             world = EtcdHarness(members[1])
             before, _ = await world.list_keys("a")
             members[0].kill()
-            # A frozen leader could come back and revoke the etcd lease that it knew.
+            # The key must move to a new etcd lease, because a frozen leader could resume and revoke
+            # the old one.
             await lease.extend()
             assert (await world.list_keys("a"))[0]["lease"] != before["lease"]
             await wait_until(lambda: has_subscription(others))
             assert not waiting.done()
-        assert (await waiting).fencing_token == lease.fencing_token + 1  # It kept its place.
+        assert (await waiting).fencing_token == lease.fencing_token + 1  # It stayed queued.
     assert "etcd-member-away" in await diagnose_finding_ids(url)
 
 
 async def test_lease_is_lost_in_time_when_member_loses_its_majority(
     members: list[EtcdServer],
 ) -> None:
-    """A leader that is alone goes on renewing lives for a while: that must not count."""
+    """An isolated leader keeps renewing etcd leases for a while, which must not count."""
     async with LockClient.from_url(members[0].url) as locks:
         lease = await locks.lock("a", ttl=2).acquire(wait_timeout=30)
         for member in members[1:]:

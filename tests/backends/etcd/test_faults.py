@@ -1,4 +1,4 @@
-"""One member: late copies, watches that fail, names that are kept, crowds."""
+"""Delayed requests, failing watches, cooldowns and contention on one etcd member."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def get_backend(locks: LockClient) -> Any:
 
 
 async def start_waiter(locks: LockClient) -> asyncio.Task[Lease]:
-    """A waiter for "a" who sleeps, and relies on the watch."""
+    """Start a waiter for the lock "a" and wait until it relies on the watch."""
     await ensure_subscribed(locks)
     waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=30))
     await wait_until(lambda: get_backend(locks)._watcher._watchers)
@@ -36,7 +36,7 @@ async def start_waiter(locks: LockClient) -> asyncio.Task[Lease]:
 
 
 class DelayedWrite:
-    """Takes the next write of a client away, with its connection; etcd gets it when we say so."""
+    """Fails the client's next write, and delivers it to etcd when `arrive()` is called."""
 
     def __init__(self, locks: LockClient) -> None:
         self._gateway = get_backend(locks)._gateway
@@ -102,7 +102,7 @@ async def test_waiter_acquires_after_any_reply_is_lost(harness: EtcdHarness, cal
         await wait_until(lambda: has_subscription(locks) and get_backend(locks)._watcher._watchers)
     async with await waiting as lease:
         assert (fault.hits, await harness.get_value("a")) == (1, expected_value(lease))
-        assert min(await harness.get_all_ttls_s()) > 6  # More than a waiter has.
+        assert min(await harness.get_all_ttls_s()) > 6  # Longer than a waiter's TTL.
     assert await harness.leftovers() == []
 
 
@@ -185,7 +185,7 @@ async def test_waiter_has_a_short_ttl_in_the_queue_and_the_full_ttl_once_granted
 async def test_waiter_whose_key_was_deleted_is_not_handed_the_lock(
     harness: EtcdHarness, news: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It begins anew, with a key that stands."""
+    """The waiter queues again with a new key."""
     others, (locks, way) = await harness.new_client(), await harness.new_proxied_client()
     if news == "forgotten":
         monkeypatch.setattr(_etcd_wakeups, "_MAX_REMEMBERED_DELETIONS", 1)
@@ -257,7 +257,7 @@ async def test_watch_ends_when_nobody_waits(
     await wait_until(get_backend(locks)._watcher._task.done)
 
 
-# Names that stay taken.
+# Cooldowns and other libraries.
 
 
 @pytest.mark.parametrize("ended_by", ["releaser", "waiter", "expiry"])
@@ -305,13 +305,13 @@ async def test_native_etcd_lock_shares_the_queue(harness: EtcdHarness) -> None:
     assert await locks.lock("a").try_acquire() is None
 
 
-# Many tasks, other processes.
+# Contention and forking.
 
 
 async def test_many_waiters_acquire_in_turn_over_few_connections(
     harness: EtcdHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Those who are too many wait in the client."""
+    """Waiters beyond the queue limit wait inside the client."""
     monkeypatch.setattr(_etcd_backend, "_MAX_QUEUED_WAITERS", 20)
     locks, way = await harness.new_proxied_client()
     seen: list[tuple[int, int]] = []

@@ -21,7 +21,7 @@ OK = b'HTTP/1.1 200 OK\r\nSet-Cookie: a=b\r\nContent-Length: 14\r\n\r\n{"header"
 
 
 class Member:
-    """Sends `response` to every request. Stays silent for `b""`, and disconnects for None."""
+    """Sends `response` to every request. Sends nothing for `b""`, and disconnects for None."""
 
     def __init__(self) -> None:
         self.response: bytes | None = OK

@@ -1,4 +1,4 @@
-"""What needs no etcd: URLs, what is refused, the answers of other versions, the doctor's rules."""
+"""Tests that need no etcd server: URLs, unsupported features, parsing and diagnostics."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ async def test_non_etcd_server_raises_server_unreachable(
     ],
 )
 def test_call_and_stream_errors_are_parsed_in_both_formats(text: bytes) -> None:
-    """3.6 has another version of the gateway than 3.4 and 3.5."""
+    """The error format changed between etcd 3.5 and 3.6."""
     assert parse_response(bytearray(text)) == {"code": 14, "message": "no leader"}
 
 

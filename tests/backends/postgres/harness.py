@@ -1,4 +1,4 @@
-"""PostgreSQL as a world of the contract; PgBouncer before it."""
+"""The contract test harness for PostgreSQL, and a PgBouncer server."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class PostgresHarness(UrlHarness):
     request_patterns = {call: call.encode() for call in ("acquire", "extend", "release")}  # noqa: RUF012
     admin: Any
     lock_factory: Callable[..., Lock] | None = None
-    """What the `lock` of its clients makes, if not a plain lock."""
+    """Replaces `lock()` on proxied clients, to test other types of lock."""
 
     @property
     def url(self) -> str:
@@ -95,7 +95,7 @@ class PostgresHarness(UrlHarness):
 
 @asynccontextmanager
 async def postgres_harness(server: LockServer) -> AsyncIterator[PostgresHarness]:
-    """With empty tables."""
+    """Open a harness for `server` and empty the lock tables."""
     async with PostgresHarness(server.port) as harness:
         harness.admin = await asyncpg.connect(harness.url)
         harness.push_async_callback(harness.admin.close)
@@ -105,7 +105,7 @@ async def postgres_harness(server: LockServer) -> AsyncIterator[PostgresHarness]
 
 
 class PgBouncer(LockServer):
-    """In transaction mode. Its user is `app`, with the password `se/cret`."""
+    """PgBouncer in transaction mode, with the user `app` and the password `se/cret`."""
 
     _user = "nobody" if os.geteuid() == 0 else None
 

@@ -1,4 +1,4 @@
-"""The command line on PostgreSQL, from an empty database on."""
+"""The CLI on PostgreSQL, including setting up an empty database."""
 
 from __future__ import annotations
 

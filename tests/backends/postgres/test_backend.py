@@ -1,4 +1,4 @@
-"""What the contract does not ask: kinds, crowds, faults, poolers, old rows."""
+"""PostgreSQL behavior beyond the contract: shared locks, faults, poolers and purging."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.deep
 
 
 async def measure_peak_holders(locks: Sequence[Lock]) -> int:
-    """Each is held once, for a moment; how many were inside together."""
+    """Hold each lock briefly and return the highest number of concurrent holders."""
     inside = most = 0
 
     async def hold(lock: Lock) -> None:
@@ -91,7 +91,7 @@ async def test_externally_locked_row_blocks_only_its_own_lock(pg: PostgresHarnes
         async with locks.lock("b", wait_timeout=30) as lease:
             await lease.extend()
         assert not releasing.done()
-    with pytest.raises(LeaseLostError):  # A release that was skipped has not removed it.
+    with pytest.raises(LeaseLostError):  # The skipped attempt did not release the lock.
         await releasing
     assert await (await waiting).release()
     assert (await pg.leftovers(), way.proxy.connections) == ([], 1)
@@ -128,7 +128,7 @@ async def test_delayed_acquire_after_release_does_not_take_the_lock(pg: Postgres
     await (await acquiring).release()
     await wait_until(
         lambda: len(way.proxy._connections) == 1
-    )  # The old one has delivered all it had.
+    )  # The old connection has delivered its delayed request.
     await locks.lock("a").inspect()
     assert await pg.leftovers(ignore_tombstones=True) == []
     assert len(await pg.leftovers()) == 1
@@ -173,7 +173,7 @@ async def test_lease_shorter_than_request_timeout_survives_a_dead_connection(
     way.proxy.drop_replies(matching=b"extend")
     async with locks.lock("a", ttl=3) as lease:
         await wait_until(lambda: way.proxy.connections > 1 and lease.state == "held")
-        way.proxy.kill_connections()  # Otherwise the release waits for the silent one.
+        way.proxy.kill_connections()  # Otherwise the release waits for the dead one.
 
 
 async def test_forged_notification_does_not_grant_the_lock(pg: PostgresHarness) -> None:
@@ -191,7 +191,7 @@ async def test_forged_notification_does_not_grant_the_lock(pg: PostgresHarness) 
 async def test_lease_survives_server_freeze_and_crash(
     pg: PostgresHarness, postgres: LockServer
 ) -> None:
-    """Also where the default is not to wait for the disk."""
+    """The lease is durable even if the connection defaults to `synchronous_commit=off`."""
     ours, others = (
         await pg.new_client_from_url(f"{pg.url}&synchronous_commit=off"),
         await pg.new_client(),
@@ -245,7 +245,7 @@ async def test_old_rows_are_purged_unless_they_are_in_use(pg: PostgresHarness) -
 async def test_calls_succeed_with_serializable_default_and_a_long_transaction(
     pg: PostgresHarness, is_pooled: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A call that failed would leave a tombstone."""
+    """A failed call would leave a tombstone."""
     await pg.admin.execute("ALTER ROLE postgres SET default_transaction_isolation = serializable")
     pg.push_async_callback(pg.admin.execute, "ALTER ROLE postgres RESET ALL")
     place = await pg.enter_async_context(PgBouncer(pg.port)) if is_pooled else pg
@@ -296,7 +296,7 @@ async def test_pooler_in_session_mode_delivers_notifications(pg: PostgresHarness
 
 
 async def test_tls_and_password_are_checked(pg: PostgresHarness) -> None:
-    """By way of PgBouncer: the server of the wheel has no TLS."""
+    """Uses PgBouncer, because the PostgreSQL build used for testing has no TLS support."""
     files, authority = Path(pg.enter_context(tempfile.TemporaryDirectory())), trustme.CA()
     await asyncio.to_thread(files.chmod, 0o755)
     authority.issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(files / "own")
@@ -336,7 +336,7 @@ async def test_asyncpg_and_sqlalchemy_urls_are_accepted(pg: PostgresHarness, url
     _, way = await pg.new_proxied_client()
     way.black_hole()
     locks = await pg.new_client_from_url(url.format(port=pg.port, silent=way.proxy.port))
-    async with locks.lock("a", wait_timeout=0):  # One try gets past a silent host.
+    async with locks.lock("a", wait_timeout=0):  # One attempt skips an unresponsive host.
         assert await pg.get_value("a")
 
 

@@ -1,4 +1,4 @@
-"""`lease.guard`: no grant gets past a transaction, and no late holder into one."""
+"""`Lease.guard()` blocks new holders during a transaction and rejects stale holders."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def desk(pg: PostgresHarness, request: pytest.FixtureRequest) -> SqlConnec
 async def test_next_holder_acquires_only_after_the_transaction_ends(
     pg: PostgresHarness, desk: SqlConnection, kind: str
 ) -> None:
-    """Not before, though the lock was broken; the old one then gets into no other."""
+    """The guard outlasts `break_lock()`, but the old holder cannot start another guard."""
     lock = getattr(await pg.new_client(), kind)("100% \0 :a")
     lease = await lock.acquire()
     async with desk.transaction():
@@ -91,7 +91,7 @@ async def test_guard_does_not_block_extension(
 async def test_guard_rejects_stale_holder_despite_an_old_snapshot(
     pg: PostgresHarness, desk: SqlConnection, isolation: str
 ) -> None:
-    """Whether the next one was granted the name, or took it by an update that no row lock sees."""
+    """The lock is taken over by a normal grant, or by an update that avoids the row lock."""
     ours, others = await new_client_pair(pg)
     for name in ("granted", "updated"):
         with pytest.raises(LeaseLostError) as lost:
@@ -113,7 +113,7 @@ async def test_no_write_is_lost_when_guarded_leases_expire(pg: PostgresHarness) 
     async def work() -> None:
         async with connect_asyncpg(pg.url) as desk:
             while len(commits) < 8:
-                # Not from the queue: a lease that is handed over stands for a second.
+                # Avoid the queue, because a handed-off lease lasts for a second.
                 if not (lease := await locks.lock("a", ttl=0.1, auto_extend=False).try_acquire()):
                     await asyncio.sleep(0.02)
                     continue
@@ -184,7 +184,7 @@ async def test_ineffective_guard_raises(pg: PostgresHarness, desk: SqlConnection
 async def test_cancellation_at_any_step_leaves_no_rows(
     pg: PostgresHarness, desk: SqlConnection
 ) -> None:
-    """With a guard, an extension, a ticket, a downgrade and a kept result."""
+    """Covers `guard()`, `extend()`, `hand_over()`, `adopt()`, `downgrade()` and `once()`."""
     locks, tickets = await pg.new_client(), list[str]()
 
     async def use() -> None:

@@ -1,4 +1,4 @@
-"""What is said of PostgreSQL before any connection is made."""
+"""PostgreSQL errors that are raised without connecting to a server."""
 
 from __future__ import annotations
 

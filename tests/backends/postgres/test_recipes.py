@@ -1,4 +1,4 @@
-"""What is built on top of locks works on PostgreSQL too: `partition`, and the test kit."""
+"""`partition()` and the `aiodlock.testing` helpers on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -53,6 +53,6 @@ async def test_lease_survives_server_unreachable_but_not_lose_lease(pg: Postgres
     async with server_unreachable(locks, 20):
         with pytest.raises(ServerUnreachable):
             await locks.lock("b").try_acquire()
-    assert lease.remaining > 10  # Extended: the absence took 20 s of its 30 s.
+    assert lease.remaining > 10  # Without an extension, at most 10 s would remain.
     await lose_lease(locks, "a")
     assert (lease.state, await pg.leftovers()) == ("lost", [])

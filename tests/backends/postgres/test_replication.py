@@ -52,7 +52,7 @@ async def standby_unavailable(pg: PostgresHarness) -> AsyncIterator[None]:
 async def interrupt_commits(
     pg: PostgresHarness, operation: Awaitable[T], signal: str = "cancel"
 ) -> asyncio.Future[T]:
-    """Interrupt the commits of `operation` and of two retries; assert that it is still pending."""
+    """Interrupt three commit attempts of `operation` and assert that it is still pending."""
     task, pids = asyncio.ensure_future(operation), set[int]()
 
     async def has_retried() -> bool:
@@ -134,7 +134,7 @@ async def test_once_does_not_return_unreplicated_result(pg: PostgresHarness) -> 
 
 @pytest.mark.parametrize("is_pooled", [False, True])
 async def test_timed_out_calls_end_on_the_server(pg: PostgresHarness, is_pooled: bool) -> None:
-    """Other commits of the same role, including those of a more patient client, keep waiting."""
+    """Other commits by the same role keep waiting, including those with a longer timeout."""
     url = (await pg.enter_async_context(PgBouncer(pg.port))).url if is_pooled else pg.url
     locks, patient = (
         await pg.new_client_from_url(url, request_timeout=0.3),

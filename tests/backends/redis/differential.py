@@ -39,7 +39,8 @@ TOKENS: Final = [TOKEN_A, TOKEN_B, TOKEN_C, f"{CLIENT_1}:2", f"{CLIENT_2}:2"]
 CHANNEL_PREFIX: Final = _keys.build_channel_prefix(PREFIX).encode()
 FUTURE_FENCING_TOKEN: Final = str(2**52).encode()
 
-# One picture of all keys: ends of lives first, then the time, then what may take longer to tell.
+# Dumps all keys atomically. The TTLs and the time are read first, so that they are as close
+# together as possible.
 DUMP_SCRIPT: Final = b"""
 local keys, lives, found = redis.call('KEYS', '*'), {}, {}
 for n, key in ipairs(keys) do
@@ -69,15 +70,15 @@ ScriptCall: TypeAlias = tuple[str, list[bytes], list[bytes]]
 
 
 class ModelMismatchError(AssertionError):
-    """Model and server do not agree."""
+    """The model and the server behaved differently."""
 
 
-# What a sequence is made of: each step knows what the server is sent, and what it does to a model.
+# Steps. Each step defines the commands for the server and the equivalent change to the model.
 
 
 @dataclass(frozen=True)
 class Step:
-    """A call on one name; most steps are of one."""
+    """One step of a sequence. `name` is the index of its lock in `NAMES`."""
 
     name: int
 
@@ -85,22 +86,22 @@ class Step:
         return bytes(getattr(NAMES[self.name], kind), "ascii")
 
     def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
-        """What the server is sent; the last reply counts."""
+        """Return the commands to send to the server. Only the last reply is compared."""
         raise NotImplementedError
 
     def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
-        """What the model answers; ...: it does not matter."""
+        """Apply the step to the model and return the reply, or `...` to skip comparing it."""
         raise NotImplementedError
 
 
 @dataclass(frozen=True)
 class ScriptStep(Step):
-    """A call of a script of ours; some items of its reply count the rest of a life."""
+    """A Lua script call. `ms_left_at` lists the reply items that are remaining TTLs."""
 
     ms_left_at: ClassVar[tuple[int, ...]] = ()
 
     def call(self, world: DifferentialHarness) -> ScriptCall:
-        """The script's name, the keys, the arguments."""
+        """Return the script's name, keys and arguments."""
         raise NotImplementedError
 
     def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
@@ -115,7 +116,7 @@ class ScriptStep(Step):
         return [self.key(kind) for kind in KEY_TYPES]
 
     def value_of(self, world: DifferentialHarness, token: str) -> bytes:
-        """What stands in the lock if it is the token's; else the token."""
+        """Return the lock's value if `token` holds the lock, otherwise the bare token."""
         value = world.value(self.key("lock")) or b""
         return value if value.startswith(token.encode() + b"/") else token.encode()
 
@@ -150,7 +151,7 @@ class Release(ScriptStep):
 
 @dataclass(frozen=True)
 class ReleaseWithCooldown(ScriptStep):
-    """A release after which the name stays taken."""
+    """Releases the lock and starts a cooldown."""
 
     token: str
     life_ms: int = 10_000
@@ -164,7 +165,7 @@ class ReleaseWithCooldown(ScriptStep):
 
 @dataclass(frozen=True)
 class BreakLock(ScriptStep):
-    """What breaks a lock that is not ours: its whole value stands for the token."""
+    """Releases any holder's lock by passing the whole stored value as the token."""
 
     def call(self, world: DifferentialHarness) -> ScriptCall:
         whole = world.value(self.key("lock")) or b"nothing"
@@ -173,7 +174,7 @@ class BreakLock(ScriptStep):
 
 @dataclass(frozen=True)
 class Extend(ScriptStep):
-    """Of both names at once: for the one by the token's own value, if it has one."""
+    """Extends both locks in one call, with the stored value where `token` is the holder."""
 
     ms_left_at = (1, 3)
     token: str
@@ -192,7 +193,10 @@ class Extend(ScriptStep):
 
 @dataclass(frozen=True)
 class Confirm(ScriptStep):
-    """On a node of a quorum: with a fencing token so far *above* its counter; None: with none."""
+    """Confirms a grant on a quorum node.
+
+    The fencing token is the node's counter plus `above`. If `above` is None, no token is sent.
+    """
 
     ms_left_at = (1,)
     token: str
@@ -217,7 +221,7 @@ class Discard(ScriptStep):
 
 @dataclass(frozen=True)
 class HandOver(ScriptStep):
-    """By the token's own value, if it has one."""
+    """Starts a hand-over, with the stored value if `token` is the holder."""
 
     token: str
     within_ms: int = 10_000
@@ -230,7 +234,7 @@ class HandOver(ScriptStep):
 
 @dataclass(frozen=True)
 class Adopt(Acquire):
-    """By what stands there, if that waits; else by another ticket."""
+    """Adopts the lock if a hand-over is pending, otherwise tries an invalid ticket."""
 
     alive_ms: int = 0
 
@@ -249,7 +253,7 @@ class RunOnce(Acquire):
 
 @dataclass(frozen=True)
 class StoreResult(ScriptStep):
-    """The end of the token's run, if it has the lock."""
+    """Stores the result of a `once()` run, which succeeds if `token` is the holder."""
 
     token: str
     keep_ms: int = 10_000
@@ -263,7 +267,7 @@ class StoreResult(ScriptStep):
 @dataclass(frozen=True)
 class Inspect(ScriptStep):
     tells_queue: bool = True
-    ms_left_at = (7,)  # That of a string; a sorted set tells them with the time.
+    ms_left_at = (7,)  # For exclusive locks only; shared locks return absolute expiry times.
 
     def call(self, world: DifferentialHarness) -> ScriptCall:
         return "inspect", [*self.keys(), self.key("grants")], [b"%d" % self.tells_queue]
@@ -271,7 +275,7 @@ class Inspect(ScriptStep):
 
 @dataclass(frozen=True)
 class Probe(ScriptStep):
-    """On the lock's key, where a probe of ours never goes, too: it says what it does there."""
+    """Runs the permission probe on its usual key or, to test more branches, on a lock key."""
 
     kind: str = "probe"
 
@@ -282,7 +286,7 @@ class Probe(ScriptStep):
 
 @dataclass(frozen=True)
 class ForeignSet(Step):
-    """Somebody else's SET, with a TTL or without one."""
+    """A SET by another application, with or without a TTL."""
 
     kind: str
     value: bytes
@@ -299,7 +303,7 @@ class ForeignSet(Step):
 
 @dataclass(frozen=True)
 class DeleteKey(Step):
-    """DEL by an operator, or an eviction."""
+    """A DEL by an operator, or an eviction."""
 
     kind: str
 
@@ -312,7 +316,7 @@ class DeleteKey(Step):
 
 @dataclass(frozen=True)
 class SetWrongType(Step):
-    """A list where one of ours should be."""
+    """Replaces one of the lock's keys with a list."""
 
     kind: str
 
@@ -328,12 +332,12 @@ class SetWrongType(Step):
 
 @dataclass(frozen=True)
 class AddMembers(Step):
-    """Members that are there as if the clock had been stepped, or their time had passed.
+    """Adds waiters or tombstones directly, to simulate a clock step or expired entries.
 
-    Args:
-        after_ms: The score in `alive`: so long after now.
-        place: The score in `queue`; None: none.
-        count: So many, with a number behind the member's name.
+    Attributes:
+        after_ms: The score in `alive`, relative to now. None adds no entry.
+        place: The score in `queue`. None adds no entry.
+        count: If nonzero, add this many members, each with a numeric suffix.
     """
 
     member: str
@@ -368,7 +372,7 @@ class AddMembers(Step):
 
 @dataclass(frozen=True)
 class SetExpiry(Step):
-    """Another life for a key: a longer one, or one that is soon over."""
+    """Changes the TTL of a key."""
 
     kind: str
     life_ms: int
@@ -393,7 +397,7 @@ class Flush(Step):
 
 @dataclass(frozen=True)
 class TogglePublish(Step):
-    """Nobody may publish any more; or everybody may again."""
+    """Revokes or restores the permission to publish."""
 
     muted: bool
 
@@ -408,21 +412,21 @@ class TogglePublish(Step):
 
 @dataclass(frozen=True)
 class Sleep(Step):
-    """So long that whatever was short is over."""
+    """Waits until all short TTLs have expired."""
 
     def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
-        # The server sleeps for us, and tells when it is over.
+        # BLPOP on an empty list waits on the server's clock.
         return [(b"BLPOP", b"nobody pushes here", b"0.2")]
 
     def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
         return None
 
 
-# The two sides, and how they are compared.
+# Comparing the model with the server.
 
 
 class ServerObservation(NamedTuple):
-    """What a step did on the server, between which times, us."""
+    """The effects of a step on the server, with the server's time in microseconds."""
 
     before_us: int
     after_us: int
@@ -436,7 +440,7 @@ class ServerObservation(NamedTuple):
         return self.after_us // 1000 - self.before_us // 1000
 
     def instants(self) -> Iterator[int]:
-        """When the script may have looked at the clock: where it tells, that comes first."""
+        """Yield the times at which the script may have read the clock, most likely first."""
         for number in _extract_numbers(self.reply, self.keys):
             if self.before_us <= number <= self.after_us:
                 yield int(number)
@@ -446,7 +450,7 @@ class ServerObservation(NamedTuple):
 
 
 class DifferentialHarness:
-    """A server and a model that are given the same steps."""
+    """Runs the same steps on a server and on the model, and compares the results."""
 
     module: ClassVar[ModuleType] = model_module
     model: ClassVar[str] = "RedisModel"
@@ -479,17 +483,17 @@ class DifferentialHarness:
         self._ear.close()
 
     def run(self, sequence: Sequence[Step]) -> None:
-        """From empty.
+        """Run `sequence` on an empty database.
 
         Raises:
-            ModelMismatchError: After one of the steps.
+            ModelMismatchError: The model and the server differed after a step.
         """
         self.runs += 1
         for step in (Flush(0), TogglePublish(0, muted=False), *sequence):
             self._take(step)
 
     def value(self, lock: bytes) -> bytes | None:
-        """What stood in it after the last step."""
+        """Return the string value of a key after the last step, if it has one."""
         kept = self._keys.get(lock)
         return kept.value if kept is not None and isinstance(kept.value, bytes) else None
 
@@ -520,7 +524,7 @@ class DifferentialHarness:
         )
 
     def _heard(self) -> list[Message]:
-        """Whatever was published before is heard before the answer to our PING."""
+        """Return the messages published so far, which all arrive before the reply to a PING."""
         self._ear.send((b"PING",))
         heard: list[Message] = []
         while (said := self._ear.read())[0] != b"pong":
@@ -528,7 +532,7 @@ class DifferentialHarness:
         return heard
 
     def _picture(self) -> tuple[KeyspaceDump, int]:
-        """All keys, with the very ends of their lives: read within one millisecond."""
+        """Dump all keys, retrying until it takes under 1 ms so that expiry times are exact."""
         for _ in range(1000):
             before, (time, found) = self._line.ask(TIME_COMMAND, (b"EVAL", DUMP_SCRIPT, b"0"))
             now_us = _to_microseconds(time)
@@ -537,7 +541,7 @@ class DifferentialHarness:
         raise AssertionError("the server never answers within a millisecond")
 
     def _problem(self, step: Step, now_us: int, seen: ServerObservation) -> str | None:
-        """What the step at *now_us* does not explain."""
+        """Run the step on the model at `now_us` and describe the first mismatch, if any."""
         self._said.clear()
         self.branches.forget()
         self._model.load(self._keys)
@@ -564,7 +568,7 @@ class DifferentialHarness:
 
 
 def _replies_match(step: Step, expected: object, seen: ServerObservation) -> bool:
-    """Whether the model's reply is the server's; of ms left within what the times allow."""
+    """Return whether the replies match. TTLs may differ by the duration of the call."""
     if expected is ...:
         return True
     if not isinstance(expected, list):
@@ -572,7 +576,7 @@ def _replies_match(step: Step, expected: object, seen: ServerObservation) -> boo
     if not isinstance(seen.reply, list) or len(expected) != len(seen.reply):
         return False
     if isinstance(step, Probe):
-        return bool(expected[0]) == bool(seen.reply[0])  # The words are each server's own.
+        return bool(expected[0]) == bool(seen.reply[0])  # Error texts differ between servers.
     left = step.ms_left_at if isinstance(step, ScriptStep) else ()
     return all(
         _values_match(ours, theirs) or (at in left and _is_near(ours, theirs, seen.slack_ms))
@@ -581,7 +585,7 @@ def _replies_match(step: Step, expected: object, seen: ServerObservation) -> boo
 
 
 def _values_match(ours: object, theirs: object) -> bool:
-    if isinstance(ours, ServerError):  # Redis 6.2 and 7 put words of their own around it.
+    if isinstance(ours, ServerError):  # Redis 6.2 and 7 add their own text around the error.
         return isinstance(theirs, hiredis.ReplyError) and str(ours) in str(theirs)
     return ours == theirs
 
@@ -593,7 +597,7 @@ def _is_near(ours: object, theirs: object, slack_ms: int) -> bool:
 
 
 def _keys_match(ours: KeyDump | None, theirs: KeyDump | None, seen: ServerObservation) -> bool:
-    """Whether one key is the same on both sides; it may have died just now on one of them."""
+    """Return whether two dumps of a key match. The key may have just expired on one side."""
     if ours is None or theirs is None:
         kept = ours or theirs
         assert kept is not None
@@ -609,19 +613,19 @@ def _keys_match(ours: KeyDump | None, theirs: KeyDump | None, seen: ServerObserv
 
 
 class RawConnection:
-    """A connection of our own: what redis-py reads between the lines must not be in the way."""
+    """A minimal Redis connection that avoids redis-py's processing of replies."""
 
     def __init__(self, port: int) -> None:
         self._socket = socket.create_connection(("127.0.0.1", port), timeout=60)
         self._reader = hiredis.Reader()
 
     def ask(self, *commands: tuple[bytes, ...]) -> list[Any]:
-        """The replies to commands sent at once, errors among them."""
+        """Pipeline the commands and return their replies, including errors."""
         self.send(*commands)
         return [self.read() for _ in commands]
 
     def send(self, *commands: tuple[bytes, ...]) -> None:
-        # Its types know of commands with one word only.
+        # The hiredis type stubs allow only one-element tuples.
         packed = [hiredis.pack_command(command) for command in commands]  # type: ignore[arg-type]
         self._socket.sendall(b"".join(packed))
 
@@ -656,7 +660,7 @@ def _parse_value(kind: bytes, value: Any) -> Any:
 
 
 def _extract_numbers(reply: object, keys: KeyspaceDump) -> Iterator[float]:
-    """Whatever may have been made from the time of the call."""
+    """Yield the numbers in the reply and the keys that may be timestamps of the call."""
     for item in reply if isinstance(reply, list) else ():
         if isinstance(item, int):
             yield item
@@ -669,7 +673,7 @@ def _extract_numbers(reply: object, keys: KeyspaceDump) -> Iterator[float]:
 
 
 class BranchCoverage:
-    """Which way each condition and loop of a module went: its *twin*, which is marked, tells."""
+    """Records which branches of a module are taken, using `twin`, an instrumented copy."""
 
     def __init__(self, module: ModuleType) -> None:
         file = str(module.__file__)
@@ -682,19 +686,19 @@ class BranchCoverage:
         self.twin: Any = ModuleType(module.__name__)
         vars(self.twin).update(_went=self._note, _each=self._each)
         exec(compile(tree, file, "exec"), vars(self.twin))
-        vars(self.twin)["ServerError"] = ServerError  # That of those who call it.
+        vars(self.twin)["ServerError"] = ServerError  # Callers catch the original class.
 
     def forget(self) -> None:
-        """What went since the last `confirm` was no good."""
+        """Discard the branches recorded since the last call."""
         self._new.clear()
 
     def confirm(self) -> None:
-        """The server has done what went since `forget`."""
+        """Count the branches recorded since `forget()` as verified against the server."""
         self._went |= self._new
 
     @property
     def missed(self) -> list[str]:
-        """The ways that none went; a loop is over where it is false."""
+        """The branches that were never verified. A loop counts as False when it ends."""
         return [
             f"{place} is never {way}"
             for number, place in enumerate(self._places)
@@ -714,7 +718,7 @@ class BranchCoverage:
 
 
 class _BranchInstrumenter(ast.NodeTransformer):
-    """Lets each condition and loop tell its number, but for assertions."""
+    """Wraps every condition and loop, except in assertions, in a call that records it."""
 
     def __init__(self, source: str) -> None:
         self.places: list[str] = []
@@ -728,7 +732,7 @@ class _BranchInstrumenter(ast.NodeTransformer):
         match node:
             case ast.If() | ast.IfExp() | ast.While():
                 node.test = self._marked("_went", node.test)
-            case ast.BoolOp():  # The last one decides nothing here.
+            case ast.BoolOp():  # The last operand does not cause a branch.
                 node.values[:-1] = [self._marked("_went", value) for value in node.values[:-1]]
             case ast.comprehension():
                 node.ifs = [self._marked("_went", test) for test in node.ifs]
@@ -742,7 +746,7 @@ class _BranchInstrumenter(ast.NodeTransformer):
         return ast.copy_location(ast.Call(ast.Name(how, ast.Load()), [number, node], []), node)
 
 
-# The sequences.
+# Hypothesis strategies.
 
 name_indexes = st.sampled_from([0, 0, 0, 1])
 owner_tokens = st.sampled_from(TOKENS)
@@ -760,7 +764,7 @@ FENCE_VALUES: Final = [b"abc", b"", b"0", b"-5", b"12.5", b"7", FUTURE_FENCING_T
 
 
 def weighted(*choices: tuple[int, st.SearchStrategy[Step]]) -> st.SearchStrategy[Step]:
-    """One of them, each so often; `one_of` takes every choice for one, however often it stands."""
+    """Choose among strategies by weight. `st.one_of` cannot, because it ignores duplicates."""
     pool = [choice for weight, choice in choices for _ in range(weight)]
     return st.sampled_from(pool).flatmap(lambda choice: choice)
 
@@ -820,7 +824,7 @@ steps = weighted(
     (2, st.builds(Discard, name_indexes, owner_tokens)),
     (1, st.builds(Inspect, name_indexes, st.booleans())),
     (1, st.builds(Probe, name_indexes, st.sampled_from(["probe", "probe", "lock", "queue"]))),
-    # What strangers and the world do.
+    # Interference by other clients and by the server.
     (1, st.builds(TogglePublish, name_indexes, st.booleans())),
     (
         2,
@@ -864,10 +868,10 @@ sequences = st.builds(
 def check_random_sequences(
     world: DifferentialHarness, sequences: st.SearchStrategy[list[Step]]
 ) -> None:
-    """So many sequences.
+    """Compare the model with the server on `EXAMPLES` random sequences.
 
     Raises:
-        ModelMismatchError: The smallest sequence that there was time to find.
+        ModelMismatchError: A sequence behaved differently. Hypothesis shrinks it first.
     """
 
     @settings(

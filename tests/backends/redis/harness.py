@@ -1,4 +1,4 @@
-"""Redis and Valkey as worlds of the contract: on each sort of servers, through any client."""
+"""Contract test harnesses for Redis and Valkey, in every topology."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.support.timing import assert_elapsed, is_virtual
 PREFIX = "aiodlock:"
 
 CONVERGENCE_TIMEOUT_S = 3.0
-"""More than the slowest copy takes until it has what most have."""
+"""Upper bound on the time that the slowest quorum node needs to catch up."""
 
 IN_MEMORY_EXCLUSIONS: Final = dict.fromkeys(
     [
@@ -40,7 +40,7 @@ IN_MEMORY_EXCLUSIONS: Final = dict.fromkeys(
     ],
     "it lives in the process: there is no connection that could fail",
 )
-"""Why rules do not apply in memory."""
+"""Contract cases that do not apply to `memory://`, with the reason."""
 
 QUORUM_EXCLUSIONS: Final = dict.fromkeys(
     [
@@ -55,7 +55,7 @@ QUORUM_EXCLUSIONS: Final = dict.fromkeys(
     "nobody queues over a quorum, where each node would have another order: waiters try again; and "
     "it has neither tickets nor results",
 )
-"""Why rules do not apply to a quorum."""
+"""Contract cases that do not apply to a quorum, with the reason."""
 
 Address: TypeAlias = tuple[str, int]
 Remap: TypeAlias = Callable[[Address], Address]
@@ -64,14 +64,14 @@ AnyRedis: TypeAlias = Redis | RedisCluster
 
 @dataclass
 class RedisHarness:
-    """A `World`, looked at through one admin for each copy of the data.
+    """A `BackendHarness` for Redis, with one admin client per independent copy of the data.
 
     Attributes:
-        client_factory: A client of the kind in question with those options, entered; closed at the end. Its
-            way to each server is remapped, where there is a way.
-        servers: Those that clients are connected to; none where there is no connection.
-        user_clients: What the user made, and is to close.
-        script_names: Those that have other names here than the calls.
+        client_factory: Creates an open `LockClient` from an optional address remapping and client
+            options. The client is closed with the harness.
+        servers: The servers that clients connect to. Empty for `memory://`.
+        user_clients: The redis-py clients passed to `LockClient`, which must not close them.
+        script_names: Maps an operation to its script where the names differ.
     """
 
     label: str
@@ -100,13 +100,13 @@ class RedisHarness:
                 await redis_servers.execute_command(server, "CLIENT", "KILL", "TYPE", client_type)
 
     async def get_value(self, name: str) -> str | None:
-        """At most of the copies."""
+        """Return the lock's most common value across the nodes."""
         values = [await admin.get(lock_key(name)) for admin in self.admins]
         majority = max(values, key=values.count)
         return None if majority is None else str(majority)
 
     async def get_ttl_s(self, name: str) -> float:
-        """On most of the copies."""
+        """Return the time for which a majority of the nodes will keep the lock."""
         remaining_ms = [int(await admin.pttl(lock_key(name))) for admin in self.admins]
         return sorted(remaining_ms, reverse=True)[len(remaining_ms) // 2] / 1000
 
@@ -146,7 +146,7 @@ class RedisHarness:
             await admin.flushall()
 
     async def flush_scripts(self) -> None:
-        """As after a restart or a failover."""
+        """Empty the script cache, as a restart or a failover does."""
         for server in self.servers:
             await redis_servers.execute_command(server, "SCRIPT", "FLUSH")
         if not self.servers:
@@ -158,7 +158,7 @@ class RedisHarness:
         assert [await admin.delete(key) for admin in self.admins] == [1] * len(self.admins)
 
     async def _wait_for_convergence(self) -> None:
-        """Let the slower copies catch up: a quorum does not wait for them."""
+        """Wait for slower nodes to catch up, because quorum operations do not."""
 
         async def has_converged() -> bool:
             key_sets = [set(await keys.get_ttls(_as_redis(admin), "")) for admin in self.admins]
@@ -171,7 +171,7 @@ class RedisHarness:
 
 @dataclass
 class RedisProxyFaults:
-    """The ways from one client to all of its servers, disturbed together."""
+    """Injects faults into the connections from one client to all of its servers."""
 
     proxies: list[ChaosProxy]
     script_names: dict[str, str]
@@ -191,20 +191,20 @@ class RedisProxyFaults:
 
 
 def lock_key(name: str) -> str:
-    """The key of *name* itself."""
+    """Return the main key of the lock `name`."""
     return _keys.build_keys(PREFIX, name).lock
 
 
 def _as_redis(admin: AnyRedis) -> Redis:
-    """A client of a cluster can do what is asked of it here."""
+    """Cast to `Redis`. A cluster client supports all commands that are used here."""
     return admin  # type: ignore[return-value]
 
 
-# The rules of Redis alone.
+# Contract cases that apply only to Redis.
 
 
 async def scripts_are_reloaded_after_script_flush(harness: RedisHarness) -> None:
-    """`SCRIPT FLUSH` before each step (case 073), as after a restart or a failover."""
+    """Every operation works after `SCRIPT FLUSH`, as after a restart or a failover."""
     client, other_client = await new_client_pair(harness)
     await harness.flush_scripts()
     lease = await client.lock("a").acquire(wait_timeout=5)
@@ -223,7 +223,7 @@ async def scripts_are_reloaded_after_script_flush(harness: RedisHarness) -> None
 
 
 async def key_of_wrong_type_is_not_modified(harness: RedisHarness) -> None:
-    """`WrongLockTypeError` from every call, at once; what stands there stays."""
+    """Every operation raises `WrongLockTypeError` immediately and leaves the key intact."""
     locks = await harness.new_client()
     for admin in harness.admins:
         assert await admin.rpush(lock_key("a"), "not a lock") == 1
@@ -239,7 +239,7 @@ async def key_of_wrong_type_is_not_modified(harness: RedisHarness) -> None:
 
 
 async def aclose_leaves_user_redis_client_open(harness: RedisHarness) -> None:
-    """Leases are given back, waiters are told, and what the user made still works."""
+    """Closing releases leases and fails waiters, but leaves the user's Redis client open."""
     client, other_client = await new_client_pair(harness)
     lease = await client.lock("a").acquire(wait_timeout=5)
     waiting = asyncio.create_task(other_client.lock("a").acquire())
@@ -261,7 +261,7 @@ REDIS_CASES: Final = (
 )
 
 
-# How each sort of store is opened, empty.
+# One function per topology, each of which opens a harness on an empty database.
 
 
 @asynccontextmanager
@@ -271,7 +271,7 @@ async def redis_harness(
     *servers: LockServer,
     label: str = "one server",
 ) -> AsyncIterator[RedisHarness]:
-    """Of clients that users make themselves, and close."""
+    """Open a harness whose lock clients wrap the redis-py clients from `new_redis`."""
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(admin)
         user_clients: list[AnyRedis] = []
@@ -286,7 +286,7 @@ async def redis_harness(
 
 
 def retrying_admin_client(server: LockServer, db: int = 0) -> Redis:
-    """Looks at *server* from outside; its own connection may be dropped like all others."""
+    """Return an admin client that reconnects, because tests also kill its connection."""
     retry = Retry(ConstantBackoff(0.01), 3)
     return Redis.from_url(server.url, db=db, decode_responses=True, retry=retry)
 
@@ -296,7 +296,7 @@ def _apply_remap(remap: Remap | None, address: Address) -> Address:
 
 
 def standalone_harness(server: LockServer) -> AbstractAsyncContextManager[RedisHarness]:
-    """`Redis(host=..., port=...)` of the user's."""
+    """Open a harness that uses `Redis(host=..., port=...)`."""
 
     async def create_redis(remap: Remap | None) -> Redis:
         host, port = _apply_remap(remap, (redis_servers.HOST, server.port))
@@ -308,7 +308,7 @@ def standalone_harness(server: LockServer) -> AbstractAsyncContextManager[RedisH
 def cluster_harness(
     cluster: redis_servers.LocalCluster,
 ) -> AbstractAsyncContextManager[RedisHarness]:
-    """`RedisCluster` of three nodes."""
+    """Open a harness that uses `RedisCluster`."""
 
     async def create_redis(remap: Remap | None) -> RedisCluster:
         return cluster.client(address_remap=remap)
@@ -321,7 +321,7 @@ def cluster_harness(
 async def sentinel_harness(
     deployment: redis_servers.SentinelDeployment,
 ) -> AsyncIterator[RedisHarness]:
-    """`Sentinel(...).master_for(...)`."""
+    """Open a harness that uses `Sentinel(...).master_for(...)`."""
     async with AsyncExitStack() as stack:
 
         async def create_redis(remap: Remap | None) -> Redis:
@@ -343,7 +343,7 @@ async def sentinel_harness(
 
 @asynccontextmanager
 async def quorum_harness(servers: Sequence[LockServer]) -> AsyncIterator[RedisHarness]:
-    """`LockClient.quorum([Redis(...), ...])`."""
+    """Open a harness that uses `LockClient.quorum([Redis(...), ...])`."""
     async with AsyncExitStack() as stack:
         admins = [
             await stack.enter_async_context(retrying_admin_client(server)) for server in servers
@@ -372,7 +372,7 @@ async def quorum_harness(servers: Sequence[LockServer]) -> AsyncIterator[RedisHa
 
 @asynccontextmanager
 async def memory_harness(nodes: int = 1) -> AsyncIterator[RedisHarness]:
-    """`memory://<word>`, whose clients share one memory; or a quorum of so many."""
+    """Open a harness on one in-memory server, or on a quorum of `nodes` of them."""
     urls = [f"memory://world {number}" for number in range(nodes)]
     async with AsyncExitStack() as stack:
 
@@ -393,7 +393,7 @@ async def memory_harness(nodes: int = 1) -> AsyncIterator[RedisHarness]:
 
 
 async def _open_memory_admin(url: str, stack: AsyncExitStack) -> AnyRedis:
-    """Keeps the memory alive, and looks at it from outside."""
+    """Return an admin client for an in-memory server, and keep that server alive."""
     memory_client: Any = await stack.enter_async_context(_redis_factory.create_client(url))
     server = memory_client.connection_pool.connection_kwargs["server"]
     admin: AnyRedis = await stack.enter_async_context(

@@ -1,4 +1,4 @@
-"""Locks on a cluster: slots that move, primaries that fail, messages that cross nodes."""
+"""Locks on Redis Cluster: slot migration, failover and messages between nodes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def servers() -> AsyncIterator[LocalCluster]:
 
 @pytest.fixture
 async def cluster(servers: LocalCluster) -> LocalCluster:
-    """The same, well and empty, however the test before left it."""
+    """Return the shared cluster, healthy and empty regardless of the previous test."""
     redis_servers.ensure_running(servers.nodes)
     await set_node_timeout(servers, redis_servers.NODE_TIMEOUT_S)
     await servers.wait_healthy()
@@ -82,14 +82,14 @@ async def wait_for_message(messages: list[str], lease: Lease) -> None:
 async def open_client(
     cluster: LocalCluster, who: str = "ours", *, balancing: Any = None, **options: Any
 ) -> AsyncIterator[LockClient]:
-    """A client on a `RedisCluster` of its own, which the servers know by the name *who*."""
+    """Open a client on a new `RedisCluster` whose connections are named `who`."""
     redis = cluster.client(client_name=who, load_balancing_strategy=balancing)
     async with aclosing(redis), LockClient(redis, **options) as locks:
         yield locks
 
 
 async def pick_name_per_primary(cluster: LocalCluster) -> dict[LockServer, str]:
-    """A name on each primary, in the order of their ports."""
+    """Return a lock name for each primary, ordered by port."""
     owners = await cluster.get_slot_owners()
     primaries = sorted(set(owners.values()), key=lambda node: node.port)
     return {node: cluster.find_name_on_node(node, owners) for node in primaries}
@@ -98,7 +98,7 @@ async def pick_name_per_primary(cluster: LocalCluster) -> dict[LockServer, str]:
 async def list_connections(
     cluster: LocalCluster, who: str = "ours"
 ) -> list[tuple[LockServer, str]]:
-    """What each node tells about the connections of *who*."""
+    """Return the node and the `CLIENT LIST` line of each connection named `who`."""
     found = []
     for node in cluster.nodes:
         clients = str(await execute_command(node, "CLIENT", "LIST")).splitlines()
@@ -107,7 +107,7 @@ async def list_connections(
 
 
 async def has_no_keys(node: LockServer, name: str) -> bool:
-    """Whether *node* has no key of the lock *name*; asked of that node, wherever the slot is."""
+    """Return whether `node` lacks the lock's key, regardless of who owns the slot."""
     keys = await execute_command(node, "CLUSTER", "GETKEYSINSLOT", lock_slot(name), 100)
     return _keys.build_keys("aiodlock:", name).lock not in keys
 
@@ -118,9 +118,9 @@ async def has_no_keys(node: LockServer, name: str) -> bool:
 async def test_hand_off_message_from_any_node_reaches_the_subscriber(
     cluster: LocalCluster, messages: list[str]
 ) -> None:
-    """Three names on three nodes, one inbox: two of the three messages come from elsewhere.
+    """One subscription receives hand-offs for locks on all three nodes.
 
-    Then the node of the inbox is killed: the messages come over another one from then on.
+    When the subscribed node is killed, the client subscribes on another node.
     """
     async with open_client(cluster) as ours, open_client(cluster, "others") as others:
         by_node = await pick_name_per_primary(cluster)
@@ -139,7 +139,7 @@ async def hand_off_leases(
     *names: str,
     dies: LockServer | None = None,
 ) -> None:
-    """Leases of *ours* go to waiters of *others*, by message; *dies* does so meanwhile."""
+    """Hand off locks from `ours` to `others` by message, optionally killing a node first."""
     leases = [await ours.lock(name).acquire(wait_timeout=10) for name in names]
     waiting = [asyncio.create_task(others.lock(name).acquire()) for name in names]
     for name in names:
@@ -157,14 +157,14 @@ async def hand_off_leases(
 async def test_client_uses_one_connection_per_node_and_one_subscription(
     cluster: LocalCluster,
 ) -> None:
-    """Sixty names and sixty waiters: four connections that lock, and none when it is closed.
+    """Sixty waiters use four connections, all of which are closed with the client.
 
-    redis-py keeps one or two more of its own, which last asked for something else. Case 071: the
-    names have every trap in them, and the keys of each are in one slot.
+    redis-py keeps one or two more for its own commands. The names contain special characters, to
+    check that all keys of a lock hash to the same slot.
     """
 
     async def lines(*words: str) -> list[str]:
-        """Of what a node tells about a connection, with one of *words* in it."""
+        """Return the `CLIENT LIST` lines that contain any of `words`."""
         told = [line for _, line in await list_connections(cluster)]
         return [line for line in told if any(word in line for word in words)]
 
@@ -188,13 +188,12 @@ async def test_client_uses_one_connection_per_node_and_one_subscription(
                 await (await waiter).release()
         assert count_tasks() - before == {}
         assert await lines(" cmd=eval", " sub=1 ") == []
-        # It is the user's, and still open.
+        # The user's client is still open.
         assert await redis.set("mine", "1") is True
     assert await lines("") == []
 
 
 async def test_unreachable_cluster_raises_with_cause_after_wait_timeout() -> None:
-    """No node answers: the wait is waited out, and the cause is told."""
     redis = RedisCluster(host=redis_servers.HOST, port=_find_free_port())
     async with aclosing(redis), LockClient(redis) as locks:
         started_at = time.monotonic()
@@ -207,7 +206,7 @@ async def test_unreachable_cluster_raises_with_cause_after_wait_timeout() -> Non
 async def test_wrong_redis_client_type_is_reported(
     cluster: LocalCluster, server: LockServer
 ) -> None:
-    """A plain `Redis` knows one node of a cluster; a `RedisCluster` needs more than one server."""
+    """Covers a plain `Redis` on a cluster node and a `RedisCluster` on a single server."""
     (node, name), (_, elsewhere), _ = (await pick_name_per_primary(cluster)).items()
     async with LockClient.from_url(node.url, request_timeout=0.5) as locks:
         async with locks.lock(name).acquire(wait_timeout=5):
@@ -223,14 +222,14 @@ async def test_wrong_redis_client_type_is_reported(
 async def test_cluster_client_raises_in_forked_child(
     cluster: LocalCluster,
 ) -> None:
-    """redis-py cannot copy it without its connections, which are the parent's: said, not tried."""
+    """redis-py cannot copy a cluster client without the parent's connections."""
     child, parent = await forking.run_fork_program("cluster", cluster.nodes)
     assert child.startswith("child: RuntimeError: ")
     assert "cannot be used after a fork" in child
     assert parent == "parent: held"
 
 
-# Users.
+# Permissions.
 
 
 @asynccontextmanager
@@ -247,7 +246,7 @@ async def open_acl_client(
 
 
 async def test_minimal_permissions_suffice_on_a_cluster(cluster: LocalCluster) -> None:
-    """What one server asks for, and what redis-py needs to find its way: no more."""
+    """A cluster needs only the usual permissions plus redis-py's discovery commands."""
     async with open_acl_client(cluster, *MINIMAL_PERMISSIONS, *CLUSTER_PERMISSIONS) as locks:
         for name in (await pick_name_per_primary(cluster)).values():
             lease = await locks.lock(name).acquire(wait_timeout=10)
@@ -263,7 +262,7 @@ async def test_minimal_permissions_suffice_on_a_cluster(cluster: LocalCluster) -
 async def test_missing_cluster_permission_raises_not_allowed(
     cluster: LocalCluster, missing: str
 ) -> None:
-    """Without any one of these redis-py finds no node: refused at once, the word is named."""
+    """redis-py cannot discover the nodes, and the error names the missing permission."""
     rules = [rule for rule in (*MINIMAL_PERMISSIONS, *CLUSTER_PERMISSIONS) if rule != missing]
     password = "wrong" if missing == "password" else "secret"
     async with open_acl_client(cluster, *rules, password=password) as locks:
@@ -271,17 +270,16 @@ async def test_missing_cluster_permission_raises_not_allowed(
             await locks.lock("a").acquire()
 
 
-# Slots that move.
+# Slot migration.
 
 
 async def plan_slot_migration(cluster: LocalCluster) -> tuple[str, int, LockServer, LockServer]:
-    """A name, its slot, where that is, and where it will go."""
+    """Return a lock name, its slot, the slot's current node and another primary."""
     (source, name), (target, _), _ = (await pick_name_per_primary(cluster)).items()
     return name, lock_slot(name), source, target
 
 
 async def test_lease_and_waiter_survive_slot_migration(cluster: LocalCluster) -> None:
-    """The slot goes to another node, with its keys: the lease is kept, and then handed over."""
     name, slot, source, target = await plan_slot_migration(cluster)
     async with open_client(cluster) as ours, open_client(cluster, "others") as others:
         lease = await ours.lock(name, ttl=60).acquire(wait_timeout=10)
@@ -300,7 +298,7 @@ async def test_lease_and_waiter_survive_slot_migration(cluster: LocalCluster) ->
 
 
 async def test_acquire_follows_redirect_after_slot_migration(cluster: LocalCluster) -> None:
-    """The client knows the map, has no connection there yet, and the map is old."""
+    """The client has a stale slot map and no connection to the old node yet."""
     name, slot, source, target = await plan_slot_migration(cluster)
     async with open_client(cluster) as locks:
         async with locks.lock((await pick_name_per_primary(cluster))[target]).acquire(
@@ -318,9 +316,9 @@ async def test_acquire_follows_redirect_after_slot_migration(cluster: LocalClust
 async def test_acquire_waits_for_partial_slot_migration(
     cluster: LocalCluster, keys_are: str, kind: str
 ) -> None:
-    """Between two nodes: extended, released by its one key, and got when it is whole.
+    """Extend and release work during a migration, but acquire waits until it ends.
 
-    Of a reader the entry and the grant go over one after the other.
+    For a reader, the lock key and the grants key are both moved.
     """
     name, slot, source, target = await plan_slot_migration(cluster)
     keys = _keys.build_keys("aiodlock:", name)
@@ -350,7 +348,7 @@ async def test_acquire_waits_for_partial_slot_migration(
 async def test_hand_off_works_at_the_start_of_slot_migration(
     cluster: LocalCluster, messages: list[str]
 ) -> None:
-    """All four keys are there, so nothing is refused: the hand-off works as ever."""
+    """All four keys are still on the source node, so the hand-off works as usual."""
     name, slot, source, target = await plan_slot_migration(cluster)
     async with open_client(cluster) as ours, open_client(cluster, "others") as others:
         lease = await ours.lock(name).acquire(wait_timeout=10)
@@ -361,21 +359,21 @@ async def test_hand_off_works_at_the_start_of_slot_migration(
         assert await lease.release() is True
         done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         await wait_for_message(messages, next(iter(done)).result())
-        # The side keys are gone from here now: the release of this one hands over to nobody.
+        # The queue keys no longer exist on this node, so this release hands off to nobody.
         assert await done.pop().result().release() is True
         await cluster.end_move(slot, source, target)
         assert await (await asyncio.gather(*waiting))[1].release() in (True, False)
     assert await has_no_keys(target, name)
 
 
-# Nodes that fail.
+# Node failures.
 
 
 @pytest.mark.parametrize(
     ("how", "balancing"),
     [
         ("CLUSTER FAILOVER", None),
-        # Its connections say READONLY at their beginning: the old primary sends nobody away.
+        # These connections send READONLY when they open, so the old primary does not redirect them.
         ("CLUSTER FAILOVER", LoadBalancingStrategy.ROUND_ROBIN),
         ("SIGKILL", None),
         ("SIGSTOP", None),
@@ -384,10 +382,10 @@ async def test_hand_off_works_at_the_start_of_slot_migration(
 async def test_lease_and_queue_survive_failover(
     cluster: LocalCluster, how: str, balancing: Any
 ) -> None:
-    """The replica takes over: held all the time, waiters in order, others never disturbed.
+    """The lease stays held, waiters keep their order, and other locks are unaffected.
 
-    All had been copied to the replica. A node that stands still, or is gone, must not keep a
-    lease on another node from being extended, nor a new one from being got.
+    Everything is replicated before the failover. A frozen or dead node must not prevent acquiring
+    or extending a lock on another node.
     """
     owners = await cluster.get_slot_owners()
     (primary, name), (other, _), _ = (await pick_name_per_primary(cluster)).items()
@@ -439,7 +437,7 @@ async def test_client_leaves_primary_that_reports_cluster_down(cluster: LocalClu
     """A partitioned primary keeps its connections open and never responds with MOVED."""
     primary, name = next(iter((await pick_name_per_primary(cluster)).items()))
     replica = await cluster.get_replica(lock_slot(name))
-    # A node without slots responds with CLUSTERDOWN too, and so stands in for the partition.
+    # A node without slots also responds with CLUSTERDOWN, which simulates the partition.
     async with lock_server("--cluster-enabled", "yes") as isolated:
 
         def remap(address: tuple[str, int]) -> tuple[str, int]:
@@ -460,9 +458,9 @@ async def test_client_leaves_primary_that_reports_cluster_down(cluster: LocalClu
 async def test_failed_node_is_queried_last_for_the_slot_map(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It stands still, and redis-py's shuffle would have it asked first, each time.
+    """The node is frozen, and redis-py's shuffle is patched to always put it first.
 
-    A lock on another node, to which there is no connection yet, must not wait for it.
+    A lock on another node, which the client has not connected to yet, must not wait for it.
     """
     (victim, name), (_, elsewhere), _ = (await pick_name_per_primary(cluster)).items()
 
@@ -487,9 +485,9 @@ async def test_failed_node_is_queried_last_for_the_slot_map(
 
 
 async def test_lock_on_frozen_primary_is_acquired_after_failover(cluster: LocalCluster) -> None:
-    """The client knows the map and has no connection there; it is got once the replica is primary.
+    """The client knows the slot map but has no connection to the frozen primary yet.
 
-    Connecting to what stands still does not fail: the kernel answers for it.
+    Connecting to a frozen process succeeds, because the kernel accepts the connection.
     """
     (victim, name), (_, elsewhere), _ = (await pick_name_per_primary(cluster)).items()
     async with (
@@ -505,7 +503,6 @@ async def test_lock_on_frozen_primary_is_acquired_after_failover(cluster: LocalC
 async def test_lease_and_waiter_survive_a_short_node_pause(
     cluster: LocalCluster,
 ) -> None:
-    """Half a second without any answer: no lease is lost, no waiter fails."""
     victim, name = next(iter((await pick_name_per_primary(cluster)).items()))
     async with open_client(cluster) as ours, open_client(cluster, "others") as others:
         lease = await ours.lock(name, ttl=60).acquire(wait_timeout=10)
@@ -521,9 +518,9 @@ async def test_lease_and_waiter_survive_a_short_node_pause(
 
 
 async def test_holders_never_overlap_during_failovers_and_migrations(cluster: LocalCluster) -> None:
-    """Two orderly failovers and a slot moved there and back, under load: nobody loses, no overlap.
+    """Two planned failovers and two slot migrations under load lose no lease.
 
-    (A failover on command hands over all that was written; one after a crash need not.)
+    A planned failover preserves all writes, which a failover after a crash may not.
     """
     name, slot, source, target = await plan_slot_migration(cluster)
     inside = 0

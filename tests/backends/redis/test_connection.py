@@ -1,4 +1,4 @@
-"""The connection: many callers on one, and what happens to them when it breaks."""
+"""The multiplexed Redis connection: timeouts, failures and use of the user's pool."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from tests.support.timing import approx_s
 
 
 async def warm_up(locks: LockClient) -> None:
-    """Connect both connections, and have every script in the server's cache."""
+    """Open the command and subscriber connections, and load the scripts."""
     lock = locks.lock("warm")
     async with lock as lease:
         await lease.extend()
@@ -53,19 +53,19 @@ async def warm_up(locks: LockClient) -> None:
 async def acquire_many(
     locks: LockClient, n: int, prefix: str = "own", **options: Any
 ) -> list[Lease]:
-    """Leases of *n* names, all asked for in the same turn of the loop."""
+    """Acquire `n` different locks, all starting in the same event loop iteration."""
     return await asyncio.gather(
         *(locks.lock(f"{prefix} {i}", **options).acquire() for i in range(n))
     )
 
 
 async def release_many(leases: list[Lease]) -> list[bool]:
-    """What each release says, all sent in the same turn of the loop."""
+    """Release all leases in the same event loop iteration and return the results."""
     return await asyncio.gather(*(lease.release() for lease in leases))
 
 
 async def are_stored(redis: Redis, *leases: Lease) -> bool:
-    """Whether the server has what each of them was told."""
+    """Return whether the server stores the owner and fencing token of every lease."""
     values = await redis.mget([f"aiodlock:{{{lease.name}}}" for lease in leases])
     return values == [f"{lease.owner_token}/{lease.fencing_token}" for lease in leases]
 
@@ -74,7 +74,7 @@ async def has_connections(redis: Redis, name: str, n: int) -> bool:
     return len(await traffic.find_connections(redis, name)) == n
 
 
-# One write, one reader, two connections.
+# Multiplexing.
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
@@ -82,7 +82,7 @@ async def has_connections(redis: Redis, name: str, n: int) -> bool:
 async def test_reader_task_is_used_only_without_transport_access(
     server: LockServer, protocol: int
 ) -> None:
-    """If a new redis-py hid its transport, everything else would still pass, only slower."""
+    """If redis-py hid its transport, all other tests would still pass, only more slowly."""
 
     async def has_reader(client: Redis) -> bool:
         async with LockClient(client) as locks, locks.lock("name"):
@@ -98,7 +98,7 @@ async def test_reader_task_is_used_only_without_transport_access(
 async def test_concurrent_requests_are_batched_into_few_writes(
     server: LockServer, redis: Redis
 ) -> None:
-    """The first of a hundred leaves at once, the others by the batch, so that the server begins."""
+    """The first request is sent immediately, and the other 99 in batches."""
 
     async def reads() -> int:
         return int((await redis.info("stats"))["total_reads_processed"])
@@ -111,7 +111,7 @@ async def test_concurrent_requests_are_batched_into_few_writes(
         leases = await acquire_many(locks, 100)
         assert b"".join(tap.writes[before:]).count(b"\r\nEVALSHA\r\n") == 100
         assert len(tap.writes) - before == writes
-        assert await reads() - reads_before <= 10 + writes  # of 16 KiB each, and the question
+        assert await reads() - reads_before <= 10 + writes  # Reads of 16 KiB, plus the INFO.
         assert await release_many(leases) == [True] * 100
         assert len(tap.writes) - before == 2 * writes
 
@@ -127,7 +127,7 @@ async def test_each_caller_receives_its_own_reply(locks: LockClient, redis: Redi
 async def test_cancelled_callers_do_not_affect_other_replies(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Every second caller leaves while its reply is on the way: no reconnect, no mix-up."""
+    """Every second caller is cancelled while its reply is in transit, without a reconnect."""
     async with make_client(proxy.url) as locks:
         await warm_up(locks)
         before = proxy.connections
@@ -148,7 +148,7 @@ async def test_cancelled_callers_do_not_affect_other_replies(
 async def test_late_replies_are_not_delivered_to_other_callers(
     proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Thirty callers give up in a black hole; what they asked for is answered, to nobody."""
+    """Thirty callers time out, and their replies arrive after new requests were sent."""
     tap = traffic.ConnectionSpy()
     async with traffic.create_spied_client(proxy.url, tap) as client, LockClient(client) as locks:
         await warm_up(locks)
@@ -171,7 +171,7 @@ async def test_late_replies_are_not_delivered_to_other_callers(
 async def test_stalled_connection_adds_only_one_spare_connection(
     proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Ten leases are kept over one borrowed connection at a time while the link is silent."""
+    """While the main connection is stalled, ten leases share one borrowed connection."""
     tap = traffic.ConnectionSpy()
     async with traffic.create_spied_client(proxy.url, tap) as client, LockClient(client) as locks:
         await warm_up(locks)
@@ -188,13 +188,16 @@ async def test_stalled_connection_adds_only_one_spare_connection(
         assert await release_many(leases) == [True] * 10
 
 
-# Deadlines, and when the connection is given up.
+# Timeouts and reconnecting.
 
 
 async def assert_acquire_gives_up(
     locks: LockClient, wait_timeout: float, within_s: float = 0.006
 ) -> None:
-    """Acquiring gives up after its timeout, a last try of 0.1 s, and *within_s* for timers."""
+    """Assert that acquiring fails after the timeout and a last attempt of up to 0.1 s.
+
+    `within_s` is the additional tolerance for timers.
+    """
     with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
         await locks.lock(f"in vain {wait_timeout}").acquire(wait_timeout=wait_timeout)
     assert wait_timeout <= watch.elapsed_s < wait_timeout + 0.1 + within_s
@@ -203,7 +206,7 @@ async def assert_acquire_gives_up(
 async def test_each_request_has_its_own_deadline(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """Two that go out together into a black hole end each at its own time."""
+    """Two requests are sent together and get no reply."""
     async with make_client(proxy.url) as locks:
         await warm_up(locks)
         proxy.black_hole()
@@ -216,7 +219,6 @@ async def test_each_request_has_its_own_deadline(
 async def test_unresponsive_connection_is_replaced_after_request_timeout(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Not before, and then the next one serves whoever still waits."""
     async with make_client(proxy.url, request_timeout=0.4) as locks:
         await warm_up(locks)
         before = proxy.connections
@@ -224,25 +226,25 @@ async def test_unresponsive_connection_is_replaced_after_request_timeout(
         task = asyncio.create_task(locks.lock("a").acquire(wait_timeout=5))
         with traffic.Stopwatch() as watch:
             await wait_until(lambda: proxy.connections > before)
-        assert 0.4 <= watch.elapsed_s <= 0.4 + Backoff().initial + 0.003  # The waiter pauses once.
+        assert 0.4 <= watch.elapsed_s <= 0.4 + Backoff().initial + 0.003  # One retry delay.
         lease = await task
         assert await are_stored(redis, lease)
-        await wait_until(lambda: proxy.open_connections <= 2)  # An inbox is there if it is needed.
+        await wait_until(lambda: proxy.open_connections <= 2)  # Plus a subscriber, if needed.
         assert await lease.release()
 
 
 async def test_timed_out_request_does_not_affect_other_requests(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """A short wait ends on a slow server; the one behind it is answered over the same link."""
+    """A short wait times out on a slow server, and a longer one still gets its reply."""
     async with make_client(proxy.url, request_timeout=2) as locks:
         await warm_up(locks)
         late = proxy.delay_replies(0.6, traffic.original_script_sha("acquire"))
         long = asyncio.create_task(locks.lock("long").acquire(wait_timeout=5))
         await assert_acquire_gives_up(locks, 0.1)
-        assert late.hits == 3  # both, and the last try of the short one
+        assert late.hits == 3  # Both acquires, plus the last attempt of the short one.
         lease = await long
-        assert late.hits == 3  # none was sent again
+        assert late.hits == 3  # Nothing was resent.
         assert await lease.release()
 
 
@@ -257,13 +259,13 @@ async def test_timed_out_request_does_not_affect_other_requests(
 async def test_blocked_event_loop_does_not_drop_the_connection(
     make_client: MakeClient, proxy: ChaosProxy, wait_timeout: float, delay_s: float
 ) -> None:
-    """The loop stood still for longer than `request_timeout`, not the server."""
+    """The event loop, not the server, is blocked for longer than `request_timeout`."""
     async with make_client(proxy.url, request_timeout=0.4) as locks:
         await warm_up(locks)
         before = proxy.connections
         proxy.delay_replies(delay_s, traffic.original_script_sha("acquire"))
         task = asyncio.create_task(locks.lock("a").acquire(wait_timeout=wait_timeout))
-        await asyncio.sleep(0)  # it has handed its request over
+        await asyncio.sleep(0)  # Let the task submit its request.
         time.sleep(0.6)  # noqa: ASYNC251 - the fault
         assert await (await task).release()
         assert proxy.connections == before
@@ -272,7 +274,7 @@ async def test_blocked_event_loop_does_not_drop_the_connection(
 async def test_wait_times_out_on_a_continually_blocked_event_loop(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """A busy loop is late at every turn; a deadline that waits for a punctual one never comes."""
+    """Every timer fires late on a busy loop, so late timers must not postpone the timeout."""
 
     async def stall() -> None:
         while True:
@@ -294,7 +296,7 @@ async def test_wait_times_out_on_a_continually_blocked_event_loop(
 async def test_short_waits_do_not_starve_a_long_wait(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """A new client on a slow server: what is asked once for all is not bounded by the hastiest."""
+    """On a new client, the shared setup must not be limited by the shortest timeout."""
     locks = make_client(proxy.url)
 
     async def hurry() -> None:
@@ -327,9 +329,9 @@ async def test_short_waits_do_not_starve_a_long_wait(
 async def test_cancelled_first_acquire_does_not_affect_later_ones(
     make_client: MakeClient, proxy: ChaosProxy, call: str
 ) -> None:
-    """Its failure is its own, though it was the one that asked first."""
+    """The cancelled call starts the shared setup, whose failure must not be cached."""
     async with make_client(proxy.url, request_timeout=0.4) as locks:
-        assert not (await locks.lock("a").inspect()).held  # connected, and no more
+        assert not (await locks.lock("a").inspect()).held  # Connects, but skips the probe.
         proxy.black_hole()
         cancelled = asyncio.create_task(locks.lock("a").acquire())
         await asyncio.sleep(0.05)
@@ -343,7 +345,7 @@ async def test_cancelled_first_acquire_does_not_affect_later_ones(
         assert await lease.release()
 
 
-# Connections that are killed.
+# Killed connections.
 
 
 async def test_killed_idle_connection_is_replaced_transparently(
@@ -364,7 +366,7 @@ async def test_killed_idle_connection_is_replaced_transparently(
 async def test_lock_uses_the_database_from_the_client_options(
     server: LockServer, redis: Redis
 ) -> None:
-    """Not where `select` has left a connection of the pool: a reset would lead back from there."""
+    """A `SELECT` on a pooled connection is ignored, because a reconnect would undo it."""
     async with Redis.from_url(server.url) as users:
         await users.select(1)
         async with LockClient(users) as locks, locks.lock("n"):
@@ -374,7 +376,7 @@ async def test_lock_uses_the_database_from_the_client_options(
 async def test_pending_requests_are_retried_after_connection_is_killed(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Forty acquires lose their replies together, three times: each is granted, once."""
+    """Forty acquires lose their replies three times, and each is granted exactly once."""
     async with make_client(proxy.url) as locks:
         await warm_up(locks)
         log = traffic.log_requests(proxy)
@@ -392,7 +394,6 @@ async def test_pending_requests_are_retried_after_connection_is_killed(
 async def test_client_reconnects_and_reloads_scripts_after_server_restart(
     server: LockServer, locks: LockClient, redis: Redis
 ) -> None:
-    """Connections, scripts and data are gone: it connects and loads them anew."""
     await warm_up(locks)
     server.restart()
     with traffic.Stopwatch() as watch:
@@ -405,7 +406,7 @@ async def test_client_reconnects_and_reloads_scripts_after_server_restart(
 async def test_flushed_scripts_are_resent_once_for_all_callers(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """One `EVAL` per script; the rest go by digest behind it."""
+    """Each script is sent once with `EVAL`, and the other callers use `EVALSHA`."""
     async with make_client(proxy.url) as locks:
         await warm_up(locks)
         held = await acquire_many(locks, 50, "held")
@@ -426,7 +427,7 @@ async def test_flushed_scripts_are_resent_once_for_all_callers(
 async def test_cancelled_acquire_is_not_resent_after_noscript(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """It would come after its own release; that one is sent with its text, and runs."""
+    """A resent acquire would arrive after its own release, which is resent with `EVAL`."""
     async with make_client(proxy.url) as locks:
         await warm_up(locks)
         await redis.script_flush()
@@ -437,17 +438,17 @@ async def test_cancelled_acquire_is_not_resent_after_noscript(
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert log["EVAL"] == 1  # the release
-        assert await redis.exists("aiodlock:{given up}:fence") == 0  # no acquire ever ran
+        assert log["EVAL"] == 1  # The release.
+        assert await redis.exists("aiodlock:{given up}:fence") == 0  # No acquire ran.
         assert await leftover_keys(redis) == []
 
 
-# Servers that cannot now.
+# Temporary server errors.
 
 
 @asynccontextmanager
 async def demoted_to_replica(redis: Redis) -> AsyncIterator[None]:
-    """As a primary that was demoted."""
+    """Make the server a replica, so that it responds with READONLY."""
     await redis.replicaof("127.0.0.1", 1)
     yield
     await redis.replicaof("NO", "ONE")
@@ -455,7 +456,7 @@ async def demoted_to_replica(redis: Redis) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def out_of_memory(redis: Redis) -> AsyncIterator[None]:
-    """Under the policy noeviction."""
+    """Make the server respond with OOM. Requires the `noeviction` policy."""
     await redis.config_set("maxmemory", 1)
     yield
     await redis.config_set("maxmemory", 0)
@@ -463,7 +464,7 @@ async def out_of_memory(redis: Redis) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def failing_disk(redis: Redis) -> AsyncIterator[None]:
-    """The directory for snapshots is gone."""
+    """Make the server respond with MISCONF by deleting its snapshot directory."""
 
     async def has_failed() -> bool:
         return bool((await redis.info("persistence"))["rdb_last_bgsave_status"] == "err")
@@ -479,7 +480,7 @@ async def failing_disk(redis: Redis) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def busy_script(redis: Redis) -> AsyncIterator[None]:
-    """Somebody's script does not end."""
+    """Make the server respond with BUSY by running an endless script."""
 
     async def is_busy() -> bool:
         try:
@@ -519,7 +520,7 @@ async def test_temporary_server_error_is_the_cause_of_a_failed_wait(
 
 
 def was_refused(locks: LockClient, words: str) -> bool:
-    """Return whether a waiter's last request failed with a server error that contains *words*."""
+    """Return whether a waiter's last request failed with an error that contains `words`."""
     assert locks._runtime is not None
     return any(words in str(wait._last_error) for wait in locks._runtime._acquire_loops)
 
@@ -537,7 +538,6 @@ def was_refused(locks: LockClient, words: str) -> bool:
 async def test_lease_and_waiter_survive_temporary_server_error(
     trouble: Callable[[Redis], AbstractAsyncContextManager[None]], words: str
 ) -> None:
-    """A waiter gets the lock afterwards, and a held lease is kept."""
     with lock_server() as server:
         async with (
             Redis.from_url(server.url, decode_responses=True) as redis,
@@ -559,8 +559,11 @@ async def test_lease_and_waiter_survive_temporary_server_error(
 @pytest.mark.deep
 @pytest.mark.parametrize("refusal", ["READONLY", "NOAUTH"])
 async def test_reconnects_are_limited_to_20_per_second(refusal: str) -> None:
-    """However many wait: as after a failover, where the old name leads to the demoted primary."""
-    login: dict[str, Any] = {"protocol": 2, "driver_info": None}  # It says nothing before a script.
+    """The limit is independent of the number of waiters.
+
+    This happens after a failover, when the host name still points to the demoted primary.
+    """
+    login: dict[str, Any] = {"protocol": 2, "driver_info": None}  # Sends no handshake commands.
     with lock_server() as server:
         redis = Redis(port=server.port, **login)
         async with redis, LockClient(redis) as locks, Redis(port=server.port) as admin:
@@ -587,12 +590,12 @@ async def test_reconnects_are_limited_to_20_per_second(refusal: str) -> None:
 
 @pytest.mark.realtime
 async def test_waiter_acquires_after_server_finishes_loading(tmp_path: Path, redis: Redis) -> None:
-    """LOADING: it is up, and reads its snapshot slowly until the test speeds it up."""
+    """The server responds with LOADING until the test lets it finish reading its snapshot."""
     if not await redis.config_get("loading-process-events-interval-bytes"):
         pytest.skip("Redis 6.2 does not respond while it loads a small snapshot")
 
     async def loads() -> bool:
-        with suppress(RedisConnectionError):  # the old connection is noticed to be dead once
+        with suppress(RedisConnectionError):  # The first call finds the old connection dead.
             return bool((await redis.info("persistence"))["loading"])
         return False
 
@@ -602,7 +605,7 @@ async def test_waiter_acquires_after_server_finishes_loading(tmp_path: Path, red
             Redis.from_url(server.url, decode_responses=True) as redis,
             LockClient.from_url(server.url, request_timeout=30) as locks,
         ):
-            # Large enough that the server looks up from each, to say that it is loading.
+            # The values must be large enough for the server to respond to clients while it loads.
             await redis.eval("for i = 1, 2000 do redis.call('SET', i, string.rep('x', 500)) end", 0)
             await warm_up(locks)
             await redis.save()
@@ -615,12 +618,12 @@ async def test_waiter_acquires_after_server_finishes_loading(tmp_path: Path, red
                 assert not await loads()
 
 
-# Who may not.
+# Authentication, permissions and invalid replies.
 
 
 @pytest.mark.realtime
 async def test_wrong_password_raises_without_retries(proxy: ChaosProxy) -> None:
-    """Also where redis-py would try ten times more, as a `Redis(host=...)` does by default."""
+    """`Redis(host=...)` would retry ten times by default."""
     client = Redis(port=proxy.port, username="nobody", password="wrong")
     async with client, LockClient(client, request_timeout=120) as locks:
         with pytest.raises(NotAllowedError):
@@ -633,7 +636,7 @@ async def test_wrong_password_raises_without_retries(proxy: ChaosProxy) -> None:
     [
         (("--requirepass", "secret"), "", "a password is required"),
         (("--requirepass", "secret"), "?protocol=2", "a password is required"),
-        # As behind a proxy that does not know it; redis-py goes without in some cases.
+        # Simulates a proxy without HELLO. In some cases redis-py falls back by itself.
         (("--rename-command", "HELLO", ""), "?protocol=3", "set protocol=2"),
     ],
 )
@@ -641,7 +644,6 @@ async def test_wrong_password_raises_without_retries(proxy: ChaosProxy) -> None:
 async def test_login_error_says_what_is_missing(
     option: tuple[str, ...], query: str, need: str
 ) -> None:
-    """At once: waiting is no use."""
     with lock_server(*option) as server:
         async with LockClient.from_url(f"{server.url}{query}") as locks:
             with pytest.raises(NotAllowedError, match=need):
@@ -653,7 +655,7 @@ async def test_login_error_says_what_is_missing(
 async def test_permission_error_names_each_callers_lock(
     server: LockServer, redis: Redis, rule: str
 ) -> None:
-    """Five names at once, one question to the server about all: each error has its own name."""
+    """Five concurrent acquires share one permission check, but each gets its own error."""
     async with (
         redis_servers.create_acl_user(server, "+@all", "~*", "&*", rule) as user,
         LockClient.from_url(user.url(server)) as locks,
@@ -669,7 +671,7 @@ async def test_permission_error_names_each_callers_lock(
 
 
 async def test_redis_py_retries_do_not_exceed_wait_timeout() -> None:
-    """Its ten retries would take four seconds."""
+    """redis-py's ten retries would take four seconds."""
     async with Redis(port=1) as client, LockClient(client) as locks:
         for wait in (0.0, 0.3):
             await assert_acquire_gives_up(locks, wait)
@@ -690,7 +692,7 @@ async def test_waiter_survives_credential_provider_outage(server: LockServer) ->
 
 
 def make_request_returning(reply: str) -> bytes:
-    """A request to which the server answers with this Lua value, and does nothing else."""
+    """Return a request that does nothing but return the Lua value `reply`."""
     return b"*3\r\n" + pack_args("EVAL", f"return {reply}", "0")
 
 
@@ -698,13 +700,13 @@ def make_request_returning(reply: str) -> bytes:
 async def rewriting_proxy(
     server: LockServer | ChaosProxy,
 ) -> AsyncIterator[tuple[str, list[bytes]]]:
-    """A way to *server* on which the last of the list is asked in place of the next request."""
+    """Start a proxy that replaces each request with one popped from the yielded list."""
     instead: list[bytes] = []
 
     async def pass_on(
         reader: asyncio.StreamReader, writer: asyncio.StreamWriter, swap: list[bytes]
     ) -> None:
-        with contextlib.suppress(ConnectionError):  # Whoever gives up may reset it.
+        with contextlib.suppress(ConnectionError):  # A client that times out may reset it.
             while data := await reader.read(65536):
                 writer.write(swap.pop() if swap else data)
         writer.close()
@@ -723,7 +725,7 @@ async def rewriting_proxy(
 async def test_client_reauthenticates_after_noauth(
     proxy: ChaosProxy, make_client: MakeClient
 ) -> None:
-    """NOAUTH on a connection that was logged in: a new one is, and nobody notices."""
+    """The client reconnects and logs in again without raising an error."""
 
     async def use() -> bool:
         async with locks.lock("a"):
@@ -735,12 +737,12 @@ async def test_client_reauthenticates_after_noauth(
         lease = await locks.lock("kept", ttl=1.2).acquire()
         before = proxy.connections
         instead.append(refusal)
-        await wait_until(lambda: not instead)  # the watchdog is the first to meet it
+        await wait_until(lambda: not instead)  # The watchdog gets the error first.
         await asyncio.sleep(0.3)
         assert lease.state == "held"
         assert proxy.connections > before
         for call in (lease.extend, locks.lock("a").inspect, use, lease.release):
-            assert not (await locks.lock("b").inspect()).held  # it is connected again
+            assert not (await locks.lock("b").inspect()).held  # Reconnects.
             instead.append(refusal)
             assert await call()
             assert not instead
@@ -759,7 +761,7 @@ async def test_client_reauthenticates_after_noauth(
 async def test_malformed_reply_raises_server_unreachable(
     make_client: MakeClient, server: LockServer, reply: str, act: str
 ) -> None:
-    """A broken proxy sent it: the caller neither waits for ever nor gets an error of ours."""
+    """A reply from a broken proxy must cause neither a hang nor an internal error."""
     async with rewriting_proxy(server) as (url, instead):
         locks = make_client(url, ttl=5, request_timeout=0.3)
         lock = locks.lock("garbled")
@@ -779,7 +781,10 @@ async def test_malformed_reply_raises_server_unreachable(
 async def test_connection_with_unread_handshake_error_is_not_used(
     server: LockServer, redis: Redis
 ) -> None:
-    """As where redis-py before 6.2 took a push for that reply; the next push could be a grant."""
+    """redis-py before 6.2 can mistake a push message for a handshake reply.
+
+    The real reply is then left unread, and a later push message could be mistaken for a grant.
+    """
 
     class Behind(ConnectionPool):
         async def ensure_connection(self, connection: Any) -> None:
@@ -793,15 +798,14 @@ async def test_connection_with_unread_handshake_error_is_not_used(
     assert await redis.keys() == []
 
 
-# The user's pool.
+# The user's connection pool.
 
 
 @REQUIRES_REDIS_PY_8
 async def test_users_pool_is_unchanged_after_close(server: LockServer, redis: Redis) -> None:
-    """Settings, counts and use: after `aclose()` nothing says that we were there."""
 
     class Mine(Retry):
-        """Older versions of redis-py give each connection a copy."""
+        """Recognizable by type, because older redis-py copies the object per connection."""
 
     tap = traffic.ConnectionSpy()
     retry = Mine(ConstantBackoff(0.01), 4)
@@ -826,7 +830,6 @@ async def test_users_pool_is_unchanged_after_close(server: LockServer, redis: Re
 async def test_close_keeps_users_client_open_and_closes_owned_client(
     server: LockServer, redis: Redis
 ) -> None:
-    """A user's connections outside the lock client are not touched by its end."""
 
     async def id_of(connection: Any) -> int:
         await connection.send_command("CLIENT", "ID")
@@ -838,7 +841,7 @@ async def test_close_keeps_users_client_open_and_closes_owned_client(
             async with locks.lock("a"):
                 theirs: Any = await client.connection_pool.get_connection()  # type: ignore[no-untyped-call]
                 before = await id_of(theirs)
-        assert await id_of(theirs) == before  # it was not closed, and opened again
+        assert await id_of(theirs) == before  # The connection was not reopened.
         await client.connection_pool.release(theirs)
         assert await client.ping()
     async with LockClient.from_url(f"{server.url}?client_name=ours") as locks:
@@ -850,7 +853,7 @@ async def test_close_keeps_users_client_open_and_closes_owned_client(
 async def test_closing_users_client_early_keeps_locks_working_without_leaks(
     server: LockServer, redis: Redis
 ) -> None:
-    """redis-py closes our connections, too, and would open them anew in the caller's own task."""
+    """redis-py also closes the borrowed connections, and would reopen them on next use."""
     client = Redis.from_url(f"{server.url}?client_name=early")
     locks = LockClient(client)
     lease = await locks.lock("a", ttl=5).acquire()
@@ -874,7 +877,7 @@ class _FailingPool(ConnectionPool):
 async def test_error_from_pool_release_is_logged_and_locking_continues(
     server: LockServer, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Nobody waits for that, so it is logged; requests and messages go on over new ones."""
+    """No caller can receive the error, so it is logged and new connections are used."""
     pool = _FailingPool.from_url(f"{server.url}?client_name=failing")
     async with LockClient(Redis(connection_pool=pool)) as locks:
         lease = await locks.lock("a").acquire()
@@ -893,13 +896,13 @@ async def test_error_from_pool_release_is_logged_and_locking_continues(
 
 
 async def test_clients_sharing_a_pool_are_independent(server: LockServer, redis: Redis) -> None:
-    """Each has its two connections; the end of one leaves the other its own."""
+    """Each client borrows its own connections, which survive closing the other client."""
     async with Redis.from_url(f"{server.url}?client_name=shared") as client:
         async with LockClient(client) as one, LockClient(client) as two:
             lease = await one.lock("a").acquire()
             waiting = asyncio.create_task(two.lock("a").acquire(wait_timeout=5))
             await wait_until(lambda: has_subscription(two))
-            assert await has_connections(redis, "shared", 3)  # nobody waits in the first one
+            assert await has_connections(redis, "shared", 3)  # Only `two` has a subscriber.
             await lease.release()
             theirs = await waiting
             await one.aclose()
@@ -913,22 +916,22 @@ async def test_clients_sharing_a_pool_are_independent(server: LockServer, redis:
 @pytest.mark.parametrize(
     "url",
     [
-        # redis-py would take these for database 0, where nobody looks.
+        # redis-py would silently use database 0 for these.
         *("redis://h/s3cret", "rediss://h/0/s3cret"),
         # Passwords with a character that should have been escaped.
         *("redis://:s3cret#9@h:6379", "redis://app:s3cret/9@h:6379", "redis://:s3cret?9@h"),
         *("redis://app:12#s3cret@h", "redis://app:12/s3cret@h", "redis://app:12?s3cret@h"),
         *("redis://app:12?s3cret=9@h", "redis://[s3cret@h", "s3cret"),
         *("unix://app:12/s3cret@/redis.sock", "unix://:s3cret/9@/redis.sock"),
-        # Without its third slash the first folder is missing.
+        # Without the third slash, the first directory is dropped.
         "unix://run/s3cret.sock",
-        # Options that redis-py has not, or not for this kind of server.
+        # Options that redis-py does not support, or not with this scheme.
         *("redis://h?ssl_cert_reqs=none", "redis://h?timeout=5", "redis://h?decode_response=True"),
         *("redis://h?retry=3", "redis://h?protocol=9", "redis://h?encoding=s3cret"),
     ],
 )
 def test_invalid_url_is_rejected_without_leaking_secrets(url: str, door: str) -> None:
-    """Any part of it may be one of the password."""
+    """The error must not quote the URL, because any part could belong to the password."""
     with pytest.raises(ValueError, match="Invalid Redis URL") as refused:
         if door == "from_url":
             LockClient.from_url(url)
@@ -939,7 +942,7 @@ def test_invalid_url_is_rejected_without_leaking_secrets(url: str, door: str) ->
 
 
 def test_pool_of_one_connection_is_rejected() -> None:
-    """At construction: a request and a subscription cannot share it."""
+    """Requests and the subscription cannot share a connection."""
     with pytest.raises(ValueError, match="at least 2 connections"):
         LockClient(Redis(max_connections=1))
     with pytest.raises(ValueError, match="at least 2 connections"):
@@ -949,7 +952,7 @@ def test_pool_of_one_connection_is_rejected() -> None:
 async def test_pool_of_two_connections_is_enough(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Hand-offs, lost connections and a silent link; only the third one is never had."""
+    """Hand-offs and reconnects work. Only the spare connection is unavailable."""
     async with (
         make_client(f"{proxy.url}?max_connections=2", request_timeout=0.4) as locks,
         make_client() as others,
@@ -977,7 +980,7 @@ async def test_pool_of_two_connections_is_enough(
 async def test_exhausted_pool_falls_back_to_polling_with_one_warning(
     make_client: MakeClient, server: LockServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Two waits one after the other, one warning; no waiter fails, and later it subscribes."""
+    """Two waits log one warning, and the client subscribes once a connection is free."""
 
     def subscribes() -> bool:
         return any(task.get_name() == "aiodlock subscriber" for task in asyncio.all_tasks())
@@ -989,12 +992,12 @@ async def test_exhausted_pool_falls_back_to_polling_with_one_warning(
             for _ in range(2):
                 theirs = await others.lock("a").acquire()
                 waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=10))
-                await asyncio.sleep(0.15)  # it tries to subscribe, some times
+                await asyncio.sleep(0.15)  # Several attempts to subscribe fail.
                 await theirs.release()
                 with traffic.Stopwatch() as watch:
                     assert await (await waiting).release()
-                assert watch.elapsed_s <= Backoff().maximum  # as with `retry=Backoff()`
-                await wait_until(lambda: not subscribes())  # it tries only while somebody waits
+                assert watch.elapsed_s <= Backoff().maximum  # The waiter polls.
+                await wait_until(lambda: not subscribes())  # It retries only while a task waits.
             assert not has_subscription(locks)
             assert len(traffic.logged_warnings(caplog)) == 1, traffic.logged_warnings(caplog)
             await pool.release(taken)
@@ -1007,7 +1010,7 @@ async def test_exhausted_pool_falls_back_to_polling_with_one_warning(
 async def test_exhausted_blocking_pool_does_not_block_waiters(
     make_client: MakeClient, server: LockServer
 ) -> None:
-    """Exhausted, it costs the inbox only; what we give back wakes a task that waits for it."""
+    """An exhausted pool only prevents subscribing, and closing wakes the pool's waiters."""
     pool = BlockingConnectionPool.from_url(server.url, max_connections=2, timeout=5)
     async with Redis.from_pool(pool) as client, make_client() as others:
         taken: Connection = await pool.get_connection()  # type: ignore[no-untyped-call]
@@ -1018,7 +1021,7 @@ async def test_exhausted_blocking_pool_does_not_block_waiters(
         await theirs.release()
         with traffic.Stopwatch() as watch:
             assert await (await waiting).release()
-        assert watch.elapsed_s <= Backoff().maximum  # as with `retry=Backoff()`
+        assert watch.elapsed_s <= Backoff().maximum  # The waiter polls.
         ping: Any = client.ping()
         pinging = asyncio.create_task(ping)
         await asyncio.sleep(0.05)
@@ -1029,7 +1032,7 @@ async def test_exhausted_blocking_pool_does_not_block_waiters(
 
 
 async def test_single_connection_client_is_supported(server: LockServer, redis: Redis) -> None:
-    """`single_connection_client=True` keeps its own for its commands."""
+    """The user's client keeps its dedicated connection for its own commands."""
     client = Redis(port=server.port, single_connection_client=True, client_name="single")
     async with client:
         assert await client.ping()
@@ -1049,8 +1052,7 @@ async def test_single_connection_client_is_supported(server: LockServer, redis: 
 async def test_locking_is_independent_of_protocol_and_decoding(
     server: LockServer, redis: Redis, protocol: int, decode: bool, encoding: str
 ) -> None:
-    """Keys, holders, foreign values and hand-offs by message do not depend on the user's choice."""
-    # Case 097.
+    """Keys, holders, foreign values and hand-offs are the same for all client options."""
     options: dict[str, Any] = {
         "port": server.port,
         "protocol": protocol,
@@ -1072,7 +1074,7 @@ async def test_locking_is_independent_of_protocol_and_decoding(
         with traffic.Stopwatch() as watch:
             await theirs.release()
             lease = await waiting
-        assert watch.elapsed_s == approx_s(0)  # by message: the next poll is 2 s away
+        assert watch.elapsed_s == approx_s(0)  # Woken by message; the next poll is 2 s away.
         info = await locks.lock(name).inspect()
         assert info.holder is not None
         assert (info.holder[:4], info.fencing_token) == ("one:", lease.fencing_token)
@@ -1088,7 +1090,7 @@ async def test_locking_is_independent_of_protocol_and_decoding(
 async def test_lease_and_waiters_survive_when_the_body_exhausts_the_pool(
     proxy: ChaosProxy,
 ) -> None:
-    """Commands, extensions, release and hand-offs go on, all over one pool of the user's."""
+    """Commands, extensions, the release and 50 hand-offs all share one small pool."""
     proxy.delay_replies(0.05, b"INCR")
     pool = BlockingConnectionPool.from_url(proxy.url, max_connections=5, timeout=20)
     async with Redis.from_pool(pool) as shared, LockClient(shared) as locks:
@@ -1114,23 +1116,23 @@ async def test_lease_and_waiters_survive_when_the_body_exhausts_the_pool(
         assert order == list(range(50))
 
 
-# What of redis-py is used.
+# Use of redis-py's private API.
 
 
 def test_backend_uses_only_public_redis_py_names() -> None:
-    """No attribute with an underscore of anything but our own objects, save the transport."""
+    """The only exception is the stream writer, which gives access to the transport."""
     rooms = sorted((Path(aiodlock.__file__).parent / "_backends" / "redis").rglob("*.py"))
     assert len(rooms) >= 5
     assert {
         room.name: names for room in rooms if (names := find_private_names(room.read_text()))
     } == {"transport.py": ["_writer"]}
-    # The check is no use unless it sees one.
+    # Check that the detector itself works.
     assert find_private_names("held.connection._writer.write(b'')\nself._mine = 1") == ["_writer"]
     assert find_private_names("from redis.asyncio.connection import _x") == ["_x"]
 
 
 def find_private_names(source: str) -> list[str]:
-    """The names with an underscore that are taken from anything but `self` and our own rooms."""
+    """Return the private names that `source` imports or accesses on other objects."""
     found = []
     for node in ast.walk(ast.parse(source)):
         match node:
@@ -1148,7 +1150,6 @@ def find_private_names(source: str) -> list[str]:
 
 
 async def test_users_socket_timeout_does_not_close_an_idle_connection(proxy: ChaosProxy) -> None:
-    """The reader waits for as long as nobody asks anything."""
     tap = traffic.ConnectionSpy()
     async with (
         traffic.create_spied_client(proxy.url, tap, socket_timeout=0.1) as client,

@@ -1,14 +1,15 @@
-"""The same random calls on a real server and on the model: answers, messages and keys agree.
+"""Run the same calls on a real server and the model; compare replies, messages and keys.
 
-When did a call happen? The server tells the time before and after it, and whatever the call wrote
-or answered from its own TIME (a fencing token, a place in the queue) lies in between: the model
-learns the microsecond from there. Where nothing tells it, every millisecond in between may have
-been the one, and one of them must explain all that is seen. So numbers made from TIME must be
-equal to the microsecond. What the server makes from its other clock, the one by which keys expire,
-may differ by the milliseconds in between, mostly none. After each call the model takes the ends of
-lives from the server, so that differences do not add up.
+The model needs the exact time of each call. The harness reads the server's time before and after
+the call. Any timestamp that the script wrote or returned (a fencing token or a queue score) lies in
+that interval and gives the time to the microsecond. If there is no such timestamp, each millisecond
+of the interval is tried, and one must explain all observations.
 
-``AIODLOCK_EXAMPLES=20000`` makes a long run of it.
+Values derived from TIME must therefore match exactly. Key expiry uses a different server clock, so
+it may differ by the length of the interval, which is usually 0 ms. After each call the model copies
+the server's expiry times, so that differences do not accumulate.
+
+Set `AIODLOCK_EXAMPLES=20000` for a long run.
 """
 
 from __future__ import annotations
@@ -58,10 +59,10 @@ from tests.support.redis.script_driver import (
 pytestmark = pytest.mark.deep
 
 
-# Where chance seldom leads.
+# Situations that random sequences rarely reach.
 DEAD_WAITER_PREFIX: Final = f"{CLIENT_2}:"
 HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
-    # Fifty dead waiters and one more: a release leaves the lock free, a poll is told to go on.
+    # With 51 dead waiters, a release leaves the lock free and a poll is told to retry.
     [
         Acquire(0, TOKEN_A),
         AddMembers(0, DEAD_WAITER_PREFIX, -1, 1, 51),
@@ -81,7 +82,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
         DeleteKey(0, "lock"),
         Acquire(0, TOKEN_C, alive_ms=0),
     ],
-    # Fifty, and a live one.
+    # About 50 dead waiters ahead of a live one.
     [
         Acquire(0, TOKEN_A),
         Acquire(0, TOKEN_B),
@@ -109,7 +110,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
         Acquire(0, TOKEN_B),
         Acquire(0, TOKEN_B),
     ],
-    # Waiting for another, of the same client and of another, heard and unheard.
+    # Hand-offs within a client and between clients, with and without permission to publish.
     [
         Acquire(0, TOKEN_A),
         Acquire(0, TOKEN_C),
@@ -133,7 +134,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
         DeleteKey(0, "lock"),
         Release(0, TOKEN_B),
     ],
-    # Another's, by a token that begins alike; one's own again, for a shorter time and a longer.
+    # Another holder with a similar token, and repeated acquires with shorter and longer TTLs.
     [
         Acquire(0, TOKEN_C),
         Acquire(0, TOKEN_A),
@@ -174,7 +175,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
         BreakLock(0),
         BreakLock(0),
     ],
-    # Confirmed with a token that is larger, smaller, equal, none; of another, of nobody.
+    # Confirming with a larger, smaller, equal or missing fencing token, and as a non-holder.
     *(
         [Acquire(0, TOKEN_A), Confirm(0, TOKEN_A, ttl_ms, above), DeleteKey(0, "lock")]
         for ttl_ms in (60_000, 10_000)
@@ -218,7 +219,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
         ]
         for kind in KEY_TYPES
     ),
-    # A tombstone, its refusal, and its end.
+    # A tombstone rejects its token until it expires.
     [Release(0, TOKEN_A, tombstone=True), Acquire(0, TOKEN_A), Release(0, TOKEN_A, tombstone=True)],
     [
         Acquire(0, TOKEN_A),
@@ -232,7 +233,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
         Acquire(0, TOKEN_B),
         Acquire(0, TOKEN_A),
     ],
-    # A name that stays taken: for longer or shorter, by nobody who could prolong or release it.
+    # Short and long cooldowns, which the former holder can neither extend nor release.
     [
         Acquire(0, TOKEN_A),
         ReleaseWithCooldown(0, TOKEN_A),
@@ -269,7 +270,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
         Acquire(0, TOKEN_B),
         Acquire(0, TOKEN_A),
     ],
-    # Handed over and adopted, once; and what else is tried with a ticket.
+    # A hand-over can be adopted only once, and other uses of its ticket fail.
     [
         Acquire(0, TOKEN_A),
         HandOver(0, TOKEN_A),
@@ -293,7 +294,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
         Adopt(0, TOKEN_B),
         Adopt(0, TOKEN_C),
     ],
-    # One runs, two wait; each asks again. A late end of the run, and one that has no lease.
+    # One caller runs while two wait. Results are also stored twice and without the lock.
     [
         RunOnce(0, TOKEN_A),
         RunOnce(0, TOKEN_B),
@@ -309,7 +310,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
         StoreResult(0, TOKEN_A),
         RunOnce(0, TOKEN_C),
     ],
-    # Free, but somebody waits for it who would share it.
+    # The lock is free, but a waiter for a shared lock is queued.
     *(
         [
             AddMembers(0, f"{TOKEN_C}{tail}", 6_000, 1),
@@ -344,7 +345,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
         for tail in ("r", "w", "s3", "x")
         for first in ([], [Acquire(0, TOKEN_A)])
     ),
-    # What stood before the clock stepped back, or was evicted.
+    # Entries from before the clock was set back, and evicted keys.
     [
         Acquire(0, TOKEN_A),
         Acquire(0, TOKEN_B),
@@ -376,7 +377,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
     ],
     [Acquire(0, TOKEN_A), Acquire(0, TOKEN_B), DeleteKey(0, "alive"), Release(0, TOKEN_A)],
     [Acquire(0, TOKEN_A), Acquire(0, TOKEN_B), DeleteKey(0, "fence"), Acquire(0, TOKEN_B)],
-    # Dead ones before a live one; one further back that is only slow.
+    # Dead waiters ahead of a live one, and a slow waiter further back.
     [
         *(Acquire(0, t) for t in TOKENS),
         AddMembers(0, TOKEN_B, -1),
@@ -394,7 +395,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
         AddMembers(0, TOKEN_B, -1),
         Release(0, TOKEN_A, by_other_client=True),
     ],
-    # Fencing tokens that are none, or ahead of the clock; a grant that says nothing of its own.
+    # Fencing counters that are invalid or ahead of the clock, and a value with an invalid token.
     *(
         [
             ForeignSet(0, "fence", last),
@@ -417,7 +418,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
         Extend(0, TOKEN_A),
         Release(0, TOKEN_A),
     ],
-    # Keys of another type.
+    # Keys of the wrong type.
     *(
         [Acquire(0, TOKEN_A), Acquire(0, TOKEN_B), SetWrongType(0, kind), *calls]
         for kind in KEY_TYPES
@@ -434,7 +435,7 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
     *([SetWrongType(0, kind), Inspect(0)] for kind in KEY_TYPES),
     [Acquire(0, TOKEN_A), Probe(0, "lock"), Acquire(0, TOKEN_B)],
     [SetWrongType(0, "lock"), Discard(0, TOKEN_A), Probe(0, "lock"), Probe(0, "queue"), Probe(0)],
-    # Last, since they take their time: what is over by itself.
+    # Expiry. These come last because they are slow.
     [
         Acquire(0, TOKEN_A, 150),
         Acquire(0, TOKEN_B, alive_ms=150),
@@ -453,10 +454,10 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
 
 
 def test_model_matches_server_on_handwritten_sequences(server: LockServer) -> None:
-    """Answers, messages and keys; and there is no branch of the model that was not compared."""
+    """The sequences must also cover every branch of the model."""
     with DifferentialHarness(server) as world:
         world.run([Acquire(0, TOKEN_A), Release(0, TOKEN_A)])
-        missed = world.branches.missed  # The negative control of the count.
+        missed = world.branches.missed  # Check that coverage tracking itself works.
         assert any("state.is_uncontended() is never False" in place for place in missed)
         assert not any("state.is_uncontended() is never True" in place for place in missed)
         for sequence in HANDWRITTEN_SEQUENCES:

@@ -1,4 +1,4 @@
-"""Extensions that fall due together share a call, nothing else."""
+"""Extensions that are due together share one call but succeed or fail independently."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.timing import approx_s
 async def hold_leases(
     locks: LockClient, count: int, *, ttl: float = 30
 ) -> AsyncIterator[list[Lease]]:
-    """As many leases, each of its own name, with every script known to the server."""
+    """Hold `count` different locks, with the extend script already loaded."""
     leases = await asyncio.gather(*(locks.lock(f"n{i}", ttl=ttl).acquire() for i in range(count)))
     await leases[0].extend()
     yield leases
@@ -41,14 +41,14 @@ async def read_ttls_ms(redis: Redis, leases: list[Lease]) -> list[int]:
 
 
 async def extend_in_batch(leases: list[Lease], ttl: float = 60.0) -> Sequence[Any]:
-    """Extend them by one call, as their watchdogs do."""
+    """Extend the leases in one call, as the watchdog does."""
     store = get_controller(leases[0])._context.backend
     grants = [get_controller(lease) for lease in leases]
     return await store.extend(grants, ttl_ms=_clock.to_milliseconds(ttl), timeout=30.0)
 
 
 def make_extensions_due(locks: LockClient, leases: list[Lease]) -> None:
-    """Make all of the leases due now."""
+    """Make the watchdog extend the leases now."""
     assert locks._runtime is not None
     watchdog = locks._runtime._watchdog
     for hold in map(get_controller, leases):
@@ -59,7 +59,6 @@ def make_extensions_due(locks: LockClient, leases: list[Lease]) -> None:
 async def test_batch_contains_at_most_100_leases(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Each gets its own answer."""
     locks = make_client(proxy.url)
     async with hold_leases(locks, 201) as leases:
         await asyncio.sleep(0.1)
@@ -75,7 +74,7 @@ async def test_batch_contains_at_most_100_leases(
 async def test_watchdog_batches_extensions_that_are_due_together(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """100 leases through three extensions each need far fewer than 300 calls."""
+    """Extending 100 leases three times takes far fewer than 300 calls."""
     locks = make_client(proxy.url)
     async with hold_leases(locks, 100, ttl=1.5) as leases:
         before = proxy.requests["EVALSHA"]
@@ -88,7 +87,7 @@ async def test_watchdog_batches_extensions_that_are_due_together(
 async def test_lost_lease_does_not_affect_the_rest_of_its_batch(
     locks: LockClient, redis: Redis
 ) -> None:
-    """Deleted, stolen, or a list: the others of the call live on."""
+    """The lost keys are deleted, stolen or replaced by a list."""
     async with hold_leases(locks, 5) as leases:
         await redis.delete("aiodlock:{n0}", "aiodlock:{n2}")
         await redis.set("aiodlock:{n1}", "theirs", px=30_000)
@@ -104,7 +103,6 @@ async def test_lost_lease_does_not_affect_the_rest_of_its_batch(
 async def test_batch_reports_all_leases_lost_after_flushall(
     locks: LockClient, redis: Redis
 ) -> None:
-    """As after a FLUSHALL: no answer is ours, and that is an answer."""
     async with hold_leases(locks, 3) as leases:
         await redis.flushall()
         assert await extend_in_batch(leases) == [NotOwned(None)] * 3
@@ -113,9 +111,9 @@ async def test_batch_reports_all_leases_lost_after_flushall(
 async def test_leases_are_extended_after_the_batch_task_is_cancelled(
     locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Somebody cancels every task that there is; or a part of the user's raises what it should not.
+    """This happens if the application cancels all tasks, or user code raises `CancelledError`.
 
-    They rest again, and are asked for a third of what is left later.
+    The leases are rescheduled and extended after a third of their remaining time.
     """
     async with hold_leases(locks, 3, ttl=1.5) as leases:
         ends = [get_controller(lease).deadline for lease in leases]
@@ -138,7 +136,7 @@ async def test_leases_are_extended_after_the_batch_task_is_cancelled(
 
 
 async def test_lease_of_a_closing_client_is_extended_only_until_released(locks: LockClient) -> None:
-    """Its block counts until the release is answered."""
+    """The lease needs extending until it is released, because its block is still running."""
     with pytest.raises(LeaseLostError):
         async with locks.lock("n") as lease:
             hold = get_controller(lease)
@@ -151,7 +149,7 @@ async def test_lease_of_a_closing_client_is_extended_only_until_released(locks: 
 async def test_released_lease_is_not_extended(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Two share a call, which is sent again, for the server lost its scripts: for one of them."""
+    """A batch of two is resent after NOSCRIPT, by which time one lease has been released."""
     async with hold_leases(make_client(proxy.url), 2) as leases:
         values = [f"{lease.owner_token}/{lease.fencing_token}" for lease in leases]
         sent = [proxy.delay_replies(0.0, value.encode()) for value in values]
@@ -160,14 +158,13 @@ async def test_released_lease_is_not_extended(
         await asyncio.sleep(0)
         assert await leases[0].release() is True
         assert (await extending)[1] - _clock.now() > 58
-        assert [fault.hits for fault in sent] == [1, 1]  # By the first value in a request.
+        assert [fault.hits for fault in sent] == [1, 1]  # Only a request's first value counts.
 
 
 @pytest.mark.parametrize("fault", ["the connection breaks", "the reply is lost"])
 async def test_failed_batch_is_retried_without_losing_leases(
     make_client: MakeClient, proxy: ChaosProxy, fault: str
 ) -> None:
-    """A trouble of the shared call is nobody's loss."""
     locks = make_client(proxy.url)
     async with hold_leases(locks, 20, ttl=3) as leases:
         rule = (
@@ -185,7 +182,7 @@ async def test_failed_batch_is_retried_without_losing_leases(
 async def test_unresponsive_server_loses_all_leases_by_their_deadlines(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """Twenty of them: each is told by its own deadline, not by the shared call's end."""
+    """Each lease is lost at its own deadline, not when the shared call times out."""
     locks = make_client(proxy.url)
     async with hold_leases(locks, 20, ttl=0.6) as leases:
         waits = [asyncio.ensure_future(lease.wait_lost()) for lease in leases]
@@ -201,7 +198,7 @@ async def test_unresponsive_server_loses_all_leases_by_their_deadlines(
 @pytest.mark.parametrize("command", ["get", "pttl", "pexpire"])
 @pytest.mark.realtime
 async def test_lease_stays_held_while_extension_is_denied(server: LockServer, command: str) -> None:
-    """An extension that is forbidden is a trouble that may end: nothing else stands in the key."""
+    """A permission error may be temporary, and does not mean that the lock changed hands."""
     async with (
         redis_servers.create_acl_user(server, "~*", "&*", "+@all") as user,
         LockClient.from_url(user.url(server)) as locks,
@@ -218,7 +215,7 @@ async def test_lease_stays_held_while_extension_is_denied(server: LockServer, co
 
 @pytest.mark.realtime
 async def test_denied_lease_does_not_affect_the_rest_of_its_batch(server: LockServer) -> None:
-    """They fall due with it and share its calls: each of them is asked alone then."""
+    """When a batch is denied, each lease is retried individually."""
     async with (
         redis_servers.create_acl_user(server, "~*", "&*", "+@all") as user,
         LockClient.from_url(user.url(server)) as locks,
@@ -236,7 +233,6 @@ async def test_denied_lease_does_not_affect_the_rest_of_its_batch(server: LockSe
 async def test_urgent_lease_is_not_batched_with_longer_timeouts(
     locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It shares no call with those that may wait longer."""
     async with hold_leases(locks, 3) as leases:
         hasty = get_controller(leases[1])
         hasty._machine.deadline = _clock.now() + 1
@@ -257,7 +253,7 @@ async def test_urgent_lease_is_not_batched_with_longer_timeouts(
 
 @pytest.mark.deep
 async def test_batching_is_disabled_on_single_shard_cluster_with_plain_client() -> None:
-    """CROSSSLOT says that calls cannot be shared there: each is asked alone from then on."""
+    """After a CROSSSLOT error, the client extends each lease individually."""
     async with lock_server("--cluster-enabled", "yes") as server:
         await redis_servers.execute_command(server, "CLUSTER", "ADDSLOTS", *range(16384))
 
@@ -277,7 +273,7 @@ async def test_batching_is_disabled_on_single_shard_cluster_with_plain_client() 
 async def test_not_owned_result_in_a_batch_is_rechecked_individually(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """A proxy may have sent the call to the server of its first key; the lease stands elsewhere."""
+    """A sharding proxy may have routed the whole batch by its first key."""
     locks = make_client(proxy.url)
     async with hold_leases(locks, 3) as leases:
         heard = _redis_batching.ExtendCall.on_reply
@@ -289,13 +285,12 @@ async def test_not_owned_result_in_a_batch_is_rechecked_individually(
             patch.setattr(_redis_batching.ExtendCall, "on_reply", of_another_server)
             before = proxy.requests["EVALSHA"]
             assert min(await extend_in_batch(leases)) - _clock.now() > 58
-            # One for all, and one for each that was not there.
+            # One call for the batch, and one for each lease that was not found.
             assert proxy.requests["EVALSHA"] - before == 3
 
 
 @pytest.mark.parametrize("turns", range(5))
 async def test_pending_extension_ends_when_the_client_closes(locks: LockClient, turns: int) -> None:
-    """Whichever step it has come to: nobody waits for ever."""
     async with hold_leases(locks, 2) as leases:
         extending = [asyncio.ensure_future(lease.extend(60)) for lease in leases]
         for _ in range(turns):

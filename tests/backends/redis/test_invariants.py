@@ -1,4 +1,4 @@
-"""The invariants of the protocol, of which the register says what breaks them."""
+"""The invariants of the Lua scripts. The mutation cases verify that these tests can fail."""
 
 from __future__ import annotations
 
@@ -29,7 +29,11 @@ from tests.support.timing import RESOLUTION_S, TtlCountdown
 
 
 class InvariantCheckingDriver(ScriptDriver):
-    """After each call: every key has a TTL, no holder waits, fencing tokens grow and last a day."""
+    """A script driver that checks invariants after every call.
+
+    Every key has a TTL, the holder is not queued, fencing tokens increase, and a grant keeps the
+    fencing counter for a day.
+    """
 
     _last = ""
     _largest = 0
@@ -49,7 +53,7 @@ class InvariantCheckingDriver(ScriptDriver):
             )
             assert before < self._largest, f"after {before}: {state}"
             assert state.ttls_ms["fence"] > 86_000_000, f"not a day: {state}"
-        await self.redis.expire(self.keys.fence, 80_000)  # Until the next grant.
+        await self.redis.expire(self.keys.fence, 80_000)  # The next grant must reset this.
         return reply
 
 
@@ -63,7 +67,7 @@ def driver(driver: ScriptDriver) -> InvariantCheckingDriver:
 
 
 async def set_up_queue(name: ScriptDriver, holder: str, *waiters: str) -> None:
-    """One holds, the others wait in this order."""
+    """Grant the lock to `holder` and queue `waiters` in order."""
     await name.expect_granted(holder)
     for place, waiter in enumerate(waiters):
         assert (await name.expect_refused(waiter)).queue_position == place
@@ -74,40 +78,40 @@ async def set_up_queue(name: ScriptDriver, holder: str, *waiters: str) -> None:
 
 @pytest.mark.realtime
 async def test_every_key_has_a_ttl_and_no_holder_waits(driver: InvariantCheckingDriver) -> None:
-    """Case 063: After every call of every kind, on every way through the scripts."""
-    await driver.expect_granted(TOKEN_A, ttl_ms=30_000)  # free and alone
+    """Takes every path through the scripts; the driver checks the invariants."""
+    await driver.expect_granted(TOKEN_A, ttl_ms=30_000)  # Uncontended.
     await driver.expect_refused(TOKEN_B)
     await driver.expect_refused(TOKEN_C)
-    await driver.expect_granted(TOKEN_A, ttl_ms=60_000)  # asked again
+    await driver.expect_granted(TOKEN_A, ttl_ms=60_000)  # Repeated.
     await driver.extend(str((await driver.state()).value))
-    await driver.release(TOKEN_A)  # handed to B
+    await driver.release(TOKEN_A)  # Handed off to B.
     await driver.expire_lock()
-    await driver.expect_refused(TOKEN_D)  # handed to C by D's poll
+    await driver.expect_refused(TOKEN_D)  # D's poll hands off to C.
     await driver.expire_lock()
-    last = (await driver.expect_granted(TOKEN_D)).fencing_token  # taken by the head
+    last = (await driver.expect_granted(TOKEN_D)).fencing_token  # Acquired by the first waiter.
     await driver.expect_refused(TOKEN_B)
     await driver.redis.delete(driver.keys.alive)
     await driver.expect_refused(
         TOKEN_C, waiter_ttl_ms=0
-    )  # B gets a new liveness by the poll of another
+    )  # C's poll restores B's heartbeat deadline.
     await driver.release(TOKEN_C, tombstone=True)
     await driver.redis.set(driver.keys.lock, f"{TOKEN_B}/{last + 1}", px=30_000)
     await driver.redis.set(driver.keys.fence, last + 1, ex=86_400)
-    await driver.expect_granted(TOKEN_B)  # granted, and queued too, as after a failover
-    await driver.release(TOKEN_B)  # deleted
-    await driver.expect_granted(TOKEN_A)  # taken beside a tombstone
+    await driver.expect_granted(TOKEN_B)  # Both holder and queued, as after a failover.
+    await driver.release(TOKEN_B)  # Deletes the lock.
+    await driver.expect_granted(TOKEN_A)  # Acquired while a tombstone exists.
     await driver.release(TOKEN_A)
     new = InvariantCheckingDriver(driver.redis, "nobody ever had")
     await new.release(TOKEN_D, tombstone=True)
-    await new.expect_granted(TOKEN_A, waiter_ttl_ms=0)  # on the slow way, without queueing
+    await new.expect_granted(TOKEN_A, waiter_ttl_ms=0)  # The slow path, without queueing.
 
 
-# 2. Only its owner, its expiry or `break_lock` removes it.
+# 2. Only the owner, expiry or `break_lock()` removes a lock.
 
 
 @pytest.mark.realtime
 async def test_only_the_owner_removes_a_lock(driver: InvariantCheckingDriver) -> None:
-    """Not the release, the poll or the extension of another, however alike its token is."""
+    """Releases, polls and extensions with other tokens fail, however similar the tokens are."""
     countdown = TtlCountdown()
     token = (await driver.expect_granted(TOKEN_C)).fencing_token
     value = f"{TOKEN_C}/{token}"
@@ -150,8 +154,7 @@ async def test_owner_expiry_and_break_lock_remove_a_lock(
 
 @pytest.mark.realtime
 async def test_grants_follow_arrival_order(driver: InvariantCheckingDriver) -> None:
-    """Whoever polls, however often and in whatever order; those who went away are passed over."""
-    # Case 047.
+    """The order of polls is irrelevant, and waiters that left are skipped."""
     waiters = [f"{client}:{n}" for n in (2, 3) for client in (CLIENT_1, CLIENT_2, CLIENT_3)]
     await set_up_queue(driver, TOKEN_A, *waiters)
     for poller in reversed(waiters):
@@ -162,15 +165,15 @@ async def test_grants_follow_arrival_order(driver: InvariantCheckingDriver) -> N
     await driver.expire_lock()
     await driver.expect_refused(
         TOKEN_D, waiter_ttl_ms=0
-    )  # a newcomer that does not queue, on a free lock
+    )  # A newcomer that does not queue finds the lock free.
     assert (await driver.state()).holder == waiters[1]
     await driver.expire_lock()
-    await driver.expect_refused(TOKEN_D)  # a newcomer that does
+    await driver.expect_refused(TOKEN_D)  # A newcomer that queues.
     assert (await driver.state()).holder == waiters[2]
     await driver.expire_lock()
-    await driver.expect_refused(waiters[5])  # the last of all
+    await driver.expect_refused(waiters[5])  # The last waiter.
     assert (await driver.state()).holder == waiters[3]
-    await driver.release(waiters[4])  # it leaves
+    await driver.release(waiters[4])  # This waiter leaves.
     await driver.hand_off(waiters[3], waiters[5])
     assert (await driver.state()).queue == [TOKEN_D]
 
@@ -179,7 +182,7 @@ async def test_grants_follow_arrival_order(driver: InvariantCheckingDriver) -> N
 async def test_newcomer_does_not_overtake_waiter_on_a_free_lock(
     driver: InvariantCheckingDriver,
 ) -> None:
-    """There is no lock and no liveness left, only a queue: still it does not overtake."""
+    """Only the queue key remains; the lock and the heartbeat deadlines are gone."""
     await set_up_queue(driver, TOKEN_A, TOKEN_B)
     await driver.redis.delete(driver.keys.lock, driver.keys.alive)
     await driver.expect_refused(TOKEN_C)
@@ -190,7 +193,7 @@ async def test_newcomer_does_not_overtake_waiter_on_a_free_lock(
 async def test_slow_first_waiter_keeps_its_position_by_polling(
     driver: InvariantCheckingDriver,
 ) -> None:
-    """Its liveness has passed, but nobody dropped it yet: its own poll is in time."""
+    """The waiter's heartbeat is overdue, but it polls before anyone removes it."""
     await set_up_queue(driver, TOKEN_A, TOKEN_B, TOKEN_C)
     await driver.expire_waiters(TOKEN_B)
     await driver.expect_refused(TOKEN_B)
@@ -199,7 +202,7 @@ async def test_slow_first_waiter_keeps_its_position_by_polling(
 
 @pytest.mark.realtime
 async def test_queue_order_survives_clock_set_back(driver: InvariantCheckingDriver) -> None:
-    """The queue was filled before the clock stepped back an hour: newcomers still stand behind."""
+    """The queue was filled before the clock was set back an hour."""
     await driver.expect_granted(TOKEN_A)
     hour_ahead_us = (await driver.now_ms() + 3_600_000) * 1000
     await driver.redis.zadd(driver.keys.queue, {TOKEN_B: hour_ahead_us})
@@ -213,7 +216,7 @@ async def test_queue_order_survives_clock_set_back(driver: InvariantCheckingDriv
 async def test_waiter_without_heartbeat_deadline_is_not_overtaken(
     driver: InvariantCheckingDriver,
 ) -> None:
-    """Its liveness was evicted: it counts as live, for a release and for the poll of another."""
+    """A waiter whose heartbeat deadline was evicted counts as live."""
     await set_up_queue(driver, TOKEN_A, TOKEN_B, TOKEN_C, TOKEN_D)
     await driver.redis.delete(driver.keys.alive)
     await driver.hand_off(TOKEN_A, TOKEN_B)
@@ -222,7 +225,7 @@ async def test_waiter_without_heartbeat_deadline_is_not_overtaken(
     assert (await driver.state()).holder == TOKEN_C
 
 
-# 5. Free with waiters lasts no longer than the next poll or release.
+# 5. A lock with waiters stays free only until the next poll or release.
 
 
 @pytest.mark.parametrize("by_release", [True, False])
@@ -231,16 +234,16 @@ async def test_waiter_without_heartbeat_deadline_is_not_overtaken(
 async def test_dead_waiters_are_skipped(
     driver: InvariantCheckingDriver, dead: int, *, by_release: bool
 ) -> None:
-    """By a release, and by the poll of another; the live ones after them keep their order.
+    """Both a release and a poll skip dead waiters, and live waiters keep their order.
 
-    A release that finds fifty leaves the lock free, and the next poll does the rest. The grant
-    lasts for the rest of C's liveness, until C confirms it.
+    A release that finds fifty dead waiters leaves the lock free, and the next poll continues. The
+    grant lasts until C's heartbeat deadline, unless C confirms it.
     """
     countdown = TtlCountdown()
     gone = [f"{CLIENT_2}:{n}" for n in range(2, 2 + dead)]
     await driver.expect_granted(TOKEN_A)
     await driver.redis.zadd(driver.keys.queue, {token: n for n, token in enumerate(gone, 1)})
-    await driver.expect_refused(TOKEN_C)  # drops nobody: the first is not known to be dead yet
+    await driver.expect_refused(TOKEN_C)  # Removes nobody, as the first waiter is not yet overdue.
     await driver.expire_waiters(*gone)
     assert (await driver.state()).queue == [*gone, TOKEN_C]
     if not by_release:
@@ -263,7 +266,6 @@ async def test_dead_waiters_are_skipped(
 async def test_free_lock_goes_to_first_waiter_on_next_release_or_poll(
     driver: InvariantCheckingDriver,
 ) -> None:
-    """By the release that frees it, else by the next poll, whoever makes it."""
     calls: list[Callable[[ScriptDriver], Awaitable[object]]] = [
         lambda driver: driver.expect_refused(TOKEN_C),
         lambda driver: driver.expect_refused(TOKEN_C, waiter_ttl_ms=0),
@@ -284,7 +286,7 @@ async def test_free_lock_goes_to_first_waiter_on_next_release_or_poll(
 async def test_free_lock_goes_to_a_waiter_when_another_leaves(
     driver: InvariantCheckingDriver,
 ) -> None:
-    """The release of a waiter that gives up is a release, too, whatever its place was."""
+    """A waiter that gives up triggers a hand-off, regardless of its position."""
     countdown = TtlCountdown()
     for number, (leaves, tombstone) in enumerate(
         [(TOKEN_B, False), (TOKEN_B, True), (TOKEN_D, False), (TOKEN_A, False)]
@@ -298,22 +300,22 @@ async def test_free_lock_goes_to_a_waiter_when_another_leaves(
         assert countdown.matches(state.ttls_ms["lock"], 6000)
 
 
-# 6. Fencing tokens grow strictly, in the order of grants.
+# 6. Fencing tokens strictly increase in the order of grants.
 
 
 @pytest.mark.parametrize("fence", ["", "is ahead of the clock", "is lost before each grant"])
 @pytest.mark.realtime
 async def test_fencing_tokens_increase(driver: InvariantCheckingDriver, fence: str) -> None:
-    """On every way to a grant; where its key expired or was evicted, the clock carries it on."""
+    """Covers every kind of grant. If the counter is lost, the clock provides the next token."""
     first = 2**52 + 1
     if fence == "is ahead of the clock":
         await driver.redis.set(driver.keys.fence, first - 1, ex=86_400)
     await set_up_queue(driver, TOKEN_A, TOKEN_B, TOKEN_C)
     ways: list[Callable[[], Awaitable[object]]] = [
-        lambda: driver.release(TOKEN_A),  # handed to B
-        lambda: driver.expect_refused(TOKEN_D),  # handed to C
-        lambda: driver.expect_granted(TOKEN_D),  # taken by the head
-        lambda: driver.expect_granted(TOKEN_A),  # free and alone
+        lambda: driver.release(TOKEN_A),  # Handed off to B.
+        lambda: driver.expect_refused(TOKEN_D),  # Handed off to C.
+        lambda: driver.expect_granted(TOKEN_D),  # Acquired by the first waiter.
+        lambda: driver.expect_granted(TOKEN_A),  # Uncontended.
     ]
     for number, way in enumerate(ways, 1):
         if number > 1:
@@ -326,8 +328,8 @@ async def test_fencing_tokens_increase(driver: InvariantCheckingDriver, fence: s
         assert fence != "is ahead of the clock" or state.fencing_token == first + number
 
 
-# 7. After any crash of any waiters and holder, and with every message lost, a live waiter holds
-#    the lock within max(ttl, alive) + 2 * poll interval + RTT.
+# 7. If the holder and any waiters crash and all messages are lost, a live waiter acquires the lock
+# within max(ttl, waiter TTL) + 2 * poll interval + RTT.
 
 TTL_S = 0.3
 WAITER_TTL_S = _clock.compute_waiter_ttl(TTL_S)
@@ -339,7 +341,7 @@ MAX_RECOVERY_S = (
 async def start_polling_waiters(
     name: ScriptDriver, make_client: MakeClient, url: str, behind: int
 ) -> list[asyncio.Task[float]]:
-    """Two waiters of two clients, which hear nothing; each tells when it held."""
+    """Queue two waiters on separate clients. Each task returns the time it got the lock."""
 
     async def hold(locks: LockClient) -> float:
         async with locks.lock("name", ttl=TTL_S):
@@ -360,7 +362,7 @@ async def wait_until_queued(name: ScriptDriver, waiters: int) -> None:
 
 
 async def assert_acquired_in_time(waiting: list[asyncio.Task[float]], crashed_at: float) -> None:
-    """The first of them does; the second, whom no message reaches, within one more interval."""
+    """Assert that the first waiter meets the bound, and the second needs at most one more poll."""
     end = crashed_at + MAX_RECOVERY_S + _clock.compute_poll_interval(WAITER_TTL_S) + RESOLUTION_S
     _, late = await asyncio.wait(waiting, timeout=end - time.monotonic())
     for waiter in late:
@@ -375,11 +377,11 @@ async def assert_acquired_in_time(waiting: list[asyncio.Task[float]], crashed_at
 async def test_waiters_acquire_in_time_after_holder_and_first_waiters_crash(
     driver: InvariantCheckingDriver, proxy: ChaosProxy, make_client: MakeClient
 ) -> None:
-    """The holder and the two waiters at the head are gone; every message is lost."""
+    """The holder and the first two waiters crash, and every message is lost."""
     lost = proxy.drop_messages()
     await set_up_queue(driver, TOKEN_A, TOKEN_B, TOKEN_C)
     waiting = await start_polling_waiters(driver, make_client, proxy.url, behind=2)
-    # As if the crash were now: each was heard of a moment ago.
+    # Refresh the lock and the heartbeats, so that the crash appears to happen now.
     await driver.redis.pexpire(driver.keys.lock, int(TTL_S * 1000))
     for dead in (TOKEN_B, TOKEN_C):
         await driver.acquire(dead, waiter_ttl_ms=1000)
@@ -390,7 +392,7 @@ async def test_waiters_acquire_in_time_after_holder_and_first_waiters_crash(
 async def test_waiters_acquire_in_time_after_hand_off_to_a_crashed_waiter(
     driver: InvariantCheckingDriver, proxy: ChaosProxy, make_client: MakeClient
 ) -> None:
-    """The holder lives and releases, to the two waiters at the head who are gone."""
+    """The holder releases the lock, but the first two waiters have crashed."""
     lost = proxy.drop_messages()
     holder = await make_client().lock("name", ttl=TTL_S).acquire()
     await driver.expect_refused(TOKEN_B)
@@ -405,20 +407,20 @@ async def test_waiters_acquire_in_time_after_hand_off_to_a_crashed_waiter(
     assert lost.hits > 0
 
 
-# What the second round of a quorum may do to a node.
+# The confirm script, which a quorum runs in its second round.
 
 
 async def confirm_grant(
     name: ScriptDriver, token: str, fencing_token: int, *, ttl_ms: int = 30_000
 ) -> Any:
-    """The ms left; or what stands in the key instead, if anything does."""
+    """Run the confirm script. Return the TTL in ms, or the key's value if it is not owned."""
     keys = (name.keys.lock, name.keys.fence)
     return (await name._run_script("confirm", keys, token, str(ttl_ms), str(fencing_token)))[1]
 
 
 @pytest.mark.realtime
 async def test_confirmation_never_shortens_the_ttl(driver: InvariantCheckingDriver) -> None:
-    """With a shorter ttl as with a longer one, with a fencing token and without."""
+    """Covers shorter and longer TTLs, with and without a fencing token."""
     countdown = TtlCountdown()
     for token, fencing in ((TOKEN_A, True), (TOKEN_B, False)):
         granted = await driver.expect_granted(token, ttl_ms=60_000)
@@ -434,7 +436,7 @@ async def test_confirmation_never_shortens_the_ttl(driver: InvariantCheckingDriv
 async def test_confirmation_never_creates_or_takes_over_a_lock(
     driver: InvariantCheckingDriver,
 ) -> None:
-    """What is gone stays gone; what is another's stays his, also if its token begins alike."""
+    """An expired lock stays expired, and another holder with a similar token is unaffected."""
     granted = await driver.expect_granted(TOKEN_C)
     await driver.expire_lock()
     assert await confirm_grant(driver, TOKEN_C, granted.fencing_token + 1) is None
@@ -449,8 +451,7 @@ async def test_confirmation_never_creates_or_takes_over_a_lock(
 
 @pytest.mark.realtime
 async def test_confirmation_never_lowers_the_counter(redis: Redis) -> None:
-    """A node that knows a larger one keeps it; one that knows a smaller one takes this."""
-    name = ScriptDriver(redis)  # Not watched: the number in the lock's key may fall.
+    name = ScriptDriver(redis)  # Skip invariant checks, because the lock's token may decrease here.
     first = (await name.expect_granted(TOKEN_A)).fencing_token
     for above, expected in ((9, 9), (5, 9), (10, 10)):
         await confirm_grant(name, TOKEN_A, first + above)

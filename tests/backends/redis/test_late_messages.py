@@ -1,4 +1,4 @@
-"""What arrives late or twice: hand-off messages, requests, grants after a failover."""
+"""Hand-off messages, requests and grants that arrive late or twice."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from tests.support.redis.script_driver import (
 async def queued_waiter(
     world: ScriptHarness, ttl: float
 ) -> AsyncIterator[tuple[asyncio.Task[Lease], str]]:
-    """Waits behind A, and has polled; with its owner token."""
+    """Queue a waiter behind `TOKEN_A` and yield its task and owner token."""
     await world.driver.expect_granted(TOKEN_A)
     waiting = await world.start_waiter(ttl)
     (token,) = (await world.driver.state()).queue
-    await asyncio.sleep(0.01)  # Its first poll is answered.
+    await asyncio.sleep(0.01)  # Let its first poll complete.
     try:
         yield waiting, token
     finally:
@@ -51,7 +51,7 @@ def get_backend(locks: LockClient) -> RedisBackend:
 
 
 def count_script_calls(proxy: ChaosProxy) -> Callable[[], int]:
-    """How many script calls came from the client since: polls, while it only waits."""
+    """Return a function that counts the script calls made from now on."""
     before = proxy.requests["EVALSHA"]
     return lambda: proxy.requests["EVALSHA"] - before
 
@@ -61,7 +61,7 @@ async def is_queued(name: ScriptDriver, token: str) -> bool:
 
 
 async def publish_wakeup(name: ScriptDriver, token: str) -> None:
-    """Publish a wake-up message for *token*."""
+    """Publish a wake-up message for `token`."""
     assert (
         await name.redis.publish(_keys.build_channel("aiodlock:", parse_client_id(token)), token)
         == 1
@@ -107,18 +107,18 @@ async def test_missing_message_is_detected_after_an_earlier_wake_up(harness: Scr
 async def test_hand_off_to_an_abandoned_waiter_is_released(
     harness: ScriptHarness, asked: list[int]
 ) -> None:
-    """The next one gets the lock; a copy of an acquire that may still come finds a tombstone."""
+    """The next waiter acquires, and a tombstone blocks any acquire still in transit."""
     async with queued_waiter(harness, ttl=30.0) as (waiting, token):
         store = get_backend(harness.locks)
         gone = Acquisition("name", f"{token.rpartition(':')[0]}:999", was_sent=True)
         store._context.get_state(gone).pending_connection_ids.extend(asked)
         with pytest.raises(TransientError):
             await store.release(gone, timeout=0.0)
-        await harness.locks.lock("name").inspect()  # behind that release, which did arrive
+        await harness.locks.lock("name").inspect()  # Ordered after the release, which did arrive.
         await harness.driver.redis.zrem(harness.driver.keys.alive, f"!{gone.token}")
         await harness.driver.redis.set(harness.driver.keys.lock, f"{gone.token}/5", px=30_000)
         await publish_wakeup(harness.driver, gone.token)
-        async with asyncio.timeout(0.01):  # not the 30 s for which it was granted
+        async with asyncio.timeout(0.01):  # Much less than the 30 s of the grant.
             await waiting
         entries = await harness.driver.redis.zrange(harness.driver.keys.alive, 0, -1)
         assert (f"!{gone.token}" in entries) == bool(asked)
@@ -127,11 +127,11 @@ async def test_hand_off_to_an_abandoned_waiter_is_released(
 async def test_hand_off_received_during_close_is_released(
     harness: ScriptHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What its message starts ends before the connection does."""
+    """The release that the message triggers completes before the connection closes."""
     store, gone = get_backend(harness.locks), Acquisition("name", TOKEN_A, was_sent=True)
     with pytest.raises(TransientError):
         await store.release(gone, timeout=0.0)
-    await harness.locks.lock("name").inspect()  # behind that release, which did arrive
+    await harness.locks.lock("name").inspect()  # Ordered after the release, which did arrive.
     await harness.driver.expect_granted(TOKEN_A)
     harness.proxy.delay_replies(0.2, script_sha("release"))
     end = store._subscriber.aclose
@@ -149,23 +149,23 @@ async def test_hand_off_received_during_close_is_released(
 async def test_message_does_not_release_a_lock_with_a_pending_cooldown(
     harness: ScriptHarness,
 ) -> None:
-    """A release without an answer is sent again by itself, and not for whoever has the token."""
+    """A message must not turn a timed-out release with a cooldown into a plain release."""
     store = get_backend(harness.locks)
     gone = Acquisition("name", TOKEN_A, was_sent=True)
     with pytest.raises(TransientError):
         await store.release(gone, timeout=0.0, cooldown_until=_clock.now() + 30.0)
-    await harness.locks.lock("name").inspect()  # behind that release, which was sent all the same
+    await harness.locks.lock("name").inspect()  # Ordered after the release, which was still sent.
     await harness.driver.expect_granted(TOKEN_A)
     store._wake_waiter(TOKEN_A)
     await asyncio.sleep(0)
-    await harness.locks.lock("name").inspect()  # behind a release, if there is one
+    await harness.locks.lock("name").inspect()  # Ordered after any release.
     assert (await harness.driver.state()).holder == TOKEN_A
 
 
 async def test_message_does_not_release_a_lock_after_failed_break_lock(
     harness: ScriptHarness, make_client: MakeClient
 ) -> None:
-    """Whoever may subscribe may have read the owner token of that lock, and publish it."""
+    """Any subscriber could have read the lock's owner token and could publish it."""
     await harness.driver.expect_granted(TOKEN_A)
     operators = make_client(harness.proxy.url, request_timeout=0.2)
     lost = harness.proxy.delay_requests(60.0, script_sha("release"), n=None)
@@ -174,11 +174,11 @@ async def test_message_does_not_release_a_lock_after_failed_break_lock(
     assert lost.hits
     get_backend(operators)._wake_waiter(TOKEN_A)
     await asyncio.sleep(0)
-    await operators.lock("name").inspect()  # behind a release, if there is one
+    await operators.lock("name").inspect()  # Ordered after any release.
     assert (await harness.driver.state()).holder == TOKEN_A
 
 
-# An acquire that arrives after its release must not leave a ghost.
+# An acquire that arrives after its release must not leave an orphaned lock or waiter.
 
 
 @pytest.mark.parametrize(
@@ -187,11 +187,11 @@ async def test_message_does_not_release_a_lock_after_failed_break_lock(
 async def test_delayed_acquire_after_release_does_not_take_the_lock(
     harness: ScriptHarness, end: str
 ) -> None:
-    """Neither a lock nor a place in the queue: a tombstone refuses it.
+    """A tombstone rejects the delayed acquire.
 
-    Cancelled: the request is stuck, its connection dies, and then the waiter leaves. Timed out:
-    the connection is only stuck, so the release goes by another one. Lease: a second copy was
-    granted, and the first one comes when all is over.
+    - cancelled: the request is delayed, its connection dies, and the waiter is cancelled.
+    - timed out: the connection is only stalled, so the release uses another one.
+    - lease: a retry was granted and released before the original request arrives.
     """
     name, proxy, lock = harness.driver, harness.proxy, harness.locks.lock("name")
     if is_held := end.endswith("held"):
@@ -219,7 +219,7 @@ async def test_delayed_acquire_after_release_does_not_take_the_lock(
 async def test_acquire_and_release_over_one_connection_need_no_tombstone(
     harness: ScriptHarness,
 ) -> None:
-    """Their order is enough, and the name stays on its fast path."""
+    """The connection keeps them in order, so the lock stays on the fast path."""
     calls = count_script_calls(harness.proxy)
     late = harness.proxy.delay_requests(0.2, script_sha("acquire"))
     acquiring = asyncio.create_task(harness.locks.lock("name").acquire())
@@ -229,7 +229,7 @@ async def test_acquire_and_release_over_one_connection_need_no_tombstone(
         await acquiring
     await wait_until(
         lambda: harness.driver.redis.exists(harness.driver.keys.fence)
-    )  # It was granted once.
+    )  # The acquire was granted.
     assert await leftover_keys(harness.driver.redis) == []
     assert calls() == 2, "an abandoned acquire is never sent again"
 
@@ -238,9 +238,9 @@ async def test_acquire_and_release_over_one_connection_need_no_tombstone(
 async def test_lease_granted_twice_is_lost_and_can_be_released(
     harness: ScriptHarness, *, by_hand_off: bool
 ) -> None:
-    """By a queue that a failover brought back: the new primary does not know of the first grant.
+    """A failover restores an old queue, so the new primary grants the same owner token again.
 
-    The holder sees by the fencing token that this is not its grant; its release frees it.
+    The holder detects this by the different fencing token, and its release frees the lock.
     """
     name = harness.driver
     lease = await harness.locks.lock("name", ttl=30.0).acquire()

@@ -1,4 +1,4 @@
-"""What safety.md says of a user who may only log in."""
+"""A user without any permissions can still cause evictions by sending a large request."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Replies that are lost, requests that arrive twice or after their end: nothing is guessed."""
+"""Lost replies, and requests that arrive twice or late."""
 
 from __future__ import annotations
 
@@ -27,28 +27,28 @@ FaultInjector = Callable[[ChaosProxy, str], FaultRule]
 
 
 def reset_instead_of_reply(proxy: ChaosProxy, script: str) -> FaultRule:
-    """The server did it; instead of its reply comes a reset."""
+    """Let the server run the script, then reset the connection instead of replying."""
     return traffic.drop_script_replies(proxy, script)
 
 
 def drop_reply(proxy: ChaosProxy, script: str) -> FaultRule:
-    """The server did it; the connection brings nothing any more."""
+    """Let the server run the script, then drop all further replies on the connection."""
     return traffic.stall_replies(proxy, script)
 
 
 def delay_reply(proxy: ChaosProxy, script: str) -> FaultRule:
-    """The reply comes after half a `request_timeout`, when a copy may be sent elsewhere."""
+    """Delay the reply past half of `request_timeout`, when the client may send a copy."""
     return proxy.delay_replies(0.33, traffic.original_script_sha(script), 1)
 
 
 def drop_request(proxy: ChaosProxy, script: str) -> FaultRule:
-    """The request never arrives, nor what is behind it."""
+    """Drop the request and all later requests on the connection."""
     return proxy.delay_requests(traffic.INDEFINITE_DELAY_S, traffic.original_script_sha(script), 1)
 
 
 @dataclass
 class ProxiedClient:
-    """One client behind a proxy of its own, with keys of its own."""
+    """A client with its own proxy and key prefix."""
 
     proxy: ChaosProxy
     locks: LockClient
@@ -58,25 +58,25 @@ class ProxiedClient:
 
     @property
     def key(self) -> str:
-        """Of the name "a"."""
+        """The key of the lock "a"."""
         return f"{self.prefix}{{a}}"
 
     def strike(self, script: str) -> FaultRule:
-        """Damage the next call of *script*."""
+        """Inject the fault into the next call of `script`."""
         return self.damage(self.proxy, script)
 
     def others(self) -> LockClient:
-        """Another client, on the server itself, for the same keys."""
+        """Return another client with the same prefix that bypasses the proxy."""
         server_url = f"redis://127.0.0.1:{self.proxy.server_port}"
         return LockClient.from_url(server_url, prefix=self.prefix)
 
     async def stands(self, lease: Lease) -> bool:
-        """Whether the server has this grant, with a TTL."""
+        """Return whether the server stores this lease, with a TTL."""
         is_ours = await self.redis.get(self.key) == f"{lease.owner_token}/{lease.fencing_token}"
         return is_ours and int(await self.redis.pttl(self.key)) > 0
 
     async def left(self) -> list[str]:
-        """The keys that nobody should need any more."""
+        """Return the leftover keys, ignoring tombstones."""
         return await leftover_keys(self.redis, self.prefix, ignore_tombstones=True)
 
     async def is_free(self) -> bool:
@@ -90,7 +90,7 @@ async def open_proxied_client(
     damage: FaultInjector = reset_instead_of_reply,
     **options: Any,
 ) -> AsyncIterator[ProxiedClient]:
-    """A connected client that has used every script."""
+    """Open a connected client whose scripts are already loaded."""
     options = {"request_timeout": REQUEST_TIMEOUT_S, "prefix": f"{prefix}:", **options}
     async with (
         Redis.from_url(server.url, decode_responses=True) as redis,
@@ -117,7 +117,7 @@ async def run_under_each_fault(
     ),
     **options: Any,
 ) -> None:
-    """Run *scenario* under each damage, all at the same time."""
+    """Run `scenario` once for each fault, concurrently."""
 
     async def run(damage: FaultInjector) -> None:
         async with open_proxied_client(
@@ -135,7 +135,7 @@ async def run_under_each_fault(
 async def test_acquire_whose_reply_is_lost_is_granted(
     server: LockServer, wait_timeout: float
 ) -> None:
-    """Case 003: Asked again, the server says that it is ours; after the release nothing is left."""
+    """The retry finds that this client already holds the lock."""
 
     async def scenario(case: ProxiedClient) -> None:
         fault = case.strike("acquire")
@@ -149,11 +149,11 @@ async def test_acquire_whose_reply_is_lost_is_granted(
 
 
 async def test_request_is_not_resent_once_its_reply_has_arrived(server: LockServer) -> None:
-    """The reply comes while a connection for the copy is made; the lease is over before that is."""
+    """The reply arrives, and the lease is released, while the spare connection is opening."""
     async with open_proxied_client(server, request_timeout=0.8) as slow:
         slow.proxy.delay_replies(
             0.5, traffic.original_script_sha("acquire"), 1
-        )  # the copy is thought of at 0.4
+        )  # The client starts opening the spare connection at 0.4 s.
         slow.proxy.delay_replies(0.3, b"HELLO")
         before = slow.proxy.connections
         lease = await slow.locks.lock("a", ttl=20).acquire(wait_timeout=0)
@@ -161,7 +161,7 @@ async def test_request_is_not_resent_once_its_reply_has_arrived(server: LockServ
         assert await lease.release()
         await wait_until(
             lambda: slow.proxy.open_connections == 1, timeout_s=0.51
-        )  # The spare is closed.
+        )  # The spare connection is closed.
         assert await slow.left() == []
 
 
@@ -169,7 +169,6 @@ async def test_request_is_not_resent_once_its_reply_has_arrived(server: LockServ
 async def test_first_acquire_succeeds_when_the_clients_first_reply_is_lost(
     server: LockServer, wait_timeout: float
 ) -> None:
-    """Whatever it asks first, losing the reply to that is like losing any other."""
 
     async def scenario(case: ProxiedClient) -> None:
         async with LockClient.from_url(
@@ -188,7 +187,7 @@ async def test_first_acquire_succeeds_when_the_clients_first_reply_is_lost(
 async def test_grant_that_arrives_after_its_ttl_is_discarded(
     server: LockServer, wait_timeout: float
 ) -> None:
-    """It is over when its reply comes; asked again, the lock is granted anew."""
+    """The grant has expired when its reply arrives, so the client acquires again."""
     async with open_proxied_client(server, request_timeout=2) as slow:
         fault = slow.proxy.delay_replies(0.4, traffic.original_script_sha("acquire"), 1)
         lease = await slow.locks.lock("a", ttl=0.3).acquire(wait_timeout=wait_timeout)
@@ -199,7 +198,7 @@ async def test_grant_that_arrives_after_its_ttl_is_discarded(
 
 
 async def test_acquire_fails_when_all_grants_arrive_after_their_ttl(server: LockServer) -> None:
-    """On a server slower than the ttl there is no lease, and nothing is left of the tries."""
+    """A server that is slower than the TTL yields no lease, and no keys are left behind."""
     async with open_proxied_client(server, request_timeout=2) as slow:
         slow.proxy.delay_replies(0.3, traffic.original_script_sha("acquire"))
         with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
@@ -210,7 +209,7 @@ async def test_acquire_fails_when_all_grants_arrive_after_their_ttl(server: Lock
 
 
 async def test_waiter_acquires_when_the_reply_with_its_grant_is_lost(server: LockServer) -> None:
-    """No message comes either: the poll that found the lock free has to be repeated."""
+    """The hand-off message is lost too, so the waiter has to repeat its poll."""
 
     async def scenario(case: ProxiedClient) -> None:
         async with case.others() as others:
@@ -235,7 +234,6 @@ async def test_waiter_acquires_when_the_reply_with_its_grant_is_lost(server: Loc
 async def test_try_acquire_retries_a_lost_refusal_and_returns_none(
     server: LockServer,
 ) -> None:
-    """A refusal that was lost is asked for again, and comes out as it was."""
 
     async def scenario(case: ProxiedClient) -> None:
         async with case.others() as others, others.lock("a"):
@@ -249,7 +247,7 @@ async def test_try_acquire_retries_a_lost_refusal_and_returns_none(
 async def test_try_acquire_without_any_reply_raises_and_cleans_up(
     server: LockServer,
 ) -> None:
-    """It may have been granted: that is no `None`, and it is given back."""
+    """The lock may have been granted, so the call must not return None."""
     async with open_proxied_client(server, damage=drop_reply) as hole:
         fault = hole.strike("acquire")
         trying = asyncio.create_task(hole.locks.lock("a").try_acquire())
@@ -265,13 +263,13 @@ async def test_try_acquire_without_any_reply_raises_and_cleans_up(
         assert await hole.left() == []
 
 
-# Release, extend, inspect: sent again within `request_timeout`, over a connection that works.
+# Release, extend and inspect are retried on a working connection within `request_timeout`.
 
 
 async def test_release_with_lost_reply_frees_the_lock_without_raising(
     server: LockServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Case 005: By hand or at the end of a block, whose body succeeded under the lock."""
+    """Covers both leaving an `async with` block and calling `release()`."""
 
     async def scenario(case: ProxiedClient) -> None:
         async with case.locks.lock("a") as lease:
@@ -285,7 +283,7 @@ async def test_release_with_lost_reply_frees_the_lock_without_raising(
             was_removed = await lease.release()
         assert fault.hits == 1
         assert watch.elapsed_s < REQUEST_TIMEOUT_S + RESOLUTION_S
-        # Of two copies that arrive, either may be the one that is heard.
+        # If both copies reach the server, the client may get the reply to either.
         assert was_removed or case.damage is not drop_request
         assert lease.state == "released"
         assert await case.left() == []
@@ -296,7 +294,7 @@ async def test_release_with_lost_reply_frees_the_lock_without_raising(
 
 
 async def test_release_with_lost_reply_hands_off_only_once(server: LockServer) -> None:
-    """The second copy must not take the lock from the waiter who got it by the first."""
+    """The retry must not take the lock from the waiter that the first release granted it to."""
 
     async def scenario(case: ProxiedClient) -> None:
         lease = await case.locks.lock("a").acquire()
@@ -331,7 +329,6 @@ async def test_extend_and_inspect_succeed_after_a_lost_reply(server: LockServer)
 
 
 async def test_watchdog_keeps_the_lease_after_a_lost_reply(server: LockServer) -> None:
-    """A body of twice the ttl ends with its lock."""
 
     async def scenario(case: ProxiedClient) -> None:
         async with case.locks.lock("a", ttl=1.0) as lease:
@@ -345,11 +342,11 @@ async def test_watchdog_keeps_the_lease_after_a_lost_reply(server: LockServer) -
     await run_under_each_fault(server, scenario, request_timeout=2)
 
 
-# Many.
+# Repeated faults.
 
 
 class EveryNthFault(FaultRule):
-    """Strikes one of *n* acquires, extensions and releases."""
+    """Hits every `n`th acquire, extend or release."""
 
     def __init__(self, n: int) -> None:
         super().__init__(b"", None, close=True)
@@ -368,7 +365,6 @@ class EveryNthFault(FaultRule):
 
 
 async def test_lock_cycles_succeed_when_every_nth_reply_is_lost(server: LockServer) -> None:
-    """Acquire, extend and release are hit in turn; tokens grow, nothing is left, none is lost."""
 
     async def cycles(n: int) -> None:
         async with open_proxied_client(server, f"every {n}", request_timeout=5) as lossy:
@@ -387,11 +383,11 @@ async def test_lock_cycles_succeed_when_every_nth_reply_is_lost(server: LockServ
     await traffic.run_concurrently({f"every {n}": cycles(n) for n in (2, 3, 4, 5, 7)})
 
 
-# Requests of which a first copy was held back, its connection cut, and a second did the work.
+# The original request is delayed, its connection is killed, and a retry completes the call.
 
 
 class DelayedRequest:
-    """A request that is held back by the proxy, for so long."""
+    """A script call that the proxy delays by `seconds`."""
 
     def __init__(self, case: ProxiedClient, script: str, seconds: float) -> None:
         self._fault = case.proxy.delay_requests(seconds, traffic.original_script_sha(script))
@@ -399,18 +395,18 @@ class DelayedRequest:
         self._now = asyncio.get_running_loop().time
 
     async def is_sent(self) -> None:
-        """Until the client has sent it, and believes that it is under way."""
+        """Wait until the client has sent the request."""
         await wait_until(lambda: self._fault.hits == 1)
         self._due = self._now() + self._seconds
 
     async def has_come(self) -> None:
-        """Until the server has done it; the proxy runs in this loop, and was due before us."""
+        """Wait until the server has run it. The proxy's timer, on this loop, fires first."""
         assert self._now() < self._due, "the copy has arrived already"
         await asyncio.sleep(self._due - self._now() + RESOLUTION_S)
 
 
 async def test_delayed_duplicate_request_does_not_affect_the_holder(server: LockServer) -> None:
-    """Of an acquire: its own lease; of a release or an extension: the next one's."""
+    """A late acquire meets its own lease; a late release or extend meets the next holder's."""
 
     async def scenario(script: str) -> None:
         async with (
@@ -446,7 +442,7 @@ async def test_delayed_duplicate_request_does_not_affect_the_holder(server: Lock
 async def test_delayed_copy_of_refused_try_acquire_does_not_take_the_lock(
     server: LockServer,
 ) -> None:
-    """Told `None`, the caller is gone; the copy comes when the lock is free again."""
+    """The call returns None, and the delayed request arrives when the lock is free again."""
     async with open_proxied_client(server, request_timeout=2) as late, late.others() as others:
         copy = DelayedRequest(late, "acquire", 0.7)
         trying = asyncio.create_task(late.locks.lock("a").try_acquire())
@@ -454,24 +450,24 @@ async def test_delayed_copy_of_refused_try_acquire_does_not_take_the_lock(
         async with others.lock("a"):
             late.proxy.kill_connections("commands")
             assert await trying is None
-            await wait_until(lambda: late.redis.zcard(f"{late.key}:alive"))  # it told of itself
+            await wait_until(lambda: late.redis.zcard(f"{late.key}:alive"))  # A tombstone.
         await copy.has_come()
         assert await late.left() == []
 
 
 @pytest.mark.realtime
 async def test_script_calls_are_idempotent(server: LockServer, redis: Redis) -> None:
-    """Each script is run again, by somebody else, right behind: nothing differs."""
+    """Another connection replays each script call, which must change nothing."""
     tap = traffic.ConnectionSpy()
     async with traffic.create_spied_client(server.url, tap) as client, LockClient(client) as locks:
         async with locks.lock("warm") as lease:
             await lease.extend()
 
         def last_script() -> list[bytes]:
-            """The last script call, as its arguments."""
+            """Return the arguments of the last script call."""
             call = next(w for w in reversed(tap.writes) if b"\r\nEVALSHA\r\n" in w)
             parts = call.split(b"\r\n")
-            assert len(parts) == 2 * int(parts[0][1:]) + 2  # one call, no line break inside
+            assert len(parts) == 2 * int(parts[0][1:]) + 2  # One call, without line breaks.
             return parts[2::2]
 
         async def stands_after_a_copy(lease: Lease) -> bool:
@@ -495,11 +491,11 @@ async def test_script_calls_are_idempotent(server: LockServer, redis: Redis) -> 
         assert await leftover_keys(redis) == []
 
 
-# A server that is away for longer than a request may take.
+# Outages longer than `request_timeout`.
 
 
 async def acquire_without_reply(case: ProxiedClient) -> None:
-    """Granted without an answer, and given up the same way."""
+    """Start an acquire that is granted, but drop its reply and the release that follows."""
     case.proxy.drop_replies(1000, traffic.original_script_sha("acquire"))
     case.proxy.delay_requests(
         traffic.INDEFINITE_DELAY_S, traffic.original_script_sha("release"), None
@@ -512,14 +508,14 @@ async def acquire_without_reply(case: ProxiedClient) -> None:
 async def test_release_is_retried_in_the_background_until_it_succeeds(
     server: LockServer, what: str
 ) -> None:
-    """Else a pause of some seconds takes the name for the rest of a long ttl."""
+    """Otherwise an outage of a few seconds would block the lock for the rest of its TTL."""
     async with open_proxied_client(server, request_timeout=0.3) as away:
         if what == "block":
             async with away.locks.lock("a", ttl=600):
                 away.proxy.black_hole()
         else:
             await acquire_without_reply(away)
-            await asyncio.sleep(0.5)  # It is given up in the background, for 0.3 s.
+            await asyncio.sleep(0.5)  # The first background release times out after 0.3 s.
         assert not await away.is_free()
         away.proxy.heal(deliver=False)
         await wait_until(away.is_free, timeout_s=1 + RESOLUTION_S)  # One attempt per second.
@@ -528,7 +524,7 @@ async def test_release_is_retried_in_the_background_until_it_succeeds(
 async def test_close_does_not_wait_for_background_release_retries(
     server: LockServer,
 ) -> None:
-    """It tries once more itself, for as long as a request may take."""
+    """Closing makes one more attempt, which is limited by `request_timeout`."""
     async with open_proxied_client(server, request_timeout=0.3) as away:
         async with away.locks.lock("a", ttl=600):
             away.proxy.black_hole()
@@ -539,7 +535,7 @@ async def test_close_does_not_wait_for_background_release_retries(
 async def test_close_retries_the_release_of_an_abandoned_acquire(
     server: LockServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It has no lease of it. Now the server is back."""
+    """The client never got a lease, and the server recovers just before the client closes."""
     async with open_proxied_client(server, request_timeout=0.3) as away:
         await acquire_without_reply(away)
         await wait_until(lambda: "failed while giving up on 'a'" in caplog.text)
@@ -552,7 +548,6 @@ async def test_close_retries_the_release_of_an_abandoned_acquire(
 async def test_releases_on_a_stalled_connection_share_one_spare_connection(
     proxy: ChaosProxy,
 ) -> None:
-    """Ten of them, each a call of its own: one connection more than the link is open."""
     tap = traffic.ConnectionSpy()
     async with (
         traffic.create_spied_client(proxy.url, tap) as client,
@@ -570,7 +565,7 @@ async def test_releases_on_a_stalled_connection_share_one_spare_connection(
 async def test_later_requests_bypass_a_stalled_connection(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """The first one found that out, in half of its time; the next one does not wait for that."""
+    """The first request waits half its timeout to detect the stall; the next one does not."""
     locks = make_client(proxy.url, request_timeout=4.0)
     await warm_up(locks)
     leases = [await locks.lock(name).acquire() for name in ("a", "b")]

@@ -1,4 +1,4 @@
-"""The model alone, where no real server can be led: clocks that step while calls are made."""
+"""Tests of the Redis model under clock steps, which a real server cannot simulate."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ HOUR_MS: Final = 3_600_000
 
 
 class ModelDriver:
-    """A model whose clock we turn."""
+    """A model with a manually controlled clock."""
 
     def __init__(self) -> None:
         self.now_us = START_TIME_US
         self.model = RedisModel(lambda: self.now_us)
 
     def step(self, ms: int) -> None:
-        """Time passes; less than 0: somebody sets the clock back."""
+        """Move the clock by `ms`, which may be negative."""
         self.now_us += ms * 1000
 
     def acquire(self, token: bytes, ttl_ms: int = 30_000, alive_ms: int = 6_000) -> Reply:
@@ -55,7 +55,7 @@ class ModelDriver:
 
 
 class ModelSnapshot(NamedTuple):
-    """What stands in the model at some instant."""
+    """The state of the model at one instant."""
 
     keys: dict[bytes, KeyDump]
     value: bytes | None
@@ -83,7 +83,7 @@ def take_snapshot(hand: ModelDriver) -> ModelSnapshot:
 
 
 def test_key_expires_one_millisecond_after_its_ttl_ends() -> None:
-    """As on a real server: at the very millisecond it is still there, with 0 ms left."""
+    """As on a real server, the key still exists with a TTL of 0 ms."""
     hand = ModelDriver()
     hand.acquire(A, ttl_ms=100)
     hand.step(100)
@@ -94,9 +94,9 @@ def test_key_expires_one_millisecond_after_its_ttl_ends() -> None:
 
 @pytest.mark.parametrize("writes_back", [False, True])
 def test_quorum_fencing_token_increases_only_with_write_back(*, writes_back: bool) -> None:
-    """Five nodes, of which the clock of one is ahead: the counter-example of the page on quorums.
+    """The counterexample from the quorum documentation: one of five clocks is ahead.
 
-    The next majority has not got that node; nothing has failed.
+    The second majority does not include that node, although no node has failed.
     """
     ahead_us = 5_000_000
     nodes = [ModelDriver() for _ in range(5)]
@@ -116,11 +116,11 @@ def test_quorum_fencing_token_increases_only_with_write_back(*, writes_back: boo
     assert largest == [ahead_us, ahead_us + 1 if writes_back else 1_000_000]
 
 
-# Any calls, while the clock does what it likes.
+# Random calls with random clock steps.
 
 
 class ModelStep(NamedTuple):
-    """A call, and how far the clock goes before it."""
+    """A call, and the clock step that precedes it."""
 
     call: str
     token: bytes
@@ -137,12 +137,12 @@ model_steps = st.builds(
     st.sampled_from([100, 10_000, 30_000]),
     st.sampled_from([0, 1_000, 6_000, 6_000]),
 )
-# The fence key lives for a day: no sequence may last that long.
+# The fencing counter expires after a day, so no sequence may last that long.
 sequences = st.lists(model_steps, min_size=5, max_size=20)
 
 
 def check_invariants(sequence: list[ModelStep]) -> None:
-    """Whatever holds without trust in the clock, after each call."""
+    """After each call, check the invariants that do not depend on a correct clock."""
     hand = ModelDriver()
     largest = 0
     for move in sequence:
@@ -166,7 +166,7 @@ def check_invariants(sequence: list[ModelStep]) -> None:
 
 
 def apply_step(hand: ModelDriver, move: ModelStep, before: ModelSnapshot) -> bool:
-    """Whether the call says that its token holds."""
+    """Apply the step and return whether the reply says that its token holds the lock."""
     match move.call:
         case "acquire":
             return hand.acquire(move.token, move.ttl_ms, move.alive_ms)[0] == 1
@@ -182,7 +182,7 @@ def apply_step(hand: ModelDriver, move: ModelStep, before: ModelSnapshot) -> boo
 
 
 def expected_holder(move: ModelStep, before: ModelSnapshot, now_ms: int) -> bytes | None:
-    """Who holds after *move*, if there is justice: the live waiters go by arrival."""
+    """Return the holder after `move`, assuming that live waiters are served in order."""
     alive, newcomer = dict(before.alive), None
     if move.call == "acquire":
         if before.holder is not None or b"!" + move.token in alive:
@@ -192,7 +192,7 @@ def expected_holder(move: ModelStep, before: ModelSnapshot, now_ms: int) -> byte
             alive[move.token] = now_ms + move.alive_ms
     elif move.call not in ("release", "bury") or before.holder not in (None, move.token):
         return before.holder
-    # A waiter without a liveness, which was evicted, counts as live.
+    # A waiter whose heartbeat deadline was evicted counts as live.
     live = [waiter for waiter in before.queue if alive.get(waiter, now_ms + 1) > now_ms]
     if newcomer is None and move.token in live:
         live.remove(move.token)
@@ -203,9 +203,9 @@ def expected_holder(move: ModelStep, before: ModelSnapshot, now_ms: int) -> byte
 @settings(max_examples=500, deadline=None)
 @given(sequences)
 def test_invariants_hold_under_clock_steps(sequence: list[ModelStep]) -> None:
-    """TTLs, grants in the order of arrival, tokens that grow, lives that are not cut.
+    """Keys have TTLs, grants follow arrival order, tokens increase and TTLs never shrink.
 
-    They hold on the server too, for `test_differential` finds no difference.
+    `test_differential` shows that the server behaves like the model, so this holds there too.
     """
     check_invariants(sequence)
 
@@ -226,7 +226,7 @@ def test_invariants_hold_under_clock_steps(sequence: list[ModelStep]) -> None:
     ],
 )
 def test_mutated_model_violates_an_invariant(old: str, new: str) -> None:
-    """The negative control."""
+    """Check that `check_invariants` can detect bugs."""
 
     @settings(max_examples=2000, deadline=None, derandomize=True, phases=[Phase.generate])
     @given(sequences)

@@ -1,4 +1,4 @@
-"""What a user must be allowed: no less, no more, and no lock for whom could not give it back."""
+"""The minimal ACL permissions are both necessary and sufficient."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ TTL_S = 60.0
 
 
 PUBSUB_PERMISSIONS = ("&aiodlock:*", "+publish", "+subscribe")
-"""Without one of these waiters poll; without any other of the least nothing is locked."""
+"""Without any of these, waiters poll. Without any other minimal permission, acquiring fails."""
 
 
 @asynccontextmanager
 async def open_acl_client(
     server: LockServer, *rules: str, prefix: str = "aiodlock:", path: str = ""
 ) -> AsyncIterator[LockClient]:
-    """A client of a user who may do what *rules* say, and nothing else."""
+    """Open a client for a user who has only the permissions in `rules`."""
     async with (
         redis_servers.create_acl_user(server, *rules) as user,
         LockClient.from_url(
@@ -44,13 +44,13 @@ async def open_acl_client(
 
 
 async def assert_denied(locks: LockClient, word: str) -> None:
-    """Assert that a wait without a timeout is refused, and that the error names *word*."""
+    """Assert that acquiring raises `NotAllowedError`, and that the error names `word`."""
     with pytest.raises(NotAllowedError, match=denial_pattern(word)):
         await locks.lock("a").acquire()
 
 
 def least_permissions_without(without: str) -> list[str]:
-    """The least permissions, but one."""
+    """Return the minimal permissions except `without`."""
     assert without in MINIMAL_PERMISSIONS
     return [rule for rule in MINIMAL_PERMISSIONS if rule != without]
 
@@ -58,8 +58,9 @@ def least_permissions_without(without: str) -> list[str]:
 async def exercise_lock(
     locks: LockClient, others: LockClient, retry: Backoff | None = None
 ) -> None:
-    """All that a lock can do, between a client and another one: held, extended, handed both ways,
-    looked at, broken. With *retry*, *others* polls instead of waiting for a message.
+    """Acquire, extend, hand off in both directions, inspect and break a lock.
+
+    With `retry`, `others` polls instead of waiting for a message.
     """
     for holder, waiter in ((locks, others.lock("a", retry=retry)), (others, locks.lock("a"))):
         lease = await holder.lock("a").acquire()
@@ -75,7 +76,7 @@ async def exercise_lock(
 
 
 async def exercise_shared_locks(locks: LockClient, others: LockClient) -> None:
-    """All that readers, a writer and permits can do."""
+    """Use every operation of read locks, write locks and semaphores."""
     for holder, waiter in ((locks, others), (others, locks)):
         lease = await holder.writer("b").acquire()
         waiting = await start_waiter(waiter.reader("b"))
@@ -89,7 +90,7 @@ async def exercise_shared_locks(locks: LockClient, others: LockClient) -> None:
 
 
 async def start_waiter(lock: Lock) -> asyncio.Task[Lease]:
-    """A task that waits for it, as somebody who looks can see."""
+    """Start a task that waits for `lock`, and return once `inspect()` reports it."""
 
     async def is_seen() -> bool:
         return (await lock.inspect()).waiters == 1
@@ -102,7 +103,7 @@ async def start_waiter(lock: Lock) -> asyncio.Task[Lease]:
 async def test_minimal_permissions_allow_every_operation(
     server: LockServer, locks: LockClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Case 079: Every operation, every script sent by its text first, without a word in the log."""
+    """The script cache starts empty, and no warning may be logged."""
     await execute_command(server, "SCRIPT", "FLUSH")
     async with open_acl_client(server, *MINIMAL_PERMISSIONS) as ours:
         await exercise_lock(ours, locks)
@@ -117,10 +118,11 @@ async def test_minimal_permissions_allow_every_operation(
 async def test_acquire_is_denied_without_any_required_permission(
     server: LockServer, redis: Redis, missing: str, cache: str
 ) -> None:
-    """Refused at once, naming what is missing, and nothing stands on the server.
+    """The error is immediate, names the permission, and leaves nothing on the server.
 
-    Also for what only a release or a wait needs: nobody gets what they could not give back. Also
-    while the scripts are in the server's cache, for it can be emptied before the release.
+    This includes permissions needed only for releasing or waiting, so that nobody acquires a lock
+    that they cannot release. It also applies when the scripts are cached, because the cache can be
+    flushed before the release.
     """
     if cache == "cold":
         await execute_command(server, "SCRIPT", "FLUSH")
@@ -142,9 +144,9 @@ async def test_acquire_is_denied_without_any_required_permission(
 async def test_user_without_pubsub_permission_polls_and_warns_once(
     server: LockServer, locks: LockClient, caplog: pytest.LogCaptureFixture, missing: str
 ) -> None:
-    """All works, both ways, more slowly; the log says it once, with the server's own words.
+    """Everything works by polling, and the warning quotes the server's error.
 
-    `&...` missing is what a user has whom nobody gave channels, since Redis 7.
+    Since Redis 7, a new user has no channel permission (`&...`) by default.
     """
     async with open_acl_client(server, *least_permissions_without(missing)) as ours:
         for _ in range(2):
@@ -156,7 +158,6 @@ async def test_user_without_pubsub_permission_polls_and_warns_once(
 
 
 async def test_permissions_must_match_the_prefix(server: LockServer, redis: Redis) -> None:
-    """The prefix is in every key and channel: with that one allowed it works, else not at all."""
     rules = [rule.replace("aiodlock:", "app1:locks:") for rule in MINIMAL_PERMISSIONS]
     async with open_acl_client(server, *rules) as strangers:
         await assert_denied(strangers, "key")
@@ -169,7 +170,7 @@ async def test_permissions_must_match_the_prefix(server: LockServer, redis: Redi
 
 
 async def test_other_database_requires_select_permission(server: LockServer) -> None:
-    """A database other than 0 needs `+select`, and nothing more."""
+    """A database other than 0 needs only `+select` in addition."""
     async with open_acl_client(server, *MINIMAL_PERMISSIONS, path="/3") as strangers:
         await assert_denied(strangers, "select")
     rules = (*MINIMAL_PERMISSIONS, "+select")
@@ -193,13 +194,12 @@ async def test_other_database_requires_select_permission(server: LockServer) -> 
 async def test_common_acl_restriction_allows_everything_or_denies_acquire(
     server: LockServer, locks: LockClient, rules: tuple[str, ...], word: str | None
 ) -> None:
-    """What administrators take away from everybody (case 077): it works wholly, or not at all."""
     async with open_acl_client(server, "+@all", "~*", "&*", *rules) as ours:
         await (assert_denied(ours, word) if word else exercise_lock(ours, locks))
 
 
 async def test_read_only_user_can_inspect(server: LockServer, locks: LockClient) -> None:
-    """For a dashboard: who holds, without the right to hold."""
+    """A dashboard can see the holder without being able to acquire or break the lock."""
     rules = ("~aiodlock:*", "+eval", "+evalsha", "+time", "+get", "+pttl", "+zcard")
     async with open_acl_client(server, *rules) as onlooker, locks.lock("a") as lease:
         assert (await onlooker.lock("a").inspect()).fencing_token == lease.fencing_token
@@ -213,7 +213,7 @@ async def test_read_only_user_can_inspect(server: LockServer, locks: LockClient)
 async def test_permission_revoked_while_holding_is_reported_on_release(
     server: LockServer, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A release that is refused raises; at the end of a body it is a warning: the ttl frees it."""
+    """`release()` raises, and leaving a block logs a warning. Both locks expire by TTL."""
     async with (
         redis_servers.create_acl_user(server, *MINIMAL_PERMISSIONS) as user,
         LockClient.from_url(user.url(server), ttl=TTL_S, request_timeout=30) as locks,
@@ -231,7 +231,7 @@ async def test_permission_revoked_while_holding_is_reported_on_release(
 
 
 def test_minimal_permissions_list_only_commands_that_scripts_use() -> None:
-    """Whoever takes a command out of the scripts takes it out of this list as well."""
+    """A command that is removed from the scripts must also be removed from the list."""
     lua = Path(_redis_package.__file__).parent / "lua"
     scripts = "\n".join(path.read_text() for path in lua.glob("*.lua"))
     commands = [rule[1:] for rule in MINIMAL_PERMISSIONS if rule.startswith("+")]

@@ -1,4 +1,4 @@
-"""The scripts in odd worlds: lost keys, stepping clocks, foreign values, numbers at a limit."""
+"""Edge cases of the scripts: evicted keys, clock steps, foreign values and numeric limits."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ from tests.support.timing import TtlCountdown
 TOMBSTONE_MS = 60_000
 
 
-# No script ever shortens the life of the lock's key.
+# No script ever shortens the lock's TTL.
 
 
 @pytest.mark.realtime
 async def test_no_script_shortens_the_lock_ttl(driver: ScriptDriver) -> None:
-    """Neither its owner with a smaller ttl, nor anybody else; answers tell what is really left."""
+    """Covers the owner and other callers. Replies report the actual remaining TTL."""
     countdown = TtlCountdown()
     fencing_token = (await driver.expect_granted(TOKEN_A, ttl_ms=30_000)).fencing_token
     grant = await driver.expect_granted(TOKEN_A, ttl_ms=500)
@@ -56,7 +56,7 @@ async def test_no_script_shortens_the_lock_ttl(driver: ScriptDriver) -> None:
 
 @pytest.mark.realtime
 async def test_poll_does_not_shorten_a_hand_off_ttl(driver: ScriptDriver) -> None:
-    """A waiter with a small ttl was handed a lock for 6 s: its poll leaves it at that."""
+    """A waiter with a short TTL is handed the lock for 6 s, and its poll keeps that TTL."""
     countdown = TtlCountdown()
     await driver.expect_granted(TOKEN_A)
     await driver.expect_refused(TOKEN_B, ttl_ms=500)
@@ -67,7 +67,7 @@ async def test_poll_does_not_shorten_a_hand_off_ttl(driver: ScriptDriver) -> Non
 
 @pytest.mark.realtime
 async def test_larger_ttl_extends_the_lock(driver: ScriptDriver) -> None:
-    """By poll and by extension; one that somebody made persistent gets its ttl back."""
+    """Both acquire and extend do this. They also restore the TTL after a PERSIST."""
     countdown = TtlCountdown()
     fencing_token = (await driver.expect_granted(TOKEN_A, ttl_ms=30_000)).fencing_token
     assert (await driver.expect_granted(TOKEN_A, ttl_ms=60_000)).ttl_left_ms == 60_000
@@ -84,7 +84,6 @@ async def test_larger_ttl_extends_the_lock(driver: ScriptDriver) -> None:
 async def test_extend_with_a_shorter_ttl_keeps_the_deadline(
     driver: ScriptDriver, locks: LockClient
 ) -> None:
-    """A whole client: what it is told is what is really left, also by a lock with a small ttl."""
     countdown = TtlCountdown()
     async with locks.lock("name", ttl=30.0) as lease:
         assert await lease.extend(0.5) > 29.69
@@ -100,7 +99,7 @@ async def test_extend_with_a_shorter_ttl_keeps_the_deadline(
 async def test_deleted_key_is_reported_as_deleted_even_with_waiters(
     driver: ScriptDriver, locks: LockClient, waiters: int
 ) -> None:
-    """Its own release hands the free lock on; that is nobody's theft."""
+    """The release hands off the free lock, which must not be reported as a stolen lock."""
     with pytest.raises(LeaseLostError) as lost:
         async with locks.lock("name", ttl=30.0):
             for _ in range(waiters):
@@ -119,7 +118,7 @@ async def test_extend_does_not_recreate_an_expired_lock(driver: ScriptDriver) ->
 
 
 async def test_waiters_with_different_ttls_share_a_queue(driver: ScriptDriver) -> None:
-    """One of ttl 30 (alive 6 s), one of ttl 0.5 (alive 1 s): none shortens the other's life."""
+    """A waiter TTL of 1 s does not shorten another waiter's 6 s."""
     countdown = TtlCountdown()
     await driver.expect_granted(TOKEN_A)
     await driver.expect_refused(TOKEN_B)
@@ -133,12 +132,12 @@ async def test_waiters_with_different_ttls_share_a_queue(driver: ScriptDriver) -
         assert countdown.matches((await driver.state()).ttls_ms["lock"], life_ms)
 
 
-# A clock that stepped, keys that were evicted.
+# Clock steps and evicted keys.
 
 
 @pytest.mark.realtime
 async def test_heartbeat_deadline_far_ahead_is_capped_at_six_seconds(driver: ScriptDriver) -> None:
-    """Of the head: the clock stepped back since it polled. Those behind it are not looked at."""
+    """The clock was set back after the waiters polled. Only the first waiter is corrected."""
     countdown = TtlCountdown()
     await driver.expect_granted(TOKEN_A)
     await driver.expect_refused(TOKEN_B)
@@ -162,12 +161,12 @@ async def test_heartbeat_deadline_far_ahead_is_capped_at_six_seconds(driver: Scr
 async def test_lock_keeps_working_after_any_key_is_evicted(
     driver: ScriptDriver, evicted: str
 ) -> None:
-    """Waiters are granted in their order, tokens grow, nothing stays behind."""
+    """Waiters acquire in order, fencing tokens increase, and no keys are left behind."""
     grants = [(await driver.expect_granted(TOKEN_A)).fencing_token]
     await driver.expect_refused(TOKEN_B)
     await driver.expect_refused(TOKEN_C)
     await driver.redis.delete(getattr(driver.keys, evicted))
-    for waiter in (TOKEN_B, TOKEN_C):  # as each does by timer
+    for waiter in (TOKEN_B, TOKEN_C):  # Their periodic polls.
         await driver.acquire(waiter)
     assert (await driver.state()).queue == ([TOKEN_C] if evicted == "lock" else [TOKEN_B, TOKEN_C])
     await driver.release(TOKEN_A)
@@ -186,7 +185,7 @@ async def test_lock_keeps_working_after_any_key_is_evicted(
 
 @pytest.mark.realtime
 async def test_tombstone_rejects_only_its_own_token(driver: ScriptDriver) -> None:
-    """For a minute, free or held; it is no waiter, and gets no hand-off."""
+    """A tombstone lasts a minute, does not count as a waiter and receives no hand-off."""
     countdown = TtlCountdown()
     await driver.release(TOKEN_B, tombstone=True)
     state = await driver.state()
@@ -209,7 +208,7 @@ async def test_tombstone_rejects_only_its_own_token(driver: ScriptDriver) -> Non
 
 @pytest.mark.realtime
 async def test_tombstone_outlives_the_polls_of_others(driver: ScriptDriver) -> None:
-    """`alive` keeps its longer life, the tombstone its place in it."""
+    """Polls neither remove the tombstone nor shorten the TTL of the `alive` key."""
     countdown = TtlCountdown()
     await driver.expect_granted(TOKEN_A)
     await driver.release(TOKEN_B, tombstone=True)
@@ -222,7 +221,7 @@ async def test_tombstone_outlives_the_polls_of_others(driver: ScriptDriver) -> N
 
 @pytest.mark.realtime
 async def test_expired_tombstone_is_purged(driver: ScriptDriver) -> None:
-    """By the next poll of anybody; one that is not over stays."""
+    """Any poll purges expired tombstones and keeps the others."""
     await driver.expect_granted(TOKEN_A)
     await driver.release(TOKEN_B, tombstone=True)
     await driver.release(TOKEN_D, tombstone=True)
@@ -236,7 +235,7 @@ async def test_expired_tombstone_is_purged(driver: ScriptDriver) -> None:
 
 @pytest.mark.realtime
 async def test_purge_removes_at_most_50_entries_per_call(driver: ScriptDriver) -> None:
-    """Of dead waiters and of old tombstones alike, so that no call blocks the server for long."""
+    """The limit covers dead waiters and tombstones, so that no call blocks the server long."""
     await driver.expect_granted(TOKEN_A)
     dead = [f"{TOKEN_B}{n}" for n in range(125)]
     past_ms = await driver.now_ms() - 1
@@ -261,7 +260,7 @@ async def test_purge_removes_at_most_50_entries_per_call(driver: ScriptDriver) -
 @pytest.mark.parametrize("last", [2**31, 2**32 + 1, 10**15 + 1, 2**52 + 1, 2**53 - 20])
 @pytest.mark.realtime
 async def test_fencing_tokens_are_exact(driver: ScriptDriver, last: int) -> None:
-    """Where Lua's `..` would cut digits: in replies, in the key, in what a release names."""
+    """Lua's `..` operator would drop digits from these numbers."""
 
     async def in_the_key() -> int:
         return int(str((await driver.state()).value).rpartition("/")[2])
@@ -290,7 +289,7 @@ async def test_fencing_tokens_are_exact(driver: ScriptDriver, last: int) -> None
 @pytest.mark.parametrize("ttl_ms", [10, 2**31 + 1, int(MAX_TTL_S * 1000)])
 @pytest.mark.realtime
 async def test_ttl_at_its_limits_is_exact(driver: ScriptDriver, ttl_ms: int) -> None:
-    """From the smallest that is allowed to the largest: set, told, extended, confirmed."""
+    """Covers the smallest and largest allowed TTL in acquire, extend and refusal replies."""
     countdown = TtlCountdown()
     grant = await driver.expect_granted(TOKEN_A, ttl_ms=ttl_ms)
     assert (grant.ttl_left_ms, grant.already_held) == (ttl_ms, False)
@@ -304,7 +303,7 @@ async def test_ttl_at_its_limits_is_exact(driver: ScriptDriver, ttl_ms: int) -> 
         assert countdown.matches((await driver.expect_refused(TOKEN_B)).ttl_left_ms, ttl_ms)
 
 
-# Keys that hold something else.
+# Keys of the wrong type.
 
 
 @pytest.mark.parametrize("key", ["lock", "fence", "queue", "alive"])
@@ -313,7 +312,7 @@ async def test_ttl_at_its_limits_is_exact(driver: ScriptDriver, ttl_ms: int) -> 
 async def test_key_of_wrong_type_raises_and_is_left_intact(
     driver: ScriptDriver, make_client: MakeClient, key: str, *, held: bool
 ) -> None:
-    """A `WrongLockTypeError` for whoever acquires; nothing is written, above all no key without ttl."""
+    """Acquiring raises `WrongLockTypeError`, and never leaves a key without a TTL."""
     if held:
         await driver.redis.set(driver.keys.lock, "somebody's", px=30_000)
     wrong_key = getattr(driver.keys, key)
@@ -324,7 +323,7 @@ async def test_key_of_wrong_type_raises_and_is_left_intact(
     for acquire in (lock.acquire, lock.try_acquire):
         with pytest.raises(WrongLockTypeError, match="'name'"):
             await acquire()
-    await locks.aclose()  # what it finishes in the background is done
+    await locks.aclose()  # Wait for background cleanup.
     assert await driver.redis.lrange(wrong_key, 0, -1) == ["not a lock's"]
     expected = {driver.keys.lock} if held and key != "lock" else set()
     others_ms = await get_ttls(driver.redis)
@@ -338,11 +337,11 @@ async def test_key_of_wrong_type_raises_and_is_left_intact(
 async def test_release_succeeds_despite_auxiliary_key_of_wrong_type(
     driver: ScriptDriver, key: str
 ) -> None:
-    """What stands in a side key is no reason to hold the lock until its ttl is over."""
+    """A bad auxiliary key must not keep the lock held until it expires."""
     await driver.expect_granted(TOKEN_A)
     await driver.redis.delete(getattr(driver.keys, key))
     await driver.redis.rpush(getattr(driver.keys, key), "not a lock's")
-    with suppress(ResponseError):  # it may tell of what it found
+    with suppress(ResponseError):  # The script may report the bad key.
         await driver.release(TOKEN_A)
     assert await driver.redis.get(driver.keys.lock) is None
 
@@ -352,7 +351,7 @@ async def test_release_succeeds_despite_auxiliary_key_of_wrong_type(
 
 @pytest.mark.realtime
 async def test_foreign_lock_is_opaque(driver: ScriptDriver) -> None:
-    """Refused with its value and its time; no release or extension of ours removes it."""
+    """A refusal reports its value and TTL, and neither release nor extend changes it."""
     countdown = TtlCountdown()
     value = "6f1c:not/ours"
     for px in (None, 60_000):
@@ -365,16 +364,16 @@ async def test_foreign_lock_is_opaque(driver: ScriptDriver) -> None:
         assert await driver.release(TOKEN_A) == (False, value)
         assert await driver.extend(f"{TOKEN_A}/1") == value
         assert await driver.redis.get(driver.keys.lock) == value
-    await driver.redis.delete(driver.keys.lock)  # a foreign release
+    await driver.redis.delete(driver.keys.lock)  # The other library releases its lock.
     assert (await driver.expect_granted(TOKEN_B)).already_held is False
 
 
-# Who is told of a hand-off.
+# Hand-off messages.
 
 
 @pytest.mark.realtime
 async def test_hand_off_is_published_once_and_only_to_its_waiter(driver: ScriptDriver) -> None:
-    """By release and by the poll of another; not where the reply of the release tells it."""
+    """No message is published if the reply to the release already notifies the waiter."""
     to_a, to_b = (
         _keys.build_channel("aiodlock:", parse_client_id(token)) for token in (TOKEN_A, TOKEN_B)
     )
@@ -394,12 +393,12 @@ async def test_hand_off_is_published_once_and_only_to_its_waiter(driver: ScriptD
         await driver.hand_off(TOKEN_C, TOKEN_D, client_id=parse_client_id(TOKEN_C))
         await driver.hand_off(
             TOKEN_D, TOKEN_A, client_id=parse_client_id(TOKEN_A)
-        )  # as by break_lock of A's client
+        )  # Like `break_lock()` on A's client.
         await driver.expect_refused(TOKEN_B)
         await driver.expire_lock()
         handed.append(
             (to_b, (await driver.expect_refused(TOKEN_A)).value)
-        )  # A's poll hands it to B
+        )  # A's poll hands off to B.
         await driver.redis.publish(to_a, "end")
         heard: list[tuple[str, str]] = []
 
@@ -418,7 +417,7 @@ async def test_hand_off_is_published_once_and_only_to_its_waiter(driver: ScriptD
 async def test_denied_publish_does_not_undo_a_hand_off(
     driver: ScriptDriver, server: LockServer, *, by_release: bool
 ) -> None:
-    """The releasing user may not publish: the waiter holds all the same, and learns it by poll."""
+    """The releasing user may not publish, so the waiter learns of its grant by polling."""
     async with (
         redis_servers.create_acl_user(server, "~aiodlock:*", "+@all") as user,
         Redis.from_url(user.url(server), decode_responses=True) as mute,
@@ -452,7 +451,7 @@ NAMES = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=1
 @example("a:queue", "a")
 @example("%", "%25")
 def test_two_names_never_share_a_key(one: str, other: str) -> None:
-    """And all keys of one name share a slot, whatever is in it."""
+    """All keys of one lock also hash to the same cluster slot."""
     ones, others = (_keys.build_keys("aiodlock:", name) for name in (one, other))
     assert len({*ones, *others}) == (4 if one == other else 8)
     assert len({key_slot(key.encode()) for key in ones}) == 1

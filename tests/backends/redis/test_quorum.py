@@ -1,4 +1,4 @@
-"""Leases on five independent servers: what a majority says is so."""
+"""Quorum locks on five independent servers."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ from tests.support.timing import approx_s
 pytestmark = pytest.mark.deep
 
 ADDRESSES = [f"redis://node{number}:6379" for number in range(5)]
-"""Of servers that nobody asks: for what is refused at construction."""
+"""URLs that are never contacted, for testing the constructor."""
 
 
 @pytest.fixture
@@ -60,7 +60,7 @@ async def locks(nodes: QuorumNodes) -> AsyncIterator[LockClient]:
         yield client
 
 
-# What it is made of.
+# Construction.
 
 USER_CLIENT: Any = Redis(host="a", password="secret")
 
@@ -82,7 +82,7 @@ USER_CLIENT: Any = Redis(host="a", password="secret")
     ],
 )
 def test_duplicate_node_is_rejected(one: Any, other: Any) -> None:
-    """However its address is written; the message names it, without its password."""
+    """Different spellings of an address are detected, and the error omits the password."""
     with pytest.raises(ValueError, match=r"servers, got .* twice") as refused:
         LockClient.quorum([one, "redis://b:2", other])
     assert "secret" not in str(refused.value)
@@ -94,13 +94,13 @@ def test_duplicate_node_is_rejected(one: Any, other: Any) -> None:
         ([], ValueError, "at least 3 independent servers"),
         (ADDRESSES[:2], ValueError, "at least 3 independent servers"),
         ([*ADDRESSES, "http://:secret@a"], ValueError, "redis://"),
-        # Its replicas may lose a lock, so that it is no server of its own to the others.
+        # A cluster can lose a lock in a failover, so it does not count as an independent node.
         ([*ADDRESSES, RedisCluster(host="a")], ValueError, "got a RedisCluster"),
         *(
             ([*ADDRESSES, wrong], TypeError, type(wrong).__qualname__)
             for wrong in (b"redis://:secret@a", None, 6379, ("a", 6379))
         ),
-        # Above all one URL, which is a sequence, too.
+        # The most likely mistake is a single URL string, which is also a sequence.
         *(
             (wrong, TypeError, f"as a list of clients or URLs, got a {type(wrong).__qualname__}")
             for wrong in ("redis://:secret@a,redis://b", b"redis://a", USER_CLIENT, {"a"}, None, 5)
@@ -114,13 +114,13 @@ def test_invalid_node_list_is_rejected(nodes: Any, error: type[Exception], words
 
 
 def test_even_number_of_nodes_warns() -> None:
-    """It is shown where the user's call is; an odd number needs none, nor a running loop."""
+    """The warning points to the caller. An odd number of nodes causes no warning."""
     with pytest.warns(UserWarning, match="quorum of 4 tolerates .* quorum of 3") as seen:
         LockClient.quorum(ADDRESSES[:4])
     assert [warning.filename for warning in seen] == [__file__]
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        # `memory://` alone is shared with nobody: these are three.
+        # Each unnamed `memory://` URL is a separate server.
         for nodes in (ADDRESSES[:3], ADDRESSES, ["memory://"] * 3):
             assert repr(LockClient.quorum(nodes)).startswith("<LockClient new")
 
@@ -142,7 +142,7 @@ def test_invalid_options_are_rejected(error: type[Exception], options: dict[str,
 @pytest.mark.parametrize("count", [3, 5])
 @pytest.mark.virtual
 async def test_same_server_under_two_addresses_is_detected(nodes: QuorumNodes, count: int) -> None:
-    """`RuntimeError` at the first acquire and at each after it; nothing is left anywhere."""
+    """Every acquire raises `RuntimeError` and leaves no keys behind."""
     twin = [nodes.servers[0].url, nodes.proxies[0].url, *nodes.urls[1:]][:count]
     async with nodes.open_client(nodes=twin) as locks:
         for _ in range(3):
@@ -158,7 +158,7 @@ async def test_same_server_under_two_addresses_is_detected(nodes: QuorumNodes, c
 async def test_wait_on_slow_nodes_raises_lock_timeout(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """The last try has less time than a reply takes; what the tries before were told counts."""
+    """The last attempt is too short to get replies, so the earlier refusals decide the error."""
     async with nodes.open_client() as others:
         await warm_up(others)
         async with locks.lock("n").acquire(wait_timeout=5):
@@ -174,7 +174,7 @@ async def test_wait_on_slow_nodes_raises_lock_timeout(
 async def test_waiter_retries_according_to_its_backoff(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """0.2 s: five tries, each perhaps with a release where no answer came in time."""
+    """A delay of 0.2 s allows five attempts, each of which may be followed by a release."""
     await nodes.set_value(KEY, "another", *range(5))
     before = nodes.script_call_counts()
     retry = Backoff(initial=0.2, maximum=0.2, jitter=0)
@@ -188,7 +188,7 @@ async def test_waiter_retries_according_to_its_backoff(
 async def test_minority_grants_are_released_between_attempts(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """Case 085: while it pauses, nothing of it stands in anybody's way; nor after a single try."""
+    """A waiter blocks no node between attempts, and neither does a failed `try_acquire()`."""
     await nodes.set_value(KEY, "another", 0, 2, 4)
     assert await locks.lock("n").try_acquire() is None
     await nodes.wait_for_values("another", None, "another", None, "another")
@@ -207,7 +207,7 @@ async def test_minority_grants_are_released_between_attempts(
 async def test_processes_never_overlap(
     servers: list[LockServer], nodes: QuorumNodes, tasks: int
 ) -> None:
-    """Two contenders, then twenty, with a node that is down, and back, for a while of it."""
+    """Runs 2 or 20 contenders while one node is repeatedly killed and restarted."""
     order = contenders.WorkerConfig(" ".join(nodes.urls), "aiodlock", tasks=tasks, ttl=10.0)
     workers = [
         await contenders.ContenderProcess.start(replace(order, number=number))
@@ -221,7 +221,7 @@ async def test_processes_never_overlap(
             servers[4].kill()
             await asyncio.sleep(0.5)
             servers[4].restart()
-        # Everybody was inside.
+        # Wait until every contender has held the lock.
         await wait_until(
             lambda: all(len({s.worker for s in w.intervals}) == tasks for w in workers), 30.0
         )
@@ -237,7 +237,7 @@ async def test_processes_never_overlap(
 async def test_forked_child_locks_independently_of_its_parent(
     nodes: QuorumNodes,
 ) -> None:
-    """The child has lost the parent's lease, and locks over connections of its own."""
+    """The child loses the parent's lease and opens its own connections."""
     assert await forking.run_fork_program("quorum", nodes.servers) == [
         "child: held",
         "parent: held",
@@ -245,7 +245,7 @@ async def test_forked_child_locks_independently_of_its_parent(
     await nodes.wait_until_clean()
 
 
-# Outcomes that are neither got nor busy.
+# Attempts without a majority.
 
 DOWN_REASON = "nothing listens"
 
@@ -255,7 +255,7 @@ DOWN_REASON = "nothing listens"
     [
         ("unreachable", [DOWN_REASON] * 5),
         ("unreachable", [DOWN_REASON] * 3 + [""] * 2),
-        # It may be anybody's.
+        # The unreachable node could decide the vote either way.
         ("undecided", [DOWN_REASON, *["held by another"] * 2, *["granted"] * 2]),
     ],
     ids=["all are down", "most are down", "nobody can decide"],
@@ -264,7 +264,7 @@ DOWN_REASON = "nothing listens"
 async def test_quorum_error_reports_outcome_and_node_status(
     nodes: QuorumNodes, outcome: str, said: list[str]
 ) -> None:
-    """Case 089: at once where it is certain, and what was granted is given back."""
+    """A certain outcome is raised immediately, and partial grants are released."""
     for server, words in zip(nodes.servers, said, strict=True):
         if words == DOWN_REASON:
             server.kill()
@@ -302,7 +302,7 @@ async def test_quorum_error_reports_outcome_and_node_status(
 async def test_permanent_errors_are_raised_only_for_a_majority(
     nodes: QuorumNodes, count: int, refusal: type[NotAllowedError | WrongLockTypeError]
 ) -> None:
-    """Two, or three, of five forbid scripts, or have a list under the name, which stays."""
+    """Two or three of the five nodes deny scripts or store a list under the lock's key."""
     async with AsyncExitStack() as stack:
         urls = nodes.urls
         for number, server in enumerate(nodes.servers[:count]):
@@ -332,7 +332,7 @@ async def test_permanent_errors_are_raised_only_for_a_majority(
 
 
 async def test_wrong_password_on_a_minority_is_tolerated(nodes: QuorumNodes) -> None:
-    """Two of five: no error; the password is in no message."""
+    """The password must not appear in the result of `inspect()`."""
     urls = [url.replace("//", "//nobody:secret@") for url in nodes.urls[:2]] + nodes.urls[2:]
     async with nodes.open_client(nodes=urls) as locks:
         for _ in range(20):
@@ -344,7 +344,7 @@ async def test_wrong_password_on_a_minority_is_tolerated(nodes: QuorumNodes) -> 
     await nodes.wait_until_clean()
 
 
-# Looking, and breaking.
+# Inspecting and breaking.
 
 
 @pytest.mark.virtual
@@ -386,7 +386,7 @@ async def test_inspect_reports_lock_held_on_a_minority_as_free(
 async def test_inspect_reports_majority_ttl_when_some_keys_never_expire(
     nodes: QuorumNodes, locks: LockClient, endless: int, left_s: int | None
 ) -> None:
-    """Those without one stand the longest; the majority is over when the first of its keys is."""
+    """Keys without a TTL last longest, and the majority ends when its first key expires."""
     for index, admin in enumerate(nodes.admins[:3]):
         await admin.set(KEY, "another", px=None if index < endless else 30_000)
     ttl_left = (await locks.lock("n").inspect()).ttl_left
@@ -397,7 +397,7 @@ async def test_inspect_reports_majority_ttl_when_some_keys_never_expire(
 async def test_inspect_is_retried_after_connection_errors(
     nodes: QuorumNodes, locks: LockClient, lost: str
 ) -> None:
-    """On every node at once: it changes nothing, so that it can be repeated while there is time."""
+    """Inspecting is read-only, so it can be retried on every node until the timeout."""
     for proxy in nodes.proxies:
         if lost == "the replies":
             traffic.drop_script_replies(proxy, "inspect")
@@ -410,7 +410,7 @@ async def test_inspect_is_retried_after_connection_errors(
 async def test_inspect_reports_the_lease_token_after_healing(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """Its counter is far ahead of what the quorum agreed on; the grant can still be broken."""
+    """The healed node's counter is far ahead of the lease's fencing token."""
     lease = await locks.lock("n").acquire(wait_timeout=5)
     await nodes.wait_for_lease(lease)
     await nodes.delete(KEY, 0)
@@ -428,7 +428,7 @@ async def test_inspect_reports_the_lease_token_after_healing(
 async def test_break_lock_removes_a_foreign_lock_from_all_nodes(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """What another library wrote to most of the nodes."""
+    """Another library has written its lock to a majority of the nodes."""
     await nodes.set_value(KEY, "another", 0, 1, 2)
     assert await locks.lock("n").break_lock() is True
     await nodes.wait_until_clean()
@@ -438,7 +438,7 @@ async def test_break_lock_removes_a_foreign_lock_from_all_nodes(
 
 
 async def grant_on(nodes: QuorumNodes, locks: LockClient, majority: tuple[int, ...]) -> int:
-    """The fencing token of a grant that only *majority* could give."""
+    """Acquire the lock on exactly the nodes in `majority` and return the fencing token."""
     others = [node for node in range(5) if node not in majority]
     await nodes.set_value(KEY, "another", *others)
     async with locks.lock("n").acquire(wait_timeout=10) as lease:
@@ -451,9 +451,9 @@ async def grant_on(nodes: QuorumNodes, locks: LockClient, majority: tuple[int, .
 async def test_fencing_tokens_increase_across_all_majorities(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """From each majority of five to each other one, with counters that are years apart.
+    """Tries every ordered pair of majorities, with counters that are years apart.
 
-    The largest counter of a majority is not enough, for the next majority may not have it.
+    Taking the largest counter is not enough, because the next majority may not include its node.
     """
     for first, second in itertools.permutations(MAJORITIES, 2):
         await nodes.delete_fences()
@@ -465,9 +465,9 @@ async def test_fencing_tokens_increase_across_all_majorities(
 async def test_fencing_tokens_increase_when_a_minority_loses_its_data(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """Forty grants on random majorities; before each, one node outside the last one is emptied.
+    """Before each of 40 grants, one node outside the previous majority is flushed.
 
-    Such a node did not know the last token, so that nothing is lost with it.
+    That node never stored the last token, so no information is lost.
     """
     chance = random.Random(7)
     await skew_fencing_counters(nodes)
@@ -484,7 +484,7 @@ async def test_fencing_tokens_increase_when_a_minority_loses_its_data(
 async def test_fencing_token_is_stored_on_a_majority_before_acquire_returns(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """In the lock and in the counter; on the others a moment later, each with a TTL."""
+    """A majority stores the token in the lock and the counter, and the rest follow shortly."""
     await skew_fencing_counters(nodes)
     async with locks.lock("n").acquire(wait_timeout=5) as lease:
         counters = [int(value or 0) for value in await nodes.get_values(FENCE)]
@@ -498,7 +498,7 @@ async def test_fencing_token_is_stored_on_a_majority_before_acquire_returns(
 
 @pytest.mark.virtual
 async def test_quorum_without_fencing_has_no_tokens_and_one_round(nodes: QuorumNodes) -> None:
-    """Two calls to each node for a cycle in place of three; the rest is the same."""
+    """An acquire and release make two calls per node instead of three."""
     for fencing, cost in ((False, 20), (True, 30)):
         async with nodes.open_client(fencing=fencing) as locks:
             await warm_up(locks)
@@ -518,29 +518,29 @@ async def test_quorum_without_fencing_has_no_tokens_and_one_round(nodes: QuorumN
 async def test_quorum_without_fencing_supports_extend_inspect_and_loss(
     nodes: QuorumNodes,
 ) -> None:
-    """`fencing_token` is None where it is told."""
+    """`fencing_token` is None in the lock info and in the error."""
     async with nodes.open_client(fencing=False) as locks:
         lease = await locks.lock("n").acquire(wait_timeout=5)
         assert await lease.extend(60) > 50
         info = await locks.lock("n").inspect()
         assert (info.held, info.fencing_token, info.holder) == (True, None, lease.holder)
-        await warm_up(locks)  # Nobody is asked any more.
+        await warm_up(locks)  # Wait until no request is pending.
         await nodes.delete(KEY, *range(5))
         with pytest.raises(LeaseLostError) as lost:
             await lease.extend()
         assert (lost.value.reason, lost.value.fencing_token) == (LostReason.DELETED, None)
         assert await lease.release() is False
-        with pytest.raises(LeaseLostError):  # Its client broke it, but it did not know.
+        with pytest.raises(LeaseLostError):  # The lease only finds out when it is released.
             async with locks.lock("n").acquire(wait_timeout=5):
                 assert await locks.lock("n").break_lock() is True
 
 
-# Odd worlds.
+# Unusual environments.
 
 
 @pytest.mark.virtual
 async def test_replies_received_while_the_loop_was_blocked_are_counted(nodes: QuorumNodes) -> None:
-    """Longer than a request may take: as on one server, it was the loop and not the nodes."""
+    """The event loop, not the nodes, is blocked for longer than `request_timeout`."""
     async with nodes.open_client(nodes=nodes.urls, request_timeout=0.3) as locks:
         await warm_up(locks)
         acquiring = asyncio.create_task(locks.lock("n").try_acquire())
@@ -559,7 +559,7 @@ async def test_replies_received_while_the_loop_was_blocked_are_counted(nodes: Qu
 async def test_nodes_with_different_protocols_and_encodings_form_a_quorum(
     nodes: QuorumNodes,
 ) -> None:
-    """RESP 2 and 3, str and bytes, two encodings, a URL: values are compared as the same text."""
+    """The nodes mix RESP2 and RESP3, str and bytes, two encodings and a plain URL."""
     options: list[dict[str, Any]] = [
         {"decode_responses": True, "protocol": 3},
         {"protocol": 2, "encoding": "latin-1"},
@@ -582,12 +582,12 @@ async def test_nodes_with_different_protocols_and_encodings_form_a_quorum(
         await nodes.wait_until_clean()
 
 
-# The end of a client, and another beginning.
+# Closing and reopening.
 
 
 @pytest.mark.virtual
 async def test_close_waits_for_slow_nodes(nodes: QuorumNodes) -> None:
-    """What they are to do is done when it returns: no key, task, timer or connection is left."""
+    """No key, task, timer or connection is left when `aclose()` returns."""
     tasks, timers = leaks.count_tasks(), len(leaks.pending_timers())
     async with nodes.open_client() as locks:
         await warm_up(locks)
@@ -607,7 +607,7 @@ async def test_close_waits_for_slow_nodes(nodes: QuorumNodes) -> None:
 
 @pytest.mark.virtual
 async def test_close_with_a_stopped_node_leaves_no_task(nodes: QuorumNodes) -> None:
-    """It is waited for no longer than a request may take; nothing of ours runs afterwards."""
+    """Closing waits for the node for at most `request_timeout`."""
     async with nodes.open_client(nodes=nodes.urls, request_timeout=0.5) as locks:
         await warm_up(locks)
         nodes.servers[4].pause()
@@ -625,7 +625,7 @@ async def test_close_with_a_stopped_node_leaves_no_task(nodes: QuorumNodes) -> N
 async def test_contenders_are_freed_with_their_acquisitions(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """Whatever became of the leases: released, lost, not got, thrown away."""
+    """Covers leases that are released or lost, and acquires that fail or are cancelled."""
     held = await locks.lock("n").acquire(wait_timeout=5)
     assert await locks.lock("n").try_acquire() is None
     with pytest.raises(LockTimeout):
@@ -634,7 +634,7 @@ async def test_contenders_are_freed_with_their_acquisitions(
     await asyncio.sleep(0.05)
     waiting.cancel()
     await asyncio.wait({waiting})
-    del waiting  # It keeps its CancelledError, which keeps all that was under way.
+    del waiting  # Its CancelledError references the frames of the cancelled acquire.
     await wait_until(lambda: count_contenders(locks) == 1)
     await held.release()
     lost = await locks.lock("n", ttl=0.1, auto_extend=False).acquire(wait_timeout=5)
@@ -646,7 +646,7 @@ async def test_contenders_are_freed_with_their_acquisitions(
 
 @pytest.mark.virtual
 async def test_retried_release_is_not_reported_as_a_lost_lease(nodes: QuorumNodes) -> None:
-    """The first one did it, as the second one finds out."""
+    """The first release succeeded on the nodes, but its replies were lost."""
     async with nodes.open_client(request_timeout=0.3) as locks:
         await warm_up(locks)
         async with locks.lock("n").acquire(wait_timeout=5) as lease:
@@ -660,7 +660,7 @@ async def test_retried_release_is_not_reported_as_a_lost_lease(nodes: QuorumNode
 
 
 def test_closed_client_can_be_reopened(servers: list[LockServer]) -> None:
-    """In the same loop and in another; and it says so where it was not."""
+    """This works on the same event loop and on a new one."""
     quorum_servers.reset_servers(servers)
     locks = LockClient.quorum([server.url for server in servers])
 

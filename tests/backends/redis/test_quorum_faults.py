@@ -1,4 +1,4 @@
-"""A quorum whose nodes fail: a minority costs nothing, a majority is told of in time."""
+"""Node failures in a quorum: a minority is tolerated, and a majority is reported in time."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from tests.support.virtual.redis import VirtualServer
 pytestmark = pytest.mark.deep
 
 TTL_S = 0.8
-"""Of a lease that is to be extended several times while a test looks on."""
+"""Short enough that a lease is extended several times during a test."""
 
 
 @pytest.fixture
@@ -52,15 +52,15 @@ async def locks(nodes: QuorumNodes) -> AsyncIterator[LockClient]:
         yield client
 
 
-# What can befall a node.
+# Node faults.
 
 
 class NodeFault(NamedTuple):
-    """How it begins and ends for a server, or the proxy before it, and what it does to a majority.
+    """A fault of a server or its proxy, and its effect when it hits a majority.
 
     Attributes:
-        loses: Why a lease is lost then; None: it is not.
-        refuses: What who acquires is told; None: nothing.
+        loses: The reason for which a lease is lost, or None if the lease survives.
+        refuses: The exception that acquiring raises, or None if acquiring succeeds.
     """
 
     begin: Callable[[Any], object]
@@ -74,7 +74,7 @@ class NodeFault(NamedTuple):
 
     @asynccontextmanager
     async def on(self, nodes: QuorumNodes, *which: int) -> AsyncIterator[None]:
-        """These have it, and have it no more at the end."""
+        """Apply the fault to the nodes in `which` for the duration of the block."""
 
         async def each(do: Callable[[Any], object]) -> None:
             for node in which:
@@ -94,7 +94,7 @@ def make_command_action(*command: str | int) -> Callable[[LockServer], Awaitable
 
 
 async def change_password(server: LockServer, *, old: str, new: str) -> None:
-    """Those who are connected have to log in again."""
+    """Change the password and disconnect all clients."""
     async with Redis.from_url(server.url, password=old) as admin:
         await admin.config_set("requirepass", new)
         await admin.client_kill_filter(_type="normal", skipme=True)
@@ -102,7 +102,7 @@ async def change_password(server: LockServer, *, old: str, new: str) -> None:
 
 FAULTS = {
     "stopped": NodeFault(LockServer.pause, LockServer.resume),
-    "killed": NodeFault(LockServer.kill, LockServer.restart),  # It comes back empty.
+    "killed": NodeFault(LockServer.kill, LockServer.restart),  # Restarts without data.
     "slow": NodeFault(
         *(lambda proxy: proxy.delay_requests(0.15, n=None), ChaosProxy.heal, None, None, True)
     ),
@@ -133,7 +133,7 @@ FAULTS = {
 
 
 def make_script_error_fault(message: str, refuses: type[Exception]) -> NodeFault:
-    """Return a fault that makes a virtual server reject every script with *message*."""
+    """Return a fault that makes a virtual server reject every script with `message`."""
     return NodeFault(
         lambda server: setattr(server, "script_error", message),
         lambda server: setattr(server, "script_error", None),
@@ -152,7 +152,7 @@ VIRTUAL_FAULTS = {
 }
 
 
-# A minority.
+# A minority fails.
 
 
 @pytest.mark.parametrize("fault", FAULTS)
@@ -176,7 +176,7 @@ async def test_locking_continues_when_two_real_nodes_fail(nodes: QuorumNodes, fa
 async def test_failing_minority_does_not_affect_acquire_extend_or_release(
     nodes: QuorumNodes, fault: str, which: tuple[int, ...]
 ) -> None:
-    """One lease outlasts its ttl twice; others come and go; what was held before is released."""
+    """One lease is held for twice its TTL while others are acquired and released."""
     struck = VIRTUAL_FAULTS[fault]
     async with nodes.open_client(nodes=struck.urls(nodes), ttl=TTL_S) as locks:
         await warm_up(locks)
@@ -203,7 +203,7 @@ async def test_failing_minority_does_not_affect_acquire_extend_or_release(
 async def test_new_client_is_not_delayed_by_a_failed_minority(
     nodes: QuorumNodes, fault: str
 ) -> None:
-    """Cold connections: the first acquire takes a moment, no time-out."""
+    """The first acquire has to connect, but does not wait for a timeout."""
     struck = VIRTUAL_FAULTS[fault]
     async with (
         struck.on(nodes, 1, 2),
@@ -219,7 +219,7 @@ async def test_new_client_is_not_delayed_by_a_failed_minority(
             proxy.heal()
 
 
-# A majority.
+# A majority fails.
 
 
 @pytest.mark.parametrize("fault", ["killed", "read-only", "new password", "forbidden"])
@@ -251,7 +251,7 @@ async def test_watchdog_keeps_short_lease_on_slow_majority(
 async def test_lease_is_lost_by_its_deadline_when_a_majority_fails(
     nodes: QuorumNodes, fault: str
 ) -> None:
-    """UNREACHABLE; at risk before; whoever acquires is told what keeps him from it."""
+    """The lease is lost as UNREACHABLE, and acquiring raises the matching error."""
     struck = VIRTUAL_FAULTS[fault]
     async with nodes.open_client(nodes=struck.urls(nodes), ttl=TTL_S, request_timeout=0.5) as locks:
         await warm_up(locks)
@@ -272,7 +272,7 @@ async def test_lease_is_lost_by_its_deadline_when_a_majority_fails(
 
 @pytest.mark.parametrize("fault", [name for name in FAULTS if not FAULTS[name].loses])
 async def test_lease_survives_a_slow_or_full_majority(nodes: QuorumNodes, fault: str) -> None:
-    """Slow nodes do all of it; full ones extend and release, and grant nothing new."""
+    """Slow nodes support everything. Full nodes can extend and release, but not grant."""
     struck = FAULTS[fault]
     async with nodes.open_client(nodes=struck.urls(nodes)) as locks:
         await warm_up(locks)
@@ -294,7 +294,7 @@ async def test_lease_survives_a_slow_or_full_majority(nodes: QuorumNodes, fault:
 async def test_lease_is_lost_immediately_when_a_majority_rejects_extension(
     nodes: QuorumNodes, locks: LockClient, stands: str | None, reason: LostReason
 ) -> None:
-    """By its next extension, long before its deadline; nothing is created, what is left removed."""
+    """The next extension detects the loss and heals nothing; the release removes the rest."""
     lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
     await nodes.wait_for_lease(lease)
     await nodes.delete(KEY, 0, 1, 2)
@@ -306,25 +306,25 @@ async def test_lease_is_lost_immediately_when_a_majority_rejects_extension(
     assert lease.state == "lost"
     await lease.release()
     await nodes.wait_for_values(stands, stands, stands, None, None)
-    await asyncio.sleep(0.1)  # A heal would be on its way.
+    await asyncio.sleep(0.1)  # Leave time for any healing request to arrive.
     assert await nodes.get_values() == [stands] * 3 + [None] * 2
 
 
-# Healing.
+# Healing: an extension restores the lock on nodes that have lost it.
 
 
 async def delete_lock_key(nodes: QuorumNodes, node: int) -> None:
-    """As an operator would, or an eviction."""
+    """Delete the lock's key, as an operator or an eviction would."""
     await nodes.delete(KEY, node)
 
 
 async def flush_node(nodes: QuorumNodes, node: int) -> None:
-    """With its counter."""
+    """Delete all keys, including the fencing counter."""
     await nodes.admins[node].flushall()
 
 
 async def restart_node(nodes: QuorumNodes, node: int) -> None:
-    """Without what was on no disk."""
+    """Restart the node, which loses all data."""
     nodes.servers[node].restart()
 
 
@@ -334,7 +334,7 @@ async def restart_node(nodes: QuorumNodes, node: int) -> None:
 async def test_extension_heals_a_minority_that_lost_its_keys(
     nodes: QuorumNodes, loss: Callable[[QuorumNodes, int], Awaitable[None]]
 ) -> None:
-    """With the lease's value; then two others may be lost, with which the healed ones are three."""
+    """After two nodes are healed, the lease survives losing its key on two other nodes."""
     async with nodes.open_client(nodes=nodes.urls) as locks:
         lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
         await nodes.wait_for_lease(lease)
@@ -357,7 +357,7 @@ async def test_extension_heals_a_minority_that_lost_its_keys(
 async def test_round_without_a_majority_heals_nothing(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """Two lost it and one is silent: no majority extended, so that another may hold it by now."""
+    """Two nodes lost the key and one is unresponsive, so another client may hold the lock."""
     lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
     value = await nodes.wait_for_lease(lease)
     await nodes.delete(KEY, 0, 1)
@@ -386,7 +386,7 @@ async def test_round_without_a_majority_heals_nothing(
 async def test_lease_released_during_extension_is_not_healed(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """The release overtook the reply of an extension, and one node had lost the key."""
+    """One node lost the key, and the release overtakes the replies to an extension."""
     lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
     await nodes.wait_for_lease(lease)
     await nodes.delete(KEY, 0)
@@ -396,11 +396,11 @@ async def test_lease_released_during_extension_is_not_healed(
     await lease.release()
     await asyncio.wait({extending})
     assert isinstance(extending.exception(), RuntimeError | None)
-    await asyncio.sleep(0.1)  # A heal would be on its way.
+    await asyncio.sleep(0.1)  # Leave time for any healing request to arrive.
     assert await nodes.get_values() == [None] * 5
 
 
-# Late copies, and lost replies.
+# Delayed requests and lost replies.
 
 
 @pytest.mark.parametrize("is_cut", [False, True], ids=["one connection", "cut in between"])
@@ -408,7 +408,7 @@ async def test_lease_released_during_extension_is_not_healed(
 async def test_delayed_acquire_after_release_does_not_take_the_lock(
     nodes: QuorumNodes, locks: LockClient, *, is_cut: bool
 ) -> None:
-    """On one connection it is before the release; on two, the tombstone refuses it."""
+    """One connection keeps the requests in order. With two, a tombstone rejects the acquire."""
     delay = nodes.proxies[4].delay_requests(0.5, script_sha("acquire"))
     lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
     await wait_until(lambda: delay.hits == 1)
@@ -427,7 +427,7 @@ async def test_delayed_acquire_after_release_does_not_take_the_lock(
 async def test_lost_release_replies_do_not_mark_the_lease_lost(
     nodes: QuorumNodes, locks: LockClient, count: int
 ) -> None:
-    """It is sent again; that the second copy finds nothing does not mean that it was not ours."""
+    """The retry finds no key, which does not mean that the lease was lost."""
     async with locks.lock("n").acquire(wait_timeout=5) as lease:
         await nodes.wait_for_lease(lease)
         lost = [traffic.drop_script_replies(proxy, "release") for proxy in nodes.proxies[:count]]
@@ -441,7 +441,7 @@ async def test_lost_release_replies_do_not_mark_the_lease_lost(
 async def test_extension_succeeds_despite_lost_replies(
     nodes: QuorumNodes, locks: LockClient, count: int
 ) -> None:
-    """Of a minority it is not noticed; of all it is asked for again."""
+    """Lost replies from a minority are ignored. If all are lost, the extension is retried."""
     async with locks.lock("n", ttl=30).acquire(wait_timeout=5) as lease:
         await nodes.wait_for_lease(lease)
         lost = [traffic.drop_script_replies(proxy, "confirm") for proxy in nodes.proxies[:count]]
@@ -455,7 +455,7 @@ async def test_extension_succeeds_despite_lost_replies(
 async def test_grants_with_lost_replies_are_released_on_all_nodes(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """On three of five: there was no majority, and the keys are gone before the next try."""
+    """Three of five replies are lost, so the grants are released before the next attempt."""
     lost = [traffic.drop_script_replies(proxy, "acquire") for proxy in nodes.proxies[:3]]
     async with locks.lock("n").acquire(wait_timeout=10) as lease:
         assert [fault.hits for fault in lost] == [1] * 3
@@ -470,7 +470,7 @@ async def test_grants_with_lost_replies_are_released_on_all_nodes(
 
 @pytest.mark.virtual
 async def test_acquire_abandoned_before_connecting_is_never_sent(nodes: QuorumNodes) -> None:
-    """Not even a counter is on that node, which every grant leaves."""
+    """Every grant leaves a fencing counter, so an empty node proves that nothing was sent."""
     nodes.proxies[4].black_hole()
     async with nodes.open_client() as locks:
         async with locks.lock("n", ttl=30).acquire(wait_timeout=5):
@@ -483,12 +483,12 @@ async def test_acquire_abandoned_before_connecting_is_never_sent(nodes: QuorumNo
         assert await nodes.admins[4].keys() == []
 
 
-# A node that says nothing for long.
+# A node that stays unresponsive.
 
 
 @pytest.mark.virtual
 async def test_requests_do_not_accumulate_for_a_dead_node(nodes: QuorumNodes) -> None:
-    """Case 087: of 200 cycles, it is asked by those of the first tenth of a second."""
+    """Of 200 cycles, only those in the first 0.1 s send requests to the node."""
     most_asked = most_tasks = 0
     async with nodes.open_client(request_timeout=20) as locks:
         await warm_up(locks)
@@ -509,7 +509,7 @@ async def test_requests_do_not_accumulate_for_a_dead_node(nodes: QuorumNodes) ->
         log = nodes.proxies[4].delay_replies(60, script_sha("acquire"), None)
         nodes.proxies[4].black_hole()
         dead_s = await took_s(200)
-        # Only a request without a reply keeps one, and the last lease.
+        # Only pending requests and the last lease keep a contender alive.
         assert count_contenders(locks) <= len(node._pending) + 1
         nodes.proxies[4].heal(deliver=False)
     assert log.hits <= 11
@@ -520,7 +520,7 @@ async def test_requests_do_not_accumulate_for_a_dead_node(nodes: QuorumNodes) ->
 
 @pytest.mark.virtual
 async def test_recovered_node_is_used_again(nodes: QuorumNodes) -> None:
-    """Soon: within the longest pause, and by one request."""
+    """A single request probes the node within the maximum backoff delay."""
     async with nodes.open_client(nodes=nodes.urls) as locks:
         await warm_up(locks)
         nodes.servers[4].kill()

@@ -1,4 +1,4 @@
-"""Locks on a master that Sentinels watch: what its failover does to holders and waiters."""
+"""Holders and waiters during failovers of a real Sentinel deployment."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def servers() -> AsyncIterator[SentinelDeployment]:
 
 @pytest.fixture
 async def watched(servers: SentinelDeployment) -> SentinelDeployment:
-    """The same, well and empty, however the test before left it."""
+    """Return the shared deployment, healthy and empty regardless of the previous test."""
     await set_down_after(servers, 60)  # Load on the machine must not start a failover.
     await servers.heal()
     return servers
@@ -61,7 +61,6 @@ async def open_client(watched: SentinelDeployment, **options: Any) -> AsyncItera
 async def test_credential_provider_error_raises_server_unreachable(
     watched: SentinelDeployment,
 ) -> None:
-    """Whatever the provider of credentials raises."""
     cloud = redis_servers.FlakyCredentialProvider()
     async with watched.client(credential_provider=cloud) as redis, LockClient(redis) as locks:
         cloud.is_unavailable = True
@@ -74,7 +73,7 @@ async def test_credential_provider_error_raises_server_unreachable(
 
 @pytest.mark.parametrize("how", ["SENTINEL FAILOVER", "SIGKILL", "SIGSTOP"])
 async def test_replicated_lease_survives_failover(watched: SentinelDeployment, how: str) -> None:
-    """The replica has it: the same grant goes on there, and is handed to the waiters in order."""
+    """The lease continues on the new primary, and the waiters acquire in order."""
     order: list[int] = []
 
     async def queue(locks: LockClient, place: int) -> None:
@@ -109,19 +108,19 @@ async def test_replicated_lease_survives_failover(watched: SentinelDeployment, h
 async def test_unreplicated_lease_is_lost_by_its_deadline(
     watched: SentinelDeployment, how: str
 ) -> None:
-    """The new master knows nothing of it: nobody believes in it beyond its deadline.
+    """The new primary does not have the lock, so the lease must be lost by its deadline.
 
-    Another may get it as soon as the new master is there, which may be sooner: that is what a
-    lock on one server with replicas cannot help, and what the fencing token is for.
+    Another client may acquire the lock as soon as the failover ends, which can be earlier. This is
+    inherent in asynchronous replication, and is the reason for fencing tokens.
     """
     ttl = 3.0
     async with open_client(watched) as ours, open_client(watched) as others:
-        for locks in (ours, others):  # So that no handshake falls into the failover.
+        for locks in (ours, others):  # Connect before the failover starts.
             async with locks.lock("warm").acquire(wait_timeout=10):
                 pass
         master, replica = await watched.get_master(), await watched.get_replica()
         await wait_for_replication(master, replica)
-        # It hears nothing from now on, and the Sentinels do not know yet.
+        # Stop replication before the Sentinels notice.
         await execute_command(replica, "REPLICAOF", redis_servers.HOST, 1)
         with pytest.raises(LeaseLostError) as lost:
             async with ours.lock("a", ttl=ttl).acquire(wait_timeout=10) as lease:
@@ -145,7 +144,7 @@ async def test_unreplicated_lease_is_lost_by_its_deadline(
 async def test_calls_survive_brief_demotion_of_the_primary(
     watched: SentinelDeployment,
 ) -> None:
-    """READONLY, then a master again: all that was asked is done, and nothing raised (case 075)."""
+    """The server responds with READONLY for a second, and then all pending calls succeed."""
     master = await watched.get_master()
 
     async def meanwhile(*calls: Coroutine[Any, Any, Any]) -> list[Any]:
@@ -176,7 +175,6 @@ async def test_calls_survive_brief_demotion_of_the_primary(
 
 
 async def test_unknown_service_name_is_reported_in_the_error(watched: SentinelDeployment) -> None:
-    """A wrong name for the service: the error names it."""
     async with (
         watched.client("no such service") as redis,
         LockClient(redis, request_timeout=30) as locks,
@@ -189,7 +187,7 @@ async def test_unknown_service_name_is_reported_in_the_error(watched: SentinelDe
 async def test_sentinel_client_raises_in_forked_child(
     watched: SentinelDeployment,
 ) -> None:
-    """It has connections to the Sentinels, too, which are the parent's."""
+    """The child cannot use the parent's connections to the Sentinels."""
     child, parent = await forking.run_fork_program("sentinel", watched.sentinels)
     assert child.startswith("child: RuntimeError: ")
     assert "cannot be used after a fork" in child

@@ -69,7 +69,7 @@ async def deployment(virtual_loop: VirtualLoop) -> AsyncIterator[SentinelDeploym
 async def acquire(
     request: pytest.FixtureRequest, deployment: SentinelDeployment
 ) -> AcquireFunction:
-    """Take a name through each API that accepts a Sentinel client."""
+    """Return an acquire function for each API that accepts a Sentinel client."""
     redis = deployment.redis()
     if request.param == "redispy":
         return lambda name: redispy.Lock(redis, name, timeout=30).acquire()
@@ -84,7 +84,7 @@ async def acquire(
 
 
 async def acquire_and_release(locks: LockClient, name: str) -> bool:
-    """Acquire and release *name*, which leaves its fencing counter on the granting server."""
+    """Acquire and release `name`, which leaves a fencing counter on the granting server."""
     return await (await locks.lock(name).acquire(wait_timeout=3)).release()
 
 
@@ -188,7 +188,7 @@ async def test_loop_blocked_during_check_is_not_an_outage(
 async def test_continually_blocked_loop_locks_and_follows_failover(
     deployment: SentinelDeployment,
 ) -> None:
-    """Each check takes several loop iterations, which together last longer than `FAILOVER_TIMEOUT_S`."""
+    """One check spans several loop iterations, which together exceed `FAILOVER_TIMEOUT_S`."""
 
     async def block() -> None:
         while True:
@@ -266,7 +266,7 @@ async def test_waiter_and_subscriber_move_to_new_primary(deployment: SentinelDep
             await wait_until(lambda: has_subscription(locks))
             deployment.announce(1, 2)
             await asyncio.sleep(FAILOVER_TIMEOUT_S)
-            assert len(deployment.old.connections) == 1  # That of `on_old`.
+            assert len(deployment.old.connections) == 1  # Only `on_old` remains.
         released_at = time.monotonic()
         await (await waiting).release()
         assert time.monotonic() - released_at == approx_s(0)

@@ -1,6 +1,6 @@
-"""The scripts of names that several may hold: the same random calls on a real server and the model.
+"""Differential tests of the scripts for read locks, write locks and semaphores.
 
-How it is done, and how long a run is, says `test_differential`.
+See `test_differential` for the method and for how to run more examples.
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ KEY_TYPES: Final = ("lock", "fence", "queue", "alive", "grants")
 
 
 class SharedDifferentialHarness(DifferentialHarness):
-    """A server and a model that knows these scripts too."""
+    """Compares the server with the model of the shared lock scripts."""
 
     module: ClassVar[ModuleType] = shared_model
     model = "SharedRedisModel"
 
     def fencing_token(self, grants: bytes, token: str) -> int:
-        """What *token* was granted, as far as stood there after the last step."""
+        """Return the fencing token stored for `token` after the last step, or 1."""
         kept = self._keys.get(grants)
         for item in kept.value if kept is not None else ():
             if isinstance(item, tuple) and item[0] == token.encode():
@@ -84,7 +84,7 @@ class Acquire(SharedScriptStep):
 
 @dataclass(frozen=True)
 class SetForeignMembers(Step):
-    """A sorted set of somebody else's stands in the lock's key."""
+    """Adds members directly to a sorted set under the lock's key."""
 
     members: tuple[bytes, ...]
     score: int
@@ -154,7 +154,7 @@ member_offsets_ms = st.sampled_from([-1_000, 0, 3_000, 3_600_000, None])
 
 
 def make_step_strategy(tokens: list[str]) -> st.SearchStrategy[Step]:
-    """Mostly of one kind of token, among what strangers and the world do."""
+    """Return a strategy for steps that mostly use `tokens`, mixed with interference."""
     token = st.sampled_from(tokens)
     any_token = st.sampled_from([*READ_WRITE_TOKENS, *SEMAPHORE_TOKENS])
     how = st.sampled_from([b"0", b"0", b"0", b"1", b"r"])
@@ -232,7 +232,7 @@ def make_step_strategy(tokens: list[str]) -> st.SearchStrategy[Step]:
 
 MANY_TOKENS = [f"{CLIENT_1}:{n}s20" for n in range(60, 72)]
 MANY_ACQUIRES = [Acquire(0, token) for token in MANY_TOKENS]
-# Beside so many permits that the strictest is noted.
+# Used with so many holders that the scripts cache the one with the lowest permit limit.
 LARGE_SEMAPHORE_TOKENS = [
     *MANY_TOKENS[:3],
     f"{CLIENT_2}:80s20",
@@ -290,7 +290,7 @@ HANDWRITTEN_SEQUENCES: Final[dict[str, list[list[Step]]]] = {
         [*(Acquire(0, t) for t in SEMAPHORE_TOKENS), Release(0, S1), Inspect(0), Acquire(0, S1)],
         [*(Acquire(0, t) for t in SEMAPHORE_TOKENS[1:]), Release(0, S2), Release(0, S3), Inspect(0)],
         [*make_acquire_steps(S2, S3, SEMAPHORE_TOKENS[4], S1), Release(0, S2), Release(0, S3)],
-        # The one that ends first bears more than another inside does.
+        # The holder that expires first allows more permits than another holder.
         [Acquire(0, T1, 10_000), *make_acquire_steps(S2, T2, S1), Release(0, S1), Inspect(0)],
     ],
     "another kind": [
@@ -310,7 +310,7 @@ HANDWRITTEN_SEQUENCES: Final[dict[str, list[list[Step]]]] = {
         [*make_acquire_steps(R1), Extend(0, R1, stale=True), Extend(0, R2), Extend(0, R1, 60_000), Inspect(0)],
         [Acquire(0, R1), DeleteKey(0, "grants"), Extend(0, R1), Acquire(0, R1), Inspect(0)],
         [Acquire(0, W1), DeleteKey(0, "grants"), Acquire(0, W1), Inspect(0)],
-        [Acquire(0, R1), DeleteKey(0, "grants"), Extend(0, R1, stale=True)],  # By the number 0.
+        [Acquire(0, R1), DeleteKey(0, "grants"), Extend(0, R1, stale=True)],  # Fencing token 0.
         [Acquire(0, R1, 60_000), Acquire(0, R2, 10_000), Extend(0, R2), Confirm(0, R2, 40_000)],
         [*make_acquire_steps(R1, R2), DeleteKey(0, "grants"), Inspect(0), Acquire(0, R2)],
         [Acquire(0, R1), DeleteKey(0, "lock"), Acquire(0, R2), Inspect(0), Acquire(0, R1)],
@@ -323,7 +323,7 @@ HANDWRITTEN_SEQUENCES: Final[dict[str, list[list[Step]]]] = {
         [Acquire(0, W1), DeleteKey(0, "grants"), Confirm(0, W1), Inspect(0)],
         [*make_acquire_steps(R1, R2), Confirm(0, R1), Acquire(0, R3)],
     ],
-    "dead waiters": [  # As many as one call takes out of the queue, and one more.
+    "dead waiters": [  # As many as one call removes from the queue, and one more.
         [*make_acquire_steps(R1, W1, R2, R3), AddMembers(0, W1, -1), Acquire(0, R3), Inspect(0)],
         [*make_acquire_steps(R1, W1, R2), AddMembers(0, W1, -1), Release(0, R2, b"0"), Inspect(0)],
         [*make_acquire_steps(R1, W1, R2), AddMembers(0, W1, -1), Acquire(0, W1), Inspect(0)],
@@ -331,7 +331,8 @@ HANDWRITTEN_SEQUENCES: Final[dict[str, list[list[Step]]]] = {
         [Acquire(0, S1), AddMembers(0, DEAD_PERMIT_PREFIX, -1, 1, 21), DeleteKey(0, "lock"), Acquire(0, S2, alive_ms=0)],
         [Acquire(0, S1), AddMembers(0, DEAD_PERMIT_PREFIX, -1, 1, 20), Acquire(0, S2), Release(0, S2), Inspect(0)],
     ],
-    "more than one call lets in": [  # The newest is told to go on, by message or by reply.
+    # The last one admitted is told to continue, by message or reply.
+    "more than one call lets in": [
         [Acquire(0, W1), *MANY_READER_ACQUIRES, Release(0, W1), Acquire(0, R3)],
         [Acquire(0, W1), *MANY_READER_ACQUIRES, Acquire(0, R3), Release(0, W1), Acquire(0, R3)],
         [Acquire(0, W1), *MANY_READER_ACQUIRES[:19], *make_acquire_steps(R3, R2), DeleteKey(0, "lock"), *make_acquire_steps(R3, R3)],
@@ -347,7 +348,7 @@ HANDWRITTEN_SEQUENCES: Final[dict[str, list[list[Step]]]] = {
         [SetForeignMembers(0, tuple(f"{CLIENT_1}:{n}s300".encode() for n in range(201)), 2**42), Inspect(0)],
         [AddMembers(0, f"{CLIENT_2}:1", 3_000, 1, 101), Inspect(0), Inspect(0, tells_queue=False)],
     ],
-    "many permits": [  # Who is the strictest is noted, until it leaves or somebody enters unnoted.
+    "many permits": [  # The lowest limit is cached until its holder leaves or the cache is stale.
         [*MANY_ACQUIRES, Acquire(0, T1), Inspect(0), Release(0, MANY_TOKENS[3]), Acquire(0, f"{CLIENT_1}:9s12")],
         [*MANY_ACQUIRES, Acquire(0, f"{CLIENT_1}:9s13"), *(Acquire(0, f"{CLIENT_1}:{n}s20") for n in (80, 81, 82)),
          Release(0, f"{CLIENT_1}:9s13"), Acquire(0, f"{CLIENT_1}:81s20"), Inspect(0)],
@@ -368,7 +369,7 @@ HANDWRITTEN_SEQUENCES: Final[dict[str, list[list[Step]]]] = {
         [Release(0, R1, b"1"), *make_acquire_steps(R1, R2), AddMembers(0, f"!{R1}", -1), Acquire(0, R1)],
         [AddMembers(0, "!x:y:", -1, None, 1_001), *make_acquire_steps(R1, W1, W1)],
         [Acquire(0, W1), Release(0, R1, b"1"), *make_acquire_steps(R2, R3)],
-        # One that holds, and is queued too, as after a failover: it is not granted again.
+        # A holder that is also queued, as after a failover, is not granted again.
         [Acquire(0, S3), AddMembers(0, S3, 3_000, 5), Acquire(0, S2), Inspect(0)],
         [*make_acquire_steps(R1, R2), AddMembers(0, R1, 3_000, 5), Release(0, R2), Inspect(0)],
     ],
@@ -412,7 +413,7 @@ def test_shared_model_matches_server_on_handwritten_sequences(
 
 
 def test_shared_model_matches_server_on_random_sequences(server: LockServer) -> None:
-    """Answers, messages and keys; and there is no branch of the model that was not compared."""
+    """The handwritten sequences must also cover every branch of the model."""
     with SharedDifferentialHarness(server) as world:
         for sequence in itertools.chain(*HANDWRITTEN_SEQUENCES.values()):
             world.run(sequence)

@@ -1,4 +1,4 @@
-"""Readers and a writer on independent servers: what a majority of them knows of each."""
+"""Read and write locks on a quorum, and merging the nodes' snapshots."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ GRANTS_KEY = f"{KEY}:grants"
 
 @pytest.fixture
 async def locks(nodes: QuorumNodes) -> AsyncIterator[LockClient]:
-    """A client on all five, through the proxies, connected to all."""
+    """Open a client that is connected to all five nodes through their proxies."""
     async with nodes.open_client() as client:
         async with client.writer("warm").acquire(wait_timeout=10) as lease:
             await lease.extend()
@@ -46,14 +46,14 @@ async def locks(nodes: QuorumNodes) -> AsyncIterator[LockClient]:
 
 
 async def is_writer_on_all_nodes(nodes: QuorumNodes, *, reads: bool) -> bool:
-    """Whether every node has the one writer, and knows whether it only reads."""
+    """Return whether every node stores the writer, marked as downgraded only if `reads`."""
     marks = [True, False] if reads else [False]
     found = [await admin.zrange(GRANTS_KEY, 0, -1) for admin in nodes.admins]
     return [[str(m).startswith("+") for m in members] for members in found] == [marks] * 5
 
 
 async def grant_writer_on(nodes: QuorumNodes, locks: LockClient, majority: tuple[int, ...]) -> int:
-    """The fencing token of a writer whom only *majority* could let in."""
+    """Acquire the write lock on exactly the nodes in `majority`; return the fencing token."""
     others = [node for node in ALL_NODES if node not in majority]
     await nodes.set_value(KEY, "another", *others)
     async with locks.writer("n").acquire(wait_timeout=10) as lease:
@@ -66,7 +66,7 @@ async def grant_writer_on(nodes: QuorumNodes, locks: LockClient, majority: tuple
 async def test_writer_fencing_tokens_increase_across_all_majorities(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """From each majority of five to each other one, with counters that are years apart."""
+    """Tries every ordered pair of majorities, with counters that are years apart."""
     for first, second in itertools.permutations(MAJORITIES, 2):
         await nodes.delete_fences()
         await skew_fencing_counters(nodes)
@@ -77,7 +77,7 @@ async def test_writer_fencing_tokens_increase_across_all_majorities(
 async def test_writer_fencing_token_reaches_every_node(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """That of the quorum, not the node's own: whoever looks at any node sees the same."""
+    """Each node stores the quorum's fencing token instead of its own."""
     await skew_fencing_counters(nodes)
     async with locks.writer("n").acquire(wait_timeout=5) as lease:
 
@@ -93,7 +93,7 @@ async def test_writer_fencing_token_reaches_every_node(
 async def test_downgraded_writer_is_healed_as_a_reader(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """Two nodes lost it and have it again: then a majority with both of them lets a reader in."""
+    """After two nodes are healed, a majority that includes both of them admits a reader."""
     async with locks.writer("n").acquire(wait_timeout=5) as lease:
         await wait_until(lambda: is_writer_on_all_nodes(nodes, reads=False))
         await lease.downgrade()
@@ -120,7 +120,7 @@ async def test_downgraded_writer_is_healed_as_a_reader(
 async def test_downgrade_without_a_majority_raises_and_can_be_repeated(
     nodes: QuorumNodes, locks: LockClient
 ) -> None:
-    """Until it is done, no reader is in; the lease goes on."""
+    """The lease stays held, and no reader is admitted until the downgrade succeeds."""
     async with (
         nodes.open_client(nodes=nodes.urls, request_timeout=1.0) as others,
         locks.writer("n").acquire(wait_timeout=5) as lease,
@@ -141,7 +141,7 @@ async def test_downgrade_without_a_majority_raises_and_can_be_repeated(
     await nodes.wait_until_clean()
 
 
-# Who is shown as a holder.
+# Merging snapshots.
 
 R, W, S = f"{CLIENT_1}:1r", f"{CLIENT_2}:1w", f"{CLIENT_3}:1r"
 
@@ -149,12 +149,12 @@ R, W, S = f"{CLIENT_1}:1r", f"{CLIENT_2}:1w", f"{CLIENT_3}:1r"
 def make_holder_record(
     token: str, left: float, fencing_token: int, access: Access | None = "reading"
 ) -> HolderRecord:
-    """What one node says of one holder."""
+    """Return one node's record of a holder."""
     return HolderRecord(f"{token}/{fencing_token}", left, fencing_token, access)
 
 
 def merge_votes(*parts: list[HolderRecord] | None, fencing: bool = True) -> LockSnapshot:
-    """What a majority has of nodes with these holders; None: one that does not answer."""
+    """Merge one list of holders per node. None represents an unresponsive node."""
     told = {
         str(node): TransientError("silent")
         if part is None
@@ -165,12 +165,11 @@ def merge_votes(*parts: list[HolderRecord] | None, fencing: bool = True) -> Lock
 
 
 def get_majority_holders(*parts: list[HolderRecord], fencing: bool = True) -> list[HolderRecord]:
-    """Who holds on a majority of these."""
+    """Return the holders that a majority of the nodes agree on."""
     return list(merge_votes(*parts, fencing=fencing).holders)
 
 
 def test_holder_on_a_minority_is_not_shown() -> None:
-    """It was let in by one node, and will be told that it is not."""
     assert get_majority_holders(
         [make_holder_record(R, 9, 1), make_holder_record(S, 5, 2)],
         [make_holder_record(R, 9, 1)],
@@ -182,7 +181,7 @@ def test_holder_on_a_minority_is_not_shown() -> None:
 
 
 def test_holder_ttl_is_the_time_until_it_loses_its_majority() -> None:
-    """Of three nodes the second to end; the first to end of all holders comes first."""
+    """With three nodes, that is the median TTL. Holders are sorted by expiry."""
     nodes = ([make_holder_record(R, left, 1), make_holder_record(S, 8, 2)] for left in (9, 3, 7))
     assert get_majority_holders(*nodes) == [
         make_holder_record(R, 7, 1),
@@ -191,7 +190,7 @@ def test_holder_ttl_is_the_time_until_it_loses_its_majority() -> None:
 
 
 def test_holder_fencing_token_is_the_one_a_majority_stores() -> None:
-    """A node that was healed may have one of its own still; without fencing all have."""
+    """A healed node may still have its own token. Without fencing, every node does."""
     nodes = [
         [make_holder_record(R, 9, 8)],
         [make_holder_record(R, 9, 7)],
@@ -205,7 +204,7 @@ def test_holder_fencing_token_is_the_one_a_majority_stores() -> None:
 
 
 def test_writer_is_shown_as_reading_if_any_node_has_the_downgrade() -> None:
-    """It has said so, and goes on telling the others."""
+    """The writer has requested the downgrade and is still updating the other nodes."""
     writing = [make_holder_record(W, 9, 5, "writing")]
     assert [
         holder.access for holder in get_majority_holders([make_holder_record(W, 9, 5)], writing, [])
@@ -214,7 +213,6 @@ def test_writer_is_shown_as_reading_if_any_node_has_the_downgrade() -> None:
 
 
 def test_result_is_undecided_if_a_missing_vote_could_make_a_majority() -> None:
-    """It could have what one of the others has."""
     held = [make_holder_record(f"{CLIENT_1}:1", 9, 7, None)]
     assert merge_votes(held, [], None).undecided
     assert not merge_votes([], [], None).undecided
@@ -223,7 +221,6 @@ def test_result_is_undecided_if_a_missing_vote_could_make_a_majority() -> None:
 
 
 def test_foreign_key_type_is_reported_only_for_a_majority() -> None:
-    """One node's foreign key is no reason to stop."""
     other, nothing = LockSnapshot(foreign_type="hash"), LockSnapshot()
     assert (
         merge_snapshots({"a": other, "b": nothing, "c": nothing}, fencing=True).foreign_type is None

@@ -1,4 +1,4 @@
-"""One question to the nodes of a quorum: which votes decide it, when it ends, what it leaves."""
+"""Quorum voting rounds: their outcome, when they end, and their cleanup."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tests.support.internals import _GRACE_S, VoteOutcome, VoteTally, VotingRoun
 NODE_COUNTS = range(3, 10)
 
 TIMEOUT_S = 2.0
-"""The bound of every round here, on a clock that jumps from timer to timer."""
+"""The timeout of every round, in virtual time."""
 
 
 class VoteCounts(NamedTuple):
-    """How many of *nodes* voted how; the others are pending."""
+    """The votes cast so far. The remaining nodes are pending."""
 
     nodes: int
     yes: int
@@ -28,17 +28,17 @@ class VoteCounts(NamedTuple):
     failed: int
 
     def completions(self) -> Iterator[VoteCounts]:
-        """Every way in which the pending ones may still vote."""
+        """Yield every possible final result of the vote."""
         pending = self.nodes - self.yes - self.no - self.failed
         for yes, no in itertools.product(range(pending + 1), repeat=2):
             if (failed := pending - yes - no) >= 0:
                 yield VoteCounts(self.nodes, self.yes + yes, self.no + no, self.failed + failed)
 
     def verdict(self) -> VoteOutcome:
-        """What these votes say, by the words of the design; who is pending has said nothing."""
+        """Return the expected outcome, treating pending nodes as unresponsive."""
         if 2 * self.yes > self.nodes:
             return "yes"
-        if 2 * (self.nodes - self.no) <= self.nodes:  # Not even with all who said nothing.
+        if 2 * (self.nodes - self.no) <= self.nodes:  # Too few remain for a majority.
             return "no"
         return "unreachable" if 2 * (self.yes + self.no) <= self.nodes else "undecided"
 
@@ -48,7 +48,7 @@ class VoteCounts(NamedTuple):
 
 @pytest.mark.parametrize("nodes", NODE_COUNTS)
 def test_tally_is_decided_exactly_when_pending_votes_cannot_change_it(nodes: int) -> None:
-    """Exhaustive, against every completion; then the outcome is the one that all of them have."""
+    """Compares every partial tally with all of its possible final results."""
     settled_early = 0
     for counts in itertools.product(range(nodes + 1), repeat=3):
         if sum(counts) > nodes:
@@ -66,7 +66,7 @@ def test_tally_is_decided_exactly_when_pending_votes_cannot_change_it(nodes: int
 
 @pytest.mark.parametrize("nodes", NODE_COUNTS)
 def test_tally_majorities_always_share_a_node(nodes: int) -> None:
-    """And as many as block leave no majority, while one less does."""
+    """Also, `blocking_count` is the smallest number of nodes that prevents a majority."""
     tally = VoteTally(nodes)
     assert 2 * tally.majority > nodes
     assert 2 * (tally.majority - 1) <= nodes
@@ -74,11 +74,11 @@ def test_tally_majorities_always_share_a_node(nodes: int) -> None:
     assert nodes - (tally.blocking_count - 1) >= tally.majority
 
 
-# The round, on a clock that does not wait.
+# The round, on a virtual clock.
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """Its clock stands still while anything can run, then jumps to the next timer."""
+    """An event loop whose clock jumps to the next timer whenever nothing is ready to run."""
 
     instant = 1000.0
 
@@ -94,7 +94,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
 
 def run_on_virtual_clock(scene: Callable[[VirtualTimeLoop], Awaitable[None]]) -> None:
-    """Run *scene* on such a clock; no timer and no task may be left."""
+    """Run `scene` in virtual time and assert that it leaves no timer or task behind."""
 
     async def run() -> None:
         loop = asyncio.get_running_loop()
@@ -113,7 +113,7 @@ YES, NO, FAILS = True, False, None
 
 
 class VotingScenario(NamedTuple):
-    """Who says what after how many seconds, in the order of the nodes; the others are silent."""
+    """Each node's delay and vote, and the expected result. Unlisted nodes never respond."""
 
     said: Sequence[tuple[float, bool | None]]
     outcome: VoteOutcome
@@ -131,7 +131,7 @@ SCENARIOS = {
     "with its time without a majority of answers": VotingScenario(
         [(0.01, YES)] * 2, "unreachable", TIMEOUT_S
     ),
-    # A majority has answered without deciding: one hung node cannot take all of the time.
+    # After a majority has responded, one hung node must not use up the whole timeout.
     **{
         f"as long again and a moment after {after_s} s, {outcome}": VotingScenario(
             [(after_s, YES)] * 2 + [(after_s, outcome == "yes")] * 2,
@@ -142,7 +142,7 @@ SCENARIOS = {
         for after_s in (0.001, 0.2, 0.95, 1.5)
         for outcome in ("yes", "undecided")
     },
-    # A second answer in that time does not add to it.
+    # Another reply during the grace period does not extend it.
     "once after the first answers": VotingScenario(
         [(0.05, YES), (0.1, YES), (0.05, NO), (0.15, NO), (9, YES)], "undecided", 0.2 + _GRACE_S
     ),
@@ -157,7 +157,7 @@ SCENARIOS = {
 
 @pytest.mark.parametrize("ends", SCENARIOS)
 def test_round_ends(ends: str) -> None:
-    """What comes afterwards changes nothing: somebody has acted on the outcome."""
+    """Later votes must not change the result, because the caller has already acted on it."""
     course = SCENARIOS[ends]
 
     async def scene(loop: VirtualTimeLoop) -> None:
@@ -203,7 +203,7 @@ def test_cancelled_round_leaves_no_timer_and_ignores_later_votes() -> None:
 
 
 def test_round_counts_votes_that_arrived_while_the_loop_was_blocked() -> None:
-    """The loop stood still, not the nodes: their replies are read in the turns that follow."""
+    """The event loop was blocked, so the replies are read in the following iterations."""
 
     async def scene(loop: VirtualTimeLoop) -> None:
         round_: VotingRound[str] = VotingRound(3, TIMEOUT_S)
@@ -216,6 +216,6 @@ def test_round_counts_votes_that_arrived_while_the_loop_was_blocked() -> None:
         loop.instant += 2 * TIMEOUT_S
         late_at = loop.time()
         assert await silent.wait() == "unreachable"
-        assert loop.time() - late_at < TIMEOUT_S / 2  # Once, and not for long.
+        assert loop.time() - late_at < TIMEOUT_S / 2  # The extra wait is short.
 
     run_on_virtual_clock(scene)

@@ -1,4 +1,4 @@
-"""Waiters are woken: whoever frees the lock, and whatever of the news is lost on its way."""
+"""Waiters are woken however the lock is freed, even if messages or replies are lost."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ from tests.support.virtual.redis import VirtualServer
 
 @asynccontextmanager
 async def assert_woken_promptly(within_s: float = 0.01) -> AsyncIterator[None]:
-    """What happens inside is no timer's doing: with ttl 30 a poll comes every 1.8 to 2 s."""
+    """Assert that the block ends before a periodic poll, which takes 1.8 to 2 s at `ttl=30`."""
     started = time.monotonic()
     yield
     assert time.monotonic() - started < within_s, "nobody was woken"
 
 
 async def is_subscribed(redis: Redis) -> bool:
-    channels = await redis.pubsub_channels()  # fakeredis also lists those without a subscriber.
+    channels = await redis.pubsub_channels()  # fakeredis also lists channels without subscribers.
     return any(subscribers for _, subscribers in await redis.pubsub_numsub(*channels))
 
 
@@ -60,7 +60,7 @@ async def test_waiter_whose_message_overtakes_the_reply_polls_again(harness: Scr
 async def test_waiter_polls_after_subscribing_and_finds_lock_free(
     redis: Redis, proxy: ChaosProxy, make_client: MakeClient
 ) -> None:
-    """Case 045: the release falls between the failed poll and the subscription."""
+    """The release happens between the failed poll and the subscription."""
     locks = make_client(proxy.url)
     names = [ScriptDriver(redis, f"name {n}") for n in range(10)]
     for name in names:
@@ -69,7 +69,7 @@ async def test_waiter_polls_after_subscribing_and_finds_lock_free(
     waiting = [asyncio.create_task(locks.lock(f"name {n}", ttl=30.0).acquire()) for n in range(10)]
     await wait_until(lambda: held_back.hits)
     assert not await is_subscribed(redis)
-    # Each polls by itself with growing pauses meanwhile; nobody is told of these releases.
+    # Let the waiters' retry delays grow. Nobody is subscribed, so the releases wake no one.
     await asyncio.sleep(0.9)
     for name in names:
         await name.release(TOKEN_A)
@@ -83,7 +83,7 @@ async def test_waiter_polls_after_subscribing_and_finds_lock_free(
 async def test_waiter_is_woken_after_address_moves_to_another_server(
     harness: ScriptHarness, virtual_loop: VirtualLoop
 ) -> None:
-    """The old one is still there, and would keep the inbox: messages come from the new one only."""
+    """The old server is still up and would keep the subscription, but sends no hand-offs."""
     new = VirtualServer(virtual_loop)
     async with Redis.from_url(new.url, decode_responses=True) as redis:
         harness.proxy.server_port = new.port
@@ -106,7 +106,7 @@ async def test_subscriber_follows_address_change_while_connecting(
     virtual_loop: VirtualLoop,
     step: bytes,
 ) -> None:
-    """At the old server it would hear nothing but what others publish there."""
+    """A subscription on the old server would receive no hand-off messages."""
     locks = make_client(f"{proxy.url}?protocol=3")
     await ScriptDriver(redis).expect_granted(TOKEN_A)
     assert await locks.lock("name").try_acquire() is None
@@ -129,7 +129,7 @@ async def test_subscriber_follows_address_change_while_connecting(
 async def test_subscriber_follows_requests_to_the_new_server(
     virtual_loop: VirtualLoop, redis: Redis, proxy: ChaosProxy, make_client: MakeClient
 ) -> None:
-    """It could connect to the old server; requests hung, and went to the new one a second later."""
+    """The old server is reachable, but requests stall and move to the new one a second later."""
     locks = make_client(f"{proxy.url}?protocol=3", request_timeout=4)
     await ScriptDriver(redis).expect_granted(TOKEN_A)
     waiting = asyncio.create_task(locks.lock("name").acquire())
@@ -140,7 +140,7 @@ async def test_subscriber_follows_requests_to_the_new_server(
     new = VirtualServer(virtual_loop)
     async with Redis.from_url(new.url, decode_responses=True) as moved:
         await ScriptDriver(moved).expect_granted(TOKEN_A)
-        await asyncio.sleep(0.5)  # An inbox would subscribe now.
+        await asyncio.sleep(0.5)  # The subscriber could connect to the old server now.
         proxy.server_port = new.port
         await wait_until(lambda: is_subscribed(moved), timeout_s=1)
         assert not await is_subscribed(redis)
@@ -152,7 +152,7 @@ async def test_subscriber_follows_requests_to_the_new_server(
 async def test_local_waiter_is_woken_when_the_release_reply_is_lost(
     harness: ScriptHarness, how: str
 ) -> None:
-    """No message is sent to it, for the reply names it; and the reply is lost."""
+    """No message is published, because the reply names the waiter, but that reply is lost."""
     lease = await harness.locks.lock("name").acquire()
     waiting = await harness.start_waiter()
     messages = harness.proxy.drop_messages()
@@ -162,10 +162,10 @@ async def test_local_waiter_is_woken_when_the_release_reply_is_lost(
         lost = harness.proxy.delay_replies(0.5, script_sha("release"), n=1)
         releasing = asyncio.create_task(lease.release())
         await wait_until(lambda: lost.hits)
-        releasing.cancel()  # nobody waits for the reply
+        releasing.cancel()  # No caller waits for the reply any more.
     async with assert_woken_promptly(0.06 if how == "reset" else 0.51):
         if how == "reset":
-            assert await lease.release() is False  # the second copy, which found it gone
+            assert await lease.release() is False  # The retry finds the lock already released.
         await (await waiting).release()
     assert (lost.hits, messages.hits) == (1, 0)
 
@@ -188,7 +188,7 @@ async def test_waiter_of_the_releasing_client_is_woken_by_the_reply(harness: Scr
 async def test_first_waiter_is_woken_by_any_poll_after_expiry(
     harness: ScriptHarness, alive_ms: int
 ) -> None:
-    """The lock expired, or a foreign client deleted it; another's poll hands it to the head."""
+    """The lock expired or was deleted, and another client's poll hands it off."""
     await harness.driver.expect_granted(TOKEN_A)
     waiting = await harness.start_waiter()
     await harness.driver.expire_lock()
@@ -200,7 +200,7 @@ async def test_first_waiter_is_woken_by_any_poll_after_expiry(
 async def test_first_waiter_is_woken_by_a_poll_of_its_own_client(
     harness: ScriptHarness,
 ) -> None:
-    """By the reply to that poll, though the message is lost."""
+    """The message is lost, so the reply to the poll has to wake the waiter."""
     harness.proxy.drop_messages()
     await harness.driver.expect_granted(TOKEN_A)
     waiting = await harness.start_waiter()
@@ -214,12 +214,12 @@ async def test_first_waiter_is_woken_by_a_poll_of_its_own_client(
 async def test_waiter_that_missed_its_message_is_woken_by_another_reply(
     harness: ScriptHarness, call: str
 ) -> None:
-    """A "not mine" reply names the holder: it is a waiter of ours, so it polls."""
+    """A refusal names the holder. If that is a waiter of this client, the waiter polls."""
     harness.proxy.drop_messages()
     lease = await harness.locks.lock("name", ttl=30.0).acquire()
     waiting = await harness.start_waiter()
     (token,) = (await harness.driver.state()).queue
-    await harness.driver.hand_off(lease.owner_token, token)  # an operator breaks the lock
+    await harness.driver.hand_off(lease.owner_token, token)  # An operator breaks the lock.
     async with assert_woken_promptly():
         if call == "acquire":
             assert await harness.locks.lock("name").try_acquire() is None
@@ -244,7 +244,7 @@ INVALID_MESSAGES = {
 async def test_waiter_receives_hand_off_after_an_invalid_message(
     harness: ScriptHarness, garbage: str | bytes
 ) -> None:
-    """Anybody may publish on an inbox: what is no hand-off changes nothing."""
+    """Anyone can publish on the channel, so invalid messages must be ignored."""
     await harness.driver.expect_granted(TOKEN_A)
     waiting = await harness.start_waiter()
     (token,) = (await harness.driver.state()).queue
@@ -279,7 +279,7 @@ async def test_messages_with_guessed_tokens_cause_no_requests(harness: ScriptHar
 async def test_unrelated_push_message_does_not_confirm_the_subscription(
     server: LockServer, redis: Redis, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """An invalidation, sent there by CLIENT TRACKING while SUBSCRIBE is on its way."""
+    """CLIENT TRACKING pushes an invalidation while SUBSCRIBE is still in transit."""
     locks = make_client(f"{proxy.url}?protocol=3", request_timeout=60)
     late = proxy.delay_requests(traffic.INDEFINITE_DELAY_S, b"SUBSCRIBE")
     async with (
@@ -302,7 +302,7 @@ async def test_unrelated_push_message_does_not_confirm_the_subscription(
 async def test_waiter_acquires_after_foreign_lock_without_ttl_is_deleted(
     harness: ScriptHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Case 059: Its release wakes nobody; it is warned of, once."""
+    """A foreign release sends no message, so the waiter polls. It logs one warning."""
     await harness.driver.redis.set(harness.driver.keys.lock, "another library's")
     before = harness.proxy.requests["EVALSHA"]
     waiting = await harness.start_waiter(ttl=0.5)
@@ -321,7 +321,6 @@ async def test_waiter_acquires_after_foreign_lock_without_ttl_is_deleted(
 async def test_reply_to_a_cancelled_release_wakes_the_next_waiter(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """The reply to a cancelled release still wakes the waiter that it names."""
     locks = make_client(proxy.url)
     await warm_up(locks)  # Otherwise the delayed reply is only a NOSCRIPT.
     lease = await locks.lock("n").acquire()
@@ -345,8 +344,7 @@ async def test_reply_to_a_cancelled_release_wakes_the_next_waiter(
 async def test_waiters_poll_once_the_first_subscription_is_confirmed(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The lock was freed before it did, and nothing else would wake them for two seconds."""
-    # Case 045.
+    """The lock was freed earlier, and nothing else would wake the waiter for two seconds."""
     monkeypatch.setattr(_acquire, "DEFAULT_BACKOFF", Backoff(initial=60, maximum=60, jitter=0))
     name, locks = ScriptDriver(redis, "n"), make_client(proxy.url)
     await warm_up(locks)
@@ -364,16 +362,16 @@ async def test_waiters_poll_once_the_first_subscription_is_confirmed(
 async def test_missed_messages_trigger_only_one_subscriber_ping(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """Five waiters find themselves holding while the answer to the first PING is awaited.
+    """Five waiters miss their messages while the first PING is still unanswered.
 
-    A sixth goes on waiting, so that the inbox is needed.
+    A sixth keeps waiting, so that the subscription is still needed.
     """
     locks = make_client(proxy.url, request_timeout=1.0)
     names = [f"n{n}" for n in range(6)]
     others = [await make_client().lock(name).acquire() for name in names]
     waiting = [asyncio.create_task(locks.lock(name, ttl=1).acquire()) for name in names]
     await wait_until(lambda: has_subscription(locks))
-    await asyncio.sleep(0.1)  # They poll once more, since the inbox hears.
+    await asyncio.sleep(0.1)  # The waiters poll once more after subscribing.
     assert proxy.half_open_subscribers() == 1
     log = traffic.log_requests(proxy)
     await asyncio.gather(*(lease.release() for lease in others[1:]))

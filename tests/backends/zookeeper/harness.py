@@ -1,4 +1,4 @@
-"""ZooKeeper as a world of the contract: each has a path of its own."""
+"""The contract test harness for ZooKeeper. Each instance uses its own root path."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.servers.zookeeper import ZooKeeperServer
 
 class ZooKeeperHarness(UrlHarness):
     label = "ZooKeeper"
-    # How each request ends.
+    # The last bytes of each type of request.
     request_patterns: ClassVar[Mapping[str, bytes]] = {
         "acquire": _zk_protocol.pack_fields("anyone", _zk_protocol.EPHEMERAL_SEQUENTIAL),
         "extend": b"\0" * 4 + b"\xff" * 4,
@@ -39,7 +39,7 @@ class ZooKeeperHarness(UrlHarness):
         return await (await self._admin.get_connection()).request(request)
 
     async def children(self, path: str) -> list[str]:
-        """Their paths, in the order of their numbers."""
+        """Return the paths of the children, ordered by sequence number."""
         reply = await self.request(_zk_protocol.pack_get_children(path))
         return [
             f"{path}/{name}"
@@ -63,7 +63,7 @@ class ZooKeeperHarness(UrlHarness):
         return [await self._get_session_timeout_s(path) for path in await self.leftovers()]
 
     async def _get_session_timeout_s(self, path: str) -> float:
-        """The time-out of the session that owns it, by the server's word."""
+        """Return the timeout that the server reports for the session that owns the znode."""
         reply = await self.request(_zk_protocol.pack_exists(path))
         assert reply is not None
         owner = int.from_bytes(reply.read_bytes(52)[44:])
@@ -96,7 +96,7 @@ class ZooKeeperHarness(UrlHarness):
         )
 
     async def delete_fencing_counter(self, name: str) -> None:
-        """The numbers of the nodes begin anew."""
+        """Delete the parent znode, which restarts the sequence numbers."""
         await self.request(_zk_protocol.pack_delete(self.lock_path(name)))
         assert not await self.request(_zk_protocol.pack_exists(self.lock_path(name)))
 

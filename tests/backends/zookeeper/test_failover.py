@@ -1,4 +1,4 @@
-"""Three servers, of which the leader dies."""
+"""A three-server ZooKeeper ensemble whose leader crashes."""
 
 from __future__ import annotations
 

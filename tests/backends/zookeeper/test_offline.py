@@ -1,4 +1,4 @@
-"""What is refused before any ZooKeeper is asked."""
+"""ZooKeeper errors that can be tested without a server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What only ZooKeeper has, on one server: sessions, nodes that must not be forgotten, users."""
+"""ZooKeeper-specific behavior on one server: sessions, znode cleanup and authentication."""
 
 from __future__ import annotations
 
@@ -67,11 +67,11 @@ async def disconnect_after(fault: FaultRule, proxy: ChaosProxy) -> None:
 
 
 def block_event_loop(seconds: float) -> None:
-    """As a call that does not await."""
+    """Block the event loop, as a synchronous call would."""
     time.sleep(seconds)
 
 
-# Time.
+# TTLs and sessions.
 
 
 async def test_too_long_ttl_is_rejected_with_the_server_maximum(harness: ZooKeeperHarness) -> None:
@@ -104,7 +104,7 @@ async def test_extension_never_shortens_the_lease_or_exceeds_the_session(
 async def test_znode_is_deleted_when_the_lease_expires_locally(
     harness: ZooKeeperHarness, options: Any
 ) -> None:
-    """Although nobody releases it, and its session goes on."""
+    """The lease is never released, and its session stays alive."""
     ours, others = await new_client_pair(harness)
     lease = await ours.lock("a", ttl=TTL_S, **options).acquire()
     async with others.lock("a").acquire(wait_timeout=30):
@@ -114,7 +114,7 @@ async def test_znode_is_deleted_when_the_lease_expires_locally(
 async def test_idle_sessions_are_closed(
     harness: ZooKeeperHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its containers go, too; one with a lease stays."""
+    """Container znodes are deleted too, but a session that has a lease stays open."""
     monkeypatch.setattr(_zk_backend, "_SWEEP_INTERVAL_S", 0.1)
     monkeypatch.setattr(_zk_backend, "_IDLE_TIMEOUT_S", 600)
     locks, way = await harness.new_proxied_client()
@@ -147,8 +147,8 @@ async def test_lock_expires_while_the_event_loop_is_blocked(harness: ZooKeeperHa
 async def test_lease_after_a_gap_in_pings_is_measured_from_the_last_ping(
     harness: ZooKeeperHarness,
 ) -> None:
-    """A follower may die before it has told the leader of the write."""
-    locks, way = await harness.new_proxied_client(ttl=4)  # A session of 6 s.
+    """A follower may crash before it reports the session's activity to the leader."""
+    locks, way = await harness.new_proxied_client(ttl=4)  # The session timeout is 6 s.
     await acquire_and_release(locks)
     block_event_loop(2.5)
     async with locks.lock("a") as lease:
@@ -172,7 +172,7 @@ async def test_deadline_is_measured_from_before_the_request(harness: ZooKeeperHa
 async def test_lease_in_a_nearly_expired_session_has_its_full_ttl(
     harness: ZooKeeperHarness,
 ) -> None:
-    """From the last ping it would have 1 s, and be lost before the next ping counts."""
+    """Measured from the last ping, the lease would have 1 s and expire before the next one."""
     locks = await harness.new_client(ttl=4)
     await acquire_and_release(locks)
     block_event_loop(5)
@@ -235,7 +235,7 @@ async def test_lease_has_its_full_ttl_after_waiting(harness: ZooKeeperHarness) -
         assert await harness.get_ttl_s("a") > 30
 
 
-# Answers that do not come.
+# Lost replies and cancellation.
 
 
 @pytest.mark.parametrize("close", [True, False], ids=["cut", "silent"])
@@ -276,7 +276,7 @@ async def test_delayed_create_after_release_leaves_no_znode(harness: ZooKeeperHa
 
 
 async def test_duplicate_znode_from_a_delayed_create_is_deleted(harness: ZooKeeperHarness) -> None:
-    """A server that was frozen may do it late. It has the owner token of the holder, who stays."""
+    """A frozen server may apply the create late. The duplicate has the holder's owner token."""
     locks, way = await harness.new_proxied_client()
     create, ask = harness.request_patterns["acquire"], _zk_protocol.ZooKeeperConnection.request
     fault = way.proxy.delay_requests(60, create)
@@ -294,13 +294,13 @@ async def test_duplicate_znode_from_a_delayed_create_is_deleted(harness: ZooKeep
 
 
 async def test_znode_with_a_pending_delete_never_acquires(harness: ZooKeeperHarness) -> None:
-    """That delete may still come."""
+    """The delete may still arrive."""
     ours, (others, way) = await harness.new_client(), await harness.new_proxied_client(ttl=2)
     lease = await ours.lock("a").acquire()
     async with queued_waiter(others.lock("a")) as waiter:
         _, node = await harness.leftovers()
         fault = way.proxy.delay_requests(60, _zk_protocol.pack_delete(node))
-        async with server_unreachable(others):  # It does not poll, so its place ends.
+        async with server_unreachable(others):  # The waiter cannot poll, so its position expires.
             await wait_until(lambda: fault.hits)
         await lease.release()
         assert (await waiter).is_held
@@ -308,7 +308,7 @@ async def test_znode_with_a_pending_delete_never_acquires(harness: ZooKeeperHarn
 
 
 async def test_delete_is_retried_until_the_server_confirms_it() -> None:
-    """Long after the lease and its release have given up, in a session that outlasts both."""
+    """The retries continue after the lease has expired and `release()` has timed out."""
     with ZooKeeperServer("minSessionTimeout=40000") as server:
         async with ZooKeeperHarness(server) as world:
             locks, way = await world.new_proxied_client(ttl=TTL_S, request_timeout=0.5)
@@ -334,7 +334,7 @@ async def test_each_address_of_a_host_name_is_a_server(
 async def test_cancellation_at_any_loop_iteration_leaves_no_znode(
     harness: ZooKeeperHarness,
 ) -> None:
-    """Also between the requests of one try, which are no steps of the caller."""
+    """This includes the points between the requests of a single attempt."""
     async with LockClient.from_url(harness.url, request_timeout=30) as locks, locks.lock("held"):
         for turns, name in itertools.product(range(60), ("free", "held")):
             task = asyncio.create_task(acquire_and_release(locks, name))
@@ -350,7 +350,7 @@ async def test_cancellation_at_any_loop_iteration_leaves_no_znode(
 
 @pytest.mark.parametrize("client", ["locks", "contextlib.nullcontext()"], ids=["closed", "open"])
 def test_end_of_asyncio_run_releases_the_lock(zookeeper: ZooKeeperServer, client: str) -> None:
-    """It cancels every task, and does not wait for one that the release would start."""
+    """`asyncio.run()` cancels all tasks and does not wait for any that the release starts."""
     program = f"""if True:
         import asyncio, contextlib, aiodlock
         locks = aiodlock.LockClient.from_url("{zookeeper.url}", label="ending", request_timeout=30)
@@ -388,7 +388,7 @@ async def test_many_tasks_acquire_in_arrival_order(
 
 
 async def test_waiter_whose_znode_was_deleted_queues_again(harness: ZooKeeperHarness) -> None:
-    """The one before it goes, but now it is behind another."""
+    """The waiter's predecessor releases, but the waiter has to queue again at the back."""
     ours, others = await new_client_pair(harness)
     lease = await ours.lock("a").acquire()
     async with queued_waiter(others.lock("a")) as first, queued_waiter(ours.lock("a")) as second:
@@ -411,7 +411,7 @@ async def test_queue_is_recreated_when_sequence_numbers_run_out(
             assert int(node[-10:]) <= 2
 
 
-# Users, TLS, commands.
+# Authentication, TLS and the CLI.
 
 
 @pytest.mark.parametrize("login", ["", "me:wrong@", "you:secret@"])
