@@ -1,4 +1,4 @@
-# Local hooks only: they use the tools of the development environment, at its versions.
+# All hooks are local, so that they use the tool versions pinned in pyproject.toml.
 repos:
   - repo: local
     hooks:

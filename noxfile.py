@@ -13,17 +13,17 @@ import nox
 
 nox.needs_version = ">=2026.10"
 nox.options.default_venv_backend = "uv"
-nox.options.error_on_missing_interpreters = True  # skipped is not passed
+nox.options.error_on_missing_interpreters = True  # A skipped session must not pass the gate.
 
 PYTHONS = ["3.11", "3.12", "3.13", "3.14", "3.15"]
 SERVERS = ["redis-server=6.2", "redis-server=7.2", "redis-server=8", "valkey-server=9.1"]
-FASTAPI_IS_REFUSED = """
+CHECK_OLD_FASTAPI_IS_REJECTED = """
 try:
     import aiodlock.fastapi
 except ImportError as error:
     assert "requires FastAPI 0.121" in str(error), error
 else:
-    raise SystemExit("a FastAPI without scopes was not refused")
+    raise SystemExit("aiodlock.fastapi accepted an unsupported FastAPI version")
 """
 
 
@@ -42,21 +42,21 @@ def install_program(session: nox.Session, spec: str) -> str:
 
 @nox.session(python=False, default=False)
 def pin(session: nox.Session) -> None:
-    """Write the newest versions of all that development needs to the end of pyproject.toml."""
+    """Pin the development dependencies in pyproject.toml to their latest versions."""
     path = Path("pyproject.toml")
     project = nox.project.load_toml(path)
-    builds_with = Path(session.create_tmp(), "build.txt")
-    builds_with.write_text("\n".join(project["build-system"]["requires"]))
+    build_requirements = Path(session.create_tmp(), "build.txt")
+    build_requirements.write_text("\n".join(project["build-system"]["requires"]))
     groups = (f"--group={group}" for group in project["dependency-groups"])
     lines = ["[tool.uv]", "# Written by `nox -s pin`."]
-    for key, what in (
+    for key, sources in (
         ("constraint-dependencies", (str(path), "--all-extras", *groups)),
-        ("build-constraint-dependencies", (str(builds_with),)),
+        ("build-constraint-dependencies", (str(build_requirements),)),
     ):
         options = ("--no-config", "--universal", "--no-header", "--no-annotate", "--quiet")
         python = f"--python-version={PYTHONS[0]}"
-        found = str(session.run("uv", "pip", "compile", *options, python, *what, silent=True))
-        lines += [f"{key} = [", *(f"    {json.dumps(pin)}," for pin in found.splitlines()), "]"]
+        pins = str(session.run("uv", "pip", "compile", *options, python, *sources, silent=True))
+        lines += [f"{key} = [", *(f"    {json.dumps(pin)}," for pin in pins.splitlines()), "]"]
     before = path.read_text().partition("\n[tool.uv]")[0]
     path.write_text("\n".join([before, *lines, ""]))
 
@@ -135,7 +135,7 @@ def deep(session: nox.Session) -> None:
 
 @nox.session(python=PYTHONS[0], default=False)
 def mutation(session: nox.Session) -> None:
-    """Check that every mutation in tests/mutation/cases.txt is detected. Select some with `-- -k TEXT`."""
+    """Check that the tests detect every mutation. Select cases with `-- -k TEXT`."""
     install(session, "deep")
     session.run("pytest", "-m", "mutation", "tests/mutation/test_mutants.py", *session.posargs)
 
@@ -153,7 +153,7 @@ def servers(session: nox.Session, server: str) -> None:
 
 @nox.session(python=PYTHONS, default=False)
 def simulate(session: nox.Session) -> None:
-    """Whole clients on a virtual clock keep every rule, seed by seed."""
+    """Run the deterministic fault simulation. Arguments after `--` are passed to it."""
     install(session)
     seeds = session.posargs or ["--seeds", "2000"]
     session.run("python", "-m", "tests.simulation", *seeds)
@@ -164,7 +164,7 @@ def simulate(session: nox.Session) -> None:
 
 @nox.session(python=PYTHONS[0], default=False)
 def chaos(session: nox.Session) -> None:
-    """Real processes under real faults keep what the documents promise; the seed is printed."""
+    """Inject faults into real processes and servers, and check the documented guarantees."""
     install(session)
     session.run("python", "-m", "tests.chaos", *session.posargs)
 
@@ -172,15 +172,17 @@ def chaos(session: nox.Session) -> None:
 @nox.session(python=PYTHONS[0])
 @nox.parametrize("redis", ["==5.3.0", "<9"])
 def redispy(session: nox.Session, redis: str) -> None:
-    """redis-py's own tests of its lock, out of its source distribution, pass on the drop-in."""
+    """Run the lock tests from redis-py's source distribution against the drop-in lock."""
     install(session)
     session.install("--no-config", "--upgrade", "pip", f"redis{redis}")
-    version = "from importlib.metadata import version; print(version('redis'))"
-    found = str(session.run("python", "-c", version, silent=True)).strip()
-    into = session.create_tmp()
-    which = ("--no-deps", "--no-binary", "redis", f"redis=={found}")
-    session.run("python", "-m", "pip", "download", "-q", *which, "-d", into)
-    session.run("python", "-m", "tests.tools.upstream_redispy", f"{into}/redis-{found}.tar.gz")
+    print_version = "from importlib.metadata import version; print(version('redis'))"
+    version = str(session.run("python", "-c", print_version, silent=True)).strip()
+    directory = session.create_tmp()
+    sdist = ("--no-deps", "--no-binary", "redis", f"redis=={version}")
+    session.run("python", "-m", "pip", "download", "-q", *sdist, "-d", directory)
+    session.run(
+        "python", "-m", "tests.tools.upstream_redispy", f"{directory}/redis-{version}.tar.gz"
+    )
 
 
 @nox.session(python=PYTHONS[0], default=False)
@@ -202,23 +204,24 @@ def release(session: nox.Session) -> None:
     session.run("uv", "build")
     for package in sorted(Path("dist").glob("aiodlock-*")):
         source = f"aiodlock[embedded] @ {package.absolute().as_uri()}"
-        alone = ("--no-config", "--isolated", "--refresh-package=aiodlock")
-        session.run("uv", "tool", "run", *alone, "--from", source, "aiodlock", "demo")
+        isolated = ("--no-config", "--isolated", "--refresh-package=aiodlock")
+        session.run("uv", "tool", "run", *isolated, "--from", source, "aiodlock", "demo")
 
 
 @nox.session(python=PYTHONS[0], default=False)
 def bench(session: nox.Session) -> None:
-    """Side by side with other lock libraries and the floor; arguments go to the benchmarks."""
+    """Run the benchmarks. Arguments after `--` are passed to them (default: `--quick`)."""
     session.install("-e", ".", "--group", "deep", "--group", "bench")
     session.run("python", "-m", "benchmarks", *(session.posargs or ["--quick"]))
 
 
 @nox.session(python=PYTHONS[1])
 def oldest(session: nox.Session) -> None:
-    """The quick tests pass with the lowest versions of what users may have."""
+    """Run the quick tests with the lowest supported dependency versions."""
     install(session)
-    session.install("--no-config", "fastapi==0.120.4", "httpx")  # Its TestClient knows no httpx2.
-    session.run("python", "-c", FASTAPI_IS_REFUSED)
+    # The TestClient of older FastAPI versions requires httpx instead of httpx2.
+    session.install("--no-config", "fastapi==0.120.4", "httpx")
+    session.run("python", "-c", CHECK_OLD_FASTAPI_IS_REJECTED)
     lowest = ("--no-config", "--upgrade", "--resolution=lowest-direct")
     session.install(*lowest, "-e", ".[etcd,fastapi,otel]", "opentelemetry-sdk", "httpx>=0.28")
     session.run("pytest", *session.posargs)
@@ -226,6 +229,6 @@ def oldest(session: nox.Session) -> None:
 
 @nox.session(python="3.14", default=False)
 def newest(session: nox.Session) -> None:
-    """The quick tests pass with whatever has come out since the versions were written down."""
+    """Run the quick tests with the latest dependency versions, ignoring the pins."""
     session.install("--no-config", "-e", ".", "--group", "test")
     session.run("pytest", *session.posargs)

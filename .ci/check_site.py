@@ -1,7 +1,7 @@
-"""The built site: every link and picture leads somewhere, and no page loads from a third party.
+"""Check the built site for broken links and third-party resources.
 
-zensical checks the links in Markdown; this also sees raw HTML, what the theme adds, and anchors in
-what was made from docstrings. Usage: `python .ci/check_site.py site`.
+Zensical checks only the links in Markdown. This script also covers raw HTML, the theme, and anchors
+generated from docstrings. Usage: `python .ci/check_site.py site`.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-_ELSEWHERE = r"""['"]?((?:https?:)?//[^)'"]+)"""
-_IN_CSS = re.compile(rf"(?:url\(\s*|@import\s+){_ELSEWHERE}")
+_EXTERNAL_URL = r"""['"]?((?:https?:)?//[^)'"]+)"""
+_CSS_EXTERNAL_URL = re.compile(rf"(?:url\(\s*|@import\s+){_EXTERNAL_URL}")
 
 
 class Page(HTMLParser):
-    """What one page names: its own anchors, where it links to, what it loads."""
+    """The anchors, links and loaded resources of one HTML page."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()
         self.anchors: set[str] = {""}
         self.links: list[str] = []
-        self.loads: list[str] = []
+        self.resources: list[str] = []
         self.feed(path.read_text())
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
@@ -33,46 +33,49 @@ class Page(HTMLParser):
             if name == "id" or (tag == "a" and name == "name"):
                 self.anchors.add(value)
             elif name == "href":
-                (self.links if tag == "a" else self.loads).append(value)
+                (self.links if tag == "a" else self.resources).append(value)
             elif name == "src":
-                self.loads.append(value)
+                self.resources.append(value)
             elif name == "class" and "mermaid" in value.split():
-                self.loads.append("//a script that draws mermaid")
+                self.resources.append("//the Mermaid script from a CDN")
 
 
-def target(page: Path, link: str, site: Path) -> Path:
-    """The file that *link* on *page* means."""
+def resolve_link(page: Path, link: str, site: Path) -> Path:
+    """Return the file that `link` on `page` points to."""
     path = unquote(urlsplit(link).path)
-    found = page if not path else site / path[1:] if path[0] == "/" else page.parent / path
-    return (found / "index.html" if found.is_dir() else found).resolve()
+    target = page if not path else site / path[1:] if path[0] == "/" else page.parent / path
+    return (target / "index.html" if target.is_dir() else target).resolve()
 
 
-def problems(site: Path) -> list[str]:
-    """One line for each thing that is wrong."""
+def find_problems(site: Path) -> list[str]:
+    """Return a message for each broken link, missing anchor and external resource."""
     pages = {path.resolve(): Page(path) for path in site.rglob("*.html")}
-    found = []
+    problems = []
     for path, page in pages.items():
-        where = path.relative_to(site.resolve())
-        for link in page.links + page.loads:
+        source = path.relative_to(site.resolve())
+        for link in page.links + page.resources:
             url = urlsplit(link)
             if url.scheme in ("data", "mailto"):
                 continue
             if url.scheme or url.netloc:
-                if link in page.loads:
-                    found.append(f"{where}: loads {link}")
-            elif not (file := target(path, link, site)).exists():
-                found.append(f"{where}: {link} leads nowhere")
+                if link in page.resources:
+                    problems.append(f"{source}: external resource {link}")
+            elif not (file := resolve_link(path, link, site)).exists():
+                problems.append(f"{source}: broken link {link}")
             elif file in pages and unquote(url.fragment) not in pages[file].anchors:
-                found.append(f"{where}: {link} has no such anchor")
+                problems.append(f"{source}: missing anchor {link}")
     for path in (*site.rglob("*.css"), *site.rglob("*.svg")):
-        found += [f"{path.name}: loads {url}" for url in _IN_CSS.findall(path.read_text())]
+        problems += [
+            f"{path.name}: external resource {url}"
+            for url in _CSS_EXTERNAL_URL.findall(path.read_text())
+        ]
     if not pages:
-        found.append(f"no page in {site}")
-    return found
+        problems.append(f"No pages found in {site}")
+    return problems
 
 
 if __name__ == "__main__":
     site = Path(sys.argv[1])
-    if wrong := problems(site):
-        sys.exit("\n".join(wrong))
-    sys.stdout.write(f"{len(list(site.rglob('*.html')))} pages, no broken link, no third party\n")
+    if problems := find_problems(site):
+        sys.exit("\n".join(problems))
+    sys.stdout.write(f"Checked {len(list(site.rglob('*.html')))} pages and found no problems\n")
