@@ -1,8 +1,8 @@
-# Built by zensical: `nox -s docs`. After that, `uv run --group docs zensical serve` shows a preview.
-# Pages load nothing from third parties: no web fonts, no scripts from a CDN, drawings as SVG files.
+# Build the site with `nox -s docs`, then preview it with `uv run --group docs zensical serve`.
+# Pages must not load third-party resources such as web fonts or CDN scripts. Use SVG for diagrams.
 site_name: aiodlock
 site_description: Distributed locks for asyncio, on Redis, Valkey, PostgreSQL, etcd and ZooKeeper.
-copyright: MIT licence
+copyright: Released under the MIT License.
 strict: true
 
 theme:
@@ -21,17 +21,17 @@ theme:
     - media: "(prefers-color-scheme)"
       toggle:
         icon: lucide/sun-moon
-        name: As the system has it; switch to light
+        name: Switch to light mode
     - media: "(prefers-color-scheme: light)"
       scheme: default
       toggle:
         icon: lucide/sun
-        name: Light; switch to dark
+        name: Switch to dark mode
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
       toggle:
         icon: lucide/moon
-        name: Dark; switch to the system's
+        name: Switch to system preference
 
 extra:
   generator: false
@@ -138,6 +138,15 @@ nav:
   - Reference:
       - API:
           - Overview: reference/api/index.md
+          - LockClient: reference/api/client.md
+          - Locks and leases: reference/api/locks.md
+          - Recipes: reference/api/recipes.md
+          - Exceptions: reference/api/exceptions.md
+          - Observers and events: reference/api/events.md
+          - aiodlock.fastapi: reference/api/fastapi.md
+          - aiodlock.fencing: reference/api/fencing.md
+          - aiodlock.redispy: reference/api/redispy.md
+          - aiodlock.testing: reference/api/testing.md
       - Options: reference/options.md
       - Errors: reference/errors.md
       - Command line: reference/cli.md
