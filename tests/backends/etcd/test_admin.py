@@ -36,20 +36,20 @@ async def test_tls_verifies_server_and_client_certificates(
     authority, ca, pem = trustme.CA(), tmp_path / "ca.pem", tmp_path / "both.pem"
     authority.cert_pem.write_to_path(ca)
     authority.issue_cert("127.0.0.1", "etcd.test").private_key_and_cert_chain_pem.write_to_path(pem)
-    at = f"127.0.0.1:{_find_free_port()}"
+    address = f"127.0.0.1:{_find_free_port()}"
     async with EtcdServer(
-        *(f"--listen-client-urls=https://{at}", f"--cert-file={pem}", f"--key-file={pem}"),
+        *(f"--listen-client-urls=https://{address}", f"--cert-file={pem}", f"--key-file={pem}"),
         *("--client-cert-auth", f"--trusted-ca-file={ca}"),
     ):
-        await exercise_lock(f"etcds://{at}?cacert={ca}&cert={pem}&key={pem}")
+        await exercise_lock(f"etcds://{address}?cacert={ca}&cert={pem}&key={pem}")
         with pytest.raises(ServerUnreachable, match="certificate verify failed"):
-            await exercise_lock(f"etcds://{at}?cert={pem}")
+            await exercise_lock(f"etcds://{address}?cert={pem}")
         monkeypatch.setenv("SSL_CERT_FILE", str(ca))
-        await exercise_lock(f"etcds://{at}?cert={pem}")
+        await exercise_lock(f"etcds://{address}?cert={pem}")
         fake_dns(monkeypatch, {"etcd.test": ["127.0.0.1"], "other.test": ["127.0.0.1"]})
-        await exercise_lock(f"etcds://{at.replace('127.0.0.1', 'etcd.test')}?cert={pem}")
+        await exercise_lock(f"etcds://{address.replace('127.0.0.1', 'etcd.test')}?cert={pem}")
         with pytest.raises(ServerUnreachable, match="mismatch"):
-            await exercise_lock(f"etcds://{at.replace('127.0.0.1', 'other.test')}?cert={pem}")
+            await exercise_lock(f"etcds://{address.replace('127.0.0.1', 'other.test')}?cert={pem}")
 
 
 async def test_each_address_of_a_host_name_is_a_member(
@@ -72,8 +72,12 @@ async def test_user_needs_only_prefix_access_and_reauthenticates() -> None:
             await etcd.request("auth/user/add", name=name, password="se/cret")
             await etcd.request("auth/role/add", name=name)
             await etcd.request("auth/user/grant", user=name, role=name)
-        right = {"permType": "READWRITE", "key": b64("aiodlock:"), "range_end": b64("aiodlock;")}
-        await etcd.request("auth/role/grant", name="app", perm=right)
+        permission = {
+            "permType": "READWRITE",
+            "key": b64("aiodlock:"),
+            "range_end": b64("aiodlock;"),
+        }
+        await etcd.request("auth/role/grant", name="app", perm=permission)
         url = etcd.url.replace("//", "//app:se%2Fcret@")
         async with LockClient.from_url(url, request_timeout=30) as locks, locks.lock("a") as lease:
             await etcd.request("auth/enable")
@@ -86,12 +90,12 @@ async def test_user_needs_only_prefix_access_and_reauthenticates() -> None:
         await exercise_lock(url)
         assert "refused" not in await diagnose_finding_ids(url)
         assert await diagnose_finding_ids(etcd.url) == {"refused"}
-        for bad, words in [
+        for bad, message in [
             (etcd.url, "user name is empty"),
             (url.replace("%2F", ""), "authentication failed"),
             (url, "permission denied"),
         ]:
-            with pytest.raises(NotAllowedError, match=words) as error:
+            with pytest.raises(NotAllowedError, match=message) as error:
                 await exercise_lock(bad, "other:")
             assert error.value.name == "tried"
             assert "cret" not in str(error.value)
@@ -117,14 +121,14 @@ async def test_full_quota_is_reported_and_holder_can_still_extend() -> None:
 async def test_doctor_reports_single_member_and_missing_compaction(
     etcd: EtcdServer, harness: EtcdHarness
 ) -> None:
-    passing = {"etcd-no-compaction", "etcd-whole-seconds"}
+    transient_ids = {"etcd-no-compaction", "etcd-whole-seconds"}
     assert await diagnose_finding_ids(etcd.url, ttl=20.5) >= {
         "memory",
         "etcd-few-members",
-        *passing,
+        *transient_ids,
     }
     await harness.delete_fencing_counter("a")
-    assert not await diagnose_finding_ids(etcd.url) & {"could-not-see", *passing}
+    assert not await diagnose_finding_ids(etcd.url) & {"could-not-see", *transient_ids}
     assert await harness.leftovers() == []
     assert await diagnose_finding_ids(harness.url_for_port(_find_free_port())) == {"unreachable"}
 
@@ -136,7 +140,7 @@ async def test_cli_ls_show_break_wait_and_run(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_etcd_inspection, "_PAGE_SIZE", 2)
-    operator, locks = (
+    cli, locks = (
         CliRunner(capsys, monkeypatch, etcd.url),
         await harness.new_client(label="web"),
     )
@@ -145,13 +149,13 @@ async def test_cli_ls_show_break_wait_and_run(
         *PROGRAM, "run", "--wait", "30", "a", "--", "sh", "-c", "exit 7"
     )
     await wait_until(lambda: has_waiters(locks, 1), 30)
-    listed = (await operator("ls")).out
+    listed = (await cli("ls")).out
     assert all(name in listed for name in ("a/%2F", "🔒", "web"))
-    assert "🔒" not in (await operator("ls", "a/*")).out
-    (waiter,) = (await operator("show", "a", "--json")).json["queue"]
+    assert "🔒" not in (await cli("ls", "a/*")).out
+    (waiter,) = (await cli("show", "a", "--json")).json["queue"]
     assert 0 < waiter["waited"] < 30
     assert 0 < waiter["alive_for"] <= 6
-    assert (await operator("break", "a", "--yes")).code == 0
+    assert (await cli("break", "a", "--yes")).code == 0
     assert await running.wait() == 7
-    assert (await operator("wait", "a")).code == 0
+    assert (await cli("wait", "a")).code == 0
     assert [await lease.release() for lease in leases] == [False, True, True]

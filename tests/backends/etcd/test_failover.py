@@ -20,14 +20,14 @@ pytestmark = pytest.mark.deep
 @pytest.fixture
 async def members() -> AsyncIterator[list[EtcdServer]]:
     """Start a cluster and return its members, the leader first."""
-    with start_cluster() as made:
+    with start_cluster() as created:
 
         async def find_leader() -> bool:
-            made.append(made.pop(0))
-            return await made[0].is_leader()
+            created.append(created.pop(0))
+            return await created[0].is_leader()
 
         await wait_until(find_leader)
-        yield made
+        yield created
 
 
 async def test_lease_and_queue_survive_leader_crash(members: list[EtcdServer]) -> None:
@@ -35,20 +35,20 @@ async def test_lease_and_queue_survive_leader_crash(members: list[EtcdServer]) -
     assert "failover" in await diagnose_finding_ids(url)
     assert "etcd-one-address" in await diagnose_finding_ids(members[0].url)
     async with (
-        LockClient.from_url(url, request_timeout=30) as ours,
-        LockClient.from_url(url, request_timeout=30) as others,
+        LockClient.from_url(url, request_timeout=30) as locks,
+        LockClient.from_url(url, request_timeout=30) as other_locks,
     ):
-        async with ours.lock("a", ttl=120) as lease:
-            waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=90))
-            await wait_until(lambda: has_waiters(ours, 1))
-            world = EtcdHarness(members[1])
-            before, _ = await world.list_keys("a")
+        async with locks.lock("a", ttl=120) as lease:
+            waiting = asyncio.create_task(other_locks.lock("a").acquire(wait_timeout=90))
+            await wait_until(lambda: has_waiters(locks, 1))
+            harness = EtcdHarness(members[1])
+            before, _ = await harness.list_keys("a")
             members[0].kill()
             # The key must move to a new etcd lease, because a frozen leader could resume and revoke
             # the old one.
             await lease.extend()
-            assert (await world.list_keys("a"))[0]["lease"] != before["lease"]
-            await wait_until(lambda: has_subscription(others))
+            assert (await harness.list_keys("a"))[0]["lease"] != before["lease"]
+            await wait_until(lambda: has_subscription(other_locks))
             assert not waiting.done()
         assert (await waiting).fencing_token == lease.fencing_token + 1  # It stayed queued.
     assert "etcd-member-away" in await diagnose_finding_ids(url)

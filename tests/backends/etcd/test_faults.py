@@ -40,14 +40,14 @@ class DelayedWrite:
 
     def __init__(self, locks: LockClient) -> None:
         self._gateway = get_backend(locks)._gateway
-        self._gateway.request = self._ask
+        self._gateway.request = self._intercept
 
-    async def _ask(self, call: str, body: Any, **options: Any) -> Any:
+    async def _intercept(self, call: str, body: Any, **options: Any) -> Any:
         if "request_put" not in str(body):
             return await type(self._gateway).request(self._gateway, call, body, **options)
         del self._gateway.request
         self._body = body
-        raise TransientError("it is still on its way")
+        raise TransientError("the request is delayed")
 
     async def arrive(self) -> None:
         with contextlib.suppress(TransientError):
@@ -56,9 +56,9 @@ class DelayedWrite:
 
 async def test_delayed_acquire_after_release_does_not_take_the_lock(harness: EtcdHarness) -> None:
     locks = await harness.new_client()
-    copy = DelayedWrite(locks)
+    delayed = DelayedWrite(locks)
     assert await (await locks.lock("a").acquire(wait_timeout=30)).release()
-    await copy.arrive()
+    await delayed.arrive()
     assert await harness.leftovers() == []
 
 
@@ -67,37 +67,37 @@ async def test_delayed_extension_does_not_shorten_a_longer_one(
 ) -> None:
     locks = await harness.new_client()
     async with locks.lock("a") as lease:
-        copy = DelayedWrite(locks)
+        delayed = DelayedWrite(locks)
         await lease.extend(60)
         await lease.extend(600)
-        await copy.arrive()
+        await delayed.arrive()
         assert min(await harness.get_all_ttls_s()) > 500
 
 
 async def test_deadline_is_measured_from_before_the_request(harness: EtcdHarness) -> None:
-    locks, way = await harness.new_proxied_client(request_timeout=HANG_TIMEOUT_S)
+    locks, network = await harness.new_proxied_client(request_timeout=HANG_TIMEOUT_S)
     await (await locks.lock("a").acquire()).release()
-    way.proxy.delay_replies(1, harness.request_patterns["acquire"], n=1)
+    network.proxy.delay_replies(1, harness.request_patterns["acquire"], n=1)
     async with locks.lock("a", ttl=30, auto_extend=False) as lease:
         assert lease.remaining <= 29
-        way.proxy.delay_replies(1, harness.request_patterns["extend"], n=1)
+        network.proxy.delay_replies(1, harness.request_patterns["extend"], n=1)
         await lease.extend()
         assert lease.remaining <= 29
 
 
 async def test_retried_release_is_not_reported_as_a_lost_lease(harness: EtcdHarness) -> None:
-    locks, way = await harness.new_proxied_client()
+    locks, network = await harness.new_proxied_client()
     async with locks.lock("a") as lease:
-        lost = way.drop_replies("release")
+        lost = network.drop_replies("release")
     assert (lost(), lease.state, await harness.leftovers()) == (1, "released", [])
 
 
 @pytest.mark.parametrize("call", [b"lease/grant", b"DESCEND", b"timetolive", b"/watch", b"LESS"])
 async def test_waiter_acquires_after_any_reply_is_lost(harness: EtcdHarness, call: bytes) -> None:
-    others, (locks, way) = await harness.new_client(), await harness.new_proxied_client()
+    other_locks, (locks, network) = await harness.new_client(), await harness.new_proxied_client()
     await (await locks.lock("warm up", ttl=60).acquire()).release()
-    async with others.lock("a"):
-        fault = way.proxy.drop_replies(matching=call, close=True)
+    async with other_locks.lock("a"):
+        fault = network.proxy.drop_replies(matching=call, close=True)
         waiting = asyncio.create_task(locks.lock("a", auto_extend=False).acquire(wait_timeout=30))
         await wait_until(lambda: has_subscription(locks) and get_backend(locks)._watcher._watchers)
     async with await waiting as lease:
@@ -125,17 +125,20 @@ async def test_cancelling_multi_lock_extend_or_inspect_leaves_no_keys(harness: E
 async def test_etcd_leases_are_reused_replaced_if_revoked_and_revoked_on_close(
     harness: EtcdHarness,
 ) -> None:
-    async def lives() -> set[str]:
-        return {life["ID"] for life in (await harness.request("lease/leases")).get("leases", ())}
+    async def list_lease_ids() -> set[str]:
+        return {
+            etcd_lease["ID"]
+            for etcd_lease in (await harness.request("lease/leases")).get("leases", ())
+        }
 
-    before, locks = await lives(), await harness.new_client()
+    before, locks = await list_lease_ids(), await harness.new_client()
     for _ in range(3):
         await (await locks.lock("a").acquire()).release()
-    (spare,) = await lives() - before
+    (spare,) = await list_lease_ids() - before
     await harness.request("lease/revoke", ID=spare)
     assert await (await locks.lock("a").acquire(wait_timeout=0)).release()
     await locks.aclose()
-    assert await lives() <= before
+    assert await list_lease_ids() <= before
 
 
 async def test_unsupported_operations_raise_and_keep_the_lease(harness: EtcdHarness) -> None:
@@ -169,31 +172,34 @@ async def test_waiter_has_a_short_ttl_in_the_queue_and_the_full_ttl_once_granted
         ]
         return [int(lease["grantedTTL"]) for lease in leases]
 
-    others, (locks, way) = await harness.new_client(), await harness.new_proxied_client(ttl=600)
-    async with others.lock("a"):
+    other_locks, (locks, network) = (
+        await harness.new_client(),
+        await harness.new_proxied_client(ttl=600),
+    )
+    async with other_locks.lock("a"):
         waiting = await start_waiter(locks)
         assert await granted_ttls() == [30, 6]
     async with await waiting as lease:
-        way.black_hole()  # No extension can make up for a short grant.
+        network.black_hole()  # No extension can make up for a short grant.
         ttls = await granted_ttls()
-        way.heal()
+        network.heal()
         assert ttls == [600]
         assert lease.remaining > 500
 
 
-@pytest.mark.parametrize("news", ["heard", "forgotten", "cut off"])
+@pytest.mark.parametrize("event", ["received", "forgotten", "lost"])
 async def test_waiter_whose_key_was_deleted_is_not_handed_the_lock(
-    harness: EtcdHarness, news: str, monkeypatch: pytest.MonkeyPatch
+    harness: EtcdHarness, event: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The waiter queues again with a new key."""
-    others, (locks, way) = await harness.new_client(), await harness.new_proxied_client()
-    if news == "forgotten":
+    other_locks, (locks, network) = await harness.new_client(), await harness.new_proxied_client()
+    if event == "forgotten":
         monkeypatch.setattr(_etcd_wakeups, "_MAX_REMEMBERED_DELETIONS", 1)
-    async with others.lock("a"):
+    async with other_locks.lock("a"):
         waiting = await start_waiter(locks)
-        way.black_hole()
+        network.black_hole()
         await harness.request("kv/deleterange", key=(await harness.list_keys("a"))[1]["key"])
-        way.proxy.heal(deliver=news != "cut off")
+        network.proxy.heal(deliver=event != "lost")
     async with await waiting as lease:
         assert await harness.get_value("a") == expected_value(lease)
 
@@ -202,27 +208,27 @@ async def test_waiter_whose_key_was_deleted_is_not_handed_the_lock(
 async def test_release_wakes_the_waiter_even_if_it_overtakes_the_poll_response(
     harness: EtcdHarness, monkeypatch: pytest.MonkeyPatch, event_first: bool
 ) -> None:
-    others, locks = await new_client_pair(harness)
+    other_locks, locks = await new_client_pair(harness)
     await ensure_subscribed(locks)
-    store, has_read, may_return = get_backend(locks), asyncio.Event(), asyncio.Event()
-    ask = store._gateway.request
+    backend, has_read, may_return = get_backend(locks), asyncio.Event(), asyncio.Event()
+    original_request = backend._gateway.request
 
     async def delay_queue_read(call: str, body: Any, **options: Any) -> Any:
-        response = await ask(call, body, **options)
+        response = await original_request(call, body, **options)
         if event_first and "DESCEND" in str(body):
             has_read.set()
             await may_return.wait()
         return response
 
-    monkeypatch.setattr(store._gateway, "request", delay_queue_read)
+    monkeypatch.setattr(backend._gateway, "request", delay_queue_read)
     # Only an event from the watch can wake the waiter.
     monkeypatch.setattr(_clock, "compute_poll_interval", lambda _: 600)
     monkeypatch.setattr(_etcd_wakeups, "_IDLE_TIMEOUT_S", 600)
-    async with others.lock("a", ttl=600):
+    async with other_locks.lock("a", ttl=600):
         (holder,) = await harness.list_keys("a")
         waiting = asyncio.create_task(locks.lock("a").acquire())
-        await wait_until(lambda: has_read.is_set() or store._watcher._watchers)
-    await wait_until(lambda: holder["key"] in store._watcher._deleted)
+        await wait_until(lambda: has_read.is_set() or backend._watcher._watchers)
+    await wait_until(lambda: holder["key"] in backend._watcher._deleted)
     may_return.set()
     await wait_until(waiting.done)
     assert await waiting.result().release()
@@ -232,8 +238,8 @@ async def test_unresponsive_watch_falls_back_to_polling_and_is_replaced(
     harness: EtcdHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_etcd_wakeups, "_IDLE_TIMEOUT_S", 600)
-    others, locks = await new_client_pair(harness)
-    async with others.lock("a"):
+    other_locks, locks = await new_client_pair(harness)
+    async with other_locks.lock("a"):
         waiting = await start_waiter(locks)
         watch = get_backend(locks)._watcher
         watch._request_timeout = 0.5
@@ -262,18 +268,18 @@ async def test_watch_ends_when_nobody_waits(
 
 @pytest.mark.parametrize("ended_by", ["releaser", "waiter", "expiry"])
 async def test_cooldown_ends_but_never_early(harness: EtcdHarness, ended_by: str) -> None:
-    ours, others = await new_client_pair(harness)
+    locks, other_locks = await new_client_pair(harness)
     started = time.monotonic()
-    await (await ours.lock("a", ttl=600, hold_at_least=2.05).acquire()).release()
+    await (await locks.lock("a", ttl=600, hold_at_least=2.05).acquire()).release()
     cooldowns = await harness.list_keys()
     if ended_by != "releaser":
-        await ours.aclose()
+        await locks.aclose()
 
     async def is_free() -> bool:
         for key in cooldowns if ended_by != "expiry" else ():
             # Reset the TTL, as a leader election does.
-            await get_backend(others)._gateway.request("lease/keepalive", {"ID": key["lease"]})
-        if ended_by == "waiter" and (lease := await others.lock("a").try_acquire()):
+            await get_backend(other_locks)._gateway.request("lease/keepalive", {"ID": key["lease"]})
+        if ended_by == "waiter" and (lease := await other_locks.lock("a").try_acquire()):
             await lease.release()
         await asyncio.sleep(0.05)
         return not await harness.leftovers()
@@ -294,10 +300,10 @@ async def test_break_lock_removes_cooldown_and_foreign_key(harness: EtcdHarness)
 
 
 async def test_native_etcd_lock_shares_the_queue(harness: EtcdHarness) -> None:
-    locks, life = await harness.new_client(), await harness.request("lease/grant", TTL=30)
+    locks, etcd_lease = await harness.new_client(), await harness.request("lease/grant", TTL=30)
     async with locks.lock("a"):
         theirs = asyncio.create_task(
-            harness.request("lock/lock", name=b64("aiodlock:a"), lease=life["ID"])
+            harness.request("lock/lock", name=b64("aiodlock:a"), lease=etcd_lease["ID"])
         )
         await wait_until(lambda: has_waiters(locks, 1))
         assert not theirs.done()
@@ -313,14 +319,14 @@ async def test_many_waiters_acquire_in_turn_over_few_connections(
 ) -> None:
     """Waiters beyond the queue limit wait inside the client."""
     monkeypatch.setattr(_etcd_backend, "_MAX_QUEUED_WAITERS", 20)
-    locks, way = await harness.new_proxied_client()
+    locks, network = await harness.new_proxied_client()
     seen: list[tuple[int, int]] = []
 
     async def work() -> None:
         async with locks.lock("a") as lease:
-            told = await locks.lock("a").inspect()
-            assert told.fencing_token == lease.fencing_token
-            seen.append((told.waiters, way.proxy.open_connections))
+            info = await locks.lock("a").inspect()
+            assert info.fencing_token == lease.fencing_token
+            seen.append((info.waiters, network.proxy.open_connections))
 
     await asyncio.gather(*(work() for _ in range(100)))
     assert max(map(max, seen)) < 30
@@ -328,12 +334,12 @@ async def test_many_waiters_acquire_in_turn_over_few_connections(
 
 
 async def test_batched_releases_return_individual_results(harness: EtcdHarness) -> None:
-    locks, way = await harness.new_proxied_client()
+    locks, network = await harness.new_proxied_client()
     leases = [await locks.lock(name).acquire() for name in "abcd"]
     await harness.delete("c")
     assert await asyncio.gather(*map(Lease.release, leases)) == [True, True, False, True]
     leases = [await locks.lock(name).acquire() for name in "abcd"]
-    fault = way.proxy.drop_replies(matching=b"request_delete_range", close=True)
+    fault = network.proxy.drop_replies(matching=b"request_delete_range", close=True)
     await asyncio.gather(*map(Lease.release, leases))
     assert (fault.hits, await harness.leftovers()) == (1, [])
 

@@ -104,9 +104,9 @@ async def test_old_version_is_logged_once(
 
 
 async def test_former_leader_cannot_revoke_a_holder_or_a_waiter(fake: FakeEtcd) -> None:
-    async with create_client(ttl=6) as ours, create_client() as others:
-        async with ours.lock("a"):
-            waiting = asyncio.create_task(others.lock("a").acquire())
+    async with create_client(ttl=6) as locks, create_client() as other_locks:
+        async with locks.lock("a"):
+            waiting = asyncio.create_task(other_locks.lock("a").acquire())
             await asyncio.sleep(1)
             await fake.freeze_leader(10)
             assert len(fake.keys) == 2
@@ -135,8 +135,8 @@ async def test_without_an_election_one_etcd_lease_is_enough(fake: FakeEtcd) -> N
 
 
 async def test_request_timeout_applies_to_each_call_of_a_poll(fake: FakeEtcd) -> None:
-    async with create_client() as others, create_client(IPS[1], request_timeout=0.5) as locks:
-        async with others.lock("a"):
+    async with create_client() as other_locks, create_client(IPS[1], request_timeout=0.5) as locks:
+        async with other_locks.lock("a"):
             fake.members[1].delays["request_put"] = 0.3
             waiting = asyncio.create_task(locks.lock("a").acquire())
             await asyncio.sleep(2)
@@ -146,9 +146,9 @@ async def test_request_timeout_applies_to_each_call_of_a_poll(fake: FakeEtcd) ->
 
 async def test_wait_too_short_to_join_the_queue_raises_lock_timeout(fake: FakeEtcd) -> None:
     async with (
-        create_client() as others,
+        create_client() as other_locks,
         create_client(request_timeout=5) as locks,
-        others.lock("a"),
+        other_locks.lock("a"),
     ):
         fake.members[0].delays["DESCEND"] = 1.5
         with pytest.raises(LockTimeout):
@@ -242,8 +242,8 @@ async def test_elections_do_not_prolong_the_cooldown_of_a_closed_client(
 
 
 async def test_waiter_never_revokes_the_lease_of_a_live_holder(fake: FakeEtcd) -> None:
-    async with create_client() as ours, create_client() as others, ours.lock("a", ttl=3):
-        assert await others.lock("a").try_acquire(wait_timeout=10) is None
+    async with create_client() as locks, create_client() as other_locks, locks.lock("a", ttl=3):
+        assert await other_locks.lock("a").try_acquire(wait_timeout=10) is None
 
 
 async def test_lagging_member_cannot_end_a_cooldown_early(fake: FakeEtcd) -> None:

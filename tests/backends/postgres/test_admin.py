@@ -43,22 +43,22 @@ async def test_missing_setup_is_reported_and_documented_privileges_suffice(
         (owner, 0),
         (owner, 0),
     ):
-        told = await cli("postgres", "create", "--url", url)
-        assert (told.code, "secret" in told.err) == (code, False)
+        result = await cli("postgres", "create", "--url", url)
+        assert (result.code, "secret" in result.err) == (code, False)
     with pytest.raises(NotAllowedError, match="permission denied for table aiodlock_lease"):
         await lock.acquire()
     report = (await cli("doctor", "--json", "--url", app)).out
     assert "postgres-rights" in report
     assert "locks are in the schema s; also installed in: public" in report
     await pg.admin.execute("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA s TO app")
-    async with lock as lease, connect_asyncpg(app) as desk, desk.transaction():
-        await lease.guard(desk.connection)
+    async with lock as lease, connect_asyncpg(app) as db, db.transaction():
+        await lease.guard(db.connection)
         assert await lock.try_acquire(wait_timeout=0.2) is None
-    made = await pg.admin.fetch(
+    objects = await pg.admin.fetch(
         "SELECT relname FROM pg_class WHERE relnamespace = 's'::regnamespace UNION "
         "SELECT proname FROM pg_proc WHERE pronamespace = 's'::regnamespace"
     )
-    assert {row[0].partition("_")[0] for row in made} == {"aiodlock"}
+    assert {row[0].partition("_")[0] for row in objects} == {"aiodlock"}
     assert "failed" not in caplog.text.lower()
 
 
@@ -68,8 +68,8 @@ async def test_setup_sql_runs_concurrently_on_all_drivers_during_a_write(
     sql = (await cli("postgres", "sql")).out
 
     async def migrate(kind: str) -> None:
-        async with POSTGRES_CONNECTIONS[kind](postgres.url) as desk, desk.transaction():
-            await desk.fetch_all(sql)
+        async with POSTGRES_CONNECTIONS[kind](postgres.url) as db, db.transaction():
+            await db.fetch_all(sql)
 
     async with pg.admin.transaction():
         await pg.admin.execute("DELETE FROM aiodlock_lease")
@@ -124,26 +124,29 @@ async def test_guard_that_outlives_its_lease_is_reported(
 async def test_doctor_reports_each_problem_only_when_present(
     pg: PostgresHarness, cli: CliRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def found(url: str) -> set[str]:
+    async def get_findings(url: str) -> set[str]:
         words = (await cli("doctor", "--json", "--url", url)).out.split('"')
         return {word.removeprefix("postgres-") for word in words if word.startswith("postgres-")}
 
-    assert await found(pg.url) == {"no-fsync", "no-idle-timeout"}
+    assert await get_findings(pg.url) == {"no-fsync", "no-idle-timeout"}
     await pg.admin.execute("ALTER ROLE postgres SET idle_in_transaction_session_timeout = '1min'")
     pg.push_async_callback(pg.admin.execute, "ALTER ROLE postgres RESET ALL")
-    assert await found(pg.url) == {"no-fsync"}
-    assert await found(f"{pg.url}&default_transaction_read_only=on") == {"no-fsync", "read-only"}
+    assert await get_findings(pg.url) == {"no-fsync"}
+    assert await get_findings(f"{pg.url}&default_transaction_read_only=on") == {
+        "no-fsync",
+        "read-only",
+    }
     standby = await asyncpg.connect(f"{pg.url}&replication=database")
     pg.push_async_callback(standby.close)
     monkeypatch.setattr("aiodlock._backends.postgres.diagnostics._LONG_TRANSACTION_S", 0)
     async with PgBouncer(pg.port) as pooler, pg.admin.transaction(isolation="repeatable_read"):
         await pg.admin.execute("SELECT 1")
-        assert await found(pooler.url) == {"no-fsync", "pooler", "standby-lags", "dead-rows"}
+        assert await get_findings(pooler.url) == {"no-fsync", "pooler", "standby-lags", "dead-rows"}
 
 
 async def test_demo_succeeds_on_a_temporary_server() -> None:
     argv = (*PROGRAM, "demo", "--store", "postgres", "--seconds", "10")
     process = await asyncio.create_subprocess_exec(*argv, stdout=asyncio.subprocess.PIPE)
-    said = (await process.communicate())[0].decode()
-    assert process.returncode == 0, said
-    assert "PostgreSQL" in said
+    output = (await process.communicate())[0].decode()
+    assert process.returncode == 0, output
+    assert "PostgreSQL" in output

@@ -32,30 +32,30 @@ pytestmark = pytest.mark.deep
 
 async def measure_peak_holders(locks: Sequence[Lock]) -> int:
     """Hold each lock briefly and return the highest number of concurrent holders."""
-    inside = most = 0
+    holders = peak = 0
 
     async def hold(lock: Lock) -> None:
-        nonlocal inside, most
+        nonlocal holders, peak
         async with lock.acquire(wait_timeout=30):
-            inside += 1
-            most = max(most, inside)
+            holders += 1
+            peak = max(peak, holders)
             await asyncio.sleep(0.01)
-            inside -= 1
+            holders -= 1
 
     await asyncio.gather(*map(hold, locks))
-    return most
+    return peak
 
 
 async def test_downgrade_admits_more_readers_than_fit_in_one_call(pg: PostgresHarness) -> None:
-    ours, others = await new_client_pair(pg)
-    async with ours.writer("a") as lease:
-        readers = asyncio.gather(*(others.reader("a").acquire() for _ in range(120)))
+    locks, other_locks = await new_client_pair(pg)
+    async with locks.writer("a") as lease:
+        readers = asyncio.gather(*(other_locks.reader("a").acquire() for _ in range(120)))
         await wait_until(lambda: pg.admin.fetchval("SELECT count(*) = 120 FROM aiodlock_waiter"))
         await lease.downgrade()
         leases = await readers
-        told = await ours.reader("a").inspect()
-        assert [holder.access for holder in told.holders] == ["reading"] * 121
-    assert await ours.writer("a").try_acquire() is None
+        info = await locks.reader("a").inspect()
+        assert [holder.access for holder in info.holders] == ["reading"] * 121
+    assert await locks.writer("a").try_acquire() is None
     await asyncio.gather(*(lease.release() for lease in leases))
     assert await pg.leftovers() == []
 
@@ -73,15 +73,15 @@ async def test_smallest_permit_count_applies_and_lock_types_do_not_mix(pg: Postg
 
 
 async def test_concurrent_acquires_share_a_connection_without_deadlock(pg: PostgresHarness) -> None:
-    (one, way), other = await pg.new_proxied_client(), await pg.new_client()
+    (one, network), other = await pg.new_proxied_client(), await pg.new_client()
     names = [str(number) for number in range(300)]
     await measure_peak_holders([*map(one.lock, names), *map(other.lock, reversed(names))])
-    assert way.proxy.connections == 1
+    assert network.proxy.connections == 1
     assert await pg.leftovers(ignore_tombstones=True) == []
 
 
 async def test_externally_locked_row_blocks_only_its_own_lock(pg: PostgresHarness) -> None:
-    locks, way = await pg.new_proxied_client()
+    locks, network = await pg.new_proxied_client()
     block = AsyncExitStack()
     await block.enter_async_context(await locks.lock("a").acquire())
     async with pg.admin.transaction():
@@ -94,7 +94,7 @@ async def test_externally_locked_row_blocks_only_its_own_lock(pg: PostgresHarnes
     with pytest.raises(LeaseLostError):  # The skipped attempt did not release the lock.
         await releasing
     assert await (await waiting).release()
-    assert (await pg.leftovers(), way.proxy.connections) == ([], 1)
+    assert (await pg.leftovers(), network.proxy.connections) == ([], 1)
 
 
 async def test_extension_overtakes_large_results(pg: PostgresHarness) -> None:
@@ -119,15 +119,15 @@ async def test_once_returns_largest_allowed_binary_result(pg: PostgresHarness) -
 
 
 async def test_delayed_acquire_after_release_does_not_take_the_lock(pg: PostgresHarness) -> None:
-    locks, way = await pg.new_proxied_client()
+    locks, network = await pg.new_proxied_client()
     await locks.lock("a").inspect()
-    late = way.proxy.delay_requests(1.5, b"acquire")
+    late = network.proxy.delay_requests(1.5, b"acquire")
     acquiring = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
     await late.exhausted.wait()
-    way.proxy.kill_connections()
+    network.proxy.kill_connections()
     await (await acquiring).release()
     await wait_until(
-        lambda: len(way.proxy._connections) == 1
+        lambda: len(network.proxy._connections) == 1
     )  # The old connection has delivered its delayed request.
     await locks.lock("a").inspect()
     assert await pg.leftovers(ignore_tombstones=True) == []
@@ -135,12 +135,12 @@ async def test_delayed_acquire_after_release_does_not_take_the_lock(pg: Postgres
 
 
 async def test_deadline_is_measured_from_before_the_request(pg: PostgresHarness) -> None:
-    locks, way = await pg.new_proxied_client(request_timeout=HANG_TIMEOUT_S)
+    locks, network = await pg.new_proxied_client(request_timeout=HANG_TIMEOUT_S)
     await (await locks.lock("a").acquire()).release()
-    way.proxy.delay_replies(1, pg.request_patterns["acquire"], n=1)
+    network.proxy.delay_replies(1, pg.request_patterns["acquire"], n=1)
     async with locks.lock("a", ttl=30, auto_extend=False) as lease:
         assert lease.remaining <= 29
-        way.proxy.delay_replies(1, pg.request_patterns["extend"], n=1)
+        network.proxy.delay_replies(1, pg.request_patterns["extend"], n=1)
         await lease.extend()
         assert lease.remaining <= 29
 
@@ -160,28 +160,28 @@ async def test_fencing_token_increases_after_the_clock_is_set_back(
 
 
 async def test_unresponsive_connection_is_replaced(pg: PostgresHarness) -> None:
-    locks, way = await pg.new_proxied_client(request_timeout=0.5)
-    way.proxy.drop_replies(matching=b"acquire")
+    locks, network = await pg.new_proxied_client(request_timeout=0.5)
+    network.proxy.drop_replies(matching=b"acquire")
     async with locks.lock("a", wait_timeout=20):
-        assert way.proxy.connections > 1
+        assert network.proxy.connections > 1
 
 
 async def test_lease_shorter_than_request_timeout_survives_a_dead_connection(
     pg: PostgresHarness,
 ) -> None:
-    locks, way = await pg.new_proxied_client()
-    way.proxy.drop_replies(matching=b"extend")
+    locks, network = await pg.new_proxied_client()
+    network.proxy.drop_replies(matching=b"extend")
     async with locks.lock("a", ttl=3) as lease:
-        await wait_until(lambda: way.proxy.connections > 1 and lease.state == "held")
-        way.proxy.kill_connections()  # Otherwise the release waits for the dead one.
+        await wait_until(lambda: network.proxy.connections > 1 and lease.state == "held")
+        network.proxy.kill_connections()  # Otherwise the release waits for the dead one.
 
 
 async def test_forged_notification_does_not_grant_the_lock(pg: PostgresHarness) -> None:
-    ours, others = await new_client_pair(pg)
-    await ensure_subscribed(others)
-    async with ours.lock("a") as lease:
-        waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
-        await wait_until(lambda: has_waiters(ours, 1))
+    locks, other_locks = await new_client_pair(pg)
+    await ensure_subscribed(other_locks)
+    async with locks.lock("a") as lease:
+        waiting = asyncio.create_task(other_locks.lock("a").acquire(wait_timeout=20))
+        await wait_until(lambda: has_waiters(locks, 1))
         for end in (f"/{lease.fencing_token + 1}", "/0", "/nonsense"):
             await pg.admin.execute("SELECT aiodlock_v1_tell(token || $1) FROM aiodlock_waiter", end)
             assert not (await asyncio.wait([waiting], timeout=0.1))[0]
@@ -192,31 +192,31 @@ async def test_lease_survives_server_freeze_and_crash(
     pg: PostgresHarness, postgres: LockServer
 ) -> None:
     """The lease is durable even if the connection defaults to `synchronous_commit=off`."""
-    ours, others = (
+    locks, other_locks = (
         await pg.new_client_from_url(f"{pg.url}&synchronous_commit=off"),
         await pg.new_client(),
     )
-    await others.lock("a").inspect()
-    async with ours.lock("a") as lease:
+    await other_locks.lock("a").inspect()
+    async with locks.lock("a") as lease:
         postgres.pause()
         try:
             with pytest.raises(ServerUnreachable):
-                await others.lock("a").acquire(wait_timeout=0.2)
+                await other_locks.lock("a").acquire(wait_timeout=0.2)
         finally:
             postgres.restart()
-        waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
+        waiting = asyncio.create_task(other_locks.lock("a").acquire(wait_timeout=20))
         assert await lease.extend(600) > 300
-        await wait_until(lambda: receives_wakeups(others))
+        await wait_until(lambda: receives_wakeups(other_locks))
         assert not waiting.done()
     async with await waiting as later:
         assert later.fencing_token > lease.fencing_token
 
 
 async def test_manually_deleted_rows_do_not_block_waiters(pg: PostgresHarness) -> None:
-    ours, others = await new_client_pair(pg)
-    lease = await ours.lock("a").acquire()
-    waiting = asyncio.create_task(others.lock("a").acquire(wait_timeout=20))
-    await wait_until(lambda: has_waiters(ours, 1))
+    locks, other_locks = await new_client_pair(pg)
+    lease = await locks.lock("a").acquire()
+    waiting = asyncio.create_task(other_locks.lock("a").acquire(wait_timeout=20))
+    await wait_until(lambda: has_waiters(locks, 1))
     await pg.delete_fencing_counter("a")
     assert await (await waiting).release()
     assert not await lease.release()
@@ -248,8 +248,8 @@ async def test_calls_succeed_with_serializable_default_and_a_long_transaction(
     """A failed call would leave a tombstone."""
     await pg.admin.execute("ALTER ROLE postgres SET default_transaction_isolation = serializable")
     pg.push_async_callback(pg.admin.execute, "ALTER ROLE postgres RESET ALL")
-    place = await pg.enter_async_context(PgBouncer(pg.port)) if is_pooled else pg
-    clients = [await pg.new_client_from_url(place.url) for _ in range(3)]
+    endpoint = await pg.enter_async_context(PgBouncer(pg.port)) if is_pooled else pg
+    clients = [await pg.new_client_from_url(endpoint.url) for _ in range(3)]
     async with pg.admin.transaction(isolation="repeatable_read"):
         await pg.admin.execute("SELECT FROM aiodlock_lease")
         assert await measure_peak_holders([locks.lock("a") for locks in clients] * 8) == 1
@@ -266,11 +266,11 @@ async def test_first_waiter_behind_a_pooler_polls_before_its_backoff_ends(
     pg: PostgresHarness,
 ) -> None:
     pooler = await pg.enter_async_context(PgBouncer(pg.port))
-    ours, others = await pg.new_client(), await pg.new_client_from_url(pooler.url)
-    async with ours.lock("a", ttl=600):
-        seldom = Backoff(initial=600, maximum=600)
-        waiting = asyncio.create_task(others.lock("a", retry=seldom).acquire())
-        await wait_until(lambda: has_waiters(ours, 1))
+    locks, other_locks = await pg.new_client(), await pg.new_client_from_url(pooler.url)
+    async with locks.lock("a", ttl=600):
+        slow_retry = Backoff(initial=600, maximum=600)
+        waiting = asyncio.create_task(other_locks.lock("a", retry=slow_retry).acquire())
+        await wait_until(lambda: has_waiters(locks, 1))
     await (await asyncio.wait_for(waiting, HANG_TIMEOUT_S)).release()
 
 
@@ -285,13 +285,13 @@ async def test_many_waiters_behind_a_pooler_switch_to_slow_polling(pg: PostgresH
 @pytest.mark.usefixtures("no_periodic_polls")
 async def test_pooler_in_session_mode_delivers_notifications(pg: PostgresHarness) -> None:
     pooler = await pg.enter_async_context(PgBouncer(pg.port, "pool_mode = session"))
-    ours, others = (
+    locks, other_locks = (
         await pg.new_client(),
         await pg.new_client_from_url(f"{pooler.url}?pooler=session"),
     )
-    async with ours.lock("a", ttl=600):
-        waiting = asyncio.create_task(others.lock("a").acquire())
-        await wait_until(lambda: receives_wakeups(others))
+    async with locks.lock("a", ttl=600):
+        waiting = asyncio.create_task(other_locks.lock("a").acquire())
+        await wait_until(lambda: receives_wakeups(other_locks))
     await (await asyncio.wait_for(waiting, HANG_TIMEOUT_S)).release()
 
 
@@ -333,9 +333,9 @@ async def test_tls_and_password_are_checked(pg: PostgresHarness) -> None:
     ],
 )
 async def test_asyncpg_and_sqlalchemy_urls_are_accepted(pg: PostgresHarness, url: str) -> None:
-    _, way = await pg.new_proxied_client()
-    way.black_hole()
-    locks = await pg.new_client_from_url(url.format(port=pg.port, silent=way.proxy.port))
+    _, network = await pg.new_proxied_client()
+    network.black_hole()
+    locks = await pg.new_client_from_url(url.format(port=pg.port, silent=network.proxy.port))
     async with locks.lock("a", wait_timeout=0):  # One attempt skips an unresponsive host.
         assert await pg.get_value("a")
 
@@ -353,7 +353,7 @@ loop.run_until_complete(locks.aclose())
 
 
 async def test_forked_child_does_not_affect_the_parents_connection(pg: PostgresHarness) -> None:
-    _, way = await pg.new_proxied_client()
-    url = pg.url_for_port(way.proxy.port)
+    _, network = await pg.new_proxied_client()
+    url = pg.url_for_port(network.proxy.port)
     await check_output("-c", FORK_SCRIPT, url)
-    assert way.proxy.connections == 2
+    assert network.proxy.connections == 2

@@ -57,10 +57,10 @@ async def test_rejecting_host_does_not_hide_primary(pg: PostgresHarness, sqlstat
 
 
 async def test_rejecting_host_does_not_beat_slow_primary(pg: PostgresHarness) -> None:
-    _, way = await pg.new_proxied_client()
-    way.proxy.delay_replies(1, n=1)
+    _, network = await pg.new_proxied_client()
+    network.proxy.delay_replies(1, n=1)
     standby = await start_rejecting_host(pg, ACCESS_DENIED)
-    await acquire_at(pg, f"127.0.0.1:{way.proxy.port}", standby)
+    await acquire_at(pg, f"127.0.0.1:{network.proxy.port}", standby)
 
 
 async def test_denial_is_permanent_only_if_all_hosts_agree(pg: PostgresHarness) -> None:

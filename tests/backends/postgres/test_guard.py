@@ -31,22 +31,22 @@ pytestmark = pytest.mark.deep
 
 
 @pytest.fixture
-async def desk(pg: PostgresHarness, request: pytest.FixtureRequest) -> SqlConnection:
-    over = POSTGRES_CONNECTIONS[getattr(request, "param", "asyncpg")]
-    return await pg.enter_async_context(over(pg.url.partition("?")[0]))
+async def db(pg: PostgresHarness, request: pytest.FixtureRequest) -> SqlConnection:
+    connect = POSTGRES_CONNECTIONS[getattr(request, "param", "asyncpg")]
+    return await pg.enter_async_context(connect(pg.url.partition("?")[0]))
 
 
-@pytest.mark.parametrize("desk", POSTGRES_CONNECTIONS, indirect=True)
+@pytest.mark.parametrize("db", POSTGRES_CONNECTIONS, indirect=True)
 @pytest.mark.parametrize("kind", ["lock", "writer"])
 @pytest.mark.usefixtures("no_periodic_polls")
 async def test_next_holder_acquires_only_after_the_transaction_ends(
-    pg: PostgresHarness, desk: SqlConnection, kind: str
+    pg: PostgresHarness, db: SqlConnection, kind: str
 ) -> None:
     """The guard outlasts `break_lock()`, but the old holder cannot start another guard."""
     lock = getattr(await pg.new_client(), kind)("100% \0 :a")
     lease = await lock.acquire()
-    async with desk.transaction():
-        await lease.guard(desk.connection)
+    async with db.transaction():
+        await lease.guard(db.connection)
         assert await lock.break_lock()
         with pytest.raises(LockTimeout) as refused:
             await lock.acquire(wait_timeout=0)
@@ -56,29 +56,29 @@ async def test_next_holder_acquires_only_after_the_transaction_ends(
         assert not (await asyncio.wait([waiting], timeout=0.1))[0]
     async with await asyncio.wait_for(waiting, HANG_TIMEOUT_S):
         with pytest.raises(LeaseLostError):
-            async with desk.transaction():
-                await lease.guard(desk.connection)
+            async with db.transaction():
+                await lease.guard(db.connection)
     assert lease.state == "lost"
 
 
 @pytest.mark.usefixtures("no_periodic_polls")
 async def test_release_under_a_guard_wakes_the_waiter(
-    pg: PostgresHarness, desk: SqlConnection
+    pg: PostgresHarness, db: SqlConnection
 ) -> None:
-    ours, others = await new_client_pair(pg)
-    async with desk.transaction(), ours.lock("a", ttl=600) as lease:
-        await lease.guard(desk.connection)
-        waiting = asyncio.create_task(others.lock("a").acquire())
-        await wait_until(lambda: has_waiters(ours, 1))
+    locks, other_locks = await new_client_pair(pg)
+    async with db.transaction(), locks.lock("a", ttl=600) as lease:
+        await lease.guard(db.connection)
+        waiting = asyncio.create_task(other_locks.lock("a").acquire())
+        await wait_until(lambda: has_waiters(locks, 1))
         assert not (await asyncio.wait([waiting], timeout=0.2))[0]
     await (await asyncio.wait_for(waiting, HANG_TIMEOUT_S)).release()
 
 
 @pytest.mark.parametrize("isolation", ["read_committed", "repeatable_read"])
 async def test_guard_does_not_block_extension(
-    pg: PostgresHarness, desk: SqlConnection, isolation: str
+    pg: PostgresHarness, db: SqlConnection, isolation: str
 ) -> None:
-    locks, connection = await pg.new_client(), desk.connection
+    locks, connection = await pg.new_client(), db.connection
     async with locks.lock("a") as lease, connection.transaction(isolation=isolation):
         await lease.guard(connection)
         assert await lease.extend(600) > 300
@@ -86,23 +86,23 @@ async def test_guard_does_not_block_extension(
         assert lease.is_held
 
 
-@pytest.mark.parametrize("desk", ["asyncpg", "psycopg", "sqlalchemy-session"], indirect=True)
+@pytest.mark.parametrize("db", ["asyncpg", "psycopg", "sqlalchemy-session"], indirect=True)
 @pytest.mark.parametrize("isolation", ["REPEATABLE READ", "SERIALIZABLE"])
 async def test_guard_rejects_stale_holder_despite_an_old_snapshot(
-    pg: PostgresHarness, desk: SqlConnection, isolation: str
+    pg: PostgresHarness, db: SqlConnection, isolation: str
 ) -> None:
     """The lock is taken over by a normal grant, or by an update that avoids the row lock."""
-    ours, others = await new_client_pair(pg)
+    locks, other_locks = await new_client_pair(pg)
     for name in ("granted", "updated"):
         with pytest.raises(LeaseLostError) as lost:
-            async with ours.lock(name) as lease, desk.transaction():
-                await desk.fetch_all(f"SET TRANSACTION ISOLATION LEVEL {isolation}")
-                await desk.fetch_all("SELECT 1")
+            async with locks.lock(name) as lease, db.transaction():
+                await db.fetch_all(f"SET TRANSACTION ISOLATION LEVEL {isolation}")
+                await db.fetch_all("SELECT 1")
                 await (pg.delete(name) if name == "granted" else pg.set_value(name, "another's"))
-                if later := await others.lock(name).try_acquire():
+                if later := await other_locks.lock(name).try_acquire():
                     pg.push_async_callback(later.release)
-                await lease.guard(desk.connection)
-                pytest.fail("let in")
+                await lease.guard(db.connection)
+                pytest.fail("the guard accepted a stale holder")
         assert lost.value.reason is LostReason.STOLEN
 
 
@@ -111,18 +111,18 @@ async def test_no_write_is_lost_when_guarded_leases_expire(pg: PostgresHarness) 
     locks, commits = await pg.new_client(), list[int]()
 
     async def work() -> None:
-        async with connect_asyncpg(pg.url) as desk:
+        async with connect_asyncpg(pg.url) as db:
             while len(commits) < 8:
                 # Avoid the queue, because a handed-off lease lasts for a second.
                 if not (lease := await locks.lock("a", ttl=0.1, auto_extend=False).try_acquire()):
                     await asyncio.sleep(0.02)
                     continue
                 with suppress(LeaseLostError):
-                    async with desk.transaction():
-                        await lease.guard(desk.connection)
-                        n = await desk.fetch_value("SELECT n FROM total")
+                    async with db.transaction():
+                        await lease.guard(db.connection)
+                        n = await db.fetch_value("SELECT n FROM total")
                         await asyncio.sleep(0.2)
-                        await desk.fetch_all(f"UPDATE total SET n = {n + 1}")
+                        await db.fetch_all(f"UPDATE total SET n = {n + 1}")
                     commits.append(n)
 
     await asyncio.wait_for(asyncio.gather(work(), work(), work()), 30)
@@ -130,13 +130,13 @@ async def test_no_write_is_lost_when_guarded_leases_expire(pg: PostgresHarness) 
 
 
 async def test_guard_protects_term_and_read_lock_even_from_purging(
-    pg: PostgresHarness, desk: SqlConnection
+    pg: PostgresHarness, db: SqlConnection
 ) -> None:
     locks = await pg.new_client()
-    async with desk.transaction():
+    async with db.transaction():
         async with locks.election("a") as term, locks.reader("b") as lease:
-            await term.guard(desk.connection)
-            await lease.guard(desk.connection)
+            await term.guard(db.connection)
+            await lease.guard(db.connection)
         await pg.admin.execute("UPDATE aiodlock_lease SET purge_at = 'epoch' WHERE seat = ''")
         await pg.admin.execute("SELECT aiodlock_v1_purge(10)")
         assert await locks.lock("a").try_acquire() is None
@@ -146,12 +146,12 @@ async def test_guard_protects_term_and_read_lock_even_from_purging(
 
 
 async def test_guard_blocks_adoption_and_other_lock_types(
-    pg: PostgresHarness, desk: SqlConnection
+    pg: PostgresHarness, db: SqlConnection
 ) -> None:
     locks = await pg.new_client()
-    async with desk.transaction():
+    async with db.transaction():
         async with locks.all("a", "b") as leases:
-            await leases.guard(desk.connection)
+            await leases.guard(db.connection)
             ticket = await leases["a"].hand_over(within=20)
         with pytest.raises(ServerUnreachable):
             async with LockClient.from_url(pg.url, request_timeout=1) as impatient:
@@ -162,34 +162,34 @@ async def test_guard_blocks_adoption_and_other_lock_types(
         pass
 
 
-@pytest.mark.parametrize("desk", ["asyncpg", "psycopg-autocommit"], indirect=True)
-async def test_ineffective_guard_raises(pg: PostgresHarness, desk: SqlConnection) -> None:
+@pytest.mark.parametrize("db", ["asyncpg", "psycopg-autocommit"], indirect=True)
+async def test_ineffective_guard_raises(pg: PostgresHarness, db: SqlConnection) -> None:
     lock = (await pg.new_client()).lock("a")
     async with lock as lease, connect_sqlite3(":memory:") as sqlite:
         with pytest.raises(RuntimeError, match="inside a transaction"):
-            await lease.guard(desk.connection)
+            await lease.guard(db.connection)
         for wrong in (None, sqlite.connection):
             with pytest.raises(TypeError, match="connection"):
                 await lease.guard(wrong)
-    async with desk.transaction():
+    async with db.transaction():
         with pytest.raises(RuntimeError, match="was released"):
-            await lease.guard(desk.connection)
-        await desk.fetch_all("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-        await desk.fetch_all("SELECT 1")
+            await lease.guard(db.connection)
+        await db.fetch_all("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        await db.fetch_all("SELECT 1")
         async with lock as lease:
             with pytest.raises(RuntimeError, match="Begin the transaction after"):
-                await lease.guard(desk.connection)
+                await lease.guard(db.connection)
 
 
 async def test_cancellation_at_any_step_leaves_no_rows(
-    pg: PostgresHarness, desk: SqlConnection
+    pg: PostgresHarness, db: SqlConnection
 ) -> None:
     """Covers `guard()`, `extend()`, `hand_over()`, `adopt()`, `downgrade()` and `once()`."""
     locks, tickets = await pg.new_client(), list[str]()
 
     async def use() -> None:
         async with locks.lock("a") as lease:
-            await lease.guard(desk.connection)
+            await lease.guard(db.connection)
             await lease.extend()
         tickets.append(await (await locks.lock("b").acquire()).hand_over(within=20))
         async with locks.adopt(tickets[-1]), locks.writer("c") as lease:
@@ -197,13 +197,13 @@ async def test_cancellation_at_any_step_leaves_no_rows(
         await locks.once("d", keep=20)(asyncio.sleep)(0)
 
     async def after() -> None:
-        await desk.fetch_all("ROLLBACK")
+        await db.fetch_all("ROLLBACK")
         with suppress(IndexError, LeaseLostError):
             await (await locks.adopt(tickets.pop())).release()
         await pg.admin.execute("DELETE FROM aiodlock_note WHERE result IS NOT NULL")
         assert await pg.leftovers() == []
 
-    await cancel_at_every_step(use, after, before=lambda: desk.fetch_all("BEGIN"))
+    await cancel_at_every_step(use, after, before=lambda: db.fetch_all("BEGIN"))
 
 
 async def test_guard_tightens_keepalives_until_transaction_ends(pg: PostgresHarness) -> None:

@@ -19,10 +19,10 @@ async def test_partition_rebalances_when_a_member_joins_and_leaves(pg: PostgresH
     async def serve(name: str, lease: Lease) -> None:
         await asyncio.Future()
 
-    (ours, others), names = await new_client_pair(pg), set("abcdef")
-    async with ours.partition("bots", names, serve) as first:
+    (locks, other_locks), names = await new_client_pair(pg), set("abcdef")
+    async with locks.partition("bots", names, serve) as first:
         await wait_until(lambda: set(first.owned) == names)
-        async with others.partition("bots", names, serve) as second:
+        async with other_locks.partition("bots", names, serve) as second:
             await wait_until(lambda: len(first.owned) == len(second.owned) == 3)
             assert {*first.owned, *second.owned} == names
             assert len({await first.owner(name) for name in names}) == 2

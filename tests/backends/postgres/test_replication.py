@@ -31,7 +31,8 @@ async def standby_unavailable(pg: PostgresHarness) -> AsyncIterator[None]:
 
     async def commits_wait() -> bool:
         write = asyncio.create_task(probe.execute(WAL_WRITE_SQL))
-        cancel = f"SELECT pg_cancel_backend(pid) {SYNC_REP_WAITERS_SQL} AND pid = {probe.get_server_pid()}"
+        pid = probe.get_server_pid()
+        cancel = f"SELECT pg_cancel_backend(pid) {SYNC_REP_WAITERS_SQL} AND pid = {pid}"
         has_waited = False
         while not (has_waited or write.done()):
             has_waited = await pg.admin.fetchval(cancel)
@@ -154,10 +155,12 @@ async def test_timed_out_calls_end_on_the_server(pg: PostgresHarness, is_pooled:
         return len(seen - waiting) >= 2
 
     async with standby_unavailable(pg):
-        others = asyncio.gather(application.execute(WAL_WRITE_SQL), patient.lock("a").acquire())
+        other_locks = asyncio.gather(
+            application.execute(WAL_WRITE_SQL), patient.lock("a").acquire()
+        )
         await wait_until(lambda: pg.admin.fetchval(f"SELECT count(*) = 2 {SYNC_REP_WAITERS_SQL}"))
         bystanders = set(await pg.admin.fetch(started))
         await wait_until(two_have_ended)
         assert bystanders <= set(await pg.admin.fetch(started))
-    _, lease = await others
+    _, lease = await other_locks
     assert await lease.release()

@@ -54,14 +54,14 @@ async def test_settings_do_not_leak_through_pooler(pg: PostgresHarness) -> None:
 
 @pytest.mark.parametrize("driver", POSTGRES_CONNECTIONS)
 async def test_guard_ignores_and_preserves_search_path(pg: PostgresHarness, driver: str) -> None:
-    desk = await pg.enter_async_context(POSTGRES_CONNECTIONS[driver](pg.url.partition("?")[0]))
+    db = await pg.enter_async_context(POSTGRES_CONNECTIONS[driver](pg.url.partition("?")[0]))
     await pg.admin.execute(f"SET LOCAL search_path = {OTHER_SCHEMA}; {build_setup_sql()}")
     lock = (await pg.new_client_from_url(f"{pg.url}&search_path={quote(OTHER_SCHEMA)}")).lock("a")
-    async with desk.transaction():
-        await desk.fetch_all("SET LOCAL search_path = public")
+    async with db.transaction():
+        await db.fetch_all("SET LOCAL search_path = public")
         async with lock as lease:
-            await lease.guard(desk.connection)
-        assert await desk.fetch_value("SHOW search_path") == "public"
+            await lease.guard(db.connection)
+        assert await db.fetch_value("SHOW search_path") == "public"
         assert await lock.try_acquire() is None
 
 

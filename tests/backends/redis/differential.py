@@ -85,11 +85,11 @@ class Step:
     def key(self, kind: str) -> bytes:
         return bytes(getattr(NAMES[self.name], kind), "ascii")
 
-    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
+    def commands(self, harness: DifferentialHarness) -> list[tuple[bytes, ...]]:
         """Return the commands to send to the server. Only the last reply is compared."""
         raise NotImplementedError
 
-    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
+    def apply(self, model: RedisModel, harness: DifferentialHarness) -> object:
         """Apply the step to the model and return the reply, or `...` to skip comparing it."""
         raise NotImplementedError
 
@@ -100,24 +100,24 @@ class ScriptStep(Step):
 
     ms_left_at: ClassVar[tuple[int, ...]] = ()
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
         """Return the script's name, keys and arguments."""
         raise NotImplementedError
 
-    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
-        script, keys, args = self.call(world)
-        sha = compute_sha1(world.texts[script]).encode()
+    def commands(self, harness: DifferentialHarness) -> list[tuple[bytes, ...]]:
+        script, keys, args = self.call(harness)
+        sha = compute_sha1(harness.texts[script]).encode()
         return [(b"EVALSHA", sha, b"%d" % len(keys), *keys, *args)]
 
-    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
-        return model.run(*self.call(world))
+    def apply(self, model: RedisModel, harness: DifferentialHarness) -> object:
+        return model.run(*self.call(harness))
 
     def keys(self) -> list[bytes]:
         return [self.key(kind) for kind in KEY_TYPES]
 
-    def value_of(self, world: DifferentialHarness, token: str) -> bytes:
+    def value_of(self, harness: DifferentialHarness, token: str) -> bytes:
         """Return the lock's value if `token` holds the lock, otherwise the bare token."""
-        value = world.value(self.key("lock")) or b""
+        value = harness.value(self.key("lock")) or b""
         return value if value.startswith(token.encode() + b"/") else token.encode()
 
 
@@ -128,7 +128,7 @@ class Acquire(ScriptStep):
     ttl_ms: int = 30_000
     alive_ms: int = 6_000
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
         args = [self.token.encode(), b"%d" % self.ttl_ms, b"%d" % self.alive_ms, CHANNEL_PREFIX]
         return "acquire", self.keys(), args
 
@@ -139,7 +139,7 @@ class Release(ScriptStep):
     tombstone: bool = False
     by_other_client: bool = False
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
         client = parse_client_id(TOKEN_A if self.by_other_client else self.token)
         tombstone = b"1" if self.tombstone else b"0"
         return (
@@ -154,22 +154,26 @@ class ReleaseWithCooldown(ScriptStep):
     """Releases the lock and starts a cooldown."""
 
     token: str
-    life_ms: int = 10_000
+    ttl_ms: int = 10_000
     tombstone: bool = False
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
         keys = [self.key("lock"), self.key("alive")][: 1 + self.tombstone]
-        nobody = _tokens.make_cooldown_token(self.token).encode()
-        return "release_with_cooldown", keys, [self.token.encode(), nobody, b"%d" % self.life_ms]
+        cooldown_token = _tokens.make_cooldown_token(self.token).encode()
+        return (
+            "release_with_cooldown",
+            keys,
+            [self.token.encode(), cooldown_token, b"%d" % self.ttl_ms],
+        )
 
 
 @dataclass(frozen=True)
 class BreakLock(ScriptStep):
     """Releases any holder's lock by passing the whole stored value as the token."""
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
-        whole = world.value(self.key("lock")) or b"nothing"
-        return "release", self.keys(), [whole, b"0", CHANNEL_PREFIX, b"nobody"]
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
+        value = harness.value(self.key("lock")) or b"nothing"
+        return "release", self.keys(), [value, b"0", CHANNEL_PREFIX, b"nobody"]
 
 
 @dataclass(frozen=True)
@@ -181,13 +185,13 @@ class Extend(ScriptStep):
     ttl_ms: int = 30_000
     stale: bool = False
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
         values = []
         locks = [bytes(keys.lock, "ascii") for keys in (NAMES[self.name], NAMES[1 - self.name])]
         for lock in locks:
-            value = world.value(lock)
-            ours = value is not None and value.startswith(self.token.encode() + b"/")
-            values.append(value if ours and not self.stale else self.token.encode() + b"/1")
+            value = harness.value(lock)
+            expected = value is not None and value.startswith(self.token.encode() + b"/")
+            values.append(value if expected and not self.stale else self.token.encode() + b"/1")
         return "extend", locks, [b"%d" % self.ttl_ms, *(value or b"" for value in values)]
 
 
@@ -203,8 +207,8 @@ class Confirm(ScriptStep):
     ttl_ms: int = 30_000
     above: int | None = 0
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
-        last = world.value(self.key("fence")) or b""
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
+        last = harness.value(self.key("fence")) or b""
         counter = int(last) if last.isdigit() else 10
         fencing_token = b"0" if self.above is None else b"%d" % max(1, counter + self.above)
         keys = [self.key("lock"), self.key("fence")]
@@ -215,7 +219,7 @@ class Confirm(ScriptStep):
 class Discard(ScriptStep):
     token: str
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
         return "discard", [self.key("lock")], [self.token.encode()]
 
 
@@ -226,8 +230,8 @@ class HandOver(ScriptStep):
     token: str
     within_ms: int = 10_000
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
-        value = self.value_of(world, self.token)
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
+        value = self.value_of(harness, self.token)
         args = [value, value.replace(b"/", b"/0"), b"%d" % self.within_ms]
         return "hand_over", [self.key("lock")], args
 
@@ -238,16 +242,16 @@ class Adopt(Acquire):
 
     alive_ms: int = 0
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
-        _, keys, args = super().call(world)
-        value = world.value(self.key("lock")) or b""
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
+        _, keys, args = super().call(harness)
+        value = harness.value(self.key("lock")) or b""
         return "adopt", keys, [*args, value if b"/0" in value else b"another"]
 
 
 @dataclass(frozen=True)
 class RunOnce(Acquire):
-    def call(self, world: DifferentialHarness) -> ScriptCall:
-        _, keys, args = super().call(world)
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
+        _, keys, args = super().call(harness)
         return "run_once", [*keys, self.key("result")], args
 
 
@@ -258,19 +262,19 @@ class StoreResult(ScriptStep):
     token: str
     keep_ms: int = 10_000
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
-        value = self.value_of(world, self.token)
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
+        value = self.value_of(harness, self.token)
         args = [value, f"of {self.token}".encode(), b"%d" % self.keep_ms, CHANNEL_PREFIX]
         return "store_result", [self.key("lock"), self.key("queue"), self.key("result")], args
 
 
 @dataclass(frozen=True)
 class Inspect(ScriptStep):
-    tells_queue: bool = True
+    include_waiters: bool = True
     ms_left_at = (7,)  # For exclusive locks only; shared locks return absolute expiry times.
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
-        return "inspect", [*self.keys(), self.key("grants")], [b"%d" % self.tells_queue]
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
+        return "inspect", [*self.keys(), self.key("grants")], [b"%d" % self.include_waiters]
 
 
 @dataclass(frozen=True)
@@ -279,7 +283,7 @@ class Probe(ScriptStep):
 
     kind: str = "probe"
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
         key = self.key("lock") + b":probe" if self.kind == "probe" else self.key(self.kind)
         return "probe", [key], [CHANNEL_PREFIX + b"me"]
 
@@ -292,11 +296,11 @@ class ForeignSet(Step):
     value: bytes
     px: int | None = None
 
-    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
-        life = () if self.px is None else (b"PX", b"%d" % self.px)
-        return [(b"SET", self.key(self.kind), self.value, *life)]
+    def commands(self, harness: DifferentialHarness) -> list[tuple[bytes, ...]]:
+        expiry = () if self.px is None else (b"PX", b"%d" % self.px)
+        return [(b"SET", self.key(self.kind), self.value, *expiry)]
 
-    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
+    def apply(self, model: RedisModel, harness: DifferentialHarness) -> object:
         model.set(self.key(self.kind), self.value, px=self.px)
         return b"OK"
 
@@ -307,10 +311,10 @@ class DeleteKey(Step):
 
     kind: str
 
-    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
+    def commands(self, harness: DifferentialHarness) -> list[tuple[bytes, ...]]:
         return [(b"DEL", self.key(self.kind))]
 
-    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
+    def apply(self, model: RedisModel, harness: DifferentialHarness) -> object:
         return model.delete(self.key(self.kind))
 
 
@@ -320,11 +324,11 @@ class SetWrongType(Step):
 
     kind: str
 
-    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
+    def commands(self, harness: DifferentialHarness) -> list[tuple[bytes, ...]]:
         key = self.key(self.kind)
         return [(b"DEL", key), (b"RPUSH", key, b"item")]
 
-    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
+    def apply(self, model: RedisModel, harness: DifferentialHarness) -> object:
         model.delete(self.key(self.kind))
         model.set_list(self.key(self.kind), b"item")
         return 1
@@ -345,26 +349,26 @@ class AddMembers(Step):
     place: int | None = None
     count: int = 0
 
-    def scores(self, world: DifferentialHarness) -> list[tuple[bytes, dict[bytes, float]]]:
+    def scores(self, harness: DifferentialHarness) -> list[tuple[bytes, dict[bytes, float]]]:
         names = [f"{self.member}{n}" for n in range(10_000, 10_000 + self.count)]
         members = [name.encode() for name in names or [self.member]]
         scores: list[tuple[bytes, dict[bytes, float]]] = []
         if self.after_ms is not None:
-            until_ms = world.now_us // 1000 + self.after_ms
+            until_ms = harness.now_us // 1000 + self.after_ms
             scores.append((self.key("alive"), dict.fromkeys(members, until_ms)))
         if self.place is not None:
             scores.append((self.key("queue"), dict.fromkeys(members, self.place)))
         return scores
 
-    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
+    def commands(self, harness: DifferentialHarness) -> list[tuple[bytes, ...]]:
         commands: list[tuple[bytes, ...]] = [(b"PING",)]
-        for key, scores in self.scores(world):
+        for key, scores in self.scores(harness):
             pairs = [part for member, score in scores.items() for part in (b"%d" % score, member)]
             commands.append((b"ZADD", key, *pairs))
         return commands
 
-    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
-        for key, scores in self.scores(world):
+    def apply(self, model: RedisModel, harness: DifferentialHarness) -> object:
+        for key, scores in self.scores(harness):
             with suppress(ServerError):
                 model.zadd(key, scores)
         return ...
@@ -375,22 +379,22 @@ class SetExpiry(Step):
     """Changes the TTL of a key."""
 
     kind: str
-    life_ms: int
+    ttl_ms: int
 
-    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
-        return [(b"PEXPIRE", self.key(self.kind), b"%d" % self.life_ms)]
+    def commands(self, harness: DifferentialHarness) -> list[tuple[bytes, ...]]:
+        return [(b"PEXPIRE", self.key(self.kind), b"%d" % self.ttl_ms)]
 
-    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
-        model.pexpire(self.key(self.kind), self.life_ms)
+    def apply(self, model: RedisModel, harness: DifferentialHarness) -> object:
+        model.pexpire(self.key(self.kind), self.ttl_ms)
         return ...
 
 
 @dataclass(frozen=True)
 class Flush(Step):
-    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
+    def commands(self, harness: DifferentialHarness) -> list[tuple[bytes, ...]]:
         return [(b"FLUSHALL",)]
 
-    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
+    def apply(self, model: RedisModel, harness: DifferentialHarness) -> object:
         model.flushall()
         return b"OK"
 
@@ -401,12 +405,12 @@ class TogglePublish(Step):
 
     muted: bool
 
-    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
+    def commands(self, harness: DifferentialHarness) -> list[tuple[bytes, ...]]:
         rule = b"resetchannels" if self.muted else b"allchannels"
         return [(b"ACL", b"SETUSER", CALLER, rule)]
 
-    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
-        world.is_muted = self.muted
+    def apply(self, model: RedisModel, harness: DifferentialHarness) -> object:
+        harness.is_muted = self.muted
         return b"OK"
 
 
@@ -414,11 +418,11 @@ class TogglePublish(Step):
 class Sleep(Step):
     """Waits until all short TTLs have expired."""
 
-    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
+    def commands(self, harness: DifferentialHarness) -> list[tuple[bytes, ...]]:
         # BLPOP on an empty list waits on the server's clock.
         return [(b"BLPOP", b"nobody pushes here", b"0.2")]
 
-    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
+    def apply(self, model: RedisModel, harness: DifferentialHarness) -> object:
         return None
 
 
@@ -463,24 +467,24 @@ class DifferentialHarness:
         self.steps = 0
         self.branches = BranchCoverage(self.module)
         self._keys: KeyspaceDump = {}
-        self._said: list[Message] = []
+        self._published: list[Message] = []
         self._model_us = 0
         make = getattr(self.branches.twin, self.model)
         self._model: RedisModel = make(lambda: self._model_us, self._publish)
-        self._ear = RawConnection(server.port)
-        self._line = RawConnection(server.port)
+        self._subscriber = RawConnection(server.port)
+        self._connection = RawConnection(server.port)
 
     def __enter__(self) -> Self:
-        self._ear.ask((b"PSUBSCRIBE", b"*"))
+        self._subscriber.execute((b"PSUBSCRIBE", b"*"))
         user = (b"ACL", b"SETUSER", CALLER, b"on", b"nopass", b"~*", b"+@all", b"allchannels")
         loads = [(b"SCRIPT", b"LOAD", text.encode()) for text in self.texts.values()]
-        self._line.ask(user, (b"AUTH", CALLER, b"any"), *loads)
+        self._connection.execute(user, (b"AUTH", CALLER, b"any"), *loads)
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        self._line.ask((b"ACL", b"DELUSER", CALLER))
-        self._line.close()
-        self._ear.close()
+        self._connection.execute((b"ACL", b"DELUSER", CALLER))
+        self._connection.close()
+        self._subscriber.close()
 
     def run(self, sequence: Sequence[Step]) -> None:
         """Run `sequence` on an empty database.
@@ -490,59 +494,63 @@ class DifferentialHarness:
         """
         self.runs += 1
         for step in (Flush(0), TogglePublish(0, muted=False), *sequence):
-            self._take(step)
+            self._run_step(step)
 
     def value(self, lock: bytes) -> bytes | None:
         """Return the string value of a key after the last step, if it has one."""
-        kept = self._keys.get(lock)
-        return kept.value if kept is not None and isinstance(kept.value, bytes) else None
+        dump = self._keys.get(lock)
+        return dump.value if dump is not None and isinstance(dump.value, bytes) else None
 
-    def _take(self, step: Step) -> None:
-        seen = self._on_server(step)
-        told: list[str] = []
-        for now_us in seen.instants():
-            problem = self._problem(step, now_us, seen)
+    def _run_step(self, step: Step) -> None:
+        observed = self._run_on_server(step)
+        mismatches: list[str] = []
+        for now_us in observed.instants():
+            problem = self._find_mismatch(step, now_us, observed)
             if problem is None:
                 break
-            told.append(problem)
+            mismatches.append(problem)
         else:
-            raise ModelMismatchError(f"{step}\n{told[0]}")
+            raise ModelMismatchError(f"{step}\n{mismatches[0]}")
         self.branches.confirm()
         self.steps += 1
-        self._keys, self.now_us = seen.keys, seen.keys_us
+        self._keys, self.now_us = observed.keys, observed.keys_us
 
-    def _on_server(self, step: Step) -> ServerObservation:
-        before, *replies, after = self._line.ask(TIME_COMMAND, *step.commands(self), TIME_COMMAND)
-        keys, keys_us = self._picture()
+    def _run_on_server(self, step: Step) -> ServerObservation:
+        before, *replies, after = self._connection.execute(
+            TIME_COMMAND, *step.commands(self), TIME_COMMAND
+        )
+        keys, keys_us = self._dump_keys()
         return ServerObservation(
             _to_microseconds(before),
             _to_microseconds(after),
             replies[-1],
-            self._heard(),
+            self._read_messages(),
             keys,
             keys_us,
         )
 
-    def _heard(self) -> list[Message]:
+    def _read_messages(self) -> list[Message]:
         """Return the messages published so far, which all arrive before the reply to a PING."""
-        self._ear.send((b"PING",))
-        heard: list[Message] = []
-        while (said := self._ear.read())[0] != b"pong":
-            heard.append((said[2], said[3]))
-        return heard
+        self._subscriber.send((b"PING",))
+        messages: list[Message] = []
+        while (reply := self._subscriber.read())[0] != b"pong":
+            messages.append((reply[2], reply[3]))
+        return messages
 
-    def _picture(self) -> tuple[KeyspaceDump, int]:
+    def _dump_keys(self) -> tuple[KeyspaceDump, int]:
         """Dump all keys, retrying until it takes under 1 ms so that expiry times are exact."""
         for _ in range(1000):
-            before, (time, found) = self._line.ask(TIME_COMMAND, (b"EVAL", DUMP_SCRIPT, b"0"))
+            before, (time, found) = self._connection.execute(
+                TIME_COMMAND, (b"EVAL", DUMP_SCRIPT, b"0")
+            )
             now_us = _to_microseconds(time)
             if now_us // 1000 == _to_microseconds(before) // 1000:
                 return _parse_dump(found, now_us // 1000), now_us
-        raise AssertionError("the server never answers within a millisecond")
+        raise AssertionError("could not dump the keys within one millisecond")
 
-    def _problem(self, step: Step, now_us: int, seen: ServerObservation) -> str | None:
+    def _find_mismatch(self, step: Step, now_us: int, observed: ServerObservation) -> str | None:
         """Run the step on the model at `now_us` and describe the first mismatch, if any."""
-        self._said.clear()
+        self._published.clear()
         self.branches.forget()
         self._model.load(self._keys)
         self._model_us = now_us
@@ -550,66 +558,70 @@ class DifferentialHarness:
             reply = step.apply(self._model, self)
         except ServerError as error:
             reply = error
-        self._model_us = seen.keys_us
+        self._model_us = observed.keys_us
         keys = self._model.dump()
-        if not _replies_match(step, reply, seen):
-            return f"the model answers {reply}, the server {seen.reply!r}"
-        if self._said != seen.messages:
-            return f"the model publishes {self._said}, the server {seen.messages}"
-        for key in {*keys, *seen.keys}:
-            if not _keys_match(keys.get(key), seen.keys.get(key), seen):
-                return f"{key!r}: model {keys.get(key)}, server {seen.keys.get(key)}"
+        if not _replies_match(step, reply, observed):
+            return f"the model returns {reply}, the server {observed.reply!r}"
+        if self._published != observed.messages:
+            return f"the model publishes {self._published}, the server {observed.messages}"
+        for key in {*keys, *observed.keys}:
+            if not _keys_match(keys.get(key), observed.keys.get(key), observed):
+                return f"{key!r}: model {keys.get(key)}, server {observed.keys.get(key)}"
         return None
 
     def _publish(self, channel: bytes, text: bytes) -> None:
         if self.is_muted:
             raise ServerError("NOPERM")
-        self._said.append((channel, text))
+        self._published.append((channel, text))
 
 
-def _replies_match(step: Step, expected: object, seen: ServerObservation) -> bool:
+def _replies_match(step: Step, expected: object, observed: ServerObservation) -> bool:
     """Return whether the replies match. TTLs may differ by the duration of the call."""
     if expected is ...:
         return True
     if not isinstance(expected, list):
-        return _values_match(expected, seen.reply)
-    if not isinstance(seen.reply, list) or len(expected) != len(seen.reply):
+        return _values_match(expected, observed.reply)
+    if not isinstance(observed.reply, list) or len(expected) != len(observed.reply):
         return False
     if isinstance(step, Probe):
-        return bool(expected[0]) == bool(seen.reply[0])  # Error texts differ between servers.
+        return bool(expected[0]) == bool(observed.reply[0])  # Error texts differ between servers.
     left = step.ms_left_at if isinstance(step, ScriptStep) else ()
     return all(
-        _values_match(ours, theirs) or (at in left and _is_near(ours, theirs, seen.slack_ms))
-        for at, (ours, theirs) in enumerate(zip(expected, seen.reply, strict=True))
+        _values_match(ours, actual) or (at in left and _is_near(ours, actual, observed.slack_ms))
+        for at, (ours, actual) in enumerate(zip(expected, observed.reply, strict=True))
     )
 
 
-def _values_match(ours: object, theirs: object) -> bool:
-    if isinstance(ours, ServerError):  # Redis 6.2 and 7 add their own text around the error.
-        return isinstance(theirs, hiredis.ReplyError) and str(ours) in str(theirs)
-    return ours == theirs
+def _values_match(expected: object, actual: object) -> bool:
+    if isinstance(expected, ServerError):  # Redis 6.2 and 7 add their own text around the error.
+        return isinstance(actual, hiredis.ReplyError) and str(expected) in str(actual)
+    return expected == actual
 
 
-def _is_near(ours: object, theirs: object, slack_ms: int) -> bool:
-    if not (isinstance(ours, int) and isinstance(theirs, int)):
+def _is_near(expected: object, actual: object, slack_ms: int) -> bool:
+    if not (isinstance(expected, int) and isinstance(actual, int)):
         return False
-    return min(ours, theirs) >= 0 and abs(ours - theirs) <= slack_ms
+    return min(expected, actual) >= 0 and abs(expected - actual) <= slack_ms
 
 
-def _keys_match(ours: KeyDump | None, theirs: KeyDump | None, seen: ServerObservation) -> bool:
+def _keys_match(
+    expected: KeyDump | None, actual: KeyDump | None, observed: ServerObservation
+) -> bool:
     """Return whether two dumps of a key match. The key may have just expired on one side."""
-    if ours is None or theirs is None:
-        kept = ours or theirs
-        assert kept is not None
+    if expected is None or actual is None:
+        dump = expected or actual
+        assert dump is not None
         return (
-            kept.expires_at_ms is not None
-            and kept.expires_at_ms - seen.slack_ms <= seen.keys_us // 1000
+            dump.expires_at_ms is not None
+            and dump.expires_at_ms - observed.slack_ms <= observed.keys_us // 1000
         )
-    if ours.value != theirs.value or (ours.expires_at_ms is None) != (theirs.expires_at_ms is None):
+    if expected.value != actual.value or (expected.expires_at_ms is None) != (
+        actual.expires_at_ms is None
+    ):
         return False
-    if ours.expires_at_ms is None or theirs.expires_at_ms is None:
+    if expected.expires_at_ms is None or actual.expires_at_ms is None:
         return True
-    return abs(ours.expires_at_ms - theirs.expires_at_ms) <= seen.slack_ms
+    return abs(expected.expires_at_ms - actual.expires_at_ms) <= observed.slack_ms
 
 
 class RawConnection:
@@ -619,7 +631,7 @@ class RawConnection:
         self._socket = socket.create_connection(("127.0.0.1", port), timeout=60)
         self._reader = hiredis.Reader()
 
-    def ask(self, *commands: tuple[bytes, ...]) -> list[Any]:
+    def execute(self, *commands: tuple[bytes, ...]) -> list[Any]:
         """Pipeline the commands and return their replies, including errors."""
         self.send(*commands)
         return [self.read() for _ in commands]
@@ -664,12 +676,12 @@ def _extract_numbers(reply: object, keys: KeyspaceDump) -> Iterator[float]:
     for item in reply if isinstance(reply, list) else ():
         if isinstance(item, int):
             yield item
-    for kept in keys.values():
-        if isinstance(kept.value, bytes):
-            if kept.value.isdigit():
-                yield int(kept.value)
+    for dump in keys.values():
+        if isinstance(dump.value, bytes):
+            if dump.value.isdigit():
+                yield int(dump.value)
         else:
-            yield from (entry[1] for entry in kept.value if isinstance(entry, tuple))
+            yield from (entry[1] for entry in dump.value if isinstance(entry, tuple))
 
 
 class BranchCoverage:
@@ -680,7 +692,7 @@ class BranchCoverage:
         source = Path(file).read_text()
         marker = _BranchInstrumenter(source)
         tree = ast.fix_missing_locations(marker.visit(ast.parse(source)))
-        self._places = marker.places
+        self._branches = marker.branches
         self._new: set[tuple[int, bool]] = set()
         self._went: set[tuple[int, bool]] = set()
         self.twin: Any = ModuleType(module.__name__)
@@ -700,10 +712,10 @@ class BranchCoverage:
     def missed(self) -> list[str]:
         """The branches that were never verified. A loop counts as False when it ends."""
         return [
-            f"{place} is never {way}"
-            for number, place in enumerate(self._places)
-            for way in (True, False)
-            if (number, way) not in self._went
+            f"{place} is never {network}"
+            for number, place in enumerate(self._branches)
+            for network in (True, False)
+            if (number, network) not in self._went
         ]
 
     def _note(self, number: int, value: Any) -> Any:
@@ -721,7 +733,7 @@ class _BranchInstrumenter(ast.NodeTransformer):
     """Wraps every condition and loop, except in assertions, in a call that records it."""
 
     def __init__(self, source: str) -> None:
-        self.places: list[str] = []
+        self.branches: list[str] = []
         self._source = source
 
     def visit_Assert(self, node: ast.Assert) -> ast.AST:
@@ -731,18 +743,18 @@ class _BranchInstrumenter(ast.NodeTransformer):
         super().generic_visit(node)
         match node:
             case ast.If() | ast.IfExp() | ast.While():
-                node.test = self._marked("_went", node.test)
+                node.test = self._instrument("_went", node.test)
             case ast.BoolOp():  # The last operand does not cause a branch.
-                node.values[:-1] = [self._marked("_went", value) for value in node.values[:-1]]
+                node.values[:-1] = [self._instrument("_went", value) for value in node.values[:-1]]
             case ast.comprehension():
-                node.ifs = [self._marked("_went", test) for test in node.ifs]
+                node.ifs = [self._instrument("_went", test) for test in node.ifs]
             case ast.For():
-                node.iter = self._marked("_each", node.iter)
+                node.iter = self._instrument("_each", node.iter)
         return node
 
-    def _marked(self, how: str, node: ast.expr) -> ast.expr:
-        self.places.append(f"line {node.lineno}: {ast.get_source_segment(self._source, node)}")
-        number = ast.Constant(len(self.places) - 1)
+    def _instrument(self, how: str, node: ast.expr) -> ast.expr:
+        self.branches.append(f"line {node.lineno}: {ast.get_source_segment(self._source, node)}")
+        number = ast.Constant(len(self.branches) - 1)
         return ast.copy_location(ast.Call(ast.Name(how, ast.Load()), [number, node], []), node)
 
 
@@ -866,7 +878,7 @@ sequences = st.builds(
 
 
 def check_random_sequences(
-    world: DifferentialHarness, sequences: st.SearchStrategy[list[Step]]
+    harness: DifferentialHarness, sequences: st.SearchStrategy[list[Step]]
 ) -> None:
     """Compare the model with the server on `EXAMPLES` random sequences.
 
@@ -884,7 +896,7 @@ def check_random_sequences(
     )
     @given(sequences)
     def agree(sequence: list[Step]) -> None:
-        world.run(sequence)
+        harness.run(sequence)
 
     agree()
-    print(f"{world.runs} sequences, {world.steps} calls and steps")
+    print(f"{harness.runs} sequences, {harness.steps} calls and steps")

@@ -38,7 +38,7 @@ IN_MEMORY_EXCLUSIONS: Final = dict.fromkeys(
         "operations_survive_lost_reply",
         "unresponsive_server_does_not_delay_lease_loss",
     ],
-    "it lives in the process: there is no connection that could fail",
+    "an in-memory server has no connection that could fail",
 )
 """Contract cases that do not apply to `memory://`, with the reason."""
 
@@ -52,8 +52,7 @@ QUORUM_EXCLUSIONS: Final = dict.fromkeys(
         "ticket_transfers_lease_to_other_client",
         "once_shares_result_with_all_callers",
     ],
-    "nobody queues over a quorum, where each node would have another order: waiters try again; and "
-    "it has neither tickets nor results",
+    "a quorum has no wait queue, and does not support hand_over() or once()",
 )
 """Contract cases that do not apply to a quorum, with the reason."""
 
@@ -373,7 +372,7 @@ async def quorum_harness(servers: Sequence[LockServer]) -> AsyncIterator[RedisHa
 @asynccontextmanager
 async def memory_harness(nodes: int = 1) -> AsyncIterator[RedisHarness]:
     """Open a harness on one in-memory server, or on a quorum of `nodes` of them."""
-    urls = [f"memory://world {number}" for number in range(nodes)]
+    urls = [f"memory://harness {number}" for number in range(nodes)]
     async with AsyncExitStack() as stack:
 
         async def create_client(_: None, **options: Any) -> LockClient:

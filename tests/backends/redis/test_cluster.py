@@ -40,8 +40,8 @@ pytestmark = [REQUIRES_CLUSTER_SUPPORT, pytest.mark.deep]
 
 @module_fixture
 async def servers() -> AsyncIterator[LocalCluster]:
-    async with redis_servers.start_cluster(replicas=True) as made:
-        yield made
+    async with redis_servers.start_cluster(replicas=True) as created:
+        yield created
 
 
 @pytest.fixture
@@ -66,9 +66,9 @@ def messages(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     received: list[str] = []
     read = Subscriber._handle_reply
 
-    def record(inbox: Subscriber, reply: object) -> None:
+    def record(subscriber: Subscriber, reply: object) -> None:
         received.append(str(reply))
-        read(inbox, reply)
+        read(subscriber, reply)
 
     monkeypatch.setattr(Subscriber, "_handle_reply", record)
     return received
@@ -80,10 +80,10 @@ async def wait_for_message(messages: list[str], lease: Lease) -> None:
 
 @asynccontextmanager
 async def open_client(
-    cluster: LocalCluster, who: str = "ours", *, balancing: Any = None, **options: Any
+    cluster: LocalCluster, client_name: str = "ours", *, balancing: Any = None, **options: Any
 ) -> AsyncIterator[LockClient]:
-    """Open a client on a new `RedisCluster` whose connections are named `who`."""
-    redis = cluster.client(client_name=who, load_balancing_strategy=balancing)
+    """Open a client on a new `RedisCluster` whose connections are named `client_name`."""
+    redis = cluster.client(client_name=client_name, load_balancing_strategy=balancing)
     async with aclosing(redis), LockClient(redis, **options) as locks:
         yield locks
 
@@ -96,13 +96,13 @@ async def pick_name_per_primary(cluster: LocalCluster) -> dict[LockServer, str]:
 
 
 async def list_connections(
-    cluster: LocalCluster, who: str = "ours"
+    cluster: LocalCluster, client_name: str = "ours"
 ) -> list[tuple[LockServer, str]]:
-    """Return the node and the `CLIENT LIST` line of each connection named `who`."""
+    """Return the node and the `CLIENT LIST` line of each connection named `client_name`."""
     found = []
     for node in cluster.nodes:
         clients = str(await execute_command(node, "CLIENT", "LIST")).splitlines()
-        found += [(node, line) for line in clients if f" name={who} " in line]
+        found += [(node, line) for line in clients if f" name={client_name} " in line]
     return found
 
 
@@ -122,32 +122,32 @@ async def test_hand_off_message_from_any_node_reaches_the_subscriber(
 
     When the subscribed node is killed, the client subscribes on another node.
     """
-    async with open_client(cluster) as ours, open_client(cluster, "others") as others:
+    async with open_client(cluster) as client, open_client(cluster, "others") as other_client:
         by_node = await pick_name_per_primary(cluster)
-        await hand_off_leases(ours, others, messages, *by_node.values())
-        (inbox,) = [
+        await hand_off_leases(client, other_client, messages, *by_node.values())
+        (subscriber,) = [
             node for node, line in await list_connections(cluster, "others") if " sub=1 " in line
         ]
-        names = [name for node, name in by_node.items() if node is not inbox]
-        await hand_off_leases(ours, others, messages, *names, dies=inbox)
+        names = [name for node, name in by_node.items() if node is not subscriber]
+        await hand_off_leases(client, other_client, messages, *names, node_to_kill=subscriber)
 
 
 async def hand_off_leases(
-    ours: LockClient,
-    others: LockClient,
+    client: LockClient,
+    other_client: LockClient,
     messages: list[str],
     *names: str,
-    dies: LockServer | None = None,
+    node_to_kill: LockServer | None = None,
 ) -> None:
-    """Hand off locks from `ours` to `others` by message, optionally killing a node first."""
-    leases = [await ours.lock(name).acquire(wait_timeout=10) for name in names]
-    waiting = [asyncio.create_task(others.lock(name).acquire()) for name in names]
+    """Hand off locks to `other_client` by message, optionally killing a node first."""
+    leases = [await client.lock(name).acquire(wait_timeout=10) for name in names]
+    waiting = [asyncio.create_task(other_client.lock(name).acquire()) for name in names]
     for name in names:
-        await wait_for_waiters(ours, name, 1)
-    if dies is not None:
-        dies.kill()
-        await wait_until(lambda: not has_subscription(others))
-    await wait_until(lambda: has_subscription(others))
+        await wait_for_waiters(client, name, 1)
+    if node_to_kill is not None:
+        node_to_kill.kill()
+        await wait_until(lambda: not has_subscription(other_client))
+    await wait_until(lambda: has_subscription(other_client))
     for lease, waiter in zip(leases, waiting, strict=True):
         assert await lease.release() is True
         assert await (await waiter).release() is True
@@ -165,20 +165,20 @@ async def test_client_uses_one_connection_per_node_and_one_subscription(
 
     async def lines(*words: str) -> list[str]:
         """Return the `CLIENT LIST` lines that contain any of `words`."""
-        told = [line for _, line in await list_connections(cluster)]
-        return [line for line in told if any(word in line for word in words)]
+        clients = [line for _, line in await list_connections(cluster)]
+        return [line for line in clients if any(word in line for word in words)]
 
     redis = cluster.client(client_name="ours")
-    async with aclosing(redis), open_client(cluster, "others") as others:
+    async with aclosing(redis), open_client(cluster, "others") as other_client:
         letters = "{}%:/ aé鍵\n"
         names = ["".join(random.Random(n).choices(letters, k=n // 6 + 3)) for n in range(60)]
         assert len(set(names)) == 60
-        leases = [await others.lock(name).acquire(wait_timeout=10) for name in names]
+        leases = [await other_client.lock(name).acquire(wait_timeout=10) for name in names]
         before = count_tasks()
         async with LockClient(redis) as locks:
             waiting = [asyncio.create_task(locks.lock(name).acquire()) for name in names]
             for name in names:
-                await wait_for_waiters(others, name, 1)
+                await wait_for_waiters(other_client, name, 1)
             await wait_until(lambda: has_subscription(locks))
             assert len(await lines(" cmd=evalsha ")) == 3
             assert len(await lines(" sub=1 ")) == 1
@@ -281,10 +281,10 @@ async def plan_slot_migration(cluster: LocalCluster) -> tuple[str, int, LockServ
 
 async def test_lease_and_waiter_survive_slot_migration(cluster: LocalCluster) -> None:
     name, slot, source, target = await plan_slot_migration(cluster)
-    async with open_client(cluster) as ours, open_client(cluster, "others") as others:
-        lease = await ours.lock(name, ttl=60).acquire(wait_timeout=10)
-        waiting = asyncio.create_task(others.lock(name, ttl=60).acquire(wait_timeout=20))
-        await wait_for_waiters(ours, name, 1)
+    async with open_client(cluster) as client, open_client(cluster, "others") as other_client:
+        lease = await client.lock(name, ttl=60).acquire(wait_timeout=10)
+        waiting = asyncio.create_task(other_client.lock(name, ttl=60).acquire(wait_timeout=20))
+        await wait_for_waiters(client, name, 1)
         await cluster.begin_move(slot, source, target)
         assert len(await cluster.move_keys(slot, source, target)) == 4
         await cluster.end_move(slot, source, target)
@@ -322,18 +322,20 @@ async def test_acquire_waits_for_partial_slot_migration(
     """
     name, slot, source, target = await plan_slot_migration(cluster)
     keys = _keys.build_keys("aiodlock:", name)
-    async with open_client(cluster) as ours, open_client(cluster, "others") as others:
-        lease = await getattr(ours, kind)(name, ttl=30).acquire(wait_timeout=10)
+    async with open_client(cluster) as client, open_client(cluster, "others") as other_client:
+        lease = await getattr(client, kind)(name, ttl=30).acquire(wait_timeout=10)
         await cluster.begin_move(slot, source, target)
         if keys_are == "there":
             moved = [keys.lock, keys.grants] if kind == "reader" else [keys.lock]
             there = (redis_servers.HOST, target.port, "", 0, 5000)
             await execute_command(source, "MIGRATE", *there, "KEYS", *moved)
-        other = (others.writer if kind == "reader" else others.lock)(name)
+        other = (other_client.writer if kind == "reader" else other_client.lock)(name)
         waiting = asyncio.create_task(other.acquire(wait_timeout=20))
         for ttl in (60, 120):
             assert await lease.extend(ttl) > ttl / 2
-        await wait_until(lambda: any(wait._last_error for wait in others._runtime._acquire_loops))  # type: ignore[union-attr]
+        await wait_until(
+            lambda: any(wait._last_error for wait in other_client._runtime._acquire_loops)  # type: ignore[union-attr]
+        )
         assert not waiting.done()
         assert await lease.release() is True
         assert [await has_no_keys(node, name) for node in (source, target)] == [True, True]
@@ -350,11 +352,11 @@ async def test_hand_off_works_at_the_start_of_slot_migration(
 ) -> None:
     """All four keys are still on the source node, so the hand-off works as usual."""
     name, slot, source, target = await plan_slot_migration(cluster)
-    async with open_client(cluster) as ours, open_client(cluster, "others") as others:
-        lease = await ours.lock(name).acquire(wait_timeout=10)
-        waiting = [asyncio.create_task(others.lock(name).acquire()) for _ in range(2)]
-        await wait_for_waiters(ours, name, 2)
-        await wait_until(lambda: has_subscription(others))
+    async with open_client(cluster) as client, open_client(cluster, "others") as other_client:
+        lease = await client.lock(name).acquire(wait_timeout=10)
+        waiting = [asyncio.create_task(other_client.lock(name).acquire()) for _ in range(2)]
+        await wait_for_waiters(client, name, 2)
+        await wait_until(lambda: has_subscription(other_client))
         await cluster.begin_move(slot, source, target)
         assert await lease.release() is True
         done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -392,21 +394,21 @@ async def test_lease_and_queue_survive_failover(
     on_other = [cluster.find_name_on_node(other, owners, nth=nth) for nth in range(2)]
     order: list[int] = []
 
-    async def queue(locks: LockClient, place: int) -> None:
+    async def queue(locks: LockClient, position: int) -> None:
         async with locks.lock(name, ttl=60).acquire(wait_timeout=30):
-            order.append(place)
+            order.append(position)
 
     quick: dict[str, Any] = {"request_timeout": 1.0, "balancing": balancing}
     async with (
-        open_client(cluster, **quick) as ours,
-        open_client(cluster, "others", **quick) as others,
+        open_client(cluster, **quick) as client,
+        open_client(cluster, "others", **quick) as other_client,
     ):
-        lease = await ours.lock(name, ttl=60).acquire(wait_timeout=10)
-        bystander = await ours.lock(on_other[0]).acquire(wait_timeout=10)
+        lease = await client.lock(name, ttl=60).acquire(wait_timeout=10)
+        bystander = await client.lock(on_other[0]).acquire(wait_timeout=10)
         waiting = []
-        for place, locks in enumerate([others, ours, others]):
-            waiting.append(asyncio.create_task(queue(locks, place)))
-            await wait_for_waiters(ours, name, place + 1)
+        for position, locks in enumerate([other_client, client, other_client]):
+            waiting.append(asyncio.create_task(queue(locks, position)))
+            await wait_for_waiters(client, name, position + 1)
         replica = await cluster.get_replica(lock_slot(name))
         await wait_for_replication(primary, replica)
         if how == "CLUSTER FAILOVER":
@@ -417,7 +419,7 @@ async def test_lease_and_queue_survive_failover(
         taking_over = asyncio.create_task(wait_for_slot_takeover(cluster, lock_slot(name), primary))
         while not taking_over.done():
             await bystander.extend()
-            async with others.lock(on_other[1]).acquire(wait_timeout=HANG_TIMEOUT_S):
+            async with other_client.lock(on_other[1]).acquire(wait_timeout=HANG_TIMEOUT_S):
                 await asyncio.sleep(0.05)
         await taking_over
         await extend_with_retry(lease)
@@ -469,18 +471,18 @@ async def test_failed_node_is_queried_last_for_the_slot_map(
 
     async with open_client(cluster, request_timeout=1.0) as locks:
         lease = await locks.lock(name).acquire(wait_timeout=10)
-        store: Any = locks._runtime.backend  # type: ignore[union-attr]
+        backend: Any = locks._runtime.backend  # type: ignore[union-attr]
         victim.pause()
         with pytest.raises(ServerUnreachable):
             await lease.extend()
         key = _keys.build_keys("aiodlock:", name).lock
-        await wait_until(lambda: store._router.get_multiplexer(key) is None)
+        await wait_until(lambda: backend._router.get_multiplexer(key) is None)
         monkeypatch.setattr(random, "shuffle", victim_first)
-        await wait_until(store._router._refresh_task.done)
-        store._router._needs_refresh = True
+        await wait_until(backend._router._refresh_task.done)
+        backend._router._needs_refresh = True
         async with locks.lock(elsewhere).acquire(wait_timeout=HANG_TIMEOUT_S):
             # Asking the frozen node first would use up every attempt to refresh the slot map.
-            assert not store._router._needs_refresh
+            assert not backend._router._needs_refresh
         victim.resume()
 
 
@@ -504,10 +506,10 @@ async def test_lease_and_waiter_survive_a_short_node_pause(
     cluster: LocalCluster,
 ) -> None:
     victim, name = next(iter((await pick_name_per_primary(cluster)).items()))
-    async with open_client(cluster) as ours, open_client(cluster, "others") as others:
-        lease = await ours.lock(name, ttl=60).acquire(wait_timeout=10)
-        waiting = asyncio.create_task(others.lock(name, ttl=60).acquire(wait_timeout=20))
-        await wait_for_waiters(ours, name, 1)
+    async with open_client(cluster) as client, open_client(cluster, "others") as other_client:
+        lease = await client.lock(name, ttl=60).acquire(wait_timeout=10)
+        waiting = asyncio.create_task(other_client.lock(name, ttl=60).acquire(wait_timeout=20))
+        await wait_for_waiters(client, name, 1)
         victim.pause()
         await asyncio.sleep(redis_servers.NODE_TIMEOUT_S / 2)
         victim.resume()
@@ -523,39 +525,39 @@ async def test_holders_never_overlap_during_failovers_and_migrations(cluster: Lo
     A planned failover preserves all writes, which a failover after a crash may not.
     """
     name, slot, source, target = await plan_slot_migration(cluster)
-    inside = 0
+    holders = 0
     tokens: list[int] = []
-    is_over = False
+    should_stop = False
 
     async def work(locks: LockClient) -> None:
-        nonlocal inside
-        while not is_over:
+        nonlocal holders
+        while not should_stop:
             async with locks.lock(name, ttl=60).acquire(wait_timeout=30) as lease:
-                assert inside == 0, "two holders"
-                inside += 1
+                assert holders == 0, "two holders"
+                holders += 1
                 tokens.append(lease.fencing_token)
                 await asyncio.sleep(0.002)
-                inside -= 1
+                holders -= 1
 
-    async def go_on() -> None:
+    async def wait_for_progress() -> None:
         enough = len(tokens) + 20
         await wait_until(lambda: len(tokens) > enough)
 
-    async with open_client(cluster) as ours, open_client(cluster, "others") as others:
-        workers = [asyncio.create_task(work(locks)) for locks in (ours, others) * 3]
+    async with open_client(cluster) as client, open_client(cluster, "others") as other_client:
+        workers = [asyncio.create_task(work(locks)) for locks in (client, other_client) * 3]
         for there, back in ((source, target), (target, source)):
-            await go_on()
+            await wait_for_progress()
             await cluster.begin_move(slot, there, back)
             await asyncio.sleep(0.1)
             await cluster.end_move(slot, there, back)
         for _ in range(2):
-            await go_on()
+            await wait_for_progress()
             primary = await cluster.get_primary(slot)
             await execute_command(await cluster.get_replica(slot), "CLUSTER", "FAILOVER")
             await wait_for_slot_takeover(cluster, slot, primary)
             await cluster.wait_healthy()
-        await go_on()
-        is_over = True
+        await wait_for_progress()
+        should_stop = True
         async with asyncio.timeout(HANG_TIMEOUT_S):
             await asyncio.gather(*workers)
     assert tokens == sorted(set(tokens))

@@ -104,16 +104,16 @@ async def test_concurrent_requests_are_batched_into_few_writes(
         return int((await redis.info("stats"))["total_reads_processed"])
 
     writes = 1 + math.ceil(99 / _multiplexer._WRITE_BATCH_SIZE)
-    tap = traffic.ConnectionSpy()
-    async with traffic.create_spied_client(server.url, tap) as client, LockClient(client) as locks:
+    spy = traffic.ConnectionSpy()
+    async with traffic.create_spied_client(server.url, spy) as client, LockClient(client) as locks:
         await warm_up(locks)
-        before, reads_before = len(tap.writes), await reads()
+        before, reads_before = len(spy.writes), await reads()
         leases = await acquire_many(locks, 100)
-        assert b"".join(tap.writes[before:]).count(b"\r\nEVALSHA\r\n") == 100
-        assert len(tap.writes) - before == writes
+        assert b"".join(spy.writes[before:]).count(b"\r\nEVALSHA\r\n") == 100
+        assert len(spy.writes) - before == writes
         assert await reads() - reads_before <= 10 + writes  # Reads of 16 KiB, plus the INFO.
         assert await release_many(leases) == [True] * 100
-        assert len(tap.writes) - before == 2 * writes
+        assert len(spy.writes) - before == 2 * writes
 
 
 @pytest.mark.realtime
@@ -149,8 +149,8 @@ async def test_late_replies_are_not_delivered_to_other_callers(
     proxy: ChaosProxy, redis: Redis
 ) -> None:
     """Thirty callers time out, and their replies arrive after new requests were sent."""
-    tap = traffic.ConnectionSpy()
-    async with traffic.create_spied_client(proxy.url, tap) as client, LockClient(client) as locks:
+    spy = traffic.ConnectionSpy()
+    async with traffic.create_spied_client(proxy.url, spy) as client, LockClient(client) as locks:
         await warm_up(locks)
         proxy.black_hole()
         tried = await asyncio.gather(
@@ -158,13 +158,13 @@ async def test_late_replies_are_not_delivered_to_other_callers(
             return_exceptions=True,
         )
         assert [type(result) for result in tried] == [ServerUnreachable] * 30
-        asked = asyncio.create_task(acquire_many(locks, 60))
+        acquiring = asyncio.create_task(acquire_many(locks, 60))
         await asyncio.sleep(0.05)
         proxy.heal()
-        leases = await asked
+        leases = await acquiring
         assert await are_stored(redis, *leases)
         assert await release_many(leases) == [True] * 60
-        assert tap.max_open <= 3
+        assert spy.max_open <= 3
     assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
@@ -172,18 +172,18 @@ async def test_stalled_connection_adds_only_one_spare_connection(
     proxy: ChaosProxy, redis: Redis
 ) -> None:
     """While the main connection is stalled, ten leases share one borrowed connection."""
-    tap = traffic.ConnectionSpy()
-    async with traffic.create_spied_client(proxy.url, tap) as client, LockClient(client) as locks:
+    spy = traffic.ConnectionSpy()
+    async with traffic.create_spied_client(proxy.url, spy) as client, LockClient(client) as locks:
         await warm_up(locks)
         leases = await acquire_many(locks, 10, ttl=0.9)
-        assert tap.max_open == 2
-        silent = traffic.stall_replies(proxy, "extend")
-        await wait_until(lambda: silent.hits == 1)
+        assert spy.max_open == 2
+        stall = traffic.stall_replies(proxy, "extend")
+        await wait_until(lambda: stall.hits == 1)
         end = time.monotonic() + 1.0
         while time.monotonic() < end:
             assert await are_stored(redis, *leases)
             await asyncio.sleep(0.05)
-        assert tap.max_open == 3
+        assert spy.max_open == 3
         assert [lease.is_held for lease in leases] == [True] * 10
         assert await release_many(leases) == [True] * 10
 
@@ -199,7 +199,7 @@ async def assert_acquire_gives_up(
     `within_s` is the additional tolerance for timers.
     """
     with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
-        await locks.lock(f"in vain {wait_timeout}").acquire(wait_timeout=wait_timeout)
+        await locks.lock(f"unreachable {wait_timeout}").acquire(wait_timeout=wait_timeout)
     assert wait_timeout <= watch.elapsed_s < wait_timeout + 0.1 + within_s
 
 
@@ -299,18 +299,18 @@ async def test_short_waits_do_not_starve_a_long_wait(
     """On a new client, the shared setup must not be limited by the shortest timeout."""
     locks = make_client(proxy.url)
 
-    async def hurry() -> None:
+    async def start_short_waits() -> None:
         async with asyncio.TaskGroup() as group:
             for n in range(1000):
-                group.create_task(ask(n))
+                group.create_task(wait_briefly(n))
                 await asyncio.sleep(0.01)
 
-    async def ask(n: int) -> None:
+    async def wait_briefly(n: int) -> None:
         with suppress(ServerUnreachable):
             await locks.lock(f"short {n}").try_acquire(wait_timeout=0.02)
 
     proxy.delay_replies(0.15)
-    hasty = asyncio.create_task(hurry())
+    short_waits = asyncio.create_task(start_short_waits())
     try:
         await asyncio.sleep(0.05)
         with traffic.Stopwatch() as watch:
@@ -318,9 +318,9 @@ async def test_short_waits_do_not_starve_a_long_wait(
         assert watch.elapsed_s < 2
         assert lease.is_held
     finally:
-        hasty.cancel()
-    await asyncio.wait((hasty,))
-    assert hasty.cancelled()
+        short_waits.cancel()
+    await asyncio.wait((short_waits,))
+    assert short_waits.cancelled()
     proxy.heal()
     assert await lease.release()
 
@@ -519,14 +519,14 @@ async def test_temporary_server_error_is_the_cause_of_a_failed_wait(
     server.script_error = None
 
 
-def was_refused(locks: LockClient, words: str) -> bool:
-    """Return whether a waiter's last request failed with an error that contains `words`."""
+def was_refused(locks: LockClient, message: str) -> bool:
+    """Return whether a waiter's last request failed with an error that contains `message`."""
     assert locks._runtime is not None
-    return any(words in str(wait._last_error) for wait in locks._runtime._acquire_loops)
+    return any(message in str(wait._last_error) for wait in locks._runtime._acquire_loops)
 
 
 @pytest.mark.parametrize(
-    ("trouble", "words"),
+    ("fault", "message"),
     [
         pytest.param(demoted_to_replica, "read only", id="READONLY"),
         pytest.param(out_of_memory, "maxmemory", id="OOM"),
@@ -536,7 +536,7 @@ def was_refused(locks: LockClient, words: str) -> bool:
 )
 @pytest.mark.realtime
 async def test_lease_and_waiter_survive_temporary_server_error(
-    trouble: Callable[[Redis], AbstractAsyncContextManager[None]], words: str
+    fault: Callable[[Redis], AbstractAsyncContextManager[None]], message: str
 ) -> None:
     with lock_server() as server:
         async with (
@@ -545,9 +545,9 @@ async def test_lease_and_waiter_survive_temporary_server_error(
         ):
             await warm_up(locks)
             lease = await locks.lock("kept", ttl=60).acquire()
-            async with trouble(redis):
+            async with fault(redis):
                 waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=30))
-                await wait_until(lambda: was_refused(locks, words))
+                await wait_until(lambda: was_refused(locks, message))
                 assert not waiting.done()
             granted = await waiting
             assert lease.is_held
@@ -578,8 +578,8 @@ async def test_reconnects_are_limited_to_20_per_second(refusal: str) -> None:
             await asyncio.sleep(1)
             began_at, before = time.monotonic(), await traffic.count_accepted_connections(admin)
             await asyncio.sleep(2)
-            made = await traffic.count_accepted_connections(admin) - before
-            assert 2 <= made <= 20 * (time.monotonic() - began_at) + 1
+            accepted = await traffic.count_accepted_connections(admin) - before
+            assert 2 <= accepted <= 20 * (time.monotonic() - began_at) + 1
             for wait in waits:
                 wait.cancel()
             await asyncio.wait(waits)
@@ -632,7 +632,7 @@ async def test_wrong_password_raises_without_retries(proxy: ChaosProxy) -> None:
 
 
 @pytest.mark.parametrize(
-    ("option", "query", "need"),
+    ("option", "query", "message"),
     [
         (("--requirepass", "secret"), "", "a password is required"),
         (("--requirepass", "secret"), "?protocol=2", "a password is required"),
@@ -642,11 +642,11 @@ async def test_wrong_password_raises_without_retries(proxy: ChaosProxy) -> None:
 )
 @pytest.mark.realtime
 async def test_login_error_says_what_is_missing(
-    option: tuple[str, ...], query: str, need: str
+    option: tuple[str, ...], query: str, message: str
 ) -> None:
     with lock_server(*option) as server:
         async with LockClient.from_url(f"{server.url}{query}") as locks:
-            with pytest.raises(NotAllowedError, match=need):
+            with pytest.raises(NotAllowedError, match=message):
                 await locks.lock("a").acquire()
 
 
@@ -680,14 +680,14 @@ async def test_redis_py_retries_do_not_exceed_wait_timeout() -> None:
 async def test_waiter_survives_credential_provider_outage(server: LockServer) -> None:
     # Unlike Redis, fakeredis rejects AUTH for a user without a password.
     async with redis_servers.create_acl_user(server, "~*", "&*", "+@all") as user:
-        cloud = redis_servers.FlakyCredentialProvider(user)
-        cloud.is_unavailable = True
-        redis = Redis(port=server.port, credential_provider=cloud)
+        provider = redis_servers.FlakyCredentialProvider(user)
+        provider.is_unavailable = True
+        redis = Redis(port=server.port, credential_provider=provider)
         async with redis, LockClient(redis) as locks:
             waiting = asyncio.create_task(locks.lock("a").acquire())
             await asyncio.sleep(0.3)
             assert not waiting.done()
-            cloud.is_unavailable = False
+            provider.is_unavailable = False
             await (await waiting).release()
 
 
@@ -701,9 +701,9 @@ async def rewriting_proxy(
     server: LockServer | ChaosProxy,
 ) -> AsyncIterator[tuple[str, list[bytes]]]:
     """Start a proxy that replaces each request with one popped from the yielded list."""
-    instead: list[bytes] = []
+    replacements: list[bytes] = []
 
-    async def pass_on(
+    async def forward(
         reader: asyncio.StreamReader, writer: asyncio.StreamWriter, swap: list[bytes]
     ) -> None:
         with contextlib.suppress(ConnectionError):  # A client that times out may reset it.
@@ -713,13 +713,13 @@ async def rewriting_proxy(
 
     async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         to_server = await asyncio.open_connection("127.0.0.1", server.port)
-        async with asyncio.TaskGroup() as ways:
-            ways.create_task(pass_on(reader, to_server[1], instead))
-            ways.create_task(pass_on(to_server[0], writer, []))
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(forward(reader, to_server[1], replacements))
+            tasks.create_task(forward(to_server[0], writer, []))
 
     with contextlib.closing(await asyncio.start_server(relay, "127.0.0.1", 0)) as listening:
         port = listening.sockets[0].getsockname()[1]
-        yield f"redis://127.0.0.1:{port}", instead
+        yield f"redis://127.0.0.1:{port}", replacements
 
 
 async def test_client_reauthenticates_after_noauth(
@@ -731,21 +731,21 @@ async def test_client_reauthenticates_after_noauth(
         async with locks.lock("a"):
             return True
 
-    async with rewriting_proxy(proxy) as (url, instead), make_client(url) as locks:
+    async with rewriting_proxy(proxy) as (url, replacements), make_client(url) as locks:
         refusal = make_request_returning("redis.error_reply('NOAUTH Authentication required.')")
         await warm_up(locks)
         lease = await locks.lock("kept", ttl=1.2).acquire()
         before = proxy.connections
-        instead.append(refusal)
-        await wait_until(lambda: not instead)  # The watchdog gets the error first.
+        replacements.append(refusal)
+        await wait_until(lambda: not replacements)  # The watchdog gets the error first.
         await asyncio.sleep(0.3)
         assert lease.state == "held"
         assert proxy.connections > before
         for call in (lease.extend, locks.lock("a").inspect, use, lease.release):
             assert not (await locks.lock("b").inspect()).held  # Reconnects.
-            instead.append(refusal)
+            replacements.append(refusal)
             assert await call()
-            assert not instead
+            assert not replacements
 
 
 @pytest.mark.parametrize(
@@ -762,16 +762,16 @@ async def test_malformed_reply_raises_server_unreachable(
     make_client: MakeClient, server: LockServer, reply: str, act: str
 ) -> None:
     """A reply from a broken proxy must cause neither a hang nor an internal error."""
-    async with rewriting_proxy(server) as (url, instead):
+    async with rewriting_proxy(server) as (url, replacements):
         locks = make_client(url, ttl=5, request_timeout=0.3)
         lock = locks.lock("garbled")
         await (await lock.acquire()).release()
         lease = await lock.acquire() if act in ("extend", "release") else None
-        instead += [make_request_returning(reply)] * 10_000
+        replacements += [make_request_returning(reply)] * 10_000
         async with asyncio.timeout(10):
             with pytest.raises(ServerUnreachable):
                 await getattr(lease or lock, act)()
-        instead.clear()
+        replacements.clear()
         if lease is not None:
             await lease.release()
         await locks.aclose()
@@ -807,10 +807,10 @@ async def test_users_pool_is_unchanged_after_close(server: LockServer, redis: Re
     class Mine(Retry):
         """Recognizable by type, because older redis-py copies the object per connection."""
 
-    tap = traffic.ConnectionSpy()
+    spy = traffic.ConnectionSpy()
     retry = Mine(ConstantBackoff(0.01), 4)
     options: dict[str, Any] = {"socket_timeout": 7, "retry": retry, "client_name": "mine"}
-    async with traffic.create_spied_client(server.url, tap, **options) as client:
+    async with traffic.create_spied_client(server.url, spy, **options) as client:
         assert await client.ping()
         async with LockClient(client) as locks:
             await warm_up(locks)
@@ -820,10 +820,10 @@ async def test_users_pool_is_unchanged_after_close(server: LockServer, redis: Re
             assert await client.ping()
             assert await has_connections(redis, "mine", 3)
         await wait_until(lambda: has_connections(redis, "mine", 1))
-        assert {connection.socket_timeout for connection in tap.connections} == {7}
-        assert {type(connection.retry) for connection in tap.connections} == {Mine}
+        assert {connection.socket_timeout for connection in spy.connections} == {7}
+        assert {type(connection.retry) for connection in spy.connections} == {Mine}
         idle, used = (n for n, _ in client.connection_pool.get_connection_count())
-        assert (idle, used) == (len(tap.connections), 0)
+        assert (idle, used) == (len(spy.connections), 0)
         assert await client.ping()
 
 
@@ -912,7 +912,7 @@ async def test_clients_sharing_a_pool_are_independent(server: LockServer, redis:
         await wait_until(lambda: has_connections(redis, "shared", 0))
 
 
-@pytest.mark.parametrize("door", ["from_url", "quorum"])
+@pytest.mark.parametrize("constructor", ["from_url", "quorum"])
 @pytest.mark.parametrize(
     "url",
     [
@@ -930,10 +930,10 @@ async def test_clients_sharing_a_pool_are_independent(server: LockServer, redis:
         *("redis://h?retry=3", "redis://h?protocol=9", "redis://h?encoding=s3cret"),
     ],
 )
-def test_invalid_url_is_rejected_without_leaking_secrets(url: str, door: str) -> None:
+def test_invalid_url_is_rejected_without_leaking_secrets(url: str, constructor: str) -> None:
     """The error must not quote the URL, because any part could belong to the password."""
     with pytest.raises(ValueError, match="Invalid Redis URL") as refused:
-        if door == "from_url":
+        if constructor == "from_url":
             LockClient.from_url(url)
         else:
             LockClient.quorum(["redis://a", "redis://b", url])
@@ -955,22 +955,22 @@ async def test_pool_of_two_connections_is_enough(
     """Hand-offs and reconnects work. Only the spare connection is unavailable."""
     async with (
         make_client(f"{proxy.url}?max_connections=2", request_timeout=0.4) as locks,
-        make_client() as others,
+        make_client() as other_locks,
     ):
         await warm_up(locks)
-        theirs = await others.lock("a").acquire()
+        theirs = await other_locks.lock("a").acquire()
         waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=5))
-        await redis_servers.wait_for_waiters(others, "a", 1)
+        await redis_servers.wait_for_waiters(other_locks, "a", 1)
         with traffic.Stopwatch() as watch:
             await theirs.release()
             lease = await waiting
         assert watch.elapsed_s == approx_s(0)
         proxy.kill_connections()
         assert await lease.extend() > 0
-        silent = traffic.stall_replies(proxy, "extend")
+        stall = traffic.stall_replies(proxy, "extend")
         with suppress(ServerUnreachable):
             await lease.extend()
-        assert silent.hits == 1
+        assert stall.hits == 1
         assert lease.is_held
         assert await lease.extend() > 0
         assert await lease.release()
@@ -986,11 +986,11 @@ async def test_exhausted_pool_falls_back_to_polling_with_one_warning(
         return any(task.get_name() == "aiodlock subscriber" for task in asyncio.all_tasks())
 
     pool = ConnectionPool.from_url(server.url, max_connections=2)
-    async with Redis.from_pool(pool) as client, make_client() as others:
+    async with Redis.from_pool(pool) as client, make_client() as other_locks:
         taken: Connection = await pool.get_connection()  # type: ignore[no-untyped-call]
         async with LockClient(client) as locks:
             for _ in range(2):
-                theirs = await others.lock("a").acquire()
+                theirs = await other_locks.lock("a").acquire()
                 waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=10))
                 await asyncio.sleep(0.15)  # Several attempts to subscribe fail.
                 await theirs.release()
@@ -1012,10 +1012,10 @@ async def test_exhausted_blocking_pool_does_not_block_waiters(
 ) -> None:
     """An exhausted pool only prevents subscribing, and closing wakes the pool's waiters."""
     pool = BlockingConnectionPool.from_url(server.url, max_connections=2, timeout=5)
-    async with Redis.from_pool(pool) as client, make_client() as others:
+    async with Redis.from_pool(pool) as client, make_client() as other_locks:
         taken: Connection = await pool.get_connection()  # type: ignore[no-untyped-call]
         locks = LockClient(client)
-        theirs = await others.lock("a").acquire()
+        theirs = await other_locks.lock("a").acquire()
         waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=5))
         await asyncio.sleep(0.1)
         await theirs.release()
@@ -1064,9 +1064,9 @@ async def test_locking_is_independent_of_protocol_and_decoding(
     async with (
         Redis(**options) as client,
         LockClient(client, label="one") as locks,
-        LockClient.from_url(server.url) as others,
+        LockClient.from_url(server.url) as other_locks,
     ):
-        theirs = await others.lock(name).acquire()
+        theirs = await other_locks.lock(name).acquire()
         assert await redis.get(key) == f"{theirs.owner_token}/{theirs.fencing_token}"
         waiting = asyncio.create_task(locks.lock(name).acquire(wait_timeout=5))
         await wait_until(lambda: redis.zcard(f"{key}:queue"))
@@ -1121,10 +1121,12 @@ async def test_lease_and_waiters_survive_when_the_body_exhausts_the_pool(
 
 def test_backend_uses_only_public_redis_py_names() -> None:
     """The only exception is the stream writer, which gives access to the transport."""
-    rooms = sorted((Path(aiodlock.__file__).parent / "_backends" / "redis").rglob("*.py"))
-    assert len(rooms) >= 5
+    modules = sorted((Path(aiodlock.__file__).parent / "_backends" / "redis").rglob("*.py"))
+    assert len(modules) >= 5
     assert {
-        room.name: names for room in rooms if (names := find_private_names(room.read_text()))
+        module.name: names
+        for module in modules
+        if (names := find_private_names(module.read_text()))
     } == {"transport.py": ["_writer"]}
     # Check that the detector itself works.
     assert find_private_names("held.connection._writer.write(b'')\nself._mine = 1") == ["_writer"]
@@ -1150,13 +1152,13 @@ def find_private_names(source: str) -> list[str]:
 
 
 async def test_users_socket_timeout_does_not_close_an_idle_connection(proxy: ChaosProxy) -> None:
-    tap = traffic.ConnectionSpy()
+    spy = traffic.ConnectionSpy()
     async with (
-        traffic.create_spied_client(proxy.url, tap, socket_timeout=0.1) as client,
+        traffic.create_spied_client(proxy.url, spy, socket_timeout=0.1) as client,
         LockClient(client) as locks,
     ):
         lease = await locks.lock("n").acquire()
         await asyncio.sleep(0.3)
-        assert tap.connects == 1
+        assert spy.connects == 1
         assert await lease.release() is True
-        assert tap.connects == 1
+        assert spy.connects == 1

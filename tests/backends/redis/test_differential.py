@@ -455,16 +455,16 @@ HANDWRITTEN_SEQUENCES: Final[list[list[Step]]] = [
 
 def test_model_matches_server_on_handwritten_sequences(server: LockServer) -> None:
     """The sequences must also cover every branch of the model."""
-    with DifferentialHarness(server) as world:
-        world.run([Acquire(0, TOKEN_A), Release(0, TOKEN_A)])
-        missed = world.branches.missed  # Check that coverage tracking itself works.
+    with DifferentialHarness(server) as harness:
+        harness.run([Acquire(0, TOKEN_A), Release(0, TOKEN_A)])
+        missed = harness.branches.missed  # Check that coverage tracking itself works.
         assert any("state.is_uncontended() is never False" in place for place in missed)
         assert not any("state.is_uncontended() is never True" in place for place in missed)
         for sequence in HANDWRITTEN_SEQUENCES:
-            world.run(sequence)
-        assert world.branches.missed == []
+            harness.run(sequence)
+        assert harness.branches.missed == []
 
 
 def test_model_matches_server_on_random_sequences(server: LockServer) -> None:
-    with DifferentialHarness(server) as world:
-        check_random_sequences(world, sequences)
+    with DifferentialHarness(server) as harness:
+        check_random_sequences(harness, sequences)

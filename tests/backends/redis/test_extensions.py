@@ -42,18 +42,18 @@ async def read_ttls_ms(redis: Redis, leases: list[Lease]) -> list[int]:
 
 async def extend_in_batch(leases: list[Lease], ttl: float = 60.0) -> Sequence[Any]:
     """Extend the leases in one call, as the watchdog does."""
-    store = get_controller(leases[0])._context.backend
+    backend = get_controller(leases[0])._context.backend
     grants = [get_controller(lease) for lease in leases]
-    return await store.extend(grants, ttl_ms=_clock.to_milliseconds(ttl), timeout=30.0)
+    return await backend.extend(grants, ttl_ms=_clock.to_milliseconds(ttl), timeout=30.0)
 
 
 def make_extensions_due(locks: LockClient, leases: list[Lease]) -> None:
     """Make the watchdog extend the leases now."""
     assert locks._runtime is not None
     watchdog = locks._runtime._watchdog
-    for hold in map(get_controller, leases):
-        watchdog.stop(hold)
-        watchdog._schedule(hold, 0)
+    for controller in map(get_controller, leases):
+        watchdog.stop(controller)
+        watchdog._schedule(controller, 0)
 
 
 async def test_batch_contains_at_most_100_leases(
@@ -139,11 +139,11 @@ async def test_lease_of_a_closing_client_is_extended_only_until_released(locks: 
     """The lease needs extending until it is released, because its block is still running."""
     with pytest.raises(LeaseLostError):
         async with locks.lock("n") as lease:
-            hold = get_controller(lease)
-            hold.mark_lost(LostReason.CLOSED, cancel_scopes=False)
-            assert hold.needs_extension()
-            hold.mark_released()
-            assert not hold.needs_extension()
+            controller = get_controller(lease)
+            controller.mark_lost(LostReason.CLOSED, cancel_scopes=False)
+            assert controller.needs_extension()
+            controller.mark_released()
+            assert not controller.needs_extension()
 
 
 async def test_released_lease_is_not_extended(
@@ -234,16 +234,16 @@ async def test_urgent_lease_is_not_batched_with_longer_timeouts(
     locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with hold_leases(locks, 3) as leases:
-        hasty = get_controller(leases[1])
-        hasty._machine.deadline = _clock.now() + 1
-        store, times = hasty._context.backend, []
-        extend = store.extend
+        urgent = get_controller(leases[1])
+        urgent._machine.deadline = _clock.now() + 1
+        backend, times = urgent._context.backend, []
+        extend = backend.extend
 
-        async def seen(grants: Any, *, ttl_ms: int, timeout: float) -> Any:
+        async def record_extend(grants: Any, *, ttl_ms: int, timeout: float) -> Any:
             times.append((len(grants), round(timeout, 1)))
             return await extend(grants, ttl_ms=ttl_ms, timeout=timeout)
 
-        monkeypatch.setattr(store, "extend", seen)
+        monkeypatch.setattr(backend, "extend", record_extend)
         make_extensions_due(locks, leases)
         await wait_until(lambda: len(times) == 2)
         (of_two, longer), (of_one, shorter) = times
@@ -257,12 +257,12 @@ async def test_batching_is_disabled_on_single_shard_cluster_with_plain_client() 
     async with lock_server("--cluster-enabled", "yes") as server:
         await redis_servers.execute_command(server, "CLUSTER", "ADDSLOTS", *range(16384))
 
-        async def is_well() -> bool:
+        async def is_healthy() -> bool:
             return "cluster_state:ok" in str(
                 await redis_servers.execute_command(server, "CLUSTER", "INFO")
             )
 
-        await wait_until(is_well)
+        await wait_until(is_healthy)
         async with LockClient.from_url(server.url) as locks, hold_leases(locks, 20) as leases:
             assert min(await extend_in_batch(leases)) - _clock.now() > 30
             assert get_controller(leases[0])._context.backend.max_extend_batch == 1
@@ -276,13 +276,15 @@ async def test_not_owned_result_in_a_batch_is_rechecked_individually(
     """A sharding proxy may have routed the whole batch by its first key."""
     locks = make_client(proxy.url)
     async with hold_leases(locks, 3) as leases:
-        heard = _redis_batching.ExtendCall.on_reply
+        original_on_reply = _redis_batching.ExtendCall.on_reply
 
-        def of_another_server(call: _redis_batching.ExtendCall, number: int, reply: Any) -> None:
-            heard(call, number, reply if len(reply) == 2 else [*reply[:2], 0, None, 0, None])
+        def misrouted_reply(call: _redis_batching.ExtendCall, number: int, reply: Any) -> None:
+            original_on_reply(
+                call, number, reply if len(reply) == 2 else [*reply[:2], 0, None, 0, None]
+            )
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(_redis_batching.ExtendCall, "on_reply", of_another_server)
+            patch.setattr(_redis_batching.ExtendCall, "on_reply", misrouted_reply)
             before = proxy.requests["EVALSHA"]
             assert min(await extend_in_batch(leases)) - _clock.now() > 58
             # One call for the batch, and one for each lease that was not found.

@@ -43,7 +43,7 @@ class InvariantCheckingDriver(ScriptDriver):
         state = await self.state()
         assert all(ttl > 0 for ttl in state.ttls_ms.values()), f"no ttl: {state}"
         assert state.holder not in {*state.queue, *state.waiter_deadlines}, (
-            f"the holder waits: {state}"
+            f"the holder is queued: {state}"
         )
         if state.value and state.value != self._last:
             self._last, before, self._largest = (
@@ -52,7 +52,9 @@ class InvariantCheckingDriver(ScriptDriver):
                 parse_fencing_token(state),
             )
             assert before < self._largest, f"after {before}: {state}"
-            assert state.ttls_ms["fence"] > 86_000_000, f"not a day: {state}"
+            assert state.ttls_ms["fence"] > 86_000_000, (
+                f"the counter expires in under a day: {state}"
+            )
         await self.redis.expire(self.keys.fence, 80_000)  # The next grant must reset this.
         return reply
 
@@ -66,11 +68,11 @@ def driver(driver: ScriptDriver) -> InvariantCheckingDriver:
     return InvariantCheckingDriver(driver.redis)
 
 
-async def set_up_queue(name: ScriptDriver, holder: str, *waiters: str) -> None:
+async def set_up_queue(driver: ScriptDriver, holder: str, *waiters: str) -> None:
     """Grant the lock to `holder` and queue `waiters` in order."""
-    await name.expect_granted(holder)
-    for place, waiter in enumerate(waiters):
-        assert (await name.expect_refused(waiter)).queue_position == place
+    await driver.expect_granted(holder)
+    for position, waiter in enumerate(waiters):
+        assert (await driver.expect_refused(waiter)).queue_position == position
 
 
 # 1. A key exists only with a TTL. 3. The holder is not in the queue.
@@ -101,7 +103,7 @@ async def test_every_key_has_a_ttl_and_no_holder_waits(driver: InvariantChecking
     await driver.release(TOKEN_B)  # Deletes the lock.
     await driver.expect_granted(TOKEN_A)  # Acquired while a tombstone exists.
     await driver.release(TOKEN_A)
-    new = InvariantCheckingDriver(driver.redis, "nobody ever had")
+    new = InvariantCheckingDriver(driver.redis, "never locked")
     await new.release(TOKEN_D, tombstone=True)
     await new.expect_granted(TOKEN_A, waiter_ttl_ms=0)  # The slow path, without queueing.
 
@@ -120,7 +122,7 @@ async def test_only_the_owner_removes_a_lock(driver: InvariantCheckingDriver) ->
         await call
         state = await driver.state()
         assert state.value == value
-        assert countdown.matches(state.ttls_ms["lock"], 30_000), "another changed its life"
+        assert countdown.matches(state.ttls_ms["lock"], 30_000), "another caller changed the TTL"
 
     for alive_ms in (0, 6_000):
         for other in (TOKEN_A, f"{TOKEN_C}3", TOKEN_B, "", ":"):
@@ -311,18 +313,18 @@ async def test_fencing_tokens_increase(driver: InvariantCheckingDriver, fence: s
     if fence == "is ahead of the clock":
         await driver.redis.set(driver.keys.fence, first - 1, ex=86_400)
     await set_up_queue(driver, TOKEN_A, TOKEN_B, TOKEN_C)
-    ways: list[Callable[[], Awaitable[object]]] = [
+    grants: list[Callable[[], Awaitable[object]]] = [
         lambda: driver.release(TOKEN_A),  # Handed off to B.
         lambda: driver.expect_refused(TOKEN_D),  # Handed off to C.
         lambda: driver.expect_granted(TOKEN_D),  # Acquired by the first waiter.
         lambda: driver.expect_granted(TOKEN_A),  # Uncontended.
     ]
-    for number, way in enumerate(ways, 1):
+    for number, grant in enumerate(grants, 1):
         if number > 1:
             await driver.expire_lock()
         if fence == "is lost before each grant":
             await driver.redis.delete(driver.keys.fence)
-        await way()
+        await grant()
         state = await driver.state()
         assert state.fencing_token == parse_fencing_token(state)
         assert fence != "is ahead of the clock" or state.fencing_token == first + number
@@ -339,7 +341,7 @@ MAX_RECOVERY_S = (
 
 
 async def start_polling_waiters(
-    name: ScriptDriver, make_client: MakeClient, url: str, behind: int
+    driver: ScriptDriver, make_client: MakeClient, url: str, behind: int
 ) -> list[asyncio.Task[float]]:
     """Queue two waiters on separate clients. Each task returns the time it got the lock."""
 
@@ -350,13 +352,13 @@ async def start_polling_waiters(
     waiting = []
     for number in range(2):
         waiting.append(asyncio.create_task(hold(make_client(url))))
-        await wait_until_queued(name, behind + number + 1)
+        await wait_until_queued(driver, behind + number + 1)
     return waiting
 
 
-async def wait_until_queued(name: ScriptDriver, waiters: int) -> None:
+async def wait_until_queued(driver: ScriptDriver, waiters: int) -> None:
     async def are_queued() -> bool:
-        return len((await name.state()).queue) == waiters
+        return len((await driver.state()).queue) == waiters
 
     await wait_until(are_queued)
 
@@ -368,7 +370,7 @@ async def assert_acquired_in_time(waiting: list[asyncio.Task[float]], crashed_at
     for waiter in late:
         waiter.cancel()
     await asyncio.wait(waiting)
-    assert not late, f"{len(late)} live waiters hold nothing"
+    assert not late, f"{len(late)} live waiters did not acquire in time"
     held_after_s = [await waiter - crashed_at for waiter in waiting]
     assert held_after_s[0] <= MAX_RECOVERY_S
     assert held_after_s == sorted(held_after_s)
@@ -411,11 +413,11 @@ async def test_waiters_acquire_in_time_after_hand_off_to_a_crashed_waiter(
 
 
 async def confirm_grant(
-    name: ScriptDriver, token: str, fencing_token: int, *, ttl_ms: int = 30_000
+    driver: ScriptDriver, token: str, fencing_token: int, *, ttl_ms: int = 30_000
 ) -> Any:
     """Run the confirm script. Return the TTL in ms, or the key's value if it is not owned."""
-    keys = (name.keys.lock, name.keys.fence)
-    return (await name._run_script("confirm", keys, token, str(ttl_ms), str(fencing_token)))[1]
+    keys = (driver.keys.lock, driver.keys.fence)
+    return (await driver._run_script("confirm", keys, token, str(ttl_ms), str(fencing_token)))[1]
 
 
 @pytest.mark.realtime
@@ -451,19 +453,21 @@ async def test_confirmation_never_creates_or_takes_over_a_lock(
 
 @pytest.mark.realtime
 async def test_confirmation_never_lowers_the_counter(redis: Redis) -> None:
-    name = ScriptDriver(redis)  # Skip invariant checks, because the lock's token may decrease here.
-    first = (await name.expect_granted(TOKEN_A)).fencing_token
+    driver = ScriptDriver(
+        redis
+    )  # Skip invariant checks, because the lock's token may decrease here.
+    first = (await driver.expect_granted(TOKEN_A)).fencing_token
     for above, expected in ((9, 9), (5, 9), (10, 10)):
-        await confirm_grant(name, TOKEN_A, first + above)
-        state = await name.state()
+        await confirm_grant(driver, TOKEN_A, first + above)
+        state = await driver.state()
         assert (state.value, state.fencing_token) == (
             f"{TOKEN_A}/{first + above}",
             first + expected,
         )
         assert min(state.ttls_ms.values()) > 0
-    await name.release(TOKEN_A)
-    ahead = await name.now_ms() * 1000 + 3_600_000_000
-    await name.expect_granted(TOKEN_B)
-    await confirm_grant(name, TOKEN_B, ahead)
-    await name.release(TOKEN_B)
-    assert (await name.expect_granted(TOKEN_C)).fencing_token == ahead + 1
+    await driver.release(TOKEN_A)
+    ahead = await driver.now_ms() * 1000 + 3_600_000_000
+    await driver.expect_granted(TOKEN_B)
+    await confirm_grant(driver, TOKEN_B, ahead)
+    await driver.release(TOKEN_B)
+    assert (await driver.expect_granted(TOKEN_C)).fencing_token == ahead + 1

@@ -26,12 +26,12 @@ from tests.support.redis.script_driver import (
 
 @asynccontextmanager
 async def queued_waiter(
-    world: ScriptHarness, ttl: float
+    harness: ScriptHarness, ttl: float
 ) -> AsyncIterator[tuple[asyncio.Task[Lease], str]]:
     """Queue a waiter behind `TOKEN_A` and yield its task and owner token."""
-    await world.driver.expect_granted(TOKEN_A)
-    waiting = await world.start_waiter(ttl)
-    (token,) = (await world.driver.state()).queue
+    await harness.driver.expect_granted(TOKEN_A)
+    waiting = await harness.start_waiter(ttl)
+    (token,) = (await harness.driver.state()).queue
     await asyncio.sleep(0.01)  # Let its first poll complete.
     try:
         yield waiting, token
@@ -43,11 +43,10 @@ async def queued_waiter(
 
 
 def get_backend(locks: LockClient) -> RedisBackend:
-    """What hears the messages of *locks*."""
     assert locks._runtime is not None
-    store = locks._runtime.backend
-    assert isinstance(store, RedisBackend)
-    return store
+    backend = locks._runtime.backend
+    assert isinstance(backend, RedisBackend)
+    return backend
 
 
 def count_script_calls(proxy: ChaosProxy) -> Callable[[], int]:
@@ -56,14 +55,14 @@ def count_script_calls(proxy: ChaosProxy) -> Callable[[], int]:
     return lambda: proxy.requests["EVALSHA"] - before
 
 
-async def is_queued(name: ScriptDriver, token: str) -> bool:
-    return token in (await name.state()).queue
+async def is_queued(driver: ScriptDriver, token: str) -> bool:
+    return token in (await driver.state()).queue
 
 
-async def publish_wakeup(name: ScriptDriver, token: str) -> None:
+async def publish_wakeup(driver: ScriptDriver, token: str) -> None:
     """Publish a wake-up message for `token`."""
     assert (
-        await name.redis.publish(_keys.build_channel("aiodlock:", parse_client_id(token)), token)
+        await driver.redis.publish(_keys.build_channel("aiodlock:", parse_client_id(token)), token)
         == 1
     )
 
@@ -109,38 +108,38 @@ async def test_hand_off_to_an_abandoned_waiter_is_released(
 ) -> None:
     """The next waiter acquires, and a tombstone blocks any acquire still in transit."""
     async with queued_waiter(harness, ttl=30.0) as (waiting, token):
-        store = get_backend(harness.locks)
-        gone = Acquisition("name", f"{token.rpartition(':')[0]}:999", was_sent=True)
-        store._context.get_state(gone).pending_connection_ids.extend(asked)
+        backend = get_backend(harness.locks)
+        abandoned = Acquisition("name", f"{token.rpartition(':')[0]}:999", was_sent=True)
+        backend._context.get_state(abandoned).pending_connection_ids.extend(asked)
         with pytest.raises(TransientError):
-            await store.release(gone, timeout=0.0)
+            await backend.release(abandoned, timeout=0.0)
         await harness.locks.lock("name").inspect()  # Ordered after the release, which did arrive.
-        await harness.driver.redis.zrem(harness.driver.keys.alive, f"!{gone.token}")
-        await harness.driver.redis.set(harness.driver.keys.lock, f"{gone.token}/5", px=30_000)
-        await publish_wakeup(harness.driver, gone.token)
+        await harness.driver.redis.zrem(harness.driver.keys.alive, f"!{abandoned.token}")
+        await harness.driver.redis.set(harness.driver.keys.lock, f"{abandoned.token}/5", px=30_000)
+        await publish_wakeup(harness.driver, abandoned.token)
         async with asyncio.timeout(0.01):  # Much less than the 30 s of the grant.
             await waiting
         entries = await harness.driver.redis.zrange(harness.driver.keys.alive, 0, -1)
-        assert (f"!{gone.token}" in entries) == bool(asked)
+        assert (f"!{abandoned.token}" in entries) == bool(asked)
 
 
 async def test_hand_off_received_during_close_is_released(
     harness: ScriptHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The release that the message triggers completes before the connection closes."""
-    store, gone = get_backend(harness.locks), Acquisition("name", TOKEN_A, was_sent=True)
+    backend, abandoned = get_backend(harness.locks), Acquisition("name", TOKEN_A, was_sent=True)
     with pytest.raises(TransientError):
-        await store.release(gone, timeout=0.0)
+        await backend.release(abandoned, timeout=0.0)
     await harness.locks.lock("name").inspect()  # Ordered after the release, which did arrive.
     await harness.driver.expect_granted(TOKEN_A)
     harness.proxy.delay_replies(0.2, script_sha("release"))
-    end = store._subscriber.aclose
+    end = backend._subscriber.aclose
 
-    async def hear_and_end() -> None:
-        store._wake_waiter(TOKEN_A)
+    async def wake_and_close() -> None:
+        backend._wake_waiter(TOKEN_A)
         await end()
 
-    monkeypatch.setattr(store._subscriber, "aclose", hear_and_end)
+    monkeypatch.setattr(backend._subscriber, "aclose", wake_and_close)
     await harness.locks.aclose()
     assert (await harness.driver.state()).holder is None
     assert not [task for task in asyncio.all_tasks() if "stray hand-off" in task.get_name()]
@@ -150,13 +149,13 @@ async def test_message_does_not_release_a_lock_with_a_pending_cooldown(
     harness: ScriptHarness,
 ) -> None:
     """A message must not turn a timed-out release with a cooldown into a plain release."""
-    store = get_backend(harness.locks)
-    gone = Acquisition("name", TOKEN_A, was_sent=True)
+    backend = get_backend(harness.locks)
+    abandoned = Acquisition("name", TOKEN_A, was_sent=True)
     with pytest.raises(TransientError):
-        await store.release(gone, timeout=0.0, cooldown_until=_clock.now() + 30.0)
+        await backend.release(abandoned, timeout=0.0, cooldown_until=_clock.now() + 30.0)
     await harness.locks.lock("name").inspect()  # Ordered after the release, which was still sent.
     await harness.driver.expect_granted(TOKEN_A)
-    store._wake_waiter(TOKEN_A)
+    backend._wake_waiter(TOKEN_A)
     await asyncio.sleep(0)
     await harness.locks.lock("name").inspect()  # Ordered after any release.
     assert (await harness.driver.state()).holder == TOKEN_A
@@ -167,14 +166,14 @@ async def test_message_does_not_release_a_lock_after_failed_break_lock(
 ) -> None:
     """Any subscriber could have read the lock's owner token and could publish it."""
     await harness.driver.expect_granted(TOKEN_A)
-    operators = make_client(harness.proxy.url, request_timeout=0.2)
+    admin_client = make_client(harness.proxy.url, request_timeout=0.2)
     lost = harness.proxy.delay_requests(60.0, script_sha("release"), n=None)
     with pytest.raises(ServerUnreachable):
-        await operators.lock("name").break_lock()
+        await admin_client.lock("name").break_lock()
     assert lost.hits
-    get_backend(operators)._wake_waiter(TOKEN_A)
+    get_backend(admin_client)._wake_waiter(TOKEN_A)
     await asyncio.sleep(0)
-    await operators.lock("name").inspect()  # Ordered after any release.
+    await admin_client.lock("name").inspect()  # Ordered after any release.
     assert (await harness.driver.state()).holder == TOKEN_A
 
 
@@ -193,9 +192,9 @@ async def test_delayed_acquire_after_release_does_not_take_the_lock(
     - timed out: the connection is only stalled, so the release uses another one.
     - lease: a retry was granted and released before the original request arrives.
     """
-    name, proxy, lock = harness.driver, harness.proxy, harness.locks.lock("name")
+    driver, proxy, lock = harness.driver, harness.proxy, harness.locks.lock("name")
     if is_held := end.endswith("held"):
-        await name.expect_granted(TOKEN_A)
+        await driver.expect_granted(TOKEN_A)
     late = proxy.delay_requests(0.6, script_sha("acquire"))
     if end.startswith("timed out"):
         with pytest.raises(ServerUnreachable):
@@ -210,8 +209,10 @@ async def test_delayed_acquire_after_release_does_not_take_the_lock(
             acquiring.cancel()
             await asyncio.wait([acquiring])
     await asyncio.sleep(1)  # The delayed request arrives.
-    state = await name.state()
-    assert (state.holder, state.queue) == (TOKEN_A if is_held else None, []), "a ghost"
+    state = await driver.state()
+    assert (state.holder, state.queue) == (TOKEN_A if is_held else None, []), (
+        "the delayed acquire took effect"
+    )
     (tombstone,) = state.waiter_deadlines
     assert tombstone.startswith("!")
 
@@ -242,23 +243,23 @@ async def test_lease_granted_twice_is_lost_and_can_be_released(
 
     The holder detects this by the different fencing token, and its release frees the lock.
     """
-    name = harness.driver
+    driver = harness.driver
     lease = await harness.locks.lock("name", ttl=30.0).acquire()
-    await name.expire_lock()
-    now_ms = await name.now_ms()
-    for key, score in ((name.keys.queue, 1), (name.keys.alive, now_ms + 5000)):
-        await name.redis.zadd(key, {lease.owner_token: score})
-        await name.redis.expire(key, 12)
+    await driver.expire_lock()
+    now_ms = await driver.now_ms()
+    for key, score in ((driver.keys.queue, 1), (driver.keys.alive, now_ms + 5000)):
+        await driver.redis.zadd(key, {lease.owner_token: score})
+        await driver.redis.expire(key, 12)
     if by_hand_off:
-        await name.redis.set(name.keys.lock, f"{TOKEN_A}/1", px=30_000)
-        await name.release(TOKEN_A, client_id=parse_client_id(TOKEN_A))
-    await name.expect_refused(TOKEN_D)
-    state = await name.state()
+        await driver.redis.set(driver.keys.lock, f"{TOKEN_A}/1", px=30_000)
+        await driver.release(TOKEN_A, client_id=parse_client_id(TOKEN_A))
+    await driver.expect_refused(TOKEN_D)
+    state = await driver.state()
     assert state.holder == lease.owner_token
     assert state.value != f"{lease.owner_token}/{lease.fencing_token}"
     with pytest.raises(LeaseLostError) as lost:
         await lease.extend()
     assert lost.value.reason is LostReason.STOLEN
     assert await lease.release() is True
-    state = await name.state()
+    state = await driver.state()
     assert (state.holder, state.queue) == (TOKEN_D, [])

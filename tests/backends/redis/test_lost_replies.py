@@ -54,28 +54,28 @@ class ProxiedClient:
     locks: LockClient
     redis: Redis
     prefix: str
-    damage: FaultInjector
+    fault_injector: FaultInjector
 
     @property
     def key(self) -> str:
         """The key of the lock "a"."""
         return f"{self.prefix}{{a}}"
 
-    def strike(self, script: str) -> FaultRule:
+    def inject(self, script: str) -> FaultRule:
         """Inject the fault into the next call of `script`."""
-        return self.damage(self.proxy, script)
+        return self.fault_injector(self.proxy, script)
 
     def others(self) -> LockClient:
         """Return another client with the same prefix that bypasses the proxy."""
         server_url = f"redis://127.0.0.1:{self.proxy.server_port}"
         return LockClient.from_url(server_url, prefix=self.prefix)
 
-    async def stands(self, lease: Lease) -> bool:
+    async def is_stored(self, lease: Lease) -> bool:
         """Return whether the server stores this lease, with a TTL."""
-        is_ours = await self.redis.get(self.key) == f"{lease.owner_token}/{lease.fencing_token}"
-        return is_ours and int(await self.redis.pttl(self.key)) > 0
+        matches = await self.redis.get(self.key) == f"{lease.owner_token}/{lease.fencing_token}"
+        return matches and int(await self.redis.pttl(self.key)) > 0
 
-    async def left(self) -> list[str]:
+    async def leftovers(self) -> list[str]:
         """Return the leftover keys, ignoring tombstones."""
         return await leftover_keys(self.redis, self.prefix, ignore_tombstones=True)
 
@@ -87,7 +87,7 @@ class ProxiedClient:
 async def open_proxied_client(
     server: LockServer,
     prefix: str = "",
-    damage: FaultInjector = reset_instead_of_reply,
+    fault_injector: FaultInjector = reset_instead_of_reply,
     **options: Any,
 ) -> AsyncIterator[ProxiedClient]:
     """Open a connected client whose scripts are already loaded."""
@@ -101,7 +101,7 @@ async def open_proxied_client(
             await lease.extend()
             await locks.lock("warm").inspect()
         try:
-            yield ProxiedClient(proxy, locks, redis, f"{prefix}:", damage)
+            yield ProxiedClient(proxy, locks, redis, f"{prefix}:", fault_injector)
         finally:
             proxy.heal()
 
@@ -109,7 +109,7 @@ async def open_proxied_client(
 async def run_under_each_fault(
     server: LockServer,
     scenario: Callable[[ProxiedClient], Awaitable[object]],
-    damages: Iterable[FaultInjector] = (
+    injectors: Iterable[FaultInjector] = (
         reset_instead_of_reply,
         drop_reply,
         delay_reply,
@@ -119,13 +119,15 @@ async def run_under_each_fault(
 ) -> None:
     """Run `scenario` once for each fault, concurrently."""
 
-    async def run(damage: FaultInjector) -> None:
+    async def run(fault_injector: FaultInjector) -> None:
         async with open_proxied_client(
-            server, getattr(damage, "__name__", ""), damage, **options
+            server, getattr(fault_injector, "__name__", ""), fault_injector, **options
         ) as prepared:
             await scenario(prepared)
 
-    await traffic.run_concurrently({repr(damage): run(damage) for damage in damages})
+    await traffic.run_concurrently(
+        {repr(fault_injector): run(fault_injector) for fault_injector in injectors}
+    )
 
 
 # Acquire.
@@ -138,12 +140,12 @@ async def test_acquire_whose_reply_is_lost_is_granted(
     """The retry finds that this client already holds the lock."""
 
     async def scenario(case: ProxiedClient) -> None:
-        fault = case.strike("acquire")
+        fault = case.inject("acquire")
         lease = await case.locks.lock("a", ttl=5).acquire(wait_timeout=wait_timeout)
         assert fault.hits == 1
-        assert await case.stands(lease)
+        assert await case.is_stored(lease)
         assert await lease.release()
-        assert await case.left() == []
+        assert await case.leftovers() == []
 
     await run_under_each_fault(server, scenario)
 
@@ -162,7 +164,7 @@ async def test_request_is_not_resent_once_its_reply_has_arrived(server: LockServ
         await wait_until(
             lambda: slow.proxy.open_connections == 1, timeout_s=0.51
         )  # The spare connection is closed.
-        assert await slow.left() == []
+        assert await slow.leftovers() == []
 
 
 @pytest.mark.parametrize("wait_timeout", [0.0, 2.0])
@@ -174,10 +176,10 @@ async def test_first_acquire_succeeds_when_the_clients_first_reply_is_lost(
         async with LockClient.from_url(
             case.proxy.url, prefix=case.prefix, request_timeout=REQUEST_TIMEOUT_S
         ) as locks:
-            fault = case.strike("")
+            fault = case.inject("")
             lease = await locks.lock("a", ttl=5).acquire(wait_timeout=wait_timeout)
             assert fault.hits == 1
-            assert await case.stands(lease)
+            assert await case.is_stored(lease)
             assert await lease.release()
 
     await run_under_each_fault(server, scenario, (reset_instead_of_reply, drop_reply))
@@ -193,7 +195,7 @@ async def test_grant_that_arrives_after_its_ttl_is_discarded(
         lease = await slow.locks.lock("a", ttl=0.3).acquire(wait_timeout=wait_timeout)
         assert fault.hits == 1
         assert lease.is_held
-        assert await slow.stands(lease)
+        assert await slow.is_stored(lease)
         assert await lease.release()
 
 
@@ -205,28 +207,28 @@ async def test_acquire_fails_when_all_grants_arrive_after_their_ttl(server: Lock
             await slow.locks.lock("a", ttl=0.15).acquire(wait_timeout=0.8)
         assert watch.elapsed_s == pytest.approx(0.8 + 0.1, abs=RESOLUTION_S)
         await slow.locks.aclose()
-        assert await slow.left() == []
+        assert await slow.leftovers() == []
 
 
 async def test_waiter_acquires_when_the_reply_with_its_grant_is_lost(server: LockServer) -> None:
     """The hand-off message is lost too, so the waiter has to repeat its poll."""
 
     async def scenario(case: ProxiedClient) -> None:
-        async with case.others() as others:
-            theirs = await others.lock("a").acquire()
+        async with case.others() as other_locks:
+            theirs = await other_locks.lock("a").acquire()
             case.proxy.drop_messages()
             waiting = asyncio.create_task(case.locks.lock("a").acquire())
             await wait_until(lambda: case.redis.zcard(f"{case.key}:queue"))
             await wait_until(lambda: case.proxy.requests["SUBSCRIBE"])
             releasing = asyncio.create_task(theirs.release())
-            fault = case.strike("acquire")
+            fault = case.inject("acquire")
             assert await releasing
             lease = await waiting
             assert fault.hits == 1
-            assert await case.stands(lease)
+            assert await case.is_stored(lease)
             assert lease.fencing_token > theirs.fencing_token
             assert await lease.release()
-            assert await case.left() == []
+            assert await case.leftovers() == []
 
     await run_under_each_fault(server, scenario, ttl=1)
 
@@ -236,8 +238,8 @@ async def test_try_acquire_retries_a_lost_refusal_and_returns_none(
 ) -> None:
 
     async def scenario(case: ProxiedClient) -> None:
-        async with case.others() as others, others.lock("a"):
-            fault = case.strike("acquire")
+        async with case.others() as other_locks, other_locks.lock("a"):
+            fault = case.inject("acquire")
             assert await case.locks.lock("a").try_acquire() is None
             assert fault.hits == 1
 
@@ -248,19 +250,19 @@ async def test_try_acquire_without_any_reply_raises_and_cleans_up(
     server: LockServer,
 ) -> None:
     """The lock may have been granted, so the call must not return None."""
-    async with open_proxied_client(server, damage=drop_reply) as hole:
-        fault = hole.strike("acquire")
-        trying = asyncio.create_task(hole.locks.lock("a").try_acquire())
+    async with open_proxied_client(server, fault_injector=drop_reply) as client:
+        fault = client.inject("acquire")
+        trying = asyncio.create_task(client.locks.lock("a").try_acquire())
         await wait_until(lambda: fault.hits == 1)
-        hole.proxy.black_hole()
+        client.proxy.black_hole()
         with traffic.Stopwatch() as watch, pytest.raises(ServerUnreachable):
             await trying
         assert watch.elapsed_s == pytest.approx(REQUEST_TIMEOUT_S, abs=RESOLUTION_S)
-        assert not await hole.is_free()
-        hole.proxy.heal(deliver=False)
-        await wait_until(hole.is_free, timeout_s=REQUEST_TIMEOUT_S)
-        await hole.locks.aclose()
-        assert await hole.left() == []
+        assert not await client.is_free()
+        client.proxy.heal(deliver=False)
+        await wait_until(client.is_free, timeout_s=REQUEST_TIMEOUT_S)
+        await client.locks.aclose()
+        assert await client.leftovers() == []
 
 
 # Release, extend and inspect are retried on a working connection within `request_timeout`.
@@ -273,20 +275,20 @@ async def test_release_with_lost_reply_frees_the_lock_without_raising(
 
     async def scenario(case: ProxiedClient) -> None:
         async with case.locks.lock("a") as lease:
-            fault = case.strike("release")
+            fault = case.inject("release")
         assert fault.hits == 1
         assert await lease.wait_lost() is None
-        assert await case.left() == []
+        assert await case.leftovers() == []
         lease = await case.locks.lock("a").acquire()
-        fault = case.strike("release")
+        fault = case.inject("release")
         with traffic.Stopwatch() as watch:
             was_removed = await lease.release()
         assert fault.hits == 1
         assert watch.elapsed_s < REQUEST_TIMEOUT_S + RESOLUTION_S
         # If both copies reach the server, the client may get the reply to either.
-        assert was_removed or case.damage is not drop_request
+        assert was_removed or case.fault_injector is not drop_request
         assert lease.state == "released"
-        assert await case.left() == []
+        assert await case.leftovers() == []
         assert await lease.release() is False
 
     await run_under_each_fault(server, scenario)
@@ -298,14 +300,14 @@ async def test_release_with_lost_reply_hands_off_only_once(server: LockServer) -
 
     async def scenario(case: ProxiedClient) -> None:
         lease = await case.locks.lock("a").acquire()
-        async with case.others() as others:
-            waiting = asyncio.create_task(others.lock("a").acquire())
+        async with case.others() as other_locks:
+            waiting = asyncio.create_task(other_locks.lock("a").acquire())
             await wait_until(lambda: case.redis.zcard(f"{case.key}:queue"))
-            fault = case.strike("release")
+            fault = case.inject("release")
             assert await lease.release() is False
             assert fault.hits == 1
             theirs = await waiting
-            assert await case.stands(theirs)
+            assert await case.is_stored(theirs)
             assert await theirs.extend() > 0
             assert await theirs.release()
 
@@ -315,12 +317,12 @@ async def test_release_with_lost_reply_hands_off_only_once(server: LockServer) -
 async def test_extend_and_inspect_succeed_after_a_lost_reply(server: LockServer) -> None:
     async def scenario(case: ProxiedClient) -> None:
         async with case.locks.lock("a", ttl=5) as lease:
-            fault = case.strike("extend")
+            fault = case.inject("extend")
             assert await lease.extend(20) > 18
             assert fault.hits == 1
             assert lease.state == "held"
-            assert await case.stands(lease)
-            fault = case.strike("inspect")
+            assert await case.is_stored(lease)
+            fault = case.inject("inspect")
             info = await case.locks.lock("a").inspect()
             assert fault.hits == 1
             assert (info.held, info.fencing_token) == (True, lease.fencing_token)
@@ -332,12 +334,12 @@ async def test_watchdog_keeps_the_lease_after_a_lost_reply(server: LockServer) -
 
     async def scenario(case: ProxiedClient) -> None:
         async with case.locks.lock("a", ttl=1.0) as lease:
-            fault = case.strike("extend")
+            fault = case.inject("extend")
             await asyncio.sleep(2.0)
             assert lease.state == "held"
-            assert await case.stands(lease)
+            assert await case.is_stored(lease)
             assert fault.hits == 1
-        assert await case.left() == []
+        assert await case.leftovers() == []
 
     await run_under_each_fault(server, scenario, request_timeout=2)
 
@@ -357,9 +359,9 @@ class EveryNthFault(FaultRule):
         ]
 
     def consume(self, frame: bytes) -> bool:
-        is_ours = any(script in frame for script in self._scripts)
-        self._seen += is_ours
-        is_hit = is_ours and self._seen % self._n == 0
+        matches = any(script in frame for script in self._scripts)
+        self._seen += matches
+        is_hit = matches and self._seen % self._n == 0
         self.hits += is_hit
         return is_hit
 
@@ -374,9 +376,9 @@ async def test_lock_cycles_succeed_when_every_nth_reply_is_lost(server: LockServ
             for _ in range(7):
                 async with lossy.locks.lock("a", ttl=5) as lease:
                     assert await lease.extend() > 0
-                    assert await lossy.stands(lease)
+                    assert await lossy.is_stored(lease)
                     tokens.append(lease.fencing_token)
-                assert await lossy.left() == []
+                assert await lossy.leftovers() == []
             assert tokens == sorted(set(tokens))
             assert fault.hits >= 3
 
@@ -394,12 +396,12 @@ class DelayedRequest:
         self._seconds = seconds
         self._now = asyncio.get_running_loop().time
 
-    async def is_sent(self) -> None:
+    async def wait_until_sent(self) -> None:
         """Wait until the client has sent the request."""
         await wait_until(lambda: self._fault.hits == 1)
         self._due = self._now() + self._seconds
 
-    async def has_come(self) -> None:
+    async def wait_until_delivered(self) -> None:
         """Wait until the server has run it. The proxy's timer, on this loop, fires first."""
         assert self._now() < self._due, "the copy has arrived already"
         await asyncio.sleep(self._due - self._now() + RESOLUTION_S)
@@ -411,28 +413,28 @@ async def test_delayed_duplicate_request_does_not_affect_the_holder(server: Lock
     async def scenario(script: str) -> None:
         async with (
             open_proxied_client(server, script, request_timeout=2) as late,
-            late.others() as others,
+            late.others() as other_locks,
         ):
             lock = late.locks.lock("a", ttl=5)
             lease = None if script == "acquire" else await lock.acquire()
             copy = DelayedRequest(late, script, 0.6)
             call: Any = getattr(lease or lock, script)
             calling = asyncio.create_task(call())
-            await copy.is_sent()
+            await copy.wait_until_sent()
             late.proxy.kill_connections("commands")
-            answer = await calling
-            assert answer
+            result = await calling
+            assert result
             if script == "extend":
                 assert lease is not None
                 assert await lease.release()
             if lease is not None:
-                answer = await others.lock("a", ttl=4).acquire(wait_timeout=0)
-            await copy.has_come()
-            assert await late.stands(answer)
-            assert int(await late.redis.pttl(late.key)) <= answer.ttl * 1000
+                result = await other_locks.lock("a", ttl=4).acquire(wait_timeout=0)
+            await copy.wait_until_delivered()
+            assert await late.is_stored(result)
+            assert int(await late.redis.pttl(late.key)) <= result.ttl * 1000
             assert await late.redis.exists(f"{late.key}:queue") == 0
-            assert await answer.release()
-            assert await late.left() == []
+            assert await result.release()
+            assert await late.leftovers() == []
 
     await traffic.run_concurrently(
         {script: scenario(script) for script in ("acquire", "release", "extend")}
@@ -443,48 +445,48 @@ async def test_delayed_copy_of_refused_try_acquire_does_not_take_the_lock(
     server: LockServer,
 ) -> None:
     """The call returns None, and the delayed request arrives when the lock is free again."""
-    async with open_proxied_client(server, request_timeout=2) as late, late.others() as others:
+    async with open_proxied_client(server, request_timeout=2) as late, late.others() as other_locks:
         copy = DelayedRequest(late, "acquire", 0.7)
         trying = asyncio.create_task(late.locks.lock("a").try_acquire())
-        await copy.is_sent()
-        async with others.lock("a"):
+        await copy.wait_until_sent()
+        async with other_locks.lock("a"):
             late.proxy.kill_connections("commands")
             assert await trying is None
             await wait_until(lambda: late.redis.zcard(f"{late.key}:alive"))  # A tombstone.
-        await copy.has_come()
-        assert await late.left() == []
+        await copy.wait_until_delivered()
+        assert await late.leftovers() == []
 
 
 @pytest.mark.realtime
 async def test_script_calls_are_idempotent(server: LockServer, redis: Redis) -> None:
     """Another connection replays each script call, which must change nothing."""
-    tap = traffic.ConnectionSpy()
-    async with traffic.create_spied_client(server.url, tap) as client, LockClient(client) as locks:
+    spy = traffic.ConnectionSpy()
+    async with traffic.create_spied_client(server.url, spy) as client, LockClient(client) as locks:
         async with locks.lock("warm") as lease:
             await lease.extend()
 
         def last_script() -> list[bytes]:
             """Return the arguments of the last script call."""
-            call = next(w for w in reversed(tap.writes) if b"\r\nEVALSHA\r\n" in w)
+            call = next(w for w in reversed(spy.writes) if b"\r\nEVALSHA\r\n" in w)
             parts = call.split(b"\r\n")
             assert len(parts) == 2 * int(parts[0][1:]) + 2  # One call, without line breaks.
             return parts[2::2]
 
-        async def stands_after_a_copy(lease: Lease) -> bool:
+        async def is_stored_after_replay(lease: Lease) -> bool:
             await traffic.run_command(redis, *last_script())
             value = await redis.get(f"aiodlock:{{{lease.name}}}")
             return bool(value == f"{lease.owner_token}/{lease.fencing_token}")
 
         lease = await locks.lock("a").acquire()
-        assert await stands_after_a_copy(lease)
+        assert await is_stored_after_replay(lease)
         assert await leftover_keys(redis) == ["aiodlock:{a}"]
         await lease.extend()
-        assert await stands_after_a_copy(lease)
+        assert await is_stored_after_replay(lease)
         assert await lease.release()
         releasing = last_script()
         theirs = await locks.lock("a").acquire()
         await traffic.run_command(redis, *releasing)
-        assert await stands_after_a_copy(theirs)
+        assert await is_stored_after_replay(theirs)
         with pytest.raises(LockTimeout):
             await locks.lock("a").acquire(wait_timeout=0)
         assert await theirs.release()
@@ -509,57 +511,57 @@ async def test_release_is_retried_in_the_background_until_it_succeeds(
     server: LockServer, what: str
 ) -> None:
     """Otherwise an outage of a few seconds would block the lock for the rest of its TTL."""
-    async with open_proxied_client(server, request_timeout=0.3) as away:
+    async with open_proxied_client(server, request_timeout=0.3) as client:
         if what == "block":
-            async with away.locks.lock("a", ttl=600):
-                away.proxy.black_hole()
+            async with client.locks.lock("a", ttl=600):
+                client.proxy.black_hole()
         else:
-            await acquire_without_reply(away)
+            await acquire_without_reply(client)
             await asyncio.sleep(0.5)  # The first background release times out after 0.3 s.
-        assert not await away.is_free()
-        away.proxy.heal(deliver=False)
-        await wait_until(away.is_free, timeout_s=1 + RESOLUTION_S)  # One attempt per second.
+        assert not await client.is_free()
+        client.proxy.heal(deliver=False)
+        await wait_until(client.is_free, timeout_s=1 + RESOLUTION_S)  # One attempt per second.
 
 
 async def test_close_does_not_wait_for_background_release_retries(
     server: LockServer,
 ) -> None:
     """Closing makes one more attempt, which is limited by `request_timeout`."""
-    async with open_proxied_client(server, request_timeout=0.3) as away:
-        async with away.locks.lock("a", ttl=600):
-            away.proxy.black_hole()
+    async with open_proxied_client(server, request_timeout=0.3) as client:
+        async with client.locks.lock("a", ttl=600):
+            client.proxy.black_hole()
         async with asyncio.timeout(0.3 + RESOLUTION_S):
-            await away.locks.aclose()
+            await client.locks.aclose()
 
 
 async def test_close_retries_the_release_of_an_abandoned_acquire(
     server: LockServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The client never got a lease, and the server recovers just before the client closes."""
-    async with open_proxied_client(server, request_timeout=0.3) as away:
-        await acquire_without_reply(away)
+    async with open_proxied_client(server, request_timeout=0.3) as client:
+        await acquire_without_reply(client)
         await wait_until(lambda: "failed while giving up on 'a'" in caplog.text)
-        assert not await away.is_free()
-        away.proxy.heal(deliver=False)
-        await away.locks.aclose()
-        assert await away.is_free()
+        assert not await client.is_free()
+        client.proxy.heal(deliver=False)
+        await client.locks.aclose()
+        assert await client.is_free()
 
 
 async def test_releases_on_a_stalled_connection_share_one_spare_connection(
     proxy: ChaosProxy,
 ) -> None:
-    tap = traffic.ConnectionSpy()
+    spy = traffic.ConnectionSpy()
     async with (
-        traffic.create_spied_client(proxy.url, tap) as client,
+        traffic.create_spied_client(proxy.url, spy) as client,
         LockClient(client, request_timeout=3.0) as locks,
     ):
         await warm_up(locks)
         leases = await asyncio.gather(*(locks.lock(f"n{n}").acquire() for n in range(10)))
-        assert tap.max_open == 1
+        assert spy.max_open == 1
         silent = traffic.stall_replies(proxy, "release")
         await asyncio.gather(*(lease.release() for lease in leases))
         assert silent.hits == 1
-        assert tap.max_open == 2
+        assert spy.max_open == 2
 
 
 async def test_later_requests_bypass_a_stalled_connection(

@@ -71,8 +71,8 @@ class ModelSnapshot(NamedTuple):
         return self.keys[LOCK].expires_at_ms or 0
 
 
-def take_snapshot(hand: ModelDriver) -> ModelSnapshot:
-    keys = hand.model.dump()
+def take_snapshot(driver: ModelDriver) -> ModelSnapshot:
+    keys = driver.model.dump()
     value, queue, alive = (keys[key].value if key in keys else () for key in (LOCK, QUEUE, ALIVE))
     members = [
         dict(entry for entry in found if isinstance(entry, tuple)) for found in (queue, alive)
@@ -84,12 +84,12 @@ def take_snapshot(hand: ModelDriver) -> ModelSnapshot:
 
 def test_key_expires_one_millisecond_after_its_ttl_ends() -> None:
     """As on a real server, the key still exists with a TTL of 0 ms."""
-    hand = ModelDriver()
-    hand.acquire(A, ttl_ms=100)
-    hand.step(100)
-    assert hand.inspect()[7] == 0
-    hand.step(1)
-    assert hand.inspect()[3:] == [0, 0, 0]
+    driver = ModelDriver()
+    driver.acquire(A, ttl_ms=100)
+    driver.step(100)
+    assert driver.inspect()[7] == 0
+    driver.step(1)
+    assert driver.inspect()[3:] == [0, 0, 0]
 
 
 @pytest.mark.parametrize("writes_back", [False, True])
@@ -143,41 +143,41 @@ sequences = st.lists(model_steps, min_size=5, max_size=20)
 
 def check_invariants(sequence: list[ModelStep]) -> None:
     """After each call, check the invariants that do not depend on a correct clock."""
-    hand = ModelDriver()
+    driver = ModelDriver()
     largest = 0
     for move in sequence:
-        hand.step(move.ms)
-        before = take_snapshot(hand)
-        holds = apply_step(hand, move, before)
-        after = take_snapshot(hand)
-        told = f"{move}\n  before {before}\n  after  {after}"
-        assert all(kept.expires_at_ms is not None for kept in after.keys.values()), told
-        assert after.holder == expected_holder(move, before, hand.now_us // 1000), told
-        assert after.holder not in {*after.queue, *after.alive}, told
-        assert not holds or after.holder == move.token, told
+        driver.step(move.ms)
+        before = take_snapshot(driver)
+        holds = apply_step(driver, move, before)
+        after = take_snapshot(driver)
+        context = f"{move}\n  before {before}\n  after  {after}"
+        assert all(dump.expires_at_ms is not None for dump in after.keys.values()), context
+        assert after.holder == expected_holder(move, before, driver.now_us // 1000), context
+        assert after.holder not in {*after.queue, *after.alive}, context
+        assert not holds or after.holder == move.token, context
         if after.value is not None and after.value != before.value:
             fencing_token = int(after.value.rpartition(b"/")[2])
-            assert fencing_token > largest, told
+            assert fencing_token > largest, context
             largest = fencing_token
         elif after.value is not None:
-            assert after.ends_at_ms >= before.ends_at_ms, told
-        stay = [waiter for waiter in before.queue if waiter in after.queue]
-        assert after.queue[: len(stay)] == stay, told
+            assert after.ends_at_ms >= before.ends_at_ms, context
+        still_queued = [waiter for waiter in before.queue if waiter in after.queue]
+        assert after.queue[: len(still_queued)] == still_queued, context
 
 
-def apply_step(hand: ModelDriver, move: ModelStep, before: ModelSnapshot) -> bool:
+def apply_step(driver: ModelDriver, move: ModelStep, before: ModelSnapshot) -> bool:
     """Apply the step and return whether the reply says that its token holds the lock."""
     match move.call:
         case "acquire":
-            return hand.acquire(move.token, move.ttl_ms, move.alive_ms)[0] == 1
+            return driver.acquire(move.token, move.ttl_ms, move.alive_ms)[0] == 1
         case "extend":
             value = before.value if before.holder == move.token else None
             args = [b"%d" % move.ttl_ms, value or move.token + b"/1"]
-            return hand.model.run("extend", [LOCK], args)[0] == 1
+            return driver.model.run("extend", [LOCK], args)[0] == 1
         case "evict":
-            hand.model.delete(ALIVE if move.alive_ms else QUEUE)
+            driver.model.delete(ALIVE if move.alive_ms else QUEUE)
         case _:
-            hand.release(move.token, tombstone=move.call == "bury")
+            driver.release(move.token, tombstone=move.call == "bury")
     return False
 
 

@@ -56,13 +56,16 @@ def least_permissions_without(without: str) -> list[str]:
 
 
 async def exercise_lock(
-    locks: LockClient, others: LockClient, retry: Backoff | None = None
+    locks: LockClient, other_locks: LockClient, retry: Backoff | None = None
 ) -> None:
     """Acquire, extend, hand off in both directions, inspect and break a lock.
 
     With `retry`, `others` polls instead of waiting for a message.
     """
-    for holder, waiter in ((locks, others.lock("a", retry=retry)), (others, locks.lock("a"))):
+    for holder, waiter in (
+        (locks, other_locks.lock("a", retry=retry)),
+        (other_locks, locks.lock("a")),
+    ):
         lease = await holder.lock("a").acquire()
         waiting = await start_waiter(waiter)
         assert await lease.extend() > 0
@@ -70,14 +73,14 @@ async def exercise_lock(
         next_lease = await waiting
         assert next_lease.fencing_token > lease.fencing_token
         assert await next_lease.release() is True
-    broken = await others.lock("a").acquire()
+    broken = await other_locks.lock("a").acquire()
     assert await locks.lock("a").break_lock(fencing_token=broken.fencing_token) is True
     assert await broken.release() is False
 
 
-async def exercise_shared_locks(locks: LockClient, others: LockClient) -> None:
+async def exercise_shared_locks(locks: LockClient, other_locks: LockClient) -> None:
     """Use every operation of read locks, write locks and semaphores."""
-    for holder, waiter in ((locks, others), (others, locks)):
+    for holder, waiter in ((locks, other_locks), (other_locks, locks)):
         lease = await holder.writer("b").acquire()
         waiting = await start_waiter(waiter.reader("b"))
         assert await lease.extend() > 0
@@ -105,9 +108,9 @@ async def test_minimal_permissions_allow_every_operation(
 ) -> None:
     """The script cache starts empty, and no warning may be logged."""
     await execute_command(server, "SCRIPT", "FLUSH")
-    async with open_acl_client(server, *MINIMAL_PERMISSIONS) as ours:
-        await exercise_lock(ours, locks)
-        await exercise_shared_locks(ours, locks)
+    async with open_acl_client(server, *MINIMAL_PERMISSIONS) as restricted:
+        await exercise_lock(restricted, locks)
+        await exercise_shared_locks(restricted, locks)
     assert traffic.logged_warnings(caplog) == []
 
 
@@ -129,14 +132,14 @@ async def test_acquire_is_denied_without_any_required_permission(
     else:
         async with (
             LockClient.from_url(server.url, ttl=TTL_S, request_timeout=30) as locks,
-            open_acl_client(server, *MINIMAL_PERMISSIONS) as others,
+            open_acl_client(server, *MINIMAL_PERMISSIONS) as other_locks,
         ):
-            await exercise_lock(locks, others)
-    async with open_acl_client(server, *least_permissions_without(missing)) as ours:
+            await exercise_lock(locks, other_locks)
+    async with open_acl_client(server, *least_permissions_without(missing)) as restricted:
         word = "key" if missing.startswith("~") else rf"\b{missing[1:]}\b"
-        await assert_denied(ours, word)
+        await assert_denied(restricted, word)
         with pytest.raises(NotAllowedError, match=denial_pattern(word)):
-            await ours.lock("a").try_acquire()
+            await restricted.lock("a").try_acquire()
         assert await leftover_keys(redis) == []
 
 
@@ -148,9 +151,9 @@ async def test_user_without_pubsub_permission_polls_and_warns_once(
 
     Since Redis 7, a new user has no channel permission (`&...`) by default.
     """
-    async with open_acl_client(server, *least_permissions_without(missing)) as ours:
+    async with open_acl_client(server, *least_permissions_without(missing)) as restricted:
         for _ in range(2):
-            await exercise_lock(ours, locks, retry=Backoff())
+            await exercise_lock(restricted, locks, retry=Backoff())
         await wait_until(lambda: traffic.logged_warnings(caplog))
     assert len(traffic.logged_warnings(caplog)) == 1, traffic.logged_warnings(caplog)
     word = "channel" if missing.startswith("&") else rf"{missing[1:]}"
@@ -159,26 +162,26 @@ async def test_user_without_pubsub_permission_polls_and_warns_once(
 
 async def test_permissions_must_match_the_prefix(server: LockServer, redis: Redis) -> None:
     rules = [rule.replace("aiodlock:", "app1:locks:") for rule in MINIMAL_PERMISSIONS]
-    async with open_acl_client(server, *rules) as strangers:
-        await assert_denied(strangers, "key")
+    async with open_acl_client(server, *rules) as denied:
+        await assert_denied(denied, "key")
     async with (
-        open_acl_client(server, *rules, prefix="app1:locks:") as ours,
-        open_acl_client(server, *rules, prefix="app1:locks:") as others,
+        open_acl_client(server, *rules, prefix="app1:locks:") as restricted,
+        open_acl_client(server, *rules, prefix="app1:locks:") as other_locks,
     ):
-        await exercise_lock(ours, others)
+        await exercise_lock(restricted, other_locks)
     assert [key async for key in redis.scan_iter()] == ["app1:locks:{a}:fence"]
 
 
 async def test_other_database_requires_select_permission(server: LockServer) -> None:
     """A database other than 0 needs only `+select` in addition."""
-    async with open_acl_client(server, *MINIMAL_PERMISSIONS, path="/3") as strangers:
-        await assert_denied(strangers, "select")
+    async with open_acl_client(server, *MINIMAL_PERMISSIONS, path="/3") as denied:
+        await assert_denied(denied, "select")
     rules = (*MINIMAL_PERMISSIONS, "+select")
     async with (
-        open_acl_client(server, *rules, path="/3") as ours,
+        open_acl_client(server, *rules, path="/3") as restricted,
         open_acl_client(server, *rules, path="/3") as two,
     ):
-        await exercise_lock(ours, two)
+        await exercise_lock(restricted, two)
 
 
 @pytest.mark.parametrize(
@@ -194,19 +197,19 @@ async def test_other_database_requires_select_permission(server: LockServer) -> 
 async def test_common_acl_restriction_allows_everything_or_denies_acquire(
     server: LockServer, locks: LockClient, rules: tuple[str, ...], word: str | None
 ) -> None:
-    async with open_acl_client(server, "+@all", "~*", "&*", *rules) as ours:
-        await (assert_denied(ours, word) if word else exercise_lock(ours, locks))
+    async with open_acl_client(server, "+@all", "~*", "&*", *rules) as restricted:
+        await (assert_denied(restricted, word) if word else exercise_lock(restricted, locks))
 
 
 async def test_read_only_user_can_inspect(server: LockServer, locks: LockClient) -> None:
     """A dashboard can see the holder without being able to acquire or break the lock."""
     rules = ("~aiodlock:*", "+eval", "+evalsha", "+time", "+get", "+pttl", "+zcard")
-    async with open_acl_client(server, *rules) as onlooker, locks.lock("a") as lease:
-        assert (await onlooker.lock("a").inspect()).fencing_token == lease.fencing_token
+    async with open_acl_client(server, *rules) as read_only, locks.lock("a") as lease:
+        assert (await read_only.lock("a").inspect()).fencing_token == lease.fencing_token
         with pytest.raises(NotAllowedError):
-            await onlooker.lock("a").break_lock()
+            await read_only.lock("a").break_lock()
         with pytest.raises(NotAllowedError):
-            await onlooker.lock("b").try_acquire()
+            await read_only.lock("b").try_acquire()
         await lease.extend()
 
 

@@ -127,9 +127,9 @@ async def test_waiters_with_different_ttls_share_a_queue(driver: ScriptDriver) -
     state = await driver.state()
     assert (state.queue, state.waiter_deadlines[TOKEN_B]) == ([TOKEN_B, TOKEN_C], before)
     assert countdown.matches(state.waiter_deadlines[TOKEN_C] - await driver.now_ms(), 1_000)
-    for holder, waiter, life_ms in ((TOKEN_A, TOKEN_B, 6_000), (TOKEN_B, TOKEN_C, 1_000)):
+    for holder, waiter, ttl_ms in ((TOKEN_A, TOKEN_B, 6_000), (TOKEN_B, TOKEN_C, 1_000)):
         await driver.hand_off(holder, waiter)
-        assert countdown.matches((await driver.state()).ttls_ms["lock"], life_ms)
+        assert countdown.matches((await driver.state()).ttls_ms["lock"], ttl_ms)
 
 
 # Clock steps and evicted keys.
@@ -150,7 +150,7 @@ async def test_heartbeat_deadline_far_ahead_is_capped_at_six_seconds(driver: Scr
     state = await driver.state()
     assert countdown.matches(state.waiter_deadlines[TOKEN_B] - await driver.now_ms(), 6_000)
     assert state.waiter_deadlines[TOKEN_C] == far_ms
-    assert state.waiter_deadlines[f"!{TOKEN_A}"] == far_ms, "a tombstone is no waiter"
+    assert state.waiter_deadlines[f"!{TOKEN_A}"] == far_ms, "the tombstone was capped like a waiter"
     await driver.release(TOKEN_B)
     await driver.hand_off(TOKEN_A, TOKEN_C)
     assert countdown.matches((await driver.state()).ttls_ms["lock"], 6_000)
@@ -329,7 +329,7 @@ async def test_key_of_wrong_type_raises_and_is_left_intact(
     others_ms = await get_ttls(driver.redis)
     del others_ms[wrong_key]
     assert set(others_ms) - {driver.keys.fence} == expected
-    assert min(others_ms.values(), default=1) > 0, "without a ttl"
+    assert min(others_ms.values(), default=1) > 0, "a key has no TTL"
 
 
 @pytest.mark.parametrize("key", ["fence", "queue", "alive"])
@@ -377,8 +377,8 @@ async def test_hand_off_is_published_once_and_only_to_its_waiter(driver: ScriptD
     to_a, to_b = (
         _keys.build_channel("aiodlock:", parse_client_id(token)) for token in (TOKEN_A, TOKEN_B)
     )
-    async with driver.redis.pubsub(ignore_subscribe_messages=True) as inboxes:
-        await inboxes.subscribe(to_a, to_b)
+    async with driver.redis.pubsub(ignore_subscribe_messages=True) as pubsub:
+        await pubsub.subscribe(to_a, to_b)
         await wait_until(lambda: driver.redis.publish(to_b, "begin"))
         await driver.expect_granted(TOKEN_A)
         for waiter in (TOKEN_B, TOKEN_C, TOKEN_D):
@@ -400,16 +400,16 @@ async def test_hand_off_is_published_once_and_only_to_its_waiter(driver: ScriptD
             (to_b, (await driver.expect_refused(TOKEN_A)).value)
         )  # A's poll hands off to B.
         await driver.redis.publish(to_a, "end")
-        heard: list[tuple[str, str]] = []
+        received: list[tuple[str, str]] = []
 
-        async def is_all_heard() -> bool:
-            if message := await inboxes.get_message():
-                heard.append((message["channel"], message["data"]))
-            return (to_a, "end") in heard
+        async def has_received_all() -> bool:
+            if message := await pubsub.get_message():
+                received.append((message["channel"], message["data"]))
+            return (to_a, "end") in received
 
-        await wait_until(is_all_heard)
-        expected = [(inbox, value.partition("/")[0]) for inbox, value in handed]
-        assert heard == [(to_b, "begin"), *expected, (to_a, "end")]
+        await wait_until(has_received_all)
+        expected = [(channel, value.partition("/")[0]) for channel, value in handed]
+        assert received == [(to_b, "begin"), *expected, (to_a, "end")]
 
 
 @pytest.mark.parametrize("by_release", [True, False])
@@ -452,8 +452,8 @@ NAMES = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=1
 @example("%", "%25")
 def test_two_names_never_share_a_key(one: str, other: str) -> None:
     """All keys of one lock also hash to the same cluster slot."""
-    ones, others = (_keys.build_keys("aiodlock:", name) for name in (one, other))
-    assert len({*ones, *others}) == (4 if one == other else 8)
+    ones, other_locks = (_keys.build_keys("aiodlock:", name) for name in (one, other))
+    assert len({*ones, *other_locks}) == (4 if one == other else 8)
     assert len({key_slot(key.encode()) for key in ones}) == 1
     assert {key.startswith("aiodlock:") for key in ones} == {True}
 

@@ -89,7 +89,7 @@ def test_duplicate_node_is_rejected(one: Any, other: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("nodes", "error", "words"),
+    ("nodes", "error", "message"),
     [
         ([], ValueError, "at least 3 independent servers"),
         (ADDRESSES[:2], ValueError, "at least 3 independent servers"),
@@ -107,8 +107,8 @@ def test_duplicate_node_is_rejected(one: Any, other: Any) -> None:
         ),
     ],
 )
-def test_invalid_node_list_is_rejected(nodes: Any, error: type[Exception], words: str) -> None:
-    with pytest.raises(error, match=words) as refused:
+def test_invalid_node_list_is_rejected(nodes: Any, error: type[Exception], message: str) -> None:
+    with pytest.raises(error, match=message) as refused:
         LockClient.quorum(nodes)
     assert "secret" not in str(refused.value)
 
@@ -195,9 +195,9 @@ async def test_minority_grants_are_released_between_attempts(
     retry = Backoff(initial=0.5, maximum=0.5, jitter=0)
     waiting = asyncio.create_task(locks.lock("n", retry=retry).acquire(wait_timeout=60))
     await wait_until(lambda: locks._runtime is not None and locks._runtime._acquire_loops)
-    (tries,) = locks._runtime._acquire_loops  # type: ignore[union-attr]
-    first = tries.acquisition
-    await wait_until(lambda: tries.acquisition is not first)
+    (acquire_loop,) = locks._runtime._acquire_loops  # type: ignore[union-attr]
+    first = acquire_loop.acquisition
+    await wait_until(lambda: acquire_loop.acquisition is not first)
     await nodes.wait_for_values("another", None, "another", None, "another")
     waiting.cancel()
     await asyncio.wait([waiting])
@@ -208,9 +208,9 @@ async def test_processes_never_overlap(
     servers: list[LockServer], nodes: QuorumNodes, tasks: int
 ) -> None:
     """Runs 2 or 20 contenders while one node is repeatedly killed and restarted."""
-    order = contenders.WorkerConfig(" ".join(nodes.urls), "aiodlock", tasks=tasks, ttl=10.0)
+    config = contenders.WorkerConfig(" ".join(nodes.urls), "aiodlock", tasks=tasks, ttl=10.0)
     workers = [
-        await contenders.ContenderProcess.start(replace(order, number=number))
+        await contenders.ContenderProcess.start(replace(config, number=number))
         for number in range(2)
     ]
     try:
@@ -227,11 +227,11 @@ async def test_processes_never_overlap(
         )
     finally:
         await asyncio.gather(*(worker.kill(counts_as_killed=False) for worker in workers))
-    stays = [stay for worker in workers for stay in worker.intervals]
-    print(f"\n{len(stays)} stays of {2 * tasks} contenders in two processes")
+    intervals = [interval for worker in workers for interval in worker.intervals]
+    print(f"\n{len(intervals)} acquisitions by {2 * tasks} contenders in two processes")
     assert sum(worker.losses for worker in workers) == 0
-    assert find_overlaps(stays) == []
-    assert find_out_of_order(stays) == []
+    assert find_overlaps(intervals) == []
+    assert find_out_of_order(intervals) == []
 
 
 async def test_forked_child_locks_independently_of_its_parent(
@@ -251,22 +251,22 @@ DOWN_REASON = "nothing listens"
 
 
 @pytest.mark.parametrize(
-    ("outcome", "said"),
+    ("outcome", "statuses"),
     [
         ("unreachable", [DOWN_REASON] * 5),
         ("unreachable", [DOWN_REASON] * 3 + [""] * 2),
         # The unreachable node could decide the vote either way.
         ("undecided", [DOWN_REASON, *["held by another"] * 2, *["granted"] * 2]),
     ],
-    ids=["all are down", "most are down", "nobody can decide"],
+    ids=["all are down", "most are down", "undecided"],
 )
 @pytest.mark.virtual
 async def test_quorum_error_reports_outcome_and_node_status(
-    nodes: QuorumNodes, outcome: str, said: list[str]
+    nodes: QuorumNodes, outcome: str, statuses: list[str]
 ) -> None:
     """A certain outcome is raised immediately, and partial grants are released."""
-    for server, words in zip(nodes.servers, said, strict=True):
-        if words == DOWN_REASON:
+    for server, message in zip(nodes.servers, statuses, strict=True):
+        if message == DOWN_REASON:
             server.kill()
     async with nodes.open_client(nodes=nodes.urls) as locks:
         if outcome == "undecided":
@@ -279,14 +279,14 @@ async def test_quorum_error_reports_outcome_and_node_status(
         )
         assert (error.value.outcome, error.value.name) == (outcome, "n")
         assert list(error.value.nodes) == [f"localhost:{server.port}" for server in nodes.servers]
-        for words, expected in zip(error.value.nodes.values(), said, strict=True):
-            assert expected in words
-            assert (DOWN_REASON in words) == (expected == DOWN_REASON)
+        for message, expected in zip(error.value.nodes.values(), statuses, strict=True):
+            assert expected in message
+            assert (DOWN_REASON in message) == (expected == DOWN_REASON)
         assert DOWN_REASON in str(error.value)
         with pytest.raises(QuorumError) as error:
             await locks.lock("n").inspect()
         assert error.value.outcome == outcome
-        if said != [DOWN_REASON] * 5:
+        if statuses != [DOWN_REASON] * 5:
             return await wait_until(lambda: is_absent(nodes, 3, 4))
         with pytest.raises(QuorumError):
             await locks.lock("n").break_lock()
@@ -469,13 +469,13 @@ async def test_fencing_tokens_increase_when_a_minority_loses_its_data(
 
     That node never stored the last token, so no information is lost.
     """
-    chance = random.Random(7)
+    rng = random.Random(7)
     await skew_fencing_counters(nodes)
     last, majority = 0, MAJORITIES[0]
     for turn in range(40):
-        emptied = chance.choice([node for node in range(5) if node not in majority])
+        emptied = rng.choice([node for node in range(5) if node not in majority])
         await nodes.admins[emptied].flushall()
-        majority = chance.choice(MAJORITIES)
+        majority = rng.choice(MAJORITIES)
         token = await grant_on(nodes, locks, majority)
         assert token > last, turn
         last = token
@@ -545,7 +545,7 @@ async def test_replies_received_while_the_loop_was_blocked_are_counted(nodes: Qu
         await warm_up(locks)
         acquiring = asyncio.create_task(locks.lock("n").try_acquire())
         await asyncio.sleep(0)
-        time.sleep(0.6)  # noqa: ASYNC251 - the loop stands still, on purpose
+        time.sleep(0.6)  # noqa: ASYNC251 - blocks the loop on purpose
         lease = await acquiring
         assert lease is not None
         releasing = asyncio.create_task(lease.release())

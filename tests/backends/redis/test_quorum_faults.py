@@ -59,18 +59,18 @@ class NodeFault(NamedTuple):
     """A fault of a server or its proxy, and its effect when it hits a majority.
 
     Attributes:
-        loses: The reason for which a lease is lost, or None if the lease survives.
-        refuses: The exception that acquiring raises, or None if acquiring succeeds.
+        lost_reason: The reason for which a lease is lost, or None if the lease survives.
+        acquire_error: The exception that acquiring raises, or None if acquiring succeeds.
     """
 
     begin: Callable[[Any], object]
     end: Callable[[Any], object]
-    loses: LostReason | None = LostReason.UNREACHABLE
-    refuses: type[Exception] | None = QuorumError
-    is_on_the_way: bool = False
+    lost_reason: LostReason | None = LostReason.UNREACHABLE
+    acquire_error: type[Exception] | None = QuorumError
+    is_network_fault: bool = False
 
     def urls(self, nodes: QuorumNodes) -> list[str]:
-        return [proxy.url for proxy in nodes.proxies] if self.is_on_the_way else nodes.urls
+        return [proxy.url for proxy in nodes.proxies] if self.is_network_fault else nodes.urls
 
     @asynccontextmanager
     async def on(self, nodes: QuorumNodes, *which: int) -> AsyncIterator[None]:
@@ -78,7 +78,7 @@ class NodeFault(NamedTuple):
 
         async def each(do: Callable[[Any], object]) -> None:
             for node in which:
-                done = do((nodes.proxies if self.is_on_the_way else nodes.servers)[node])
+                done = do((nodes.proxies if self.is_network_fault else nodes.servers)[node])
                 if inspect.isawaitable(done):
                     await done
 
@@ -106,7 +106,7 @@ FAULTS = {
     "slow": NodeFault(
         *(lambda proxy: proxy.delay_requests(0.15, n=None), ChaosProxy.heal, None, None, True)
     ),
-    "black hole": NodeFault(ChaosProxy.black_hole, ChaosProxy.heal, is_on_the_way=True),
+    "black hole": NodeFault(ChaosProxy.black_hole, ChaosProxy.heal, is_network_fault=True),
     "read-only": NodeFault(
         make_command_action("REPLICAOF", "127.0.0.1", 1),
         make_command_action("REPLICAOF", "NO", "ONE"),
@@ -122,22 +122,22 @@ FAULTS = {
     "new password": NodeFault(
         functools.partial(change_password, old="", new="another"),
         functools.partial(change_password, old="another", new=""),
-        refuses=NotAllowedError,
+        acquire_error=NotAllowedError,
     ),
     "forbidden": NodeFault(
         make_command_action("ACL", "SETUSER", "default", "-@scripting"),
         make_command_action("ACL", "SETUSER", "default", "+@all"),
-        refuses=NotAllowedError,
+        acquire_error=NotAllowedError,
     ),
 }
 
 
-def make_script_error_fault(message: str, refuses: type[Exception]) -> NodeFault:
+def make_script_error_fault(message: str, acquire_error: type[Exception]) -> NodeFault:
     """Return a fault that makes a virtual server reject every script with `message`."""
     return NodeFault(
         lambda server: setattr(server, "script_error", message),
         lambda server: setattr(server, "script_error", None),
-        refuses=refuses,
+        acquire_error=acquire_error,
     )
 
 
@@ -157,12 +157,12 @@ VIRTUAL_FAULTS = {
 
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_locking_continues_when_two_real_nodes_fail(nodes: QuorumNodes, fault: str) -> None:
-    struck = FAULTS[fault]
-    urls = struck.urls(nodes)
+    node_fault = FAULTS[fault]
+    urls = node_fault.urls(nodes)
     async with nodes.open_client(nodes=urls) as connected, nodes.open_client(nodes=urls) as new:
         await warm_up(connected)
         before = await connected.lock("n").acquire()
-        async with struck.on(nodes, 0, 3):
+        async with node_fault.on(nodes, 0, 3):
             await before.extend()
             assert await before.release() is True
             for name, locks in (("connected", connected), ("new", new)):
@@ -177,12 +177,12 @@ async def test_failing_minority_does_not_affect_acquire_extend_or_release(
     nodes: QuorumNodes, fault: str, which: tuple[int, ...]
 ) -> None:
     """One lease is held for twice its TTL while others are acquired and released."""
-    struck = VIRTUAL_FAULTS[fault]
-    async with nodes.open_client(nodes=struck.urls(nodes), ttl=TTL_S) as locks:
+    node_fault = VIRTUAL_FAULTS[fault]
+    async with nodes.open_client(nodes=node_fault.urls(nodes), ttl=TTL_S) as locks:
         await warm_up(locks)
         before = await locks.lock("before").acquire(wait_timeout=5)
         async with locks.lock("n").acquire(wait_timeout=5) as lease:
-            async with struck.on(nodes, *which):
+            async with node_fault.on(nodes, *which):
                 for _ in range(8):
                     with traffic.Stopwatch() as watch:
                         async with locks.lock("m").acquire(wait_timeout=5) as other:
@@ -204,10 +204,10 @@ async def test_new_client_is_not_delayed_by_a_failed_minority(
     nodes: QuorumNodes, fault: str
 ) -> None:
     """The first acquire has to connect, but does not wait for a timeout."""
-    struck = VIRTUAL_FAULTS[fault]
+    node_fault = VIRTUAL_FAULTS[fault]
     async with (
-        struck.on(nodes, 1, 2),
-        nodes.open_client(nodes=struck.urls(nodes), ttl=10, request_timeout=4) as locks,
+        node_fault.on(nodes, 1, 2),
+        nodes.open_client(nodes=node_fault.urls(nodes), ttl=10, request_timeout=4) as locks,
     ):
         started_at = time.monotonic()
         async with locks.lock("n").acquire(wait_timeout=8) as lease:
@@ -224,14 +224,14 @@ async def test_new_client_is_not_delayed_by_a_failed_minority(
 
 @pytest.mark.parametrize("fault", ["killed", "read-only", "new password", "forbidden"])
 async def test_acquire_fails_when_three_real_nodes_fail(nodes: QuorumNodes, fault: str) -> None:
-    struck = FAULTS[fault]
-    assert struck.refuses is not None
+    node_fault = FAULTS[fault]
+    assert node_fault.acquire_error is not None
     async with nodes.open_client(nodes=nodes.urls) as locks:
         await warm_up(locks)
-        async with struck.on(nodes, 0, 2, 4):
+        async with node_fault.on(nodes, 0, 2, 4):
             # A refusal ends even a long wait. Other faults last until the timeout.
-            wait_timeout = 30 if struck.refuses is NotAllowedError else 0.1
-            with pytest.raises(struck.refuses):
+            wait_timeout = 30 if node_fault.acquire_error is NotAllowedError else 0.1
+            with pytest.raises(node_fault.acquire_error):
                 await locks.lock("m").acquire(wait_timeout=wait_timeout)
         async with locks.lock("n"):
             pass
@@ -246,41 +246,43 @@ async def test_watchdog_keeps_short_lease_on_slow_majority(
         assert lease.is_held
 
 
-@pytest.mark.parametrize("fault", [name for name in FAULTS if FAULTS[name].loses])
+@pytest.mark.parametrize("fault", [name for name in FAULTS if FAULTS[name].lost_reason])
 @pytest.mark.virtual
 async def test_lease_is_lost_by_its_deadline_when_a_majority_fails(
     nodes: QuorumNodes, fault: str
 ) -> None:
     """The lease is lost as UNREACHABLE, and acquiring raises the matching error."""
-    struck = VIRTUAL_FAULTS[fault]
-    async with nodes.open_client(nodes=struck.urls(nodes), ttl=TTL_S, request_timeout=0.5) as locks:
+    node_fault = VIRTUAL_FAULTS[fault]
+    async with nodes.open_client(
+        nodes=node_fault.urls(nodes), ttl=TTL_S, request_timeout=0.5
+    ) as locks:
         await warm_up(locks)
         async with start_holder(locks.lock("n")) as holder:
             lease = await holder.wait_acquired()
-            async with struck.on(nodes, 0, 2, 4):
+            async with node_fault.on(nodes, 0, 2, 4):
                 await wait_until(lambda: lease.state in ("at_risk", "lost"))
                 lost = await holder.wait_lost()
                 assert holder.notification_delay_s == approx_s(0)
-                assert lost.reason is struck.loses
-                assert struck.refuses is not None
-                with pytest.raises(struck.refuses):
+                assert lost.reason is node_fault.lost_reason
+                assert node_fault.acquire_error is not None
+                with pytest.raises(node_fault.acquire_error):
                     await locks.lock("m").acquire(wait_timeout=0.3)
         async with locks.lock("n").acquire(wait_timeout=10):
             pass
     await nodes.wait_until_clean()
 
 
-@pytest.mark.parametrize("fault", [name for name in FAULTS if not FAULTS[name].loses])
+@pytest.mark.parametrize("fault", [name for name in FAULTS if not FAULTS[name].lost_reason])
 async def test_lease_survives_a_slow_or_full_majority(nodes: QuorumNodes, fault: str) -> None:
     """Slow nodes support everything. Full nodes can extend and release, but not grant."""
-    struck = FAULTS[fault]
-    async with nodes.open_client(nodes=struck.urls(nodes)) as locks:
+    node_fault = FAULTS[fault]
+    async with nodes.open_client(nodes=node_fault.urls(nodes)) as locks:
         await warm_up(locks)
         lease = await locks.lock("n").acquire(wait_timeout=5)
-        async with struck.on(nodes, 0, 2, 4):
+        async with node_fault.on(nodes, 0, 2, 4):
             assert await lease.extend(60) > 30
-            if struck.refuses:
-                with pytest.raises(struck.refuses):
+            if node_fault.acquire_error:
+                with pytest.raises(node_fault.acquire_error):
                     await locks.lock("m").acquire(wait_timeout=0.3)
             else:
                 async with locks.lock("m").acquire(wait_timeout=5) as other:
@@ -289,25 +291,25 @@ async def test_lease_survives_a_slow_or_full_majority(nodes: QuorumNodes, fault:
 
 
 @pytest.mark.parametrize(
-    ("stands", "reason"), [(None, LostReason.DELETED), ("x", LostReason.STOLEN)]
+    ("value", "reason"), [(None, LostReason.DELETED), ("x", LostReason.STOLEN)]
 )
 async def test_lease_is_lost_immediately_when_a_majority_rejects_extension(
-    nodes: QuorumNodes, locks: LockClient, stands: str | None, reason: LostReason
+    nodes: QuorumNodes, locks: LockClient, value: str | None, reason: LostReason
 ) -> None:
     """The next extension detects the loss and heals nothing; the release removes the rest."""
     lease = await locks.lock("n", ttl=30).acquire(wait_timeout=5)
     await nodes.wait_for_lease(lease)
     await nodes.delete(KEY, 0, 1, 2)
-    if stands is not None:
-        await nodes.set_value(KEY, stands, 0, 1, 2)
+    if value is not None:
+        await nodes.set_value(KEY, value, 0, 1, 2)
     with pytest.raises(LeaseLostError) as lost:
         await lease.extend()
     assert lost.value.reason is reason
     assert lease.state == "lost"
     await lease.release()
-    await nodes.wait_for_values(stands, stands, stands, None, None)
+    await nodes.wait_for_values(value, value, value, None, None)
     await asyncio.sleep(0.1)  # Leave time for any healing request to arrive.
-    assert await nodes.get_values() == [stands] * 3 + [None] * 2
+    assert await nodes.get_values() == [value] * 3 + [None] * 2
 
 
 # Healing: an extension restores the lock on nodes that have lost it.
@@ -403,7 +405,7 @@ async def test_lease_released_during_extension_is_not_healed(
 # Delayed requests and lost replies.
 
 
-@pytest.mark.parametrize("is_cut", [False, True], ids=["one connection", "cut in between"])
+@pytest.mark.parametrize("is_cut", [False, True], ids=["one connection", "two connections"])
 @pytest.mark.virtual
 async def test_delayed_acquire_after_release_does_not_take_the_lock(
     nodes: QuorumNodes, locks: LockClient, *, is_cut: bool
@@ -489,23 +491,23 @@ async def test_acquire_abandoned_before_connecting_is_never_sent(nodes: QuorumNo
 @pytest.mark.virtual
 async def test_requests_do_not_accumulate_for_a_dead_node(nodes: QuorumNodes) -> None:
     """Of 200 cycles, only those in the first 0.1 s send requests to the node."""
-    most_asked = most_tasks = 0
+    max_pending = max_tasks = 0
     async with nodes.open_client(request_timeout=20) as locks:
         await warm_up(locks)
         node = get_quorum_backend(locks)._nodes[4]
 
         async def took_s(cycles: int) -> float:
-            nonlocal most_asked, most_tasks
+            nonlocal max_pending, max_tasks
             started_at = time.monotonic()
             for _ in range(cycles):
                 async with locks.lock("n").acquire(wait_timeout=5):
                     pass
                 await asyncio.sleep(0.01)
-                most_asked = max(most_asked, len(node._pending))
-                most_tasks = max(most_tasks, len(asyncio.all_tasks()))
+                max_pending = max(max_pending, len(node._pending))
+                max_tasks = max(max_tasks, len(asyncio.all_tasks()))
             return (time.monotonic() - started_at) / cycles
 
-        well_s = await took_s(10)
+        healthy_s = await took_s(10)
         log = nodes.proxies[4].delay_replies(60, script_sha("acquire"), None)
         nodes.proxies[4].black_hole()
         dead_s = await took_s(200)
@@ -513,9 +515,9 @@ async def test_requests_do_not_accumulate_for_a_dead_node(nodes: QuorumNodes) ->
         assert count_contenders(locks) <= len(node._pending) + 1
         nodes.proxies[4].heal(deliver=False)
     assert log.hits <= 11
-    assert most_asked <= 3 * 11  # Acquire, confirm and release.
-    assert most_tasks < 60
-    assert dead_s == approx_s(well_s)
+    assert max_pending <= 3 * 11  # Acquire, confirm and release.
+    assert max_tasks < 60
+    assert dead_s == approx_s(healthy_s)
 
 
 @pytest.mark.virtual

@@ -34,70 +34,73 @@ KEY = _keys.build_keys("aiodlock:", "a").lock
 
 @module_fixture
 async def servers() -> AsyncIterator[SentinelDeployment]:
-    async with redis_servers.start_sentinels() as made:
-        yield made
+    async with redis_servers.start_sentinels() as created:
+        yield created
 
 
 @pytest.fixture
-async def watched(servers: SentinelDeployment) -> SentinelDeployment:
+async def deployment(servers: SentinelDeployment) -> SentinelDeployment:
     """Return the shared deployment, healthy and empty regardless of the previous test."""
     await set_down_after(servers, 60)  # Load on the machine must not start a failover.
     await servers.heal()
     return servers
 
 
-async def set_down_after(watched: SentinelDeployment, seconds: float) -> None:
-    for sentinel in watched.sentinels:
+async def set_down_after(deployment: SentinelDeployment, seconds: float) -> None:
+    for sentinel in deployment.sentinels:
         option = "down-after-milliseconds", int(seconds * 1000)
         await execute_command(sentinel, "SENTINEL", "SET", redis_servers.SERVICE, *option)
 
 
 @asynccontextmanager
-async def open_client(watched: SentinelDeployment, **options: Any) -> AsyncIterator[LockClient]:
-    async with watched.client() as redis, LockClient(redis, **options) as locks:
+async def open_client(deployment: SentinelDeployment, **options: Any) -> AsyncIterator[LockClient]:
+    async with deployment.client() as redis, LockClient(redis, **options) as locks:
         yield locks
 
 
 async def test_credential_provider_error_raises_server_unreachable(
-    watched: SentinelDeployment,
+    deployment: SentinelDeployment,
 ) -> None:
-    cloud = redis_servers.FlakyCredentialProvider()
-    async with watched.client(credential_provider=cloud) as redis, LockClient(redis) as locks:
-        cloud.is_unavailable = True
+    provider = redis_servers.FlakyCredentialProvider()
+    async with deployment.client(credential_provider=provider) as redis, LockClient(redis) as locks:
+        provider.is_unavailable = True
         with pytest.raises(ServerUnreachable, match="no token"):
             await locks.lock("a").try_acquire()
-        cloud.is_unavailable = False
+        provider.is_unavailable = False
         async with locks.lock("a"):
             pass
 
 
 @pytest.mark.parametrize("how", ["SENTINEL FAILOVER", "SIGKILL", "SIGSTOP"])
-async def test_replicated_lease_survives_failover(watched: SentinelDeployment, how: str) -> None:
+async def test_replicated_lease_survives_failover(deployment: SentinelDeployment, how: str) -> None:
     """The lease continues on the new primary, and the waiters acquire in order."""
     order: list[int] = []
 
-    async def queue(locks: LockClient, place: int) -> None:
+    async def queue(locks: LockClient, position: int) -> None:
         async with locks.lock("a", ttl=60).acquire(wait_timeout=30):
-            order.append(place)
+            order.append(position)
 
     quick: dict[str, Any] = {"request_timeout": 1.0}
-    async with open_client(watched, **quick) as ours, open_client(watched, **quick) as others:
-        async with ours.lock("a", ttl=60).acquire(wait_timeout=10) as lease:
+    async with (
+        open_client(deployment, **quick) as client,
+        open_client(deployment, **quick) as other_client,
+    ):
+        async with client.lock("a", ttl=60).acquire(wait_timeout=10) as lease:
             waiting = []
-            for place, locks in enumerate([others, ours]):
-                waiting.append(asyncio.create_task(queue(locks, place)))
-                await wait_for_waiters(ours, "a", place + 1)
-            master = await watched.get_master()
-            await wait_for_replication(master, await watched.get_replica())
+            for position, locks in enumerate([other_client, client]):
+                waiting.append(asyncio.create_task(queue(locks, position)))
+                await wait_for_waiters(client, "a", position + 1)
+            master = await deployment.get_master()
+            await wait_for_replication(master, await deployment.get_replica())
             if how == "SENTINEL FAILOVER":
-                await watched.fail_over()
+                await deployment.fail_over()
             else:
                 redis_servers.kill_or_pause(master, how)
-                await set_down_after(watched, 1)
-            await watched.wait_for_failover(master)
+                await set_down_after(deployment, 1)
+            await deployment.wait_for_failover(master)
             await extend_with_retry(lease)
             value = f"{lease.owner_token}/{lease.fencing_token}"
-            assert await execute_command(await watched.get_master(), "GET", KEY) == value
+            assert await execute_command(await deployment.get_master(), "GET", KEY) == value
             assert lease.is_held
         async with asyncio.timeout(HANG_TIMEOUT_S):
             await asyncio.gather(*waiting)
@@ -106,7 +109,7 @@ async def test_replicated_lease_survives_failover(watched: SentinelDeployment, h
 
 @pytest.mark.parametrize("how", ["SIGKILL", "SIGSTOP"])
 async def test_unreplicated_lease_is_lost_by_its_deadline(
-    watched: SentinelDeployment, how: str
+    deployment: SentinelDeployment, how: str
 ) -> None:
     """The new primary does not have the lock, so the lease must be lost by its deadline.
 
@@ -114,20 +117,22 @@ async def test_unreplicated_lease_is_lost_by_its_deadline(
     inherent in asynchronous replication, and is the reason for fencing tokens.
     """
     ttl = 3.0
-    async with open_client(watched) as ours, open_client(watched) as others:
-        for locks in (ours, others):  # Connect before the failover starts.
+    async with open_client(deployment) as client, open_client(deployment) as other_client:
+        for locks in (client, other_client):  # Connect before the failover starts.
             async with locks.lock("warm").acquire(wait_timeout=10):
                 pass
-        master, replica = await watched.get_master(), await watched.get_replica()
+        master, replica = await deployment.get_master(), await deployment.get_replica()
         await wait_for_replication(master, replica)
         # Stop replication before the Sentinels notice.
         await execute_command(replica, "REPLICAOF", redis_servers.HOST, 1)
         with pytest.raises(LeaseLostError) as lost:
-            async with ours.lock("a", ttl=ttl).acquire(wait_timeout=10) as lease:
-                waiting = asyncio.create_task(others.lock("a", ttl=ttl).acquire(wait_timeout=30))
-                await wait_for_waiters(ours, "a", 1)
+            async with client.lock("a", ttl=ttl).acquire(wait_timeout=10) as lease:
+                waiting = asyncio.create_task(
+                    other_client.lock("a", ttl=ttl).acquire(wait_timeout=30)
+                )
+                await wait_for_waiters(client, "a", 1)
                 redis_servers.kill_or_pause(master, how)
-                await set_down_after(watched, 1)
+                await set_down_after(deployment, 1)
                 await asyncio.sleep(ttl)
                 lease.check()  # Raises if the block has not been cancelled yet.
                 pytest.fail("the lease outlived its TTL")
@@ -142,10 +147,10 @@ async def test_unreplicated_lease_is_lost_by_its_deadline(
 
 
 async def test_calls_survive_brief_demotion_of_the_primary(
-    watched: SentinelDeployment,
+    deployment: SentinelDeployment,
 ) -> None:
     """The server responds with READONLY for a second, and then all pending calls succeed."""
-    master = await watched.get_master()
+    master = await deployment.get_master()
 
     async def meanwhile(*calls: Coroutine[Any, Any, Any]) -> list[Any]:
         await execute_command(master, "REPLICAOF", redis_servers.HOST, 1)
@@ -156,14 +161,14 @@ async def test_calls_survive_brief_demotion_of_the_primary(
         return await asyncio.gather(*tasks)
 
     async with (
-        open_client(watched, request_timeout=30) as ours,
-        open_client(watched, request_timeout=30) as others,
+        open_client(deployment, request_timeout=30) as client,
+        open_client(deployment, request_timeout=30) as other_client,
     ):
-        lease = await ours.lock("a", ttl=60).acquire(wait_timeout=10)
-        waiting = asyncio.create_task(others.lock("a", ttl=60).acquire(wait_timeout=30))
-        await wait_for_waiters(ours, "a", 1)
+        lease = await client.lock("a", ttl=60).acquire(wait_timeout=10)
+        waiting = asyncio.create_task(other_client.lock("a", ttl=60).acquire(wait_timeout=30))
+        await wait_for_waiters(client, "a", 1)
         left_s, newcomer = await meanwhile(
-            lease.extend(), others.lock("b").acquire(wait_timeout=10)
+            lease.extend(), other_client.lock("b").acquire(wait_timeout=10)
         )
         assert left_s > 30
         assert lease.state == "held"
@@ -174,9 +179,11 @@ async def test_calls_survive_brief_demotion_of_the_primary(
         assert min((await get_ttls(admin)).values()) > 0
 
 
-async def test_unknown_service_name_is_reported_in_the_error(watched: SentinelDeployment) -> None:
+async def test_unknown_service_name_is_reported_in_the_error(
+    deployment: SentinelDeployment,
+) -> None:
     async with (
-        watched.client("no such service") as redis,
+        deployment.client("no such service") as redis,
         LockClient(redis, request_timeout=30) as locks,
     ):
         with pytest.raises(ServerUnreachable, match="no such service") as error:
@@ -185,26 +192,30 @@ async def test_unknown_service_name_is_reported_in_the_error(watched: SentinelDe
 
 
 async def test_sentinel_client_raises_in_forked_child(
-    watched: SentinelDeployment,
+    deployment: SentinelDeployment,
 ) -> None:
     """The child cannot use the parent's connections to the Sentinels."""
-    child, parent = await forking.run_fork_program("sentinel", watched.sentinels)
+    child, parent = await forking.run_fork_program("sentinel", deployment.sentinels)
     assert child.startswith("child: RuntimeError: ")
     assert "cannot be used after a fork" in child
     assert parent == "parent: held"
 
 
 async def test_planned_failover_moves_every_api_to_the_new_primary(
-    watched: SentinelDeployment,
+    deployment: SentinelDeployment,
 ) -> None:
     """The old primary accepts writes for about 10 s more."""
-    async with watched.client() as redis, LockClient(redis) as locks, watched.client() as other:
+    async with (
+        deployment.client() as redis,
+        LockClient(redis) as locks,
+        deployment.client() as other,
+    ):
         fence = RedisFence(other)
         async with locks.lock("before"), redispy.Lock(other, "before", timeout=60):
             pass
-        old, new = await watched.get_master(), await watched.get_replica()
-        await watched.fail_over()
-        await watched.wait_for_failover(old)
+        old, new = await deployment.get_master(), await deployment.get_replica()
+        await deployment.fail_over()
+        await deployment.wait_for_failover(old)
         await asyncio.sleep(2)  # The documented limit.
         async with locks.lock("a"), redispy.Lock(other, "b", timeout=60):
             await fence.claim_once("c")

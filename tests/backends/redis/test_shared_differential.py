@@ -57,8 +57,8 @@ class SharedDifferentialHarness(DifferentialHarness):
 
     def fencing_token(self, grants: bytes, token: str) -> int:
         """Return the fencing token stored for `token` after the last step, or 1."""
-        kept = self._keys.get(grants)
-        for item in kept.value if kept is not None else ():
+        dump = self._keys.get(grants)
+        for item in dump.value if dump is not None else ():
             if isinstance(item, tuple) and item[0] == token.encode():
                 return int(item[1])
         return 1
@@ -77,7 +77,7 @@ class Acquire(SharedScriptStep):
     alive_ms: int = 6_000
     reads: bool = False
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
         args = [self.token.encode(), b"%d" % self.ttl_ms, b"%d" % self.alive_ms, CHANNEL_PREFIX]
         return "shared_acquire", self.keys(), [*args, b"r"] if self.reads else args
 
@@ -89,11 +89,11 @@ class SetForeignMembers(Step):
     members: tuple[bytes, ...]
     score: int
 
-    def commands(self, world: DifferentialHarness) -> list[tuple[bytes, ...]]:
+    def commands(self, harness: DifferentialHarness) -> list[tuple[bytes, ...]]:
         pairs = [part for member in self.members for part in (b"%d" % self.score, member)]
         return [(b"ZADD", self.key("lock"), *pairs)]
 
-    def apply(self, model: RedisModel, world: DifferentialHarness) -> object:
+    def apply(self, model: RedisModel, harness: DifferentialHarness) -> object:
         model.zadd(self.key("lock"), dict.fromkeys(self.members, self.score))
         return ...
 
@@ -104,7 +104,7 @@ class Release(SharedScriptStep):
     how: bytes = b"0"
     by_other_client: bool = False
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
         client = parse_client_id(R1 if self.by_other_client else self.token)
         args = [self.token.encode(), self.how, CHANNEL_PREFIX, client.encode()]
         return "shared_release", self.keys(), args
@@ -116,9 +116,9 @@ class Extend(SharedScriptStep):
     ttl_ms: int = 30_000
     stale: bool = False
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
-        assert isinstance(world, SharedDifferentialHarness)
-        fencing_token = world.fencing_token(self.key("grants"), self.token) - self.stale
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
+        assert isinstance(harness, SharedDifferentialHarness)
+        fencing_token = harness.fencing_token(self.key("grants"), self.token) - self.stale
         args = [self.token.encode(), b"%d" % self.ttl_ms, b"%d" % fencing_token]
         return "shared_extend", [self.key("lock"), self.key("grants")], args
 
@@ -130,9 +130,9 @@ class Confirm(SharedScriptStep):
     more: int = 0
     reads: bool = False
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
-        assert isinstance(world, SharedDifferentialHarness)
-        own = world.fencing_token(self.key("grants"), self.token)
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
+        assert isinstance(harness, SharedDifferentialHarness)
+        own = harness.fencing_token(self.key("grants"), self.token)
         fencing_token = own + self.more if self.more >= 0 else 0
         args = [self.token, str(self.ttl_ms), str(fencing_token), str(int(self.reads))]
         keys = [self.key("lock"), self.key("fence"), self.key("grants")]
@@ -143,7 +143,7 @@ class Confirm(SharedScriptStep):
 class Discard(SharedScriptStep):
     token: str
 
-    def call(self, world: DifferentialHarness) -> ScriptCall:
+    def call(self, harness: DifferentialHarness) -> ScriptCall:
         return "shared_discard", [self.key("lock")], [self.token.encode()]
 
 
@@ -255,167 +255,315 @@ EXPIRED_MEMBERS = tuple(f"{CLIENT_1}:{n}s200".encode() for n in range(100, 150))
 FILL_SEMAPHORE = [Acquire(0, f"{CLIENT_1}:{n}s12") for n in range(60, 72)]
 
 
-def make_acquire_steps(*tokens: str) -> list[Step]:
+def acquires(*tokens: str) -> list[Step]:
     return [Acquire(0, token) for token in tokens]
 
 
 HANDWRITTEN_SEQUENCES: Final[dict[str, list[list[Step]]]] = {
     "readers and writers": [
-        [*make_acquire_steps(R1, R2, W1, R3, W2), Inspect(0)],
-        [*make_acquire_steps(W1, R1, R2, R3, W2), Release(0, W1), Inspect(0)],
-        [*make_acquire_steps(W1, R1, R2, R3), TogglePublish(0, True), Release(0, W1), Acquire(0, R1)],
-        [*make_acquire_steps(R1, W1, R2, *EXTRA_READER_TOKENS), Release(0, W1), Inspect(0)],
-        [*make_acquire_steps(R1, W1), Release(0, R1, by_other_client=True), Extend(0, W1)],
+        [*acquires(R1, R2, W1, R3, W2), Inspect(0)],
+        [*acquires(W1, R1, R2, R3, W2), Release(0, W1), Inspect(0)],
+        [*acquires(W1, R1, R2, R3), TogglePublish(0, True), Release(0, W1), Acquire(0, R1)],
+        [*acquires(R1, W1, R2, *EXTRA_READER_TOKENS), Release(0, W1), Inspect(0)],
+        [*acquires(R1, W1), Release(0, R1, by_other_client=True), Extend(0, W1)],
         [Acquire(0, R1, alive_ms=0), Acquire(0, W1, alive_ms=0), Acquire(0, R2, alive_ms=0)],
     ],
-    "room found by a poll": [
-        [*make_acquire_steps(W1, R1, R2, R3), DeleteKey(0, "lock"), Acquire(0, R2), Inspect(0)],
-        [*make_acquire_steps(W1, R1, R2), DeleteKey(0, "lock"), *make_acquire_steps(W2, W1)],
-        [*make_acquire_steps(W1, R1), DeleteKey(0, "lock"), Acquire(0, R2, alive_ms=0)],
-        [*make_acquire_steps(W1, R1, R2), TogglePublish(0, True), DeleteKey(0, "lock"), Acquire(0, R2)],
-        [*make_acquire_steps(W1, R1), Acquire(0, R2, 30_000, 150), Release(0, W1), Inspect(0)],
+    "admission by a poll": [
+        [*acquires(W1, R1, R2, R3), DeleteKey(0, "lock"), Acquire(0, R2), Inspect(0)],
+        [*acquires(W1, R1, R2), DeleteKey(0, "lock"), *acquires(W2, W1)],
+        [*acquires(W1, R1), DeleteKey(0, "lock"), Acquire(0, R2, alive_ms=0)],
+        [*acquires(W1, R1, R2), TogglePublish(0, True), DeleteKey(0, "lock"), Acquire(0, R2)],
+        [*acquires(W1, R1), Acquire(0, R2, 30_000, 150), Release(0, W1), Inspect(0)],
     ],
-    "writers that read": [
-        [*make_acquire_steps(W1, R1, R2, W2), Release(0, W1, b"r"), Inspect(0), Release(0, W1)],
-        [Acquire(0, W1), Release(0, W1, b"r"), *make_acquire_steps(R1, W2), Extend(0, W1, 60_000)],
-        [*make_acquire_steps(W1, W2), Release(0, W2, b"r"), Release(0, R1, b"r"), Inspect(0)],
-        [*make_acquire_steps(W1, R1), DeleteKey(0, "grants"), Release(0, W1, b"r"), Inspect(0)],
-        [*make_acquire_steps(W1, R1), SetWrongType(0, "grants"), Release(0, W1, b"r")],
-        [Acquire(0, W1, reads=True), *make_acquire_steps(R1, W2), Inspect(0)],
+    "downgrades": [
+        [*acquires(W1, R1, R2, W2), Release(0, W1, b"r"), Inspect(0), Release(0, W1)],
+        [Acquire(0, W1), Release(0, W1, b"r"), *acquires(R1, W2), Extend(0, W1, 60_000)],
+        [*acquires(W1, W2), Release(0, W2, b"r"), Release(0, R1, b"r"), Inspect(0)],
+        [*acquires(W1, R1), DeleteKey(0, "grants"), Release(0, W1, b"r"), Inspect(0)],
+        [*acquires(W1, R1), SetWrongType(0, "grants"), Release(0, W1, b"r")],
+        [Acquire(0, W1, reads=True), *acquires(R1, W2), Inspect(0)],
         [Acquire(0, W1, reads=True), Release(0, W1), Inspect(0)],
         [Acquire(0, R1), Acquire(0, W1, 30_000, 0, True), Inspect(0), Acquire(0, W2)],
         [Acquire(0, W2), Acquire(0, W1, reads=True), Release(0, W2), Acquire(0, W1, reads=True)],
     ],
     "permits": [
         [*(Acquire(0, t) for t in SEMAPHORE_TOKENS), Release(0, S1), Inspect(0), Acquire(0, S1)],
-        [*(Acquire(0, t) for t in SEMAPHORE_TOKENS[1:]), Release(0, S2), Release(0, S3), Inspect(0)],
-        [*make_acquire_steps(S2, S3, SEMAPHORE_TOKENS[4], S1), Release(0, S2), Release(0, S3)],
+        [
+            *(Acquire(0, t) for t in SEMAPHORE_TOKENS[1:]),
+            Release(0, S2),
+            Release(0, S3),
+            Inspect(0),
+        ],
+        [*acquires(S2, S3, SEMAPHORE_TOKENS[4], S1), Release(0, S2), Release(0, S3)],
         # The holder that expires first allows more permits than another holder.
-        [Acquire(0, T1, 10_000), *make_acquire_steps(S2, T2, S1), Release(0, S1), Inspect(0)],
+        [Acquire(0, T1, 10_000), *acquires(S2, T2, S1), Release(0, S1), Inspect(0)],
     ],
-    "another kind": [
-        [*make_acquire_steps(R1, S1), Release(0, S1, b"1"), Acquire(0, S1), Inspect(0)],
-        [*make_acquire_steps(S1, W1, S2), Release(0, W1), Release(0, R1, b"r")],
-        [*make_acquire_steps(W1, R1), DeleteKey(0, "lock"), Acquire(0, S1), Release(0, S1, b"1")],
-        [AddMembers(0, EXCLUSIVE_TOKEN, 3_000, 5), *make_acquire_steps(R1), Release(0, R1), DeleteKey(0, "queue"), *make_acquire_steps(R1)],
-        [Acquire(0, R1), AddMembers(0, EXCLUSIVE_TOKEN, 3_000, 5), Acquire(0, R2), Release(0, R1), Inspect(0)],
-        [ForeignSet(0, "lock", b"foreign"), Acquire(0, R1), Inspect(0), Release(0, R1), Discard(0, R1)],
-        [*make_acquire_steps(R1, W1), AddMembers(0, EXCLUSIVE_TOKEN, 3_000, 2**52), Release(0, R1), Release(0, W1)],
-        [*make_acquire_steps(W1, R1), AddMembers(0, EXCLUSIVE_TOKEN, 3_000, 2**52), DeleteKey(0, "lock"), Acquire(0, R1)],
+    "mixed lock types": [
+        [*acquires(R1, S1), Release(0, S1, b"1"), Acquire(0, S1), Inspect(0)],
+        [*acquires(S1, W1, S2), Release(0, W1), Release(0, R1, b"r")],
+        [*acquires(W1, R1), DeleteKey(0, "lock"), Acquire(0, S1), Release(0, S1, b"1")],
+        [
+            AddMembers(0, EXCLUSIVE_TOKEN, 3_000, 5),
+            *acquires(R1),
+            Release(0, R1),
+            DeleteKey(0, "queue"),
+            *acquires(R1),
+        ],
+        [
+            Acquire(0, R1),
+            AddMembers(0, EXCLUSIVE_TOKEN, 3_000, 5),
+            Acquire(0, R2),
+            Release(0, R1),
+            Inspect(0),
+        ],
+        [
+            ForeignSet(0, "lock", b"foreign"),
+            Acquire(0, R1),
+            Inspect(0),
+            Release(0, R1),
+            Discard(0, R1),
+        ],
+        [
+            *acquires(R1, W1),
+            AddMembers(0, EXCLUSIVE_TOKEN, 3_000, 2**52),
+            Release(0, R1),
+            Release(0, W1),
+        ],
+        [
+            *acquires(W1, R1),
+            AddMembers(0, EXCLUSIVE_TOKEN, 3_000, 2**52),
+            DeleteKey(0, "lock"),
+            Acquire(0, R1),
+        ],
         [AddMembers(0, EXCLUSIVE_TOKEN, -1, 5), Acquire(0, R1), Inspect(0)],
-        [SetForeignMembers(0, (b"other",), 5), *make_acquire_steps(R1), Inspect(0), Release(0, R1, b"1"), Extend(0, R1)],
+        [
+            SetForeignMembers(0, (b"other",), 5),
+            *acquires(R1),
+            Inspect(0),
+            Release(0, R1, b"1"),
+            Extend(0, R1),
+        ],
     ],
-    "asked again, or evicted": [
+    "retries and evictions": [
         [Acquire(0, R1), Acquire(0, R1, 10_000), Acquire(0, R1, 60_000), Extend(0, R1, 10_000)],
-        [*make_acquire_steps(R1), Extend(0, R1, stale=True), Extend(0, R2), Extend(0, R1, 60_000), Inspect(0)],
+        [
+            *acquires(R1),
+            Extend(0, R1, stale=True),
+            Extend(0, R2),
+            Extend(0, R1, 60_000),
+            Inspect(0),
+        ],
         [Acquire(0, R1), DeleteKey(0, "grants"), Extend(0, R1), Acquire(0, R1), Inspect(0)],
         [Acquire(0, W1), DeleteKey(0, "grants"), Acquire(0, W1), Inspect(0)],
         [Acquire(0, R1), DeleteKey(0, "grants"), Extend(0, R1, stale=True)],  # Fencing token 0.
         [Acquire(0, R1, 60_000), Acquire(0, R2, 10_000), Extend(0, R2), Confirm(0, R2, 40_000)],
-        [*make_acquire_steps(R1, R2), DeleteKey(0, "grants"), Inspect(0), Acquire(0, R2)],
+        [*acquires(R1, R2), DeleteKey(0, "grants"), Inspect(0), Acquire(0, R2)],
         [Acquire(0, R1), DeleteKey(0, "lock"), Acquire(0, R2), Inspect(0), Acquire(0, R1)],
-        [*make_acquire_steps(R1, W1), DeleteKey(0, "fence"), Acquire(0, W1), Release(0, R1)],
-        [*make_acquire_steps(W1, R1), AddMembers(0, R1, None, 5), Release(0, W1), AddMembers(0, R1, 9, 5), Acquire(0, R1)],
+        [*acquires(R1, W1), DeleteKey(0, "fence"), Acquire(0, W1), Release(0, R1)],
+        [
+            *acquires(W1, R1),
+            AddMembers(0, R1, None, 5),
+            Release(0, W1),
+            AddMembers(0, R1, 9, 5),
+            Acquire(0, R1),
+        ],
     ],
-    "on a node of a quorum": [
+    "quorum confirmation": [
         [Acquire(0, W1), Confirm(0, W1, 60_000, 5, True), Acquire(0, R1), Confirm(0, R1, 10, 0)],
         [Acquire(0, W1), Confirm(0, R1), Confirm(0, W1, 10, -1), Confirm(1, W1), Acquire(0, W1)],
         [Acquire(0, W1), DeleteKey(0, "grants"), Confirm(0, W1), Inspect(0)],
-        [*make_acquire_steps(R1, R2), Confirm(0, R1), Acquire(0, R3)],
+        [*acquires(R1, R2), Confirm(0, R1), Acquire(0, R3)],
     ],
     "dead waiters": [  # As many as one call removes from the queue, and one more.
-        [*make_acquire_steps(R1, W1, R2, R3), AddMembers(0, W1, -1), Acquire(0, R3), Inspect(0)],
-        [*make_acquire_steps(R1, W1, R2), AddMembers(0, W1, -1), Release(0, R2, b"0"), Inspect(0)],
-        [*make_acquire_steps(R1, W1, R2), AddMembers(0, W1, -1), Acquire(0, W1), Inspect(0)],
-        [Acquire(0, W1), AddMembers(0, DEAD_WRITER_PREFIX, -1, 1, 21), Release(0, W1), Inspect(0), Acquire(0, W2)],
-        [Acquire(0, S1), AddMembers(0, DEAD_PERMIT_PREFIX, -1, 1, 21), DeleteKey(0, "lock"), Acquire(0, S2, alive_ms=0)],
-        [Acquire(0, S1), AddMembers(0, DEAD_PERMIT_PREFIX, -1, 1, 20), Acquire(0, S2), Release(0, S2), Inspect(0)],
+        [*acquires(R1, W1, R2, R3), AddMembers(0, W1, -1), Acquire(0, R3), Inspect(0)],
+        [*acquires(R1, W1, R2), AddMembers(0, W1, -1), Release(0, R2, b"0"), Inspect(0)],
+        [*acquires(R1, W1, R2), AddMembers(0, W1, -1), Acquire(0, W1), Inspect(0)],
+        [
+            Acquire(0, W1),
+            AddMembers(0, DEAD_WRITER_PREFIX, -1, 1, 21),
+            Release(0, W1),
+            Inspect(0),
+            Acquire(0, W2),
+        ],
+        [
+            Acquire(0, S1),
+            AddMembers(0, DEAD_PERMIT_PREFIX, -1, 1, 21),
+            DeleteKey(0, "lock"),
+            Acquire(0, S2, alive_ms=0),
+        ],
+        [
+            Acquire(0, S1),
+            AddMembers(0, DEAD_PERMIT_PREFIX, -1, 1, 20),
+            Acquire(0, S2),
+            Release(0, S2),
+            Inspect(0),
+        ],
     ],
     # The last one admitted is told to continue, by message or reply.
-    "more than one call lets in": [
+    "admission limit": [
         [Acquire(0, W1), *MANY_READER_ACQUIRES, Release(0, W1), Acquire(0, R3)],
         [Acquire(0, W1), *MANY_READER_ACQUIRES, Acquire(0, R3), Release(0, W1), Acquire(0, R3)],
-        [Acquire(0, W1), *MANY_READER_ACQUIRES[:19], *make_acquire_steps(R3, R2), DeleteKey(0, "lock"), *make_acquire_steps(R3, R3)],
+        [
+            Acquire(0, W1),
+            *MANY_READER_ACQUIRES[:19],
+            *acquires(R3, R2),
+            DeleteKey(0, "lock"),
+            *acquires(R3, R3),
+        ],
     ],
-    "more than one call drops": [
+    "purge limit": [
         *(
-            [*make_acquire_steps(S3, S1), ended, *make_acquire_steps(T1), ended, Release(0, T2), Release(0, S3)]
-            for ended in (SetForeignMembers(0, EXPIRED_MEMBERS[:49], 5), SetForeignMembers(0, EXPIRED_MEMBERS, 5))
+            [*acquires(S3, S1), ended, *acquires(T1), ended, Release(0, T2), Release(0, S3)]
+            for ended in (
+                SetForeignMembers(0, EXPIRED_MEMBERS[:49], 5),
+                SetForeignMembers(0, EXPIRED_MEMBERS, 5),
+            )
         ),
-        [AddMembers(0, DEAD_WRITER_PREFIX, -1, 1, 21), *make_acquire_steps(S2, S2)],
+        [AddMembers(0, DEAD_WRITER_PREFIX, -1, 1, 21), *acquires(S2, S2)],
     ],
-    "more than one look tells": [
-        [SetForeignMembers(0, tuple(f"{CLIENT_1}:{n}s300".encode() for n in range(201)), 2**42), Inspect(0)],
-        [AddMembers(0, f"{CLIENT_2}:1", 3_000, 1, 101), Inspect(0), Inspect(0, tells_queue=False)],
+    "inspection limit": [
+        [
+            SetForeignMembers(0, tuple(f"{CLIENT_1}:{n}s300".encode() for n in range(201)), 2**42),
+            Inspect(0),
+        ],
+        [
+            AddMembers(0, f"{CLIENT_2}:1", 3_000, 1, 101),
+            Inspect(0),
+            Inspect(0, include_waiters=False),
+        ],
     ],
     "many permits": [  # The lowest limit is cached until its holder leaves or the cache is stale.
-        [*MANY_ACQUIRES, Acquire(0, T1), Inspect(0), Release(0, MANY_TOKENS[3]), Acquire(0, f"{CLIENT_1}:9s12")],
-        [*MANY_ACQUIRES, Acquire(0, f"{CLIENT_1}:9s13"), *(Acquire(0, f"{CLIENT_1}:{n}s20") for n in (80, 81, 82)),
-         Release(0, f"{CLIENT_1}:9s13"), Acquire(0, f"{CLIENT_1}:81s20"), Inspect(0)],
-        [*MANY_ACQUIRES, Acquire(0, f"{CLIENT_1}:9s13"), ForeignSet(0, "fence", b"7", 9_000), Acquire(0, f"{CLIENT_1}:80s20"),
-         Acquire(0, f"{CLIENT_1}:81s20"), Release(0, f"{CLIENT_1}:9s13"), Acquire(0, f"{CLIENT_1}:81s20")],
-        [*MANY_ACQUIRES, Acquire(0, f"{CLIENT_1}:9s13"), Acquire(0, f"{CLIENT_1}:80s20"), Acquire(0, f"{CLIENT_1}:81s20"),
-         Discard(0, f"{CLIENT_1}:9s13"), Acquire(0, f"{CLIENT_1}:80s20")],
+        [
+            *MANY_ACQUIRES,
+            Acquire(0, T1),
+            Inspect(0),
+            Release(0, MANY_TOKENS[3]),
+            Acquire(0, f"{CLIENT_1}:9s12"),
+        ],
+        [
+            *MANY_ACQUIRES,
+            Acquire(0, f"{CLIENT_1}:9s13"),
+            *(Acquire(0, f"{CLIENT_1}:{n}s20") for n in (80, 81, 82)),
+            Release(0, f"{CLIENT_1}:9s13"),
+            Acquire(0, f"{CLIENT_1}:81s20"),
+            Inspect(0),
+        ],
+        [
+            *MANY_ACQUIRES,
+            Acquire(0, f"{CLIENT_1}:9s13"),
+            ForeignSet(0, "fence", b"7", 9_000),
+            Acquire(0, f"{CLIENT_1}:80s20"),
+            Acquire(0, f"{CLIENT_1}:81s20"),
+            Release(0, f"{CLIENT_1}:9s13"),
+            Acquire(0, f"{CLIENT_1}:81s20"),
+        ],
+        [
+            *MANY_ACQUIRES,
+            Acquire(0, f"{CLIENT_1}:9s13"),
+            Acquire(0, f"{CLIENT_1}:80s20"),
+            Acquire(0, f"{CLIENT_1}:81s20"),
+            Discard(0, f"{CLIENT_1}:9s13"),
+            Acquire(0, f"{CLIENT_1}:80s20"),
+        ],
         [*MANY_ACQUIRES, Release(0, MANY_TOKENS[0]), Acquire(0, f"{CLIENT_1}:80s20")],
-        [*FILL_SEMAPHORE, Acquire(0, f"{CLIENT_1}:80s12"), SetForeignMembers(0, (f"{CLIENT_1}:9s11".encode(),), 2**42),
-         ForeignSet(0, "fence", b"7", 9_000), Release(0, f"{CLIENT_1}:60s12"), Release(0, f"{CLIENT_1}:61s12")],
-        [*MANY_READER_ACQUIRES[:12], Release(0, S1), *make_acquire_steps(S1, R2), Release(0, S1, b"1")],
-        [*FILL_SEMAPHORE, Acquire(0, f"{CLIENT_1}:80s11"), Acquire(0, f"{CLIENT_1}:81s12"), Release(0, f"{CLIENT_1}:60s12"),
-         Release(0, f"{CLIENT_1}:61s12")],
-        [*MANY_ACQUIRES, Acquire(0, f"{CLIENT_1}:9s13"), DeleteKey(0, "grants"), Acquire(0, f"{CLIENT_1}:80s20")],
-        [*MANY_ACQUIRES, Acquire(0, W1), Release(0, W1), Release(0, R1), Acquire(0, S1), Release(0, S1)],
+        [
+            *FILL_SEMAPHORE,
+            Acquire(0, f"{CLIENT_1}:80s12"),
+            SetForeignMembers(0, (f"{CLIENT_1}:9s11".encode(),), 2**42),
+            ForeignSet(0, "fence", b"7", 9_000),
+            Release(0, f"{CLIENT_1}:60s12"),
+            Release(0, f"{CLIENT_1}:61s12"),
+        ],
+        [*MANY_READER_ACQUIRES[:12], Release(0, S1), *acquires(S1, R2), Release(0, S1, b"1")],
+        [
+            *FILL_SEMAPHORE,
+            Acquire(0, f"{CLIENT_1}:80s11"),
+            Acquire(0, f"{CLIENT_1}:81s12"),
+            Release(0, f"{CLIENT_1}:60s12"),
+            Release(0, f"{CLIENT_1}:61s12"),
+        ],
+        [
+            *MANY_ACQUIRES,
+            Acquire(0, f"{CLIENT_1}:9s13"),
+            DeleteKey(0, "grants"),
+            Acquire(0, f"{CLIENT_1}:80s20"),
+        ],
+        [
+            *MANY_ACQUIRES,
+            Acquire(0, W1),
+            Release(0, W1),
+            Release(0, R1),
+            Acquire(0, S1),
+            Release(0, S1),
+        ],
     ],
     "tombstones": [
-        [Release(0, R1, b"1"), *make_acquire_steps(R1, R2), AddMembers(0, f"!{R1}", -1), Acquire(0, R1)],
-        [AddMembers(0, "!x:y:", -1, None, 1_001), *make_acquire_steps(R1, W1, W1)],
-        [Acquire(0, W1), Release(0, R1, b"1"), *make_acquire_steps(R2, R3)],
+        [Release(0, R1, b"1"), *acquires(R1, R2), AddMembers(0, f"!{R1}", -1), Acquire(0, R1)],
+        [AddMembers(0, "!x:y:", -1, None, 1_001), *acquires(R1, W1, W1)],
+        [Acquire(0, W1), Release(0, R1, b"1"), *acquires(R2, R3)],
         # A holder that is also queued, as after a failover, is not granted again.
         [Acquire(0, S3), AddMembers(0, S3, 3_000, 5), Acquire(0, S2), Inspect(0)],
-        [*make_acquire_steps(R1, R2), AddMembers(0, R1, 3_000, 5), Release(0, R2), Inspect(0)],
+        [*acquires(R1, R2), AddMembers(0, R1, 3_000, 5), Release(0, R2), Inspect(0)],
     ],
     "stepped clocks": [
-        [*make_acquire_steps(R1, W1), AddMembers(0, W1, 3_600_000, 2**52), Acquire(0, W2)],
-        [*make_acquire_steps(R1, W1), DeleteKey(0, "alive"), Acquire(0, R2, alive_ms=0)],
-        [*make_acquire_steps(R1, W1, R2), DeleteKey(0, "alive"), Release(0, R2), Inspect(0)],
-        [*make_acquire_steps(W1, R1, W2), DeleteKey(0, "alive"), DeleteKey(0, "lock"), Acquire(0, R1)],
+        [*acquires(R1, W1), AddMembers(0, W1, 3_600_000, 2**52), Acquire(0, W2)],
+        [*acquires(R1, W1), DeleteKey(0, "alive"), Acquire(0, R2, alive_ms=0)],
+        [*acquires(R1, W1, R2), DeleteKey(0, "alive"), Release(0, R2), Inspect(0)],
+        [*acquires(W1, R1, W2), DeleteKey(0, "alive"), DeleteKey(0, "lock"), Acquire(0, R1)],
     ],
     "fencing tokens": [
-        *([ForeignSet(0, "fence", last), *make_acquire_steps(R1, W1), Release(0, R1)] for last in FENCE_VALUES),
-        [ForeignSet(0, "fence", FUTURE_FENCING_TOKEN), *make_acquire_steps(W1, R1, R2, R3), Release(0, W1)],
-    ],
-    "keys of another type": [
-        *([*make_acquire_steps(R1, W1), SetWrongType(0, kind), Release(0, R1)] for kind in KEY_TYPES),
         *(
-            [*make_acquire_steps(R1, W1), SetWrongType(0, kind), Acquire(0, W1), Release(0, W1, b"1")]
+            [ForeignSet(0, "fence", last), *acquires(R1, W1), Release(0, R1)]
+            for last in FENCE_VALUES
+        ),
+        [ForeignSet(0, "fence", FUTURE_FENCING_TOKEN), *acquires(W1, R1, R2, R3), Release(0, W1)],
+    ],
+    "keys of the wrong type": [
+        *([*acquires(R1, W1), SetWrongType(0, kind), Release(0, R1)] for kind in KEY_TYPES),
+        *(
+            [*acquires(R1, W1), SetWrongType(0, kind), Acquire(0, W1), Release(0, W1, b"1")]
             for kind in KEY_TYPES
         ),
-        *([SetWrongType(0, kind), Acquire(0, R1), Release(0, R1), Extend(0, R1)] for kind in KEY_TYPES),
-        *([Acquire(0, W1), SetWrongType(0, kind), Confirm(0, W1), Inspect(0)] for kind in KEY_TYPES),
+        *(
+            [SetWrongType(0, kind), Acquire(0, R1), Release(0, R1), Extend(0, R1)]
+            for kind in KEY_TYPES
+        ),
+        *(
+            [Acquire(0, W1), SetWrongType(0, kind), Confirm(0, W1), Inspect(0)]
+            for kind in KEY_TYPES
+        ),
     ],
-    "lives that end": [
-        [Acquire(0, R1, 150), *make_acquire_steps(R2, W1), Sleep(0), Inspect(0), Acquire(0, W2)],
-        [Acquire(0, R1, 150), *make_acquire_steps(R2), Sleep(0), Extend(0, R1), Confirm(0, R1), Release(0, R1)],
+    "expiry": [
+        [Acquire(0, R1, 150), *acquires(R2, W1), Sleep(0), Inspect(0), Acquire(0, W2)],
+        [
+            Acquire(0, R1, 150),
+            *acquires(R2),
+            Sleep(0),
+            Extend(0, R1),
+            Confirm(0, R1),
+            Release(0, R1),
+        ],
         [Acquire(0, S1, 150), Acquire(0, R1, 9, 0), Acquire(0, S2, 150), Sleep(0), Inspect(0)],
         [Acquire(0, S3), Acquire(0, S2, 150), Acquire(0, S1), Sleep(0), Release(0, S2, b"r")],
         [Acquire(0, R1, 150), Acquire(0, R2), Sleep(0), Acquire(0, R1), Inspect(0)],
         [Acquire(0, W1, 150), Acquire(0, W2), Sleep(0), Release(0, W1, b"r"), Release(0, W1)],
     ],
-}  # fmt: skip
+}
 
 
-@pytest.mark.parametrize("about", HANDWRITTEN_SEQUENCES)
+@pytest.mark.parametrize("group", HANDWRITTEN_SEQUENCES)
 def test_shared_model_matches_server_on_handwritten_sequences(
-    server: LockServer, about: str
+    server: LockServer, group: str
 ) -> None:
-    with SharedDifferentialHarness(server) as world:
-        for sequence in HANDWRITTEN_SEQUENCES[about]:
-            world.run(sequence)
+    with SharedDifferentialHarness(server) as harness:
+        for sequence in HANDWRITTEN_SEQUENCES[group]:
+            harness.run(sequence)
 
 
 def test_shared_model_matches_server_on_random_sequences(server: LockServer) -> None:
     """The handwritten sequences must also cover every branch of the model."""
-    with SharedDifferentialHarness(server) as world:
+    with SharedDifferentialHarness(server) as harness:
         for sequence in itertools.chain(*HANDWRITTEN_SEQUENCES.values()):
-            world.run(sequence)
-        assert world.branches.missed == []
-        check_random_sequences(world, half_sequences)
+            harness.run(sequence)
+        assert harness.branches.missed == []
+        check_random_sequences(harness, half_sequences)

@@ -81,11 +81,11 @@ async def test_writer_fencing_token_reaches_every_node(
     await skew_fencing_counters(nodes)
     async with locks.writer("n").acquire(wait_timeout=5) as lease:
 
-        async def have_it() -> bool:
+        async def all_have_token() -> bool:
             found = [await admin.zscore(GRANTS_KEY, lease.owner_token) for admin in nodes.admins]
             return found == [lease.fencing_token] * 5
 
-        await wait_until(have_it)
+        await wait_until(all_have_token)
         assert await lease.extend() > 20
     await nodes.wait_until_clean()
 
@@ -155,13 +155,13 @@ def make_holder_record(
 
 def merge_votes(*parts: list[HolderRecord] | None, fencing: bool = True) -> LockSnapshot:
     """Merge one list of holders per node. None represents an unresponsive node."""
-    told = {
+    snapshots = {
         str(node): TransientError("silent")
         if part is None
         else LockSnapshot(tuple(part), len(part))
         for node, part in enumerate(parts)
     }
-    return merge_snapshots(told, fencing=fencing)
+    return merge_snapshots(snapshots, fencing=fencing)
 
 
 def get_majority_holders(*parts: list[HolderRecord], fencing: bool = True) -> list[HolderRecord]:

@@ -115,42 +115,42 @@ YES, NO, FAILS = True, False, None
 class VotingScenario(NamedTuple):
     """Each node's delay and vote, and the expected result. Unlisted nodes never respond."""
 
-    said: Sequence[tuple[float, bool | None]]
+    votes: Sequence[tuple[float, bool | None]]
     outcome: VoteOutcome
     took_s: float
-    wants_all: bool = False
+    wait_for_all: bool = False
     nodes: int = 5
 
 
 SCENARIOS = {
-    "at the majority, not at the slowest": VotingScenario(
+    "as soon as a majority agrees": VotingScenario(
         [(0.003, YES), (1.0, YES), (0.001, YES), (1.0, YES), (0.002, YES)], "yes", 0.003
     ),
     "when no majority is possible any more": VotingScenario([(0.01, NO)] * 3, "no", 0.01),
-    "at once where too many have failed": VotingScenario([(0, FAILS)] * 3, "unreachable", 0),
-    "with its time without a majority of answers": VotingScenario(
+    "as soon as too many have failed": VotingScenario([(0, FAILS)] * 3, "unreachable", 0),
+    "at the timeout if too few respond": VotingScenario(
         [(0.01, YES)] * 2, "unreachable", TIMEOUT_S
     ),
     # After a majority has responded, one hung node must not use up the whole timeout.
     **{
-        f"as long again and a moment after {after_s} s, {outcome}": VotingScenario(
+        f"after a grace period, majority at {after_s} s, {outcome}": VotingScenario(
             [(after_s, YES)] * 2 + [(after_s, outcome == "yes")] * 2,
             outcome,
             min(2 * after_s + _GRACE_S, TIMEOUT_S),
-            wants_all=outcome == "yes",
+            wait_for_all=outcome == "yes",
         )
         for after_s in (0.001, 0.2, 0.95, 1.5)
         for outcome in ("yes", "undecided")
     },
     # Another reply during the grace period does not extend it.
-    "once after the first answers": VotingScenario(
+    "after a single grace period": VotingScenario(
         [(0.05, YES), (0.1, YES), (0.05, NO), (0.15, NO), (9, YES)], "undecided", 0.2 + _GRACE_S
     ),
     "when a straggler decides": VotingScenario(
         [(0.05, YES), (0.1, YES), (0.05, NO), (0.15, NO), (0.25, YES)], "yes", 0.25
     ),
-    "with the last if it wants all": VotingScenario(
-        [(0, YES), (0, YES), (0.1, FAILS)], "yes", 0.1, wants_all=True, nodes=3
+    "at the last reply with wait_for_all": VotingScenario(
+        [(0, YES), (0, YES), (0.1, FAILS)], "yes", 0.1, wait_for_all=True, nodes=3
     ),
 }
 
@@ -158,29 +158,33 @@ SCENARIOS = {
 @pytest.mark.parametrize("ends", SCENARIOS)
 def test_round_ends(ends: str) -> None:
     """Later votes must not change the result, because the caller has already acted on it."""
-    course = SCENARIOS[ends]
+    scenario = SCENARIOS[ends]
 
     async def scene(loop: VirtualTimeLoop) -> None:
         round_: VotingRound[str] = VotingRound(
-            course.nodes, TIMEOUT_S, wait_for_all=course.wants_all
+            scenario.nodes, TIMEOUT_S, wait_for_all=scenario.wait_for_all
         )
         began_at = loop.time()
-        for node, (seconds, says) in enumerate(course.said):
-            if says is FAILS:
+        for node, (seconds, is_yes) in enumerate(scenario.votes):
+            if is_yes is FAILS:
                 loop.call_later(seconds, round_.fail, node, REFUSED)
             else:
-                vote = partial(round_.vote, node, f"of {node}", is_yes=says)
+                vote = partial(round_.vote, node, f"of {node}", is_yes=is_yes)
                 loop.call_later(seconds, vote)
-        assert await round_.wait() == course.outcome
-        assert loop.time() - began_at == pytest.approx(course.took_s)
+        assert await round_.wait() == scenario.outcome
+        assert loop.time() - began_at == pytest.approx(scenario.took_s)
         tally = dict(vars(round_.tally))
         for _ in range(2):
             assert vars(round_.tally) == tally
-            in_time = [n for n, (seconds, _) in enumerate(course.said) if seconds <= course.took_s]
-            fail = {node for node in in_time if course.said[node][1] is FAILS}
+            in_time = [
+                n for n, (seconds, _) in enumerate(scenario.votes) if seconds <= scenario.took_s
+            ]
+            fail = {node for node in in_time if scenario.votes[node][1] is FAILS}
             assert round_.errors == dict.fromkeys(fail, REFUSED)
             assert round_.replies == {node: f"of {node}" for node in in_time if node not in fail}
-            assert set(round_.get_replies(is_yes=True)) == {n for n in in_time if course.said[n][1]}
+            assert set(round_.get_replies(is_yes=True)) == {
+                n for n in in_time if scenario.votes[n][1]
+            }
             await asyncio.sleep(10)
 
     run_on_virtual_clock(scene)

@@ -35,7 +35,7 @@ async def assert_woken_promptly(within_s: float = 0.01) -> AsyncIterator[None]:
     """Assert that the block ends before a periodic poll, which takes 1.8 to 2 s at `ttl=30`."""
     started = time.monotonic()
     yield
-    assert time.monotonic() - started < within_s, "nobody was woken"
+    assert time.monotonic() - started < within_s, "the waiter was not woken"
 
 
 async def is_subscribed(redis: Redis) -> bool:
@@ -110,7 +110,7 @@ async def test_subscriber_follows_address_change_while_connecting(
     locks = make_client(f"{proxy.url}?protocol=3")
     await ScriptDriver(redis).expect_granted(TOKEN_A)
     assert await locks.lock("name").try_acquire() is None
-    (link,) = proxy._find_open()
+    (connection,) = proxy._find_open()
     connecting = proxy.delay_requests(0.3, step)
     new = VirtualServer(virtual_loop)
     async with Redis.from_url(new.url, decode_responses=True) as moved:
@@ -118,7 +118,7 @@ async def test_subscriber_follows_address_change_while_connecting(
         waiting = asyncio.create_task(locks.lock("name").acquire())
         await wait_until(lambda: connecting.hits)
         proxy.server_port = new.port
-        link.reset()
+        connection.reset()
         await wait_until(lambda: is_subscribed(moved), timeout_s=1)
         assert not await is_subscribed(redis)
         await ScriptDriver(moved).release(TOKEN_A)
@@ -264,10 +264,11 @@ async def test_messages_with_guessed_tokens_cause_no_requests(harness: ScriptHar
     waiting = await harness.start_waiter()
     (token,) = (await harness.driver.state()).queue
     harness.proxy.requests.clear()
-    inbox = _keys.build_channel("aiodlock:", parse_client_id(token))
+    subscriber = _keys.build_channel("aiodlock:", parse_client_id(token))
     for number in range(20):
         assert (
-            await harness.driver.redis.publish(inbox, f"{token.rpartition(':')[0]}:{number}") == 1
+            await harness.driver.redis.publish(subscriber, f"{token.rpartition(':')[0]}:{number}")
+            == 1
         )
     await asyncio.sleep(1)
     assert not harness.proxy.requests
@@ -288,9 +289,9 @@ async def test_unrelated_push_message_does_not_confirm_the_subscription(
     ):
         waiting = asyncio.create_task(locks.lock("name").acquire())
         await wait_until(lambda: late.hits)
-        (inbox,) = (client for client in await redis.client_list() if client["cmd"] == "hello")
+        (subscriber,) = (client for client in await redis.client_list() if client["cmd"] == "hello")
         await traffic.run_command(
-            other, "CLIENT", "TRACKING", "ON", "REDIRECT", inbox["id"], "BCAST"
+            other, "CLIENT", "TRACKING", "ON", "REDIRECT", subscriber["id"], "BCAST"
         )
         await other.set("cache", 1)
         for _ in range(3):  # A push would arrive before these round trips end.

@@ -25,7 +25,7 @@ class ZooKeeperHarness(UrlHarness):
     def __init__(self, server: ZooKeeperServer) -> None:
         super().__init__(server.port)
         self.server = server
-        self.path = f"/worlds/{secrets.token_hex(4)}"
+        self.path = f"/tests/{secrets.token_hex(4)}"
         self.url = self.url_for_port(server.port)
         self._admin = ZooKeeperSession(
             parse_url(self.url, default_port=0, example=""), None, 30, 30
@@ -79,7 +79,7 @@ class ZooKeeperHarness(UrlHarness):
 
     async def set_value(self, name: str, value: str) -> None:
         before = await self.children(self.lock_path(name))
-        for path in ("/worlds", self.path, self.lock_path(name)):
+        for path in ("/tests", self.path, self.lock_path(name)):
             await self.request(
                 _zk_protocol.pack_create(path, _zk_protocol.PERSISTENT, is_private=False)
             )
@@ -101,4 +101,4 @@ class ZooKeeperHarness(UrlHarness):
         assert not await self.request(_zk_protocol.pack_exists(self.lock_path(name)))
 
     async def set_clock_back(self, name: str) -> None:
-        raise AssertionError("sessions do not go by the wall clock")
+        raise AssertionError("ZooKeeper sessions do not depend on the wall clock")

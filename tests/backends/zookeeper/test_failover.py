@@ -16,15 +16,15 @@ pytestmark = pytest.mark.deep
 async def test_lease_and_queue_survive_leader_crash() -> None:
     with start_ensemble() as servers:
         url = ensemble_url(servers).replace("//", "//me:secret@")
-        ours, others = (LockClient.from_url(url, request_timeout=30) for _ in range(2))
-        async with ours, others:
-            store: Any = ours._get_runtime().backend
-            diagnosis = await store.diagnose(ttl=30, timeout=30)
+        locks, other_locks = (LockClient.from_url(url, request_timeout=30) for _ in range(2))
+        async with locks, other_locks:
+            backend: Any = locks._get_runtime().backend
+            diagnosis = await backend.diagnose(ttl=30, timeout=30)
             assert "failover" in [observation.id for observation in diagnosis.observations]
-            lease = await ours.lock("a").acquire()
+            lease = await locks.lock("a").acquire()
             async with (
-                queued_waiter(others.lock("a")) as first,
-                queued_waiter(ours.lock("a")) as second,
+                queued_waiter(other_locks.lock("a")) as first,
+                queued_waiter(locks.lock("a")) as second,
             ):
                 wait_for_leader(servers).kill()
                 assert await lease.extend() > 0

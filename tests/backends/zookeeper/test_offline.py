@@ -14,7 +14,7 @@ URL = "zookeeper://me:secret@127.0.0.1"
 
 
 async def fail_if_called(lease: Lease) -> None:
-    pytest.fail("it ran")
+    pytest.fail("the job must not run")
 
 
 @pytest.mark.parametrize("path", ["//a", "/a/../b", "/.", "/a%00", "/🔒"])

@@ -51,9 +51,9 @@ def zookeeper() -> Iterator[ZooKeeperServer]:
 
 @pytest.fixture
 async def harness(zookeeper: ZooKeeperServer) -> AsyncIterator[ZooKeeperHarness]:
-    async with ZooKeeperHarness(zookeeper) as world:
-        world.client_defaults["request_timeout"] = 30
-        yield world
+    async with ZooKeeperHarness(zookeeper) as harness:
+        harness.client_defaults["request_timeout"] = 30
+        yield harness
 
 
 async def acquire_and_release(locks: LockClient, name: str = "a", **options: Any) -> int:
@@ -75,13 +75,13 @@ def block_event_loop(seconds: float) -> None:
 
 
 async def test_too_long_ttl_is_rejected_with_the_server_maximum(harness: ZooKeeperHarness) -> None:
-    locks, way = await harness.new_proxied_client()
+    locks, network = await harness.new_proxied_client()
     for ttl in (1e12, 30.001, 60):
         with pytest.raises(NotAllowedError, match="ttl must be at most 30 s") as error:
             await acquire_and_release(locks, ttl=ttl)
         assert error.value.name == "a"
     await acquire_and_release(locks, ttl=30)
-    assert way.proxy.connections == 1
+    assert network.proxy.connections == 1
 
 
 async def test_extension_never_shortens_the_lease_or_exceeds_the_session(
@@ -105,9 +105,9 @@ async def test_znode_is_deleted_when_the_lease_expires_locally(
     harness: ZooKeeperHarness, options: Any
 ) -> None:
     """The lease is never released, and its session stays alive."""
-    ours, others = await new_client_pair(harness)
-    lease = await ours.lock("a", ttl=TTL_S, **options).acquire()
-    async with others.lock("a").acquire(wait_timeout=30):
+    locks, other_locks = await new_client_pair(harness)
+    lease = await locks.lock("a", ttl=TTL_S, **options).acquire()
+    async with other_locks.lock("a").acquire(wait_timeout=30):
         assert not lease.is_held
 
 
@@ -117,13 +117,13 @@ async def test_idle_sessions_are_closed(
     """Container znodes are deleted too, but a session that has a lease stays open."""
     monkeypatch.setattr(_zk_backend, "_SWEEP_INTERVAL_S", 0.1)
     monkeypatch.setattr(_zk_backend, "_IDLE_TIMEOUT_S", 600)
-    locks, way = await harness.new_proxied_client()
+    locks, network = await harness.new_proxied_client()
     async with locks.lock("kept") as lease:
         for ttl in (9.5, 10, 20):
             await acquire_and_release(locks, ttl=ttl)
-        assert way.proxy.open_connections == 3
+        assert network.proxy.open_connections == 3
         monkeypatch.setattr(_zk_backend, "_IDLE_TIMEOUT_S", 0.3)
-        await wait_until(lambda: way.proxy.open_connections == 1)
+        await wait_until(lambda: network.proxy.open_connections == 1)
         assert await harness.children(harness.path) == [harness.lock_path("kept")]
         assert await lease.extend() > 20
         await acquire_and_release(locks, ttl=10)
@@ -148,23 +148,23 @@ async def test_lease_after_a_gap_in_pings_is_measured_from_the_last_ping(
     harness: ZooKeeperHarness,
 ) -> None:
     """A follower may crash before it reports the session's activity to the leader."""
-    locks, way = await harness.new_proxied_client(ttl=4)  # The session timeout is 6 s.
+    locks, network = await harness.new_proxied_client(ttl=4)  # The session timeout is 6 s.
     await acquire_and_release(locks)
     block_event_loop(2.5)
     async with locks.lock("a") as lease:
         # A reconnect counts as a ping.
-        assert lease.remaining < 3.5 or way.proxy.connections > 1
+        assert lease.remaining < 3.5 or network.proxy.connections > 1
 
 
 async def test_deadline_is_measured_from_before_the_request(harness: ZooKeeperHarness) -> None:
-    locks, way = await harness.new_proxied_client(request_timeout=HANG_TIMEOUT_S)
+    locks, network = await harness.new_proxied_client(request_timeout=HANG_TIMEOUT_S)
     await acquire_and_release(
         locks
     )  # Create the parent znodes, so that the delayed create succeeds.
-    way.proxy.delay_replies(1, harness.request_patterns["acquire"], n=1)
+    network.proxy.delay_replies(1, harness.request_patterns["acquire"], n=1)
     async with locks.lock("a", ttl=30, auto_extend=False) as lease:
         assert lease.remaining <= 29
-        way.proxy.delay_replies(1, harness.request_patterns["extend"], n=1)
+        network.proxy.delay_replies(1, harness.request_patterns["extend"], n=1)
         await lease.extend()
         assert lease.remaining <= 29
 
@@ -184,26 +184,26 @@ async def test_lease_in_a_nearly_expired_session_has_its_full_ttl(
 async def test_close_keeps_the_lock_while_its_body_is_running(
     harness: ZooKeeperHarness,
 ) -> None:
-    ours, others = await new_client_pair(harness)
+    locks, other_locks = await new_client_pair(harness)
     with pytest.raises(LeaseLostError):
-        async with ours.lock("a", ttl=2) as lease:
-            await ours.aclose()
+        async with locks.lock("a", ttl=2) as lease:
+            await locks.aclose()
             assert await harness.get_value("a") == expected_value(lease)
-    assert await acquire_and_release(others) > lease.fencing_token
+    assert await acquire_and_release(other_locks) > lease.fencing_token
 
 
 async def test_session_expiry_loses_all_its_leases(harness: ZooKeeperHarness) -> None:
     """The leases are lost before another client acquires, and the waiter queues again."""
-    locks, way = await harness.new_proxied_client(ttl=2)
-    others = await harness.new_client()
+    locks, network = await harness.new_proxied_client(ttl=2)
+    other_locks = await harness.new_client()
     leases = [await locks.lock(name).acquire() for name in "ab"]
     waiter = asyncio.create_task(acquire_and_release(locks))
-    await wait_until(lambda: has_waiters(others, 1))
-    way.black_hole()
-    async with others.all("a", "b", wait_timeout=30):
+    await wait_until(lambda: has_waiters(other_locks, 1))
+    network.black_hole()
+    async with other_locks.all("a", "b", wait_timeout=30):
         assert [lease.state for lease in leases] == ["lost", "lost"]
-        way.proxy.heal(deliver=False)
-        await wait_until(lambda: has_waiters(others, 1))
+        network.proxy.heal(deliver=False)
+        await wait_until(lambda: has_waiters(other_locks, 1))
     await waiter
     assert await harness.leftovers() == []
 
@@ -226,9 +226,9 @@ async def test_failed_job_backs_off_on_every_instance(harness: ZooKeeperHarness)
 
 
 async def test_lease_has_its_full_ttl_after_waiting(harness: ZooKeeperHarness) -> None:
-    ours, others = await new_client_pair(harness)
-    lease = await ours.lock("a").acquire()
-    async with queued_waiter(others.lock("a")) as waiter:
+    locks, other_locks = await new_client_pair(harness)
+    lease = await locks.lock("a").acquire()
+    async with queued_waiter(other_locks.lock("a")) as waiter:
         released_at = time.monotonic()
         await lease.release()
         assert (await waiter).remaining + (time.monotonic() - released_at) > 29
@@ -242,9 +242,9 @@ async def test_lease_has_its_full_ttl_after_waiting(harness: ZooKeeperHarness) -
 async def test_znode_is_recovered_after_the_create_reply_is_lost(
     harness: ZooKeeperHarness, close: bool
 ) -> None:
-    locks, way = await harness.new_proxied_client(ttl=10)  # Reconnects after 3 s of silence.
+    locks, network = await harness.new_proxied_client(ttl=10)  # Reconnects after 3 s of silence.
     await acquire_and_release(locks)
-    fault = way.proxy.drop_replies(matching=harness.request_patterns["acquire"], close=close)
+    fault = network.proxy.drop_replies(matching=harness.request_patterns["acquire"], close=close)
     async with locks.lock("a").acquire(wait_timeout=30) as lease:
         assert (fault.hits, len(await harness.leftovers())) == (1, 1)
         assert await harness.get_value("a") == expected_value(lease)
@@ -253,9 +253,9 @@ async def test_znode_is_recovered_after_the_create_reply_is_lost(
 async def test_znode_with_lost_create_reply_is_deleted_on_cancellation(
     harness: ZooKeeperHarness,
 ) -> None:
-    locks, way = await harness.new_proxied_client(request_timeout=1)
+    locks, network = await harness.new_proxied_client(request_timeout=1)
     await acquire_and_release(locks)
-    way.proxy.drop_replies(matching=harness.request_patterns["acquire"])
+    network.proxy.drop_replies(matching=harness.request_patterns["acquire"])
     task = asyncio.create_task(acquire_and_release(locks))
     await wait_until(harness.leftovers)
     task.cancel()
@@ -264,27 +264,30 @@ async def test_znode_with_lost_create_reply_is_deleted_on_cancellation(
 
 
 async def test_delayed_create_after_release_leaves_no_znode(harness: ZooKeeperHarness) -> None:
-    locks, way = await harness.new_proxied_client()
+    locks, network = await harness.new_proxied_client()
     await acquire_and_release(locks)
-    (link,) = way.proxy._connections
-    fault = way.proxy.delay_requests(1.5, harness.request_patterns["acquire"])
-    await asyncio.gather(acquire_and_release(locks), disconnect_after(fault, way.proxy))
+    (connection,) = network.proxy._connections
+    fault = network.proxy.delay_requests(1.5, harness.request_patterns["acquire"])
+    await asyncio.gather(acquire_and_release(locks), disconnect_after(fault, network.proxy))
     await wait_until(
-        lambda: link not in way.proxy._connections
+        lambda: connection not in network.proxy._connections
     )  # The delayed request was delivered.
     assert (fault.hits, await harness.leftovers()) == (1, [])
 
 
 async def test_duplicate_znode_from_a_delayed_create_is_deleted(harness: ZooKeeperHarness) -> None:
     """A frozen server may apply the create late. The duplicate has the holder's owner token."""
-    locks, way = await harness.new_proxied_client()
-    create, ask = harness.request_patterns["acquire"], _zk_protocol.ZooKeeperConnection.request
-    fault = way.proxy.delay_requests(60, create)
+    locks, network = await harness.new_proxied_client()
+    create, original_request = (
+        harness.request_patterns["acquire"],
+        _zk_protocol.ZooKeeperConnection.request,
+    )
+    fault = network.proxy.delay_requests(60, create)
     with mock.patch.object(
-        _zk_protocol.ZooKeeperConnection, "request", autospec=True, side_effect=ask
+        _zk_protocol.ZooKeeperConnection, "request", autospec=True, side_effect=original_request
     ) as spy:
         lease, _ = await asyncio.gather(
-            locks.lock("a").acquire(), disconnect_after(fault, way.proxy)
+            locks.lock("a").acquire(), disconnect_after(fault, network.proxy)
         )
     (_, first), *_, (connection, _) = (c.args for c in spy.call_args_list if create in c.args[1])
     async with lease:
@@ -295,12 +298,17 @@ async def test_duplicate_znode_from_a_delayed_create_is_deleted(harness: ZooKeep
 
 async def test_znode_with_a_pending_delete_never_acquires(harness: ZooKeeperHarness) -> None:
     """The delete may still arrive."""
-    ours, (others, way) = await harness.new_client(), await harness.new_proxied_client(ttl=2)
-    lease = await ours.lock("a").acquire()
-    async with queued_waiter(others.lock("a")) as waiter:
+    locks, (other_locks, network) = (
+        await harness.new_client(),
+        await harness.new_proxied_client(ttl=2),
+    )
+    lease = await locks.lock("a").acquire()
+    async with queued_waiter(other_locks.lock("a")) as waiter:
         _, node = await harness.leftovers()
-        fault = way.proxy.delay_requests(60, _zk_protocol.pack_delete(node))
-        async with server_unreachable(others):  # The waiter cannot poll, so its position expires.
+        fault = network.proxy.delay_requests(60, _zk_protocol.pack_delete(node))
+        async with server_unreachable(
+            other_locks
+        ):  # The waiter cannot poll, so its position expires.
             await wait_until(lambda: fault.hits)
         await lease.release()
         assert (await waiter).is_held
@@ -310,16 +318,16 @@ async def test_znode_with_a_pending_delete_never_acquires(harness: ZooKeeperHarn
 async def test_delete_is_retried_until_the_server_confirms_it() -> None:
     """The retries continue after the lease has expired and `release()` has timed out."""
     with ZooKeeperServer("minSessionTimeout=40000") as server:
-        async with ZooKeeperHarness(server) as world:
-            locks, way = await world.new_proxied_client(ttl=TTL_S, request_timeout=0.5)
+        async with ZooKeeperHarness(server) as harness:
+            locks, network = await harness.new_proxied_client(ttl=TTL_S, request_timeout=0.5)
             lease = await locks.lock("a").acquire()
-            way.black_hole()
+            network.black_hole()
             with pytest.raises(ServerUnreachable):
                 await lease.release()
             await asyncio.sleep(2)
-            assert await world.get_value("a") == expected_value(lease)
-            way.proxy.heal(deliver=False)
-            await wait_until(lambda: are_free(world, "a"))
+            assert await harness.get_value("a") == expected_value(lease)
+            network.proxy.heal(deliver=False)
+            await wait_until(lambda: are_free(harness, "a"))
 
 
 async def test_each_address_of_a_host_name_is_a_server(
@@ -389,13 +397,16 @@ async def test_many_tasks_acquire_in_arrival_order(
 
 async def test_waiter_whose_znode_was_deleted_queues_again(harness: ZooKeeperHarness) -> None:
     """The waiter's predecessor releases, but the waiter has to queue again at the back."""
-    ours, others = await new_client_pair(harness)
-    lease = await ours.lock("a").acquire()
-    async with queued_waiter(others.lock("a")) as first, queued_waiter(ours.lock("a")) as second:
+    locks, other_locks = await new_client_pair(harness)
+    lease = await locks.lock("a").acquire()
+    async with (
+        queued_waiter(other_locks.lock("a")) as first,
+        queued_waiter(locks.lock("a")) as second,
+    ):
         await harness.request(_zk_protocol.pack_delete((await harness.leftovers())[1]))
         await lease.release()
         async with await second:
-            await wait_until(lambda: has_waiters(ours, 1))
+            await wait_until(lambda: has_waiters(locks, 1))
             assert not first.done()
         assert (await first).is_held
 
@@ -419,10 +430,10 @@ async def test_znodes_are_inaccessible_to_other_users(
     zookeeper: ZooKeeperServer, login: str
 ) -> None:
     url = f"zookeeper://{{}}127.0.0.1:{zookeeper.port}/mine"
-    ours, theirs = (
+    locks, theirs = (
         LockClient.from_url(url.format(who), request_timeout=30) for who in ("me:secret@", login)
     )
-    async with ours, theirs, ours.lock("a") as lease:
+    async with locks, theirs, locks.lock("a") as lease:
         lock = theirs.lock("a")
         for call in (
             lock.acquire,
@@ -451,9 +462,9 @@ async def test_tls_verifies_certificate_and_host_name(
             async with LockClient.from_url(
                 url.replace("127.0.0.1", host), request_timeout=30
             ) as locks:
-                store: Any = locks._get_runtime().backend
+                backend: Any = locks._get_runtime().backend
                 # Connecting fails immediately, whereas acquire() retries.
-                await store._get_any_session().get_connection()
+                await backend._get_any_session().get_connection()
                 await acquire_and_release(locks)
 
         with pytest.raises(TransientError, match="CERTIFICATE_VERIFY_FAILED"):
@@ -467,23 +478,23 @@ async def test_tls_verifies_certificate_and_host_name(
 async def test_cli_ls_show_break_wait_and_run(
     harness: ZooKeeperHarness, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    operator, locks, name = (
+    cli, locks, name = (
         CliRunner(capsys, monkeypatch, harness.url),
         await harness.new_client(),
         "a/../%",
     )
     lease = await locks.lock(name).acquire()
     async with queued_waiter(locks.lock(name)) as waiter:
-        assert name in (await operator("ls", "a/*")).out
-        assert name not in (await operator("ls", "b*")).out
-        shown = (await operator("show", name, "--json")).json
+        assert name in (await cli("ls", "a/*")).out
+        assert name not in (await cli("ls", "b*")).out
+        shown = (await cli("show", name, "--json")).json
         assert shown["key"].endswith("/aiodlock:{a%2F..%2F%25}")
         assert (shown["fencing_token"], len(shown["queue"])) == (lease.fencing_token, 1)
-        assert (await operator("break", name, "--yes")).code == 0
+        assert (await cli("break", name, "--yes")).code == 0
         assert (await waiter).is_held
         with pytest.raises(LeaseLostError):
             await lease.extend()
-    assert (await operator("wait", name)).code == 0
+    assert (await cli("wait", name)).code == 0
     async with PythonProcess("-m", "aiodlock", "run", name, "--", "sh", "-c", "exit 7") as program:
         assert (await program.wait_for_exit(), await harness.leftovers()) == (7, [])
 
@@ -492,9 +503,9 @@ async def test_doctor_reports_each_problem(
     harness: ZooKeeperHarness, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = harness.url.replace("//", f"//127.0.0.1:{_find_free_port()},")
-    operator = CliRunner(capsys, monkeypatch, url)
-    told = await operator("doctor", "--json")
-    kinds = {finding["kind"] for finding in told.json["findings"]}
+    cli = CliRunner(capsys, monkeypatch, url)
+    result = await cli("doctor", "--json")
+    kinds = {finding["kind"] for finding in result.json["findings"]}
     assert kinds >= {"zookeeper-server-down", "zookeeper-few-servers", "zookeeper-no-user"}
-    told = await operator("doctor", "--ttl", "60", "--json")
-    assert (told.code, told.json["findings"][0]["kind"]) == (2, "refused")
+    result = await cli("doctor", "--ttl", "60", "--json")
+    assert (result.code, result.json["findings"][0]["kind"]) == (2, "refused")
