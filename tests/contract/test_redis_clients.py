@@ -325,7 +325,7 @@ async def test_who_has_no_time_for_another_try_hears_what_the_last_one_met(
         asyncio.timeout(30),
     ):
         told = ""
-        while "before that" not in told:
+        while "last error" not in told:
             with pytest.raises(ServerUnreachable) as unreachable:
                 await locks.lock("a").inspect()
             told = str(unreachable.value)
