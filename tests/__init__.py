@@ -1,1 +1,1 @@
-"""The tests of aiodlock."""
+"""The aiodlock test suite."""

@@ -27,7 +27,8 @@ def postgres() -> Iterator[PostgresDatabase]:
 
 
 async def run_example(name: str, **env: str) -> list[str]:
-    env["PYTHONUNBUFFERED"] = ""  # Unbuffered, lines of different processes can interleave.
+    # Without buffering, lines from different processes can interleave.
+    env["PYTHONUNBUFFERED"] = ""
     return await check_output("-W", "error::ResourceWarning", str(EXAMPLES / name), env=env)
 
 

@@ -1,4 +1,4 @@
-"""The page on workers: its files, run by the real workers of Taskiq, arq and SAQ."""
+"""Run the task queue examples from the documentation in real Taskiq, arq and SAQ workers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.deep
 
 PAGE = "integrations/task-queues.md"
 WORK_SNIPPET = "asyncio.sleep(0.1)"
-BUFFERED_ENV = {"PYTHONUNBUFFERED": ""}  # Unbuffered, a log record can split a printed line.
+BUFFERED_ENV = {"PYTHONUNBUFFERED": ""}  # Without buffering, a log record can split a printed line.
 WORKER_COMMANDS = {
     "Taskiq": ("-m", "taskiq", "worker", "tasks:broker", "--workers", "2"),
     "arq": ("-m", "arq", "tasks.WorkerSettings"),
@@ -26,7 +26,7 @@ WORKER_COMMANDS = {
 
 
 def write_files(section: str, url: str, directory: Path, *changes: tuple[str, str]) -> None:
-    """tasks.py and enqueue.py, as the section has them, with *changes* to the former."""
+    """Write the section's tasks.py and enqueue.py, applying `changes` to tasks.py."""
     tasks, enqueue, *_ = extract_code_blocks(PAGE, f"## {section}")
     for old, new in ((conftest.DOCS_REDIS_URL, url), *changes):
         assert old in tasks
@@ -36,10 +36,9 @@ def write_files(section: str, url: str, directory: Path, *changes: tuple[str, st
 
 
 @pytest.mark.parametrize("section", WORKER_COMMANDS)
-async def test_worker_with_three_tasks_for_one_invoice_does_one_after_the_other(
+async def test_tasks_for_one_invoice_run_sequentially_in_token_order(
     section: str, server: LockServer, tmp_path: Path
 ) -> None:
-    """None begins before the one before it has ended, and each has a larger fencing token."""
     write_files(section, server.url, tmp_path)
     async with PythonProcess(*WORKER_COMMANDS[section], cwd=tmp_path, env=BUFFERED_ENV) as worker:
         await check_output("enqueue.py", cwd=tmp_path)
@@ -51,10 +50,10 @@ async def test_worker_with_three_tasks_for_one_invoice_does_one_after_the_other(
     assert tokens == sorted(set(tokens))
 
 
-async def test_taskiq_worker_killed_at_work_leaves_its_task_to_another(
+async def test_second_taskiq_worker_takes_over_from_killed_worker(
     server: LockServer, tmp_path: Path
 ) -> None:
-    """The lock is free after its ttl, its tasks come again beside new ones, with larger tokens."""
+    """The lock expires, and the tasks are redelivered and run with larger fencing tokens."""
     changes = (("idle_timeout=60_000", "idle_timeout=1_000"), ("ttl=10", "ttl=3"))
     hangs = (WORK_SNIPPET, "asyncio.sleep(60)")
     write_files("Taskiq", server.url, tmp_path, *changes, hangs)
@@ -63,17 +62,17 @@ async def test_taskiq_worker_killed_at_work_leaves_its_task_to_another(
         *_, before = (await doomed.expect_line("begin 42")).split()
     write_files("Taskiq", server.url, tmp_path, *changes)
     async with PythonProcess(*WORKER_COMMANDS["Taskiq"], cwd=tmp_path, env=BUFFERED_ENV) as other:
-        await asyncio.sleep(1.0)  # idle_timeout: by the server's clock
+        await asyncio.sleep(1.0)  # Wait for idle_timeout to pass on the server's clock.
         await check_output("enqueue.py", cwd=tmp_path)
         for _ in range(6):
             *_, after = (await other.expect_line("end 42")).split()
             assert int(after) > int(before)
 
 
-async def test_worker_goes_on_with_the_lease_of_a_request(
+async def test_worker_adopts_lease_handed_over_by_request(
     server: LockServer, tmp_path: Path
 ) -> None:
-    """The files of the page on tickets: the second request is refused until the worker is done."""
+    """In the hand-over example, a second request is rejected until the worker has finished."""
     tasks, app, *_ = extract_code_blocks("primitives/hand-over.md", "## Example")
     (tmp_path / "tasks.py").write_text(tasks.replace(conftest.DOCS_REDIS_URL, server.url))
     (tmp_path / "app.py").write_text(app)

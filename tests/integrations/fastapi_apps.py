@@ -1,4 +1,4 @@
-"""Apps for the tests of the FastAPI door, and the servers that run them."""
+"""Sample apps and servers for the FastAPI integration tests."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.support.polling import HANG_TIMEOUT_S, wait_until
 
 
 def create_app(locks: LockClient, **options: Any) -> FastAPI:
-    """An app without routes whose lifespan opens *locks*; *options* are those of `install`."""
+    """Create an app with no routes whose lifespan opens `locks`. `options` go to `install`."""
 
     @asynccontextmanager
     async def lifespan(_: FastAPI) -> AsyncIterator[None]:
@@ -44,14 +44,17 @@ def create_app(locks: LockClient, **options: Any) -> FastAPI:
 
 @asynccontextmanager
 async def asgi_client(app: FastAPI) -> AsyncIterator[httpx2.AsyncClient]:
-    """*app* without a server or its lifespan; what would be a 500 is raised."""
+    """Yield a client that calls `app` directly, without a server or the lifespan.
+
+    Unhandled exceptions propagate to the caller instead of becoming a 500 response.
+    """
     transport = httpx2.ASGITransport(app)
     async with httpx2.AsyncClient(base_url="http://app", transport=transport) as client:
         yield client
 
 
 class RunningApp:
-    """An app that is being served; `client` asks it, `uvicorn` serves it, in this loop."""
+    """A uvicorn server running in the test's event loop, and an HTTP client for it."""
 
     def __init__(self, client: httpx2.AsyncClient, server: uvicorn.Server) -> None:
         self.client = client
@@ -61,14 +64,14 @@ class RunningApp:
         return await self.client.get(path)
 
     def start_request(self, path: str) -> asyncio.Task[httpx2.Response]:
-        """A request that the test does something else beside."""
+        """Send a GET request in a background task."""
         return asyncio.create_task(self.get(path))
 
 
 @asynccontextmanager
 async def serve_app(app: FastAPI, **config: Any) -> AsyncIterator[RunningApp]:
-    """*app* behind a real uvicorn for the length of a block; *config* is uvicorn's."""
-    # Without a log_config of its own, what it logs reaches the tests by the root logger.
+    """Serve `app` with uvicorn for the duration of the block. `config` goes to uvicorn."""
+    # With log_config=None, uvicorn's records reach the tests through the root logger.
     server = uvicorn.Server(
         uvicorn.Config(app, port=0, log_config=None, timeout_keep_alive=60, **config)
     )
@@ -78,7 +81,7 @@ async def serve_app(app: FastAPI, **config: Any) -> AsyncIterator[RunningApp]:
         port = server.servers[0].sockets[0].getsockname()[1]
         url = f"http://127.0.0.1:{port}"
         async with httpx2.AsyncClient(
-            verify=False,  # No TLS here; reading the authorities takes 0.1 s.
+            verify=False,  # The tests use no TLS, and loading the CA bundle takes 0.1 s.
             base_url=url,
             timeout=HANG_TIMEOUT_S,
             trust_env=False,
@@ -90,7 +93,7 @@ async def serve_app(app: FastAPI, **config: Any) -> AsyncIterator[RunningApp]:
 
 
 class GatedHandler:
-    """What a handler does: it says that it has begun, and goes on when the gate is set."""
+    """A handler body that records that it has started, then waits until `gate` is set."""
 
     def __init__(self) -> None:
         self.started: list[str] = []
@@ -108,14 +111,14 @@ class GatedHandler:
 
 
 class PassThroughMiddleware(BaseHTTPMiddleware):
-    """Passes on what it gets, by tasks and queues of its own, as such middleware does."""
+    """No-op middleware that adds the extra tasks and queues of `BaseHTTPMiddleware`."""
 
     async def dispatch(self, request: Request, call_next: RequestResponseEndpoint) -> Response:
         return await call_next(request)
 
 
 class CancellingMiddleware:
-    """Middleware that cancels its requests when it is told, natively or by an anyio scope."""
+    """Cancels requests when `cancel_event` is set, with `Task.cancel` or an anyio scope."""
 
     def __init__(self, app: ASGIApp, *, cancel_event: asyncio.Event, mode: str) -> None:
         self.app, self.cancel_event, self.mode = app, cancel_event, mode
@@ -142,7 +145,7 @@ class CancellingMiddleware:
 
 
 class UvicornProcess:
-    """A process of its own that serves `tests.integrations.fastapi_worker`; it is killed at the end."""
+    """A uvicorn subprocess that serves `fastapi_worker.app` and is killed on exit."""
 
     def __init__(self, server: LockServer, journal: pathlib.Path) -> None:
         self._environment = os.environ | {"LOCK_SERVER": server.url, "JOURNAL": str(journal)}
@@ -175,13 +178,13 @@ class UvicornProcess:
         await self.client.aclose()
 
     async def kill(self) -> None:
-        """SIGKILL, and note when nothing of it can be at work any more."""
+        """Kill the process, and record the time by which it has certainly stopped."""
         self.process.kill()
         await self.process.wait()
         self.killed_ns = time.monotonic_ns()
 
     async def post(self, path: str) -> bool:
-        """Whether it answered; counted by route and status."""
+        """Send a POST and count it by route and status. Return False if the process died."""
         try:
             response = await self.client.post(path)
             self.statuses[path.split("/")[1], response.status_code] += 1
@@ -203,7 +206,7 @@ class UvicornProcess:
 
 
 class HandlerInterval(NamedTuple):
-    """One handler at work on one invoice."""
+    """The period during which one handler worked on one invoice."""
 
     invoice: str
     token: int
@@ -215,7 +218,10 @@ class HandlerInterval(NamedTuple):
 def read_intervals(
     journal: pathlib.Path, killed: UvicornProcess | None = None
 ) -> list[HandlerInterval]:
-    """Who was at work when, by invoice and begin; what was killed ended by its death."""
+    """Parse the journal into intervals, sorted by invoice and start time.
+
+    An interval without an end must belong to `killed`, and ends when that process died.
+    """
     started, intervals = dict[tuple[str, ...], int](), list[HandlerInterval]()
     for line in journal.read_text().splitlines():
         event, *key, at_ns = line.split()
@@ -236,7 +242,7 @@ def read_intervals(
 def find_overlaps(
     intervals: list[HandlerInterval],
 ) -> list[tuple[HandlerInterval, HandlerInterval]]:
-    """Neighbours on one invoice of which the second began too early, or with a smaller number."""
+    """Return consecutive intervals of an invoice that overlap or have out-of-order tokens."""
     return [
         (first, second)
         for first, second in itertools.pairwise(intervals)
@@ -253,7 +259,7 @@ InvoiceLease = Annotated[Lease, Locked("invoice:{invoice_id}", wait_timeout=30)]
 def make_invoice_app(
     locks: LockClient, work: GatedHandler | None = None, **options: Any
 ) -> FastAPI:
-    """Charges an invoice under its lock, doing *work*; `/hasty` does not wait."""
+    """Create an app that runs `work` under an invoice's lock. `/hasty` does not wait for it."""
     app = create_app(locks, **options)
 
     async def charge(invoice_id: int, lease: InvoiceLease) -> str:
@@ -274,7 +280,7 @@ def make_invoice_app(
 
 
 def make_streaming_app(locks: LockClient, *, is_wrapped: bool) -> tuple[FastAPI, list[Lease]]:
-    """One route that streams for ever under a lock, and shows the leases that it had."""
+    """Return an app that streams indefinitely under a lock, and the list of leases it acquires."""
     app, leases = create_app(locks), list[Lease]()
     if is_wrapped:
         app.add_middleware(PassThroughMiddleware)

@@ -1,6 +1,6 @@
-"""The app of which the tests run two processes; it writes down who is at work when.
+"""The app for the two-process FastAPI test. It records when each handler starts and ends.
 
-The environment gives JOURNAL, a file, and LOCK_SERVER, a URL.
+It reads two environment variables: JOURNAL (a file path) and LOCK_SERVER (a URL).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ TTL_S = 6.0  # The test waits this long for the locks of the killed process.
 WORK_S = 0.01
 
 app = create_app(LockClient.from_url(os.environ["LOCK_SERVER"], ttl=TTL_S))
-# Opened to append: each line is written whole, whichever process it comes from.
+# O_APPEND keeps lines from different processes intact.
 _journal = os.open(os.environ["JOURNAL"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
 
@@ -56,5 +56,5 @@ async def try_lock(
 
 @app.post("/unlocked/{invoice_id}")
 async def unlocked(invoice_id: int) -> None:
-    """The negative control."""
+    """Work without a lock, as a negative control."""
     await _work(invoice_id, time.monotonic_ns())

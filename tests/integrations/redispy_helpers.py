@@ -13,7 +13,7 @@ NAME = "reports:daily"
 
 
 def lock_classes_supporting(method: str, argument: str) -> pytest.MarkDecorator:
-    """Both classes, where redis-py's has that argument; the drop-in has it on any version."""
+    """Parametrize over both lock classes, skipping redis-py's if `method` lacks `argument`."""
     has_it = argument in inspect.signature(getattr(RedisPyLock, method)).parameters
     reason = f"Lock.{method} of this redis-py has no argument {argument}"
     theirs = pytest.param(RedisPyLock, marks=pytest.mark.skipif(not has_it, reason=reason))

@@ -1,10 +1,10 @@
-"""The FastAPI door: names, outcomes as statuses, scopes, and requests that end before their time.
+"""Tests for the FastAPI integration: lock names, status codes, scopes and cancellation.
 
-Every app is served by a real uvicorn, every lock is on a real server. Timeouts and the watchdog
-are tested on the virtual clock, in test_fastapi_timing.py.
+These tests use the real clock, and most use a real uvicorn and a real lock server. Timeouts and
+the watchdog are tested on the virtual clock, in test_fastapi_timing.py.
 """
 
-# Without `from __future__ import annotations`: FastAPI has to see the types of inner functions.
+# No `from __future__ import annotations`: FastAPI must evaluate annotations of nested functions.
 
 import asyncio
 import enum
@@ -86,13 +86,12 @@ async def force_lease_loss(redis: Redis, lease: Lease) -> None:
         await lease.extend()
 
 
-# What is locked.
+# Lock names and options.
 
 
-async def test_requests_for_other_names_run_side_by_side_and_for_one_in_turn(
+async def test_requests_are_serialized_per_lock_name(
     site: RunningApp, work: GatedHandler
 ) -> None:
-    """Case 112."""
     requests = [site.start_request(f"/invoices/{number}") for number in (1, 2, 1, 2)]
     await wait_until(lambda: len(work.started) == 2)
     assert sorted(work.started) == ["invoice:1", "invoice:2"]
@@ -103,7 +102,7 @@ async def test_requests_for_other_names_run_side_by_side_and_for_one_in_turn(
 
 
 def make_echo_handler(name: str | Callable[..., Any], **parameters: Any) -> Callable[..., str]:
-    """A handler with parameters of these types that answers with the name of its lock."""
+    """Create a handler that takes `parameters` (name to type) and returns its lock's name."""
 
     def handler(**values: Any) -> str:
         return str(values["lease"].name)
@@ -196,10 +195,10 @@ SAMPLE_UUID = "6B1B3D4C-0000-4000-8000-00000000000A"
         ("/{id}", make_echo_handler("nightly", id=int), "/042", "nightly"),
     ],
 )
-async def test_name_is_made_from_what_the_route_reads_in_its_path(
+async def test_name_template_uses_parsed_path_parameters(
     app: FastAPI, path: str, handler: Callable[..., Any], asked: str, expected: str
 ) -> None:
-    """Two spellings of one value are one lock: else two requests would work on one invoice."""
+    """"042" and "42" must share a lock, or two requests could work on the same invoice."""
     app.get(path, response_model=None)(handler)
     async with asgi_client(app) as client:
         assert (await client.get(asked)).json() == expected
@@ -235,7 +234,7 @@ async def _name_from_user(name: Annotated[str, Depends(_get_user)]) -> AsyncIter
         (lambda: "fixed", {}, "fixed"),
     ],
 )
-async def test_name_from_a_dependency_covers_the_rest_of_the_request(
+async def test_name_dependency_can_use_query_header_or_body(
     app: FastAPI, name_of: Callable[..., Any], request_parts: dict[str, Any], expected: str
 ) -> None:
     app.post("/")(make_echo_handler(name_of))
@@ -243,8 +242,8 @@ async def test_name_from_a_dependency_covers_the_rest_of_the_request(
         assert (await client.post("/", **request_parts)).json() == expected
 
 
-async def test_lock_of_a_router_is_held_for_each_of_its_routes(app: FastAPI, redis: Redis) -> None:
-    """As a dependency without a value, with a field of the prefix."""
+async def test_router_lock_applies_to_its_routes(app: FastAPI, redis: Redis) -> None:
+    """The dependency is declared on the router and uses a path parameter from its prefix."""
     router = fastapi.APIRouter(prefix="/tenants/{tenant}", dependencies=[Locked("tenant:{tenant}")])
 
     @router.get("/keys")
@@ -256,8 +255,8 @@ async def test_lock_of_a_router_is_held_for_each_of_its_routes(app: FastAPI, red
         assert (await client.get("/tenants/7/keys")).json() == ["aiodlock:{tenant:7}"]
 
 
-async def test_unknown_field_is_named_at_the_first_request(app: FastAPI, redis: Redis) -> None:
-    """Never a constant name for all requests: a query parameter is no path parameter either."""
+async def test_unknown_template_field_raises_on_first_request(app: FastAPI, redis: Redis) -> None:
+    """The template must not silently become a constant name. Query parameters do not count."""
     app.get("/{invoice_id}")(make_echo_handler("i:{invoice_id}:{year}", invoice_id=int, year=int))
     expected = (
         "Template 'i:{invoice_id}:{year}': {year} is not a path parameter of "
@@ -277,10 +276,10 @@ async def test_unknown_field_is_named_at_the_first_request(app: FastAPI, redis: 
         ("/texts/<Order object at 0x7f12>", ["lock"]),
     ],
 )
-async def test_path_without_a_name_gets_422(
+async def test_invalid_path_parameter_or_lock_name_gets_422(
     app: FastAPI, redis: Redis, path: str, where: list[str]
 ) -> None:
-    """As FastAPI answers it, and before anything is locked."""
+    """The response has FastAPI's validation error format, and no lock is acquired."""
     app.get("/texts/{text}")(make_echo_handler("text:{text}", text=str))
     async with asgi_client(app) as client:
         answer = await client.get(path)
@@ -288,7 +287,7 @@ async def test_path_without_a_name_gets_422(
     assert await redis.keys() == []
 
 
-async def test_name_that_is_no_text_is_the_programmers_mistake(app: FastAPI) -> None:
+async def test_non_string_name_raises_type_error(app: FastAPI) -> None:
     app.get("/")(make_echo_handler(lambda: None))
     async with asgi_client(app) as client:
         with pytest.raises(TypeError, match="None"):
@@ -311,16 +310,16 @@ async def test_name_that_is_no_text_is_the_programmers_mistake(app: FastAPI) -> 
         *((ValueError, name, {}) for name in ("", "a:{}", "a:{0}", "a:{b[0]}", "a:{b")),
     ],
 )
-def test_dependency_with_a_bad_argument_is_refused_where_it_is_written(
+def test_locked_rejects_invalid_arguments(
     error: type[Exception], name: Any, options: dict[str, Any]
 ) -> None:
-    """At import, not in a request."""
+    """The error is raised when the route is defined, not during a request."""
     with pytest.raises(error):
         Locked(name, **options)
 
 
-async def test_options_of_a_lock_reach_it(app: FastAPI, redis: Redis) -> None:
-    """All that `lock` knows; the ttl is the one that can be seen."""
+async def test_locked_passes_options_to_lock(app: FastAPI, redis: Redis) -> None:
+    """Several `lock` options are accepted. The TTL is the one that the test can observe."""
 
     @app.get("/")
     async def handler(
@@ -335,17 +334,17 @@ async def test_options_of_a_lock_reach_it(app: FastAPI, redis: Redis) -> None:
         assert (await client.get("/")).json() == [700, pytest.approx(700, abs=30)]
 
 
-# What comes out.
+# Responses to lock errors.
 
 
 @pytest.mark.parametrize(
     ("options", "status", "retry_after"),
     [({}, 423, "1"), ({"timeout_status": 409, "retry_after": 7}, 409, "7")],
 )
-async def test_request_for_a_held_lock_gets_the_status_of_the_app_and_no_secret(
+async def test_held_lock_gets_configured_status_without_holder_details(
     make_client: MakeClient, options: dict[str, Any], status: int, retry_after: str
 ) -> None:
-    """Who holds, whose owner token begins with that, is nobody else's business."""
+    """The holder's ID is a prefix of its owner token, so the response must not include it."""
     app, other = make_invoice_app(make_client(), **options), make_client(label="secret")
     async with serve_app(app) as site:
         async with other.lock("invoice:42"):
@@ -355,7 +354,7 @@ async def test_request_for_a_held_lock_gets_the_status_of_the_app_and_no_secret(
     assert answer.json() == {"detail": "The resource is locked. Try again later."}
 
 
-async def test_request_without_a_token_for_the_server_gets_503(server: LockServer) -> None:
+async def test_credential_provider_failure_gets_503(server: LockServer) -> None:
     cloud = redis_servers.FlakyCredentialProvider()
     cloud.is_unavailable = True
     async with (
@@ -366,10 +365,10 @@ async def test_request_without_a_token_for_the_server_gets_503(server: LockServe
         assert (await site.get("/hasty/42")).status_code == 503
 
 
-async def test_request_that_the_server_forbids_gets_500_and_the_log_says_why(
+async def test_permission_error_gets_500_and_is_logged(
     make_client: MakeClient, server: LockServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A wrong set-up is not the client's business, nor what is missing."""
+    """The response must not reveal details of the server's configuration."""
     async with (
         redis_servers.create_acl_user(server, "+@connection") as blind,
         serve_app(make_invoice_app(make_client(blind.url(server)))) as site,
@@ -381,7 +380,7 @@ async def test_request_that_the_server_forbids_gets_500_and_the_log_says_why(
     assert levels == [logging.ERROR]
 
 
-async def test_request_for_a_key_that_is_no_lock_gets_500(site: RunningApp, redis: Redis) -> None:
+async def test_key_of_wrong_type_gets_500(site: RunningApp, redis: Redis) -> None:
     await redis.hset(INVOICE_42_KEY, "a", "b")
     answer = await site.get("/invoices/42")
     assert answer.status_code == 500
@@ -398,7 +397,7 @@ async def test_request_that_loses_its_lock_is_cancelled_and_gets_409(
     end: str,
     status: int,
 ) -> None:
-    """Before the response, in the default scope; also behind middleware, and if we are closed."""
+    """The same happens behind middleware, and when the lock client is closed."""
     locks = make_client()
     app = make_invoice_app(locks, work)
     if is_wrapped:
@@ -424,7 +423,7 @@ async def test_request_that_loses_its_lock_is_cancelled_and_gets_409(
 async def test_request_with_a_stale_fence_gets_409(
     app: FastAPI, site: RunningApp, redis: Redis
 ) -> None:
-    """The storage knows of a newer holder: for the caller the lock was lost."""
+    """The fence has seen a newer holder, which to the HTTP client means that the lock was lost."""
     fence = RedisFence(redis)
 
     @app.get("/{invoice_id}")
@@ -438,10 +437,9 @@ async def test_request_with_a_stale_fence_gets_409(
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-async def test_handlers_error_wins(
+async def test_handler_exception_takes_precedence_over_lost_lease(
     app: FastAPI, site: RunningApp, redis: Redis, is_lost: bool
 ) -> None:
-    """Also when its lock is lost besides."""
 
     @app.get("/{invoice_id}")
     async def charge(invoice_id: int, lease: InvoiceLease) -> None:
@@ -454,10 +452,10 @@ async def test_handlers_error_wins(
     assert await leftover_keys(redis) == []
 
 
-async def test_lock_of_the_handler_is_answered(
+async def test_lock_timeout_inside_handler_gets_423(
     app: FastAPI, site: RunningApp, locks: LockClient
 ) -> None:
-    """The client is in the app's state."""
+    """The handler gets the lock client from `app.state`."""
 
     @app.get("/")
     async def handler(request: Request) -> None:
@@ -468,7 +466,7 @@ async def test_lock_of_the_handler_is_answered(
 
 
 @pytest.mark.parametrize("when", ["constructor", "before", "after"])
-async def test_users_handler_wins(make_client: MakeClient, locks: LockClient, when: str) -> None:
+async def test_custom_exception_handler_takes_precedence(make_client: MakeClient, locks: LockClient, when: str) -> None:
     async def own(request: Request, error: Exception) -> Response:
         assert isinstance(error, LockTimeout)
         return JSONResponse({"busy": error.name}, 429)
@@ -488,7 +486,7 @@ async def test_users_handler_wins(make_client: MakeClient, locks: LockClient, wh
     assert (answer.status_code, answer.json()) == (429, {"busy": "a"})
 
 
-# What install says no to, and whose client it is.
+# install() and client selection.
 
 
 @pytest.mark.parametrize(
@@ -501,29 +499,29 @@ async def test_users_handler_wins(make_client: MakeClient, locks: LockClient, wh
         (TypeError, {"locks": "redis://localhost"}),
     ],
 )
-def test_bad_argument_of_install_fails(error: type[Exception], options: dict[str, Any]) -> None:
+def test_install_rejects_invalid_arguments(error: type[Exception], options: dict[str, Any]) -> None:
     options = {"locks": LockClient.from_url("memory://"), **options}
     with pytest.raises(error, match=r"must be|LockClient"):
         install(FastAPI(), **options)
 
 
-async def test_install_in_an_app_that_has_started_is_refused(locks: LockClient) -> None:
-    """Its handlers would never be asked: every outcome would be a 500."""
+async def test_install_after_startup_raises(locks: LockClient) -> None:
+    """Exception handlers added after startup are ignored, so every lock error would be a 500."""
     app = FastAPI()
     async with serve_app(app):
         with pytest.raises(RuntimeError, match="before the app starts"):
             install(app, locks)
 
 
-async def test_second_install_takes_the_place(make_client: MakeClient, locks: LockClient) -> None:
-    """As a test does that replaces what the app's own module installed."""
+async def test_second_install_replaces_first(make_client: MakeClient, locks: LockClient) -> None:
+    """Application tests use this to replace the client that the app's module installed."""
     app = make_invoice_app(make_client(prefix="first:"))
     install(app, locks, timeout_status=409)
     async with serve_app(app) as site, make_client().lock("invoice:42"):
         assert (await site.get("/hasty/42")).status_code == 409
 
 
-async def test_app_without_install_says_what_to_call(caplog: pytest.LogCaptureFixture) -> None:
+async def test_missing_install_error_names_the_fix(caplog: pytest.LogCaptureFixture) -> None:
     app = FastAPI()
     app.get("/")(make_echo_handler("a"))
     async with serve_app(app) as site:
@@ -531,8 +529,8 @@ async def test_app_without_install_says_what_to_call(caplog: pytest.LogCaptureFi
     assert "RuntimeError: Call aiodlock.fastapi.install(app, locks) for this app" in caplog.text
 
 
-async def test_apps_that_share_a_router_have_each_their_own_client(make_client: MakeClient) -> None:
-    """A mounted app is one of them: it is asked for its own."""
+async def test_apps_sharing_a_router_use_their_own_clients(make_client: MakeClient) -> None:
+    """A mounted app also uses its own client."""
     outer, inner = create_app(make_client(label="outer")), create_app(make_client(label="inner"))
     router = fastapi.APIRouter()
 
@@ -545,11 +543,11 @@ async def test_apps_that_share_a_router_have_each_their_own_client(make_client: 
     outer.mount("/inner", inner)
     async with serve_app(outer) as site:
         answers = [(await site.get(path)).json() for path in ("/who", "/inner/who")]
-    await inner.state.aiodlock.aclose()  # a mounted app's lifespan is not run
+    await inner.state.aiodlock.aclose()  # The lifespan of a mounted app does not run.
     assert answers == ["outer", "inner"]
 
 
-async def test_lock_of_another_client(
+async def test_locks_argument_overrides_installed_client(
     make_client: MakeClient, app: FastAPI, site: RunningApp, redis: Redis
 ) -> None:
     async with make_client(prefix="other:") as other:
@@ -563,8 +561,8 @@ async def test_lock_of_another_client(
         assert (await site.get("/")).json() == ["aiodlock:{a}", "other:{a}"]
 
 
-def test_fastapi_without_scopes_is_refused_with_a_word(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Before 0.121 the lock would be held until after the response, whatever was asked."""
+def test_import_fails_on_fastapi_without_dependency_scopes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Before 0.121, FastAPI would hold the lock until after the response, whatever the scope."""
 
     def depends(dependency: object = None, *, use_cache: bool = True) -> None: ...
 
@@ -575,10 +573,10 @@ def test_fastapi_without_scopes_is_refused_with_a_word(monkeypatch: pytest.Monke
         importlib.import_module("aiodlock.fastapi")
 
 
-# Several locks in one request.
+# Multiple locks in one request.
 
 
-async def test_handler_with_two_locks_holds_both_and_gives_back_the_first_if_the_second_is_held(
+async def test_handler_with_two_locks_releases_first_if_second_is_held(
     app: FastAPI, site: RunningApp, redis: Redis, locks: LockClient
 ) -> None:
     @app.get("/{source}/to/{target}")
@@ -601,7 +599,7 @@ async def test_handler_with_two_locks_holds_both_and_gives_back_the_first_if_the
 async def test_equal_dependencies_of_one_request_share_one_lease(
     app: FastAPI, site: RunningApp
 ) -> None:
-    """Else a handler and its own dependency would wait for each other."""
+    """Otherwise the handler would deadlock with its own dependency."""
 
     def inner(lease: Annotated[Lease, Locked("a:{id}", ttl=60)]) -> int:
         return lease.fencing_token
@@ -617,12 +615,12 @@ async def test_equal_dependencies_of_one_request_share_one_lease(
     assert (await site.get("/1")).json() is True
 
 
-# The two scopes.
+# Function and request scopes.
 
 
 @pytest.mark.parametrize("kind", ["stream", "plain"])
 @pytest.mark.parametrize(("scope", "later"), [("function", "free"), ("request", "held")])
-async def test_lock_is_released_where_its_scope_says(
+async def test_lock_is_released_at_end_of_scope(
     app: FastAPI,
     site: RunningApp,
     redis: Redis,
@@ -630,7 +628,7 @@ async def test_lock_is_released_where_its_scope_says(
     later: str,
     kind: str,
 ) -> None:
-    """Case 106: Function: before the response. Request: after the body and the background tasks."""
+    """Function scope ends before the response; request scope ends after the background tasks."""
     seen = list[str]()
 
     async def note(step: str) -> None:
@@ -659,10 +657,9 @@ async def test_lock_is_released_where_its_scope_says(
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
-async def test_client_that_hangs_up_in_a_stream_frees_the_lock(
+async def test_disconnect_during_stream_releases_lock(
     make_client: MakeClient, redis: Redis, is_wrapped: bool
 ) -> None:
-    """Case 108."""
     app, leases = make_streaming_app(make_client(), is_wrapped=is_wrapped)
     async with serve_app(app) as site:
         async with site.client.stream("GET", "/42") as response:
@@ -676,12 +673,12 @@ async def test_client_that_hangs_up_in_a_stream_frees_the_lock(
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
-async def test_lock_lost_in_a_stream_breaks_the_body_off(
+async def test_lease_loss_during_stream_aborts_body(
     make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture, is_wrapped: bool
 ) -> None:
-    """The status has been sent: the client sees a body without an end, the log the loss.
+    """The status has already been sent, so the body is truncated and the loss is logged.
 
-    Behind BaseHTTPMiddleware Starlette ends the body as if it were whole, which is documented.
+    Behind BaseHTTPMiddleware, Starlette ends the body as if it were complete. This is documented.
     """
     app, leases = make_streaming_app(make_client(), is_wrapped=is_wrapped)
     async with serve_app(app) as site, site.client.stream("GET", "/42") as response:
@@ -695,7 +692,7 @@ async def test_lock_lost_in_a_stream_breaks_the_body_off(
 
 
 @pytest.mark.parametrize("where", ["handler", "background"])
-async def test_lock_of_request_scope_lost_outside_the_body_is_a_409_or_in_the_log(
+async def test_lease_loss_in_request_scope_gets_409_or_is_logged(
     app: FastAPI,
     site: RunningApp,
     work: GatedHandler,
@@ -703,7 +700,7 @@ async def test_lock_of_request_scope_lost_outside_the_body_is_a_409_or_in_the_lo
     caplog: pytest.LogCaptureFixture,
     where: str,
 ) -> None:
-    """In the handler there is still time for a status; in a background task there is not."""
+    """A loss in the handler can still change the status. A loss in a background task cannot."""
 
     @app.get("/{invoice_id}")
     async def handler(
@@ -725,13 +722,13 @@ async def test_lock_of_request_scope_lost_outside_the_body_is_a_409_or_in_the_lo
     assert work.cancelled == work.started == [where]
 
 
-# Requests that end before their time.
+# Disconnects, cancellation and shutdown.
 
 
-async def test_request_outlives_its_client(
+async def test_request_continues_after_client_disconnects(
     site: RunningApp, work: GatedHandler, redis: Redis
 ) -> None:
-    """FastAPI cancels no handler for that; nor is one told that waits in the queue (documented)."""
+    """FastAPI does not cancel a request on disconnect, even one that is waiting for the lock."""
     requests = [site.start_request("/invoices/42"), site.start_request("/invoices/42")]
     await wait_until(partial(redis.exists, f"{INVOICE_42_KEY}:queue"))
     await wait_until(lambda: work.started)
@@ -746,7 +743,7 @@ async def test_request_outlives_its_client(
 
 
 @pytest.mark.parametrize("how", ["native", "anyio"])
-async def test_request_that_is_cancelled_leaves_the_lock_or_its_place_in_the_queue(
+async def test_cancelled_request_releases_lock_or_leaves_queue(
     app: FastAPI, work: GatedHandler, redis: Redis, locks: LockClient, how: str
 ) -> None:
     give_up = asyncio.Event()
@@ -763,10 +760,10 @@ async def test_request_that_is_cancelled_leaves_the_lock_or_its_place_in_the_que
 
 
 @pytest.mark.parametrize("patience", [None, 0])
-async def test_app_that_is_shut_down_leaves_nothing_on_the_server(
+async def test_shutdown_leaves_no_keys(
     app: FastAPI, work: GatedHandler, redis: Redis, patience: int | None
 ) -> None:
-    """Who works and who waits behind it may finish first, or are cancelled by the server."""
+    """The holder and the waiter either finish during the shutdown or are cancelled by uvicorn."""
     async with serve_app(app, timeout_graceful_shutdown=patience) as site:
         requests = [site.start_request("/invoices/42"), site.start_request("/invoices/42")]
         await wait_until(partial(redis.exists, f"{INVOICE_42_KEY}:queue"))
@@ -783,14 +780,13 @@ async def test_app_that_is_shut_down_leaves_nothing_on_the_server(
     assert await leftover_keys(redis) == []
 
 
-# Handlers that are not async.
+# Synchronous handlers.
 
 
 @pytest.mark.deep
-async def test_sync_handler_keeps_the_lock(
+async def test_lease_is_extended_while_sync_handler_runs(
     app: FastAPI, site: RunningApp, server: LockServer
 ) -> None:
-    """The lease is extended by the loop meanwhile."""
 
     @app.get("/{invoice_id}")
     def charge(
@@ -804,10 +800,10 @@ async def test_sync_handler_keeps_the_lock(
     assert (await site.get("/42")).json() is True
 
 
-async def test_sync_handler_outlives_its_lost_lock(
+async def test_sync_handler_runs_to_completion_after_lease_loss(
     app: FastAPI, site: RunningApp, redis: Redis
 ) -> None:
-    """A thread cannot be cancelled, so its request, with what it uses, does not end before it."""
+    """A thread cannot be cancelled, so the request and its dependencies stay open until it ends."""
     seen, leases, let_go = list[str](), list[Lease](), asyncio.Event()
 
     def session() -> Iterator[str]:
@@ -829,19 +825,19 @@ async def test_sync_handler_outlives_its_lost_lock(
     request = site.start_request("/42")
     await wait_until(lambda: seen)
     await force_lease_loss(redis, leases[0])
-    assert (await site.get("/unknown/path")).status_code == 404  # Gives it time to end.
+    assert (await site.get("/unknown/path")).status_code == 404  # Let the loop run meanwhile.
     assert not request.done()
     let_go.set()
     assert (await request).status_code == 409
     assert seen == ["begun", "ended", "session closed"]
 
 
-# In tests, and WebSockets.
+# TestClient and WebSockets.
 
 
 @pytest.mark.parametrize("url", ["memory://", "server"])
-def test_test_client_entered_twice_opens_the_locks_twice(server: LockServer, url: str) -> None:
-    """Each block runs the lifespan, in a loop of its own."""
+def test_lock_client_reopens_for_each_testclient_block(server: LockServer, url: str) -> None:
+    """Each `with` block runs the lifespan in a new event loop."""
     app = make_invoice_app(LockClient.from_url(server.url if url == "server" else url))
     for _ in range(2):
         with TestClient(app) as client:
@@ -851,7 +847,7 @@ def test_test_client_entered_twice_opens_the_locks_twice(server: LockServer, url
 
 @pytest.fixture
 def rooms(server: LockServer) -> FastAPI:
-    """A WebSocket that names its lock, and holds it until the other side has gone."""
+    """An app whose WebSocket sends its lock's name and holds the lock until disconnection."""
     app = create_app(LockClient.from_url(server.url))
 
     @app.websocket("/rooms/{room}")
@@ -885,8 +881,8 @@ def test_websocket_holds_its_lock_until_it_is_closed(rooms: FastAPI, server: Loc
             assert second.receive_text() == "room:7"
 
 
-def test_websocket_on_a_server_that_cannot_deny_is_closed_with_1013(rooms: FastAPI) -> None:
-    """Which most servers turn into a 403: the status is an extension of ASGI."""
+def test_websocket_without_denial_extension_is_closed_with_1013(rooms: FastAPI) -> None:
+    """Denial responses are an ASGI extension. Most servers turn this close code into a 403."""
 
     async def bare(scope: Scope, receive: Receive, send: Send) -> None:
         scope.pop("extensions", None)
@@ -897,8 +893,8 @@ def test_websocket_on_a_server_that_cannot_deny_is_closed_with_1013(rooms: FastA
         assert expect_denial(client, "/rooms/7").code == 1013
 
 
-def test_websocket_without_its_lock_is_closed_with_1011(rooms: FastAPI, server: LockServer) -> None:
-    """There is no status any more once it was accepted."""
+def test_websocket_that_loses_its_lock_is_closed_with_1011(rooms: FastAPI, server: LockServer) -> None:
+    """An HTTP status cannot be sent after the connection has been accepted."""
     with (
         TestClient(rooms) as client,
         BlockingRedis.from_url(server.url) as redis,
@@ -913,19 +909,19 @@ def test_websocket_without_its_lock_is_closed_with_1011(rooms: FastAPI, server: 
     assert closed.value.code == 1011
 
 
-def test_websocket_with_a_path_that_makes_no_name_is_closed_with_1008(rooms: FastAPI) -> None:
+def test_websocket_with_invalid_path_parameter_is_closed_with_1008(rooms: FastAPI) -> None:
     with TestClient(rooms) as client:
         assert expect_denial(client, "/rooms/x").code == 1008
 
 
-# Two processes.
+# Multiple processes.
 
 
 @pytest.mark.deep
-async def test_two_processes_of_one_app_never_work_on_one_invoice_though_one_is_killed(
+async def test_two_processes_never_overlap_even_if_one_is_killed(
     server: LockServer, tmp_path: pathlib.Path
 ) -> None:
-    """Under load; who waits gets a 200, who does not a 423, from the one that lives on."""
+    """Under load, requests that wait get a 200, and requests that do not wait may get a 423."""
     journal, stop = tmp_path / "journal", asyncio.Event()
     both = doomed, other = UvicornProcess(server, journal), UvicornProcess(server, journal)
 
@@ -946,7 +942,8 @@ async def test_two_processes_of_one_app_never_work_on_one_invoice_though_one_is_
                     group.create_task(load(site, path))
             group.create_task(doomed.post("/wait/3?work_s=60"))
             await wait_until(lambda: "begin 3" in journal.read_text(), 30)
-            group.create_task(load(other, "/wait/3"))  # So one lock is held at the death for sure.
+            # The slow request above guarantees that the process holds this lock when it is killed.
+            group.create_task(load(other, "/wait/3"))
             await wait_until(lambda: min(site.statuses["wait", 200] for site in both) > 60, 30)
             await doomed.kill()
             before = other.statuses["wait", 200]

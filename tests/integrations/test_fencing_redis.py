@@ -1,4 +1,4 @@
-"""Claims in Redis: on one server, on a cluster, in memory, with lost replies."""
+"""Tests for `RedisFence` on a single server, a cluster and fakeredis, and with lost replies."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ TOPOLOGIES = [
 async def store(
     request: pytest.FixtureRequest, server: LockServer, optional_cluster: LocalCluster | None
 ) -> AsyncIterator[RedisClient]:
-    """An empty server, seen by a client of each kind."""
+    """A client connected to an empty server, for each topology."""
     if request.param == "cluster":
         assert optional_cluster is not None
         await optional_cluster.flush()
-        # Entered: lazily redis-py cannot connect when many ask at once.
+        # Connect up front, because redis-py's lazy connection fails under concurrent requests.
         async with optional_cluster.client() as cluster:
             yield cluster
     elif request.param == "memory":
@@ -71,7 +71,7 @@ async def read_value(redis: Any, key: str) -> str | None:
 
 
 async def test_claim_with_a_larger_token_is_stored(store: RedisClient, fence: RedisFence) -> None:
-    """The first of a name, too; a fence that expired would let latecomers in."""
+    """The key has no TTL, because an expired fence would accept stale holders."""
     await fence.claim(FIRST)
     await fence.claim(THIRD)
     text = await read_value(store, KEY)
@@ -92,7 +92,7 @@ async def test_claim_by_a_term_rejects_the_previous_leader(fence: RedisFence) ->
 
 
 @pytest.mark.parametrize("late", [FIRST, SECOND])
-async def test_claim_with_no_larger_token_is_refused(fence: RedisFence, late: Grant) -> None:
+async def test_claim_with_older_or_equal_token_is_rejected(fence: RedisFence, late: Grant) -> None:
     await fence.claim(SECOND)
     with pytest.raises(StaleFenceError) as refused:
         await fence.claim(late)
@@ -104,7 +104,7 @@ async def test_claim_with_no_larger_token_is_refused(fence: RedisFence, late: Gr
     ("smaller", "larger"), [(9, 10), (2**53, 2**53 + 1), (2**63 - 2, 2**63 - 1)]
 )
 async def test_tokens_are_compared_exactly(fence: RedisFence, smaller: int, larger: int) -> None:
-    """Not as text, not as numbers of Lua."""
+    """Comparing tokens as strings or as Lua floats would get these pairs wrong."""
     await fence.claim(Grant(NAME, smaller))
     await fence.claim(Grant(NAME, larger))
     with pytest.raises(StaleFenceError) as refused:
@@ -133,7 +133,7 @@ async def test_write_returns_the_replies(store: RedisClient, fence: RedisFence) 
 async def test_write_with_another_token_runs_nothing(
     store: RedisClient, fence: RedisFence, grant: Grant, token: int | None
 ) -> None:
-    """An older one, one that has not claimed, and one of a name that nobody claimed."""
+    """Covers an older token, a newer token that has not claimed, and an unclaimed name."""
     await fence.claim(SECOND)
     with pytest.raises(StaleFenceError) as refused:
         await fence.write(grant, ("SET", f"{{{grant.name}}}:total", 1))
@@ -143,7 +143,7 @@ async def test_write_with_another_token_runs_nothing(
 
 @pytest.mark.parametrize("transaction", [False, True])
 async def test_write_in_a_pipeline_guards_its_own_commands(redis: Redis, transaction: bool) -> None:
-    """The stale one's are not run; the rest of the pipeline is."""
+    """The stale write's commands are skipped, but the rest of the pipeline runs."""
     fence = RedisFence(redis)
     await fence.claim(SECOND)
     key = f"{{{SECOND.name}}}:rows"
@@ -159,13 +159,13 @@ async def test_write_in_a_pipeline_guards_its_own_commands(redis: Redis, transac
     assert (await redis.lrange(key, 0, -1), await redis.get("seen")) == (["b"], "1")
 
 
-async def test_what_is_no_pipeline_is_refused(redis: Redis) -> None:
+async def test_queue_rejects_non_pipeline(redis: Redis) -> None:
     with pytest.raises(TypeError, match="pipeline must come from"):
         RedisFence(redis).queue(redis, FIRST, ("SET", "a", "b"))  # type: ignore[arg-type]
 
 
-async def test_command_that_fails_ends_the_write(store: RedisClient, fence: RedisFence) -> None:
-    """Those before it stay done, those behind it are not."""
+async def test_write_stops_at_first_failing_command(store: RedisClient, fence: RedisFence) -> None:
+    """Earlier commands stay applied, and later ones do not run."""
     await fence.claim(FIRST)
     with pytest.raises(ResponseError, match="WRONGTYPE"):
         await fence.write(
@@ -174,8 +174,8 @@ async def test_command_that_fails_ends_the_write(store: RedisClient, fence: Redi
     assert await read_value(store, TOTAL_KEY) == "1"
 
 
-async def test_claim_once_is_won_by_one_of_many(store: RedisClient, fence: RedisFence) -> None:
-    """All at once; its key lives for ever, unless it was given an end."""
+async def test_concurrent_claim_once_has_one_winner(store: RedisClient, fence: RedisFence) -> None:
+    """The claim's key expires only if `ttl` is given."""
     won = await asyncio.gather(*(fence.claim_once("task:1") for _ in range(20)))
     assert sorted(won) == [False] * 19 + [True]
     assert await store.pttl("aiodlock-fence:once:{task:1}") == -1
@@ -184,10 +184,10 @@ async def test_claim_once_is_won_by_one_of_many(store: RedisClient, fence: Redis
     assert 30_000 < await store.pttl("aiodlock-fence:once:{task:2}") <= 60_000
 
 
-async def test_holder_paused_past_its_ttl_is_refused_by_the_storage(
+async def test_write_from_holder_paused_past_its_ttl_is_rejected(
     store: RedisClient, fence: RedisFence, locks: LockClient
 ) -> None:
-    """Real leases: the second holder has claimed before the first one goes on."""
+    """With real leases, the second holder claims the fence before the first one resumes."""
     lock = locks.lock(NAME, ttl=0.2, auto_extend=False, on_lost="raise")
     with pytest.raises(StaleFenceError) as refused:
         async with lock as paused:
@@ -200,9 +200,9 @@ async def test_holder_paused_past_its_ttl_is_refused_by_the_storage(
     assert await read_value(store, TOTAL_KEY) == "of the second"
 
 
-async def test_claim_sent_again_is_no_second_one(proxy: ChaosProxy, redis: Redis) -> None:
-    """Because the reply did not come: it is not refused because of itself."""
-    # redis-py 5 must be told what to retry on.
+async def test_retried_claim_is_idempotent(proxy: ChaosProxy, redis: Redis) -> None:
+    """A claim that is resent after a lost reply must not be rejected by its own first attempt."""
+    # redis-py 5 needs an explicit list of errors to retry on.
     retries: Any = {"retry": Retry(NoBackoff(), 3), "retry_on_error": [RedisConnectionError]}
     async with Redis.from_url(proxy.url, **retries) as lossy:
         fence = RedisFence(lossy)
@@ -210,15 +210,15 @@ async def test_claim_sent_again_is_no_second_one(proxy: ChaosProxy, redis: Redis
         proxy.drop_replies(1, close=True)
         await fence.claim(FIRST)
         proxy.drop_replies(1, close=True)
-        assert await fence.claim_once("task:1") is True  # Or nobody would do the task.
+        assert await fence.claim_once("task:1") is True  # Otherwise the task would never run.
         assert (await redis.info("commandstats"))["cmdstat_eval"]["calls"] >= 4
         with pytest.raises(StaleFenceError):
             await fence.claim(FIRST)
         assert await fence.claim_once("task:1") is False
 
 
-async def test_key_that_holds_something_else_is_left_alone(redis: Redis) -> None:
-    """Text that is no fence, and no text at all."""
+async def test_key_with_foreign_data_is_not_modified(redis: Redis) -> None:
+    """Covers a string that is not a fence, and a key of another type."""
     fence = RedisFence(redis)
     await redis.set(KEY, "mine")
     with pytest.raises(ResponseError, match="not a fence"):
@@ -232,8 +232,8 @@ async def test_key_that_holds_something_else_is_left_alone(redis: Redis) -> None
     assert await redis.exists(TOTAL_KEY) == 0
 
 
-async def test_lost_reply_without_a_retry_is_said_by_redis_itself(proxy: ChaosProxy) -> None:
-    """Its errors come out as they are; the claim may stand or not, and no other can use it."""
+async def test_lost_reply_without_retry_raises_connection_error(proxy: ChaosProxy) -> None:
+    """redis-py's error propagates. The claim may have been stored, and then cannot be repeated."""
     async with Redis.from_url(proxy.url, retry=Retry(NoBackoff(), 0)) as redis:
         await redis.ping()
         proxy.drop_replies(1, close=True)
@@ -244,8 +244,8 @@ async def test_lost_reply_without_a_retry_is_said_by_redis_itself(proxy: ChaosPr
         assert refused.value.stored_token == FIRST.fencing_token
 
 
-async def test_key_of_a_name_keeps_one_hash_tag_and_may_be_another(redis: Redis) -> None:
-    """Where the data's hash tag is not the lock's name."""
+async def test_key_escapes_hash_tags_and_can_be_overridden(redis: Redis) -> None:
+    """Overriding `key` is needed when the data's hash tag is not the lock name."""
     assert RedisFence(redis, prefix="app:").key("a{b}%") == "app:{a%7Bb%7D%25}"
 
     class ByUser(RedisFence):
@@ -266,7 +266,7 @@ async def test_key_of_a_name_keeps_one_hash_tag_and_may_be_another(redis: Redis)
         (ValueError, Redis(), {"prefix": "a" * 129}),
     ],
 )
-def test_bad_option_is_refused(error: type[Exception], redis: Any, options: dict[str, Any]) -> None:
+def test_constructor_rejects_invalid_arguments(error: type[Exception], redis: Any, options: dict[str, Any]) -> None:
     with pytest.raises(error, match="must be"):
         RedisFence(redis, **options)
 
@@ -280,8 +280,8 @@ def test_bad_option_is_refused(error: type[Exception], redis: Any, options: dict
         (TypeError, {"name": None}),
     ],
 )
-async def test_bad_claim_fails(redis: Redis, error: type[Exception], claim: dict[str, Any]) -> None:
-    """The same names as a lock has; a claim without end is ttl=None, and the default."""
+async def test_claim_once_rejects_invalid_arguments(redis: Redis, error: type[Exception], claim: dict[str, Any]) -> None:
+    """Names follow the rules for lock names. A permanent claim uses ttl=None, not infinity."""
     with pytest.raises(error, match=f"{next(iter(claim))} must be"):
         await RedisFence(redis).claim_once(**{"name": "task:1", **claim})
 
@@ -290,10 +290,10 @@ async def test_bad_claim_fails(redis: Redis, error: type[Exception], claim: dict
     ("command", "error"),
     [("SET a 1", TypeError), (None, TypeError), ((), ValueError), (("DEL",) * 1001, ValueError)],
 )
-async def test_bad_command_is_refused_and_nothing_is_run(
+async def test_write_with_invalid_command_runs_nothing(
     redis: Redis, command: Any, error: type[Exception]
 ) -> None:
-    """Also the good ones before it; the most words are as many as Lua can take."""
+    """Valid commands before it do not run either. The argument limit comes from Lua."""
     fence = RedisFence(redis)
     await fence.claim(FIRST)
     with pytest.raises(error, match="Each command must"):
@@ -302,8 +302,8 @@ async def test_bad_command_is_refused_and_nothing_is_run(
     assert await fence.write(FIRST, ("DEL", *map(str, range(999)))) == [0]
 
 
-async def test_error_in_a_pipelines_reply_is_raised_as_it_is(redis: Redis) -> None:
-    """A pipeline that was told not to raise leaves it there."""
+async def test_replies_raises_error_returned_by_pipeline(redis: Redis) -> None:
+    """With `raise_on_error=False`, the pipeline returns the error as the reply."""
     fence = RedisFence(redis)
     await fence.claim(SECOND)
     async with redis.pipeline() as pipeline:
@@ -313,7 +313,7 @@ async def test_error_in_a_pipelines_reply_is_raised_as_it_is(redis: Redis) -> No
         fence.replies(SECOND, reply)
 
 
-async def test_error_while_connecting_is_one_of_redis_pys(server: LockServer) -> None:
+async def test_credential_provider_failure_raises_connection_error(server: LockServer) -> None:
     cloud = redis_servers.FlakyCredentialProvider()
     cloud.is_unavailable = True
     async with Redis(port=server.port, credential_provider=cloud) as redis:
@@ -322,10 +322,10 @@ async def test_error_while_connecting_is_one_of_redis_pys(server: LockServer) ->
 
 
 @pytest.mark.parametrize("kind", LOCK_TYPES)
-async def test_case_114_late_holder_of_every_kind_is_refused_by_its_number(
+async def test_stale_holder_is_rejected_for_every_lock_type(
     make_client: MakeClient, redis: Redis, kind: str
 ) -> None:
-    """It grows by each grant and by nothing else; past the end of the key, and of the counter."""
+    """The token increases only on acquisition, even after the lock key or counter is deleted."""
     ours, others = make_client(), make_client()
     fence = RedisFence(redis)
     with pytest.raises(LeaseLostError):
@@ -339,7 +339,7 @@ async def test_case_114_late_holder_of_every_kind_is_refused_by_its_number(
                 async with LOCK_TYPES[kind](ours) as again:
                     assert again.fencing_token == number
             assert late.fencing_token == number
-            # As if the holder had slept past its ttl, and the others had not.
+            # Simulate the holder being paused for longer than its TTL.
             await redis.delete(*await leftover_keys(redis))
             async with LOCK_TYPES[kind](others) as next_one:
                 newer = get_lease(next_one).fencing_token
@@ -352,8 +352,8 @@ async def test_case_114_late_holder_of_every_kind_is_refused_by_its_number(
         assert number < newer < get_lease(entered).fencing_token
 
 
-def test_client_that_takes_pushes_for_replies_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who may CLIENT TRACKING could have a task claimed twice, and a refused write look done."""
+def test_resp3_is_rejected_if_redis_py_mistakes_pushes_for_replies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A CLIENT TRACKING push could claim a task twice or make a rejected write look applied."""
     monkeypatch.setattr("redis.__version__", "6.2.0")
     RedisFence(Redis(protocol=3))
     monkeypatch.setattr("redis.__version__", "6.1.0")

@@ -1,4 +1,4 @@
-"""Claims in PostgreSQL and SQLite, over every kind of connection that is allowed."""
+"""Tests for `SqlFence` on PostgreSQL and SQLite, with every supported connection type."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def postgres() -> Iterator[PostgresDatabase]:
 
 
 class DatabaseHarness:
-    """An empty database, and connections to it of one kind."""
+    """Opens connections of one type to the test database."""
 
     def __init__(self, kind: str, url: str, postgres: PostgresDatabase | None) -> None:
         self._open = (POSTGRES_CONNECTIONS | SQLITE_CONNECTIONS)[kind]
@@ -63,10 +63,10 @@ class DatabaseHarness:
         return self._open(self._url)
 
     async def after(self, older: AbstractAsyncContextManager[Any], newer: Any) -> Any:
-        """What *newer* (a function) gives, begun while the transaction *older* is open.
+        """Call `newer` while the transaction `older` is open, and return its result.
 
-        On PostgreSQL it must wait for it; on SQLite, which is told not to wait, it is refused
-        while that one is open.
+        On PostgreSQL, `newer` must block until `older` ends. SQLite is configured not to wait, so
+        there `newer` must fail with a "locked" error, and is called again afterwards.
         """
         if self.postgres is None:
             async with older:
@@ -87,7 +87,7 @@ class DatabaseHarness:
     ]
 )
 async def harness(request: pytest.FixtureRequest, tmp_path: Path) -> DatabaseHarness:
-    """Every kind of connection in turn, with a table of fences and one account."""
+    """A database with the fence tables and one account, for each connection type."""
     kind: str = request.param
     postgres = request.getfixturevalue("postgres") if kind in POSTGRES_CONNECTIONS else None
     url = await postgres.reset() if postgres else str(tmp_path / "database")
@@ -122,10 +122,10 @@ async def check(desk: SqlConnection, grant: Grant) -> None:
 
 
 @pytest.mark.parametrize("late", [FIRST, SECOND])
-async def test_claim_with_no_larger_token_rolls_the_transaction_back(
+async def test_claim_with_older_or_equal_token_rolls_back_transaction(
     a: SqlConnection, late: Grant
 ) -> None:
-    """A smaller one, and the same one again: what the transaction wrote before is undone."""
+    """Writes made earlier in the transaction are undone."""
     await claim(a, SECOND)
     with pytest.raises(StaleFenceError) as refused:
         async with a.transaction():
@@ -137,7 +137,7 @@ async def test_claim_with_no_larger_token_rolls_the_transaction_back(
 
 
 async def test_claim_with_a_larger_token_is_stored_with_its_transaction(a: SqlConnection) -> None:
-    """Where that is rolled back the old token stands, so the section may begin it again."""
+    """A rollback restores the previous token, so the holder can retry the transaction."""
     await claim(a, FIRST)
     with pytest.raises(ZeroDivisionError):
         async with a.transaction():
@@ -151,7 +151,7 @@ async def test_claim_with_a_larger_token_is_stored_with_its_transaction(a: SqlCo
         assert await a.fetch_value(SELECT_TOKEN) == 103
 
 
-async def test_check_with_the_claimed_token_passes_again_and_again(a: SqlConnection) -> None:
+async def test_check_with_claimed_token_passes_repeatedly(a: SqlConnection) -> None:
     async with a.transaction():
         await fence.claim(a.connection, FIRST)
         await fence.check(a.connection, FIRST)
@@ -167,14 +167,14 @@ async def test_check_with_the_claimed_token_passes_again_and_again(a: SqlConnect
 async def test_check_with_another_token_fails(
     a: SqlConnection, grant: Grant, stored: int | None
 ) -> None:
-    """An older one, one that has not claimed, and one of a name that nobody claimed."""
+    """Covers an older token, a newer token that has not claimed, and an unclaimed name."""
     await claim(a, SECOND)
     with pytest.raises(StaleFenceError) as refused:
         await check(a, grant)
     assert (refused.value.name, refused.value.stored_token) == (grant.name, stored)
 
 
-async def test_names_have_tokens_of_their_own(a: SqlConnection) -> None:
+async def test_each_name_has_its_own_token(a: SqlConnection) -> None:
     largest = Grant("100% {of} $1 ? 'quoted' \"ü\" :name %s", 2**63 - 1)
     await claim(a, FIRST)
     await claim(a, largest)
@@ -182,10 +182,10 @@ async def test_names_have_tokens_of_their_own(a: SqlConnection) -> None:
     await check(a, largest)
 
 
-async def test_newer_claim_waits_for_who_has_checked(
+async def test_newer_claim_waits_for_transaction_that_passed_check(
     harness: DatabaseHarness, a: SqlConnection, b: SqlConnection
 ) -> None:
-    """Between check and commit nothing newer comes in; it sees what the older one wrote."""
+    """No claim can happen between check and commit, so the newer holder sees the older's write."""
     await claim(a, FIRST)
 
     @contextlib.asynccontextmanager
@@ -209,7 +209,7 @@ async def test_newer_claim_waits_for_who_has_checked(
 async def test_older_claim_waits_for_the_newer_one(
     harness: DatabaseHarness, a: SqlConnection, b: SqlConnection, is_rolled_back: bool
 ) -> None:
-    """It is refused, unless nothing newer was ever seen: there is no row yet to be locked."""
+    """The fence row does not exist yet. The older claim succeeds only if the newer rolls back."""
 
     @contextlib.asynccontextmanager
     async def newer() -> AsyncIterator[None]:
@@ -229,10 +229,10 @@ async def test_older_claim_waits_for_the_newer_one(
     await check(a, FIRST if is_rolled_back else SECOND)
 
 
-async def test_claim_once_twice_at_once_is_won_by_one(
+async def test_concurrent_claim_once_has_one_winner(
     harness: DatabaseHarness, a: SqlConnection, b: SqlConnection
 ) -> None:
-    """The second waits for the first one's transaction; other names are free."""
+    """The second claim waits for the first transaction. Other names are unaffected."""
 
     @contextlib.asynccontextmanager
     async def first() -> AsyncIterator[None]:
@@ -248,8 +248,7 @@ async def test_claim_once_twice_at_once_is_won_by_one(
     assert await harness.after(first(), second) == (False, True)
 
 
-async def test_claim_once_of_a_task_that_failed_is_free_again(a: SqlConnection) -> None:
-    """Claim and work stand or fall together."""
+async def test_claim_once_is_undone_by_rollback(a: SqlConnection) -> None:
     with pytest.raises(ZeroDivisionError):
         async with a.transaction():
             assert await fence.claim_once(a.connection, "task:1") is True
@@ -259,10 +258,10 @@ async def test_claim_once_of_a_task_that_failed_is_free_again(a: SqlConnection) 
         assert await fence.claim_once(a.connection, "task:1") is False
 
 
-async def test_claim_before_reading_saves_an_update_that_would_be_lost(
+async def test_claim_before_reading_prevents_lost_update(
     a: SqlConnection, b: SqlConnection
 ) -> None:
-    """Two sections read before either writes, their writes in the order of their tokens."""
+    """Both holders read before either writes, and the writes arrive in token order."""
 
     async def read(desk: SqlConnection) -> int:
         async with desk.transaction():
@@ -274,13 +273,13 @@ async def test_claim_before_reading_saves_an_update_that_would_be_lost(
                 await fence.check(desk.connection, grant)
             await desk.fetch_all(f"UPDATE accounts SET total = {total}")
 
-    # A check of the writes alone would let these pass, for their tokens are in order.
+    # Checking tokens only on write would not prevent this lost update, as the writes are in order.
     of_a, of_b = await read(a), await read(b)
     await write(a, of_a + 10)
     await write(b, of_b + 1)
     assert await read(a) == 101
 
-    # Claims come first: a is told, so it can do its work again.
+    # When each holder claims before reading, a's write is rejected, and a can redo its work.
     await claim(a, FIRST)
     of_a = await read(a)
     await claim(b, SECOND)
@@ -293,10 +292,10 @@ async def test_claim_before_reading_saves_an_update_that_would_be_lost(
     assert await read(a) == 112
 
 
-async def test_holder_paused_past_its_ttl_is_refused(
+async def test_write_from_holder_paused_past_its_ttl_is_rejected(
     a: SqlConnection, b: SqlConnection, locks: LockClient
 ) -> None:
-    """Real leases: the second holder has claimed before the first one goes on."""
+    """With real leases, the second holder claims the fence before the first one resumes."""
     lock = locks.lock(NAME, ttl=0.2, auto_extend=False, on_lost="raise")
     with pytest.raises(StaleFenceError) as refused:
         async with lock as paused:
@@ -311,14 +310,13 @@ async def test_holder_paused_past_its_ttl_is_refused(
         assert await a.fetch_value(SELECT_TOTAL) == 100
 
 
-async def test_table_in_a_schema_works_under_any_name(
+async def test_table_name_may_have_schema_capitals_and_keywords(
     harness: DatabaseHarness, a: SqlConnection
 ) -> None:
-    """Words of SQL, and capital letters, too."""
     elsewhere = SqlFence("main.Order" if harness.postgres is None else "public.Order")
     async with a.transaction():
         await elsewhere.create_tables(a.connection)
-        await elsewhere.create_tables(a.connection)  # they are there: nothing
+        await elsewhere.create_tables(a.connection)  # The second call is a no-op.
         await elsewhere.claim(a.connection, FIRST)
         assert await elsewhere.claim_once(a.connection, "task:1") is True
         assert await a.fetch_value('SELECT token FROM "Order"') == 101
@@ -329,7 +327,7 @@ async def test_table_in_a_schema_works_under_any_name(
 async def strict(
     request: pytest.FixtureRequest, postgres: PostgresDatabase
 ) -> AsyncIterator[tuple[Any, Any, str]]:
-    """Two connections of asyncpg, and a level of isolation whose errors say "begin again"."""
+    """Two asyncpg connections, and an isolation level that can raise serialization errors."""
     url = await postgres.reset()
     async with connect_asyncpg(url) as a, connect_asyncpg(url) as b:
         await fence.create_tables(a.connection)
@@ -337,10 +335,10 @@ async def strict(
 
 
 @pytest.mark.parametrize("once", [False, True])
-async def test_strict_claim_that_waited_for_another_is_to_be_begun_again(
+async def test_blocked_claim_under_strict_isolation_raises_serialization_error(
     strict: tuple[Any, Any, str], postgres: PostgresDatabase, once: bool
 ) -> None:
-    """Its view of the data is older than the other one's commit."""
+    """The waiting transaction's snapshot predates the other commit, so it must be retried."""
     a, b, level = strict
 
     async def claims(connection: Any, grant: Grant) -> bool:
@@ -360,7 +358,7 @@ async def test_strict_claim_that_waited_for_another_is_to_be_begun_again(
     assert once or await a.fetchval(SELECT_TOKEN) == 102
 
 
-async def test_strict_check_with_an_old_view_fails(strict: tuple[Any, Any, str]) -> None:
+async def test_check_with_stale_snapshot_raises_serialization_error(strict: tuple[Any, Any, str]) -> None:
     """The newer claim was committed after the transaction's first read."""
     a, b, level = strict
     async with a.transaction():
@@ -373,8 +371,8 @@ async def test_strict_check_with_an_old_view_fails(strict: tuple[Any, Any, str])
             await fence.check(a, FIRST)
 
 
-async def test_psycopg_in_pipeline_mode_gets_its_answers(postgres: PostgresDatabase) -> None:
-    """Its statements leave in a batch; ours ends the batch."""
+async def test_fence_works_in_psycopg_pipeline_mode(postgres: PostgresDatabase) -> None:
+    """psycopg batches statements in pipeline mode, and the fence's query flushes the batch."""
     async with await psycopg.AsyncConnection.connect(await postgres.reset()) as connection:
         await fence.create_tables(connection)
         async with connection.pipeline():
@@ -385,8 +383,8 @@ async def test_psycopg_in_pipeline_mode_gets_its_answers(postgres: PostgresDatab
                 await fence.claim(connection, FIRST)
 
 
-async def test_claim_behind_a_read_that_is_out_of_date_is_refused_by_sqlite(tmp_path: Path) -> None:
-    """In WAL mode a deferred transaction's view is older than a commit that came meanwhile."""
+async def test_sqlite_rejects_claim_after_stale_read(tmp_path: Path) -> None:
+    """In WAL mode, a deferred transaction's snapshot can predate another connection's commit."""
     path, mode = tmp_path / "database", dict[str, Any](timeout=0, isolation_level=None)
     async with aiosqlite.connect(path, **mode) as a, aiosqlite.connect(path, **mode) as b:
         await a.execute("PRAGMA journal_mode = WAL")
@@ -404,10 +402,10 @@ async def test_claim_behind_a_read_that_is_out_of_date_is_refused_by_sqlite(tmp_
 NO_TRANSACTION_MESSAGE = "is in autocommit mode"
 
 
-async def test_connection_without_transactions_fails(
+async def test_autocommit_connection_is_rejected(
     postgres: PostgresDatabase, tmp_path: Path
 ) -> None:
-    """Before anything is written, whatever the library."""
+    """With every driver, the error is raised before anything is written."""
     url, path = await postgres.reset(), str(tmp_path / "database")
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
@@ -438,10 +436,10 @@ async def test_connection_without_transactions_fails(
             assert list(await look("SELECT name FROM aiodlock_fence_once")) == []
 
 
-if sys.version_info >= (3, 12):  # sqlite3 has this mode since then
+if sys.version_info >= (3, 12):  # sqlite3 added the `autocommit` option in Python 3.12.
 
-    async def test_autocommit_mode_of_sqlite3_is_found_out(tmp_path: Path) -> None:
-        """Over aiosqlite, which does not show it, behind the statement; with BEGIN it is fine."""
+    async def test_sqlite3_autocommit_option_is_detected(tmp_path: Path) -> None:
+        """aiosqlite hides the mode, so it is detected after the statement. BEGIN is allowed."""
         path = str(tmp_path / "database")
         options: dict[str, Any] = {"autocommit": True}
         with contextlib.closing(sqlite3.connect(path, **options)) as connection:
@@ -457,8 +455,8 @@ if sys.version_info >= (3, 12):  # sqlite3 has this mode since then
                 await fence.claim(hidden, SECOND)
 
 
-async def test_sqlalchemy_that_begins_on_sqlite_by_an_event_is_allowed(tmp_path: Path) -> None:
-    """The recipe of its documentation: SQLite commits by itself but for a BEGIN of the event."""
+async def test_sqlalchemy_begin_event_on_sqlite_is_supported(tmp_path: Path) -> None:
+    """SQLAlchemy's documented recipe uses autocommit mode and sends BEGIN from an event hook."""
     async with sqlalchemy_engine(to_sqlalchemy_url(str(tmp_path / "database"))) as engine:
 
         @event.listens_for(engine.sync_engine, "connect")
@@ -477,7 +475,7 @@ async def test_sqlalchemy_that_begins_on_sqlite_by_an_event_is_allowed(tmp_path:
                 await fence.check(connection, FIRST)
 
 
-async def test_unknown_connection_is_refused_with_what_is_allowed(tmp_path: Path) -> None:
+async def test_unsupported_connection_error_lists_supported_types(tmp_path: Path) -> None:
     engine = create_engine("sqlite://")
     with engine.connect() as blocking:
         for stranger in (blocking, engine, "sqlite://", None, object()):
@@ -491,8 +489,8 @@ async def test_unknown_connection_is_refused_with_what_is_allowed(tmp_path: Path
 @pytest.mark.parametrize(
     "table", ["", "a b", b"a", "a" * 59, *["a-b", 'a"b', "1a", "a.b.c", "ä", "a."]]
 )
-def test_table_that_is_no_identifier_is_refused(table: Any) -> None:
-    """It becomes part of a statement."""
+def test_invalid_table_name_is_rejected(table: Any) -> None:
+    """The table name is interpolated into SQL statements."""
     with pytest.raises((TypeError, ValueError), match=r"identifier|str"):
         SqlFence(table)
 
@@ -504,8 +502,8 @@ def test_table_that_is_no_identifier_is_refused(table: Any) -> None:
         *((token, ValueError, "from 1") for token in (0, -1, 2**63)),
     ],
 )
-def test_token_of_no_lock_is_refused(token: Any, error: type[Exception], allowed: str) -> None:
-    """Nor could a BIGINT hold all of these."""
+def test_grant_rejects_invalid_token(token: Any, error: type[Exception], allowed: str) -> None:
+    """A token must be a positive integer that fits in a BIGINT."""
     with pytest.raises(error, match=f"fencing_token must be {allowed}"):
         Grant(NAME, token)
 
@@ -517,8 +515,8 @@ def test_token_of_no_lock_is_refused(token: Any, error: type[Exception], allowed
         ("task:<Task object at 0x7f3a5c1d2e90>", ValueError),
     ],
 )
-async def test_name_that_is_none_is_refused(name: Any, error: type[Exception]) -> None:
-    """In a grant, and for what is to be done once."""
+async def test_invalid_name_is_rejected(name: Any, error: type[Exception]) -> None:
+    """Both `Grant` and `claim_once` validate the name."""
     with pytest.raises(error, match="name must be"):
         Grant(name, 1)
     connection = sqlite3.connect(":memory:")
@@ -526,8 +524,8 @@ async def test_name_that_is_none_is_refused(name: Any, error: type[Exception]) -
         await fence.claim_once(connection, name)
 
 
-async def test_name_with_nul_or_lease_that_is_none_is_refused() -> None:
-    """PostgreSQL could not hold the one; the other has no token."""
+async def test_claim_rejects_nul_in_name_and_non_lease_argument() -> None:
+    """PostgreSQL cannot store NUL in text, and a plain name has no fencing token."""
     with contextlib.closing(sqlite3.connect(":memory:")) as connection:
         with pytest.raises(ValueError, match="NUL"):
             await fence.claim(connection, Grant("a\0b", 1))
@@ -544,8 +542,8 @@ async def test_name_with_nul_or_lease_that_is_none_is_refused() -> None:
         (8, "Fencing token 7 for 'a' is stale: the fence was claimed with token 8"),
     ],
 )
-def test_error_survives_pickling_and_says_what_stands(stored: int | None, told: str) -> None:
-    """A worker's error reaches the pool as it was."""
+def test_stale_fence_error_is_picklable_and_describes_stored_token(stored: int | None, told: str) -> None:
+    """Process pools pickle the exceptions that workers raise."""
     error = StaleFenceError(name="a", fencing_token=7, stored_token=stored)
     again = pickle.loads(pickle.dumps(error))
     assert isinstance(error, LockError)
@@ -553,13 +551,13 @@ def test_error_survives_pickling_and_says_what_stands(stored: int | None, told: 
     assert told in str(again)
 
 
-def test_tables_are_those_that_the_how_to_shows() -> None:
+def test_ddl_matches_documentation() -> None:
     page = Path(__file__).parents[2] / "docs/primitives/fencing-tokens.md"
     assert fence.ddl in page.read_text()
 
 
-def test_door_loads_no_library_of_databases() -> None:
-    """Whoever needs one has imported it."""
+def test_importing_fencing_loads_no_database_driver() -> None:
+    """The caller has already imported any driver that it uses."""
     names = {"sqlalchemy", "asyncpg", "psycopg", "aiosqlite", "sqlite3"}
     program = f"import sys, aiodlock.fencing; print({names} & set(sys.modules))"
     assert subprocess.check_output([sys.executable, "-c", program]) == b"set()\n"

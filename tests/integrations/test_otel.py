@@ -1,4 +1,4 @@
-"""Spans and metrics of locks, as the SDK of OpenTelemetry exports them."""
+"""Tests for the spans and metrics that `OtelObserver` exports through the OpenTelemetry SDK."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ URL = "memory://"
 
 
 class Telemetry:
-    """What was exported; both providers are of this test alone."""
+    """In-memory tracer and meter providers for a single test."""
 
     def __init__(self) -> None:
         self.exporter = InMemorySpanExporter()
@@ -39,17 +39,17 @@ class Telemetry:
         return OtelObserver(tracer_provider=self.tracers, meter_provider=self.meters, **options)
 
     def spans(self, name: str) -> list[ReadableSpan]:
-        """The ended ones of that name."""
+        """Return the finished spans with this name."""
         return [span for span in self.exporter.get_finished_spans() if span.name == name]
 
     @property
     def hold(self) -> ReadableSpan:
-        """The only span of a lease."""
+        """The hold span. Fails unless there is exactly one."""
         (span,) = self.spans("aiodlock.lock.hold")
         return span
 
     def points(self, name: str) -> list[Any]:
-        """The points of a metric, one for each set of attributes."""
+        """Return a metric's data points, one for each set of attributes."""
         data = self.reader.get_metrics_data()
         if data is None:
             return []
@@ -63,7 +63,7 @@ class Telemetry:
         ]
 
     def counted(self, name: str, attribute: str) -> dict[str, int]:
-        """How much was counted, by one attribute."""
+        """Return a counter's values, keyed by the value of `attribute`."""
         return {str(p.attributes[attribute]): int(p.value) for p in self.points(name)}
 
 
@@ -85,8 +85,8 @@ async def locks(telemetry: Telemetry) -> AsyncIterator[LockClient]:
         yield locks
 
 
-async def test_spans_of_a_lock_are_the_callers(telemetry: Telemetry, locks: LockClient) -> None:
-    """Both; the second is linked to the first; the body's spans are the caller's, too."""
+async def test_wait_and_hold_spans_are_children_of_callers_span(telemetry: Telemetry, locks: LockClient) -> None:
+    """The hold span links to the wait span, and is not the parent of spans in the body."""
     with telemetry.tracer.start_as_current_span("request") as request:
         async with locks.lock("invoice:42") as lease:
             with telemetry.tracer.start_as_current_span("body"):
@@ -110,8 +110,8 @@ async def test_spans_of_a_lock_are_the_callers(telemetry: Telemetry, locks: Lock
     }
 
 
-async def test_spans_of_a_waiting_task_are_its_own(telemetry: Telemetry, locks: LockClient) -> None:
-    """Each task has its own; the hand-over from another one changes nothing."""
+async def test_waiter_spans_belong_to_waiting_task(telemetry: Telemetry, locks: LockClient) -> None:
+    """A hand-off from another task does not change the parent span."""
     first = await locks.lock("x").acquire()
 
     async def wait() -> None:
@@ -127,7 +127,7 @@ async def test_spans_of_a_waiting_task_are_its_own(telemetry: Telemetry, locks: 
     for what in ("wait", "hold"):
         parents = [span.parent for span in telemetry.spans(f"aiodlock.lock.{what}")]
         assert [parent and parent.span_id for parent in parents] == [None, waiter.context.span_id]
-        # The SDK's own boundaries would put all below 5 s into one bucket.
+        # The SDK's default boundaries would put every duration under 5 s into one bucket.
         (point,) = telemetry.points(f"aiodlock.lock.{what}.duration")
         assert point.explicit_bounds[:2] == (0.0005, 0.001)
         assert sum(1 for count in point.bucket_counts if count) >= 2
@@ -146,10 +146,10 @@ async def test_span_of_a_lost_lease_is_an_error(telemetry: Telemetry, locks: Loc
     assert telemetry.counted("aiodlock.lock.lost", "aiodlock.lock.lost_reason") == {"expired": 1}
 
 
-async def test_span_of_a_job_that_failed_has_the_error(
+async def test_span_of_failed_job_records_exception(
     telemetry: Telemetry, locks: LockClient
 ) -> None:
-    """The lease was released in good order; the counter has the type of the error."""
+    """The outcome is still "released", and the failure counter records the error type."""
 
     async def work(lease: Lease) -> None:
         if not telemetry.exporter.get_finished_spans()[1:]:
@@ -165,10 +165,10 @@ async def test_span_of_a_job_that_failed_has_the_error(
     assert telemetry.counted("aiodlock.job.failures", "error.type") == {"ValueError": 1}
 
 
-async def test_span_of_a_lease_at_risk_says_when(
+async def test_lease_at_risk_adds_span_event(
     telemetry: Telemetry, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """An event in the span; the counter of extensions has both outcomes."""
+    """The extensions counter records both outcomes."""
 
     def extended() -> dict[str, int]:
         return telemetry.counted("aiodlock.lock.extensions", "aiodlock.lock.outcome")
@@ -182,10 +182,10 @@ async def test_span_of_a_lease_at_risk_says_when(
     assert extended()["at_risk"] == 1
 
 
-async def test_span_of_who_did_not_get_it_is_an_error_only_where_there_is_trouble(
+async def test_wait_span_status_depends_on_why_acquire_failed(
     telemetry: Telemetry, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """That another holds the lock is none; that the server is away is one."""
+    """A timeout or cancellation is not an error, but an unreachable server is."""
     locks = make_client(proxy.url, observer=telemetry.observer(), request_timeout=0.5)
     async with make_client().lock("x"):
         with pytest.raises(LockTimeout):
@@ -208,8 +208,7 @@ async def test_span_of_who_did_not_get_it_is_an_error_only_where_there_is_troubl
     assert outcomes == {"timeout": 1, "cancelled": 1, "unreachable": 1}
 
 
-async def test_many_names_have_no_more_metrics(telemetry: Telemetry, locks: LockClient) -> None:
-    """No name is a label, unless one was made of it."""
+async def test_metrics_omit_lock_name_by_default(telemetry: Telemetry, locks: LockClient) -> None:
     for number in range(5):
         async with locks.lock(f"customer:{number}") as lease:
             await lease.extend()
@@ -219,8 +218,8 @@ async def test_many_names_have_no_more_metrics(telemetry: Telemetry, locks: Lock
         assert getattr(point, "count", None) == 5 or point.value == 5
 
 
-async def test_metrics_with_a_name_attribute_carry_it(telemetry: Telemetry) -> None:
-    """A template, for example; spans have the whole name; one that fails breaks no lock."""
+async def test_name_attribute_is_added_to_metrics(telemetry: Telemetry) -> None:
+    """Spans keep the full name, and an exception in the function does not affect the lock."""
     observer = telemetry.observer(name_attribute=lambda name: name[: name.index(":")])
     names = ["customer:1", "customer:2", "invoice:1", "fails"]
     async with LockClient.from_url(URL, observer=observer) as locks:
@@ -233,8 +232,8 @@ async def test_metrics_with_a_name_attribute_carry_it(telemetry: Telemetry) -> N
     assert [get_attributes(span)["aiodlock.lock.name"] for span in holds] == names
 
 
-async def test_observer_of_a_closed_client_keeps_no_span(telemetry: Telemetry) -> None:
-    """Neither of those who held, nor of those who waited."""
+async def test_observer_retains_no_spans_after_client_closes(telemetry: Telemetry) -> None:
+    """Covers the spans of both holders and waiters."""
     observer = telemetry.observer()
     async with LockClient.from_url(URL, observer=observer) as locks:
 
@@ -250,19 +249,18 @@ async def test_observer_of_a_closed_client_keeps_no_span(telemetry: Telemetry) -
 
 
 @pytest.mark.parametrize("name_attribute", ["name", 1])
-def test_name_attribute_that_is_no_function_is_refused(name_attribute: Any) -> None:
+def test_name_attribute_must_be_callable(name_attribute: Any) -> None:
     with pytest.raises(TypeError, match="name_attribute must be a function"):
         OtelObserver(name_attribute=name_attribute)
 
 
-async def test_observer_without_an_sdk_does_nothing() -> None:
-    """The API alone is enough to run."""
+async def test_observer_works_without_configured_sdk() -> None:
     async with LockClient.from_url(URL, observer=OtelObserver()) as locks, locks.lock("x"):
         pass
 
 
-def test_module_without_opentelemetry_says_what_to_install() -> None:
-    """And nothing else of aiodlock imports it."""
+def test_import_without_opentelemetry_names_the_extra() -> None:
+    """The rest of aiodlock can still be imported."""
     script = """
 import sys
 sys.modules["opentelemetry"] = None

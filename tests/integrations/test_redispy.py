@@ -1,7 +1,8 @@
-"""The drop-in for redis-py's lock: what both do alike, on the same tests; then what is better.
+"""Tests for the drop-in replacement of redis-py's lock: shared behavior, then differences.
 
-The behaviours are those of `tests/test_asyncio/test_lock.py` of redis-py 8.1, in words of our own.
-`nox -s redispy` runs that file itself. Timing is tested in test_redispy_timing.py.
+The shared behavior is that of `tests/test_asyncio/test_lock.py` in redis-py 8.1, tested here with
+independently written tests. `nox -s redispy` runs the upstream file itself. Timing is tested in
+test_redispy_timing.py.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def wait_for_the_last_reply(monkeypatch: pytest.MonkeyPatch) -> None:
 async def client(
     request: pytest.FixtureRequest, server: LockServer, optional_cluster: LocalCluster | None
 ) -> AsyncIterator[RedisClient]:
-    """Each kind of client that a code base may have."""
+    """Each type of Redis client that an application may use."""
     if request.param == "cluster":
         assert optional_cluster is not None
         await optional_cluster.flush()
@@ -59,7 +60,7 @@ async def client(
 
 @pytest.fixture(params=[RedisPyLock, OurLock], ids=["redis-py", "drop-in"])
 def make(request: pytest.FixtureRequest, client: RedisClient) -> LockFactory:
-    """Makes locks of either class, as a code base does."""
+    """A factory that creates locks with `Redis.lock`, for each lock class."""
 
     def lock(name: Any = NAME, **options: Any) -> RedisPyLock:
         return client.lock(name, lock_class=request.param, **options)
@@ -77,14 +78,14 @@ async def read_value(client: RedisClient, name: Any = NAME) -> bytes | None:
     return value.encode() if isinstance(value, str) else value
 
 
-# What both do.
+# Behavior that both classes share.
 
 
 @pytest.mark.parametrize("life", [100, None])
-async def test_lock_stands_under_its_name_with_its_token(
+async def test_lock_stores_token_under_its_name(
     client: RedisClient, make: LockFactory, life: int | None
 ) -> None:
-    """What old and new instances agree on; without a timeout it stays until it is released."""
+    """Both classes must use the same format. Without a timeout, the key does not expire."""
     lock = make(timeout=life)
     assert lock.local.token is None
     assert await lock.acquire() is True
@@ -99,10 +100,10 @@ async def test_lock_stands_under_its_name_with_its_token(
 @pytest.mark.parametrize("life", [None, 100])
 @pytest.mark.parametrize("thread_local", [True, False])
 @pytest.mark.parametrize("token", ["job-7", b"job-7"])
-async def test_lock_with_a_token_of_the_users_has_that_token(
+async def test_acquire_stores_custom_token(
     client: RedisClient, make: LockFactory, token: Any, thread_local: bool, life: int | None
 ) -> None:
-    """As text or bytes, for one that another process is to release."""
+    """The token may be str or bytes, and lets another process release the lock."""
     lock = make(timeout=life, thread_local=thread_local)
     assert await lock.acquire(token=token)
     assert await read_value(client) == b"job-7" == lock.local.token
@@ -116,8 +117,7 @@ async def test_lock_with_a_token_of_the_users_has_that_token(
         await lock.release()
 
 
-async def test_lock_with_a_token_that_another_has_waits_like_any_other(make: LockFactory) -> None:
-    """Two that were given one token exclude each other."""
+async def test_locks_with_equal_tokens_exclude_each_other(make: LockFactory) -> None:
     one, two = make(timeout=100), make(timeout=100)
     assert await one.acquire(token="same")
     assert not await two.acquire(token="same", blocking=False)
@@ -126,8 +126,7 @@ async def test_lock_with_a_token_that_another_has_waits_like_any_other(make: Loc
     await one.release()
 
 
-async def test_lock_is_locked_for_all_and_owned_by_one(make: LockFactory) -> None:
-    """Before, while and after; the other gets it when it is released, not before."""
+async def test_locked_is_true_for_everyone_and_owned_only_for_holder(make: LockFactory) -> None:
     one, two = make(), make()
     for holder, other in ((one, two), (two, one)):
         assert (await one.locked(), await one.owned(), await two.owned()) == (False, False, False)
@@ -139,8 +138,8 @@ async def test_lock_is_locked_for_all_and_owned_by_one(make: LockFactory) -> Non
 
 
 @pytest.mark.parametrize("left", [0, -0.2, -60])
-async def test_late_waiter_asks(make: LockFactory, left: float) -> None:
-    """`blocking_timeout=deadline - now`, for a caller who is late: got if it is free, else not."""
+async def test_non_positive_blocking_timeout_still_makes_one_attempt(make: LockFactory, left: float) -> None:
+    """`blocking_timeout=deadline - now` can be zero or negative if the caller is late."""
     one, two = make(timeout=100), make(timeout=100, blocking_timeout=left)
     assert await one.acquire(blocking_timeout=left) is True
     assert await two.acquire() is False
@@ -161,8 +160,8 @@ async def test_waiter_gets_the_lock_once_it_is_released(make: LockFactory) -> No
     await two.release()
 
 
-async def test_block_holds_the_lock_for_its_length(client: RedisClient, make: LockFactory) -> None:
-    """It releases when its body raises, and raises if it lost the lock."""
+async def test_context_manager_holds_lock_until_exit(client: RedisClient, make: LockFactory) -> None:
+    """The block releases the lock if the body raises, and raises if the lock was lost."""
     with pytest.raises(ZeroDivisionError):
         async with make(timeout=100, blocking_timeout=30) as lock:
             assert await read_value(client) == lock.local.token
@@ -174,18 +173,18 @@ async def test_block_holds_the_lock_for_its_length(client: RedisClient, make: Lo
 
 
 @lock_classes_supporting("__init__", "raise_on_release_error")
-async def test_block_that_lost_the_lock_logs_it_if_told_to(
+async def test_context_manager_can_log_lost_lock_instead_of_raising(
     client: RedisClient, lock_class: type[RedisPyLock], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """`raise_on_release_error=False`, in redis-py's log."""
+    """With `raise_on_release_error=False`, the loss goes to redis-py's logger."""
     async with lock_class(client, NAME, timeout=100, raise_on_release_error=False):
         await client.delete(NAME)
     (record,) = [each for each in caplog.records if each.name == "redis.asyncio.lock"]
     assert "no longer owned when exiting context manager" in record.message
 
 
-async def test_release_of_what_is_not_held_raises(client: RedisClient, make: LockFactory) -> None:
-    """Never acquired; taken by another, after which the token is gone."""
+async def test_release_of_unowned_lock_raises(client: RedisClient, make: LockFactory) -> None:
+    """Covers a lock that was never acquired, and one that now has another owner."""
     lock = make()
     with pytest.raises(LockError, match="Cannot release a"):
         await lock.release()
@@ -197,7 +196,7 @@ async def test_release_of_what_is_not_held_raises(client: RedisClient, make: Loc
     assert await read_value(client) == b"another"
 
 
-async def test_extension_adds_or_replaces(client: RedisClient, make: LockFactory) -> None:
+async def test_extend_adds_to_or_replaces_ttl(client: RedisClient, make: LockFactory) -> None:
     """`extend(100)` adds to the remaining time, unless `replace_ttl` is set."""
     lock = make(timeout=100)
     await lock.acquire()
@@ -212,10 +211,10 @@ async def test_extension_adds_or_replaces(client: RedisClient, make: LockFactory
 
 
 @pytest.mark.parametrize("word", ["extend", "reacquire"])
-async def test_extension_of_what_is_not_held_raises(
+async def test_extending_unowned_lock_raises(
     client: RedisClient, make: LockFactory, word: str
 ) -> None:
-    """Unlocked or without timeout at once, before anything is awaited; lost when it is known."""
+    """Usage errors are raised before any await. A lost lock is reported once the server replies."""
 
     def change(lock: RedisPyLock) -> Any:
         return lock.extend(10) if word == "extend" else lock.reacquire()
@@ -236,32 +235,32 @@ async def test_extension_of_what_is_not_held_raises(
 
 
 @pytest.mark.parametrize("name", ["ünï{x}", b"\xff\x00bytes"])
-async def test_lock_takes_any_name(client: RedisClient, make: LockFactory, name: Any) -> None:
+async def test_name_may_be_unicode_or_bytes(client: RedisClient, make: LockFactory, name: Any) -> None:
     async with make(name, timeout=100) as lock:
         assert lock.name == name
         assert await client.exists(name)
     assert not await client.exists(name)
 
 
-async def test_key_that_is_no_lock_counts_as_held(client: RedisClient, make: LockFactory) -> None:
+async def test_key_of_wrong_type_counts_as_held(client: RedisClient, make: LockFactory) -> None:
     await client.rpush(NAME, "a job")
     assert await make(timeout=100).acquire(blocking=False) is False
 
 
 @pytest.mark.parametrize("token", [None, "job"])
-async def test_timeout_below_a_millisecond_is_refused(
+async def test_timeout_below_a_millisecond_is_rejected(
     client: RedisClient, make: LockFactory, token: str | None
 ) -> None:
-    """It would be 0; a claim that was made for a token of the user's does not stay."""
+    """The TTL would round to 0. No provisional claim for a custom token may be left behind."""
     with pytest.raises(ResponseError, match="invalid expire"):
         await make(timeout=0.0001).acquire(token=token)
     assert await read_value(client) is None
 
 
-async def test_one_try_and_one_release_can_be_made_by_hand(
+async def test_do_acquire_and_do_release_can_be_called_directly(
     client: RedisClient, make: LockFactory
 ) -> None:
-    """`do_acquire` and `do_release`, which leave `local.token` alone."""
+    """Neither method changes `local.token`."""
     lock = make(timeout=100)
     assert await lock.do_acquire(b"by hand") is True
     assert await lock.do_acquire(b"another") is False
@@ -274,8 +273,8 @@ async def test_one_try_and_one_release_can_be_made_by_hand(
 
 
 @lock_classes_supporting("__init__", "raise_on_release_error")
-def test_lock_has_the_attributes_of_its_arguments(lock_class: type[RedisPyLock]) -> None:
-    """Under redis-py's names; no loop is needed."""
+def test_constructor_arguments_are_exposed_as_attributes(lock_class: type[RedisPyLock]) -> None:
+    """The attribute names are redis-py's. Creating a lock needs no event loop."""
     options = {"name": "n", "timeout": 3.5, "sleep": 0.2, "blocking": False, "blocking_timeout": 4}
     options |= {"thread_local": False, "raise_on_release_error": False, "redis": Redis()}
     lock = lock_class(**options)  # type: ignore[arg-type]
@@ -283,8 +282,8 @@ def test_lock_has_the_attributes_of_its_arguments(lock_class: type[RedisPyLock])
     assert {name: getattr(lock, name) for name in options} == options
 
 
-def test_drop_in_has_redis_pys_signatures() -> None:
-    """Every public method, with the same parameters and defaults; older ones lack two of them."""
+def test_drop_in_signatures_match_redis_py() -> None:
+    """Parameters and defaults match, except for two that older redis-py versions lack."""
     newer = {"__init__": "raise_on_release_error", "acquire": "sleep"}
 
     def parameters(lock_class: type[RedisPyLock], name: str) -> list[tuple[object, ...]]:
@@ -301,13 +300,13 @@ def test_drop_in_has_redis_pys_signatures() -> None:
         assert parameter in inspect.signature(getattr(OurLock, name)).parameters
 
 
-def test_drop_in_on_a_blocking_client_says_what_is_allowed() -> None:
+def test_drop_in_rejects_synchronous_client() -> None:
     wrong: Any = BlockingRedis()
     with pytest.raises(TypeError, match=r"must be a redis\.asyncio\.Redis or RedisCluster"):
         OurLock(wrong, "n")
 
 
-async def test_errors_of_the_drop_in_name_the_lock(redis: Redis) -> None:
+async def test_drop_in_errors_include_lock_name(redis: Redis) -> None:
     free, lost = (redis.lock(NAME, 100, blocking=False, lock_class=OurLock) for _ in range(2))
     await lost.acquire()
     await redis.set(NAME, "another")
@@ -326,17 +325,17 @@ async def test_errors_of_the_drop_in_name_the_lock(redis: Redis) -> None:
         assert error.value.lock_name == NAME
 
 
-# Where they differ: each is in the table of docs/getting-started/redis-py-migration.md.
+# Differences from redis-py. Each is listed in docs/getting-started/redis-py-migration.md.
 
 
 @pytest.mark.parametrize(("lock_class", "kept"), [(RedisPyLock, False), (OurLock, True)])
-async def test_task_that_lost_a_shared_lock_leaves_it_to_the_next_one(
+async def test_release_after_expiry_does_not_free_another_tasks_lock(
     redis: Redis, lock_class: type[RedisPyLock], kept: bool
 ) -> None:
-    """One object, two tasks: A's time runs out, B acquires, A releases. redis-py frees B's."""
+    """Two tasks share a lock object: A expires, B acquires, A releases. redis-py frees B's lock."""
     shared = redis.lock(NAME, timeout=100, lock_class=lock_class)
     await shared.acquire()
-    await redis.delete(NAME)  # its time is over
+    await redis.delete(NAME)  # Simulate expiry.
     has_acquired, may_leave = asyncio.Event(), asyncio.Event()
 
     async def next_one() -> None:
@@ -356,8 +355,8 @@ async def test_task_that_lost_a_shared_lock_leaves_it_to_the_next_one(
     assert (following.exception() is None) is kept
 
 
-async def test_task_that_was_refused_cannot_release_anothers(ours: RedisPyLock) -> None:
-    """A `finally: await lock.release()` after an `acquire` that said False."""
+async def test_task_that_failed_to_acquire_cannot_release(ours: RedisPyLock) -> None:
+    """This happens with `finally: await lock.release()` after `acquire` returned False."""
     await ours.acquire()
 
     async def refused() -> None:
@@ -372,8 +371,8 @@ async def test_task_that_was_refused_cannot_release_anothers(ours: RedisPyLock) 
     await ours.release()
 
 
-async def test_task_that_never_acquired_may_release_for_the_one_that_did(ours: RedisPyLock) -> None:
-    """One task acquires, another goes on with it: as in redis-py."""
+async def test_task_that_never_called_acquire_can_release(ours: RedisPyLock) -> None:
+    """As in redis-py, one task can acquire the lock and another can extend and release it."""
 
     async def acquired() -> bytes:
         assert await ours.acquire()
@@ -387,7 +386,6 @@ async def test_task_that_never_acquired_may_release_for_the_one_that_did(ours: R
 
 
 async def await_in_new_task(awaitable: Any) -> Any:
-    """What it gives, awaited in a task of its own."""
 
     async def awaits() -> Any:
         return await awaitable
@@ -396,7 +394,6 @@ async def await_in_new_task(awaitable: Any) -> Any:
 
 
 async def can_other_task_acquire(lock: RedisPyLock) -> bool:
-    """Whether another task gets it, too."""
 
     async def acquires() -> bool:
         return bool(await lock.acquire(blocking=False))
@@ -404,8 +401,8 @@ async def can_other_task_acquire(lock: RedisPyLock) -> bool:
     return await asyncio.create_task(acquires())
 
 
-async def test_calls_made_into_tasks_are_of_their_maker(ours: RedisPyLock, redis: Redis) -> None:
-    """`run_with_wait_for` and `gather` run a coroutine in a task of its own."""
+async def test_call_awaited_in_new_task_belongs_to_calling_task(ours: RedisPyLock, redis: Redis) -> None:
+    """`wait_for` and `gather` can run a coroutine in a new task."""
     assert await await_in_new_task(ours.acquire())
     token = ours.local.token
     assert await redis.get(NAME) == token.decode()
@@ -417,8 +414,8 @@ async def test_calls_made_into_tasks_are_of_their_maker(ours: RedisPyLock, redis
     assert not await redis.exists(NAME)
 
 
-async def test_one_token_for_all_is_had_by_thread_local_false(redis: Redis) -> None:
-    """As redis-py has it: who was refused may release."""
+async def test_thread_local_false_shares_token_between_tasks(redis: Redis) -> None:
+    """As in redis-py, even a task that failed to acquire the lock can then release it."""
     lock = redis.lock(NAME, timeout=100, thread_local=False, lock_class=OurLock)
     await lock.acquire()
     assert not await can_other_task_acquire(lock)
@@ -428,7 +425,7 @@ async def test_one_token_for_all_is_had_by_thread_local_false(redis: Redis) -> N
 
 
 async def test_missing_timeout_warns_once(redis: Redis, caplog: pytest.LogCaptureFixture) -> None:
-    """It works as in redis-py; the log says what it means."""
+    """The lock behaves as in redis-py, but the risk is logged."""
     with caplog.at_level(logging.WARNING, logger="aiodlock"):
         for _ in range(2):
             async with redis.lock(NAME, lock_class=OurLock):
@@ -441,7 +438,7 @@ async def test_missing_timeout_warns_once(redis: Redis, caplog: pytest.LogCaptur
     ]
 
 
-async def test_acquisition_has_a_token_of_its_own_each_time(ours: RedisPyLock) -> None:
+async def test_each_acquisition_gets_a_new_token(ours: RedisPyLock) -> None:
     tokens = set()
     for _ in range(5):
         async with ours:
@@ -449,8 +446,8 @@ async def test_acquisition_has_a_token_of_its_own_each_time(ours: RedisPyLock) -
     assert len(tokens) == 5
 
 
-def test_client_that_takes_pushes_for_replies_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who may CLIENT TRACKING could have it acquire a lock that another holds."""
+def test_resp3_is_rejected_if_redis_py_mistakes_pushes_for_replies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A CLIENT TRACKING push could make a client believe that it acquired a held lock."""
     monkeypatch.setattr("redis.__version__", "6.2.0")
     OurLock(Redis(protocol=3), NAME)
     monkeypatch.setattr("redis.__version__", "6.1.0")

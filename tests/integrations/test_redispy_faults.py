@@ -1,4 +1,4 @@
-"""The drop-in for redis-py's lock under cancels, under lost replies, in crowds, beside the old."""
+"""Tests for the redis-py drop-in under cancellation, lost replies and contention."""
 
 from __future__ import annotations
 
@@ -65,14 +65,14 @@ async def cancel(task: asyncio.Task[Any]) -> None:
 
 
 async def warm_up(lock: RedisPyLock) -> None:
-    """Connected, and the server knows the scripts: the next request is the one that counts."""
+    """Connect and load the scripts, so that an injected fault hits the request under test."""
     for token in (None, "warm"):
         await lock.acquire(token=token)
         await lock.release()
 
 
 async def wait_for_background_tasks() -> None:
-    """Once what goes on behind a call has ended."""
+    """Wait until aiodlock's background cleanup tasks have finished."""
 
     def of_ours() -> list[asyncio.Task[Any]]:
         return [task for task in asyncio.all_tasks() if task.get_name().startswith("aiodlock")]
@@ -80,12 +80,12 @@ async def wait_for_background_tasks() -> None:
     await wait_until(lambda: not of_ours(), timeout_s=1)
 
 
-# Cancels.
+# Cancellation.
 
 
 @pytest.mark.parametrize("more", ACQUIRE_VARIANTS, ids=str)
-async def test_acquire_cancelled_anywhere_leaves_no_key(redis: Redis, more: dict[str, Any]) -> None:
-    """Also where the server has done it, and its reply is on the way."""
+async def test_acquire_cancelled_at_any_step_leaves_no_key(redis: Redis, more: dict[str, Any]) -> None:
+    """This includes the step at which the server has set the key but the reply is in flight."""
     of_lock, of_acquire = split_options(more)
     got = False
 
@@ -102,11 +102,11 @@ async def test_acquire_cancelled_anywhere_leaves_no_key(redis: Redis, more: dict
     await cancel_at_every_step(acquire, after, label=f"drop-in {more}")
 
 
-async def test_wait_cancelled_at_any_step_leaves_no_key_nor_place(redis: Redis) -> None:
-    """The holder releases while it waits."""
+async def test_wait_cancelled_at_any_step_leaves_no_key_or_waiter(redis: Redis) -> None:
+    """The holder releases the lock during the wait."""
 
     async def release_soon(lock: RedisPyLock) -> None:
-        await asyncio.sleep(0.03)  # Another has had the time to ask.
+        await asyncio.sleep(0.03)  # Give the waiter time for a failed attempt.
         await lock.release()
 
     async def wait() -> None:
@@ -127,8 +127,8 @@ async def test_wait_cancelled_at_any_step_leaves_no_key_nor_place(redis: Redis) 
     await cancel_at_every_step(wait, after, label="drop-in waits")
 
 
-async def test_release_cancelled_at_any_step_has_released(redis: Redis) -> None:
-    """And the object knows it: a second release says that there is nothing."""
+async def test_release_cancelled_at_any_step_still_releases(redis: Redis) -> None:
+    """The lock object is also updated, so a second release reports that it is unlocked."""
     lock = redis.lock(NAME, **DROP_IN_OPTIONS)
 
     async def after() -> None:
@@ -154,10 +154,10 @@ async def test_block_cancelled_at_any_step_leaves_no_key(redis: Redis) -> None:
     await cancel_at_every_step(block, after, label="drop-in block")
 
 
-async def test_cancel_with_a_server_that_does_not_answer_comes_out_within_a_second(
+async def test_cancellation_propagates_within_a_second_if_server_is_slow(
     far: Redis, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """The clean-up goes on behind it."""
+    """The cleanup continues in the background."""
     await warm_up(far.lock(NAME, **DROP_IN_OPTIONS))
     proxy.delay_replies(1.5, b"EVALSHA", n=1)
     acquiring = asyncio.create_task(far.lock(NAME, **DROP_IN_OPTIONS).acquire())
@@ -173,7 +173,7 @@ async def test_cancel_with_a_server_that_does_not_answer_comes_out_within_a_seco
     ("lock_class", "token", "leaves_it"),
     [(RedisPyLock, None, True), (OurLock, None, False), (OurLock, "job", False)],
 )
-async def test_acquire_cancelled_while_its_reply_is_on_the_way_leaves_no_key(
+async def test_acquire_cancelled_with_reply_in_flight_leaves_no_key(
     far: Redis,
     proxy: ChaosProxy,
     redis: Redis,
@@ -181,7 +181,7 @@ async def test_acquire_cancelled_while_its_reply_is_on_the_way_leaves_no_key(
     token: str | None,
     leaves_it: bool,
 ) -> None:
-    """The server has done it, for a token of the user's by a second request, which settles it."""
+    """The server has set the key. With a custom token, the delayed reply is the settle script's."""
     lock = far.lock(NAME, TTL_S, lock_class=lock_class)
     await warm_up(lock)
     proxy.delay_replies(0.2, (_acquisition._SETTLE_SCRIPT.digest if token else NAME).encode())
@@ -192,15 +192,15 @@ async def test_acquire_cancelled_while_its_reply_is_on_the_way_leaves_no_key(
 
 
 async def has_value(redis: Redis, value: str | None) -> bool:
-    """Whether that is in the key; None: anything."""
+    """Return whether the key holds `value`, or exists at all if `value` is None."""
     return await redis.get(NAME) == value if value else not await is_free(redis)
 
 
 @pytest.mark.parametrize("more", [*ACQUIRE_VARIANTS, "release"], ids=str)
-async def test_call_cancelled_before_the_server_has_its_request_leaves_no_key(
+async def test_call_cancelled_with_request_in_flight_leaves_no_key(
     far: Redis, proxy: ChaosProxy, redis: Redis, more: Any
 ) -> None:
-    """It arrives all the same, an acquire with its release behind it, before the cancel is out."""
+    """The request still arrives, and an acquire is undone before the cancellation propagates."""
     of_lock, of_acquire = split_options({} if more == "release" else more)
     lock = far.lock(NAME, **of_lock)
     await warm_up(lock)
@@ -214,8 +214,8 @@ async def test_call_cancelled_before_the_server_has_its_request_leaves_no_key(
     assert await is_free(redis)
 
 
-async def test_equal_token_is_left_alone(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
-    """What it undoes is its claim."""
+async def test_failed_acquire_does_not_delete_holder_with_equal_token(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
+    """The cleanup removes only this attempt's own claim."""
     await warm_up(far.lock(NAME, **DROP_IN_OPTIONS))
     await redis.set(NAME, "same")
     proxy.drop_replies(2, b"EVAL", close=True)
@@ -230,13 +230,13 @@ async def test_equal_token_is_left_alone(far: Redis, proxy: ChaosProxy, redis: R
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("more", ACQUIRE_VARIANTS, ids=str)
-async def test_acquire_whose_replies_are_lost_one_by_one_has_the_lock(
+async def test_acquire_succeeds_after_one_lost_reply(
     proxy: ChaosProxy, redis: Redis, more: dict[str, Any]
 ) -> None:
-    """Asked again, it is recognised by its token; also where its settling is lost."""
+    """A resent request recognizes its own token. This also applies to the settle script."""
     of_lock, of_acquire = split_options(more)
     for script in (_acquisition._CLAIM_SCRIPT, _acquisition._SETTLE_SCRIPT):
-        # One that tries again by itself, as `Redis()` does, and one not.
+        # Test a client that retries automatically, as `Redis()` does, and one that does not.
         for far in (make_retrying_client(proxy), Redis.from_url(proxy.url)):
             async with far:
                 lock = far.lock(NAME, **of_lock)
@@ -254,8 +254,8 @@ async def test_acquire_whose_replies_are_lost_one_by_one_has_the_lock(
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("lock_class", [RedisPyLock, OurLock])
-async def test_lost_replies(proxy: ChaosProxy, redis: Redis, lock_class: type[RedisPyLock]) -> None:
-    """redis-py's lock locks itself out, and calls a lock lost that it has released."""
+async def test_only_drop_in_recovers_from_lost_replies(proxy: ChaosProxy, redis: Redis, lock_class: type[RedisPyLock]) -> None:
+    """redis-py's lock blocks on its own key, and reports a successful release as a lost lock."""
     is_ours = lock_class is OurLock
     async with make_retrying_client(proxy) as far:
         lock = far.lock(NAME, TTL_S, lock_class=lock_class)
@@ -270,8 +270,8 @@ async def test_lost_replies(proxy: ChaosProxy, redis: Redis, lock_class: type[Re
         assert await is_free(redis)
 
 
-async def test_acquire_without_answer_ends(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
-    """Both its copies were done by the server."""
+async def test_acquire_raises_and_cleans_up_after_two_lost_replies(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
+    """The server ran both the request and its retry."""
     lock = far.lock(NAME, **DROP_IN_OPTIONS)
     await warm_up(lock)
     proxy.drop_replies(2, _acquisition._CLAIM_SCRIPT.digest.encode(), close=True)
@@ -281,8 +281,8 @@ async def test_acquire_without_answer_ends(far: Redis, proxy: ChaosProxy, redis:
     assert lock.local.token is None
 
 
-async def test_wait_without_an_answer_ends(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
-    """False where another was seen to hold it, else an error; nothing stands there afterwards."""
+async def test_blocking_timeout_applies_when_server_is_unresponsive(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
+    """`acquire` returns False if it saw another holder, and raises otherwise. No key is left."""
     lock = far.lock(NAME, blocking_timeout=0.3, sleep=0.05, **DROP_IN_OPTIONS)
     await warm_up(lock)
     proxy.black_hole()
@@ -304,15 +304,14 @@ async def test_wait_without_an_answer_ends(far: Redis, proxy: ChaosProxy, redis:
 
 
 @REQUIRES_REDIS_PY_8  # The pool of redis-py 5 opens one connection at a time.
-async def test_waiters_hear_of_a_failure_together(proxy: ChaosProxy, redis: Redis) -> None:
-    """Not one after the other."""
+async def test_server_failure_reaches_all_waiters_at_once(proxy: ChaosProxy, redis: Redis) -> None:
     await redis.set(NAME, "another")
     async with Redis.from_url(proxy.url, socket_timeout=0.5) as far:
         locks = [far.lock(NAME, sleep=0.05, **DROP_IN_OPTIONS) for _ in range(20)]
         waiting = [asyncio.create_task(lock.acquire()) for lock in locks]
         await wait_until(lambda: proxy.requests["EVALSHA"] > 2)
         proxy.black_hole()
-        # One after the other it would be twice 0.5 s, and the same to undo it, for each.
+        # In sequence, each waiter would take two 0.5 s timeouts, plus two more for the cleanup.
         done, _ = await asyncio.wait(waiting, timeout=4.1)
         assert len(done) == 20
         assert all(isinstance(task.exception(), RedisTimeoutError) for task in done)
@@ -320,14 +319,14 @@ async def test_waiters_hear_of_a_failure_together(proxy: ChaosProxy, redis: Redi
         await wait_for_background_tasks()
 
 
-# Crowds.
+# Contention.
 
 
 @pytest.mark.parametrize(("lock_class", "pollers"), [(RedisPyLock, 20), (OurLock, 1)])
-async def test_waiting_tasks_ask_as_one(
+async def test_waiting_tasks_share_one_poller(
     far: Redis, proxy: ChaosProxy, redis: Redis, lock_class: type[RedisPyLock], pollers: int
 ) -> None:
-    """One request for each `sleep`, whoever waits; of redis-py's lock each task has its own."""
+    """The drop-in polls once per `sleep` for all waiters. redis-py's lock polls once per task."""
     await redis.set(NAME, "another")
     locks = [far.lock(NAME, TTL_S, sleep=0.1, lock_class=lock_class) for _ in range(20)]
     waiting = [asyncio.create_task(lock.acquire()) for lock in locks]
@@ -350,8 +349,8 @@ async def test_hundred_tasks_take_turns_in_order(far: Redis, proxy: ChaosProxy) 
     assert proxy.requests["EVALSHA"] == 2 * len(order)  # One to acquire, one to release.
 
 
-async def test_waiter_that_leaves_makes_room_for_the_next(redis: Redis) -> None:
-    """The first is cancelled, the second's time ends: the third has the lock."""
+async def test_next_waiter_takes_over_when_earlier_waiters_leave(redis: Redis) -> None:
+    """The first waiter is cancelled and the second times out, so the third gets the lock."""
     await redis.set(NAME, "another")
     locks = [redis.lock(NAME, sleep=0.02, **DROP_IN_OPTIONS) for _ in range(3)]
     first = asyncio.create_task(locks[0].acquire())
@@ -367,8 +366,8 @@ async def test_waiter_that_leaves_makes_room_for_the_next(redis: Redis) -> None:
     assert await redis.get(NAME) == locks[2].local.token.decode()
 
 
-async def test_impatient_waiter_behind_a_patient_one_sets_the_pace(redis: Redis) -> None:
-    """The first would look again in a minute."""
+async def test_shortest_sleep_in_queue_sets_poll_interval(redis: Redis) -> None:
+    """On its own, the first waiter would not poll again for a minute."""
     await redis.set(NAME, "another")
     patient, impatient = (
         redis.lock(NAME, sleep=60, **DROP_IN_OPTIONS),
@@ -385,8 +384,8 @@ async def test_impatient_waiter_behind_a_patient_one_sets_the_pace(redis: Redis)
         assert await second
 
 
-async def test_waiter_keeps_its_pace_however_many_come_behind_it(redis: Redis) -> None:
-    """Each of them asks for the pace anew."""
+async def test_new_waiters_do_not_postpone_next_poll(redis: Redis) -> None:
+    """Each new waiter causes the poll interval to be recomputed."""
     await redis.set(NAME, "another")
     first = asyncio.create_task(redis.lock(NAME, sleep=0.2, **DROP_IN_OPTIONS).acquire())
     await asyncio.sleep(0.05)
@@ -403,8 +402,8 @@ async def test_waiter_keeps_its_pace_however_many_come_behind_it(redis: Redis) -
     await asyncio.wait(behind)
 
 
-async def test_waiter_asks_when_the_time_of_the_one_before_it_is_over(redis: Redis) -> None:
-    """Who got the lock while this one waited, and never releases."""
+async def test_waiter_polls_when_predecessors_lock_expires(redis: Redis) -> None:
+    """The predecessor acquires the lock during the wait and never releases it."""
     holder = redis.lock(NAME, **DROP_IN_OPTIONS)
     await holder.acquire()
     before, behind = (redis.lock(NAME, sleep=60, lock_class=OurLock, timeout=0.3) for _ in range(2))
@@ -415,8 +414,8 @@ async def test_waiter_asks_when_the_time_of_the_one_before_it_is_over(redis: Red
         assert await asyncio.gather(*waiting) == [True, True]
 
 
-async def test_waiter_that_was_told_and_is_cancelled_tells_the_next(redis: Redis) -> None:
-    """Who would look by itself in a minute."""
+async def test_cancelled_waiter_passes_wakeup_to_next_waiter(redis: Redis) -> None:
+    """Otherwise the next waiter would not poll for a minute."""
     holder, second, third = (redis.lock(NAME, sleep=60, **DROP_IN_OPTIONS) for _ in range(3))
     await holder.acquire()
     waiting = [asyncio.create_task(lock.acquire()) for lock in (second, third)]
@@ -428,8 +427,8 @@ async def test_waiter_that_was_told_and_is_cancelled_tells_the_next(redis: Redis
     assert waiting[0].cancelled()
 
 
-async def test_tasks_that_hand_it_on_among_themselves_leave_gaps_for_others(redis: Redis) -> None:
-    """Longer than the `sleep` of those who poll for it in other processes, and again and again."""
+async def test_local_handoffs_leave_gaps_for_other_processes(redis: Redis) -> None:
+    """The gaps recur, and are at least as long as the `sleep` of pollers in other processes."""
     sleep, freed_at = 0.1, 0.0
     pauses: list[float] = []
     loop = asyncio.get_running_loop()
@@ -447,8 +446,8 @@ async def test_tasks_that_hand_it_on_among_themselves_leave_gaps_for_others(redi
         await asyncio.gather(*(take_turns() for _ in range(3)))
 
 
-async def test_old_instance_elsewhere_gets_its_turns(redis: Redis, server: LockServer) -> None:
-    """While tasks here would have the lock at any moment."""
+async def test_redis_py_lock_on_another_client_is_not_starved(redis: Redis, server: LockServer) -> None:
+    """Local tasks that use the drop-in compete for the lock continuously."""
     stop = False
 
     async def take_turns() -> None:
@@ -467,8 +466,8 @@ async def test_old_instance_elsewhere_gets_its_turns(redis: Redis, server: LockS
     await asyncio.gather(*tasks)
 
 
-async def test_line_is_gone_with_its_last_waiter(redis: Redis) -> None:
-    """Thousands of names leave nothing behind in the process."""
+async def test_wait_queue_is_removed_with_its_last_waiter(redis: Redis) -> None:
+    """Using many lock names must not leak memory."""
     for number in range(50):
         async with redis.lock(f"{NAME}:{number}", **DROP_IN_OPTIONS):
             pass
@@ -476,10 +475,10 @@ async def test_line_is_gone_with_its_last_waiter(redis: Redis) -> None:
 
 
 @pytest.mark.deep
-async def test_old_and_new_instances_in_several_processes_never_overlap(
+async def test_redis_py_and_drop_in_exclude_each_other_across_processes(
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Two workers of each, killed now and then: as in a rollout."""
+    """Simulate a rollout: two workers use each lock class, and workers are killed periodically."""
     workers, tasks, kills = 4, 5, 4
     # Neither lock has a client-side deadline, so they only exclude holders that do not stall
     # for the whole TTL. The test waits that long after each kill of a holder.

@@ -41,8 +41,7 @@ async def test_waiter_gives_up_after_blocking_timeout(
 
 
 @lock_classes_supporting("acquire", "sleep")
-async def test_waiter_may_have_its_own_sleep(redis: Redis, lock_class: type[RedisPyLock]) -> None:
-    """In place of the lock's, which is much too long."""
+async def test_sleep_argument_of_acquire_overrides_locks_sleep(redis: Redis, lock_class: type[RedisPyLock]) -> None:
     await redis.set(NAME, "another")
     lock = lock_class(redis, NAME, timeout=10, sleep=60)
     waiting = asyncio.ensure_future(lock.acquire(sleep=0.02))
@@ -56,12 +55,12 @@ async def test_waiter_may_have_its_own_sleep(redis: Redis, lock_class: type[Redi
 async def test_waiter_whose_sleep_is_longer_than_its_wait_still_gets_the_lock(
     redis: Redis, lock_class: type[RedisPyLock], gets_it: bool
 ) -> None:
-    """redis-py gives up at once; here no sleep passes the holder's expiry, nor the wait's end."""
+    """redis-py gives up immediately. The drop-in wakes when the lock expires or the wait ends."""
     await redis.set(NAME, "another", px=150)
     lock = redis.lock(NAME, 10, sleep=60, blocking_timeout=50, lock_class=lock_class)
     async with asyncio.timeout(0.155):
         assert await lock.acquire() is gets_it
-    # One that is freed behind our back, by another process, since the last look.
+    # The final attempt finds a lock that another process has released since the last poll.
     await redis.set(NAME, "another")
     waiting = asyncio.create_task(lock.acquire(blocking_timeout=0.5))
     await asyncio.sleep(0.1)
@@ -72,10 +71,10 @@ async def test_waiter_whose_sleep_is_longer_than_its_wait_still_gets_the_lock(
 @pytest.mark.parametrize(
     ("lock_class", "error"), [(RedisPyLock, LockNotOwnedError), (OurLock, TimeoutError)]
 )
-async def test_cancel_of_a_body_that_lost_the_lock_comes_out(
+async def test_lost_lock_does_not_mask_cancellation(
     redis: Redis, lock_class: type[RedisPyLock], error: type[Exception]
 ) -> None:
-    """redis-py raises LockNotOwnedError in its place, and no timeout of the caller's works."""
+    """redis-py raises LockNotOwnedError instead, which defeats the caller's timeout."""
     with pytest.raises(error):
         async with asyncio.timeout(0.05), redis.lock(NAME, timeout=10, lock_class=lock_class):
             await redis.delete(NAME)
@@ -83,8 +82,8 @@ async def test_cancel_of_a_body_that_lost_the_lock_comes_out(
 
 
 @REQUIRES_REDIS_PY_8
-async def test_error_while_connecting_is_one_of_redis_pys(server: LockServer) -> None:
-    """So the release is repeated as often as after any other failure to connect."""
+async def test_credential_provider_failure_raises_connection_error(server: LockServer) -> None:
+    """The release is therefore retried like any other connection failure."""
     cloud, retry = redis_servers.FlakyCredentialProvider(), Retry(ConstantBackoff(0.05), 10)
     async with Redis(port=server.port, credential_provider=cloud, retry=retry) as redis:
         lock = redis.lock("a", timeout=10, lock_class=OurLock)

@@ -1,4 +1,4 @@
-"""The trouble that users make in their own tests: in memory, at once, with the default ttl."""
+"""Tests for the fault injection helpers `lose_lease`, `paused` and `server_unreachable`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def locks() -> AsyncIterator[LockClient]:
 
 
 async def run_until_lost(lock: Any, body: Any = wait_for_cancellation) -> LostReason | None:
-    """Why it was lost."""
+    """Run `body` under `lock`. Return why the lease was lost, or None if it was not."""
     try:
         async with lock:
             await body()
@@ -31,7 +31,7 @@ async def run_until_lost(lock: Any, body: Any = wait_for_cancellation) -> LostRe
 
 
 @pytest.mark.parametrize("kind", ["lock", "reader", "election", "all"])
-async def test_lost_lease_cancels_a_block_that_had_not_begun(locks: LockClient, kind: str) -> None:
+async def test_lose_lease_waits_for_acquisition_then_cancels_block(locks: LockClient, kind: str) -> None:
     working = asyncio.create_task(run_until_lost(getattr(locks, kind)("n")))
     await lose_lease(locks, "n")
     assert not (await locks.lock("n").inspect()).held
@@ -39,7 +39,7 @@ async def test_lost_lease_cancels_a_block_that_had_not_begun(locks: LockClient, 
 
 
 @pytest.mark.parametrize(("on_lost", "expected"), [("cancel", []), ("raise", ["went on"])])
-async def test_lease_is_lost_from_inside(locks: LockClient, on_lost: Any, expected: Any) -> None:
+async def test_lose_lease_can_be_called_inside_block(locks: LockClient, on_lost: Any, expected: Any) -> None:
     log = []
 
     async def body() -> None:
@@ -50,7 +50,7 @@ async def test_lease_is_lost_from_inside(locks: LockClient, on_lost: Any, expect
     assert log == expected
 
 
-async def test_paused_holder_goes_on_behind_another_and_is_told_late(locks: LockClient) -> None:
+async def test_paused_holder_resumes_after_newer_holder_then_is_cancelled(locks: LockClient) -> None:
     lease, tokens = await locks.lock("n").acquire(), []
 
     async def body() -> None:
@@ -65,7 +65,7 @@ async def test_paused_holder_goes_on_behind_another_and_is_told_late(locks: Lock
     assert tokens[0] > tokens[1]
 
 
-async def test_block_that_is_being_left_gets_no_late_cancel(locks: LockClient) -> None:
+async def test_exiting_block_gets_no_delayed_cancellation(locks: LockClient) -> None:
     async def body() -> None:
         async with paused(locks, cancel_after=0):
             pass
@@ -75,7 +75,7 @@ async def test_block_that_is_being_left_gets_no_late_cancel(locks: LockClient) -
     )
 
 
-async def test_paused_waiter_begins_only_after_the_pause(locks: LockClient) -> None:
+async def test_paused_waiter_acquires_only_after_pause(locks: LockClient) -> None:
     lock = locks.lock("n")
     first = await lock.acquire()
     waiting = asyncio.create_task(lock.acquire())
@@ -89,7 +89,7 @@ async def test_paused_waiter_begins_only_after_the_pause(locks: LockClient) -> N
     assert await (await waiting).release()
 
 
-async def test_outage_ends_short_leases_and_endangers_long_ones(locks: LockClient) -> None:
+async def test_outage_expires_short_leases_and_puts_long_ones_at_risk(locks: LockClient) -> None:
     short = asyncio.create_task(run_until_lost(await locks.lock("short", ttl=9).acquire()))
     async with locks.lock("long") as long:
         async with server_unreachable(locks, 10):
@@ -101,23 +101,23 @@ async def test_outage_ends_short_leases_and_endangers_long_ones(locks: LockClien
     assert not (await locks.lock("short").inspect()).held
 
 
-async def test_outage_that_ends_with_an_error_is_over_too(locks: LockClient) -> None:
+async def test_outage_ends_when_block_raises(locks: LockClient) -> None:
     async with locks.lock("n", ttl=300) as lease:
-        await asyncio.sleep(0.01)  # Its watchdog goes to sleep.
+        await asyncio.sleep(0.01)  # Let the watchdog go to sleep.
         with pytest.raises(ServerUnreachable):
             async with server_unreachable(locks, 200):
                 await locks.lock("new").try_acquire()
         await wait_until(lambda: lease.state == "held")
 
 
-async def test_outage_goes_on_in_real_time(locks: LockClient) -> None:
+async def test_lease_can_expire_while_outage_block_is_open(locks: LockClient) -> None:
     lease = await locks.lock("n").acquire()
     async with server_unreachable(locks, lease.remaining - 0.02), asyncio.timeout(5):
         assert await lease.wait_lost() is not None
 
 
 @pytest.mark.parametrize("trouble", [paused, lambda locks: server_unreachable(locks, 60)])
-async def test_trouble_cancelled_anywhere_leaves_a_client_that_works(
+async def test_fault_cancelled_at_any_step_leaves_client_usable(
     locks: LockClient, trouble: Any
 ) -> None:
     leases: list[Lease] = []
@@ -133,7 +133,7 @@ async def test_trouble_cancelled_anywhere_leaves_a_client_that_works(
     assert (await cancel_at_every_step(scenario, after)).steps >= 3
 
 
-async def test_wrong_use_is_told(locks: LockClient) -> None:
+async def test_fault_helpers_reject_invalid_use(locks: LockClient) -> None:
     async with locks.lock("report") as lease:
         with pytest.raises(TimeoutError, match=r"to acquire 'typo'; it holds \['report'\]"):
             await lose_lease(locks, "typo", wait_timeout=0)

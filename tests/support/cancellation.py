@@ -1,4 +1,4 @@
-"""Cancels a scenario at every one of its awaits, in every way there is to cancel."""
+"""Cancel a scenario at each of its awaits, using each cancellation mechanism."""
 
 from __future__ import annotations
 
@@ -21,35 +21,35 @@ from tests.support.virtual.loop import VirtualLoop
 MAX_STEPS = 1000
 
 summary_lines: list[str] = []
-"""What was printed, for the summary at the end of the test run."""
+"""Step counts for the summary at the end of the test run."""
 
 Scenario = Callable[[], Coroutine[Any, Any, object]]
 AsyncCallback = Callable[[], Awaitable[object]]
 
 
 class CancelMode(StrEnum):
-    """How the cancel comes."""
+    """How the cancellation is delivered."""
 
     NATIVE = "native"
-    """``task.cancel()`` once the scenario waits."""
+    """`task.cancel()` as soon as the scenario suspends."""
     LATE = "native, with the result"
-    """``task.cancel()`` when what it waits for is there but the task has not run yet."""
+    """`task.cancel()` after the awaited result is ready, but before the task resumes."""
     TWICE = "native twice"
-    """The second ``task.cancel()`` one turn of the loop after the first."""
+    """Two calls of `task.cancel()`, one event loop iteration apart."""
     SCOPE = "anyio scope"
-    """An ``anyio.CancelScope`` around the scenario, which goes on cancelling each await."""
+    """An `anyio.CancelScope` around the scenario, which also cancels every later await."""
     DEADLINE = "asyncio.timeout"
-    """An ``asyncio.timeout`` around the scenario expires."""
+    """An `asyncio.timeout` around the scenario expires."""
 
 
 @dataclass(frozen=True)
 class CancellationStats:
-    """What :func:`cancel_at_every_step` did."""
+    """The result of `cancel_at_every_step`."""
 
     steps: int
-    """At how many awaits the scenario suspends; the most that were seen."""
+    """The highest number of suspension points seen in a run."""
     runs: int
-    """How many times it was cancelled, over all modes."""
+    """The number of cancelled runs, across all modes."""
 
 
 async def cancel_at_every_step(
@@ -62,26 +62,25 @@ async def cancel_at_every_step(
     interrupt: Callable[[], object] | None = None,
     label: str | None = None,
 ) -> CancellationStats:
-    """Run *scenario* undisturbed, then once per mode and step with the cancel injected there.
+    """Run `scenario` normally, then once per mode and step with a cancellation at that step.
 
-    It prints and returns the number of steps. A run fails unless the cancel comes out of the
-    scenario, *after* passes, no task is left that was not there after the undisturbed runs, and
-    the loop's exception handler heard nothing.
+    A run passes if the cancellation propagates out of the scenario, `after` succeeds, no task is
+    leaked, and nothing reaches the loop's exception handler. Prints and returns the step count.
 
     Args:
-        scenario: Makes a new coroutine for each run; its own suspensions are the steps.
-        after: Awaited after every run, to assert that nothing is left.
-        before: Awaited before every run, not counted as steps.
-        modes: The ways to cancel.
-        allowed: Errors that may come out instead of the cancel.
-        interrupt: Done at each step in place of a cancel: a client that hangs up, say. Nothing but
-            what is allowed may come out then. One way, whatever *modes* says.
-        label: Printed beside the count. Default: the test's name.
+        scenario: Returns a new coroutine for each run. Each of its suspensions is a step.
+        after: Awaited after every run, to assert that nothing was left behind.
+        before: Awaited before every run. Its suspensions do not count as steps.
+        modes: The cancellation mechanisms to use.
+        allowed: Exceptions that may be raised instead of the cancellation.
+        interrupt: Called at each step instead of cancelling, for example to close a client. The
+            scenario may then raise only `allowed` exceptions, and `modes` is ignored.
+        label: Printed with the step count. Defaults to the test's name.
     """
     label = label or os.environ["PYTEST_CURRENT_TEST"].partition("::")[2].removesuffix(" (call)")
     modes = (CancelMode.NATIVE,) if interrupt else modes
     steps = 0
-    for _ in range(2):  # the first may connect, and start what stays: it counts too many
+    for _ in range(2):  # The first run may connect and start long-lived tasks, which adds steps.
         probe = _ScenarioRun(scenario, None, 0)
         await _run_and_check(probe, before, after, None, allowed)
         if probe.error is not None:
@@ -101,7 +100,7 @@ async def cancel_at_every_step(
                 failure.add_note(f"{label}: {mode} cancel at step {step} of {steps}")
                 raise
             runs += run.injected
-            # Timing adds awaits to a run or takes some away.
+            # The number of steps can vary between runs, depending on timing.
             if run.injected:
                 steps = max(steps, step)
             elif step > steps:
@@ -136,7 +135,7 @@ async def _run_and_check(
 
 
 class _ScenarioRun:
-    """One run of the scenario, cancelled at one step."""
+    """One run of a scenario, cancelled at a given step."""
 
     def __init__(
         self,
@@ -158,7 +157,7 @@ class _ScenarioRun:
 
     @property
     def is_too_late(self) -> bool:
-        """Whether it succeeded because anyio cancels no await whose result is there already."""
+        """Whether the run completed because anyio does not cancel an await that is already done."""
         return self._mode is CancelMode.SCOPE and self.error is None and not self._saw_cancellation
 
     async def run_to_completion(self) -> None:
@@ -195,7 +194,7 @@ class _ScenarioRun:
 
     @coroutine
     def _drive(self, scenario: Coroutine[Any, Any, object]) -> Generator[Any, Any, None]:
-        """Await it by hand, to know of each suspension and each cancel."""
+        """Drive the coroutine manually, to observe each suspension and cancellation."""
         resume = partial(scenario.send, None)
         while True:
             try:
@@ -215,15 +214,15 @@ class _ScenarioRun:
                 resume = partial(scenario.send, None)
 
     def _on_step(self, awaited: object) -> None:
-        """Called at each suspension, before the task knows what the scenario waits for."""
+        """Count a suspension, before the task adds its wake-up callback to `awaited`."""
         self.steps += 1
         if self.steps != self._at_step:
             return
         self.injected = True
         if self._mode is CancelMode.DEADLINE:
-            self._cancel()  # it cancels in the next turn of the loop by itself
+            self._cancel()  # The timeout fires in the next loop iteration.
         elif self._mode is CancelMode.LATE and isinstance(awaited, asyncio.Future):
-            # First in its list of callbacks: it runs just before the one that resumes the task.
+            # This callback is added first, so it runs just before the one that resumes the task.
             awaited.add_done_callback(lambda _: self._cancel())
         else:
             self._loop.call_soon(self._inject)

@@ -1,4 +1,4 @@
-"""Commands as a test calls them: in this process, or in a terminal of their own."""
+"""Run CLI commands in the test process or in a pseudo-terminal."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.polling import wait_until
 
 PROGRAM = (sys.executable, "-m", "aiodlock")
 COMMAND_TIMEOUT_S = 30.0
-"""Far more than a command takes: a bound on hanging."""
+"""Long enough that only a hung command reaches it."""
 
 
 class CliResult(NamedTuple):
@@ -34,16 +34,16 @@ class CliResult(NamedTuple):
 
     @property
     def json(self) -> Any:
-        """What it said on stdout, which must be one document."""
+        """Stdout, parsed as a single JSON document."""
         return json.loads(self.out)
 
 
 class CliRunner:
-    """Calls commands in this process, each in a thread, while the test's loop goes on.
+    """Runs commands in a thread of this process, so that the test's event loop keeps running.
 
     Args:
-        capsys: Catches what they say.
-        url: What AIODLOCK_URL is; several are a quorum.
+        capsys: Captures the commands' output.
+        url: The value of AIODLOCK_URL. Several URLs form a quorum.
     """
 
     def __init__(
@@ -58,24 +58,25 @@ class CliRunner:
         return CliResult(code, *self._capsys.readouterr())
 
     def read_stderr(self) -> str:
-        """What it has said on stderr up to now."""
+        """Return the stderr output so far."""
         # Do not reset the capture: that could drop what the command's thread is writing.
         return cast(io.StringIO, sys.stderr).getvalue()
 
 
 class PseudoTerminal:
-    """``async with Terminal(url, *program)``: before a terminal of its own; killed at the end."""
+    """An async context manager that runs a program in a new pseudo-terminal and kills it on exit.
+    """
 
     def __init__(self, url: str, *program: str, columns: int = 80, rows: int = 24) -> None:
         self._program = program
         self._environment = os.environ | {"AIODLOCK_URL": url, "PS1": "prompt> ", "ENV": ""}
         self._environment["TERM"] = "xterm"
-        for size in ("LINES", "COLUMNS"):  # They would hide that of the terminal.
+        for size in ("LINES", "COLUMNS"):  # These would override the terminal's size.
             self._environment.pop(size, None)
         self._size = struct.pack("HHHH", rows, columns, 0, 0)
         self.output = ""
         self.unread_output = ""
-        """What was seen behind the last words that were waited for."""
+        """The output after the last `expect` match."""
 
     async def __aenter__(self) -> Self:
         self._fd, child_fd = pty.openpty()
@@ -105,14 +106,14 @@ class PseudoTerminal:
         os.write(self._fd, keys)
 
     async def expect(self, text: str, times: int = 1) -> None:
-        """Once it shows *text*; what is looked at next time begins behind them."""
+        """Wait until `text` has appeared `times` times, and consume the output up to there."""
         await wait_until(
             lambda: self.unread_output.count(text) >= times, timeout_s=COMMAND_TIMEOUT_S
         )
         self.unread_output = self.unread_output.split(text, times)[-1]
 
     async def wait_for_exit(self) -> int:
-        """The exit code of the program; -n: signal n ended it."""
+        """Return the program's exit code, or -N if signal N terminated it."""
         code = await asyncio.wait_for(self.process.wait(), COMMAND_TIMEOUT_S)
         while self._read():
             pass
@@ -123,7 +124,7 @@ class PseudoTerminal:
             chunk = os.read(self._fd, 65536).decode(errors="replace")
         except BlockingIOError:
             return False
-        except OSError:  # The last one that had it open has ended.
+        except OSError:  # Every process has closed the other end of the terminal.
             asyncio.get_running_loop().remove_reader(self._fd)
             return False
         self.output += chunk
@@ -133,7 +134,7 @@ class PseudoTerminal:
 
 @asynccontextmanager
 async def queued_waiter(lock: Lock) -> AsyncIterator[asyncio.Task[Lease]]:
-    """Somebody who stands in its queue, and gives back what it gets."""
+    """Queue a waiter on `lock`. On exit, cancel the waiter or release its lease."""
     before = (await lock.inspect()).waiters
 
     async def acquire() -> Lease:
@@ -154,7 +155,7 @@ async def queued_waiter(lock: Lock) -> AsyncIterator[asyncio.Task[Lease]]:
 
 
 def run_main(*argv: str) -> int:
-    """How the program would end; argparse raises it."""
+    """Call the CLI's `main` and return its exit code, including one from `SystemExit`."""
     logger = logging.getLogger("aiodlock")
     handlers, level = list(logger.handlers), logger.level
     try:
@@ -162,8 +163,8 @@ def run_main(*argv: str) -> int:
     except SystemExit as exit_:
         return int(exit_.code or 0)
     finally:
-        # A command sets the log up for a process that is its alone. Here its stderr is closed after
-        # the test, and each later record would block the loop with a long error.
+        # Commands configure logging as if they owned the process. Their stderr is closed after the
+        # test, so each later record would block the loop while printing a long logging error.
         logger.handlers[:] = handlers
         logger.setLevel(level)
 

@@ -1,4 +1,4 @@
-"""What the tests need of redis-py and anyio that the oldest ones we allow do not have."""
+"""Skip markers and options for running the tests on old versions of redis-py and anyio."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from redis.asyncio import Redis
 from tests.support.internals import NO_DRIVER_INFO_OPTIONS
 
 REDIS_PY_MAJOR: Final = int(redis.__version__.split(".")[0])
-# redis-py 8.1, once its provider of credentials has failed.
+# redis-py 8.1 skips authentication after its credential provider has raised an error.
 SKIPS_AUTH_AFTER_PROVIDER_ERROR: Final = redis.__version__.startswith("8.1.")
 _REDIS_PARAMETERS: Final = inspect.signature(Redis).parameters
 
@@ -37,4 +37,4 @@ def _without_notifications() -> dict[str, Any]:
 
 
 MINIMAL_HANDSHAKE_OPTIONS: Final[dict[str, Any]] = NO_DRIVER_INFO_OPTIONS | _without_notifications()
-"""Options of a client that asks for nothing when it connects, but for HELLO."""
+"""Options that make a client send nothing but HELLO when it connects."""

@@ -15,7 +15,7 @@ from tests.support.virtual.loop import VirtualLoop
 
 
 def fake_dns(monkeypatch: pytest.MonkeyPatch, hosts: dict[str, list[str]]) -> dict[str, list[str]]:
-    """Resolve names from *hosts* on the running loop. Returns *hosts*, which the test may edit."""
+    """Resolve names from `hosts` on the running loop. Return `hosts`, which the test may edit."""
 
     async def getaddrinfo(host: str, port: int, **options: Any) -> list[Any]:
         if host not in hosts:
@@ -29,7 +29,7 @@ def fake_dns(monkeypatch: pytest.MonkeyPatch, hosts: dict[str, list[str]]) -> di
 def route_by_address(
     monkeypatch: pytest.MonkeyPatch, servers: Mapping[str, Callable[[], asyncio.Protocol]]
 ) -> None:
-    """Give each virtual server an IP address. As in asyncio, a name leads to its first address."""
+    """Give each virtual server an IP address. A host name connects to its first address."""
     loop = cast(VirtualLoop, asyncio.get_running_loop())
     ports = {ip: loop.listen(factory) for ip, factory in servers.items()}
     connect = loop.create_connection

@@ -1,4 +1,4 @@
-"""Who holds a lock in a test: tasks that are told of their loss, and what the next one has."""
+"""Helpers that hold locks and observe leases, watchdogs and lock keys."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ KEY = "aiodlock:{n}"
 
 
 class HolderTask:
-    """A task that works under a lock for as long as it may, then takes *cleanup_s* to leave."""
+    """A task that holds a lock until it is cancelled, then spends `cleanup_s` cleaning up."""
 
     def __init__(self, lock: Lock, cleanup_s: float = 0.002) -> None:
         self._lock = lock
@@ -37,9 +37,9 @@ class HolderTask:
         self._acquired: asyncio.Future[Lease] = asyncio.get_running_loop().create_future()
         self.task = asyncio.create_task(self._run())
         self.deadline = 0.0
-        """The last deadline that its lease had, on the library's clock."""
+        """The latest deadline of the lease, on aiodlock's clock."""
         self.cancelled_at = 0.0
-        """When its body was cancelled, on that clock."""
+        """When the body was cancelled, on aiodlock's clock."""
         self.cancel_count = 0
         self.has_cleaned_up = False
 
@@ -48,7 +48,7 @@ class HolderTask:
             return await self._acquired
 
     async def wait_lost(self, timeout_s: float = HANG_TIMEOUT_S) -> LeaseLostError:
-        """What came out of its block; fails if nothing does."""
+        """Return the `LeaseLostError` that the task raises. Fail if it does not raise one."""
         with pytest.raises(LeaseLostError) as error:
             await asyncio.wait_for(self.task, timeout_s)
         return error.value
@@ -70,13 +70,13 @@ class HolderTask:
 
     @property
     def notification_delay_s(self) -> float:
-        """How long after its deadline its body was told."""
+        """Seconds from the lease's deadline to the cancellation of the body."""
         return self.cancelled_at - self.deadline
 
 
 @contextlib.asynccontextmanager
 async def start_holder(lock: Lock) -> AsyncIterator[HolderTask]:
-    """A holder inside its block; it is cancelled at the end if it is still there."""
+    """Yield a `HolderTask` that has acquired `lock`, and cancel it on exit."""
     holder = HolderTask(lock)
     try:
         await holder.wait_acquired()
@@ -88,7 +88,7 @@ async def start_holder(lock: Lock) -> AsyncIterator[HolderTask]:
 
 @contextlib.asynccontextmanager
 async def record_extensions(redis: Redis) -> AsyncIterator[list[float]]:
-    """The instants (the server's clock) of every extension that the server does meanwhile."""
+    """Yield a list that collects the server's timestamp of every extension during the block."""
     digest = await script_digest(redis, "extend")
     timestamps: list[float] = []
     async with redis.monitor() as monitor:
@@ -106,12 +106,12 @@ async def record_extensions(redis: Redis) -> AsyncIterator[list[float]]:
 
 
 async def script_digest(redis: Redis, name: str) -> str:
-    """How requests for one of our scripts can be told from others; the server knows it then."""
+    """Load a Lua script into the server and return its SHA-1, which identifies its requests."""
     return str(await redis.script_load(LuaScript(name).source))
 
 
 def has_subscription(locks: LockClient) -> bool:
-    """Whether messages reach the waiters of *locks*."""
+    """Return whether `locks` is subscribed to wake-up messages."""
     return locks._runtime is not None and cast(SupportsQueue, locks._runtime.backend).is_subscribed
 
 
@@ -121,7 +121,7 @@ def get_subscriber(locks: LockClient) -> Subscriber:
 
 
 async def ensure_subscribed(locks: LockClient) -> None:
-    """Subscribe *locks* to its wake-up messages."""
+    """Subscribe `locks` to its wake-up messages."""
     async with locks.lock("warm up"):
         waiting = asyncio.create_task(locks.lock("warm up").acquire())
         await wait_until(lambda: has_subscription(locks))
@@ -139,7 +139,7 @@ async def has_queue_length(redis: Redis, waiters: int, key: str = KEY) -> bool:
 
 
 async def drive_until_acquired(coroutine: Any, redis: Redis, key: str = KEY) -> None:
-    """Run a coroutine by hand until it holds the lock, and waits by ``asyncio.sleep(0)``."""
+    """Step a coroutine manually until it holds the lock and is suspended in `asyncio.sleep(0)`."""
     while (awaited := coroutine.send(None)) is not None or not await redis.exists(key):
         if awaited is not None:
             awaited._asyncio_future_blocking = False
@@ -159,7 +159,7 @@ def watchdog_timers() -> list[asyncio.TimerHandle]:
 
 
 def find_timers(owner: type) -> list[asyncio.TimerHandle]:
-    """The timers that call a method of an *owner*."""
+    """Return the pending timers whose callback is a method of an `owner` instance."""
     return [
         timer
         for timer in leaks.pending_timers()
@@ -168,14 +168,14 @@ def find_timers(owner: type) -> list[asyncio.TimerHandle]:
 
 
 class KeySnapshot(NamedTuple):
-    """What stood in the key at some instant: the next holder's, to be left alone."""
+    """The value and expiry time of the lock key, used to check that it was not modified."""
 
     value: object
     expires_at: float
 
     @classmethod
     async def capture(cls, redis: Redis) -> Self:
-        """What stands now."""
+        """Read the key's current value and expiry time."""
         value, requested_at = await redis.get(KEY), _clock.now()
         pttl = await redis.pttl(KEY)
         return cls(value, requested_at + pttl / 1000 if pttl >= 0 else 0.0)
@@ -200,14 +200,14 @@ LOCK_TYPES: Final[dict[str, Callable[[LockClient], AbstractAsyncContextManager[A
 
 
 def get_lease(entered: Lease | MultiLease | Term) -> Lease:
-    """That of the name `n`, whatever the block was given."""
+    """Return the lease on "n" from the value that a `LOCK_TYPES` context manager yields."""
     if isinstance(entered, MultiLease):
         return entered["n"]
     return entered._lease if isinstance(entered, Term) else entered
 
 
 async def warm_up(locks: LockClient) -> LockClient:
-    """The client, connected and with the scripts in the server's cache."""
+    """Connect the client and load its scripts into the server's cache. Return the client."""
     async with locks.lock("warm") as lease:
         await lease.extend()
     return locks

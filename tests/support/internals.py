@@ -1,4 +1,4 @@
-"""Every private name that a test uses: when a file of the package moves, only this one changes."""
+"""Re-exports the private names that tests use, so that moving a module changes only this file."""
 
 from aiodlock import _client
 from aiodlock._backends import redis as _redis_package

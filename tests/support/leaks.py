@@ -1,7 +1,4 @@
-"""What there is more of after thousands of cycles than before them, of all that should balance.
-
-What a loop still has when a test believes that all is over: tasks, timers, unseen errors.
-"""
+"""Detect leaked tasks, timers, connections, keys and memory, and errors that go unreported."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ TASK_SETTLE_TIMEOUT_S = 2.0
 
 
 def count_tasks() -> Counter[str]:
-    """The unfinished tasks beside the current one, counted by the function that they run."""
+    """Count the unfinished tasks other than the current one, by coroutine name."""
     current = asyncio.current_task()
     return Counter(
         getattr(task.get_coro(), "__qualname__", repr(task))
@@ -42,7 +39,7 @@ def pending_timers() -> list[asyncio.TimerHandle]:
 
 
 async def find_leaked_tasks(before: Counter[str]) -> Counter[str]:
-    """The tasks that there are beyond *before*, once they had time to end: empty is well."""
+    """Give tasks time to finish, then return those that are not in `before`."""
     # Count polls instead of setting a deadline, so that a stalled process uses up no allowance.
     for _ in range(round(TASK_SETTLE_TIMEOUT_S / POLL_INTERVAL_S)):
         if not count_tasks() - before:
@@ -53,7 +50,7 @@ async def find_leaked_tasks(before: Counter[str]) -> Counter[str]:
 
 @contextmanager
 def capture_loop_errors() -> Iterator[list[str]]:
-    """Collect what the running loop's exception handler is told."""
+    """Collect the errors that reach the running loop's exception handler."""
     loop = asyncio.get_running_loop()
     errors: list[str] = []
     previous_handler = loop.get_exception_handler()
@@ -69,16 +66,16 @@ def capture_loop_errors() -> Iterator[list[str]]:
 
 
 WARM_UP_CYCLES = 30
-"""At most so many cycles first, in which what is made once is made."""
+"""The maximum number of unmeasured cycles that run first, to trigger one-time allocations."""
 
 MAX_GROWTH_BYTES = 40_000
-"""What the loop's heap of cancelled timers and the caches of others come and go by.
+"""Allowance for fluctuation in the loop's heap of cancelled timers and in third-party caches.
 
-Seventy bytes for each of 600 cycles would be more.
+A leak of 70 bytes per cycle exceeds it after 600 cycles.
 """
 
 MAX_LOG_RECORDS = 20
-"""How many log records are kept for the report; one is a finding."""
+"""The maximum number of log records kept for the report. A single record fails the check."""
 
 RESOURCE_SETTLE_TIMEOUT_S = 5.0
 
@@ -86,7 +83,7 @@ Cycle = Callable[[], Awaitable[object]]
 
 
 class ResourceSnapshot(NamedTuple):
-    """What there is now."""
+    """The resources in use at one point in time."""
 
     tasks: Counter[str]
     timers: int
@@ -95,14 +92,15 @@ class ResourceSnapshot(NamedTuple):
 
     @classmethod
     async def capture(cls, redis: Redis) -> ResourceSnapshot:
-        """*redis* looks at the server from outside; its own connection counts, then as now."""
+        """Take a snapshot. The connection count includes that of `redis` itself."""
         connections = len(await redis.client_list())
         leftover_keys = await keys.leftover_keys(redis, ignore_tombstones=True)
         return cls(count_tasks(), len(pending_timers()), connections, leftover_keys)
 
     def growth_since(self, before: ResourceSnapshot) -> dict[str, object]:
-        """What there is more of, by kind; nothing: it balances."""
-        # A connection has one timer for all its requests, a client for its watchdogs, set or not.
+        """Return the resources that have grown since `before`. An empty dict means no leak."""
+        # Allow for the shared request timer of each connection and the client's watchdog timer,
+        # which may or may not be set at this moment.
         connection_timers = max(self.connections, before.connections)
         growth: dict[str, object] = {
             "tasks": dict(self.tasks - before.tasks),
@@ -116,16 +114,16 @@ class ResourceSnapshot(NamedTuple):
 async def find_leaks(
     cycle: Cycle, redis: Redis, *, times: int, quiet: bool = True
 ) -> dict[str, object]:
-    """What *cycle*, awaited 2 * *times* times one after the other, leaves behind, by kind.
+    """Await `cycle` 2 * `times` times in sequence, and return what leaked, by category.
 
-    Kinds: tasks, timers, connections, keys, bytes, records (of any logger, above DEBUG),
-    warnings, errors (in the loop's exception handler).
+    The categories are tasks, timers, connections, keys, bytes, records (above DEBUG, from any
+    logger), warnings and errors (in the loop's exception handler).
 
     Args:
-        cycle: Ends as it began.
-        redis: A plain client for looking from outside.
-        times: The second half of the cycles must need no more memory than the first left.
-        quiet: Whether a log record is a finding; not where something goes wrong on purpose.
+        cycle: An operation that should leave everything as it found it.
+        redis: A separate client for inspecting the server.
+        times: The number of cycles in each half. Memory must not grow during the second half.
+        quiet: Whether to report log records. Pass False if the cycle fails on purpose.
     """
     with (
         capture_loop_errors() as errors,
@@ -154,7 +152,7 @@ async def _repeat(cycle: Cycle, times: int) -> None:
 async def _wait_for_stable_snapshot(
     redis: Redis, before: ResourceSnapshot | None
 ) -> ResourceSnapshot:
-    """As soon as it is no more than before; what a moment's patience does not end is left."""
+    """Wait briefly for usage to return to the level of `before`, then take a snapshot."""
 
     async def is_balanced() -> bool:
         current = await ResourceSnapshot.capture(redis)
@@ -166,7 +164,7 @@ async def _wait_for_stable_snapshot(
 
 
 async def _measure_memory_growth(cycle: Cycle, times: int) -> Counter[str]:
-    """By the line that asked for them; negative where some were given back."""
+    """Return the change in allocated bytes over the second `times` cycles, by source line."""
     tracemalloc.start()
     try:
         await _repeat(cycle, times)
@@ -189,7 +187,7 @@ def _snapshot_allocations() -> Counter[str]:
 
 @contextmanager
 def capture_log_records() -> Iterator[list[str]]:
-    """Every log record above DEBUG meanwhile, of any logger."""
+    """Collect log records above DEBUG from all loggers."""
     captured: list[str] = []
 
     class CapturingHandler(logging.Handler):
@@ -198,7 +196,7 @@ def capture_log_records() -> Iterator[list[str]]:
                 captured.append(f"{record.levelname} {record.name}: {record.getMessage()}")
 
     root = logging.getLogger()
-    # Alone: pytest's own handlers keep every record, which would be found as bytes.
+    # Replace pytest's handlers, which keep every record and would look like a memory leak.
     handlers, root.handlers = root.handlers, [CapturingHandler()]
     level = root.level
     root.setLevel(logging.INFO)
@@ -211,7 +209,7 @@ def capture_log_records() -> Iterator[list[str]]:
 
 @contextmanager
 def capture_warnings() -> Iterator[list[str]]:
-    """Every warning meanwhile, of any category, ResourceWarnings of collected objects too."""
+    """Collect all warnings, including ResourceWarnings from garbage-collected objects."""
     captured: list[str] = []
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -224,9 +222,9 @@ def capture_warnings() -> Iterator[list[str]]:
 
 @contextmanager
 def capture_blocking_calls() -> Iterator[list[str]]:
-    """Every call meanwhile, in a running loop, that may block it, with the line that made it.
+    """Collect the calls that could block a running event loop, with their source lines.
 
-    Each is refused, too; whoever swallows that is noted all the same.
+    Each such call also raises an error, and is recorded even if that error is swallowed.
     """
     captured: list[str] = []
     original = blockbuster.blockbuster.BlockingError
@@ -239,7 +237,7 @@ def capture_blocking_calls() -> Iterator[list[str]]:
 
     detector = BlockBuster()
     for function in detector.functions.values():
-        # redis-py looks up its own version for each connection that it makes.
+        # redis-py reads its own version from disk for each new connection.
         function.can_block_in("redis/utils.py", "get_lib_version")
     module: Any = blockbuster.blockbuster
     module.BlockingError = RecordedBlockingError

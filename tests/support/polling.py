@@ -1,4 +1,4 @@
-"""Waiting for what another task, process or machine brings about."""
+"""Helpers that wait for a condition or a cancellation, with a timeout."""
 
 from __future__ import annotations
 
@@ -14,16 +14,17 @@ HANG_TIMEOUT_S = 30.0
 async def wait_until(
     condition: Callable[[], object | Awaitable[object]], timeout_s: float = HANG_TIMEOUT_S
 ) -> None:
-    """Return once *condition* holds; fail if it does not within *timeout_s* seconds.
+    """Poll until `condition` is true. Raise `TimeoutError` after `timeout_s` seconds.
 
     Args:
-        condition: Asked again and again; may be async, to ask a server.
-        timeout_s: Far more than it should take: a bound on hanging, not a measurement.
+        condition: Called repeatedly. It may be async, for example to query a server.
+        timeout_s: A guard against hangs. It should be much longer than the expected wait.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
     async with asyncio.timeout(timeout_s):
-        while loop.time() < deadline:  # On 3.11 redis-py may swallow the cancel of a timeout.
+        # On Python 3.11, redis-py can swallow the timeout's cancellation, so check the clock too.
+        while loop.time() < deadline:
             result = condition()
             if await result if inspect.isawaitable(result) else result:
                 return
@@ -32,7 +33,7 @@ async def wait_until(
 
 
 async def wait_for_cancellation() -> None:
-    """Wait for a cancel, which must come."""
+    """Sleep until cancelled. Fail the test if no cancellation arrives."""
     loop = asyncio.get_running_loop()
     never = loop.create_future()
     alarm = loop.call_later(HANG_TIMEOUT_S, never.set_exception, AssertionError("no cancel came"))

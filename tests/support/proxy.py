@@ -1,4 +1,4 @@
-"""A TCP proxy between client and server that loses, delays and withholds what a test asks."""
+"""A TCP proxy that drops, delays or withholds traffic for fault injection."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from typing import Literal, Self
 
 ConnectionType = Literal["commands", "inbox"]
 SUBSCRIBE_COMMANDS = ("SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE")
-LINGER_RESET = struct.pack("ii", 1, 0)  # SO_LINGER: on, for no time at all
+LINGER_RESET = struct.pack("ii", 1, 0)  # SO_LINGER with a zero timeout makes close() send RST.
 BUFFER_SIZE = 1 << 16
 
 
 @dataclass(eq=False)
 class FaultRule:
-    """A rule for what contains *matching*; the methods of the proxy that make one return it.
+    """A fault that applies to frames containing `matching`. Returned by `ChaosProxy` methods.
 
     Attributes:
-        remaining: How many it will still strike; ``None`` for all.
-        hits: How many it has struck.
-        exhausted: Set once ``remaining`` is 0.
+        remaining: The number of frames that it will still affect, or None for no limit.
+        hits: The number of frames that it has affected.
+        exhausted: Set when `remaining` reaches 0.
     """
 
     matching: bytes
@@ -47,18 +47,18 @@ class FaultRule:
 
 
 class ChaosProxy:
-    """``async with ChaosProxy(server.port) as proxy``; clients connect to ``proxy.url``.
+    """An async context manager that proxies `server_port`. Clients connect to `url`.
 
-    A connection that has subscribed is an inbox: faults on replies pass it by, those on messages
-    concern it alone.
+    A connection that has subscribed to a channel is a subscriber (connection type "inbox"). Reply
+    faults do not affect subscribers, and message faults affect only subscribers.
 
-    Unless it `is_resp`, it knows no protocol: a request or a reply is what one read brings, a fault
-    on a reply strikes the next bytes that the server sends, and no connection is an inbox.
+    With `is_resp=False`, the proxy does not parse the traffic. Each read counts as one request or
+    reply, a reply fault applies to the next bytes from the server, and there are no subscribers.
 
     Attributes:
-        port: Where it listens on 127.0.0.1.
-        connections: How many were accepted so far.
-        requests: How many of each command arrived so far, by its upper-case name.
+        port: The listening port on 127.0.0.1.
+        connections: The number of connections accepted so far.
+        requests: The number of requests received so far, by upper-case command name.
     """
 
     def __init__(
@@ -100,43 +100,43 @@ class ChaosProxy:
         await self._server.wait_closed()
 
     def drop_replies(self, n: int = 1, matching: bytes = b"", *, close: bool = False) -> FaultRule:
-        """Swallow the reply to each of the next *n* such requests, which the server has done.
+        """Drop the replies to the next `n` matching requests. The server still runs them.
 
-        With *close* the connection is reset when the reply comes. Without it, the next reply on
-        that connection answers an earlier request, which no TCP connection does: only where no
-        other request follows.
+        With `close`, the connection is reset when the reply arrives. Without it, the client would
+        match later replies to the wrong requests, which cannot happen over real TCP. Omit `close`
+        only if no other request follows on the connection.
         """
         return _add_fault(self.reply_drops, FaultRule(matching, n, close=close))
 
     def delay_replies(
         self, seconds: float, matching: bytes = b"", n: int | None = None
     ) -> FaultRule:
-        """Deliver replies to such requests late; those behind them on the connection wait too."""
+        """Delay the replies to matching requests. Later replies on the connection wait too."""
         return _add_fault(self.reply_delays, FaultRule(matching, n, seconds))
 
     def delay_requests(self, seconds: float, matching: bytes = b"", n: int | None = 1) -> FaultRule:
-        """Hold such requests back; they reach the server even if their client has hung up since.
+        """Delay matching requests. They reach the server even if the client disconnects.
 
-        What the same connection sends behind them waits too, in order.
+        Later requests on the same connection wait too, and stay in order.
         """
         return _add_fault(self.request_delays, FaultRule(matching, n, seconds))
 
     def drop_messages(self, n: int | None = None, matching: bytes = b"message") -> FaultRule:
-        """Swallow the next *n* (``None``: all) such messages to inboxes."""
+        """Drop the next `n` matching messages to subscribers, or all of them if `n` is None."""
         return _add_fault(self.message_drops, FaultRule(matching, n))
 
     def delay_messages(
         self, seconds: float, matching: bytes = b"message", n: int | None = 1
     ) -> FaultRule:
-        """Deliver such messages to inboxes late; those behind them wait too."""
+        """Delay matching messages to subscribers. Later messages wait too."""
         return _add_fault(self.message_delays, FaultRule(matching, n, seconds))
 
     def black_hole(self) -> None:
-        """Forward nothing either way, on old and new connections alike; heal() delivers it."""
+        """Hold all traffic in both directions, on existing and new connections, until `heal`."""
         self.forwarding.clear()
 
     def half_open_subscribers(self) -> int:
-        """Make the inboxes there are deaf for ever, new ones not; returns how many there were."""
+        """Permanently stop delivering to the current subscribers, and return their number."""
         subscribers = self._find_open("inbox")
         for connection in subscribers:
             connection.drops_responses = True
@@ -147,9 +147,9 @@ class ChaosProxy:
             connection._client.write(frame)
 
     def heal(self, *, deliver: bool = True) -> None:
-        """End the black hole, and every fault for what arrives from now on.
+        """End the black hole and remove all fault rules.
 
-        Unless it is to *deliver*, what the black hole held is lost, and its connections are reset.
+        With `deliver=False`, discard the traffic that was held and reset all connections.
         """
         rules = (self.reply_drops, self.reply_delays, self.request_delays)
         for faults in (*rules, self.message_drops, self.message_delays):
@@ -161,9 +161,9 @@ class ChaosProxy:
         self.forwarding.set()
 
     def kill_connections(self, only: ConnectionType | None = None) -> int:
-        """Reset (RST) the clients' connections, all or of one kind; returns how many there were.
+        """Reset (RST) all client connections, or those of one type, and return their number.
 
-        Requests that are held back are still delivered.
+        Delayed requests are still delivered.
         """
         connections = self._find_open(only)
         for connection in connections:
@@ -182,7 +182,7 @@ class ChaosProxy:
         self.connections += 1
         connection = (_RespConnection if self.is_resp else _RawConnection)(self, writer)
         self._connections.add(connection)
-        # Cancelled by end() only; asyncio would report that as an error of this callback.
+        # Only aclose() cancels this task, and asyncio would log that as an error in the callback.
         with contextlib.suppress(asyncio.CancelledError):
             await connection.run(reader)
         self._connections.discard(connection)
@@ -193,7 +193,7 @@ class _RespConnection:
         self._proxy = proxy
         self._client = client
         self._task = asyncio.current_task()
-        # What becomes of the replies still to come: (the fault that drops it, seconds of delay).
+        # One entry per outstanding reply: the rule that drops it, if any, and its delay in seconds.
         self._reply_faults: deque[tuple[FaultRule | None, float]] = deque()
         self.is_open = True
         self.is_subscriber = False
@@ -249,7 +249,7 @@ class _RespConnection:
             if self.is_subscriber:
                 if not self.drops_responses and not _match_fault(self._proxy.message_drops, frame):
                     output.put(frame, _match_delay(self._proxy.message_delays, frame))
-            elif frame.startswith(b">"):  # a push answers nothing
+            elif frame.startswith(b">"):  # A push is not a reply to any request.
                 output.put(frame)
             else:
                 drop, delay = self._reply_faults.popleft()
@@ -274,7 +274,7 @@ class _RawConnection(_RespConnection):
         async for reply in _read_chunks(reader):
             drop, delay = self._reply_faults.popleft() if self._reply_faults else (None, 0.0)
             if drop is not None:
-                self.drops_responses = True  # What follows a gap would make no sense.
+                self.drops_responses = True  # The stream would be corrupt after a gap.
                 if drop.close:
                     self.reset()
             if not self.drops_responses:
@@ -320,14 +320,14 @@ def _match_delay(faults: list[FaultRule], frame: bytes) -> float:
 
 
 async def _read_chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
-    """What each read brings, until the end or a reset."""
+    """Yield the result of each read until EOF or a reset."""
     with contextlib.suppress(ConnectionError):
         while chunk := await reader.read(BUFFER_SIZE):
             yield chunk
 
 
 async def _read_frames(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
-    """Each whole RESP value as its bytes."""
+    """Yield the bytes of each complete RESP value."""
     pending = b""
     async for chunk in _read_chunks(reader):
         pending += chunk
@@ -339,9 +339,9 @@ async def _read_frames(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
 
 
 def find_frame_end(data: bytes, start: int) -> int | None:
-    r"""Where the RESP2 or RESP3 value that begins at *start* ends; ``None``: not all of it is here.
+    r"""Return the end offset of the RESP2 or RESP3 value at `start`, or None if it is incomplete.
 
-    >>> frame_end(b"*2\r\n$1\r\na\r\n:1\r\n+OK\r\n", 0)
+    >>> find_frame_end(b"*2\r\n$1\r\na\r\n:1\r\n+OK\r\n", 0)
     15
     """
     eol = data.find(b"\r\n", start)

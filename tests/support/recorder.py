@@ -1,4 +1,4 @@
-"""An observer that writes down what it is told, for tests to read."""
+"""An observer that records lock events for tests to inspect."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ LEASE_END_EVENTS = ("lost", "released")
 
 
 class RecordingObserver(Observer):
-    """Attributes: `events`, each with the method that was called, in order."""
+    """Appends each event to `events` as a pair of method name and event."""
 
     def __init__(self) -> None:
         self.events: list[tuple[str, Any]] = []
@@ -32,15 +32,15 @@ class RecordingObserver(Observer):
 
     @property
     def event_names(self) -> list[str]:
-        """The methods that were called, in order."""
+        """The names of the observer methods that were called, in order."""
         return [event_name for event_name, _ in self.events]
 
     def last(self, event_name: str) -> Any:
-        """The last event of that method."""
+        """Return the most recent event with this name."""
         return [event for name, event in self.events if name == event_name][-1]
 
     def find_violations(self) -> list[str]:
-        """What is wrong: each acquisition begins once, and each beginning has one end."""
+        """Check that every wait and every lease starts and ends once. Return the violations."""
         by_acquisition: dict[int, list[str]] = defaultdict(list)
         for event_name, event in self.events:
             by_acquisition[event.acquisition].append(event_name)
@@ -52,7 +52,7 @@ class RecordingObserver(Observer):
 
 
 def _check_sequence(event_names: list[str]) -> list[str]:
-    """What is wrong with the events of one acquisition, told in that order."""
+    """Return the ordering violations in the events of one acquisition."""
     waits = [event_name for event_name in event_names if event_name in WAIT_END_EVENTS]
     leases = [event_name for event_name in event_names if event_name in LEASE_END_EVENTS]
     violations = []

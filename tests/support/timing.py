@@ -24,7 +24,7 @@ def is_virtual() -> bool:
 
 
 def approx_s(seconds: float) -> object:
-    """Match *seconds* to within 3 ms, which covers a few virtual round trips and TTL rounding."""
+    """Match `seconds` to within 3 ms, which covers a few virtual round trips and TTL rounding."""
     return pytest.approx(seconds, abs=0.003)
 
 

@@ -18,13 +18,13 @@ from tests.support.polling import wait_until
 
 ROOT = Path(__file__).parents[3]
 PROCESS_TIMEOUT_S = 60.0
-"""Far more than a program should take: a bound on hanging, not a measurement."""
+"""Long enough that only a hung process reaches it."""
 
 
 class PythonProcess:
-    """``async with Program("-m", "json.tool") as program``; what is left of it is killed.
+    """An async context manager that runs Python with `arguments` and kills it on exit.
 
-    It leads a session without a terminal, so that its children end with it.
+    The process leads a new session, so that its children can be killed along with it.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class PythonProcess:
         self._cwd = cwd
         self._env = {**os.environ, "PYTHONUNBUFFERED": "1", **(env or {})}
         self.lines: list[str] = []
-        """What it has written so far, errors too."""
+        """The output read so far, including stderr by default."""
 
     async def __aenter__(self) -> Self:
         self.process = await asyncio.create_subprocess_exec(
@@ -59,12 +59,12 @@ class PythonProcess:
         await self.process.communicate()
 
     def kill(self) -> None:
-        """SIGKILL, to its children too: nothing is released, nothing closed but by the kernel."""
+        """Send SIGKILL to the process and its children, so that they cannot clean up."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
 
     async def expect_line(self, text: str) -> str:
-        """The next line with *text* in it; fails if there is none in time."""
+        """Return the next line that contains `text`. Fail if none arrives in time."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(PROCESS_TIMEOUT_S):
                 async for line in self._read_lines():
@@ -79,7 +79,7 @@ class PythonProcess:
             return await self.process.wait()
 
     async def _read_lines(self) -> AsyncIterator[str]:
-        """Its lines from here on, each kept."""
+        """Yield the remaining output lines, and append each to `lines`."""
         assert self.process.stdout is not None
         while line := (await self.process.stdout.readline()).decode():
             self.lines.append(line.rstrip("\n"))
@@ -97,7 +97,7 @@ class WorkerProcess:
     """
 
     async def spawn(self, *arguments: str) -> Self:
-        """Start Python with *arguments*. The caller must call `stop` later."""
+        """Start Python with `arguments`. The caller must call `stop` later."""
         self.process = await asyncio.create_subprocess_exec(
             sys.executable, *arguments, cwd=ROOT, stdout=PIPE, preexec_fn=_make_parent_death_hook()
         )
@@ -135,7 +135,8 @@ class WorkerProcess:
 async def check_output(
     *arguments: str, cwd: Path = ROOT, env: Mapping[str, str] | None = None
 ) -> list[str]:
-    """The lines of a program that runs to its end in good order."""
+    """Run Python with `arguments`, assert that it exits with code 0, and return its output lines.
+    """
     async with PythonProcess(*arguments, cwd=cwd, env=env) as program:
         assert await program.wait_for_exit() == 0, program.output
         return program.lines
@@ -147,7 +148,7 @@ def run_script(script: str, *options: str, **env: str) -> tuple[int, str, str]:
 
 
 def run_python(*arguments: str, **env: str) -> tuple[int, str, str]:
-    """Run Python with *arguments*. Return the exit code, stdout and stderr."""
+    """Run Python with `arguments`. Return the exit code, stdout and stderr."""
     done = subprocess.run(
         [sys.executable, *arguments],
         cwd=ROOT,
@@ -161,7 +162,7 @@ def run_python(*arguments: str, **env: str) -> tuple[int, str, str]:
 
 
 def extract_code_blocks(page: str, heading: str) -> list[str]:
-    """The Python blocks of *page* (below docs/) under one heading."""
+    """Return the Python code blocks under `heading` in `page`, a path relative to docs/."""
     # Imported here because worker processes load this module and must not load pytest.
     from sybil import Document
     from sybil.parsers.markdown import CodeBlockParser
@@ -177,5 +178,5 @@ def extract_code_blocks(page: str, heading: str) -> list[str]:
         str(example.parsed)
         for example in document.examples()
         if begin < example.start and (end < 0 or example.start < end)
-        if document.text.startswith("```", example.start)  # not the invisible ones
+        if document.text.startswith("```", example.start)  # Skip invisible code blocks.
     ]

@@ -1,4 +1,4 @@
-"""`aiodlock run_cli` as processes of their own, with the fate of what runs under them."""
+"""Start `aiodlock run` as a subprocess, and track the processes that it starts."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from tests.support.polling import wait_until
 from tests.support.processes.base import PythonProcess
 
 RUN_TIMEOUT_S = 30.0
-# For tests that wait for an extension or an expiry. `aiodlock run_cli` allows an extension a third of
+# For tests that wait for an extension or an expiry. `aiodlock run` gives an extension a third of
 # the TTL, so this is the shortest TTL that is no stricter than the request timeout of 2 s.
 SHORT_TTL = ("--ttl", "6")
-# A command with a child of its own, which both live until they are ended.
+# A command that starts a child. Both run until they are terminated.
 COMMAND_WITH_CHILD = ("sh", "-c", "sleep 600 & echo $$ $!; wait")
-# The same, but SIGTERM does not end them.
+# The same, but both processes ignore SIGTERM.
 COMMAND_IGNORING_SIGTERM = ("sh", "-c", "trap '' TERM; sleep 600 & echo $$ $!; wait")
 
 
 class CliRunProcess(PythonProcess):
-    """``async with Run(url, "NAME", "--", "COMMAND") as run``."""
+    """An `aiodlock run` process: `async with CliRunProcess(url, "NAME", "--", "COMMAND")`."""
 
     def __init__(self, url: str | None, *arguments: str, **environment: str) -> None:
         environment = {"AIODLOCK_URL": url or "", **environment}
         super().__init__("-m", "aiodlock", "run", *arguments, env=environment, stderr=PIPE)
         self.pids: list[int] = []
-        """What the command told of itself and its own."""
+        """The process IDs that the command printed: its own and its children's."""
 
     async def read_line(self) -> str:
         assert self.process.stdout is not None
@@ -35,7 +35,7 @@ class CliRunProcess(PythonProcess):
             return (await self.process.stdout.readline()).decode().rstrip("\n")
 
     async def expect_stderr(self, text: str) -> str:
-        """The first line on stderr with *text*."""
+        """Return the next line on stderr that contains `text`."""
         assert self.process.stderr is not None
         async with asyncio.timeout(RUN_TIMEOUT_S):
             async for line in self.process.stderr:
@@ -49,30 +49,30 @@ class CliRunProcess(PythonProcess):
         return self
 
     async def communicate(self) -> tuple[int, str, str]:
-        """Its exit code, with the rest of what was printed on stdout and on stderr."""
+        """Wait for exit. Return the exit code and the remaining stdout and stderr."""
         async with asyncio.timeout(RUN_TIMEOUT_S):
             out, err = await self.process.communicate()
         assert self.process.returncode is not None
         return self.process.returncode, out.decode(), err.decode()
 
     async def wait_for_children_exit(self) -> None:
-        """Once none of the command's own is left; fails if one stays."""
+        """Wait until every process in `pids` has exited. Fail on timeout."""
         await wait_until(lambda: not any(map(is_alive, self.pids)), timeout_s=RUN_TIMEOUT_S)
 
 
 async def run_cli(url: str | None, *arguments: str, **environment: str) -> tuple[int, str, str]:
-    """Its exit code, what it printed on stdout, and on stderr."""
+    """Run `aiodlock run` to completion. Return the exit code, stdout and stderr."""
     async with CliRunProcess(url, *arguments, **environment) as running:
         return await running.communicate()
 
 
 def is_alive(pid: int) -> bool:
-    """Whether there is such a process that is more than a zombie."""
+    """Return whether the process exists and is not a zombie."""
     return get_process_state(pid) not in ("", "Z")
 
 
 def get_process_state(pid: int) -> str:
-    """`R`, `S`, `T` (stopped), `Z` and so on; nothing where there is no such process."""
+    """Return the state in /proc, such as "S", "T" or "Z", or "" if the process does not exist."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0]
     except (FileNotFoundError, ProcessLookupError):

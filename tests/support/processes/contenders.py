@@ -1,7 +1,7 @@
-"""Worker processes whose tasks compete for one name: started, watched, killed, started again.
+"""Worker processes that compete for one lock, and a pool that kills and restarts them.
 
-The processes run this file: ``python -m tests.support.processes.contenders <order>``. Each says on stdout who is inside
-from when to when, one line an event, and dies with its parent.
+Each worker runs `python -m tests.support.processes.contenders <config>`, prints a line whenever
+one of its tasks enters or leaves the critical section, and dies with its parent.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ PERMITS = 3
 
 @dataclass(frozen=True)
 class WorkerConfig:
-    """What one worker process is to do.
+    """The configuration of one worker process.
 
     Attributes:
-        lock: One of `LOCK_IMPLEMENTATIONS`.
-        slow_every: One section in so many outlasts the ttl; 0: none does.
+        lock: A key of `LOCK_IMPLEMENTATIONS`.
+        slow_every: Every Nth critical section lasts longer than the TTL. 0 disables this.
     """
 
     url: str
@@ -53,11 +53,11 @@ class WorkerConfig:
     slow_every: int = 0
 
 
-# In the worker process.
+# Code that runs in the worker process.
 
 
 class SectionGrant(NamedTuple):
-    """A stay that begins: its number, and until when it may be believed in."""
+    """The fencing token, deadline and validity check of one critical section."""
 
     fencing_token: int
     deadline_ns: int
@@ -69,12 +69,12 @@ NEVER_NS = 1 << 62
 
 
 def permits_for_worker(number: int) -> int:
-    """The first process is of another deployment, which has one less."""
+    """Worker 0 simulates another deployment that is configured with one permit fewer."""
     return PERMITS if number else PERMITS - 1
 
 
 def create_lock(locks: LockClient, config: WorkerConfig) -> Lock:
-    """What this process asks for; among readers, the first one writes."""
+    """Create the worker's lock. For a read-write lock, worker 0 is the writer."""
     if config.lock == "semaphore":
         return locks.semaphore(NAME, permits=permits_for_worker(config.number), ttl=config.ttl)
     if config.lock == "readers, writer":
@@ -84,7 +84,7 @@ def create_lock(locks: LockClient, config: WorkerConfig) -> Lock:
 
 @contextlib.asynccontextmanager
 async def open_aiodlock(config: WorkerConfig) -> AsyncIterator[Section]:
-    """The library, as users are told to use it; several URLs, with blanks between, are a quorum."""
+    """Use aiodlock. Several space-separated URLs form a quorum."""
     urls: Any = config.url.split()
     create_client = LockClient.quorum if len(urls) > 1 else LockClient.from_url
     async with create_client(
@@ -104,7 +104,7 @@ async def open_aiodlock(config: WorkerConfig) -> AsyncIterator[Section]:
 
 @contextlib.asynccontextmanager
 async def open_multi_lock(config: WorkerConfig) -> AsyncIterator[Section]:
-    """The same with others beside it, named in any order."""
+    """Use a multi-lock on the contended name and two others, listed in random order."""
     async with LockClient.from_url(config.url, label=f"worker-{config.number}") as locks:
 
         @contextlib.asynccontextmanager
@@ -121,9 +121,10 @@ async def open_multi_lock(config: WorkerConfig) -> AsyncIterator[Section]:
 
 @contextlib.asynccontextmanager
 async def open_naive_lock(config: WorkerConfig) -> AsyncIterator[Section]:
-    """Looks whether the key is there, then sets it: two may look before either sets.
+    """Use a deliberately broken lock, as a negative control.
 
-    Or with NX; but one whose ttl ran out deletes the key of the next holder.
+    With "check then set", two workers can both see that the key is missing. With "SET NX, DEL", a
+    holder whose TTL has expired deletes the next holder's key.
     """
     checks_first = config.lock == "check then set"
     px = round(config.ttl * 1000)
@@ -143,14 +144,14 @@ async def open_naive_lock(config: WorkerConfig) -> AsyncIterator[Section]:
 
 @contextlib.asynccontextmanager
 async def open_mixed_redispy_lock(config: WorkerConfig) -> AsyncIterator[Section]:
-    """redis-py's lock in every even worker, the drop-in for it in every odd one."""
+    """Use redis-py's lock in even workers, and the drop-in replacement in odd workers."""
     lock_class = DropIn if config.number % 2 else RedisPyLock
 
     @contextlib.asynccontextmanager
     async def section() -> AsyncIterator[SectionGrant]:
         lock = redis.lock(KEY, timeout=config.ttl, lock_class=lock_class)
         await lock.acquire(token=f"worker-{config.number}:{uuid.uuid4().hex}")
-        # It tells no deadline: a round trip less than what it asked for.
+        # This lock exposes no deadline, so use the TTL minus an allowance for the round trip.
         deadline_ns = time.monotonic_ns() + int((config.ttl - 0.1) * 1e9)
         yield SectionGrant(0, deadline_ns, lambda: time.monotonic_ns() < deadline_ns)
         with contextlib.suppress(LockError):
@@ -203,7 +204,7 @@ async def _contend(config: WorkerConfig, task: int, section: Section) -> None:
 
 
 def _emit(event: str) -> None:
-    # One unbuffered write per line: a SIGKILL after it loses nothing, and none is torn.
+    # Write each line in one unbuffered call, so that SIGKILL cannot lose or truncate it.
     os.write(1, event.encode() + b"\n")
 
 
@@ -211,11 +212,11 @@ def _main() -> None:
     asyncio.run(_serve(WorkerConfig(**json.loads(sys.argv[1]))))
 
 
-# In the test.
+# Code that runs in the test process.
 
 
 class ContenderProcess(WorkerProcess):
-    """One process; what it said so far is in `intervals` and `inside`."""
+    """A worker process. `intervals` lists the critical sections that it has completed."""
 
     def __init__(self, config: WorkerConfig) -> None:
         self.config = config
@@ -225,23 +226,23 @@ class ContenderProcess(WorkerProcess):
 
     @classmethod
     async def start(cls, config: WorkerConfig) -> Self:
-        """A new process; await `wait_ready` before counting on it."""
+        """Start a worker. Await `wait_ready` before using it."""
         return await cls(config).spawn(
             "-m", "tests.support.processes.contenders", json.dumps(asdict(config))
         )
 
     def pause(self) -> None:
-        """Stop it (SIGSTOP); when this returns it does nothing more."""
+        """Send SIGSTOP and, on Linux, wait until the process has stopped."""
         self.process.send_signal(signal.SIGSTOP)
         if sys.platform == "linux":
             os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WNOWAIT)
 
     def resume(self) -> None:
-        """Let it go on."""
+        """Send SIGCONT."""
         self.process.send_signal(signal.SIGCONT)
 
     async def kill(self, *, counts_as_killed: bool = True) -> int:
-        """SIGKILL it, and take down all that it said before; the instant."""
+        """Kill the process and close its open intervals. Return the time of the kill, in ns."""
         at_ns = time.monotonic_ns()
         await self.stop()
         for task, (enter_ns, _, deadline_ns) in tuple(self._holding.items()):
@@ -268,14 +269,14 @@ class ContenderProcess(WorkerProcess):
 
 
 class KillEvent(NamedTuple):
-    """A worker was killed; did the lock stand in its name then?"""
+    """When a worker was killed, and whether it held the lock at the time."""
 
     at_ns: int
     hit_holder: bool
 
 
 class ContenderPool:
-    """``async with ContenderPool(config, workers=4, redis=redis) as crowd``: all of them ready."""
+    """An async context manager that starts the workers and waits until all are ready."""
 
     def __init__(self, config: WorkerConfig, *, workers: int, redis: Redis) -> None:
         self.kills: list[KillEvent] = []
@@ -300,15 +301,15 @@ class ContenderPool:
         await self.close()
 
     async def close(self) -> None:
-        """End every process; those inside are counted as having left then."""
+        """Kill every worker. Current holders are recorded as having left normally."""
         await asyncio.gather(*(w.kill(counts_as_killed=False) for w in self._running.values()))
         self._running.clear()
 
     async def kill_holder(self) -> None:
-        """Kill the worker in whose name the lock stands, and start it again.
+        """Kill and restart the worker that holds the lock.
 
-        It is stopped for the moment in which the key is read again: with sections of a
-        millisecond it would hold no longer when the signal comes.
+        The worker is paused while the key is read again. Critical sections last about a
+        millisecond, so it would otherwise have released the lock before the signal arrived.
         """
         async with asyncio.timeout(HANG_TIMEOUT_S):
             while True:
@@ -322,24 +323,24 @@ class ContenderPool:
                 self._running[number].resume()
 
     async def kill(self, number: int, *, is_holder: bool = False) -> None:
-        """Kill this one, whatever it does, and start it again."""
+        """Kill and restart the worker with this number."""
         at_ns = await self._running[number].kill()
         self.kills.append(KillEvent(at_ns, is_holder or await self._get_holder() == number))
         await self._start(number)
 
     @property
     def history(self) -> list[Interval]:
-        """Every stay that has ended."""
+        """All completed critical sections."""
         return [interval for worker in self._all_workers for interval in worker.intervals]
 
     @property
     def losses(self) -> int:
-        """How many leases were lost while they were held."""
+        """The number of leases that were lost while held."""
         return sum(worker.losses for worker in self._all_workers)
 
     @property
     def crashed(self) -> int:
-        """How many processes ended by themselves."""
+        """The number of workers that exited unexpectedly."""
         return sum(not worker.is_running for worker in self._running.values())
 
     async def _start(self, number: int) -> None:
@@ -359,7 +360,7 @@ class ContenderPool:
 
 
 def find_live_overlaps(history: list[Interval]) -> list[tuple[Interval, Interval]]:
-    """Two inside at once, neither of them killed there."""
+    """Return the pairs of overlapping intervals in which neither holder was killed."""
     return [both for both in find_overlaps(history) if not any(stay.was_killed for stay in both)]
 
 

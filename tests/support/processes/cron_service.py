@@ -1,7 +1,7 @@
-"""Instances of one service that start the same job at each tick of clocks that differ.
+"""Service instances with skewed clocks that each try to run the same job on every tick.
 
-The processes run this file: ``python -m tests.support.processes.cron_service <order>``. Each says on stdout which ticks it
-took, when it asked, and when it had the lock; and dies with its parent.
+Each instance runs `python -m tests.support.processes.cron_service <config>` and dies with its
+parent. For each job that it runs, it prints the tick, the request time and the acquisition time.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ NAME = "tick"
 @dataclass(frozen=True)
 class CronConfig:
     url: str
-    began_s: float  # When tick 0 was, on the clock that all processes of a machine share.
+    began_s: float  # The time of tick 0, on the system-wide monotonic clock.
     period_s: float
-    hold_s: float | None  # Its `hold_at_least`.
-    behind_s: float = 0.0  # By how much its own clock is behind.
+    hold_s: float | None  # The lock's `hold_at_least`.
+    behind_s: float = 0.0  # How far this instance's clock is behind.
     job_s: float = 0.005
 
 
@@ -39,7 +39,7 @@ class CronRun(NamedTuple):
 
 async def _serve(config: CronConfig) -> None:
     async with LockClient.from_url(config.url) as locks:
-        # As long as the name stays taken: so it does if the instance dies during the job.
+        # Use the cooldown as the TTL, so that it also applies if the instance dies during the job.
         lock = locks.lock(NAME, ttl=config.hold_s or 1.0, hold_at_least=config.hold_s)
         print("ready", flush=True)
         while True:
@@ -60,7 +60,7 @@ def _main() -> None:
     asyncio.run(_serve(CronConfig(**json.loads(sys.argv[1]))))
 
 
-# In the test.
+# Code that runs in the test process.
 
 
 class CronInstance(WorkerProcess):
@@ -73,7 +73,7 @@ class CronInstance(WorkerProcess):
 
 
 async def collect_runs(config: CronConfig, *, behind_s: list[float], kills: int) -> list[CronRun]:
-    """What instances with such clocks run, while one after the other is killed and replaced."""
+    """Start one instance per clock lag, kill and replace `kills` of them, and return all runs."""
     runs: list[CronRun] = []
 
     async def start(clock_lag_s: float) -> CronInstance:

@@ -1,4 +1,4 @@
-"""A program that forks while it holds a lock by some kind of client, and lets its child lock."""
+"""A program that forks while holding a lock, then acquires another lock in the child."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Instances of one service that run a job, each a process that can be killed, stopped and ended.
+"""Service instances that share a periodic job, and that tests can kill, pause or terminate.
 
-The processes run this file: ``python -m tests.support.processes.job_service <url>``. Each says on stdout when a run
-began, and how it ended; and dies with its parent.
+Each instance runs `python -m tests.support.processes.job_service <url>`, prints when each run
+starts and how it ends, and dies with its parent.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ WORK_S: Final = 0.2
 
 
 async def work(_: object) -> None:
-    """One run in eight fails."""
+    """Simulate a job that fails one time in eight, on average."""
     print("began", time.monotonic(), flush=True)
     outcome = "cut"
     try:
@@ -52,12 +52,12 @@ async def _serve(url: str) -> None:
             print("run() ended", time.monotonic(), flush=True)
 
 
-# In the test.
+# Code that runs in the test process.
 
 
 @dataclass
 class JobRun:
-    """One run, on the clock that all processes of a machine share; `outcome` it ended."""
+    """One run of the job. Times are on the system-wide monotonic clock."""
 
     started_s: float
     ended_s: float = math.inf
@@ -66,12 +66,12 @@ class JobRun:
 
 
 class JobInstance(WorkerProcess):
-    """One process; `runs` is what it has said."""
+    """A service process. `runs` lists the runs that it has reported."""
 
     def __init__(self) -> None:
         self.runs: list[JobRun] = []
         self.exited_early = False
-        """Whether `run` ended though nobody cancelled it."""
+        """Whether `LockClient.run` ended without being cancelled."""
 
     def on_line(self, line: str) -> None:
         event, at_s = line.rsplit(maxsplit=1)
@@ -87,7 +87,7 @@ class JobInstance(WorkerProcess):
         return any(run.ended_s == math.inf and not run.was_paused for run in self.runs[-1:])
 
     async def terminate(self, signum: Signals) -> int:
-        """Its exit code."""
+        """Send a signal, and return the exit code."""
         ended_s = time.monotonic()
         code = await self.stop(signum)
         for run in self.runs[-1:]:
@@ -95,7 +95,7 @@ class JobInstance(WorkerProcess):
         return code
 
     async def pause_for(self, seconds: float) -> None:
-        """In the midst of its work."""
+        """Suspend the process for `seconds` during its current run."""
         self.process.send_signal(signal.SIGSTOP)
         self.runs[-1].was_paused = True
         await asyncio.sleep(seconds)
@@ -103,32 +103,32 @@ class JobInstance(WorkerProcess):
 
 
 class JobService:
-    """All instances that there were, `instances` by *command*."""
+    """A group of instances started with `command`, including those that have exited."""
 
     def __init__(self, *command: str) -> None:
         self._command = command
         self.instances: list[JobInstance] = []
 
     async def start_instance(self) -> JobInstance:
-        """One more."""
+        """Start another instance and wait until it is ready."""
         instance = await JobInstance().spawn(*self._command)
         self.instances.append(instance)
         await instance.wait_ready()
         return instance
 
     async def wait_for_active_instance(self) -> JobInstance:
-        """Who runs the job now, or next."""
+        """Wait until an instance is running the job, and return that instance."""
         await wait_until(lambda: any(instance.is_running_job for instance in self.instances), 20)
         return next(instance for instance in self.instances if instance.is_running_job)
 
     @property
     def runs(self) -> list[JobRun]:
-        """Those of all, in order."""
+        """The runs of all instances, ordered by start time."""
         runs = [run for instance in self.instances for run in instance.runs]
         return sorted(runs, key=lambda run: run.started_s)
 
     def find_early_runs(self, slack_s: float) -> list[tuple[JobRun, JobRun]]:
-        """Runs that began too soon after one that was done."""
+        """Return the pairs in which a run started too soon after a successful run."""
         return [
             (a, b)
             for a, b in itertools.pairwise(self.runs)
@@ -139,18 +139,18 @@ class JobService:
 
     @property
     def overlaps(self) -> list[tuple[JobRun, JobRun]]:
-        """Runs that began while another one went on."""
+        """The pairs of runs that overlapped."""
         return [(a, b) for a, b in itertools.combinations(self.runs, 2) if b.started_s < a.ended_s]
 
     @property
     def gaps_s(self) -> list[float]:
-        """From start to start."""
+        """The seconds between the starts of consecutive runs."""
         return [b.started_s - a.started_s for a, b in itertools.pairwise(self.runs)]
 
 
 @contextlib.asynccontextmanager
 async def run_service(*command: str) -> AsyncIterator[JobService]:
-    """Those of its instances that are left are killed."""
+    """Yield a `JobService`, and kill its remaining instances on exit."""
     job_service = JobService(*command)
     try:
         yield job_service

@@ -1,6 +1,7 @@
-"""A program that locks in every way and prints what came of it; tests run it under many flags.
+"""A smoke test program that exercises a lock and prints the results as JSON.
 
-It asserts nothing (`python -O` takes asserts away): whoever runs it compares.
+Tests run it with various interpreter flags and compare the output with `EXPECTED_RESULTS`. It has
+no assertions, because `python -O` removes them.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ TTL_S = 6.0
 
 
 async def run_lifecycle(url: str) -> dict[str, object]:
-    """What a lock's life looks like, step by step."""
-    asyncio.get_running_loop().slow_callback_duration = 60  # A loaded machine is no news here.
+    """Take a lock through its lifecycle, and return the result of each step."""
+    asyncio.get_running_loop().slow_callback_duration = 60  # Avoid warnings on a busy machine.
     results: dict[str, object] = {}
     async with LockClient.from_url(url) as client, LockClient.from_url(url) as other_client:
         lock = client.lock("life", ttl=TTL_S)
@@ -39,7 +40,8 @@ async def run_lifecycle(url: str) -> dict[str, object]:
             await asyncio.wait((cancelled,))
             results["cancelled"] = cancelled.cancelled()
             deadline = time.monotonic() + lease.remaining
-            await wait_until(lambda: time.monotonic() + lease.remaining > deadline + 1)  # Renewed.
+            # Wait for an extension.
+            await wait_until(lambda: time.monotonic() + lease.remaining > deadline + 1)
             results["kept"] = lease.state
             lease.check(0.001)
         next_lease = await waiting
@@ -64,11 +66,11 @@ EXPECTED_RESULTS = {
     "lost": "DELETED",
     "free": True,
 }
-"""What it must print."""
+"""The output of a successful run."""
 
 
 def main(url: str, loop: str) -> None:
-    """Run it on asyncio's own loop, or on that of `uvloop`, and print what was seen."""
+    """Run the lifecycle on asyncio's event loop or on uvloop, and print the results."""
     if loop == "uvloop":
         import uvloop
 

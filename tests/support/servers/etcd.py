@@ -19,7 +19,7 @@ LOCAL_URL = "http://127.0.0.1"
 
 
 class EtcdServer(LockServer):
-    """The `etcd` on the PATH, with more of its options. Its data outlives `restart`."""
+    """Runs the `etcd` on the PATH with extra options. Its data survives `restart`."""
 
     def __init__(self, *options: str) -> None:
         super().__init__(*options)
@@ -30,7 +30,7 @@ class EtcdServer(LockServer):
         return f"etcd://127.0.0.1:{self.port}"
 
     async def request(self, call: str, token: str = "", /, **body: Any) -> Any:
-        """By a client that has nothing of ours."""
+        """Call the v3 API with `http.client`, independently of the code under test."""
 
         def send() -> Any:
             with closing(HTTPConnection("127.0.0.1", self.port, timeout=30)) as http:
@@ -63,7 +63,7 @@ class EtcdServer(LockServer):
         ]
 
     def _is_ready(self) -> bool:
-        if self.peer_port:  # It serves only when others have started too.
+        if self.peer_port:  # A cluster member cannot serve requests until its peers have started.
             with socket.socket() as probe:
                 return probe.connect_ex(("127.0.0.1", self.port)) == 0
         return "ready to serve client requests" in self._log_path.read_text()
@@ -71,7 +71,7 @@ class EtcdServer(LockServer):
 
 @contextmanager
 def start_cluster() -> Iterator[list[EtcdServer]]:
-    """Three members; they answer once they have a leader."""
+    """Start three members. They serve requests once they have elected a leader."""
     ports = [_find_free_port() for _ in range(3)]
     initial_cluster = ",".join(f"{port}={LOCAL_URL}:{port}" for port in ports)
     members = [

@@ -1,4 +1,4 @@
-"""Independent servers, each with a way to it that can be disturbed, as a quorum for tests."""
+"""Independent Redis servers for quorum tests, each behind a fault injection proxy."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ def reset_servers(nodes: Sequence[LockServer]) -> None:
 
 
 class QuorumNodes:
-    """The servers of a quorum, seen from outside; clients on them go through `proxies`.
+    """The servers of a quorum, with helpers to inspect and modify their keys.
 
     Attributes:
-        admins: A client of each, for looking at keys.
-        proxies: The way to each; `open_client` makes clients that take it.
+        admins: A direct client for each server.
+        proxies: The proxy for each server. Clients from `open_client` connect through these.
     """
 
     def __init__(self, servers: list[LockServer], proxies: list[ChaosProxy]) -> None:
@@ -62,7 +62,7 @@ class QuorumNodes:
 
     @asynccontextmanager
     async def open_client(self, **options: Any) -> AsyncIterator[LockClient]:
-        """A client through the proxies; `nodes` names other ones."""
+        """Open a quorum client that connects through the proxies, unless `nodes` is given."""
         nodes = options.pop("nodes", [proxy.url for proxy in self.proxies])
         async with LockClient.quorum(nodes, **options) as locks:
             yield locks
@@ -81,7 +81,7 @@ class QuorumNodes:
         await asyncio.gather(*(admin.delete(FENCE) for admin in self.admins))
 
     async def wait_for_values(self, *values: str | None) -> None:
-        """Wait until this stands in the key of "n", node by node: the slowest is told last."""
+        """Wait until the key of lock "n" has the given value on each node, even the slowest."""
 
         async def matches() -> bool:
             return await self.get_values() == [*values]
@@ -89,13 +89,13 @@ class QuorumNodes:
         await wait_until(matches)
 
     async def wait_for_lease(self, lease: Lease) -> str:
-        """Wait until each has *lease* with its fencing token; returns what stands there."""
+        """Wait until every node stores `lease` and its fencing token. Return the stored value."""
         value = f"{lease.owner_token}/{lease.fencing_token}"
         await self.wait_for_values(*[value] * len(self.servers))
         return value
 
     async def leftovers(self) -> dict[int, list[str]]:
-        """What should not be there when nobody holds, by node."""
+        """Return the keys that should not exist while no lock is held, by node."""
         by_node = {
             node: await keys.leftover_keys(admin, ignore_tombstones=True)
             for node, admin in enumerate(self.admins)
@@ -103,12 +103,13 @@ class QuorumNodes:
         return {node: names for node, names in by_node.items() if names}
 
     async def wait_until_clean(self) -> None:
-        """Wait until nothing is left anywhere: a slow node may be told last."""
+        """Wait until no node has leftover keys. A slow node may receive a release late."""
 
         async def are_empty() -> bool:
             return await self.leftovers() == {}
 
-        await wait_until(are_empty, 20.0)  # Less than the default TTL, so expiry cannot pass it.
+        # The timeout is shorter than the default TTL, so that expiry cannot hide a leaked key.
+        await wait_until(are_empty, 20.0)
 
     def script_call_counts(self) -> list[int]:
         """Return the number of `EVALSHA` requests that each proxy has received."""
@@ -117,9 +118,10 @@ class QuorumNodes:
 
 @asynccontextmanager
 async def open_nodes(servers: list[LockServer]) -> AsyncIterator[QuorumNodes]:
-    """These servers, made well, with a proxy before each."""
+    """Reset the servers and start a proxy in front of each."""
     if not is_virtual():  # Virtual servers are new for each test.
-        reset_servers(servers)  # In this thread: what it starts dies with the thread.
+        # Not in a worker thread, because a restarted server dies with the thread that started it.
+        reset_servers(servers)
     async with AsyncExitStack() as stack:
         proxies = [await stack.enter_async_context(ChaosProxy(server.port)) for server in servers]
         nodes = QuorumNodes(servers, proxies)
@@ -140,7 +142,7 @@ def get_quorum_backend(locks: LockClient) -> QuorumBackend:
 
 
 def count_contenders(locks: LockClient) -> int:
-    """How many are kept alive, by more than the traceback of an error that nobody has."""
+    """Count the client's `QuorumContender` objects that survive garbage collection."""
     assert locks._runtime is not None
     gc.collect()
     contenders = [obj for obj in gc.get_objects() if type(obj) is QuorumContender]
@@ -160,13 +162,13 @@ async def is_absent(nodes: QuorumNodes, *which: int) -> bool:
 
 
 DRIFTS = [0, 5 * 10**14, 10**15, 2 * 10**15, 3 * 10**15]
-"""How far the counters of the nodes are ahead of the clock, in microseconds: years."""
+"""How far each node's fencing counter is ahead of the clock, in microseconds (up to 95 years)."""
 
 MAJORITIES = list(itertools.combinations(range(5), 3))
 
 
 async def skew_fencing_counters(nodes: QuorumNodes) -> None:
-    """As if each node's clock went differently, or had lost its counter."""
+    """Set different counters on the nodes, as clock skew or data loss would."""
     now_us = time.time_ns() // 1000
     for node, ahead in enumerate(DRIFTS):
         await nodes.set_value(FENCE, now_us + ahead, node)

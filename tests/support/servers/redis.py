@@ -1,7 +1,4 @@
-"""Servers as people run them: a cluster, Sentinels, TLS, a Unix socket, users with few rights.
-
-What a user of the server must be allowed so that locks work: the least, as rules of the ACL.
-"""
+"""Redis deployments for tests: Cluster, Sentinel, TLS, Unix sockets and ACL users."""
 
 from __future__ import annotations
 
@@ -38,7 +35,7 @@ from tests.support.internals import (
 )
 from tests.support.proxy import ChaosProxy
 
-# For the prefix "aiodlock:"; with another one the two patterns change, and nothing else.
+# The minimum ACL rules that locks need. With another prefix, only the two patterns change.
 MINIMAL_PERMISSIONS: Final = (
     "~aiodlock:*",
     "&aiodlock:*",
@@ -48,27 +45,27 @@ MINIMAL_PERMISSIONS: Final = (
     *("+publish", "+subscribe"),
 )
 
-# What redis-py needs besides, to find its way in a cluster.
+# Additional permissions that redis-py needs for cluster discovery.
 CLUSTER_PERMISSIONS: Final = ("+cluster|slots", "+command")
 
 
 def denial_pattern(command: str) -> str:
-    """A pattern for a refusal that names *command*; Redis 6.2 and 7.0 do not say what a script may."""
+    """Return a regex for a denial of `command`. Redis 6.2 and 7.0 omit its name in scripts."""
     return rf"{command}|script can't run this command or subcommand"
 
 
 HOST = "127.0.0.1"
 SLOTS = 16384
 NODE_TIMEOUT_S = 1.0
-"""After which the nodes of a cluster take one that is silent for dead."""
+"""How long a cluster node can be unresponsive before the others consider it failed."""
 DOWN_AFTER_S = 0.3
-"""After which Sentinels take a silent master for dead."""
+"""How long the master can be unresponsive before the Sentinels consider it down."""
 START_TIMEOUT_S = 20.0
 SERVICE = "locks"
 
 
 def admin_client(server: LockServer) -> Redis:
-    """Looks at one server from outside; with the shortest of handshakes, for it is made often."""
+    """Return a client for inspecting a server. Tests create many, so the handshake is minimal."""
     return Redis.from_url(server.url, decode_responses=True, protocol=3, **NO_DRIVER_INFO_OPTIONS)
 
 
@@ -83,9 +80,10 @@ async def get_info(server: LockServer, section: str) -> dict[str, Any]:
 
 
 async def wait_until_healthy(find_problem: Callable[[], Awaitable[str]]) -> None:
-    """Return once *find_problem* has nothing more to tell; it looks at the clock itself.
+    """Poll until `find_problem` returns an empty string, for at most `START_TIMEOUT_S`.
 
-    (Not `until`: on 3.11 redis-py swallows a cancel now and then, and with it a timeout.)
+    This checks the clock instead of using `asyncio.timeout`, because redis-py occasionally
+    swallows a cancellation on Python 3.11.
     """
     deadline = time.monotonic() + START_TIMEOUT_S
     while problem := await find_problem():
@@ -128,7 +126,7 @@ async def wait_for_waiters(locks: LockClient, name: str, n: int) -> None:
 
 
 async def extend_with_retry(lease: Lease) -> None:
-    """Extend it as often as no server answers, which may be so during an outage."""
+    """Extend the lease, retrying for as long as the server is unreachable."""
     while True:
         try:
             assert await lease.extend() > lease.ttl * 0.9
@@ -138,11 +136,11 @@ async def extend_with_retry(lease: Lease) -> None:
             return
 
 
-# A cluster.
+# Redis Cluster.
 
 
 class LocalCluster:
-    """Three primaries, each with a third of the slots, and perhaps a replica of each."""
+    """Three primaries with a third of the slots each, and optionally one replica per primary."""
 
     def __init__(self, nodes: list[LockServer], ids: list[str]) -> None:
         self.nodes = nodes
@@ -160,7 +158,7 @@ class LocalCluster:
         return self._get_shard_node(await self._get_shard(slot), 1)
 
     async def has_moved(self, slot: int, primary: LockServer) -> bool:
-        """Whether, in the eyes of the others, *slot* has another primary than that one."""
+        """Return whether another node reports that `primary` no longer owns `slot`."""
         for node in self.nodes:
             if node is not primary:
                 shards = await execute_command(node, "CLUSTER", "SLOTS")
@@ -170,7 +168,7 @@ class LocalCluster:
     def find_name_on_node(
         self, node: LockServer, owners: dict[int, LockServer], *, nth: int = 0
     ) -> str:
-        """The *nth* name whose keys *node* has; *owners* as `owners()` gave them."""
+        """Return the `nth` lock name stored on `node`. `owners` comes from `get_slot_owners`."""
         candidates = map("job {}".format, range(1000))
         return [name for name in candidates if owners[lock_slot(name)] is node][nth]
 
@@ -183,7 +181,7 @@ class LocalCluster:
         }
 
     async def begin_move(self, slot: int, source: LockServer, target: LockServer) -> None:
-        """From now on *slot* is half there and half here; no key has moved yet."""
+        """Mark `slot` as migrating from `source` to `target`, without moving any keys."""
         self._moving = slot, source, target
         await execute_command(
             target, "CLUSTER", "SETSLOT", slot, "IMPORTING", self._node_id(source)
@@ -199,7 +197,7 @@ class LocalCluster:
         return sorted(keys)
 
     async def end_move(self, slot: int, source: LockServer, target: LockServer) -> None:
-        """*slot* is *target*'s; the keys that came meanwhile are moved first."""
+        """Move the remaining keys, assign `slot` to `target`, and wait until all nodes agree."""
         self._moving = None
         await self.move_keys(slot, source, target)
         for node in (target, source):
@@ -215,13 +213,13 @@ class LocalCluster:
         await wait_until_healthy(find_disagreement)
 
     async def wait_healthy(self) -> None:
-        """Wait until every node is there, agrees with the others, and has what it is to have."""
-        if self._moving is not None:  # Left so by a test that failed.
+        """Wait until all nodes are up, agree on the slot map, and are replicating."""
+        if self._moving is not None:  # A failed test left a migration unfinished.
             await self.end_move(*self._moving)
         await wait_until_healthy(self._find_problem)
 
     async def flush(self) -> None:
-        """Drop every key, and with them the copies at the replicas."""
+        """Delete all keys on the primaries, and through replication on the replicas."""
         for node in self.nodes:
             if (await get_info(node, "replication"))["role"] == "master":
                 await execute_command(node, "FLUSHALL")
@@ -279,7 +277,7 @@ def _find_shard(shards: list[list[Any]], slot: int) -> list[Any]:
 
 @asynccontextmanager
 async def start_cluster(*, replicas: bool = False) -> AsyncIterator[LocalCluster]:
-    """Three primaries, and with *replicas* one of each; ready after about 2 s."""
+    """Start three primaries, with one replica each if `replicas` is set. Takes about 2 s."""
     options = (
         *("--cluster-enabled", "yes", "--cluster-node-timeout", str(int(NODE_TIMEOUT_S * 1000))),
         *("--cluster-require-full-coverage", "no", "--repl-diskless-sync-delay", "0"),
@@ -304,7 +302,7 @@ async def start_cluster(*, replicas: bool = False) -> AsyncIterator[LocalCluster
 
 
 async def _check_handshake(node: LockServer, other_id: str) -> str:
-    """What *node* knows, unless it has met the other."""
+    """Return "" if `node` has completed its handshake with `other_id`, or else its node list."""
     known = dict(_parse_cluster_nodes(await execute_command(node, "CLUSTER", "NODES")))
     return str(known) if "handshake" in known.get(other_id, "handshake") else ""
 
@@ -313,11 +311,11 @@ def _parse_cluster_nodes(nodes: str) -> list[tuple[str, str]]:
     return [(fields[0], fields[2]) for fields in map(str.split, nodes.splitlines())]
 
 
-# Sentinels.
+# Redis Sentinel.
 
 
 class _SentinelServer(LockServer):
-    """One Sentinel: a server that insists on a file of its own to write to."""
+    """A Sentinel process, which requires its own writable configuration file."""
 
     def __init__(self, master_port: int) -> None:
         super().__init__()
@@ -329,7 +327,7 @@ class _SentinelServer(LockServer):
 
     def _spawn(self, port: int) -> None:
         if self._dir is None:
-            super()._spawn(port)  # For what it prepares beside the process.
+            super()._spawn(port)  # Called only to set up the working directory.
             self.kill()
         assert self._dir is not None
         file = self._dir / "sentinel.conf"
@@ -345,7 +343,7 @@ class _SentinelServer(LockServer):
 
 
 class SentinelDeployment:
-    """A master with its replica, watched by three Sentinels; the two may change places."""
+    """A master and a replica, monitored by three Sentinels. A failover swaps their roles."""
 
     def __init__(self, servers: list[LockServer], sentinels: list[LockServer]) -> None:
         self.servers = servers
@@ -360,7 +358,7 @@ class SentinelDeployment:
             yield await stack.enter_async_context(manager.master_for(service, **options))
 
     async def get_master(self) -> LockServer:
-        """Who is master in the eyes of the first Sentinel."""
+        """Return the master according to the first Sentinel."""
         _, port = await execute_command(
             self.sentinels[0], "SENTINEL", "GET-MASTER-ADDR-BY-NAME", SERVICE
         )
@@ -386,7 +384,8 @@ class SentinelDeployment:
         await wait_until_healthy(find_problem)
 
     async def heal(self) -> None:
-        """Both are up, the master of the Sentinels is one and the other follows it; empty."""
+        """Bring both servers up, restore replication from the current master, and delete all keys.
+        """
         ensure_running(self.servers)
         master, replica = await self.get_master(), await self.get_replica()
         # The Sentinels would do this too, after ten seconds.
@@ -396,11 +395,11 @@ class SentinelDeployment:
         await execute_command(master, "FLUSHALL")
 
     async def find_problem(self) -> str:
-        """What keeps everybody from seeing one master, with one replica that follows it."""
+        """Return "" if all Sentinels see one master with one connected replica, or the problem."""
         try:
             return await self._check_topology()
         except (RedisError, OSError) as error:
-            return str(error)  # It changes sides at this moment.
+            return str(error)  # A server is changing roles.
 
     async def _check_topology(self) -> str:
         master = await self.get_master()
@@ -442,7 +441,7 @@ async def start_sentinels() -> AsyncIterator[SentinelDeployment]:
 
 @dataclass(frozen=True)
 class TlsProxy:
-    """What terminates TLS before a server; `ca_file` signed it, `wrong_ca_file` did not."""
+    """A TLS-terminating proxy. `ca_file` signed its certificate, and `wrong_ca_file` did not."""
 
     port: int
     ca_file: Path
@@ -454,7 +453,7 @@ class TlsProxy:
 
 @asynccontextmanager
 async def start_tls_proxy(server_port: int) -> AsyncIterator[TlsProxy]:
-    """TLS before *server_port*: the servers in wheels are built without it."""
+    """Start a TLS proxy for `server_port`, because the servers in wheels are built without TLS."""
     authority, wrong_authority = trustme.CA(), trustme.CA()
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert(HOST).configure_cert(context)
@@ -466,7 +465,7 @@ async def start_tls_proxy(server_port: int) -> AsyncIterator[TlsProxy]:
             yield TlsProxy(proxy.port, *files)
 
 
-# A Unix socket, and users.
+# Unix sockets and ACL users.
 
 
 @asynccontextmanager
@@ -487,11 +486,11 @@ class AclUser:
 
 
 class NoTokenError(Exception):
-    """As the libraries of clouds raise them: no error of redis-py's, nor of the system's."""
+    """Like an error from a cloud SDK, this is neither a `RedisError` nor an `OSError`."""
 
 
 class FlakyCredentialProvider(CredentialProvider):
-    """Provides the credentials of `user`, or of the default user, unless `is_unavailable` is set."""
+    """Provides the credentials of `user` or the default user. Raises while `is_unavailable`."""
 
     def __init__(self, user: AclUser | None = None) -> None:
         self.is_unavailable = False
@@ -505,7 +504,7 @@ class FlakyCredentialProvider(CredentialProvider):
 
 @asynccontextmanager
 async def create_acl_user(server: LockServer, *rules: str) -> AsyncIterator[AclUser]:
-    """Somebody new who may do what *rules* of the ACL say, and nothing else."""
+    """Create a temporary user whose only permissions are the given ACL rules."""
     acl_user = AclUser(f"u{secrets.token_hex(4)}", secrets.token_hex(8))
     login = ("reset", "on", "resetchannels", f">{acl_user.password}")
     await execute_command(server, "ACL", "SETUSER", acl_user.name, *login, *rules)

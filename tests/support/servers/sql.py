@@ -1,4 +1,4 @@
-"""Every kind of connection that a fence takes, on a real PostgreSQL and on SQLite."""
+"""Factories for every PostgreSQL and SQLite connection type that `SqlFence` supports."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.polling import wait_until
 
 
 class PostgresDatabase:
-    """A running PostgreSQL."""
+    """Helpers for a running PostgreSQL server."""
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -53,7 +53,7 @@ class PostgresDatabase:
 
 @dataclass
 class SqlConnection:
-    """One connection as a test uses it: what a fence gets, SQL, and transactions."""
+    """A driver's connection, with a uniform way to run queries and transactions."""
 
     connection: Any
     fetch_all: Callable[[str], Any]
@@ -68,7 +68,7 @@ ConnectionFactory: TypeAlias = Callable[[str], AbstractAsyncContextManager[SqlCo
 
 @contextlib.asynccontextmanager
 async def connect_asyncpg(url: str) -> AsyncIterator[SqlConnection]:
-    """A connection that begins transactions when told."""
+    """Open an asyncpg connection, which uses explicit transactions."""
     connection = await asyncpg.connect(url)
     try:
         yield SqlConnection(connection, connection.fetch, connection.transaction)
@@ -78,14 +78,14 @@ async def connect_asyncpg(url: str) -> AsyncIterator[SqlConnection]:
 
 @contextlib.asynccontextmanager
 async def connect_asyncpg_pool(url: str) -> AsyncIterator[SqlConnection]:
-    """The pool's proxy of one."""
+    """Acquire a connection proxy from an asyncpg pool."""
     async with asyncpg.create_pool(url, min_size=1) as pool, pool.acquire() as connection:
         yield SqlConnection(connection, connection.fetch, connection.transaction)
 
 
 @contextlib.asynccontextmanager
 async def connect_psycopg(url: str) -> AsyncIterator[SqlConnection]:
-    """A connection that begins transactions by itself."""
+    """Open a psycopg connection, which starts transactions implicitly."""
     async with await psycopg.AsyncConnection.connect(url) as connection:
         yield SqlConnection(
             connection, _make_psycopg_fetch(connection), _make_transaction(connection)
@@ -94,7 +94,7 @@ async def connect_psycopg(url: str) -> AsyncIterator[SqlConnection]:
 
 @contextlib.asynccontextmanager
 async def connect_psycopg_autocommit(url: str) -> AsyncIterator[SqlConnection]:
-    """With transactions opened by hand, as rows in dictionaries, with placeholders of its own."""
+    """Open a psycopg connection with explicit transactions, dict rows and `$1` placeholders."""
     factories: Any = {"row_factory": dict_row, "cursor_factory": psycopg.AsyncRawCursor}
     async with await psycopg.AsyncConnection.connect(
         url, autocommit=True, **factories
@@ -113,7 +113,7 @@ def _make_psycopg_fetch(connection: psycopg.AsyncConnection[Any]) -> Callable[[s
 
 @contextlib.asynccontextmanager
 async def connect_sqlite3(path: str) -> AsyncIterator[SqlConnection]:
-    """A blocking connection, which begins transactions by itself."""
+    """Open a blocking sqlite3 connection, which starts transactions implicitly."""
     connection = sqlite3.connect(path, timeout=0)
     connection.row_factory = _as_dict
 
@@ -132,7 +132,7 @@ async def connect_sqlite3(path: str) -> AsyncIterator[SqlConnection]:
 
 
 def aiosqlite_factory(*, explicit_begin: bool) -> ConnectionFactory:
-    """In a thread of its own; by hand: the user's code says BEGIN, for a deferred transaction."""
+    """Return an aiosqlite factory. With `explicit_begin`, transactions use a deferred BEGIN."""
 
     @contextlib.asynccontextmanager
     async def connect(path: str) -> AsyncIterator[SqlConnection]:
@@ -160,7 +160,7 @@ def _as_dict(cursor: sqlite3.Cursor, row: tuple[Any, ...]) -> dict[str, Any]:
 def _make_transaction(
     connection: Any, begin: str = ""
 ) -> Callable[[], AbstractAsyncContextManager[Any]]:
-    """A transaction that the library begins by itself, if it is not given a statement."""
+    """Return a transaction factory. Without a `begin` statement, the driver begins implicitly."""
 
     @contextlib.asynccontextmanager
     async def transaction() -> AsyncIterator[Any]:
@@ -178,7 +178,7 @@ def _make_transaction(
 
 @contextlib.asynccontextmanager
 async def sqlalchemy_engine(url: str, **options: Any) -> AsyncIterator[AsyncEngine]:
-    """SQLAlchemy on *url*, each of whose connections is closed when it is given back."""
+    """Yield a SQLAlchemy engine with connection pooling disabled."""
     engine = create_async_engine(url, poolclass=NullPool, **options)
     try:
         yield engine
@@ -187,7 +187,7 @@ async def sqlalchemy_engine(url: str, **options: Any) -> AsyncIterator[AsyncEngi
 
 
 def to_sqlalchemy_url(url: str, driver: str = "asyncpg") -> str:
-    """What SQLAlchemy takes, for a URL of PostgreSQL or a path for SQLite."""
+    """Convert a PostgreSQL URL or a SQLite path to a SQLAlchemy URL."""
     if url.startswith("postgresql:"):
         return url.replace("postgresql:", f"postgresql+{driver}:")
     return f"sqlite+aiosqlite:///{url}?timeout=0"
@@ -199,7 +199,7 @@ def sqlalchemy_factory(
     *,
     autobegin: bool = False,
 ) -> ConnectionFactory:
-    """SQLAlchemy with or without its object mapper; *autobegin*: it begins transactions."""
+    """Return a SQLAlchemy connection or session factory. `autobegin` skips explicit `begin()`."""
 
     @contextlib.asynccontextmanager
     async def connect(url: str) -> AsyncIterator[SqlConnection]:
@@ -223,7 +223,6 @@ def sqlalchemy_factory(
 
 @contextlib.asynccontextmanager
 async def _scoped_session(engine: AsyncEngine) -> AsyncIterator[Any]:
-    """A session that is shared by name."""
     scoped = async_scoped_session(async_sessionmaker(engine), scopefunc=lambda: None)
     try:
         yield scoped

@@ -1,4 +1,4 @@
-"""Real servers of ZooKeeper, out of Debian's package: one alone, or three together."""
+"""Real ZooKeeper servers for tests: a standalone server or an ensemble of three."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ JAR = Path("/usr/share/java/zookeeper.jar")
 MIN_SESSION_TIMEOUT_S = 3.0
 TICK_S = 0.5
 START_TIMEOUT_S = 60.0
-"""Java on a busy machine."""
+"""The JVM starts slowly on a busy machine."""
 
 
 class ZooKeeperServer(LockServer):
-    """Its data outlives `restart`. *settings* are lines of its zoo.cfg."""
+    """A ZooKeeper process. `settings` are extra lines for zoo.cfg. Its data survives `restart`."""
 
     def __init__(self, *settings: str, number: int = 0) -> None:
         super().__init__()
@@ -34,11 +34,11 @@ class ZooKeeperServer(LockServer):
 
     @property
     def mode(self) -> str:
-        """One of "standalone", "leader" and "follower"; "" while it serves nobody."""
+        """The server's role: "standalone", "leader" or "follower", or "" if it is not serving."""
         return self.send_command("srvr", 1).partition("Mode: ")[2].partition("\n")[0]
 
     def send_command(self, command: str, timeout_s: float = 30) -> str:
-        """Its answer to a command of four letters; "" for none."""
+        """Send a four-letter command and return the response, or "" if there is none."""
         with (
             contextlib.suppress(OSError),
             socket.create_connection(("127.0.0.1", self.port), timeout_s) as sock,
@@ -76,7 +76,7 @@ class ZooKeeperServer(LockServer):
         ]
 
     def _is_ready(self) -> bool:
-        """One of several only listens: it cannot serve before the others are there."""
+        """An ensemble member only needs to listen, as it cannot serve until its peers start."""
         deadline = time.monotonic() + START_TIMEOUT_S
         while self.process.poll() is None and time.monotonic() < deadline:
             if self.send_command("ruok", 1) if self._number else self.mode:
@@ -87,7 +87,7 @@ class ZooKeeperServer(LockServer):
 
 @contextlib.contextmanager
 def start_ensemble(*settings: str) -> Iterator[list[ZooKeeperServer]]:
-    """Three that have a leader."""
+    """Start three servers and wait until they have elected a leader."""
     lines = [f"server.{n}=127.0.0.1:{_find_free_port()}:{_find_free_port()}" for n in (1, 2, 3)]
     with contextlib.ExitStack() as stack:
         servers = [
@@ -98,7 +98,7 @@ def start_ensemble(*settings: str) -> Iterator[list[ZooKeeperServer]]:
 
 
 def wait_for_leader(servers: list[ZooKeeperServer]) -> ZooKeeperServer:
-    """Blocks until all of them serve."""
+    """Block until all servers are serving, and return the leader."""
     deadline = time.monotonic() + START_TIMEOUT_S
     while not all(modes := [server.mode for server in servers]) or "leader" not in modes:
         assert time.monotonic() < deadline, modes

@@ -1,1 +1,1 @@
-"""Virtual time for tests marked `virtual`: an event loop, and a Redis server that lives in it."""
+"""An event loop with a virtual clock, and fake servers that run inside it."""

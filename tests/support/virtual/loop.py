@@ -18,10 +18,13 @@ import pytest
 
 from tests.support.internals import _clock
 
-LATENCY_S: Final = 50e-6  # One way. Without it, a loop that polls the server would stop the clock.
-TURN_S: Final = 5e-6  # The same for a loop that spins on `sleep(0)`.
+# One-way latency. Without it, a loop that polls the server would stop the clock.
+LATENCY_S: Final = 50e-6
+# The cost of a loop iteration, so that spinning on `sleep(0)` advances the clock.
+TURN_S: Final = 5e-6
 EPOCH_S: Final = 1_800_000_000.0
-BOOTTIME_AHEAD_S: Final = 5000.0  # As after a suspend, so that mixing the two clocks fails a test.
+# Offset the two clocks, as a system suspend does, so that mixing them up fails a test.
+BOOTTIME_AHEAD_S: Final = 5000.0
 
 
 class VirtualLoop(asyncio.BaseEventLoop):

@@ -1,6 +1,6 @@
-"""fakeredis behind RESP on the virtual network: redis-py, hiredis and our Lua run unchanged.
+"""fakeredis served over RESP on the virtual network, so redis-py and Lua scripts run unchanged.
 
-This file has every private name of fakeredis that the tests use.
+All of the tests' uses of private fakeredis names are in this file.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ PUSH_TYPES = (b"message", b"smessage", b"pmessage")
 
 
 class VirtualServer:
-    """Stands in for `LockServer`."""
+    """A virtual replacement for `LockServer`."""
 
     def __init__(self, loop: VirtualLoop) -> None:
         self._loop = loop
@@ -68,7 +68,7 @@ class _Connection(FakeSocket, asyncio.Protocol):
         self.data_received(b"")
 
     def data_received(self, data: bytes) -> None:
-        """A paused server still runs, later, what a client sent before it hung up."""
+        """Buffer data while paused, and run it on resume even if the client has disconnected."""
         self._unread += data
         if self._host.is_paused or self not in self._host.connections:
             return
@@ -84,7 +84,7 @@ class _Connection(FakeSocket, asyncio.Protocol):
         self.transport.close()
 
     def _process_command(self, fields: list[bytes]) -> None:
-        """Adds MONITOR, which fakeredis lacks; it shows a command's first two words."""
+        """Add MONITOR, which fakeredis lacks. It reports only the first two words of a command."""
         if fields[0].upper() == b"MONITOR":
             self._is_monitor = True
             self.transport.write(b"+OK\r\n")
