@@ -44,9 +44,9 @@ async def test_tasks_for_one_invoice_run_sequentially_in_token_order(
         await check_output("enqueue.py", cwd=tmp_path)
         for _ in range(3):
             await worker.expect_line("end 42")
-    turns = [line.split() for line in worker.lines if line.startswith(("begin ", "end "))]
-    assert [what for what, *_ in turns] == ["begin", "end"] * 3
-    tokens = [int(token) for what, _, token in turns if what == "begin"]
+    events = [line.split() for line in worker.lines if line.startswith(("begin ", "end "))]
+    assert [event for event, *_ in events] == ["begin", "end"] * 3
+    tokens = [int(token) for event, _, token in events if event == "begin"]
     assert tokens == sorted(set(tokens))
 
 
@@ -57,9 +57,9 @@ async def test_second_taskiq_worker_takes_over_from_killed_worker(
     changes = (("idle_timeout=60_000", "idle_timeout=1_000"), ("ttl=10", "ttl=3"))
     hangs = (WORK_SNIPPET, "asyncio.sleep(60)")
     write_files("Taskiq", server.url, tmp_path, *changes, hangs)
-    async with PythonProcess(*WORKER_COMMANDS["Taskiq"], cwd=tmp_path, env=BUFFERED_ENV) as doomed:
+    async with PythonProcess(*WORKER_COMMANDS["Taskiq"], cwd=tmp_path, env=BUFFERED_ENV) as killed:
         await check_output("enqueue.py", cwd=tmp_path)
-        *_, before = (await doomed.expect_line("begin 42")).split()
+        *_, before = (await killed.expect_line("begin 42")).split()
     write_files("Taskiq", server.url, tmp_path, *changes)
     async with PythonProcess(*WORKER_COMMANDS["Taskiq"], cwd=tmp_path, env=BUFFERED_ENV) as other:
         await asyncio.sleep(1.0)  # Wait for idle_timeout to pass on the server's clock.
@@ -77,10 +77,10 @@ async def test_worker_adopts_lease_handed_over_by_request(
     (tmp_path / "tasks.py").write_text(tasks.replace(conftest.DOCS_REDIS_URL, server.url))
     (tmp_path / "app.py").write_text(app)
     async with (
-        PythonProcess("-m", "uvicorn", "app:app", "--port", "0", cwd=tmp_path) as site,
+        PythonProcess("-m", "uvicorn", "app:app", "--port", "0", cwd=tmp_path) as web,
         httpx2.AsyncClient(timeout=HANG_TIMEOUT_S) as client,
     ):
-        *_, address = (await site.expect_line("running on")).partition("running on ")
+        *_, address = (await web.expect_line("running on")).partition("running on ")
         export = f"{address.split()[0]}/accounts/7/export"
         assert [(await client.post(export)).status_code for _ in range(2)] == [202, 423]
         async with PythonProcess("-m", "saq", "tasks.settings", cwd=tmp_path) as worker:

@@ -259,7 +259,7 @@ InvoiceLease = Annotated[Lease, Locked("invoice:{invoice_id}", wait_timeout=30)]
 def make_invoice_app(
     locks: LockClient, work: GatedHandler | None = None, **options: Any
 ) -> FastAPI:
-    """Create an app that runs `work` under an invoice's lock. `/hasty` does not wait for it."""
+    """Create an app that runs `work` under an invoice's lock. `/nowait` does not wait for it."""
     app = create_app(locks, **options)
 
     async def charge(invoice_id: int, lease: InvoiceLease) -> str:
@@ -268,14 +268,14 @@ def make_invoice_app(
             await work(lease.name)
         return lease.name
 
-    async def hasty(
+    async def charge_nowait(
         invoice_id: int,
         lease: Annotated[Lease, Locked("invoice:{invoice_id}", wait_timeout=0)],
     ) -> str:
         return await charge(invoice_id, lease)
 
     app.get("/invoices/{invoice_id}")(charge)
-    app.get("/hasty/{invoice_id}")(hasty)
+    app.get("/nowait/{invoice_id}")(charge_nowait)
     return app
 
 

@@ -14,7 +14,7 @@ NAME = "reports:daily"
 
 def lock_classes_supporting(method: str, argument: str) -> pytest.MarkDecorator:
     """Parametrize over both lock classes, skipping redis-py's if `method` lacks `argument`."""
-    has_it = argument in inspect.signature(getattr(RedisPyLock, method)).parameters
+    has_argument = argument in inspect.signature(getattr(RedisPyLock, method)).parameters
     reason = f"Lock.{method} of this redis-py has no argument {argument}"
-    theirs = pytest.param(RedisPyLock, marks=pytest.mark.skipif(not has_it, reason=reason))
-    return pytest.mark.parametrize("lock_class", [theirs, OurLock], ids=["redis-py", "drop-in"])
+    upstream = pytest.param(RedisPyLock, marks=pytest.mark.skipif(not has_argument, reason=reason))
+    return pytest.mark.parametrize("lock_class", [upstream, OurLock], ids=["redis-py", "drop-in"])

@@ -71,8 +71,8 @@ def app(make_client: MakeClient, work: GatedHandler) -> FastAPI:
 
 @pytest.fixture
 async def site(app: FastAPI) -> AsyncIterator[RunningApp]:
-    async with serve_app(app) as made:
-        yield made
+    async with serve_app(app) as running:
+        yield running
 
 
 async def _is_free(redis: Redis) -> bool:
@@ -89,15 +89,13 @@ async def force_lease_loss(redis: Redis, lease: Lease) -> None:
 # Lock names and options.
 
 
-async def test_requests_are_serialized_per_lock_name(
-    site: RunningApp, work: GatedHandler
-) -> None:
+async def test_requests_are_serialized_per_lock_name(site: RunningApp, work: GatedHandler) -> None:
     requests = [site.start_request(f"/invoices/{number}") for number in (1, 2, 1, 2)]
     await wait_until(lambda: len(work.started) == 2)
     assert sorted(work.started) == ["invoice:1", "invoice:2"]
     work.gate.set()
-    answers = [answer.json() for answer in await asyncio.gather(*requests)]
-    assert answers == ["invoice:1", "invoice:2", "invoice:1", "invoice:2"]
+    responses = [response.json() for response in await asyncio.gather(*requests)]
+    assert responses == ["invoice:1", "invoice:2", "invoice:1", "invoice:2"]
     assert len(work.started) == 4
 
 
@@ -150,7 +148,7 @@ SAMPLE_UUID = "6B1B3D4C-0000-4000-8000-00000000000A"
 
 
 @pytest.mark.parametrize(
-    ("path", "handler", "asked", "expected"),
+    ("path", "handler", "url_path", "expected"),
     [
         ("/{id}", make_echo_handler("n:{id}", id=int), "/042", "n:42"),
         ("/{id}", _handler_with_default, "/042", "n:42"),
@@ -196,12 +194,12 @@ SAMPLE_UUID = "6B1B3D4C-0000-4000-8000-00000000000A"
     ],
 )
 async def test_name_template_uses_parsed_path_parameters(
-    app: FastAPI, path: str, handler: Callable[..., Any], asked: str, expected: str
+    app: FastAPI, path: str, handler: Callable[..., Any], url_path: str, expected: str
 ) -> None:
-    """"042" and "42" must share a lock, or two requests could work on the same invoice."""
+    """The IDs 042 and 42 must share a lock, or two requests could work on the same invoice."""
     app.get(path, response_model=None)(handler)
     async with asgi_client(app) as client:
-        assert (await client.get(asked)).json() == expected
+        assert (await client.get(url_path)).json() == expected
 
 
 def _name_from_query(invoice: Annotated[int, fastapi.Query()]) -> str:
@@ -225,7 +223,7 @@ async def _name_from_user(name: Annotated[str, Depends(_get_user)]) -> AsyncIter
 
 
 @pytest.mark.parametrize(
-    ("name_of", "request_parts", "expected"),
+    ("get_name", "request_parts", "expected"),
     [
         (_name_from_query, {"params": {"invoice": "042"}}, "invoice:42"),
         (_name_from_header, {"headers": {"Idempotency-Key": "abc"}}, "payment:abc"),
@@ -235,9 +233,9 @@ async def _name_from_user(name: Annotated[str, Depends(_get_user)]) -> AsyncIter
     ],
 )
 async def test_name_dependency_can_use_query_header_or_body(
-    app: FastAPI, name_of: Callable[..., Any], request_parts: dict[str, Any], expected: str
+    app: FastAPI, get_name: Callable[..., Any], request_parts: dict[str, Any], expected: str
 ) -> None:
-    app.post("/")(make_echo_handler(name_of))
+    app.post("/")(make_echo_handler(get_name))
     async with asgi_client(app) as client:
         assert (await client.post("/", **request_parts)).json() == expected
 
@@ -282,8 +280,8 @@ async def test_invalid_path_parameter_or_lock_name_gets_422(
     """The response has FastAPI's validation error format, and no lock is acquired."""
     app.get("/texts/{text}")(make_echo_handler("text:{text}", text=str))
     async with asgi_client(app) as client:
-        answer = await client.get(path)
-    assert (answer.status_code, answer.json()["detail"][0]["loc"]) == (422, where)
+        response = await client.get(path)
+    assert (response.status_code, response.json()["detail"][0]["loc"]) == (422, where)
     assert await redis.keys() == []
 
 
@@ -348,21 +346,21 @@ async def test_held_lock_gets_configured_status_without_holder_details(
     app, other = make_invoice_app(make_client(), **options), make_client(label="secret")
     async with serve_app(app) as site:
         async with other.lock("invoice:42"):
-            answer = await site.get("/hasty/42")
-        assert (await site.get("/hasty/42")).status_code == 200
-    assert (answer.status_code, answer.headers["Retry-After"]) == (status, retry_after)
-    assert answer.json() == {"detail": "The resource is locked. Try again later."}
+            response = await site.get("/nowait/42")
+        assert (await site.get("/nowait/42")).status_code == 200
+    assert (response.status_code, response.headers["Retry-After"]) == (status, retry_after)
+    assert response.json() == {"detail": "The resource is locked. Try again later."}
 
 
 async def test_credential_provider_failure_gets_503(server: LockServer) -> None:
-    cloud = redis_servers.FlakyCredentialProvider()
-    cloud.is_unavailable = True
+    provider = redis_servers.FlakyCredentialProvider()
+    provider.is_unavailable = True
     async with (
-        Redis(port=server.port, credential_provider=cloud) as redis,
+        Redis(port=server.port, credential_provider=provider) as redis,
         LockClient(redis, request_timeout=0.2) as locks,
         serve_app(make_invoice_app(locks)) as site,
     ):
-        assert (await site.get("/hasty/42")).status_code == 503
+        assert (await site.get("/nowait/42")).status_code == 503
 
 
 async def test_permission_error_gets_500_and_is_logged(
@@ -370,21 +368,21 @@ async def test_permission_error_gets_500_and_is_logged(
 ) -> None:
     """The response must not reveal details of the server's configuration."""
     async with (
-        redis_servers.create_acl_user(server, "+@connection") as blind,
-        serve_app(make_invoice_app(make_client(blind.url(server)))) as site,
+        redis_servers.create_acl_user(server, "+@connection") as user,
+        serve_app(make_invoice_app(make_client(user.url(server)))) as site,
     ):
-        answer = await site.get("/invoices/42")
-    assert answer.status_code == 500
-    assert answer.json() == {"detail": "The request failed because of an internal lock error."}
+        response = await site.get("/invoices/42")
+    assert response.status_code == 500
+    assert response.json() == {"detail": "The request failed because of an internal lock error."}
     levels = [record.levelno for record in caplog.records if "with status 500" in record.message]
     assert levels == [logging.ERROR]
 
 
 async def test_key_of_wrong_type_gets_500(site: RunningApp, redis: Redis) -> None:
     await redis.hset(INVOICE_42_KEY, "a", "b")
-    answer = await site.get("/invoices/42")
-    assert answer.status_code == 500
-    assert "Retry-After" not in answer.headers
+    response = await site.get("/invoices/42")
+    assert response.status_code == 500
+    assert "Retry-After" not in response.headers
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
@@ -405,18 +403,18 @@ async def test_request_that_loses_its_lock_is_cancelled_and_gets_409(
     async with serve_app(app) as site:
         request = site.start_request("/invoices/42")
         await wait_until(lambda: work.started)
-        assert (await site.get("/hasty/42")).status_code == 423
+        assert (await site.get("/nowait/42")).status_code == 423
         if end == "done":
             work.gate.set()
         elif end == "lost":
             await force_lease_loss(redis, work.leases[0])
         else:
             await locks.aclose()
-        answer = await request
+        response = await request
         assert await leftover_keys(redis) == []
-    assert answer.status_code == status
+    assert response.status_code == status
     if end != "done":
-        assert answer.json() == {"detail": "The lock was lost while processing the request."}
+        assert response.json() == {"detail": "The lock was lost while processing the request."}
         assert work.cancelled == ["invoice:42"]
 
 
@@ -431,9 +429,9 @@ async def test_request_with_a_stale_fence_gets_409(
         await fence.claim(Grant(lease.name, lease.fencing_token + 1))
         await fence.claim(lease)
 
-    answer = await site.get("/42")
-    assert answer.status_code == 409
-    assert answer.json() == {"detail": "The lock was lost to a newer request."}
+    response = await site.get("/42")
+    assert response.status_code == 409
+    assert response.json() == {"detail": "The lock was lost to a newer request."}
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
@@ -447,8 +445,8 @@ async def test_handler_exception_takes_precedence_over_lost_lease(
             await redis.delete(INVOICE_42_KEY)
         raise fastapi.HTTPException(402, "no money")
 
-    answer = await site.get("/42")
-    assert (answer.status_code, answer.json()) == (402, {"detail": "no money"})
+    response = await site.get("/42")
+    assert (response.status_code, response.json()) == (402, {"detail": "no money"})
     assert await leftover_keys(redis) == []
 
 
@@ -466,7 +464,9 @@ async def test_lock_timeout_inside_handler_gets_423(
 
 
 @pytest.mark.parametrize("when", ["constructor", "before", "after"])
-async def test_custom_exception_handler_takes_precedence(make_client: MakeClient, locks: LockClient, when: str) -> None:
+async def test_custom_exception_handler_takes_precedence(
+    make_client: MakeClient, locks: LockClient, when: str
+) -> None:
     async def own(request: Request, error: Exception) -> Response:
         assert isinstance(error, LockTimeout)
         return JSONResponse({"busy": error.name}, 429)
@@ -482,8 +482,8 @@ async def test_custom_exception_handler_takes_precedence(make_client: MakeClient
     async def handler(lease: Annotated[Lease, Locked("a", wait_timeout=0)]) -> None: ...
 
     async with serve_app(app) as site, locks.lock("a"):
-        answer = await site.get("/")
-    assert (answer.status_code, answer.json()) == (429, {"busy": "a"})
+        response = await site.get("/")
+    assert (response.status_code, response.json()) == (429, {"busy": "a"})
 
 
 # install() and client selection.
@@ -518,7 +518,7 @@ async def test_second_install_replaces_first(make_client: MakeClient, locks: Loc
     app = make_invoice_app(make_client(prefix="first:"))
     install(app, locks, timeout_status=409)
     async with serve_app(app) as site, make_client().lock("invoice:42"):
-        assert (await site.get("/hasty/42")).status_code == 409
+        assert (await site.get("/nowait/42")).status_code == 409
 
 
 async def test_missing_install_error_names_the_fix(caplog: pytest.LogCaptureFixture) -> None:
@@ -542,9 +542,9 @@ async def test_apps_sharing_a_router_use_their_own_clients(make_client: MakeClie
         app.include_router(router)
     outer.mount("/inner", inner)
     async with serve_app(outer) as site:
-        answers = [(await site.get(path)).json() for path in ("/who", "/inner/who")]
+        responses = [(await site.get(path)).json() for path in ("/who", "/inner/who")]
     await inner.state.aiodlock.aclose()  # The lifespan of a mounted app does not run.
-    assert answers == ["outer", "inner"]
+    assert responses == ["outer", "inner"]
 
 
 async def test_locks_argument_overrides_installed_client(
@@ -759,21 +759,21 @@ async def test_cancelled_request_releases_lock_or_leaves_queue(
     assert work.cancelled == ["invoice:7"]
 
 
-@pytest.mark.parametrize("patience", [None, 0])
+@pytest.mark.parametrize("grace_s", [None, 0])
 async def test_shutdown_leaves_no_keys(
-    app: FastAPI, work: GatedHandler, redis: Redis, patience: int | None
+    app: FastAPI, work: GatedHandler, redis: Redis, grace_s: int | None
 ) -> None:
     """The holder and the waiter either finish during the shutdown or are cancelled by uvicorn."""
-    async with serve_app(app, timeout_graceful_shutdown=patience) as site:
+    async with serve_app(app, timeout_graceful_shutdown=grace_s) as site:
         requests = [site.start_request("/invoices/42"), site.start_request("/invoices/42")]
         await wait_until(partial(redis.exists, f"{INVOICE_42_KEY}:queue"))
         site.uvicorn.should_exit = True
-        if patience is None:
+        if grace_s is None:
             await asyncio.sleep(0)
             work.gate.set()
-        answers = await asyncio.gather(*requests, return_exceptions=True)
-    statuses = {getattr(answer, "status_code", type(answer)) for answer in answers}
-    if patience is None:
+        responses = await asyncio.gather(*requests, return_exceptions=True)
+    statuses = {getattr(response, "status_code", type(response)) for response in responses}
+    if grace_s is None:
         assert statuses == {200}
     else:
         assert statuses <= {500, httpx2.RemoteProtocolError, httpx2.ReadError}
@@ -804,7 +804,7 @@ async def test_sync_handler_runs_to_completion_after_lease_loss(
     app: FastAPI, site: RunningApp, redis: Redis
 ) -> None:
     """A thread cannot be cancelled, so the request and its dependencies stay open until it ends."""
-    seen, leases, let_go = list[str](), list[Lease](), asyncio.Event()
+    seen, leases, may_finish = list[str](), list[Lease](), asyncio.Event()
 
     def session() -> Iterator[str]:
         try:
@@ -816,7 +816,7 @@ async def test_sync_handler_runs_to_completion_after_lease_loss(
     def charge(invoice_id: int, lease: InvoiceLease, own: Annotated[str, Depends(session)]) -> None:
         leases.append(lease)
         seen.append("begun")
-        while not let_go.is_set():
+        while not may_finish.is_set():
             time.sleep(0.005)
         with pytest.raises(LeaseLostError):
             lease.check()
@@ -827,7 +827,7 @@ async def test_sync_handler_runs_to_completion_after_lease_loss(
     await force_lease_loss(redis, leases[0])
     assert (await site.get("/unknown/path")).status_code == 404  # Let the loop run meanwhile.
     assert not request.done()
-    let_go.set()
+    may_finish.set()
     assert (await request).status_code == 409
     assert seen == ["begun", "ended", "session closed"]
 
@@ -867,7 +867,7 @@ def rooms(server: LockServer) -> FastAPI:
 
 def expect_denial(client: TestClient, path: str) -> WebSocketDisconnect:
     with pytest.raises(WebSocketDisconnect) as denied, client.websocket_connect(path):
-        raise AssertionError("let in")
+        raise AssertionError("the connection was accepted")
     return denied.value
 
 
@@ -893,7 +893,9 @@ def test_websocket_without_denial_extension_is_closed_with_1013(rooms: FastAPI) 
         assert expect_denial(client, "/rooms/7").code == 1013
 
 
-def test_websocket_that_loses_its_lock_is_closed_with_1011(rooms: FastAPI, server: LockServer) -> None:
+def test_websocket_that_loses_its_lock_is_closed_with_1011(
+    rooms: FastAPI, server: LockServer
+) -> None:
     """An HTTP status cannot be sent after the connection has been accepted."""
     with (
         TestClient(rooms) as client,
@@ -923,38 +925,40 @@ async def test_two_processes_never_overlap_even_if_one_is_killed(
 ) -> None:
     """Under load, requests that wait get a 200, and requests that do not wait may get a 423."""
     journal, stop = tmp_path / "journal", asyncio.Event()
-    both = doomed, other = UvicornProcess(server, journal), UvicornProcess(server, journal)
+    both = victim, other = UvicornProcess(server, journal), UvicornProcess(server, journal)
 
     async def load(site: UvicornProcess, path: str) -> None:
         while not stop.is_set() and await site.post(path):
             pass
 
     async def overlaps_without_a_lock() -> bool:
-        await asyncio.gather(doomed.post("/unlocked/0"), other.post("/unlocked/0"))
+        await asyncio.gather(victim.post("/unlocked/0"), other.post("/unlocked/0"))
         return bool(fastapi_apps.find_overlaps(fastapi_apps.read_intervals(journal)))
 
-    async with doomed, other:
+    async with victim, other:
         await wait_until(overlaps_without_a_lock)  # The negative control.
         journal.write_text("")
         async with asyncio.TaskGroup() as group:
             for site in both:
                 for path in (*("/wait/1", "/wait/2") * 3, "/try/1", "/try/2"):
                     group.create_task(load(site, path))
-            group.create_task(doomed.post("/wait/3?work_s=60"))
+            group.create_task(victim.post("/wait/3?work_s=60"))
             await wait_until(lambda: "begin 3" in journal.read_text(), 30)
             # The slow request above guarantees that the process holds this lock when it is killed.
             group.create_task(load(other, "/wait/3"))
             await wait_until(lambda: min(site.statuses["wait", 200] for site in both) > 60, 30)
-            await doomed.kill()
+            await victim.kill()
             before = other.statuses["wait", 200]
             await wait_until(lambda: other.statuses["wait", 200] > before + 60, 30)
             await wait_until(lambda: journal.read_text().count("end 3") > 1, 30)
             seen = len(journal.read_text())
             await wait_until(lambda: all(f"begin {n}" in journal.read_text()[seen:] for n in "12"))
             stop.set()
-        turns = fastapi_apps.read_intervals(journal, doomed)
-    assert fastapi_apps.find_overlaps(turns) == []
-    after = {turn.invoice for turn in turns if turn.begin_ns > (doomed.killed_ns or 0)}
+        intervals = fastapi_apps.read_intervals(journal, victim)
+    assert fastapi_apps.find_overlaps(intervals) == []
+    after = {
+        interval.invoice for interval in intervals if interval.begin_ns > (victim.killed_ns or 0)
+    }
     assert after == {"1", "2", "3"}
     for site in both:
         assert site.statuses["try", 423]

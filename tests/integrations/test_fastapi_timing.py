@@ -42,16 +42,16 @@ async def test_request_without_a_server_gets_503(
     async with asgi_client(make_invoice_app(make_client(proxy.url, request_timeout=0.2))) as served:
 
         async def is_ok() -> bool:
-            return (await served.get("/hasty/42")).status_code == 200
+            return (await served.get("/nowait/42")).status_code == 200
 
         assert await is_ok()
         proxy.black_hole()
-        answer = await served.get("/hasty/42")
+        response = await served.get("/nowait/42")
         proxy.heal(deliver=False)
         await wait_until(is_ok)
-    assert (answer.status_code, answer.headers["Retry-After"]) == (503, "1")
-    assert answer.json() == {"detail": "The lock server is unavailable. Try again later."}
-    assert "'/hasty/42' failed with status 503" in caplog.text
+    assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
+    assert response.json() == {"detail": "The lock server is unavailable. Try again later."}
+    assert "'/nowait/42' failed with status 503" in caplog.text
 
 
 async def test_watchdog_extends_the_lease_of_a_request_and_cancels_it_on_loss(

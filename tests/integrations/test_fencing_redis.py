@@ -41,7 +41,7 @@ TOPOLOGIES = [
 
 
 @pytest.fixture(params=TOPOLOGIES)
-async def store(
+async def client(
     request: pytest.FixtureRequest, server: LockServer, optional_cluster: LocalCluster | None
 ) -> AsyncIterator[RedisClient]:
     """A client connected to an empty server, for each topology."""
@@ -61,8 +61,8 @@ async def store(
 
 
 @pytest.fixture
-def fence(store: RedisClient) -> RedisFence:
-    return RedisFence(store)
+def fence(client: RedisClient) -> RedisFence:
+    return RedisFence(client)
 
 
 async def read_value(redis: Any, key: str) -> str | None:
@@ -70,14 +70,14 @@ async def read_value(redis: Any, key: str) -> str | None:
     return value.decode() if isinstance(value, bytes) else value
 
 
-async def test_claim_with_a_larger_token_is_stored(store: RedisClient, fence: RedisFence) -> None:
+async def test_claim_with_a_larger_token_is_stored(client: RedisClient, fence: RedisFence) -> None:
     """The key has no TTL, because an expired fence would accept stale holders."""
     await fence.claim(FIRST)
     await fence.claim(THIRD)
-    text = await read_value(store, KEY)
+    text = await read_value(client, KEY)
     assert text is not None
     assert text.startswith("103/")
-    assert await store.pttl(KEY) == -1
+    assert await client.pttl(KEY) == -1
 
 
 async def test_claim_by_a_term_rejects_the_previous_leader(fence: RedisFence) -> None:
@@ -86,17 +86,17 @@ async def test_claim_by_a_term_rejects_the_previous_leader(fence: RedisFence) ->
             await fence.claim(previous)
         async with locks.election(NAME) as term:
             await fence.claim(term)
-            with pytest.raises(StaleFenceError) as refused:
+            with pytest.raises(StaleFenceError) as caught:
                 await fence.write(previous)
-    assert (refused.value.name, refused.value.stored_token) == (NAME, term.number)
+    assert (caught.value.name, caught.value.stored_token) == (NAME, term.number)
 
 
 @pytest.mark.parametrize("late", [FIRST, SECOND])
 async def test_claim_with_older_or_equal_token_is_rejected(fence: RedisFence, late: Grant) -> None:
     await fence.claim(SECOND)
-    with pytest.raises(StaleFenceError) as refused:
+    with pytest.raises(StaleFenceError) as caught:
         await fence.claim(late)
-    error = refused.value
+    error = caught.value
     assert (error.name, error.fencing_token, error.stored_token) == (NAME, late.fencing_token, 102)
 
 
@@ -107,15 +107,15 @@ async def test_tokens_are_compared_exactly(fence: RedisFence, smaller: int, larg
     """Comparing tokens as strings or as Lua floats would get these pairs wrong."""
     await fence.claim(Grant(NAME, smaller))
     await fence.claim(Grant(NAME, larger))
-    with pytest.raises(StaleFenceError) as refused:
+    with pytest.raises(StaleFenceError) as caught:
         await fence.claim(Grant(NAME, smaller))
-    assert refused.value.stored_token == larger
+    assert caught.value.stored_token == larger
     with pytest.raises(StaleFenceError):
         await fence.write(Grant(NAME, smaller))
     assert await fence.write(Grant(NAME, larger)) == []
 
 
-async def test_write_returns_the_replies(store: RedisClient, fence: RedisFence) -> None:
+async def test_write_returns_the_replies(client: RedisClient, fence: RedisFence) -> None:
     await fence.claim(FIRST)
     replies = await fence.write(
         FIRST,
@@ -125,20 +125,20 @@ async def test_write_returns_the_replies(store: RedisClient, fence: RedisFence) 
         ("INCRBYFLOAT", "{account:1}:share", 0.5),
     )
     assert replies[1:3] == [None, 10]
-    assert await read_value(store, TOTAL_KEY) == "10"
-    assert await read_value(store, "{account:1}:share") == "0.5"
+    assert await read_value(client, TOTAL_KEY) == "10"
+    assert await read_value(client, "{account:1}:share") == "0.5"
 
 
 @pytest.mark.parametrize(("grant", "token"), [(FIRST, 102), (THIRD, 102), (Grant("x", 7), None)])
 async def test_write_with_another_token_runs_nothing(
-    store: RedisClient, fence: RedisFence, grant: Grant, token: int | None
+    client: RedisClient, fence: RedisFence, grant: Grant, token: int | None
 ) -> None:
     """Covers an older token, a newer token that has not claimed, and an unclaimed name."""
     await fence.claim(SECOND)
-    with pytest.raises(StaleFenceError) as refused:
+    with pytest.raises(StaleFenceError) as caught:
         await fence.write(grant, ("SET", f"{{{grant.name}}}:total", 1))
-    assert refused.value.stored_token == token
-    assert await read_value(store, f"{{{grant.name}}}:total") is None
+    assert caught.value.stored_token == token
+    assert await read_value(client, f"{{{grant.name}}}:total") is None
 
 
 @pytest.mark.parametrize("transaction", [False, True])
@@ -151,8 +151,8 @@ async def test_write_in_a_pipeline_guards_its_own_commands(redis: Redis, transac
         pipeline.set("seen", "1")
         fence.queue(pipeline, SECOND, ("RPUSH", key, "b"), ("LLEN", key))
         fence.queue(pipeline, FIRST, ("RPUSH", key, "a"))
-        _, sound, stale = await pipeline.execute()
-    assert fence.replies(SECOND, sound) == [1, 1]
+        _, accepted, stale = await pipeline.execute()
+    assert fence.replies(SECOND, accepted) == [1, 1]
     with pytest.raises(StaleFenceError) as caught:
         fence.replies(FIRST, stale)
     assert (caught.value.fencing_token, caught.value.stored_token) == (101, 102)
@@ -164,40 +164,40 @@ async def test_queue_rejects_non_pipeline(redis: Redis) -> None:
         RedisFence(redis).queue(redis, FIRST, ("SET", "a", "b"))  # type: ignore[arg-type]
 
 
-async def test_write_stops_at_first_failing_command(store: RedisClient, fence: RedisFence) -> None:
+async def test_write_stops_at_first_failing_command(client: RedisClient, fence: RedisFence) -> None:
     """Earlier commands stay applied, and later ones do not run."""
     await fence.claim(FIRST)
     with pytest.raises(ResponseError, match="WRONGTYPE"):
         await fence.write(
             FIRST, ("SET", TOTAL_KEY, 1), ("HSET", TOTAL_KEY, "field", 1), ("SET", TOTAL_KEY, 2)
         )
-    assert await read_value(store, TOTAL_KEY) == "1"
+    assert await read_value(client, TOTAL_KEY) == "1"
 
 
-async def test_concurrent_claim_once_has_one_winner(store: RedisClient, fence: RedisFence) -> None:
+async def test_concurrent_claim_once_has_one_winner(client: RedisClient, fence: RedisFence) -> None:
     """The claim's key expires only if `ttl` is given."""
     won = await asyncio.gather(*(fence.claim_once("task:1") for _ in range(20)))
     assert sorted(won) == [False] * 19 + [True]
-    assert await store.pttl("aiodlock-fence:once:{task:1}") == -1
+    assert await client.pttl("aiodlock-fence:once:{task:1}") == -1
     assert await fence.claim_once("task:2", ttl=60) is True
     assert await fence.claim_once("task:2", ttl=120) is False
-    assert 30_000 < await store.pttl("aiodlock-fence:once:{task:2}") <= 60_000
+    assert 30_000 < await client.pttl("aiodlock-fence:once:{task:2}") <= 60_000
 
 
 async def test_write_from_holder_paused_past_its_ttl_is_rejected(
-    store: RedisClient, fence: RedisFence, locks: LockClient
+    client: RedisClient, fence: RedisFence, locks: LockClient
 ) -> None:
     """With real leases, the second holder claims the fence before the first one resumes."""
     lock = locks.lock(NAME, ttl=0.2, auto_extend=False, on_lost="raise")
-    with pytest.raises(StaleFenceError) as refused:
+    with pytest.raises(StaleFenceError) as caught:
         async with lock as paused:
             await fence.claim(paused)
             async with locks.lock(NAME).acquire(wait_timeout=30) as lease:
                 await fence.claim(lease)
                 await fence.write(lease, ("SET", TOTAL_KEY, "of the second"))
             await fence.write(paused, ("SET", TOTAL_KEY, "of the first"))
-    assert refused.value.stored_token == lease.fencing_token
-    assert await read_value(store, TOTAL_KEY) == "of the second"
+    assert caught.value.stored_token == lease.fencing_token
+    assert await read_value(client, TOTAL_KEY) == "of the second"
 
 
 async def test_retried_claim_is_idempotent(proxy: ChaosProxy, redis: Redis) -> None:
@@ -239,9 +239,9 @@ async def test_lost_reply_without_retry_raises_connection_error(proxy: ChaosProx
         proxy.drop_replies(1, close=True)
         with pytest.raises(RedisConnectionError):
             await RedisFence(redis).claim(FIRST)
-        with pytest.raises(StaleFenceError) as refused:
+        with pytest.raises(StaleFenceError) as caught:
             await RedisFence(redis).claim(FIRST)
-        assert refused.value.stored_token == FIRST.fencing_token
+        assert caught.value.stored_token == FIRST.fencing_token
 
 
 async def test_key_escapes_hash_tags_and_can_be_overridden(redis: Redis) -> None:
@@ -266,7 +266,9 @@ async def test_key_escapes_hash_tags_and_can_be_overridden(redis: Redis) -> None
         (ValueError, Redis(), {"prefix": "a" * 129}),
     ],
 )
-def test_constructor_rejects_invalid_arguments(error: type[Exception], redis: Any, options: dict[str, Any]) -> None:
+def test_constructor_rejects_invalid_arguments(
+    error: type[Exception], redis: Any, options: dict[str, Any]
+) -> None:
     with pytest.raises(error, match="must be"):
         RedisFence(redis, **options)
 
@@ -280,7 +282,9 @@ def test_constructor_rejects_invalid_arguments(error: type[Exception], redis: An
         (TypeError, {"name": None}),
     ],
 )
-async def test_claim_once_rejects_invalid_arguments(redis: Redis, error: type[Exception], claim: dict[str, Any]) -> None:
+async def test_claim_once_rejects_invalid_arguments(
+    redis: Redis, error: type[Exception], claim: dict[str, Any]
+) -> None:
     """Names follow the rules for lock names. A permanent claim uses ttl=None, not infinity."""
     with pytest.raises(error, match=f"{next(iter(claim))} must be"):
         await RedisFence(redis).claim_once(**{"name": "task:1", **claim})
@@ -314,9 +318,9 @@ async def test_replies_raises_error_returned_by_pipeline(redis: Redis) -> None:
 
 
 async def test_credential_provider_failure_raises_connection_error(server: LockServer) -> None:
-    cloud = redis_servers.FlakyCredentialProvider()
-    cloud.is_unavailable = True
-    async with Redis(port=server.port, credential_provider=cloud) as redis:
+    provider = redis_servers.FlakyCredentialProvider()
+    provider.is_unavailable = True
+    async with Redis(port=server.port, credential_provider=provider) as redis:
         with pytest.raises(RedisConnectionError, match="no token"):
             await RedisFence(redis).claim(FIRST)
 
@@ -341,9 +345,9 @@ async def test_stale_holder_is_rejected_for_every_lock_type(
             assert late.fencing_token == number
             # Simulate the holder being paused for longer than its TTL.
             await redis.delete(*await leftover_keys(redis))
-            async with LOCK_TYPES[kind](others) as next_one:
-                newer = get_lease(next_one).fencing_token
-                await fence.claim(get_lease(next_one))
+            async with LOCK_TYPES[kind](others) as successor:
+                newer = get_lease(successor).fencing_token
+                await fence.claim(get_lease(successor))
                 with pytest.raises(StaleFenceError):
                     await fence.claim(late)
     assert late.state == "lost"
@@ -352,7 +356,9 @@ async def test_stale_holder_is_rejected_for_every_lock_type(
         assert number < newer < get_lease(entered).fencing_token
 
 
-def test_resp3_is_rejected_if_redis_py_mistakes_pushes_for_replies(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resp3_is_rejected_if_redis_py_mistakes_pushes_for_replies(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A CLIENT TRACKING push could claim a task twice or make a rejected write look applied."""
     monkeypatch.setattr("redis.__version__", "6.2.0")
     RedisFence(Redis(protocol=3))

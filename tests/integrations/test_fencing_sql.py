@@ -59,7 +59,7 @@ class DatabaseHarness:
         self._url = url
         self.postgres = postgres
 
-    def desk(self) -> AbstractAsyncContextManager[SqlConnection]:
+    def connect(self) -> AbstractAsyncContextManager[SqlConnection]:
         return self._open(self._url)
 
     async def after(self, older: AbstractAsyncContextManager[Any], newer: Any) -> Any:
@@ -91,34 +91,34 @@ async def harness(request: pytest.FixtureRequest, tmp_path: Path) -> DatabaseHar
     kind: str = request.param
     postgres = request.getfixturevalue("postgres") if kind in POSTGRES_CONNECTIONS else None
     url = await postgres.reset() if postgres else str(tmp_path / "database")
-    made = DatabaseHarness(kind, url, postgres)
-    async with made.desk() as desk, desk.transaction():
-        await fence.create_tables(desk.connection)
-        await desk.fetch_all("CREATE TABLE accounts (id INTEGER PRIMARY KEY, total INTEGER)")
-        await desk.fetch_all("INSERT INTO accounts VALUES (1, 100)")
-    return made
+    result = DatabaseHarness(kind, url, postgres)
+    async with result.connect() as db, db.transaction():
+        await fence.create_tables(db.connection)
+        await db.fetch_all("CREATE TABLE accounts (id INTEGER PRIMARY KEY, total INTEGER)")
+        await db.fetch_all("INSERT INTO accounts VALUES (1, 100)")
+    return result
 
 
 @pytest.fixture
 async def a(harness: DatabaseHarness) -> AsyncIterator[SqlConnection]:
-    async with harness.desk() as desk:
-        yield desk
+    async with harness.connect() as db:
+        yield db
 
 
 @pytest.fixture
 async def b(harness: DatabaseHarness) -> AsyncIterator[SqlConnection]:
-    async with harness.desk() as desk:
-        yield desk
+    async with harness.connect() as db:
+        yield db
 
 
-async def claim(desk: SqlConnection, grant: Grant | Lease) -> None:
-    async with desk.transaction():
-        await fence.claim(desk.connection, grant)
+async def claim(db: SqlConnection, grant: Grant | Lease) -> None:
+    async with db.transaction():
+        await fence.claim(db.connection, grant)
 
 
-async def check(desk: SqlConnection, grant: Grant) -> None:
-    async with desk.transaction():
-        await fence.check(desk.connection, grant)
+async def check(db: SqlConnection, grant: Grant) -> None:
+    async with db.transaction():
+        await fence.check(db.connection, grant)
 
 
 @pytest.mark.parametrize("late", [FIRST, SECOND])
@@ -127,11 +127,11 @@ async def test_claim_with_older_or_equal_token_rolls_back_transaction(
 ) -> None:
     """Writes made earlier in the transaction are undone."""
     await claim(a, SECOND)
-    with pytest.raises(StaleFenceError) as refused:
+    with pytest.raises(StaleFenceError) as caught:
         async with a.transaction():
             await a.fetch_all("UPDATE accounts SET total = 0")
             await fence.claim(a.connection, late)
-    assert (refused.value.fencing_token, refused.value.stored_token) == (late.fencing_token, 102)
+    assert (caught.value.fencing_token, caught.value.stored_token) == (late.fencing_token, 102)
     async with a.transaction():
         assert (await a.fetch_value(SELECT_TOTAL), await a.fetch_value(SELECT_TOKEN)) == (100, 102)
 
@@ -169,9 +169,9 @@ async def test_check_with_another_token_fails(
 ) -> None:
     """Covers an older token, a newer token that has not claimed, and an unclaimed name."""
     await claim(a, SECOND)
-    with pytest.raises(StaleFenceError) as refused:
+    with pytest.raises(StaleFenceError) as caught:
         await check(a, grant)
-    assert (refused.value.name, refused.value.stored_token) == (grant.name, stored)
+    assert (caught.value.name, caught.value.stored_token) == (grant.name, stored)
 
 
 async def test_each_name_has_its_own_token(a: SqlConnection) -> None:
@@ -263,30 +263,30 @@ async def test_claim_before_reading_prevents_lost_update(
 ) -> None:
     """Both holders read before either writes, and the writes arrive in token order."""
 
-    async def read(desk: SqlConnection) -> int:
-        async with desk.transaction():
-            return int(await desk.fetch_value(SELECT_TOTAL))
+    async def read(db: SqlConnection) -> int:
+        async with db.transaction():
+            return int(await db.fetch_value(SELECT_TOTAL))
 
-    async def write(desk: SqlConnection, total: int, grant: Grant | None = None) -> None:
-        async with desk.transaction():
+    async def write(db: SqlConnection, total: int, grant: Grant | None = None) -> None:
+        async with db.transaction():
             if grant is not None:
-                await fence.check(desk.connection, grant)
-            await desk.fetch_all(f"UPDATE accounts SET total = {total}")
+                await fence.check(db.connection, grant)
+            await db.fetch_all(f"UPDATE accounts SET total = {total}")
 
     # Checking tokens only on write would not prevent this lost update, as the writes are in order.
-    of_a, of_b = await read(a), await read(b)
-    await write(a, of_a + 10)
-    await write(b, of_b + 1)
+    total_a, total_b = await read(a), await read(b)
+    await write(a, total_a + 10)
+    await write(b, total_b + 1)
     assert await read(a) == 101
 
     # When each holder claims before reading, a's write is rejected, and a can redo its work.
     await claim(a, FIRST)
-    of_a = await read(a)
+    total_a = await read(a)
     await claim(b, SECOND)
-    of_b = await read(b)
+    total_b = await read(b)
     with pytest.raises(StaleFenceError):
-        await write(a, of_a + 10, FIRST)
-    await write(b, of_b + 1, SECOND)
+        await write(a, total_a + 10, FIRST)
+    await write(b, total_b + 1, SECOND)
     await claim(a, THIRD)
     await write(a, await read(a) + 10, THIRD)
     assert await read(a) == 112
@@ -297,7 +297,7 @@ async def test_write_from_holder_paused_past_its_ttl_is_rejected(
 ) -> None:
     """With real leases, the second holder claims the fence before the first one resumes."""
     lock = locks.lock(NAME, ttl=0.2, auto_extend=False, on_lost="raise")
-    with pytest.raises(StaleFenceError) as refused:
+    with pytest.raises(StaleFenceError) as caught:
         async with lock as paused:
             await claim(a, paused)
             async with locks.lock(NAME).acquire(wait_timeout=30) as lease:
@@ -305,7 +305,7 @@ async def test_write_from_holder_paused_past_its_ttl_is_rejected(
             async with a.transaction():
                 await a.fetch_all("UPDATE accounts SET total = 0")
                 await fence.check(a.connection, paused)
-    assert refused.value.stored_token == lease.fencing_token
+    assert caught.value.stored_token == lease.fencing_token
     async with a.transaction():
         assert await a.fetch_value(SELECT_TOTAL) == 100
 
@@ -358,7 +358,9 @@ async def test_blocked_claim_under_strict_isolation_raises_serialization_error(
     assert once or await a.fetchval(SELECT_TOKEN) == 102
 
 
-async def test_check_with_stale_snapshot_raises_serialization_error(strict: tuple[Any, Any, str]) -> None:
+async def test_check_with_stale_snapshot_raises_serialization_error(
+    strict: tuple[Any, Any, str],
+) -> None:
     """The newer claim was committed after the transaction's first read."""
     a, b, level = strict
     async with a.transaction():
@@ -372,7 +374,7 @@ async def test_check_with_stale_snapshot_raises_serialization_error(strict: tupl
 
 
 async def test_fence_works_in_psycopg_pipeline_mode(postgres: PostgresDatabase) -> None:
-    """psycopg batches statements in pipeline mode, and the fence's query flushes the batch."""
+    """In pipeline mode, psycopg batches statements, and the fence's query flushes the batch."""
     async with await psycopg.AsyncConnection.connect(await postgres.reset()) as connection:
         await fence.create_tables(connection)
         async with connection.pipeline():
@@ -409,19 +411,19 @@ async def test_autocommit_connection_is_rejected(
     url, path = await postgres.reset(), str(tmp_path / "database")
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
-        of_asyncpg = (await enter(connect_asyncpg(url))).connection
-        of_sqlite = await enter(aiosqlite.connect(path, isolation_level=None))
+        asyncpg_connection = (await enter(connect_asyncpg(url))).connection
+        sqlite_connection = await enter(aiosqlite.connect(path, isolation_level=None))
         blocking = stack.enter_context(
             contextlib.closing(sqlite3.connect(path, isolation_level=None))
         )
-        connections = [of_asyncpg, of_sqlite, blocking]
+        connections = [asyncpg_connection, sqlite_connection, blocking]
         connections.append(await enter(await psycopg.AsyncConnection.connect(url, autocommit=True)))
         for where, driver in ((url, "asyncpg"), (url, "psycopg"), (path, "")):
             engine = sqlalchemy_engine(
                 to_sqlalchemy_url(where, driver), isolation_level="AUTOCOMMIT"
             )
             connections.append(await enter((await enter(engine)).connect()))
-        await fence.create_tables(of_asyncpg)
+        await fence.create_tables(asyncpg_connection)
         await fence.create_tables(blocking)
         for connection in connections:
             for call in (
@@ -431,15 +433,15 @@ async def test_autocommit_connection_is_rejected(
             ):
                 with pytest.raises(RuntimeError, match=NO_TRANSACTION_MESSAGE):
                     await call
-        for look in (of_asyncpg.fetch, of_sqlite.execute_fetchall):
-            assert list(await look(SELECT_TOKEN)) == []
-            assert list(await look("SELECT name FROM aiodlock_fence_once")) == []
+        for fetch in (asyncpg_connection.fetch, sqlite_connection.execute_fetchall):
+            assert list(await fetch(SELECT_TOKEN)) == []
+            assert list(await fetch("SELECT name FROM aiodlock_fence_once")) == []
 
 
 if sys.version_info >= (3, 12):  # sqlite3 added the `autocommit` option in Python 3.12.
 
     async def test_sqlite3_autocommit_option_is_detected(tmp_path: Path) -> None:
-        """aiosqlite hides the mode, so it is detected after the statement. BEGIN is allowed."""
+        """With aiosqlite, the mode is detected only after the statement. BEGIN is allowed."""
         path = str(tmp_path / "database")
         options: dict[str, Any] = {"autocommit": True}
         with contextlib.closing(sqlite3.connect(path, **options)) as connection:
@@ -478,11 +480,11 @@ async def test_sqlalchemy_begin_event_on_sqlite_is_supported(tmp_path: Path) -> 
 async def test_unsupported_connection_error_lists_supported_types(tmp_path: Path) -> None:
     engine = create_engine("sqlite://")
     with engine.connect() as blocking:
-        for stranger in (blocking, engine, "sqlite://", None, object()):
+        for unsupported in (blocking, engine, "sqlite://", None, object()):
             with pytest.raises(
                 TypeError, match=r"must be a SQLAlchemy AsyncSession or .* sqlite3 connection; got"
             ):
-                await fence.claim(stranger, FIRST)
+                await fence.claim(unsupported, FIRST)
     engine.dispose()
 
 
@@ -534,7 +536,7 @@ async def test_claim_rejects_nul_in_name_and_non_lease_argument() -> None:
 
 
 @pytest.mark.parametrize(
-    ("stored", "told"),
+    ("stored", "message"),
     [
         (None, "has not been claimed"),
         (6, "is claimed with token 6, not 7"),
@@ -542,13 +544,15 @@ async def test_claim_rejects_nul_in_name_and_non_lease_argument() -> None:
         (8, "Fencing token 7 for 'a' is stale: the fence was claimed with token 8"),
     ],
 )
-def test_stale_fence_error_is_picklable_and_describes_stored_token(stored: int | None, told: str) -> None:
+def test_stale_fence_error_is_picklable_and_describes_stored_token(
+    stored: int | None, message: str
+) -> None:
     """Process pools pickle the exceptions that workers raise."""
     error = StaleFenceError(name="a", fencing_token=7, stored_token=stored)
     again = pickle.loads(pickle.dumps(error))
     assert isinstance(error, LockError)
     assert (again.name, again.fencing_token, again.stored_token) == ("a", 7, stored)
-    assert told in str(again)
+    assert message in str(again)
 
 
 def test_ddl_matches_documentation() -> None:

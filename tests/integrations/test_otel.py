@@ -85,7 +85,9 @@ async def locks(telemetry: Telemetry) -> AsyncIterator[LockClient]:
         yield locks
 
 
-async def test_wait_and_hold_spans_are_children_of_callers_span(telemetry: Telemetry, locks: LockClient) -> None:
+async def test_wait_and_hold_spans_are_children_of_callers_span(
+    telemetry: Telemetry, locks: LockClient
+) -> None:
     """The hold span links to the wait span, and is not the parent of spans in the body."""
     with telemetry.tracer.start_as_current_span("request") as request:
         async with locks.lock("invoice:42") as lease:
@@ -97,14 +99,14 @@ async def test_wait_and_hold_spans_are_children_of_callers_span(telemetry: Telem
         assert span.parent.span_id == request.get_span_context().span_id
         assert span.status.status_code is StatusCode.UNSET
     assert [link.context for link in telemetry.hold.links] == [wait.context]
-    of_both = {
+    common = {
         "aiodlock.lock.name": "invoice:42",
         "aiodlock.lock.kind": "lock",
         "aiodlock.lock.holder": lease.holder,
     }
-    assert get_attributes(wait) == {**of_both, "aiodlock.lock.outcome": "acquired"}
+    assert get_attributes(wait) == {**common, "aiodlock.lock.outcome": "acquired"}
     assert get_attributes(telemetry.hold) == {
-        **of_both,
+        **common,
         "aiodlock.lock.fencing_token": lease.fencing_token,
         "aiodlock.lock.outcome": "released",
     }
@@ -124,11 +126,11 @@ async def test_waiter_spans_belong_to_waiting_task(telemetry: Telemetry, locks: 
     await first.release()
     await waiting
     (waiter,) = telemetry.spans("waiter")
-    for what in ("wait", "hold"):
-        parents = [span.parent for span in telemetry.spans(f"aiodlock.lock.{what}")]
+    for phase in ("wait", "hold"):
+        parents = [span.parent for span in telemetry.spans(f"aiodlock.lock.{phase}")]
         assert [parent and parent.span_id for parent in parents] == [None, waiter.context.span_id]
         # The SDK's default boundaries would put every duration under 5 s into one bucket.
-        (point,) = telemetry.points(f"aiodlock.lock.{what}.duration")
+        (point,) = telemetry.points(f"aiodlock.lock.{phase}.duration")
         assert point.explicit_bounds[:2] == (0.0005, 0.001)
         assert sum(1 for count in point.bucket_counts if count) >= 2
         assert point.max == pytest.approx(0.06, abs=0.002)
@@ -156,12 +158,12 @@ async def test_span_of_failed_job_records_exception(
             raise ValueError("no disk")
 
     await locks.run("x", work, retry=Backoff(initial=0.01))
-    failed, well = telemetry.spans("aiodlock.lock.hold")
+    failed, succeeded = telemetry.spans("aiodlock.lock.hold")
     assert failed.status.description == "no disk"
     assert [event.name for event in failed.events] == ["exception"]
     assert get_attributes(failed)["error.type"] == "ValueError"
     assert get_attributes(failed)["aiodlock.lock.outcome"] == "released"
-    assert well.status.status_code is StatusCode.UNSET
+    assert succeeded.status.status_code is StatusCode.UNSET
     assert telemetry.counted("aiodlock.job.failures", "error.type") == {"ValueError": 1}
 
 
@@ -270,5 +272,5 @@ try:
 except ImportError as error:
     print(error)
 """
-    says = "aiodlock.otel requires OpenTelemetry: pip install 'aiodlock[otel]'\n"
-    assert processes.run_script(script) == (0, says, "")
+    message = "aiodlock.otel requires OpenTelemetry: pip install 'aiodlock[otel]'\n"
+    assert processes.run_script(script) == (0, message, "")

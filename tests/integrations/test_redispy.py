@@ -69,7 +69,7 @@ def make(request: pytest.FixtureRequest, client: RedisClient) -> LockFactory:
 
 
 @pytest.fixture
-def ours(redis: Redis) -> RedisPyLock:
+def drop_in(redis: Redis) -> RedisPyLock:
     return redis.lock(NAME, timeout=100, lock_class=OurLock)
 
 
@@ -81,33 +81,33 @@ async def read_value(client: RedisClient, name: Any = NAME) -> bytes | None:
 # Behavior that both classes share.
 
 
-@pytest.mark.parametrize("life", [100, None])
+@pytest.mark.parametrize("ttl", [100, None])
 async def test_lock_stores_token_under_its_name(
-    client: RedisClient, make: LockFactory, life: int | None
+    client: RedisClient, make: LockFactory, ttl: int | None
 ) -> None:
     """Both classes must use the same format. Without a timeout, the key does not expire."""
-    lock = make(timeout=life)
+    lock = make(timeout=ttl)
     assert lock.local.token is None
     assert await lock.acquire() is True
     assert await read_value(client) == lock.local.token
     left_ms = await client.pttl(NAME)
-    assert 70_000 < left_ms <= 100_000 if life else left_ms == -1
+    assert 70_000 < left_ms <= 100_000 if ttl else left_ms == -1
     await lock.release()
     assert await read_value(client) is None
     assert lock.local.token is None
 
 
-@pytest.mark.parametrize("life", [None, 100])
+@pytest.mark.parametrize("ttl", [None, 100])
 @pytest.mark.parametrize("thread_local", [True, False])
 @pytest.mark.parametrize("token", ["job-7", b"job-7"])
 async def test_acquire_stores_custom_token(
-    client: RedisClient, make: LockFactory, token: Any, thread_local: bool, life: int | None
+    client: RedisClient, make: LockFactory, token: Any, thread_local: bool, ttl: int | None
 ) -> None:
     """The token may be str or bytes, and lets another process release the lock."""
-    lock = make(timeout=life, thread_local=thread_local)
+    lock = make(timeout=ttl, thread_local=thread_local)
     assert await lock.acquire(token=token)
     assert await read_value(client) == b"job-7" == lock.local.token
-    assert (await client.pttl(NAME) > 0) is (life is not None)
+    assert (await client.pttl(NAME) > 0) is (ttl is not None)
     other = make()
     other.local.token = b"job-7"
     assert await other.owned()
@@ -138,7 +138,9 @@ async def test_locked_is_true_for_everyone_and_owned_only_for_holder(make: LockF
 
 
 @pytest.mark.parametrize("left", [0, -0.2, -60])
-async def test_non_positive_blocking_timeout_still_makes_one_attempt(make: LockFactory, left: float) -> None:
+async def test_non_positive_blocking_timeout_still_makes_one_attempt(
+    make: LockFactory, left: float
+) -> None:
     """`blocking_timeout=deadline - now` can be zero or negative if the caller is late."""
     one, two = make(timeout=100), make(timeout=100, blocking_timeout=left)
     assert await one.acquire(blocking_timeout=left) is True
@@ -160,7 +162,9 @@ async def test_waiter_gets_the_lock_once_it_is_released(make: LockFactory) -> No
     await two.release()
 
 
-async def test_context_manager_holds_lock_until_exit(client: RedisClient, make: LockFactory) -> None:
+async def test_context_manager_holds_lock_until_exit(
+    client: RedisClient, make: LockFactory
+) -> None:
     """The block releases the lock if the body raises, and raises if the lock was lost."""
     with pytest.raises(ZeroDivisionError):
         async with make(timeout=100, blocking_timeout=30) as lock:
@@ -210,32 +214,34 @@ async def test_extend_adds_to_or_replaces_ttl(client: RedisClient, make: LockFac
     await lock.release()
 
 
-@pytest.mark.parametrize("word", ["extend", "reacquire"])
+@pytest.mark.parametrize("method", ["extend", "reacquire"])
 async def test_extending_unowned_lock_raises(
-    client: RedisClient, make: LockFactory, word: str
+    client: RedisClient, make: LockFactory, method: str
 ) -> None:
     """Usage errors are raised before any await. A lost lock is reported once the server replies."""
 
     def change(lock: RedisPyLock) -> Any:
-        return lock.extend(10) if word == "extend" else lock.reacquire()
+        return lock.extend(10) if method == "extend" else lock.reacquire()
 
-    with pytest.raises(LockError, match=f"Cannot {word} an unlocked lock"):
+    with pytest.raises(LockError, match=f"Cannot {method} an unlocked lock"):
         change(make(timeout=100))
     endless = make()
     await endless.acquire()
-    with pytest.raises(LockError, match=f"Cannot {word} a lock with no timeout"):
+    with pytest.raises(LockError, match=f"Cannot {method} a lock with no timeout"):
         change(endless)
     await endless.release()
     lock = make(timeout=100)
     await lock.acquire()
     await client.set(NAME, "another", px=50_000)
-    with pytest.raises(LockNotOwnedError, match=f"Cannot {word} a lock that's no longer owned"):
+    with pytest.raises(LockNotOwnedError, match=f"Cannot {method} a lock that's no longer owned"):
         await change(lock)
     assert await client.pttl(NAME) <= 50_000
 
 
 @pytest.mark.parametrize("name", ["ünï{x}", b"\xff\x00bytes"])
-async def test_name_may_be_unicode_or_bytes(client: RedisClient, make: LockFactory, name: Any) -> None:
+async def test_name_may_be_unicode_or_bytes(
+    client: RedisClient, make: LockFactory, name: Any
+) -> None:
     async with make(name, timeout=100) as lock:
         assert lock.name == name
         assert await client.exists(name)
@@ -319,8 +325,8 @@ async def test_drop_in_errors_include_lock_name(redis: Redis) -> None:
         "reacquire a lock that's no longer owned": lost.reacquire,
         "release a lock that's no longer owned": lost.release,
     }
-    for words, call in calls.items():
-        with pytest.raises(LockError, match=words) as error:
+    for message, call in calls.items():
+        with pytest.raises(LockError, match=message) as error:
             await call()
         assert error.value.lock_name == NAME
 
@@ -338,12 +344,12 @@ async def test_release_after_expiry_does_not_free_another_tasks_lock(
     await redis.delete(NAME)  # Simulate expiry.
     has_acquired, may_leave = asyncio.Event(), asyncio.Event()
 
-    async def next_one() -> None:
+    async def successor() -> None:
         async with shared:
             has_acquired.set()
             await may_leave.wait()
 
-    following = asyncio.create_task(next_one())
+    following = asyncio.create_task(successor())
     await has_acquired.wait()
     try:
         await shared.release()
@@ -355,34 +361,34 @@ async def test_release_after_expiry_does_not_free_another_tasks_lock(
     assert (following.exception() is None) is kept
 
 
-async def test_task_that_failed_to_acquire_cannot_release(ours: RedisPyLock) -> None:
+async def test_task_that_failed_to_acquire_cannot_release(drop_in: RedisPyLock) -> None:
     """This happens with `finally: await lock.release()` after `acquire` returned False."""
-    await ours.acquire()
+    await drop_in.acquire()
 
     async def refused() -> None:
-        assert not await ours.acquire(blocking=False)
-        assert ours.local.token is None
-        assert not await ours.owned()
-        await ours.release()
+        assert not await drop_in.acquire(blocking=False)
+        assert drop_in.local.token is None
+        assert not await drop_in.owned()
+        await drop_in.release()
 
     with pytest.raises(LockError):
         await asyncio.create_task(refused())
-    assert await ours.owned()
-    await ours.release()
+    assert await drop_in.owned()
+    await drop_in.release()
 
 
-async def test_task_that_never_called_acquire_can_release(ours: RedisPyLock) -> None:
+async def test_task_that_never_called_acquire_can_release(drop_in: RedisPyLock) -> None:
     """As in redis-py, one task can acquire the lock and another can extend and release it."""
 
     async def acquired() -> bytes:
-        assert await ours.acquire()
-        return bytes(ours.local.token)
+        assert await drop_in.acquire()
+        return bytes(drop_in.local.token)
 
-    assert await asyncio.create_task(acquired()) == ours.local.token
-    await ours.extend(5)
-    await ours.release()
-    assert not await ours.locked()
-    assert ours.local.token is None
+    assert await asyncio.create_task(acquired()) == drop_in.local.token
+    await drop_in.extend(5)
+    await drop_in.release()
+    assert not await drop_in.locked()
+    assert drop_in.local.token is None
 
 
 async def await_in_new_task(awaitable: Any) -> Any:
@@ -401,16 +407,18 @@ async def can_other_task_acquire(lock: RedisPyLock) -> bool:
     return await asyncio.create_task(acquires())
 
 
-async def test_call_awaited_in_new_task_belongs_to_calling_task(ours: RedisPyLock, redis: Redis) -> None:
+async def test_call_awaited_in_new_task_belongs_to_calling_task(
+    drop_in: RedisPyLock, redis: Redis
+) -> None:
     """`wait_for` and `gather` can run a coroutine in a new task."""
-    assert await await_in_new_task(ours.acquire())
-    token = ours.local.token
+    assert await await_in_new_task(drop_in.acquire())
+    token = drop_in.local.token
     assert await redis.get(NAME) == token.decode()
-    assert not await can_other_task_acquire(ours)
-    assert ours.local.token == token
-    assert await await_in_new_task(ours.owned())
-    await await_in_new_task(ours.extend(5))
-    await await_in_new_task(ours.release())
+    assert not await can_other_task_acquire(drop_in)
+    assert drop_in.local.token == token
+    assert await await_in_new_task(drop_in.owned())
+    await await_in_new_task(drop_in.extend(5))
+    await await_in_new_task(drop_in.release())
     assert not await redis.exists(NAME)
 
 
@@ -432,21 +440,23 @@ async def test_missing_timeout_warns_once(redis: Redis, caplog: pytest.LogCaptur
                 pass
         async with redis.lock(NAME, timeout=100, lock_class=OurLock):
             pass
-    said = [record.getMessage() for record in caplog.records if record.name == "aiodlock"]
-    assert said == [
+    messages = [record.getMessage() for record in caplog.records if record.name == "aiodlock"]
+    assert messages == [
         f"Lock {NAME!r} has no timeout: it will never be released if its holder crashes"
     ]
 
 
-async def test_each_acquisition_gets_a_new_token(ours: RedisPyLock) -> None:
+async def test_each_acquisition_gets_a_new_token(drop_in: RedisPyLock) -> None:
     tokens = set()
     for _ in range(5):
-        async with ours:
-            tokens.add(uuid.UUID(ours.local.token.decode()))
+        async with drop_in:
+            tokens.add(uuid.UUID(drop_in.local.token.decode()))
     assert len(tokens) == 5
 
 
-def test_resp3_is_rejected_if_redis_py_mistakes_pushes_for_replies(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resp3_is_rejected_if_redis_py_mistakes_pushes_for_replies(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A CLIENT TRACKING push could make a client believe that it acquired a held lock."""
     monkeypatch.setattr("redis.__version__", "6.2.0")
     OurLock(Redis(protocol=3), NAME)

@@ -35,14 +35,14 @@ DROP_IN_OPTIONS: dict[str, Any] = {"lock_class": OurLock, "timeout": TTL_S}
 ACQUIRE_VARIANTS: list[dict[str, Any]] = [{}, {"timeout": None}, {"token": "job"}]
 
 
-def split_options(more: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    of_lock = {**DROP_IN_OPTIONS, **more}
-    token = of_lock.pop("token", None)
-    return of_lock, {"token": token} if token else {}
+def split_options(variant: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    lock_options = {**DROP_IN_OPTIONS, **variant}
+    token = lock_options.pop("token", None)
+    return lock_options, {"token": token} if token else {}
 
 
 @pytest.fixture
-async def far(proxy: ChaosProxy) -> AsyncIterator[Redis]:
+async def proxied(proxy: ChaosProxy) -> AsyncIterator[Redis]:
     async with Redis.from_url(proxy.url) as client:
         yield client
 
@@ -74,32 +74,34 @@ async def warm_up(lock: RedisPyLock) -> None:
 async def wait_for_background_tasks() -> None:
     """Wait until aiodlock's background cleanup tasks have finished."""
 
-    def of_ours() -> list[asyncio.Task[Any]]:
+    def find_tasks() -> list[asyncio.Task[Any]]:
         return [task for task in asyncio.all_tasks() if task.get_name().startswith("aiodlock")]
 
-    await wait_until(lambda: not of_ours(), timeout_s=1)
+    await wait_until(lambda: not find_tasks(), timeout_s=1)
 
 
 # Cancellation.
 
 
-@pytest.mark.parametrize("more", ACQUIRE_VARIANTS, ids=str)
-async def test_acquire_cancelled_at_any_step_leaves_no_key(redis: Redis, more: dict[str, Any]) -> None:
+@pytest.mark.parametrize("variant", ACQUIRE_VARIANTS, ids=str)
+async def test_acquire_cancelled_at_any_step_leaves_no_key(
+    redis: Redis, variant: dict[str, Any]
+) -> None:
     """This includes the step at which the server has set the key but the reply is in flight."""
-    of_lock, of_acquire = split_options(more)
-    got = False
+    lock_options, acquire_options = split_options(variant)
+    acquired = False
 
     async def acquire() -> None:
-        nonlocal got
-        got = await redis.lock(NAME, **of_lock).acquire(**of_acquire)
+        nonlocal acquired
+        acquired = await redis.lock(NAME, **lock_options).acquire(**acquire_options)
 
     async def after() -> None:
-        nonlocal got
-        assert got or await is_free(redis), "a key is left"
-        got = False
+        nonlocal acquired
+        assert acquired or await is_free(redis), "a key is left"
+        acquired = False
         await redis.delete(NAME)
 
-    await cancel_at_every_step(acquire, after, label=f"drop-in {more}")
+    await cancel_at_every_step(acquire, after, label=f"drop-in {variant}")
 
 
 async def test_wait_cancelled_at_any_step_leaves_no_key_or_waiter(redis: Redis) -> None:
@@ -155,12 +157,12 @@ async def test_block_cancelled_at_any_step_leaves_no_key(redis: Redis) -> None:
 
 
 async def test_cancellation_propagates_within_a_second_if_server_is_slow(
-    far: Redis, proxy: ChaosProxy, redis: Redis
+    proxied: Redis, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The cleanup continues in the background."""
-    await warm_up(far.lock(NAME, **DROP_IN_OPTIONS))
+    await warm_up(proxied.lock(NAME, **DROP_IN_OPTIONS))
     proxy.delay_replies(1.5, b"EVALSHA", n=1)
-    acquiring = asyncio.create_task(far.lock(NAME, **DROP_IN_OPTIONS).acquire())
+    acquiring = asyncio.create_task(proxied.lock(NAME, **DROP_IN_OPTIONS).acquire())
     await wait_until(lambda: redis.exists(NAME))
     began = time.monotonic()
     await cancel(acquiring)
@@ -170,25 +172,25 @@ async def test_cancellation_propagates_within_a_second_if_server_is_slow(
 
 
 @pytest.mark.parametrize(
-    ("lock_class", "token", "leaves_it"),
+    ("lock_class", "token", "leaks_key"),
     [(RedisPyLock, None, True), (OurLock, None, False), (OurLock, "job", False)],
 )
 async def test_acquire_cancelled_with_reply_in_flight_leaves_no_key(
-    far: Redis,
+    proxied: Redis,
     proxy: ChaosProxy,
     redis: Redis,
     lock_class: type[RedisPyLock],
     token: str | None,
-    leaves_it: bool,
+    leaks_key: bool,
 ) -> None:
     """The server has set the key. With a custom token, the delayed reply is the settle script's."""
-    lock = far.lock(NAME, TTL_S, lock_class=lock_class)
+    lock = proxied.lock(NAME, TTL_S, lock_class=lock_class)
     await warm_up(lock)
     proxy.delay_replies(0.2, (_acquisition._SETTLE_SCRIPT.digest if token else NAME).encode())
     acquiring = asyncio.create_task(lock.acquire(token=token))
     await wait_until(lambda: has_value(redis, token))
     await cancel(acquiring)
-    assert await is_free(redis) is not leaves_it
+    assert await is_free(redis) is not leaks_key
 
 
 async def has_value(redis: Redis, value: str | None) -> bool:
@@ -196,31 +198,33 @@ async def has_value(redis: Redis, value: str | None) -> bool:
     return await redis.get(NAME) == value if value else not await is_free(redis)
 
 
-@pytest.mark.parametrize("more", [*ACQUIRE_VARIANTS, "release"], ids=str)
+@pytest.mark.parametrize("variant", [*ACQUIRE_VARIANTS, "release"], ids=str)
 async def test_call_cancelled_with_request_in_flight_leaves_no_key(
-    far: Redis, proxy: ChaosProxy, redis: Redis, more: Any
+    proxied: Redis, proxy: ChaosProxy, redis: Redis, variant: Any
 ) -> None:
     """The request still arrives, and an acquire is undone before the cancellation propagates."""
-    of_lock, of_acquire = split_options({} if more == "release" else more)
-    lock = far.lock(NAME, **of_lock)
+    lock_options, acquire_options = split_options({} if variant == "release" else variant)
+    lock = proxied.lock(NAME, **lock_options)
     await warm_up(lock)
-    if more == "release":
+    if variant == "release":
         await lock.acquire()
     late = proxy.delay_requests(0.2, NAME.encode())
-    call = lock.release() if more == "release" else lock.acquire(**of_acquire)
+    call = lock.release() if variant == "release" else lock.acquire(**acquire_options)
     calling = asyncio.create_task(call)
     await late.exhausted.wait()
     await cancel(calling)
     assert await is_free(redis)
 
 
-async def test_failed_acquire_does_not_delete_holder_with_equal_token(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
+async def test_failed_acquire_does_not_delete_holder_with_equal_token(
+    proxied: Redis, proxy: ChaosProxy, redis: Redis
+) -> None:
     """The cleanup removes only this attempt's own claim."""
-    await warm_up(far.lock(NAME, **DROP_IN_OPTIONS))
+    await warm_up(proxied.lock(NAME, **DROP_IN_OPTIONS))
     await redis.set(NAME, "same")
     proxy.drop_replies(2, b"EVAL", close=True)
     with pytest.raises(RedisConnectionError):
-        await far.lock(NAME, **DROP_IN_OPTIONS).acquire(token="same")
+        await proxied.lock(NAME, **DROP_IN_OPTIONS).acquire(token="same")
     await wait_for_background_tasks()
     assert await redis.get(NAME) == "same"
 
@@ -229,50 +233,54 @@ async def test_failed_acquire_does_not_delete_holder_with_equal_token(far: Redis
 
 
 @pytest.mark.realtime
-@pytest.mark.parametrize("more", ACQUIRE_VARIANTS, ids=str)
+@pytest.mark.parametrize("variant", ACQUIRE_VARIANTS, ids=str)
 async def test_acquire_succeeds_after_one_lost_reply(
-    proxy: ChaosProxy, redis: Redis, more: dict[str, Any]
+    proxy: ChaosProxy, redis: Redis, variant: dict[str, Any]
 ) -> None:
     """A resent request recognizes its own token. This also applies to the settle script."""
-    of_lock, of_acquire = split_options(more)
+    lock_options, acquire_options = split_options(variant)
     for script in (_acquisition._CLAIM_SCRIPT, _acquisition._SETTLE_SCRIPT):
         # Test a client that retries automatically, as `Redis()` does, and one that does not.
-        for far in (make_retrying_client(proxy), Redis.from_url(proxy.url)):
-            async with far:
-                lock = far.lock(NAME, **of_lock)
+        for proxied in (make_retrying_client(proxy), Redis.from_url(proxy.url)):
+            async with proxied:
+                lock = proxied.lock(NAME, **lock_options)
                 await warm_up(lock)
                 lost = proxy.drop_replies(1, script.digest.encode(), close=True)
-                assert await lock.acquire(blocking=False, **of_acquire)
-                settles = of_lock["timeout"] is None or bool(of_acquire)
+                assert await lock.acquire(blocking=False, **acquire_options)
+                settles = lock_options["timeout"] is None or bool(acquire_options)
                 assert lost.hits == (script is _acquisition._CLAIM_SCRIPT or settles)
                 proxy.heal()
                 assert await redis.get(NAME) == lock.local.token.decode()
-                assert await redis.pttl(NAME) == -1 if of_lock["timeout"] is None else True
+                assert await redis.pttl(NAME) == -1 if lock_options["timeout"] is None else True
                 await lock.release()
                 assert await is_free(redis)
 
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("lock_class", [RedisPyLock, OurLock])
-async def test_only_drop_in_recovers_from_lost_replies(proxy: ChaosProxy, redis: Redis, lock_class: type[RedisPyLock]) -> None:
+async def test_only_drop_in_recovers_from_lost_replies(
+    proxy: ChaosProxy, redis: Redis, lock_class: type[RedisPyLock]
+) -> None:
     """redis-py's lock blocks on its own key, and reports a successful release as a lost lock."""
-    is_ours = lock_class is OurLock
-    async with make_retrying_client(proxy) as far:
-        lock = far.lock(NAME, TTL_S, lock_class=lock_class)
+    is_drop_in = lock_class is OurLock
+    async with make_retrying_client(proxy) as proxied:
+        lock = proxied.lock(NAME, TTL_S, lock_class=lock_class)
         await warm_up(lock)
         proxy.drop_replies(1, NAME.encode(), close=True)
-        assert await lock.acquire(blocking=False) is is_ours
+        assert await lock.acquire(blocking=False) is is_drop_in
         assert await redis.getdel(NAME)
         await lock.acquire()
         proxy.drop_replies(1, b"EVALSHA", close=True)
-        with nullcontext() if is_ours else pytest.raises(LockNotOwnedError):
+        with nullcontext() if is_drop_in else pytest.raises(LockNotOwnedError):
             await lock.release()
         assert await is_free(redis)
 
 
-async def test_acquire_raises_and_cleans_up_after_two_lost_replies(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
+async def test_acquire_raises_and_cleans_up_after_two_lost_replies(
+    proxied: Redis, proxy: ChaosProxy, redis: Redis
+) -> None:
     """The server ran both the request and its retry."""
-    lock = far.lock(NAME, **DROP_IN_OPTIONS)
+    lock = proxied.lock(NAME, **DROP_IN_OPTIONS)
     await warm_up(lock)
     proxy.drop_replies(2, _acquisition._CLAIM_SCRIPT.digest.encode(), close=True)
     with pytest.raises(RedisConnectionError):
@@ -281,9 +289,11 @@ async def test_acquire_raises_and_cleans_up_after_two_lost_replies(far: Redis, p
     assert lock.local.token is None
 
 
-async def test_blocking_timeout_applies_when_server_is_unresponsive(far: Redis, proxy: ChaosProxy, redis: Redis) -> None:
+async def test_blocking_timeout_applies_when_server_is_unresponsive(
+    proxied: Redis, proxy: ChaosProxy, redis: Redis
+) -> None:
     """`acquire` returns False if it saw another holder, and raises otherwise. No key is left."""
-    lock = far.lock(NAME, blocking_timeout=0.3, sleep=0.05, **DROP_IN_OPTIONS)
+    lock = proxied.lock(NAME, blocking_timeout=0.3, sleep=0.05, **DROP_IN_OPTIONS)
     await warm_up(lock)
     proxy.black_hole()
     with pytest.raises(RedisTimeoutError, match="no response from Redis"):
@@ -306,8 +316,8 @@ async def test_blocking_timeout_applies_when_server_is_unresponsive(far: Redis, 
 @REQUIRES_REDIS_PY_8  # The pool of redis-py 5 opens one connection at a time.
 async def test_server_failure_reaches_all_waiters_at_once(proxy: ChaosProxy, redis: Redis) -> None:
     await redis.set(NAME, "another")
-    async with Redis.from_url(proxy.url, socket_timeout=0.5) as far:
-        locks = [far.lock(NAME, sleep=0.05, **DROP_IN_OPTIONS) for _ in range(20)]
+    async with Redis.from_url(proxy.url, socket_timeout=0.5) as proxied:
+        locks = [proxied.lock(NAME, sleep=0.05, **DROP_IN_OPTIONS) for _ in range(20)]
         waiting = [asyncio.create_task(lock.acquire()) for lock in locks]
         await wait_until(lambda: proxy.requests["EVALSHA"] > 2)
         proxy.black_hole()
@@ -324,22 +334,22 @@ async def test_server_failure_reaches_all_waiters_at_once(proxy: ChaosProxy, red
 
 @pytest.mark.parametrize(("lock_class", "pollers"), [(RedisPyLock, 20), (OurLock, 1)])
 async def test_waiting_tasks_share_one_poller(
-    far: Redis, proxy: ChaosProxy, redis: Redis, lock_class: type[RedisPyLock], pollers: int
+    proxied: Redis, proxy: ChaosProxy, redis: Redis, lock_class: type[RedisPyLock], pollers: int
 ) -> None:
     """The drop-in polls once per `sleep` for all waiters. redis-py's lock polls once per task."""
     await redis.set(NAME, "another")
-    locks = [far.lock(NAME, TTL_S, sleep=0.1, lock_class=lock_class) for _ in range(20)]
+    locks = [proxied.lock(NAME, TTL_S, sleep=0.1, lock_class=lock_class) for _ in range(20)]
     waiting = [asyncio.create_task(lock.acquire()) for lock in locks]
     await asyncio.sleep(0.35)
     assert proxy.requests["SET"] + proxy.requests["EVALSHA"] == 4 * pollers
     await asyncio.gather(*map(cancel, waiting))
 
 
-async def test_hundred_tasks_take_turns_in_order(far: Redis, proxy: ChaosProxy) -> None:
+async def test_hundred_tasks_take_turns_in_order(proxied: Redis, proxy: ChaosProxy) -> None:
     turns, order = 2, []
 
     async def take_turns(number: int) -> None:
-        lock = far.lock(NAME, **DROP_IN_OPTIONS)
+        lock = proxied.lock(NAME, **DROP_IN_OPTIONS)
         for _ in range(turns):
             async with lock:
                 order.append(number)
@@ -446,7 +456,9 @@ async def test_local_handoffs_leave_gaps_for_other_processes(redis: Redis) -> No
         await asyncio.gather(*(take_turns() for _ in range(3)))
 
 
-async def test_redis_py_lock_on_another_client_is_not_starved(redis: Redis, server: LockServer) -> None:
+async def test_redis_py_lock_on_another_client_is_not_starved(
+    redis: Redis, server: LockServer
+) -> None:
     """Local tasks that use the drop-in compete for the lock continuously."""
     stop = False
 
@@ -482,28 +494,28 @@ async def test_redis_py_and_drop_in_exclude_each_other_across_processes(
     workers, tasks, kills = 4, 5, 4
     # Neither lock has a client-side deadline, so they only exclude holders that do not stall
     # for the whole TTL. The test waits that long after each kill of a holder.
-    order = WorkerConfig(server.url, "redis-py, old and new", tasks=tasks, ttl=3)
+    config = WorkerConfig(server.url, "redis-py, old and new", tasks=tasks, ttl=3)
 
     def has_had_turns(parity: int) -> bool:
-        return sum(stay.worker // 1000 % 2 == parity for stay in crowd.history) >= 20
+        return sum(interval.worker // 1000 % 2 == parity for interval in pool.history) >= 20
 
-    async with ContenderPool(order, workers=workers, redis=redis) as crowd:
+    async with ContenderPool(config, workers=workers, redis=redis) as pool:
         for count in range(kills):
             await asyncio.sleep(1.0)
             if count % 2:
-                await crowd.kill(random.randrange(workers))
+                await pool.kill(random.randrange(workers))
             else:
-                await crowd.kill_holder()
+                await pool.kill_holder()
         for parity in (0, 1):  # Even workers use redis-py's lock, odd ones the drop-in.
             await wait_until(partial(has_had_turns, parity))
-        assert crowd.crashed == 0
-    history = crowd.history
-    of_old = sum(interval.worker // 1000 % 2 == 0 for interval in history)
-    hits = sum(kill.hit_holder for kill in crowd.kills)
+        assert pool.crashed == 0
+    history = pool.history
+    redis_py_count = sum(interval.worker // 1000 % 2 == 0 for interval in history)
+    hits = sum(kill.hit_holder for kill in pool.kills)
     with capsys.disabled():
         print(
-            f"\n{workers} processes x {tasks} tasks: {of_old} grants of redis-py's lock, "
-            f"{len(history) - of_old} of the drop-in, {kills} kills, {hits} of a holder"
+            f"\n{workers} processes x {tasks} tasks: {redis_py_count} grants of redis-py's lock, "
+            f"{len(history) - redis_py_count} of the drop-in, {kills} kills, {hits} of a holder"
         )
     assert find_live_overlaps(history) == []
     assert hits >= kills // 2

@@ -41,7 +41,9 @@ async def test_waiter_gives_up_after_blocking_timeout(
 
 
 @lock_classes_supporting("acquire", "sleep")
-async def test_sleep_argument_of_acquire_overrides_locks_sleep(redis: Redis, lock_class: type[RedisPyLock]) -> None:
+async def test_sleep_argument_of_acquire_overrides_locks_sleep(
+    redis: Redis, lock_class: type[RedisPyLock]
+) -> None:
     await redis.set(NAME, "another")
     lock = lock_class(redis, NAME, timeout=10, sleep=60)
     waiting = asyncio.ensure_future(lock.acquire(sleep=0.02))
@@ -51,21 +53,21 @@ async def test_sleep_argument_of_acquire_overrides_locks_sleep(redis: Redis, loc
         assert await waiting
 
 
-@pytest.mark.parametrize(("lock_class", "gets_it"), [(RedisPyLock, False), (OurLock, True)])
+@pytest.mark.parametrize(("lock_class", "acquires"), [(RedisPyLock, False), (OurLock, True)])
 async def test_waiter_whose_sleep_is_longer_than_its_wait_still_gets_the_lock(
-    redis: Redis, lock_class: type[RedisPyLock], gets_it: bool
+    redis: Redis, lock_class: type[RedisPyLock], acquires: bool
 ) -> None:
     """redis-py gives up immediately. The drop-in wakes when the lock expires or the wait ends."""
     await redis.set(NAME, "another", px=150)
     lock = redis.lock(NAME, 10, sleep=60, blocking_timeout=50, lock_class=lock_class)
     async with asyncio.timeout(0.155):
-        assert await lock.acquire() is gets_it
+        assert await lock.acquire() is acquires
     # The final attempt finds a lock that another process has released since the last poll.
     await redis.set(NAME, "another")
     waiting = asyncio.create_task(lock.acquire(blocking_timeout=0.5))
     await asyncio.sleep(0.1)
     await redis.delete(NAME)
-    assert await waiting is gets_it
+    assert await waiting is acquires
 
 
 @pytest.mark.parametrize(
@@ -84,17 +86,17 @@ async def test_lost_lock_does_not_mask_cancellation(
 @REQUIRES_REDIS_PY_8
 async def test_credential_provider_failure_raises_connection_error(server: LockServer) -> None:
     """The release is therefore retried like any other connection failure."""
-    cloud, retry = redis_servers.FlakyCredentialProvider(), Retry(ConstantBackoff(0.05), 10)
-    async with Redis(port=server.port, credential_provider=cloud, retry=retry) as redis:
+    provider, retry = redis_servers.FlakyCredentialProvider(), Retry(ConstantBackoff(0.05), 10)
+    async with Redis(port=server.port, credential_provider=provider, retry=retry) as redis:
         lock = redis.lock("a", timeout=10, lock_class=OurLock)
         assert await lock.acquire()
         await redis.connection_pool.disconnect()
-        cloud.is_unavailable = True
-        asyncio.get_running_loop().call_later(0.1, setattr, cloud, "is_unavailable", False)
+        provider.is_unavailable = True
+        asyncio.get_running_loop().call_later(0.1, setattr, provider, "is_unavailable", False)
         await lock.release()
         assert not await lock.locked()
         if not SKIPS_AUTH_AFTER_PROVIDER_ERROR:
-            cloud.is_unavailable = True
+            provider.is_unavailable = True
             await redis.connection_pool.disconnect()
             with pytest.raises(RedisConnectionError, match="no token"):
                 await lock.acquire()

@@ -31,26 +31,32 @@ async def run_until_lost(lock: Any, body: Any = wait_for_cancellation) -> LostRe
 
 
 @pytest.mark.parametrize("kind", ["lock", "reader", "election", "all"])
-async def test_lose_lease_waits_for_acquisition_then_cancels_block(locks: LockClient, kind: str) -> None:
+async def test_lose_lease_waits_for_acquisition_then_cancels_block(
+    locks: LockClient, kind: str
+) -> None:
     working = asyncio.create_task(run_until_lost(getattr(locks, kind)("n")))
     await lose_lease(locks, "n")
     assert not (await locks.lock("n").inspect()).held
     assert await working is LostReason.DELETED
 
 
-@pytest.mark.parametrize(("on_lost", "expected"), [("cancel", []), ("raise", ["went on"])])
-async def test_lose_lease_can_be_called_inside_block(locks: LockClient, on_lost: Any, expected: Any) -> None:
+@pytest.mark.parametrize(("on_lost", "expected"), [("cancel", []), ("raise", ["continued"])])
+async def test_lose_lease_can_be_called_inside_block(
+    locks: LockClient, on_lost: Any, expected: Any
+) -> None:
     log = []
 
     async def body() -> None:
         await lose_lease(locks, "n")
-        log.append("went on")
+        log.append("continued")
 
     assert await run_until_lost(locks.lock("n", on_lost=on_lost), body) is LostReason.DELETED
     assert log == expected
 
 
-async def test_paused_holder_resumes_after_newer_holder_then_is_cancelled(locks: LockClient) -> None:
+async def test_paused_holder_resumes_after_newer_holder_then_is_cancelled(
+    locks: LockClient,
+) -> None:
     lease, tokens = await locks.lock("n").acquire(), []
 
     async def body() -> None:
@@ -116,15 +122,15 @@ async def test_lease_can_expire_while_outage_block_is_open(locks: LockClient) ->
         assert await lease.wait_lost() is not None
 
 
-@pytest.mark.parametrize("trouble", [paused, lambda locks: server_unreachable(locks, 60)])
+@pytest.mark.parametrize("fault", [paused, lambda locks: server_unreachable(locks, 60)])
 async def test_fault_cancelled_at_any_step_leaves_client_usable(
-    locks: LockClient, trouble: Any
+    locks: LockClient, fault: Any
 ) -> None:
     leases: list[Lease] = []
 
     async def scenario() -> None:
         leases.append(await locks.lock("n").acquire())
-        async with trouble(locks):
+        async with fault(locks):
             await asyncio.sleep(0)
 
     async def after() -> None:

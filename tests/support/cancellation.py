@@ -32,7 +32,7 @@ class CancelMode(StrEnum):
 
     NATIVE = "native"
     """`task.cancel()` as soon as the scenario suspends."""
-    LATE = "native, with the result"
+    LATE = "native, after the result"
     """`task.cancel()` after the awaited result is ready, but before the task resumes."""
     TWICE = "native twice"
     """Two calls of `task.cancel()`, one event loop iteration apart."""
@@ -84,7 +84,9 @@ async def cancel_at_every_step(
         probe = _ScenarioRun(scenario, None, 0)
         await _run_and_check(probe, before, after, None, allowed)
         if probe.error is not None:
-            raise AssertionError(f"{label} fails undisturbed: {probe.error!r}") from probe.error
+            raise AssertionError(
+                f"{label} fails without cancellation: {probe.error!r}"
+            ) from probe.error
         steps = probe.steps
     tasks = leaks.count_tasks()
     runs = 0
@@ -126,12 +128,14 @@ async def _run_and_check(
         await after()
         if tasks_before is not None:
             leaked = await leaks.find_leaked_tasks(tasks_before)
-            assert not leaked, f"tasks left: {dict(leaked)}"
+            assert not leaked, f"leaked tasks: {dict(leaked)}"
     assert not errors, f"errors in the loop: {errors}"
     if run.interrupt:
-        assert run.error is None or isinstance(run.error, allowed), f"it ended with {run.error!r}"
+        assert run.error is None or isinstance(run.error, allowed), (
+            f"the scenario raised {run.error!r}"
+        )
     elif run.injected and not run.was_cancelled and not isinstance(run.error, allowed):
-        assert run.is_too_late, f"the cancel did not come out, but {run.error!r}"
+        assert run.is_too_late, f"cancellation did not propagate; got {run.error!r}"
 
 
 class _ScenarioRun:
@@ -169,7 +173,7 @@ class _ScenarioRun:
             if not self._task.done():
                 self._task.print_stack()
                 self._task.cancel()
-        assert done, f"not over after {HANG_TIMEOUT_S} s; see its stack on stderr"
+        assert done, f"still running after {HANG_TIMEOUT_S} s; see the stack on stderr"
         if self._task.cancelled():
             self.was_cancelled = True
         else:

@@ -64,8 +64,7 @@ class CliRunner:
 
 
 class PseudoTerminal:
-    """An async context manager that runs a program in a new pseudo-terminal and kills it on exit.
-    """
+    """Runs a program in a new pseudo-terminal for the duration of an `async with` block."""
 
     def __init__(self, url: str, *program: str, columns: int = 80, rows: int = 24) -> None:
         self._program = program

@@ -24,7 +24,7 @@ REQUIRES_CLUSTER_SUPPORT: Final = pytest.mark.skipif(
 
 
 REQUIRES_REDIS_PY_8: Final = pytest.mark.skipif(
-    REDIS_PY_MAJOR < 8, reason="it looks at ways of redis-py 8"
+    REDIS_PY_MAJOR < 8, reason="depends on the behavior of redis-py 8"
 )
 
 

@@ -36,7 +36,7 @@ async def wait_for_cancellation() -> None:
     """Sleep until cancelled. Fail the test if no cancellation arrives."""
     loop = asyncio.get_running_loop()
     never = loop.create_future()
-    alarm = loop.call_later(HANG_TIMEOUT_S, never.set_exception, AssertionError("no cancel came"))
+    alarm = loop.call_later(HANG_TIMEOUT_S, never.set_exception, AssertionError("not cancelled"))
     try:
         await never
     finally:

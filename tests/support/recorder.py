@@ -57,13 +57,13 @@ def _check_sequence(event_names: list[str]) -> list[str]:
     leases = [event_name for event_name in event_names if event_name in LEASE_END_EVENTS]
     violations = []
     if event_names.count("waiting") != 1 or event_names[0] != "waiting":
-        violations.append("it does not begin by waiting, once")
+        violations.append("expected exactly one waiting event, at the start")
     if len(waits) != 1:
-        violations.append(f"its wait has {len(waits)} ends")
+        violations.append(f"the wait has {len(waits)} end events")
     if len(leases) != ("acquired" in waits):
-        violations.append(f"its lease has {len(leases)} ends")
+        violations.append(f"the lease has {len(leases)} end events")
     if waits and event_names[1] not in WAIT_END_EVENTS:
-        violations.append("something happens before it is acquired")
+        violations.append("an event precedes the end of the wait")
     if (leases or "not_acquired" in waits) and event_names[-1] not in (*leases, "not_acquired"):
-        violations.append("something happens after its end")
+        violations.append("an event follows the final event")
     return violations

@@ -17,7 +17,7 @@ async def test_swallowed_cancellation_is_detected(mode: CancelMode) -> None:
         with suppress(asyncio.CancelledError):
             await asyncio.sleep(0)
 
-    with pytest.raises(AssertionError, match="did not come out"):
+    with pytest.raises(AssertionError, match="did not propagate"):
         await cancel_at_every_step(swallow_cancellation, lambda: asyncio.sleep(0), modes=(mode,))
 
 

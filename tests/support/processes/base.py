@@ -70,7 +70,7 @@ class PythonProcess:
                 async for line in self._read_lines():
                     if text in line:
                         return line
-        raise AssertionError(f"it did not say {text!r}:\n{self.output}")
+        raise AssertionError(f"the process did not print {text!r}:\n{self.output}")
 
     async def wait_for_exit(self) -> int:
         async with asyncio.timeout(PROCESS_TIMEOUT_S):
@@ -135,8 +135,7 @@ class WorkerProcess:
 async def check_output(
     *arguments: str, cwd: Path = ROOT, env: Mapping[str, str] | None = None
 ) -> list[str]:
-    """Run Python with `arguments`, assert that it exits with code 0, and return its output lines.
-    """
+    """Run Python with `arguments`, assert that it succeeds, and return its output lines."""
     async with PythonProcess(*arguments, cwd=cwd, env=env) as program:
         assert await program.wait_for_exit() == 0, program.output
         return program.lines

@@ -260,7 +260,7 @@ class ContenderProcess(WorkerProcess):
             case ["lost", _]:
                 self.losses += 1
             case _:
-                raise AssertionError(f"not a line of a worker: {line!r}")
+                raise AssertionError(f"unexpected worker output: {line!r}")
 
     def _end_interval(self, task: int, at_ns: int, *, was_killed: bool) -> None:
         enter_ns, token, _ = self._holding.pop(task)
@@ -361,7 +361,7 @@ class ContenderPool:
 
 def find_live_overlaps(history: list[Interval]) -> list[tuple[Interval, Interval]]:
     """Return the pairs of overlapping intervals in which neither holder was killed."""
-    return [both for both in find_overlaps(history) if not any(stay.was_killed for stay in both)]
+    return [both for both in find_overlaps(history) if not any(each.was_killed for each in both)]
 
 
 if __name__ == "__main__":

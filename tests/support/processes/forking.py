@@ -60,7 +60,7 @@ async def fork_while_holding(redis: Redis | RedisCluster, locks: LockClient) -> 
                 report("child", f"{type(error).__name__}: {error}")
             finally:
                 os._exit(0)
-        os.waitpid(pid, 0)  # noqa: ASYNC222 - the parent stands still meanwhile, on purpose
+        os.waitpid(pid, 0)  # noqa: ASYNC222 - block the parent on purpose
         await lease.extend()
         report("parent", lease.state)
     if isinstance(redis, Redis) and isinstance(redis.connection_pool, SentinelConnectionPool):

@@ -36,7 +36,7 @@ async def work(_: object) -> None:
         await asyncio.sleep(WORK_S)
         outcome = "failed" if random.random() < 1 / 8 else "done"
         if outcome == "failed":
-            raise ConnectionError("the database is away")
+            raise ConnectionError("the database is unreachable")
     finally:
         print(outcome, time.monotonic(), flush=True)
 

@@ -32,7 +32,7 @@ async def run_lifecycle(url: str) -> dict[str, object]:
             try:
                 await other_client.lock("life").acquire(wait_timeout=0)
             except LockTimeout as timeout:
-                results["in the way"] = timeout.holder == lease.holder
+                results["timeout names holder"] = timeout.holder == lease.holder
             waiting = asyncio.create_task(other_client.lock("life").acquire())
             cancelled = asyncio.create_task(other_client.lock("life").acquire())
             await wait_until(has_two_waiters)
@@ -42,7 +42,7 @@ async def run_lifecycle(url: str) -> dict[str, object]:
             deadline = time.monotonic() + lease.remaining
             # Wait for an extension.
             await wait_until(lambda: time.monotonic() + lease.remaining > deadline + 1)
-            results["kept"] = lease.state
+            results["state after extension"] = lease.state
             lease.check(0.001)
         next_lease = await waiting
         results["in order"] = next_lease.fencing_token > lease.fencing_token
@@ -59,9 +59,9 @@ async def run_lifecycle(url: str) -> dict[str, object]:
 EXPECTED_RESULTS = {
     "held": True,
     "second": None,
-    "in the way": True,
+    "timeout names holder": True,
     "cancelled": True,
-    "kept": "held",
+    "state after extension": "held",
     "in order": True,
     "lost": "DELETED",
     "free": True,

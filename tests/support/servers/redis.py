@@ -87,7 +87,7 @@ async def wait_until_healthy(find_problem: Callable[[], Awaitable[str]]) -> None
     """
     deadline = time.monotonic() + START_TIMEOUT_S
     while problem := await find_problem():
-        assert time.monotonic() < deadline, f"the servers did not get there: {problem}"
+        assert time.monotonic() < deadline, f"timed out waiting for the servers: {problem}"
         await asyncio.sleep(0.01)
 
 
@@ -384,8 +384,7 @@ class SentinelDeployment:
         await wait_until_healthy(find_problem)
 
     async def heal(self) -> None:
-        """Bring both servers up, restore replication from the current master, and delete all keys.
-        """
+        """Bring both servers up, restore replication, and delete all keys."""
         ensure_running(self.servers)
         master, replica = await self.get_master(), await self.get_replica()
         # The Sentinels would do this too, after ten seconds.

@@ -243,7 +243,7 @@ POSTGRES_CONNECTIONS: dict[str, ConnectionFactory] = {
 SQLITE_CONNECTIONS: dict[str, ConnectionFactory] = {
     "sqlite3": connect_sqlite3,
     "aiosqlite": aiosqlite_factory(explicit_begin=False),
-    "aiosqlite-by-hand": aiosqlite_factory(explicit_begin=True),
+    "aiosqlite-explicit-begin": aiosqlite_factory(explicit_begin=True),
     "sqlalchemy-sqlite-connection": sqlalchemy_factory(AsyncEngine.connect),
     "sqlalchemy-sqlite-session": sqlalchemy_factory(AsyncSession),
 }
