@@ -20,8 +20,8 @@ def classify_latency(latencies_s: Sequence[float], config: DiagnosticsConfig) ->
     """Return the finding id and the text for a set of latency samples."""
     worst_s = max(latencies_s)
     detail = (
-        f"median {format_seconds(statistics.median(latencies_s))};"
-        f" worst of {len(latencies_s)}: {format_seconds(worst_s)}"
+        f"median {format_seconds(statistics.median(latencies_s))},"
+        f" max {format_seconds(worst_s)} (n={len(latencies_s)})"
     )
     if worst_s >= min(config.ttl / 3, config.request_timeout):
         return "too-slow", detail

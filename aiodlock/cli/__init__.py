@@ -58,7 +58,7 @@ class _ArgumentParser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         self.print_usage(sys.stderr)
-        self.exit(ExitCode.USAGE, f"{self.prog}: {message}\n")
+        self.exit(ExitCode.USAGE, f"{self.prog}: error: {message}\n")
 
 
 def _build_parser() -> argparse.ArgumentParser:
@@ -80,7 +80,7 @@ def _get_version() -> str:
     try:
         return f"aiodlock {version('aiodlock')}"
     except PackageNotFoundError:
-        return "aiodlock, run from a source tree that is not installed"
+        return "aiodlock (unknown version: the package is not installed)"
 
 
 def _open_missing_streams() -> None:

@@ -30,6 +30,7 @@ log = logging.getLogger("aiodlock.cli")
 
 REQUEST_TIMEOUT_S: Final = 2.0
 _URL_ENV_VAR: Final = "AIODLOCK_URL"
+_DOCTOR_HINT: Final = "run `aiodlock doctor` for details"
 HOLDERS_ENV_VAR: Final = "AIODLOCK_HOLDERS"
 """The space-separated holder ids of all enclosing `aiodlock run` commands."""
 # A comma separates URLs only if a scheme follows, because a URL may contain commas.
@@ -48,35 +49,32 @@ class HelpFormatter(argparse.RawDescriptionHelpFormatter):
 
 def add_connection_options(parser: argparse.ArgumentParser) -> None:
     """Add `--url`, `--prefix`, `-q` and `-v`."""
-    group = parser.add_argument_group("where the locks are, and what is said")
+    group = parser.add_argument_group("connection and output options")
     group.add_argument(
         "--url",
         action="append",
         metavar="URL",
-        help="the server: redis://host:6379/0, rediss://, unix://, postgresql://, etcd:// or"
-        " zookeeper://; three or more of Redis are a quorum of independent servers."
-        " Default: AIODLOCK_URL, with a space or a comma"
-        " between several. A password belongs there: everybody on the machine can read the"
-        " options of a command",
+        help="server URL: redis://host:6379/0, rediss://, unix://, postgresql://, etcd:// or"
+        " zookeeper://. Repeat for a quorum of three or more independent Redis servers (default:"
+        " $AIODLOCK_URL, which may list several URLs separated by spaces or commas). Put passwords"
+        " in AIODLOCK_URL, because other users of this machine can see command-line arguments",
     )
     group.add_argument(
         "--prefix",
         default="aiodlock:",
-        metavar="TEXT",
-        help="what every key begins with. Default: %(default)s",
+        metavar="PREFIX",
+        help="key prefix of the locks (default: %(default)s)",
     )
     verbosity = group.add_mutually_exclusive_group()
-    verbosity.add_argument("-q", "--quiet", action="store_true", help="say nothing but errors")
-    verbosity.add_argument(
-        "-v", "--verbose", action="store_true", help="say what is done, too; all of it on stderr"
-    )
+    verbosity.add_argument("-q", "--quiet", action="store_true", help="suppress status messages")
+    verbosity.add_argument("-v", "--verbose", action="store_true", help="log progress to stderr")
 
 
 def parse_seconds(text: str) -> float:
     """Parse a non-negative number of seconds."""
     value = float(text)
     if not 0 <= value <= 1e9:  # Refuses nan, too.
-        raise argparse.ArgumentTypeError(f"must be seconds, at least 0; got {text!r}")
+        raise argparse.ArgumentTypeError(f"must be a number of seconds from 0 to 1e9, got {text!r}")
     return value
 
 
@@ -108,7 +106,7 @@ def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379
     if not urls:
         # No default: on a machine that lost its variable a job would lock a server of its own.
         raise CommandError(
-            f"which server? Give --url {example}, or set AIODLOCK_URL",
+            f"no server URL: pass --url {example} or set AIODLOCK_URL",
             ExitCode.USAGE,
         )
     for url in urls:
@@ -119,7 +117,7 @@ def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379
             raise CommandError(f"{source}: {error}", ExitCode.USAGE) from None
     if len(urls) > 1 and not all(map(is_redis_url, urls)):
         raise CommandError(
-            "several URLs are a quorum, which only Redis has: give one", ExitCode.USAGE
+            "multiple URLs are supported only for a Redis quorum; pass a single URL", ExitCode.USAGE
         )
     return urls
 
@@ -135,8 +133,7 @@ def build_client(
     urls = get_urls(args)
     if len(urls) == 2:
         raise CommandError(
-            "2 URLs: give that of one server, or those of 3 or more for a quorum; 2 would bear the"
-            " loss of none",
+            "got 2 URLs: pass 1 for a single server, or 3 or more for a quorum",
             ExitCode.USAGE,
         )
     with warnings.catch_warnings(record=True) as caught:
@@ -201,8 +198,8 @@ def check_not_nested(name: str, holders: Iterable[str | None]) -> None:
     """
     if not set(os.environ.get(HOLDERS_ENV_VAR, "").split()).isdisjoint(holders):
         raise CommandError(
-            f"this command runs under the lock {name!r} already, by an `aiodlock run` around it,"
-            " and would wait for its own end: take it in one place only",
+            f"lock {name!r} is already held by an enclosing `aiodlock run`, so waiting for it"
+            " would deadlock; acquire it in one place only",
             ExitCode.USAGE,
         )
 
@@ -210,13 +207,13 @@ def check_not_nested(name: str, holders: Iterable[str | None]) -> None:
 def to_command_error(error: LockError, urls: Sequence[str]) -> CommandError:
     """Translate an unexpected `LockError` into a message and an exit code."""
     if isinstance(error, WrongLockTypeError):
-        return CommandError(f"{error}; `aiodlock show` says what it is", ExitCode.SOFTWARE)
+        return CommandError(f"{error}; run `aiodlock show` for details", ExitCode.SOFTWARE)
     # A quorum error already names the nodes.
     location = "" if isinstance(error, QuorumError) else f"{', '.join(map(redact_url, urls))}: "
     if isinstance(error, ServerUnreachable):
-        return CommandError(f"{location}{error}; `aiodlock doctor` says more", ExitCode.UNREACHABLE)
+        return CommandError(f"{location}{error}; {_DOCTOR_HINT}", ExitCode.UNREACHABLE)
     if isinstance(error, NotAllowedError):
-        return CommandError(f"{location}{error}; `aiodlock doctor` says more", ExitCode.NOT_ALLOWED)
+        return CommandError(f"{location}{error}; {_DOCTOR_HINT}", ExitCode.NOT_ALLOWED)
     return CommandError(str(error), ExitCode.SOFTWARE)
 
 

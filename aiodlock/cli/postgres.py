@@ -11,7 +11,7 @@ from aiodlock import NotAllowedError
 from aiodlock._backends.postgres import build_setup_sql
 from aiodlock._core.backend import TransientError
 from aiodlock.cli.errors import CommandError, ExitCode
-from aiodlock.cli.options import HelpFormatter, get_urls, redact_url
+from aiodlock.cli.options import get_urls, redact_url
 
 _TIMEOUT_S: Final = 15.0
 
@@ -20,21 +20,24 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     """Add `postgres` to the command line."""
     parser = subparsers.add_parser(
         "postgres",
-        help="set a PostgreSQL database up for locks",
-        description="Locks in PostgreSQL need three tables and some functions. All their names\n"
-        "begin with 'aiodlock'. It is safe to make them again, also while locks are held.",
-        epilog="Exit code: 0 done, 64 wrong usage, 69 no answer, 77 not allowed.",
-        formatter_class=HelpFormatter,
+        help="set up a PostgreSQL database for locks",
+        description="Create the three tables and the functions that the PostgreSQL backend needs."
+        " All their names start with 'aiodlock'. It is safe to run this command again, even while"
+        " locks are held.",
+        epilog="Exit codes: 0 success, 64 usage error, 69 server unreachable, 77 permission"
+        " denied.",
     )
     parser.add_argument(
         "action",
         choices=("create", "sql"),
-        help="create: make them. sql: only print the statement, for a migration of yours",
+        help="'create' runs the setup; 'sql' prints it for use in your own migrations",
     )
     parser.add_argument(
-        "--url", nargs=1, help="the database: postgresql://user@host/name. Default: AIODLOCK_URL"
+        "--url",
+        nargs=1,
+        help="database URL, such as postgresql://user@host/database (default: $AIODLOCK_URL)",
     )
-    parser.add_argument("-q", "--quiet", action="store_true", help="say nothing but errors")
+    parser.add_argument("-q", "--quiet", action="store_true", help="suppress status messages")
     parser.set_defaults(run=_run)
 
 
@@ -44,9 +47,7 @@ def _run(args: argparse.Namespace) -> int:
         return 0
     url = get_urls(args, example="postgresql://user@host/database")[0]
     if not url.startswith("postgres"):
-        raise CommandError(
-            "this command takes a URL that begins with postgresql://", ExitCode.USAGE
-        )
+        raise CommandError("this command requires a postgresql:// URL", ExitCode.USAGE)
     execute_sql(url, build_setup_sql())
     if not args.quiet:
         print(f"aiodlock: {redact_url(url)} is ready for locks", file=sys.stderr)

@@ -84,7 +84,7 @@ async def test_ls_of_a_queue_without_holder_says_nobody(
     (only,) = (await cli("ls", "--json")).json["names"]
     assert (only["name"], only["held"], only["waiters"]) == ("name", False, 1)
     told = await cli("ls")
-    assert told.out.splitlines()[2].split()[:3] == ["name", "lock", "nobody"]
+    assert told.out.splitlines()[2].split()[:3] == ["name", "lock", "none"]
 
 
 async def test_ls_of_free_names_says_there_are_none(cli: CliRunner, locks: LockClient) -> None:
@@ -94,7 +94,7 @@ async def test_ls_of_free_names_says_there_are_none(cli: CliRunner, locks: LockC
     told = await cli("ls")
     assert told.code == 0
     assert len(told.out.splitlines()) == 2
-    assert "no name like * is held or waited for" in told.err
+    assert "no active locks match '*'" in told.err
     assert (await cli("ls", "-q")).err == ""
 
 
@@ -190,7 +190,7 @@ async def test_ls_with_more_names_than_the_limit_says_that_there_are_more(
     async with locks.all(*(f"n{number}" for number in range(5))):
         told = await cli("ls", "--limit", "3")
         assert len(told.out.splitlines()) == 2 + 3
-        assert "more than 3 names" in told.err
+        assert "more than 3 locks" in told.err
         assert (await cli("ls", "--limit", "3", "--json")).json["is_complete"] is False
         assert (await cli("ls", "--limit", "5", "--json")).json["is_complete"] is True
     await redis.eval("for n = 1, 9999 do redis.call('SET', 'aiodlock:{' .. n .. '}', n) end", 0)
@@ -214,7 +214,7 @@ async def test_operator_with_few_permissions_looks_but_may_not_break(
             refused = await cli("break", "a", "--yes", *at)
         assert refused.code == 77
         assert "denied a required command" in refused.err
-        assert "`aiodlock doctor` says more" in refused.err
+        assert "run `aiodlock doctor` for details" in refused.err
         without_scan = [rule for rule in OPERATOR_PERMISSIONS if rule != "+scan"]
         async with redis_servers.create_acl_user(server, *without_scan) as user:
             at = ("--url", user.url(server))
@@ -283,7 +283,7 @@ async def test_show_of_a_free_or_kept_name_says_why(cli: CliRunner, locks: LockC
         pass
     told = await cli("show", "a")
     assert told.code == 0
-    assert "nothing: it is free" in told.out
+    assert re.search(r"^state +free$", told.out, re.MULTILINE)
     assert str(lease.fencing_token) in told.out
     never = (await cli("show", "never", "--json")).json
     assert (never["held"], never["kind"], never["last_fencing_token"]) == (False, "free", None)
@@ -302,7 +302,7 @@ async def test_ticket_that_waits_is_seen_and_broken(cli: CliRunner, locks: LockC
         ticket = await lease.hand_over(within=3600 + 50)
     listed, told = await cli("ls"), await cli("show", "job")
     assert re.search(r"job +ticket +\S+ +1 h 0 min", listed.out)
-    assert "who has handed it over; its ticket waits to be adopted" in told.out
+    assert "(handed over; the ticket has not been adopted yet)" in told.out
     found = (await cli("show", "job", "--json")).json
     assert (found["kind"], found["holder"]) == ("ticket", lease.holder)
     secret = lease.owner_token.rpartition(":")[2]
@@ -360,7 +360,7 @@ async def test_wait_leaves_the_dead_out_of_the_queue(cli: CliRunner, queue: Scri
     """A waiter who is alive is about to have it; a dead one never will."""
     await queue.expire_lock()
     told = await cli("wait", "name", "--wait", "0")
-    assert (told.code, "waited for" in told.err) == (75, True)
+    assert (told.code, "not held, 1 waiting" in told.err) == (75, True)
     await queue.expire_waiters(TOKEN_B)
     assert (await cli("wait", "name", "--wait", "0")).code == 0
 
@@ -374,7 +374,7 @@ async def test_wait_over_an_outage_goes_on(
     waiting = asyncio.create_task(cli("wait", "a", "-v", "--wait", "30"))
     await wait_until(lambda: "waiting for" in cli.read_stderr(), COMMAND_TIMEOUT_S)
     server.kill()
-    await wait_until(lambda: "asking again" in caplog.text, COMMAND_TIMEOUT_S)
+    await wait_until(lambda: "; retrying" in caplog.text, COMMAND_TIMEOUT_S)
     server.restart()
     assert (await waiting).code == 0
 
@@ -384,7 +384,7 @@ async def test_key_that_is_no_lock_is_left_alone(cli: CliRunner, redis: Redis) -
     await redis.hset("aiodlock:{a}", "field", "value")
     for argv in (["wait", "a"], ["break", "a", "--yes"]):
         told = await cli(*argv)
-        assert (told.code, "no lock but a hash" in told.err) == (70, True)
+        assert (told.code, "holds a hash, not a lock" in told.err) == (70, True)
     assert await redis.hgetall("aiodlock:{a}") == {"field": "value"}
 
 
@@ -519,7 +519,7 @@ async def test_break_by_another_fencing_token_fails(cli: CliRunner, locks: LockC
         number = str(lease.fencing_token - 1)
         told = await cli("break", "a", "--yes", "--fencing-token", number)
         assert told.code == 4
-        assert f"not broken: no grant has the fencing token {number}" in told.err
+        assert f"nothing was broken: no current lease has fencing token {number}" in told.err
         assert f"fencing token: {lease.fencing_token}" in told.err
         await lease.extend()
         told = await cli("break", "a", "--yes", "--fencing-token", str(lease.fencing_token))
@@ -581,7 +581,7 @@ async def test_commands_ask_a_silent_server_once(cli: CliRunner, argv: list[str]
         for writer in taken:
             writer.close()
     assert (told.code, len(taken)) == (69, 1)
-    assert "`aiodlock doctor` says more" in told.err
+    assert "run `aiodlock doctor` for details" in told.err
 
 
 async def test_commands_on_a_silent_server_end_69(cli: CliRunner, server: LockServer) -> None:
@@ -595,10 +595,10 @@ async def test_commands_on_a_silent_server_end_69(cli: CliRunner, server: LockSe
 @pytest.mark.parametrize(
     ("argv", "message"),
     [
-        (["ls", "--watch", "job:*"], "a pattern goes before --watch"),
-        (["ls", "--watch", "nan"], "must be seconds"),
+        (["ls", "--watch", "job:*"], "put PATTERN before --watch"),
+        (["ls", "--watch", "nan"], "must be a number of seconds"),
         (["ls", "--limit", "0"], "must be from 1 to"),
-        (["wait", "a", "--wait", "-1"], "at least 0"),
+        (["wait", "a", "--wait", "-1"], "seconds from 0 to"),
         (["show"], "NAME"),
         (["wait", "a", "--wait-timeout", "2"], "usage: aiodlock wait "),
         (["wait", "a", "--wait-timeout", "2"], "unrecognized arguments: --wait-timeout 2"),

@@ -83,7 +83,7 @@ async def test_break_of_all_readers_lets_the_writer_in(
         told = await cli("break", "doc", "--yes", "--json")
         writer = await asyncio.wait_for(task, COMMAND_TIMEOUT_S)
     assert told.code == 0
-    assert "3 of 3 grants are broken" in told.err
+    assert "broke 3 of 3 leases" in told.err
     assert {each["fencing_token"] for each in told.json["broken"]} == {
         lease.fencing_token for lease in readers
     }

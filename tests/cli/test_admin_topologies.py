@@ -100,7 +100,7 @@ async def test_ls_on_a_cluster_with_a_silent_primary_tells_what_the_others_have(
         await cluster.wait_healthy()
     assert told.code == 0
     assert name in told.out
-    assert f"127.0.0.1:{silent.port} does not answer" in told.err
+    assert f"127.0.0.1:{silent.port} is unreachable" in told.err
 
 
 # A quorum
@@ -146,7 +146,7 @@ async def test_operator_of_a_quorum_sees_past_dead_nodes(
     nodes.servers[2].kill()
     listed, shown = await of_three("ls"), await of_three("show", "n", "--json")
     assert "1795992912345678" in listed.out
-    assert f"127.0.0.1:{nodes.servers[2].port} does not answer" in listed.err
+    assert f"127.0.0.1:{nodes.servers[2].port} is unreachable" in listed.err
     assert shown.json["held"] is True
     assert [node["error"] is None for node in shown.json["nodes"]] == [True, True, False]
 
@@ -170,7 +170,7 @@ async def test_operator_of_a_dead_quorum_gets_69(nodes: QuorumNodes, of_three: C
     for argv in (["ls"], ["show", "n"], ["wait", "n", "--wait", "0"], ["break", "n", "--yes"]):
         told = await of_three(*argv)
         assert told.code == 69
-        assert "too few nodes" in told.err
+        assert "too few quorum nodes" in told.err
         assert told.err.count(f"redis://127.0.0.1:{nodes.servers[2].port}") == 1
 
 
@@ -234,7 +234,7 @@ async def test_ls_watch_does_not_render_rows_below_the_screen(
     """A long name would widen the first column if its row were rendered."""
     async with locks.all(*"abcdefgh", "z" * 30):
         lines = await _watch_screen(server.url, columns=140, rows=8)
-    assert lines[1].startswith("name  held as")
+    assert lines[1].startswith("name  state")
 
 
 async def test_ls_watch_shows_whole_numbers_in_80_columns(
@@ -268,9 +268,9 @@ async def test_ls_watch_shows_names_literally_in_60_columns(
 async def test_ls_watching_through_an_outage_goes_on(server: LockServer) -> None:
     """It says that what it shows is old."""
     async with PseudoTerminal(server.url, *WATCH_COMMAND) as terminal:
-        await terminal.expect("held as")
+        await terminal.expect("state")
         server.kill()
-        await terminal.expect("no answer now")
+        await terminal.expect("showing stale data")
         server.restart()
         await redis_servers.execute_command(server, "SET", "aiodlock:{back}", "x", "PX", 60_000)
         await terminal.expect("back")
@@ -293,5 +293,5 @@ async def test_break_in_a_terminal_asks_and_does_as_it_is_told(
     assert (await locks.lock("a").inspect()).held is is_held
     await lease.release()
     seen = terminal.output
-    assert seen.index(str(lease.fencing_token)) < seen.index("Break it? [y/N]")
+    assert seen.index(str(lease.fencing_token)) < seen.index("Break this lease? [y/N]")
     assert ("interrupted" in seen) is (code == 130)

@@ -79,8 +79,8 @@ def test_rows_say_what_was_seen() -> None:
     ]
     assert rows == [
         ["2", "0", "3 stuck", "none"],
-        ["3", "1", "next after 0.50 s", "none"],
-        ["3", "0", "next after 0.75 s", "in order"],
+        ["3", "1", "resumed in 0.50 s", "none"],
+        ["3", "0", "resumed in 0.75 s", "in order"],
     ]
     assert (
         build_result_row("x", [*CORRECT_HISTORY, make_interval(5, 6, 3)])[4].text == "out of order"
@@ -143,7 +143,7 @@ def test_run_is_as_promised_if_only_the_locks_made_by_hand_fail(
         (("fly",), 64, "invalid choice"),
         (("demo", "--seconds", "nan"), 64, "must be from 10 to 600"),
         (("demo", "--url", "memory://"), 64, "Unsupported URL scheme 'memory'"),
-        (("demo", "--url", "redis://127.0.0.1:1"), 69, "does not answer"),
+        (("demo", "--url", "redis://127.0.0.1:1"), 69, "cannot connect"),
         (("demo",), 69, "AIODLOCK_SERVER"),
     ],
 )
@@ -173,8 +173,8 @@ def test_demo_shows_what_it_promises(server: LockServer) -> None:
     assert (done.returncode, done.stderr) == (0, "")
     assert max(map(len, done.stdout.splitlines())) < 80
     assert re.search(r"^SETNX.* +\d+ +0  3 stuck +none$", done.stdout, re.MULTILINE)
-    assert re.search(r"^SET NX PX.* +\d+ +[1-9]\d*  next after", done.stdout, re.MULTILINE)
-    assert re.search(r"^aiodlock +\d+ +0  next after .* in order$", done.stdout, re.MULTILINE)
+    assert re.search(r"^SET NX PX.* +\d+ +[1-9]\d*  resumed in", done.stdout, re.MULTILINE)
+    assert re.search(r"^aiodlock +\d+ +0  resumed in .* in order$", done.stdout, re.MULTILINE)
     with BlockingRedis.from_url(server.url) as admin:
         assert admin.keys("*") == []
 

@@ -176,51 +176,54 @@ CASES: dict[str, tuple[FactsMutator, FactsMutator]] = {
     ),
     "untested-server": (with_info(dragonfly_version="df-1.2"), with_info(valkey_version="99.0")),
     "sentinel": (with_info(server_mode="sentinel"), with_info(server_mode="standalone")),
-    "sentinels": (with_fields(sentinel_count=3), with_fields(sentinel_count=None)),
-    "could-not-see": (with_fields(unavailable={"INFO": "NOPERM"}), NO_CHANGE),
+    "sentinel-managed": (with_fields(sentinel_count=3), with_fields(sentinel_count=None)),
+    "check-skipped": (with_fields(unavailable={"INFO": "NOPERM"}), NO_CHANGE),
     "slots-uncovered": (with_cluster(ok="16383"), with_cluster()),
-    "one-node-of-many": (with_cluster(nodes="3"), with_cluster(nodes="1")),
-    "evicts": (
+    "single-cluster-node": (with_cluster(nodes="3"), with_cluster(nodes="1")),
+    "eviction-enabled": (
         with_info(maxmemory_policy="volatile-ttl"),
         with_info(maxmemory_policy="noeviction"),
     ),
-    "may-evict": (
+    "eviction-policy": (
         with_info(maxmemory_policy="allkeys-lru", maxmemory="0"),
         with_info(maxmemory_policy="allkeys-lru"),
     ),
     "full": (with_info(used_memory="1000000"), with_info(used_memory="999999")),
     "nearly-full": (with_info(used_memory="900000"), with_info(used_memory="899999")),
     "disk": (with_info(aof_last_write_status="err"), with_info(aof_last_write_status="ok")),
-    "forgets": (with_info(aof_enabled="0"), with_config(save="3600 1")),
+    "aof-disabled": (with_info(aof_enabled="0"), with_config(save="3600 1")),
     "fsync-no": (with_config(appendfsync="no"), with_config(appendfsync="everysec")),
-    "loses-seconds": (with_config(appendfsync="everysec"), with_config(appendfsync="always")),
+    "fsync-everysec": (with_config(appendfsync="everysec"), with_config(appendfsync="always")),
     "replica": (with_info(role="slave"), with_replica()),
     "too-few-replicas": (
         combine(with_replica(), with_info(min_slaves_good_slaves="0")),
         combine(with_replica(), with_info(min_slaves_good_slaves="1")),
     ),
-    "replica-lags": (with_replica(lag=6), with_replica(lag=5)),
-    "cut-off-primary": (with_replica(min_replicas_to_write="0"), with_replica()),
-    "failover-loses": (with_replica(), NO_CHANGE),
-    "clock-steps": (
+    "replica-lag": (with_replica(lag=6), with_replica(lag=5)),
+    "split-brain-risk": (with_replica(min_replicas_to_write="0"), with_replica()),
+    "async-replication": (with_replica(), NO_CHANGE),
+    "clock-step": (
         with_fields(clock_later=ClockOffset(3.0, 0.001)),
         with_fields(clock_later=ClockOffset(0.1, 0.001)),
     ),
-    "clock-off": (
+    "clock-offset": (
         with_fields(clock=ClockOffset(1.1, 0.05), clock_later=None),
         with_fields(clock=ClockOffset(-1.1, 0.2), clock_later=None),
     ),
-    "not-allowed": (
+    "missing-permissions": (
         with_fields(denied={"+eval": "NOPERM"}),
         with_fields(denied={"asking": "NOPERM"}),
     ),
-    "no-asking": (
+    "asking-denied": (
         with_fields(denied={"asking": "NOPERM"}),
         with_fields(denied={"+eval": "NOPERM"}),
     ),
-    "writes-refused": (with_fields(write_error="OOM"), with_fields(write_error=None)),
-    "commands-fail": (with_fields(failed={"GET": "ERR"}), with_fields(write_error="READONLY")),
-    "no-messages": (with_fields(message_error="not heard"), with_fields(message_delays_s=[1.0])),
+    "writes-rejected": (with_fields(write_error="OOM"), with_fields(write_error=None)),
+    "command-errors": (with_fields(failed={"GET": "ERR"}), with_fields(write_error="READONLY")),
+    "no-notifications": (
+        with_fields(message_error="not heard"),
+        with_fields(message_delays_s=[1.0]),
+    ),
     "too-slow": (with_fields(latencies_s=[0.001, 2.0]), with_fields(latencies_s=[1.999])),
     "slow": (with_fields(latencies_s=[0.001, 1.0]), with_fields(latencies_s=[0.999])),
     "slow-commands": (
@@ -230,15 +233,21 @@ CASES: dict[str, tuple[FactsMutator, FactsMutator]] = {
     "script-limit": (with_config(busy_reply_threshold="0"), with_config(busy_reply_threshold="1")),
     "no-ttl": (with_orphaned_keys(no_ttl=["aiodlock:{a}"]), with_orphaned_keys()),
     "not-a-lock": (with_orphaned_keys(wrong_type=["aiodlock:{a}"]), with_orphaned_keys()),
-    "foreign-values": (with_orphaned_keys(foreign=["aiodlock:{a}"]), with_orphaned_keys()),
-    "dead-queues": (with_orphaned_keys(dead_queues=["aiodlock:{a}:queue"]), with_orphaned_keys()),
-    "strangers": (with_orphaned_keys(unrecognized=["aiodlock:a"]), with_orphaned_keys()),
-    "not-all-keys": (with_orphaned_keys(is_complete=False), with_orphaned_keys(key_count=100_000)),
+    "foreign-locks": (with_orphaned_keys(foreign=["aiodlock:{a}"]), with_orphaned_keys()),
+    "abandoned-queues": (
+        with_orphaned_keys(dead_queues=["aiodlock:{a}:queue"]),
+        with_orphaned_keys(),
+    ),
+    "unrecognized-keys": (with_orphaned_keys(unrecognized=["aiodlock:a"]), with_orphaned_keys()),
+    "incomplete-scan": (
+        with_orphaned_keys(is_complete=False),
+        with_orphaned_keys(key_count=100_000),
+    ),
     "connections-near-limit": (
         with_info(connected_clients="9000"),
         with_info(connected_clients="8999"),
     ),
-    "message-buffer": (
+    "small-pubsub-buffer": (
         with_config(client_output_buffer_limit="normal 0 0 0 pubsub 1048575 0 0"),
         with_config(client_output_buffer_limit="normal 1 1 1 pubsub 0 0 0"),
     ),
@@ -268,15 +277,15 @@ def test_findings_of_what_was_not_seen_guess_nothing() -> None:
     facts = ServerFacts(
         "x", unavailable={"INFO": "NOPERM", "CONFIG GET": "NOPERM", "SCAN": "NOPERM"}
     )
-    assert [one.kind.id for one in build_findings(run_checks(facts, PLAN))] == ["could-not-see"] * 3
+    assert [one.kind.id for one in build_findings(run_checks(facts, PLAN))] == ["check-skipped"] * 3
     without_config: FactsMutator = lambda facts: facts.config.clear()  # noqa: E731
-    assert not {"restart", "loses-seconds", "fsync-no"} & get_finding_kinds(without_config)
-    assert "cut-off-primary" not in get_finding_kinds(with_replica(), without_config)
+    assert not {"persistence", "fsync-everysec", "fsync-no"} & get_finding_kinds(without_config)
+    assert "split-brain-risk" not in get_finding_kinds(with_replica(), without_config)
     found = build_findings(
         run_checks(make_changed_facts(with_info(aof_enabled="0"), without_config), PLAN)
     )
-    (text,) = [one.text for one in found if one.kind.id == "forgets"]
-    assert "could not be seen" in text
+    (text,) = [one.text for one in found if one.kind.id == "aof-disabled"]
+    assert "snapshot settings unknown" in text
 
 
 def test_findings_are_judged_by_the_ttl() -> None:
@@ -314,14 +323,14 @@ UNREACHABLE = with_probe_error("unreachable")
 
 QUORUM_CASES: dict[str, tuple[list[ServerFacts], list[ServerFacts]]] = {
     "no-majority": (make_quorum_facts(UNREACHABLE, UNREACHABLE), make_quorum_facts(UNREACHABLE)),
-    "nodes-missing": (make_quorum_facts(UNREACHABLE), make_quorum_facts(NO_CHANGE)),
+    "nodes-down": (make_quorum_facts(UNREACHABLE), make_quorum_facts(NO_CHANGE)),
     "too-few-nodes": (make_quorum_facts(count=2), make_quorum_facts(count=3)),
     "even-nodes": (make_quorum_facts(count=4), make_quorum_facts(count=5)),
-    "same-server": (
+    "duplicate-node": (
         make_quorum_facts(NO_CHANGE, with_info(run_id=FIRST_NODE_URL)),
         make_quorum_facts(with_info(run_id="x"), with_info(run_id="y")),
     ),
-    "nodes-replicate": (
+    "replicated-nodes": (
         make_quorum_facts(NO_CHANGE, with_info(master_replid=FIRST_NODE_URL)),
         make_quorum_facts(
             NO_CHANGE, with_info(run_id=FIRST_NODE_URL, master_replid=FIRST_NODE_URL)
@@ -335,7 +344,7 @@ QUORUM_CASES: dict[str, tuple[list[ServerFacts], list[ServerFacts]]] = {
         make_quorum_facts(with_replica()),
         make_quorum_facts(with_fields(sentinel_count=0)),
     ),
-    "clocks-differ": (
+    "clock-skew": (
         make_quorum_facts(with_fields(clock=ClockOffset(1.2, 0.01))),
         make_quorum_facts(with_fields(clock=ClockOffset(1.2, 0.3))),
     ),
@@ -351,9 +360,9 @@ def test_findings_between_nodes_name_a_fault_and_not_what_is_nearly_one(kind: st
 
 def test_findings_between_good_nodes_say_what_they_bear() -> None:
     (found,) = build_findings(run_quorum_checks(make_quorum_facts(count=5)))
-    assert (found.kind.severity, found.text) == (Severity.OK, "5 nodes, bears the loss of 2")
+    assert (found.kind.severity, found.text) == (Severity.OK, "5 nodes; 2 can fail")
     (found,) = build_findings(run_quorum_checks(make_quorum_facts(UNREACHABLE, count=5)))
-    assert found.text == "4 of 5 nodes are well: bears the loss of 1 more"
+    assert found.text == "4 of 5 nodes are healthy; 1 more can fail"
 
 
 @pytest.mark.parametrize("sync", ["everysec", "no", None])
@@ -361,7 +370,9 @@ def test_findings_of_a_node_that_may_forget_ask_for_a_delay(sync: str | None) ->
     """Where a single server would be told to keep more."""
     change = with_info(aof_enabled="0") if sync is None else with_config(appendfsync=sync)
     assert "restart-delay" in get_finding_kinds(change, is_node=True)
-    assert not {"forgets", "fsync-no", "loses-seconds"} & get_finding_kinds(change, is_node=True)
+    assert not {"aof-disabled", "fsync-no", "fsync-everysec"} & get_finding_kinds(
+        change, is_node=True
+    )
     assert "restart-delay" not in get_finding_kinds(change)
     assert "restart-delay" not in get_finding_kinds(NO_CHANGE, is_node=True)
 
@@ -369,7 +380,7 @@ def test_findings_of_a_node_that_may_forget_ask_for_a_delay(sync: str | None) ->
 def test_findings_of_a_node_leave_out_what_a_quorum_has_not() -> None:
     """No failover and no messages; but a replica takes no votes."""
     found = get_finding_kinds(with_replica(), with_fields(message_error="refused"), is_node=True)
-    assert not {"failover", "failover-loses", "no-messages"} & found
+    assert not {"failover", "async-replication", "no-notifications"} & found
     assert "replica" in get_finding_kinds(with_info(role="slave"), is_node=True)
 
 
@@ -382,7 +393,7 @@ def test_kinds_each_have_a_case_and_a_section_of_the_page() -> None:
     # The tests of those stores have their cases.
     of_stores = {id_ for id_ in bad if id_.startswith(("postgres-", "etcd-", "zookeeper-"))}
     assert bad == {*CASES, *QUORUM_CASES, "restart-delay", "refused", *of_stores}
-    general = {"use", "exit-code", "what-it-does-to-the-server"}
+    general = {"severities", "exit-codes", "json-output", "effect-on-the-server"}
     assert set(_parse_page_sections()) - general == FINDING_KINDS.keys()
 
 
@@ -467,7 +478,12 @@ def test_text_fits_into_80_columns_with_the_worst_first(monkeypatch: pytest.Monk
     text = format_text(collect_findings(change), PLAN, use_color=False)
     assert max(map(len, text.splitlines())) < 80
     heads = re.findall(r"^(\w+: [\w-]+) \(", text, re.MULTILINE)
-    assert heads == ["danger: evicts", "warning: no-ttl", "note: strangers", "note: idle-timeout"]
+    assert heads == [
+        "danger: eviction-enabled",
+        "warning: no-ttl",
+        "note: unrecognized-keys",
+        "note: idle-timeout",
+    ]
     assert r"aiodlock:ä\xff\x1b[31m" in text
     assert text.endswith("1 danger, 1 warning, 2 notes")
 
@@ -481,8 +497,10 @@ def test_text_of_several_servers_explains_a_kind_once() -> None:
     assert f"\n  at   {', '.join(sorted(places))}\n" in text
     assert text.count("timeout 5 s") == 2
     assert text.count("note: idle-timeout (connections)") == 1
-    assert text.count("what was seen") == 2
-    assert format_text(collect_findings(NO_CHANGE), PLAN, use_color=False).endswith("all is well")
+    assert text.count("  result\n") == 2
+    assert format_text(collect_findings(NO_CHANGE), PLAN, use_color=False).endswith(
+        "no problems found"
+    )
 
 
 def test_json_has_every_finding_with_its_reasons() -> None:
@@ -510,9 +528,9 @@ def test_json_has_every_finding_with_its_reasons() -> None:
     ("troubles", "kinds", "code"),
     [
         ([None], ["server"], 0),
-        ([None], ["server", "loses-seconds"], 0),
-        ([None], ["forgets", "loses-seconds"], 1),
-        ([None], ["forgets", "evicts"], 2),
+        ([None], ["server", "fsync-everysec"], 0),
+        ([None], ["aof-disabled", "fsync-everysec"], 1),
+        ([None], ["aof-disabled", "eviction-enabled"], 2),
         (["unreachable"], ["unreachable"], 69),
         (["not-redis"], ["not-redis"], 69),
         (["login"], ["login"], 2),
@@ -530,7 +548,7 @@ def test_exit_code_goes_by_the_worst(troubles: list[Any], kinds: list[str], code
 @pytest.mark.parametrize(
     ("argv", "word"),
     [
-        ([], "which server"),
+        ([], "no server URL"),
         (["--url", "http://localhost"], "Unsupported URL scheme 'http'"),
         *((["--ttl", ttl, "--url", "redis://h"], "from 0.01") for ttl in ("0", "nan", "soon")),
         (["--prefix", "a{b}", "--url", "redis://localhost"], "without { and }"),

@@ -109,8 +109,8 @@ async def test_good_server_shows_no_fault_and_is_left_as_it_was() -> None:
         told = DoctorResult(code, out)
         assert (code, err, told.bad) == (0, "", {})
         assert set(told.ok) == {
-            *("server", "memory", "restart", "failover", "clock", "permissions"),
-            *("messages", "latency", "leftovers", "connections"),
+            *("server", "memory", "persistence", "failover", "clock", "permissions"),
+            *("notifications", "latency", "cleanup", "connections"),
         }
         used = await redis_servers.get_info(server, "commandstats")
         assert await execute_command(server, "CONFIG", "GET", "*") == before
@@ -152,7 +152,7 @@ async def test_locks_in_use_are_no_leftovers() -> None:
             told = await run_doctor(server.url)
         await (await waiting).release()
     assert (told.code, told.bad) == (0, {})
-    assert told.ok["leftovers"].startswith("11 keys")
+    assert told.ok["cleanup"].startswith("11 keys")
 
 
 # Bad servers
@@ -164,10 +164,10 @@ CACHE_OPTIONS = (
     *("--lua-time-limit", "0"),
 )
 CACHE_FINDINGS = {
-    "evicts": "allkeys-lru",
-    "forgets": "nothing on disk",
+    "eviction-enabled": "allkeys-lru",
+    "aof-disabled": "persistence is disabled",
     "idle-timeout": "",
-    "message-buffer": "",
+    "small-pubsub-buffer": "",
     "script-limit": "",
 }
 
@@ -176,14 +176,14 @@ CACHE_FINDINGS = {
     ("options", "code", "shows"),
     [
         (CACHE_OPTIONS, 2, CACHE_FINDINGS),
-        (("--appendonly", "yes", "--appendfsync", "everysec"), 0, {"loses-seconds": ""}),
+        (("--appendonly", "yes", "--appendfsync", "everysec"), 0, {"fsync-everysec": ""}),
         (("--appendonly", "yes", "--appendfsync", "no"), 1, {"fsync-no": ""}),
-        (("--save", "3600 1"), 1, {"forgets": ""}),
-        ((*DURABLE_OPTIONS, "--maxmemory", "1"), 2, {"full": "", "writes-refused": "OOM"}),
+        (("--save", "3600 1"), 1, {"aof-disabled": ""}),
+        ((*DURABLE_OPTIONS, "--maxmemory", "1"), 2, {"full": "", "writes-rejected": "OOM"}),
         (
             (*DURABLE_OPTIONS, "--rename-command", "SUBSCRIBE", ""),
             1,
-            {"no-messages": "unknown command"},
+            {"no-notifications": "unknown command"},
         ),
         # Whatever else it answers. Unless it is told not to, redis-py may go without by itself.
         ((*DURABLE_OPTIONS, "--rename-command", "HELLO", ""), 2, {"resp2-only": "HELLO"}),
@@ -210,12 +210,17 @@ async def test_primary_and_replica_under_sentinels_are_told_apart() -> None:
             run_doctor(watched.sentinels[0].url),
         )
     assert primary.code == 1
-    assert primary.kinds == {"forgets", "sentinels", "failover-loses", "cut-off-primary"}
-    assert primary.bad["sentinels"].startswith("3 Sentinels")
+    assert primary.kinds == {
+        "aof-disabled",
+        "sentinel-managed",
+        "async-replication",
+        "split-brain-risk",
+    }
+    assert primary.bad["sentinel-managed"].startswith("3 Sentinels")
     assert replica.code == 2
-    assert {"replica", "writes-refused"} <= replica.kinds
+    assert {"replica", "writes-rejected"} <= replica.kinds
     assert "up" in replica.bad["replica"]
-    assert "READONLY" in replica.bad["writes-refused"]
+    assert "READONLY" in replica.bad["writes-rejected"]
     assert (sentinel.code, sentinel.kinds) == (2, {"sentinel"})
 
 
@@ -227,10 +232,10 @@ async def test_primary_without_the_replicas_that_it_needs_is_named() -> None:
         async with lock_server("--replicaof", f"127.0.0.1 {primary.port}"):
             await wait_until(lambda: has_replication_field(primary, "connected_slaves", 1))
             behind = await run_doctor(primary.url)
-    assert (alone.code, alone.kinds) == (2, {"too-few-replicas", "writes-refused"})
-    assert "NOREPLICAS" in alone.bad["writes-refused"]
-    assert {"too-few-replicas", "replica-lags", "failover-loses"} <= behind.kinds
-    assert "wait_bgsave" in behind.bad["replica-lags"]
+    assert (alone.code, alone.kinds) == (2, {"too-few-replicas", "writes-rejected"})
+    assert "NOREPLICAS" in alone.bad["writes-rejected"]
+    assert {"too-few-replicas", "replica-lag", "async-replication"} <= behind.kinds
+    assert "wait_bgsave" in behind.bad["replica-lag"]
 
 
 async def test_cluster_that_is_whole_shows_no_fault() -> None:
@@ -238,11 +243,11 @@ async def test_cluster_that_is_whole_shows_no_fault() -> None:
     async with redis_servers.start_cluster(replicas=True) as cluster:
         told = [await run_doctor(node.url) for node in cluster.nodes[:NODES]]
         replica = await run_doctor((await cluster.get_replica(0)).url)
-    expected = {"forgets", "one-node-of-many", "failover-loses", "cut-off-primary"}
+    expected = {"aof-disabled", "single-cluster-node", "async-replication", "split-brain-risk"}
     assert [one.kinds for one in told] == [expected] * NODES
     assert all(one.ok["cluster"] == "state ok, 16384 of 16384 slots served" for one in told)
     assert all("permissions" in one.ok for one in told)
-    assert (replica.code, replica.kinds) == (2, {"forgets", "one-node-of-many", "replica"})
+    assert (replica.code, replica.kinds) == (2, {"aof-disabled", "single-cluster-node", "replica"})
 
 
 async def test_cluster_with_an_uncovered_slot_is_named() -> None:
@@ -252,7 +257,7 @@ async def test_cluster_with_an_uncovered_slot_is_named() -> None:
         told = await run_doctor(server.url)
     assert told.code == 2
     assert told.bad["slots-uncovered"] == "state fail, 16383 of 16384 slots served"
-    assert "CLUSTERDOWN" in told.bad["writes-refused"]
+    assert "CLUSTERDOWN" in told.bad["writes-rejected"]
 
 
 # What this user may do
@@ -262,17 +267,17 @@ async def test_user_with_the_least_permissions_shows_no_fault(server: LockServer
     """What such a one may not ask is said, and not guessed."""
     async with create_acl_user(server, *MINIMAL_PERMISSIONS) as somebody:
         told = await run_doctor(somebody.url(server))
-    assert (told.code, told.kinds) == (0, {"could-not-see"})
-    assert told.ok.keys() == {"server", "clock", "permissions", "messages", "latency"}
+    assert (told.code, told.kinds) == (0, {"check-skipped"})
+    assert told.ok.keys() == {"server", "clock", "permissions", "notifications", "latency"}
     assert re.fullmatch(r"(Valkey|Redis) \d+\.\d+\.\d+ standalone", told.ok["server"])
     assert "INFO" in told.output
     assert "NOPERM" in told.output
 
 
-FINDING_BY_MISSING_PERMISSION = dict.fromkeys(MINIMAL_PERMISSIONS, "not-allowed") | {
-    "&aiodlock:*": "no-messages",
-    "+publish": "no-messages",
-    "+subscribe": "no-messages",
+FINDING_BY_MISSING_PERMISSION = dict.fromkeys(MINIMAL_PERMISSIONS, "missing-permissions") | {
+    "&aiodlock:*": "no-notifications",
+    "+publish": "no-notifications",
+    "+subscribe": "no-notifications",
 }
 
 
@@ -283,8 +288,8 @@ async def test_user_without_one_permission_is_told_which(server: LockServer, mis
     async with create_acl_user(server, *rules) as somebody:
         found = await get_findings_by_kind(somebody.url(server))
     kind = FINDING_BY_MISSING_PERMISSION[missing]
-    assert {"not-allowed", "no-messages"} & found.keys() == {kind}
-    if kind == "not-allowed":
+    assert {"missing-permissions", "no-notifications"} & found.keys() == {kind}
+    if kind == "missing-permissions":
         assert found[kind] == f"missing: {missing}"
     else:
         assert "permissions" in found
@@ -296,7 +301,7 @@ async def test_user_without_scripts_or_a_database_is_told(server: LockServer) ->
     """What administrators like to take away; any other database than 0 needs `+select`."""
     async with create_acl_user(server, "+@all", "~*", "&*", "-@scripting") as somebody:
         told = await run_doctor(somebody.url(server))
-    assert (told.code, told.bad["not-allowed"]) == (2, "missing: +eval +evalsha")
+    assert (told.code, told.bad["missing-permissions"]) == (2, "missing: +eval +evalsha")
     async with create_acl_user(server, *MINIMAL_PERMISSIONS) as somebody:
         told = await run_doctor(f"{somebody.url(server)}/3")
     assert (told.code, told.kinds) == (2, {"login"})
@@ -313,9 +318,9 @@ async def test_user_of_a_cluster_is_told_what_a_cluster_needs() -> None:
         rules = (*MINIMAL_PERMISSIONS, *CLUSTER_PERMISSIONS, "+asking")
         async with create_acl_user(server, *rules) as knowing:
             with_ = await run_doctor(knowing.url(server))
-    assert without.bad["not-allowed"] == "missing: +cluster|slots +command"
-    assert without.bad["no-asking"] == "missing: +asking"
-    assert (with_.code, with_.kinds) == (0, {"could-not-see"})
+    assert without.bad["missing-permissions"] == "missing: +cluster|slots +command"
+    assert without.bad["asking-denied"] == "missing: +asking"
+    assert (with_.code, with_.kinds) == (0, {"check-skipped"})
 
 
 async def _is_cluster_ok(server: LockServer) -> bool:
@@ -328,7 +333,10 @@ async def _is_cluster_ok(server: LockServer) -> bool:
 async def test_server_without_messages_or_speed_is_named(proxy: ChaosProxy) -> None:
     """Its scripts take more than a tenth of the TTL."""
     proxy.drop_messages()
-    assert "not heard" in (await run_doctor(proxy.url, plan=DiagnosticsConfig())).bad["no-messages"]
+    assert (
+        "not received"
+        in (await run_doctor(proxy.url, plan=DiagnosticsConfig())).bad["no-notifications"]
+    )
     proxy.heal()
     proxy.delay_replies(1.1, b"EVALSHA")
     told = await run_doctor(proxy.url, plan=DiagnosticsConfig(ttl=10, request_timeout=30))
@@ -339,7 +347,8 @@ async def test_wrong_clock_is_named(server: LockServer, monkeypatch: pytest.Monk
     """By ours, which is set here, and by a second reading after everything else."""
     monkeypatch.setattr(_doctor_collect, "wall_clock", lambda: time.time() + 60)
     assert re.fullmatch(
-        r"(59|60)\.\d s behind ours", (await get_findings_by_kind(server.url))["clock-off"]
+        r"(59|60)\.\d s behind the local clock",
+        (await get_findings_by_kind(server.url))["clock-offset"],
     )
     monkeypatch.setattr(_doctor_collect, "wall_clock", time.time)
     whole = _doctor_collect._collect_sentinel_count
@@ -350,7 +359,7 @@ async def test_wrong_clock_is_named(server: LockServer, monkeypatch: pytest.Monk
 
     monkeypatch.setattr(_doctor_collect, "_collect_sentinel_count", step)
     found = await get_findings_by_kind(server.url)
-    assert re.fullmatch(r"set by (59|60)\.\d s while we watched", found["clock-steps"])
+    assert re.fullmatch(r"jumped by (59|60)\.\d s during the check", found["clock-step"])
 
 
 async def test_command_that_kept_the_server_busy_is_named_without_its_arguments() -> None:
@@ -361,7 +370,7 @@ async def test_command_that_kept_the_server_busy_is_named_without_its_arguments(
         await execute_command(server, "CONFIG", "SET", "slowlog-log-slower-than", 10_000)
         told = await run_doctor(server.url, plan=DiagnosticsConfig(ttl=10, request_timeout=30))
     assert told.kinds - {"slow", "too-slow"} == {"slow-commands"}
-    found = re.search(r"DEBUG with ([\d.]+) s", told.bad["slow-commands"])
+    found = re.search(r"DEBUG \(([\d.]+) s", told.bad["slow-commands"])
     assert found is not None
     assert float(found[1]) >= 1.1
     assert "a-secret" not in told.output
@@ -374,7 +383,7 @@ async def test_dripping_server_is_left(proxy: ChaosProxy, monkeypatch: pytest.Mo
     monkeypatch.setattr(_doctor_connection, "time", clock)
     facts = await collect_facts(proxy.url, LONG_TIMEOUT_PLAN)
     assert (facts.failure, bool(facts.info), facts.key_scan) == (None, True, None)
-    assert "out of time" in facts.unavailable
+    assert "timed out" in facts.unavailable
 
 
 # What is left under the prefix
@@ -396,11 +405,12 @@ async def test_leftovers_are_named(redis: Redis, server: LockServer) -> None:
     told = await run_doctor(server.url)
     assert told.code == 1
     expected = {
-        "no-ttl": "1 without a ttl: aiodlock:{no-ttl}",
-        "not-a-lock": "1 of another type: aiodlock:{a-list}",
-        "foreign-values": "2 of another library: aiodlock:{foreign}, aiodlock:{no-ttl}",
-        "dead-queues": "1 queued for by the dead: aiodlock:{dead}:queue",
-        "strangers": "3 of no lock: aiodlock:stray, aiodlock:{100%}, aiodlock:{odd}:gone",
+        "no-ttl": "1 key without a TTL: aiodlock:{no-ttl}",
+        "not-a-lock": "1 key of the wrong type: aiodlock:{a-list}",
+        "foreign-locks": "2 keys from another library: aiodlock:{foreign}, aiodlock:{no-ttl}",
+        "abandoned-queues": "1 key with only expired waiters: aiodlock:{dead}:queue",
+        "unrecognized-keys": "3 keys not belonging to a lock:"
+        " aiodlock:stray, aiodlock:{100%}, aiodlock:{odd}:gone",
     }
     assert {kind: told.bad[kind] for kind in expected} == expected
     assert "a-secret" not in told.output
@@ -413,7 +423,7 @@ async def test_prefix_with_signs_means_itself(redis: Redis, server: LockServer) 
     await redis.set("abc[x]:{two}", "x")
     _, out, _ = await run_doctor_process("--json", "--url", server.url, "--prefix", "a*[x]:")
     (no_ttl,) = [one for one in json.loads(out)["findings"] if one["kind"] == "no-ttl"]
-    assert no_ttl["seen"] == "1 without a ttl: a*[x]:{one}"
+    assert no_ttl["seen"] == "1 key without a TTL: a*[x]:{one}"
 
 
 async def test_doctor_says_that_there_are_more_keys(redis: Redis, server: LockServer) -> None:
@@ -422,7 +432,7 @@ async def test_doctor_says_that_there_are_more_keys(redis: Redis, server: LockSe
             pipe.set(f"aiodlock:{{{number}}}:fence", "1", px=60_000)
         await pipe.execute()
     told = await run_doctor(server.url)
-    assert told.bad["not-all-keys"] == "2000 keys looked at; not all keys were seen"
+    assert told.bad["incomplete-scan"] == "scan stopped after 2000 keys"
 
 
 # Who cannot be asked
@@ -435,7 +445,7 @@ async def test_wrong_password_is_named_and_not_shown() -> None:
         for each in (url.format("wrong-secret"), server.url):
             told = await run_doctor(each)
             assert (told.code, told.kinds, "secret" in told.output) == (2, {"login"}, False)
-        for which, expected, word in (("right", 0, "all is well"), ("wrong", 2, "login")):
+        for which, expected, word in (("right", 0, "no problems found"), ("wrong", 2, "login")):
             code, out, err = await run_doctor_process(
                 "-v", AIODLOCK_URL=url.format(f"{which}-secret")
             )
@@ -485,7 +495,7 @@ async def test_password_where_none_is_set_is_well(server: LockServer) -> None:
     async with LockClient.from_url(url) as locks, locks.lock("n"):
         told = await run_doctor(url)
     assert "login" not in told.kinds
-    assert {"server", "permissions", "messages"} <= told.ok.keys()
+    assert {"server", "permissions", "notifications"} <= told.ok.keys()
 
 
 @pytest.mark.parametrize("question", ["INFO", "TIME", "SLOWLOG GET", "PUBSUB NUMSUB", "SCAN"])
@@ -502,12 +512,12 @@ async def test_answer_of_a_strange_shape_is_noted_and_the_rest_is_asked(
 
     monkeypatch.setattr(_doctor_connection.ProbeConnection, "execute", ask_)
     told = await run_doctor(server.url)
-    assert "no Redis gives" in told.bad["could-not-see"]
-    assert {"permissions", "messages"} <= told.ok.keys()
+    assert "unexpected response" in told.bad["check-skipped"]
+    assert {"permissions", "notifications"} <= told.ok.keys()
 
 
 @pytest.mark.parametrize(
-    ("command", "kind"), [("CONFIG", "could-not-see"), ("ZRANK", "commands-fail")]
+    ("command", "kind"), [("CONFIG", "check-skipped"), ("ZRANK", "command-errors")]
 )
 async def test_command_that_a_proxy_does_not_know_is_noted(
     server: LockServer, monkeypatch: pytest.MonkeyPatch, command: str, kind: str
@@ -526,7 +536,7 @@ async def test_command_that_a_proxy_does_not_know_is_noted(
     monkeypatch.setattr(_doctor_connection.ProbeConnection, "execute_many", ask_all)
     told = await run_doctor(server.url)
     assert "unsupported" in told.bad[kind]
-    assert ("permissions" in told.ok) == (kind == "could-not-see")
+    assert ("permissions" in told.ok) == (kind == "check-skipped")
 
 
 async def test_server_that_falls_silent_is_unreachable(proxy: ChaosProxy) -> None:
@@ -590,8 +600,8 @@ async def test_quorum_of_good_nodes_shows_no_fault() -> None:
         urls = [node.url for node in nodes]
         told = await run_doctor(*urls)
         assert (told.code, told.bad) == (0, {})
-        assert told.ok["quorum"] == "3 nodes, bears the loss of 1"
-        for node, code, kind in zip(nodes, (2, 69), ("nodes-missing", "no-majority"), strict=False):
+        assert told.ok["quorum"] == "3 nodes; 1 can fail"
+        for node, code, kind in zip(nodes, (2, 69), ("nodes-down", "no-majority"), strict=False):
             node.kill()
             told = await run_doctor(*urls)
             assert (told.code, told.kinds) == (code, {"unreachable", kind})
@@ -609,12 +619,14 @@ async def test_quorum_of_nodes_that_are_not_independent_is_named(servers: list[L
         await execute_command(third, "REPLICAOF", "NO", "ONE")
     assert told.code == 2
     assert {
-        *("same-server", "nodes-replicate", "even-nodes", "replica"),
+        *("duplicate-node", "replicated-nodes", "even-nodes", "replica"),
         *("node-with-replicas", "restart-delay"),
     } <= told.kinds
-    assert told.bad["same-server"] == f"{one.url} and {alias} are one server"
-    assert told.bad["nodes-replicate"] == f"{other.url} and {third.url} have one history"
-    assert "no-messages" not in told.bad
+    assert told.bad["duplicate-node"] == f"{one.url} and {alias} are the same server"
+    assert (
+        told.bad["replicated-nodes"] == f"{other.url} and {third.url} have the same replication ID"
+    )
+    assert "no-notifications" not in told.bad
 
 
 # The page that shows it

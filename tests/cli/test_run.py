@@ -147,9 +147,9 @@ async def test_verbose_run_says_what_it_does(server: LockServer) -> None:
     waiting, got, ended = err.splitlines()
     assert waiting == "aiodlock: waiting for 'n'"
     assert re.fullmatch(
-        rf"aiodlock: got 'n' after [\d.]+ s, fencing token {out.strip()}, ttl 30 s", got
+        rf"aiodlock: acquired 'n' after [\d.]+ s, fencing token {out.strip()}, ttl 30 s", got
     )
-    assert ended == "aiodlock: the command ended with 0, 'n' is released"
+    assert ended == "aiodlock: the command exited with code 0; released 'n'"
 
 
 async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServer) -> None:
@@ -165,10 +165,10 @@ async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServ
     ("argv", "word"),
     [
         ([], "required: NAME"),
-        (["n"], "no COMMAND"),
-        (["n", "--"], "no COMMAND"),
-        (["n", "--", "", "argument"], "no COMMAND"),
-        (["n", "-n", "--", "true"], "-n stands behind NAME"),
+        (["n"], "missing COMMAND"),
+        (["n", "--"], "missing COMMAND"),
+        (["n", "--", "", "argument"], "missing COMMAND"),
+        (["n", "-n", "--", "true"], "-n must come before NAME"),
         (["-n", "-w", "1", "n", "--", "true"], "not allowed with"),
         (["-w", "soon", "n", "--", "true"], "invalid float"),
         (["-w", "-1", "n", "--", "true"], "wait_timeout"),
@@ -186,11 +186,11 @@ async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServ
         (["--permits", "0", "n", "--", "true"], "permits"),
         (["--permits", "some", "n", "--", "true"], "invalid int"),
         *(
-            ([*kind, "--hold-at-least", "9", "n", "--", "true"], "for --permits, --reader or --w")
+            ([*kind, "--hold-at-least", "9", "n", "--", "true"], "with --permits, --reader or --w")
             for kind in (["--permits", "2"], ["--reader"], ["--writer"])
         ),
         *(
-            (["--every", "9", *other, "n", "--", "true"], "--every is not for")
+            (["--every", "9", *other, "n", "--", "true"], "--every cannot be combined")
             for other in (["-n"], ["--hold-at-least", "9"], ["--reader"], ["--permits", "2"])
         ),
         (["--every", "0", "n", "--", "true"], "at least 0.1"),
@@ -236,7 +236,7 @@ from aiodlock.cli import main
 sys.exit(main())
 """
     code, _, stderr = run_python("-c", python, "run", "n", "--", "true")
-    said = "aiodlock: `aiodlock run` needs Linux or macOS; the other commands work here\n"
+    said = "aiodlock: `aiodlock run` requires Linux or macOS\n"
     assert (code, stderr) == (64, said)
     _, usage, _ = run_python("-c", python, "--help")
     assert "    wait " in usage
@@ -255,16 +255,16 @@ async def test_run_under_the_same_lock_exits_64_and_does_not_wait(
     inner = (*between, *RUN_COMMAND, *kind, "n", "--", "echo", "ran")
     code, out, err = await run_cli(server.url, *kind, "n", "--", *inner)
     assert (code, out) == (64, "")
-    assert "runs under the lock 'n' already" in err
+    assert "'n' is already held by an enclosing" in err
 
 
 async def test_wait_under_the_same_lock_exits_64_and_does_not_wait(server: LockServer) -> None:
     """It waits for its own end, too; to ask once is no wait."""
     inner = (sys.executable, "-m", "aiodlock", "wait", "n")
     code, _, err = await run_cli(server.url, "n", "--", *inner)
-    assert (code, "runs under the lock 'n' already" in err) == (64, True)
+    assert (code, "'n' is already held by an enclosing" in err) == (64, True)
     code, _, err = await run_cli(server.url, "n", "--", *inner, "-w", "0")
-    assert (code, "'n' is not free" in err) == (75, True)
+    assert (code, "timed out waiting for 'n'" in err) == (75, True)
 
 
 @pytest.mark.parametrize("other", [["m"], ["--prefix", "other:", "n"]])
@@ -530,7 +530,7 @@ async def test_run_whose_guard_was_killed_says_so_once(server: LockServer) -> No
     async with CliRunProcess(server.url, "n", "--", *COMMAND_WITH_CHILD) as running:
         await running.wait_started()
         os.kill(os.getpgid(running.pids[0]), signal.SIGKILL)
-        assert "the command's guard was killed" in await running.expect_stderr("guard")
+        assert "the monitor process was killed" in await running.expect_stderr("monitor")
         running.process.terminate()
         assert "guard" not in (await running.communicate())[2]
 
@@ -553,7 +553,7 @@ async def test_guard_outlives_the_signals_that_its_group_gets(server: LockServer
 
 # It ends at SIGTERM, and leaves one that does not.
 LEAVES_CHILD_BEHIND = ("sh", "-c", "sh -c 'trap \"\" TERM; echo $PPID $$; sleep 600' & wait")
-LOCAL_EXPIRY_MESSAGE = "no server extends it; the command gets SIGTERM, and SIGKILL in"
+LOCAL_EXPIRY_MESSAGE = "it could not be extended; sending SIGTERM to the command, then SIGKILL in"
 
 
 @pytest.mark.parametrize(
@@ -628,7 +628,7 @@ async def test_loss_without_notice_is_told_at_the_end(
         code, _, err = await running.communicate()
         if loss == "key":
             assert (code, "deleted" in err) == (74, True)
-            assert "the command had ended with 0 by then" in err
+            assert "the command had already exited with code 0" in err
         else:
             assert (code, "release" in err) == (0, True)
 
@@ -685,7 +685,7 @@ async def test_password_is_shown_nowhere(server: LockServer, by_option: bool) ->
             seen += _read_cmdline_and_environ(running.pids[0])
         running.process.terminate()
         _, out, err = await running.communicate()
-        assert "got 'n' after" in err
+        assert "acquired 'n' after" in err
         assert "geheim" not in seen + out + err
 
 
@@ -823,7 +823,7 @@ async def test_command_that_fails_or_hangs_is_told_of_in_a_line_and_run_again(
     server: LockServer, redis: Redis
 ) -> None:
     for options, command, why in (
-        ((), "exit 3", "the command ended with 3"),
+        ((), "exit 3", "the command exited with code 3"),
         (("--ttl", "1", "--max-hold", "1"), "sleep 600", "Timed out after max_hold=1 s"),
     ):
         await redis.flushall()  # The previous process may have been killed holding the lock.

@@ -143,7 +143,7 @@ async def test_job_stopped_too_long(server: LockServer, locks: LockClient, tmp_p
         async with locks.lock("n"):
             pass
         terminal.send_keys(b"fg\n")
-        await terminal.expect("the command gets SIGTERM")
+        await terminal.expect("sending SIGTERM to the command")
         await terminal.expect("prompt>")
         assert (tmp_path / "out").read_text() == done
 
@@ -157,7 +157,7 @@ async def test_we_speak_from_the_background(server: LockServer, redis: Redis, to
     async with PseudoTerminal(server.url, *RUN_COMMAND, *options, "sh", "-c", shell) as terminal:
         await terminal.expect("ready")
         await redis.delete("aiodlock:{n}")
-        await terminal.expect("the command gets SIGTERM")
+        await terminal.expect("sending SIGTERM to the command")
         assert await terminal.wait_for_exit() == 74
 
 

@@ -35,7 +35,7 @@ class StubbornChild:
 
 
 @pytest.mark.parametrize(
-    ("max_hold", "message"), [(None, "no server extends it"), (6, "it was held for --max-hold")]
+    ("max_hold", "message"), [(None, "it could not be extended"), (6, "of the --max-hold limit")]
 )
 async def test_command_is_killed_before_the_next_holder_starts(
     make_client: MakeClient,

@@ -446,14 +446,14 @@ async def test_ls_tells_members_their_names_and_who_is_moving(
     await bots.have(11)
     second = bots.join(locks := make_client(label="b"))
     await wait_until(lambda: len(first.owned) == 6)
-    assert await told() == await told("bots") == ["a 11 gives 5", "b 0 takes 5"]
+    assert await told() == await told("bots") == ["a 11 releasing 5", "b 0 acquiring 5"]
     bots.members[0].cancel()
     await wait_until(lambda: not first.owned)
-    assert await told() == ["b 0 takes 11", "a 11 gives 11: it has left, or is dead"]
+    assert await told() == ["b 0 acquiring 11", "a 11 releasing 11 (member left or died)"]
     bots.may_end.set()
     await wait_until(lambda: len(second.owned) == 11)
     async with locks.reader("doc"), locks.lock("doc:1"):
-        (part,) = (await cli("ls", "--json")).json["shares"]
+        (part,) = (await cli("ls", "--json")).json["partitions"]
     assert (part["names"], part["quota"]) == (sorted(NAMES), 11)
 
 

@@ -82,7 +82,7 @@ async def _probe_member(
                 # Not by the list of alarms: asking for that can harm old versions (etcd#14419).
                 alarms = (await gateway.request("maintenance/status", {})).get("errors", [])
     except TimeoutError:
-        raise TransientError(f"{address}: no answer within {timeout:g} s") from None
+        raise TransientError(f"{address}: no response within {timeout:g} s") from None
     finally:
         await gateway.aclose()
     gauges = dict(re.findall(r"^etcd_(\w+_bytes) ([\d.e+]+)$", metrics, re.MULTILINE))
@@ -101,41 +101,43 @@ async def _probe_member(
 def _check_server(members: Sequence[MemberStatus], ttl: float) -> Iterator[tuple[str, str]]:
     for version in sorted({member.version for member in members}):
         if not version:
-            yield "could-not-see", "the version: /version does not tell"
+            yield "check-skipped", "version (not reported by /version)"
             continue
         yield "etcd-old-version" if has_known_bugs(version) else "server", f"etcd {version}"
     if round_up_ttl(ttl) != ttl:
-        yield "etcd-whole-seconds", f"a ttl of {ttl:g} s is {round_up_ttl(ttl)} s for etcd"
+        yield "etcd-whole-seconds", f"a TTL of {ttl:g} s is rounded up to {round_up_ttl(ttl)} s"
 
 
 def _check_quota(members: Sequence[MemberStatus]) -> Iterator[tuple[str, str]]:
     fullest = max(members, key=lambda member: member.quota and member.size / member.quota)
     if any(member.has_alarm for member in members):
-        yield "etcd-quota-full", "the alarm NOSPACE is on"
+        yield "etcd-quota-full", "the NOSPACE alarm is active"
     elif not fullest.quota:
-        yield "could-not-see", "the quota: /metrics does not tell"
+        yield "check-skipped", "quota (not reported by /metrics)"
     else:
-        used = f"{fullest.size / 2**20:.1f} MiB of a quota of {fullest.quota / 2**20:.1f} MiB"
+        used = f"{fullest.size / 2**20:.1f} MiB of {fullest.quota / 2**20:.1f} MiB quota used"
         yield (
-            "etcd-quota-near" if fullest.size >= _QUOTA_WARNING_RATIO * fullest.quota else "memory",
+            "etcd-quota-nearly-full"
+            if fullest.size >= _QUOTA_WARNING_RATIO * fullest.quota
+            else "memory",
             used,
         )
     if not fullest.is_compacted:
-        yield "etcd-no-compaction", f"never compacted, up to revision {fullest.revision}"
+        yield "etcd-no-compaction", f"never compacted (current revision: {fullest.revision})"
 
 
 def _check_failover(
     members: Sequence[MemberStatus], unreachable: Sequence[str]
 ) -> Iterator[tuple[str, str]]:
     voters = members[0].voters
-    yield from (("etcd-member-away", message) for message in unreachable)
+    yield from (("etcd-member-down", message) for message in unreachable)
     if (clusters := len({member.cluster_id for member in members})) > 1:
-        yield "etcd-several-clusters", f"the URL names members of {clusters} clusters"
+        yield "etcd-multiple-clusters", f"the URL lists members of {clusters} clusters"
     elif not voters:
-        yield "could-not-see", "members and alarms: this user may not ask"
+        yield "check-skipped", "members and alarms (permission denied)"
     elif voters < 3:
-        yield "etcd-few-members", f"members that vote: {voters}"
+        yield "etcd-few-members", f"voting members: {voters}"
     elif len(members) + len(unreachable) == 1:
-        yield "etcd-one-address", f"the URL names 1 of {voters} members"
+        yield "etcd-one-address", f"the URL lists 1 of {voters} members"
     elif not unreachable:
-        yield "failover", f"{voters} members: a lock outlives the loss of {(voters - 1) // 2}"
+        yield "failover", f"{voters} members; {(voters - 1) // 2} can fail"

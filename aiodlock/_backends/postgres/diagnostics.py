@@ -42,7 +42,10 @@ async def diagnose(database: PostgresDatabase, timeout: float) -> list[tuple[str
 def _check_setup(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     in_use = f"locks are in the schema {facts['schema']}"
     if other_schemas := [schema for schema in facts["schemas"] if schema != facts["schema"]]:
-        yield "postgres-several-schemas", f"{in_use}; also installed in: {', '.join(other_schemas)}"
+        yield (
+            "postgres-multiple-schemas",
+            f"{in_use}; also installed in: {', '.join(other_schemas)}",
+        )
     else:
         yield "server", in_use
     if facts["idle_timeout"] == "0":
@@ -55,29 +58,29 @@ def _check_server(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         f"PostgreSQL {facts['version']}",
     )
     if facts["fsync"]:
-        yield "restart", "a lease is on disk before it is granted"
+        yield "persistence", "leases are written to disk before they are granted"
     else:
         yield "postgres-no-fsync", "fsync is off"
     if facts["waits_for_standby"]:
-        yield "failover", "a grant waits for a standby"
+        yield "failover", "synchronous replication is enabled"
     elif facts["standbys"]:
-        yield "postgres-standby-lags", f"standbys that no grant waits for: {facts['standbys']}"
+        yield "postgres-async-standby", f"asynchronous standbys: {facts['standbys']}"
     else:
         yield "failover", "no standby is connected"
 
 
 def _check_usage(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     if facts["missing"]:
-        yield "postgres-rights", f"missing: {', '.join(facts['missing'])}"
+        yield "postgres-missing-privileges", f"missing: {', '.join(facts['missing'])}"
     else:
-        yield "permissions", "this role may use the tables"
+        yield "permissions", "this role has the required table privileges"
     if facts["keeps_session"]:
-        yield "messages", "waiters are told at once"
+        yield "notifications", "waiters are notified immediately"
     else:
-        yield "postgres-pooler", "a pooler stands before the server"
+        yield "postgres-pooler", "connected through a connection pooler"
     if facts["oldest_s"] > _LONG_TRANSACTION_S:
         yield "postgres-dead-rows", f"a transaction has been open for {facts['oldest_s']:.0f} s"
     elif not facts["autovacuum"]:
         yield "postgres-dead-rows", "autovacuum is off"
     else:
-        yield "leftovers", "autovacuum is on, and this role sees no long transaction"
+        yield "cleanup", "autovacuum is on; no long transactions are visible to this role"

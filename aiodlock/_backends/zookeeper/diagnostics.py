@@ -16,19 +16,17 @@ _PROBE_TIMEOUT_S: Final = 2.0
 
 async def diagnose(session: ZooKeeperSession, config: ReplyReader | None) -> list[tuple[str, str]]:
     """*session* is that of a lock; *config* lists the servers, if we may read it."""
-    findings = [
-        ("server", f"ZooKeeper; a dead holder keeps its name {session.timeout_ms / 1000:g} s")
-    ]
+    findings = [("server", f"ZooKeeper; session timeout {session.timeout_ms / 1000:g} s")]
     errors = await probe_servers(
         session.url.endpoints, partial(_probe_server, session), _PROBE_TIMEOUT_S
     )
     findings += [("zookeeper-server-down", str(error)) for error in errors if error]
     if config is None:
-        findings.append(("could-not-see", "how many servers there are (/zookeeper/config)"))
+        findings.append(("check-skipped", "ensemble size (cannot read /zookeeper/config)"))
     else:
         voters = config.read_string().count(":participant") or 1
         finding_id = "failover" if voters >= 3 else "zookeeper-few-servers"
-        findings.append((finding_id, f"servers that vote: {voters}"))
+        findings.append((finding_id, f"voting servers: {voters}"))
     if not session.url.user:
         findings.append(("zookeeper-no-user", "the URL has no user"))
     return findings

@@ -34,27 +34,25 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     """Add `break` to the command line."""
     parser = subparsers.add_parser(
         "break",
-        help="take a name from its holder, for the next waiter",
-        description="Shows who holds a name, asks, then takes it away, for the next waiter. Only"
-        " the grants that it showed are broken: if another one stands by then, it is left alone."
-        " The holder learns of it at its next extension, after a third of its ttl at the latest;"
-        " until then it works on, beside the next one, unless fencing tokens keep it out.",
-        epilog=f"Exit code: 0 broken; {_EXIT_DECLINED} the answer was no;"
-        f" {_EXIT_NOT_HELD} nobody held it;"
-        f" {_EXIT_OTHER_HOLDER} another grant stands now, and was left alone;"
-        " 64 usage, 69 no answer, 70 its"
-        " key is no lock, 77 the server forbids it.",
+        help="force-release a lock",
+        description="Show the holders of a lock, ask for confirmation, and force-release it so"
+        " that the next waiter can acquire it. Only the leases that were shown are broken; a lease"
+        " acquired in the meantime is not affected. This does not stop the old holder. It detects"
+        " the loss at its next extension, within a third of its TTL, and until then runs"
+        " concurrently with the new holder unless fencing tokens block its writes.",
+        epilog=f"Exit codes: 0 success, {_EXIT_DECLINED} not confirmed, {_EXIT_NOT_HELD} lock not"
+        f" held, {_EXIT_OTHER_HOLDER} lock held under a different lease, 64 usage error, 69 server"
+        " unreachable, 70 key is not a lock, 77 permission denied.",
     )
-    parser.add_argument("name", metavar="NAME", help="what is locked")
-    parser.add_argument("--yes", action="store_true", help="do not ask")
+    parser.add_argument("name", metavar="NAME", help="lock name")
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     parser.add_argument(
         "--fencing-token",
         type=int,
         metavar="N",
-        help="break only the grant with this fencing token: one of several holders, or the one that"
-        " `show` showed a while ago",
+        help="break only the lease with this fencing token, as printed by `aiodlock show`",
     )
-    parser.add_argument("--json", action="store_true", help="say it as JSON, on stdout")
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_connection_options(parser)
     parser.set_defaults(run=_run)
 
@@ -68,7 +66,7 @@ def _run(args: argparse.Namespace) -> int:
     if not grants:
         return _report_no_match(report, args)
     if not _confirm(report, args):
-        print_status(args, "nothing was broken")
+        print_status(args, "aborted; nothing was broken")
         if args.json:
             _print_json_result([], report)
         return _EXIT_DECLINED
@@ -91,13 +89,13 @@ def _report_no_match(report: LockReport, args: argparse.Namespace) -> int:
     if not report.snapshot.holders:
         print_status(args, f"nothing to break: {name} is {summarize_report(report)}")
         return _EXIT_NOT_HELD
-    reason = f"no grant has the fencing token {args.fencing_token} (any more)"
+    reason = f"no current lease has fencing token {args.fencing_token}"
     current_tokens = ", ".join(
         str(grant.fencing_token or "none") for grant in report.snapshot.holders[:_MAX_WAITERS_SHOWN]
     )
     print_status(
         args,
-        f"not broken: {reason}; {name} is {summarize_report(report)},"
+        f"nothing was broken: {reason}; {name} is {summarize_report(report)},"
         f" fencing token: {current_tokens}",
     )
     return _EXIT_OTHER_HOLDER
@@ -107,14 +105,17 @@ def _confirm(report: LockReport, args: argparse.Namespace) -> bool:
     """Whether the person at the terminal agrees, or has done so before."""
     if not args.yes and not sys.stdin.isatty():
         raise CommandError(
-            "break asks before it breaks: without a terminal give --yes", ExitCode.USAGE
+            "cannot ask for confirmation because stdin is not a terminal; pass --yes",
+            ExitCode.USAGE,
         )
     if not args.quiet or not args.yes:
         print("\n".join(format_report(report, max_waiters=_MAX_WAITERS_SHOWN)), file=sys.stderr)
     if args.yes:
         return True
     count = len(_select_grants(report, args))
-    subject = f"all {count} of them (one alone: --fencing-token N)" if count > 1 else "it"
+    subject = (
+        f"all {count} leases (use --fencing-token to select one)" if count > 1 else "this lease"
+    )
     # On stderr, so that stdout stays the result's.
     print(f"\nBreak {subject}? [y/N] ", end="", file=sys.stderr, flush=True)
     answer = sys.stdin.readline()
@@ -137,14 +138,13 @@ async def _break_grants(args: argparse.Namespace, grants: tuple[HolderRecord, ..
         _print_json_result(broken, report)
     name = quote_name(args.name)
     if broken:
-        subject = (
-            f"{len(broken)} of {len(grants)} grants are" if len(grants) > 1 else "the grant is"
-        )
-        print_status(args, f"{subject} broken; {name} is now {summarize_report(report)}")
+        subject = f"{len(broken)} of {len(grants)} leases" if len(grants) > 1 else "the lease"
+        print_status(args, f"broke {subject}; {name} is now {summarize_report(report)}")
         return 0
     print_status(
         args,
-        f"nothing was broken: what was shown had ended; {name} is now {summarize_report(report)}",
+        f"nothing was broken: the lease had already ended; {name} is now"
+        f" {summarize_report(report)}",
     )
     return _EXIT_OTHER_HOLDER if report.snapshot.holders else _EXIT_NOT_HELD
 

@@ -17,13 +17,13 @@ from aiodlock._recipes.partition.group import compute_quota, is_member, list_mem
 from aiodlock.cli.errors import CommandError, ExitCode
 from aiodlock.cli.terminal import TableCell, escape_control_chars, format_duration, format_table
 
-LOCK_TABLE_HEADER: Final = ("name", "held as", "holder", "ttl", "queue", "wait", "fencing token")
+LOCK_TABLE_HEADER: Final = ("name", "state", "holder", "ttl", "waiters", "wait", "fencing token")
 TRUNCATABLE_COLUMNS: Final = (LOCK_TABLE_HEADER.index("name"), LOCK_TABLE_HEADER.index("holder"))
 """Where there is little room: a part of a number would be another one."""
 # Of the 32 digits of a client id: enough to tell clients apart, and to find one in a log.
 _SHORT_ID_LENGTH: Final = 8
 _UNKNOWN_TYPE: Final = "unknown type"  # what the script says
-_PARTITION_HEADER: Final = ("share", "member", "names", "moving")
+_PARTITION_HEADER: Final = ("partition", "member", "items", "rebalancing")
 _KIND_BY_ACCESS: Final[dict[Access | None, str]] = {
     None: "lock",
     "reading": "readers",
@@ -99,7 +99,7 @@ class LockReport:
 class PartitionAssignment(TypedDict):
     """The items that one member of a partition group holds, and its quota."""
 
-    share: str
+    partition: str
     holder: str
     is_member: bool
     quota: int
@@ -138,9 +138,9 @@ def require_lock_key(report: LockReport) -> None:
     """
     if report.snapshot.foreign_type:
         raise CommandError(
-            f"the key {escape_control_chars(report.key)} is no lock but"
-            f" {describe_key_type(report.snapshot.foreign_type)}:"
-            " whose it is, only its writer knows; delete it with DEL if it is in the way",
+            f"key {escape_control_chars(report.key)} holds"
+            f" {describe_key_type(report.snapshot.foreign_type)}, not a lock; find out which"
+            " program wrote it, and delete it with DEL if it is not needed",
             ExitCode.SOFTWARE,
         )
 
@@ -181,11 +181,9 @@ def format_report(report: LockReport, *, max_waiters: int | None = None) -> list
         ("name", escape_control_chars(report.name)),
         ("key", escape_control_chars(report.key)),
     ]
-    fields.append(("held as", describe_kind(report) if is_held else _describe_free_state(report)))
+    fields.append(("state", describe_kind(report) if is_held else _describe_free_state(report)))
     if snapshot.foreign_type:
-        fields.append(
-            ("what it is", f"a key of another type ({describe_key_type(snapshot.foreign_type)})")
-        )
+        fields.append(("key holds", describe_key_type(snapshot.foreign_type)))
     for record in snapshot.holders:
         fields += _build_holder_fields(record)
     if snapshot.holder_count > len(snapshot.holders):
@@ -201,7 +199,7 @@ def format_report(report: LockReport, *, max_waiters: int | None = None) -> list
 def describe_key_type(key_type: str) -> str:
     """A key of that type, or of one that the server did not tell."""
     return (
-        f"something of {key_type}"
+        f"a value of {key_type}"
         if key_type == _UNKNOWN_TYPE
         else f"a {escape_control_chars(key_type)}"
     )
@@ -211,21 +209,21 @@ def summarize_report(report: LockReport) -> str:
     """Who keeps it from being free, in one line."""
     snapshot = report.snapshot
     if snapshot.foreign_type:
-        return f"its key is no lock but {describe_key_type(snapshot.foreign_type)}"
+        return f"not a lock (its key holds {describe_key_type(snapshot.foreign_type)})"
     if snapshot.holders:
         first = snapshot.holders[0]
         ttl = (
-            "without a ttl"
+            "no expiry"
             if first.ttl_left is None
-            else f"ttl left {format_duration(first.ttl_left)}"
+            else f"expires in {format_duration(first.ttl_left)}"
         )
         holder = escape_control_chars(format_holder(first)) + _format_extra_holders(snapshot)
-        return f"held by {holder}, {ttl}, waiters: {snapshot.waiters}"
+        return f"held by {holder}, {ttl}, {snapshot.waiters} waiting"
     if snapshot.guard_pids:
         return f"guarded by {_describe_guard(snapshot.guard_pids[0])}"
     if snapshot.undecided:
-        return "the nodes that answer do not tell who holds it"
-    return "free" if report.is_free else f"free, but waited for, waiters: {snapshot.waiters}"
+        return "in an unknown state (unreachable nodes may have a holder)"
+    return "free" if report.is_free else f"not held, {snapshot.waiters} waiting"
 
 
 def _describe_guard(pid: int) -> str:
@@ -304,7 +302,7 @@ def _format_holder_column(report: LockReport) -> str:
         return (
             "unknown"
             if report.snapshot.undecided
-            else "nobody" + _format_minority_note(report.snapshot)
+            else "none" + _format_minority_note(report.snapshot)
         )
     return _format_short_holders(report.snapshot)
 
@@ -325,17 +323,17 @@ def _format_extra_holders(snapshot: LockSnapshot) -> str:
 
 def _describe_free_state(report: LockReport) -> str:
     if report.snapshot.undecided:
-        return "not known: nodes that do not answer may have it"
+        return "unknown (unreachable nodes may have a holder)"
     if report.is_free:
-        return "nothing: it is free" + _format_minority_note(report.snapshot)
-    return f"nothing: it goes to the first waiter ({report.kind})"
+        return "free" + _format_minority_note(report.snapshot)
+    return f"not held, reserved for the first waiter ({report.kind})"
 
 
 def _format_minority_note(snapshot: LockSnapshot) -> str:
     votes = snapshot.votes.values()
     holding_nodes = sum(isinstance(vote, LockSnapshot) and bool(vote.holders) for vote in votes)
     return (
-        f" (a minority of nodes has something: {holding_nodes} of {len(votes)})"
+        f" (a key exists on {holding_nodes} of {len(votes)} nodes, but no holder has a majority)"
         if holding_nodes
         else ""
     )
@@ -343,19 +341,17 @@ def _format_minority_note(snapshot: LockSnapshot) -> str:
 
 def _build_holder_fields(record: HolderRecord) -> list[tuple[str, str]]:
     age_note = (
-        f" (granted {format_duration(record.held_for)} ago)" if record.held_for is not None else ""
+        f" (acquired {format_duration(record.held_for)} ago)" if record.held_for is not None else ""
     )
     access_note = f", {record.access}" if record.access in ("reading", "writing") else ""
-    state_note = (
-        ", who has released it; it is kept until the next run" if _is_cooldown(record) else ""
-    )
+    state_note = " (released; in cooldown until the TTL expires)" if _is_cooldown(record) else ""
     if is_ticket(record.value):
-        state_note = ", who has handed it over; its ticket waits to be adopted"
+        state_note = " (handed over; the ticket has not been adopted yet)"
     return [
         ("holder", escape_control_chars(format_holder(record)) + access_note + state_note),
         (
-            "  ttl left",
-            _format_ttl(record) + (": no end of its own" if record.ttl_left is None else ""),
+            "  ttl",
+            _format_ttl(record) + (" (never expires)" if record.ttl_left is None else ""),
         ),
         ("  fencing token", f"{record.fencing_token or 'none'}{age_note}"),
     ]
@@ -383,7 +379,7 @@ def _format_queue(snapshot: LockSnapshot, max_waiters: int | None) -> list[str]:
         rows.append([TableCell(cell) for cell in cells])
     output = [
         "",
-        *format_table(("place", "waiter", "has waited", "sign of life"), rows, use_color=False),
+        *format_table(("position", "waiter", "waited", "heartbeat"), rows, use_color=False),
     ]
     hidden_count = snapshot.waiters - len(rows)
     return output + ([f"and {hidden_count} more"] if hidden_count > 0 else [])
@@ -391,22 +387,22 @@ def _format_queue(snapshot: LockSnapshot, max_waiters: int | None) -> list[str]:
 
 def _format_heartbeat(ttl_left: float) -> str:
     if ttl_left > 0:
-        return f"alive, the next one is due within {format_duration(ttl_left)}"
-    return f"overdue by {format_duration(-ttl_left)}: its turn will be skipped"
+        return f"next due within {format_duration(ttl_left)}"
+    return f"overdue by {format_duration(-ttl_left)} (will be skipped)"
 
 
 def _format_nodes(snapshot: LockSnapshot) -> list[str]:
     if not snapshot.votes:
         return []
-    header = ("node", "holder", "ttl left", "fencing token")
+    header = ("node", "holder", "ttl", "fencing token")
     rows = [[TableCell(node), *_build_vote_cells(vote)] for node, vote in snapshot.votes.items()]
     return ["", *format_table(header, rows, use_color=False)]
 
 
 def _build_vote_cells(vote: LockSnapshot | Exception) -> list[TableCell]:
-    cells = ("nobody", "-", "-")
+    cells = ("none", "-", "-")
     if isinstance(vote, Exception):
-        cells = (f"no answer: {escape_control_chars(str(vote))}", "-", "-")
+        cells = (f"unreachable: {escape_control_chars(str(vote))}", "-", "-")
     elif vote.foreign_type:
         cells = (describe_key_type(vote.foreign_type), "-", "-")
     elif vote.holders:
@@ -447,7 +443,7 @@ def build_assignments(
         quotas[member] += compute_quota(count, len(members), rank)
     return [
         PartitionAssignment(
-            share=group.name,
+            partition=group.name,
             holder=holder_id,
             is_member=holder_id in members,
             quota=quotas[holder_id],
@@ -463,7 +459,7 @@ def format_assignments(
     """A line for each, and an empty one below; nothing where there is no share."""
     rows = [
         [
-            TableCell(escape_control_chars(assignment["share"])),
+            TableCell(escape_control_chars(assignment["partition"])),
             TableCell(shorten_holder(assignment["holder"])),
             TableCell(str(len(assignment["names"]))),
             TableCell(_describe_rebalance(assignment)),
@@ -479,5 +475,5 @@ def format_assignments(
 def _describe_rebalance(assignment: PartitionAssignment) -> str:
     surplus = len(assignment["names"]) - assignment["quota"]
     if not assignment["is_member"]:
-        return f"gives {surplus}: it has left, or is dead"
-    return f"gives {surplus}" if surplus > 0 else f"takes {-surplus}" if surplus else "-"
+        return f"releasing {surplus} (member left or died)"
+    return f"releasing {surplus}" if surplus > 0 else f"acquiring {-surplus}" if surplus else "-"

@@ -30,7 +30,7 @@ from aiodlock.cli.options import (
     parse_seconds,
     redact_url,
 )
-from aiodlock.cli.terminal import escape_control_chars, format_table
+from aiodlock.cli.terminal import escape_control_chars, format_table, quote_name
 
 if TYPE_CHECKING:
     from rich.console import ConsoleDimensions
@@ -44,32 +44,30 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     """Add `ls` to the command line."""
     parser = subparsers.add_parser(
         "ls",
-        help="list the names that are held or waited for",
-        description="Lists the names that are held or waited for: as what, by whom (the first 8"
-        " digits of the client's id; `show` has all), the time left, the fencing token, how many"
-        " wait, and for how long the first of them has. Of several holders it is the one whose time"
-        " ends first. Above that, for each share among them: its members, how many names each has,"
-        " and who gives or takes some.",
-        epilog="It looks through all keys of the server with SCAN, 1000 at a time, whether they are"
-        " locks or not, then asks about each name that it found; it never uses KEYS and changes"
-        " nothing. Exit code: 0 it was told, 64 usage, 69 no answer, 77 the server forbids it"
-        " (besides what a lock needs, it needs +scan).",
+        help="list locks that are held or have waiters",
+        description="List the locks that are held or have waiters, with their state, holder,"
+        " remaining TTL, number of waiters, longest wait and fencing token. Client IDs are"
+        " shortened to 8 digits; `aiodlock show` prints them in full. If a lock has several"
+        " holders, the one that expires first is shown. Partition groups are listed first, with"
+        " each member's number of items and any pending rebalancing.",
+        epilog="This command is read-only. On Redis it iterates over all keys with SCAN, 1000 at a"
+        " time, so it needs the +scan permission; it never uses KEYS. Exit codes: 0 success, 64"
+        " usage error, 69 server unreachable, 77 permission denied.",
     )
     parser.add_argument(
         "pattern",
         metavar="PATTERN",
         nargs="?",
         default="*",
-        help="only names like this: * stands for any text, ? for one character, [abc] for one of"
-        " them, [!abc] for any other; quote it from the shell. Default: all",
+        help="list only names that match this glob pattern (*, ?, [abc], [!abc]); quote it to"
+        " prevent shell expansion (default: all locks)",
     )
     parser.add_argument(
         "--limit",
         type=_parse_limit,
         default=_DEFAULT_LIMIT,
         metavar="N",
-        help=f"stop searching when more than N names were found, 1 to {_MAX_LIMIT}; default:"
-        " %(default)s",
+        help=f"list at most N locks, from 1 to {_MAX_LIMIT} (default: %(default)s)",
     )
     parser.add_argument(
         "--watch",
@@ -77,12 +75,11 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         nargs="?",
         const=_DEFAULT_WATCH_INTERVAL_S,
         metavar="SECONDS",
-        help="tell it again and again, with a pause of so many seconds (at least 0.1, and at least"
-        f" as long as the search took; alone: {_DEFAULT_WATCH_INTERVAL_S:g}), until Ctrl-C."
-        " With --json, a line each"
-        " time",
+        help=f"refresh every SECONDS (default: {_DEFAULT_WATCH_INTERVAL_S:g}) until Ctrl-C. The"
+        " delay is at least 0.1 s, and at least as long as the previous refresh took. With --json,"
+        " print one line per refresh",
     )
-    parser.add_argument("--json", action="store_true", help="say it as JSON, on stdout")
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_connection_options(parser)
     parser.set_defaults(run=_run)
 
@@ -90,7 +87,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 def _parse_limit(text: str) -> int:
     value = int(text)
     if not 1 <= value <= _MAX_LIMIT:
-        raise argparse.ArgumentTypeError(f"must be from 1 to {_MAX_LIMIT}; got {text}")
+        raise argparse.ArgumentTypeError(f"must be from 1 to {_MAX_LIMIT}, got {text}")
     return value
 
 
@@ -99,7 +96,7 @@ def _parse_interval(text: str) -> float:
         return max(0.1, parse_seconds(text))
     except ValueError:
         raise argparse.ArgumentTypeError(
-            f"must be seconds; got {text!r} (a pattern goes before --watch)"
+            f"must be a number of seconds, got {text!r} (put PATTERN before --watch)"
         ) from None
 
 
@@ -232,20 +229,23 @@ def _heading(listing: LockListing, error_text: str, args: argparse.Namespace) ->
     pattern = escape_control_chars(args.prefix + args.pattern)
     title = f"{time.strftime('%H:%M:%S')}  {servers}  {pattern}"
     if error_text:
-        return [title, f"no answer now; what follows is old: {escape_control_chars(error_text)}"]
+        return [
+            title,
+            f"server unreachable, showing stale data: {escape_control_chars(error_text)}",
+        ]
     return [title, *_format_notes(listing, args)]
 
 
 def _format_notes(listing: LockListing, args: argparse.Namespace) -> list[str]:
     """What the table does not tell by itself."""
     notes = [
-        f"{node} does not answer: {escape_control_chars(reason)}"
+        f"{node} is unreachable: {escape_control_chars(reason)}"
         for node, reason in listing.unreachable.items()
     ]
     if not listing.is_complete:
-        notes.append(f"there are more than {args.limit} names: give a PATTERN, or a larger --limit")
+        notes.append(f"more than {args.limit} locks match; narrow PATTERN or raise --limit")
     if not listing.reports:
-        notes.append(f"no name like {escape_control_chars(args.pattern)} is held or waited for")
+        notes.append(f"no active locks match {quote_name(args.pattern)}")
     return notes
 
 
@@ -257,5 +257,5 @@ def _listing_to_json(listing: LockListing, args: argparse.Namespace) -> dict[str
         "is_complete": listing.is_complete,
         "silent": listing.unreachable,
         "names": [report_to_json(report) for report in listing.reports],
-        "shares": listing.assignments,
+        "partitions": listing.assignments,
     }

@@ -90,13 +90,13 @@ class AdminClient:
         try:
             yield
         except NoMajorityError as error:
-            statuses = (status or "answers" for status in error.nodes.values())
+            statuses = (status or "ok" for status in error.nodes.values())
             nodes = dict(zip(self.addresses, statuses, strict=True))
             details = "; ".join(f"{node}: {status}" for node, status in nodes.items())
-            message = f"too few nodes of the quorum answer ({details})"
+            message = f"too few quorum nodes are reachable ({details})"
             raise QuorumError(message, name=name, outcome="unreachable", nodes=nodes) from error
         except TransientError as error:
-            raise error.to_public_error("no answer", name=name) from error
+            raise error.to_public_error("request failed", name=name) from error
 
 
 @asynccontextmanager

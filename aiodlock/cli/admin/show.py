@@ -19,16 +19,15 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     """Add `show` to the command line."""
     parser = subparsers.add_parser(
         "show",
-        help="everything about one name: who holds it, who waits, and for how long",
-        description="Everything about one name: its key, who holds it, how long for, the fencing"
-        " token, each waiter by its place with how long it has waited and whether it still gives"
-        " signs of life; over a quorum, what each node says. One request to each server, which"
-        " changes nothing.",
-        epilog="Exit code: 0 it was told, whether somebody holds it or not; 64 usage, 69 no answer,"
-        " 77 the server forbids it.",
+        help="show the holders and waiters of a lock",
+        description="Show a lock's key, holders, remaining TTL, fencing token and queue of"
+        " waiters. For a quorum, also show the state on each node. Sends one read-only request to"
+        " each server.",
+        epilog="Exit codes: 0 success (whether or not the lock is held), 64 usage error, 69 server"
+        " unreachable, 77 permission denied.",
     )
-    parser.add_argument("name", metavar="NAME", help="what is locked")
-    parser.add_argument("--json", action="store_true", help="say it as JSON, on stdout")
+    parser.add_argument("name", metavar="NAME", help="lock name")
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_connection_options(parser)
     parser.set_defaults(run=_run)
 

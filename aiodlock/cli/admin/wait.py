@@ -40,22 +40,22 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     """Add `wait` to the command line."""
     parser = subparsers.add_parser(
         "wait",
-        help="wait until a name is free, without taking it",
-        description="Waits until nobody holds a name and nobody waits for it, without taking it:"
-        " somebody may hold it a moment later. (To do something while nobody else does, use"
-        " `aiodlock run`.) It asks again every 0.1 to 2 s, the less often the more time is left.",
-        epilog="Exit code: 0 it is free; 75 it is not, in time; 64 usage, 69 no answer for 30 s, 70"
-        " its key is no lock, 77 the server forbids it.",
+        help="wait until a lock is free, without acquiring it",
+        description="Wait until a lock has no holders and no waiters. The lock is not acquired, so"
+        " another client may acquire it immediately afterwards; use `aiodlock run` for mutual"
+        " exclusion. Polls every 0.1 to 2 s, more often as the lease nears expiry.",
+        epilog="Exit codes: 0 lock is free, 64 usage error, 69 server unreachable for 30 s, 70 key"
+        " is not a lock, 75 timed out, 77 permission denied.",
     )
-    parser.add_argument("name", metavar="NAME", help="what is locked")
+    parser.add_argument("name", metavar="NAME", help="lock name")
     parser.add_argument(
         "-w",
         "--wait",
         type=parse_seconds,
         metavar="SECONDS",
-        help="wait so long at most; 0: ask once. Default: for ever",
+        help="maximum time to wait; 0 checks once (default: no limit)",
     )
-    parser.add_argument("--json", action="store_true", help="say it as JSON, on stdout")
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_connection_options(parser)
     parser.set_defaults(run=_run)
 
@@ -137,7 +137,7 @@ class _LockPoller:
             is_long_outage = time.monotonic() >= self._last_reply_at + OUTAGE_LOG_DELAY_S
             level = logging.WARNING if is_long_outage and not self._has_warned else logging.INFO
             self._has_warned = self._has_warned or is_long_outage
-            log.log(level, "%s; asking again", error)
+            log.log(level, "%s; retrying", error)
             return None
         self._last_reply_at = time.monotonic()
         return report
@@ -157,9 +157,10 @@ class _LockPoller:
 def _report_result(args: argparse.Namespace, report: LockReport, waited: float) -> int:
     name = quote_name(args.name)
     if report.is_free:
-        print_status(args, f"{name} is free, after {format_duration(waited)}")
+        print_status(args, f"{name} is free after {format_duration(waited)}")
         return 0
     print_status(
-        args, f"{name} is not free after {format_duration(waited)}: {summarize_report(report)}"
+        args,
+        f"timed out waiting for {name} after {format_duration(waited)}: {summarize_report(report)}",
     )
     return ExitCode.CONFLICT

@@ -16,29 +16,31 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     """Add `demo` to the command line."""
     parser = subparsers.add_parser(
         "demo",
-        help="see what goes wrong with locks made by hand, and that it does not here",
-        description="Two locks as they are often written by hand, then aiodlock's, under the"
-        " same load and the same kill of a holder. Every figure is measured.",
-        epilog="Exit code: 0 all went as it should, 1 not so, 69 no server to show it on.",
+        help="compare aiodlock with naive locks under failures",
+        description="Run the same workload with two common hand-written locks and with aiodlock."
+        " Each run includes a killed holder and a job that outlasts the TTL. All results are"
+        " measured.",
+        epilog="Exit codes: 0 expected results, 1 unexpected results, 64 usage error, 69 server"
+        " unavailable.",
     )
     parser.add_argument(
         "--seconds",
         type=float,
         default=15.0,
-        metavar="S",
-        help="how long it may take, about; 10 to 600, else %(default)g",
+        metavar="SECONDS",
+        help="approximate duration, from 10 to 600 (default: %(default)g)",
     )
     parser.add_argument(
         "--store",
         choices=("redis", "postgres"),
         default="redis",
-        help="which embedded server to start. Default: %(default)s",
+        help="type of embedded server to start (default: %(default)s)",
     )
     parser.add_argument(
         "--url",
         nargs=1,
-        help="a server of yours instead of an embedded one; the demo's keys begin with"
-        " 'aiodlock-demo:' and are deleted at its end",
+        help="use this server instead of an embedded one. The demo's keys start with"
+        " 'aiodlock-demo:' and are deleted afterwards",
     )
     parser.set_defaults(run=_run)
 
@@ -60,5 +62,7 @@ def _run(args: argparse.Namespace) -> int:
         except RuntimeError as error:
             raise CommandError(str(error), ExitCode.UNREACHABLE) from None
         if not (is_redis_url(url) or url.startswith("postgres")):
-            raise CommandError("the demo runs on Redis, Valkey and PostgreSQL", ExitCode.USAGE)
+            raise CommandError(
+                "the demo supports only Redis, Valkey and PostgreSQL", ExitCode.USAGE
+            )
         return 0 if run_demo(url, args.seconds) else 1

@@ -14,11 +14,11 @@ from aiodlock._backends.redis.keys import build_keys
 
 TTL_S: Final = 1.0
 LOCK_DESCRIPTIONS: Final = {
-    "SETNX, no expiry": "One killed holder stops everybody, for ever.",
-    "SET NX PX, plain DEL": "A job that outlasts the expiry loses the lock while it works on, then"
-    " deletes the lock of the next, who loses it too.",
-    "aiodlock": "The lock is extended while the job lasts, nobody but its holder releases it, and"
-    " the grants are numbered in order.",
+    "SETNX, no expiry": "If the holder is killed, all other processes wait forever.",
+    "SET NX PX, plain DEL": "A job that outlasts the TTL keeps running without the lock,"
+    " and then deletes the next holder's lock.",
+    "aiodlock": "The lease is extended while the job runs, only the holder can release it, and"
+    " each acquisition gets a higher fencing token.",
 }
 """What is to be seen of each."""
 SQL_LOCK_NAMES: Final = ("INSERT, no expiry", "expiry, plain DELETE", "aiodlock")

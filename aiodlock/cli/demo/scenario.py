@@ -48,11 +48,10 @@ def run_demo(url: str, seconds: float) -> bool:
         locks, prepare_server = SQL_LOCK_NAMES, postgres.prepare_database
     with prepare_server(url, prefix) as server:
         _print_paragraph(
-            f"{_WORKER_COUNT} processes take turns on one lock on {server}. A job lasts"
-            f" {SHORT_JOB_S * 1000:g} ms, but now and then {_LONG_JOB_S:g} s,"
-            " longer than the ttl of"
-            f" {TTL_S:g} s. In the middle of the first long job its process is killed (SIGKILL)."
-            " The same with three locks:"
+            f"{_WORKER_COUNT} processes compete for one lock on {server}. Most jobs take"
+            f" {SHORT_JOB_S * 1000:g} ms, but some take {_LONG_JOB_S:g} s, which exceeds the TTL"
+            f" of {TTL_S:g} s. One process is killed (SIGKILL) while it holds the lock. The test"
+            " runs with three lock implementations:"
         )
         with _show_progress(len(locks)) as progress:
             for position, lock in enumerate(locks, 1):
@@ -61,16 +60,16 @@ def run_demo(url: str, seconds: float) -> bool:
                     _run_scenario(lock, url, prefix, seconds / len(LOCK_DESCRIPTIONS), progress)
                 )
                 progress.advance(progress.task_ids[0])
-    header = ("lock", "grants", "two inside", "after the kill", "fencing tokens")
+    header = ("lock", "acquired", "overlaps", "after the kill", "fencing tokens")
     rows = [*map(build_result_row, locks, histories)]
     print("", *format_table(header, rows, use_color=supports_color(sys.stdout)), "", sep="\n")
     if not is_expected_outcome(*rows):
         _print_paragraph(
-            "This run has not shown what it should: the first two locks fail, aiodlock does not."
+            "Unexpected result: the first two locks should fail and aiodlock should pass."
         )
         return False
     for lock, explanation in zip(locks, LOCK_DESCRIPTIONS.values(), strict=True):
-        _print_paragraph(f"{lock}. {explanation}", "- ")
+        _print_paragraph(f"{lock}: {explanation}", "- ")
     return True
 
 
@@ -103,7 +102,7 @@ def _prepare_redis(url: str, prefix: str) -> Iterator[str]:
             server = " ".join(detect_product(redis.info("server")))
         except RedisError as error:
             raise CommandError(
-                f"the server does not answer: {error}", ExitCode.UNREACHABLE
+                f"cannot connect to the server: {error}", ExitCode.UNREACHABLE
             ) from None
         try:
             yield server
@@ -124,7 +123,9 @@ def _run_scenario(
         pool.assign(0, DemoJob(_KILL_AFTER_S, is_fatal=True))
         pool.run_until(lambda: any(interval.was_killed for interval in pool.history))
         killed_at, grants = time.monotonic(), len(pool.history)
-        _print_paragraph(f"     process 1 killed in the middle of its job, grants so far: {grants}")
+        _print_paragraph(
+            f"     killed process 1 while it held the lock; acquisitions so far: {grants}"
+        )
         pool.run_until(_start_timer(_OBSERVATION_S))
         planned_rounds, has_timed_out = (
             max(1, int(seconds / _OBSERVATION_S) - 1),
@@ -138,8 +139,8 @@ def _run_scenario(
         elapsed_s, later_grants = time.monotonic() - killed_at, len(pool.history) - grants
         overlap_count = len(find_overlaps(pool.history))
         _print_paragraph(
-            f"     further grants in the next {elapsed_s:.1f} s: {later_grants},"
-            f" two inside: {overlap_count}"
+            f"     acquisitions in the next {elapsed_s:.1f} s: {later_grants},"
+            f" overlaps: {overlap_count}"
         )
     finally:
         # By leaving they would hand the lock on once more.
@@ -181,13 +182,13 @@ class _WorkerPool:
         has_timed_out = _start_timer(_PHASE_TIMEOUT_S)
         while not predicate():
             if has_timed_out():
-                raise CommandError("the demo does not get on: is this machine too busy?", 1)
+                raise CommandError("the demo timed out; this machine may be overloaded", 1)
             time.sleep(0.05)
             for index in range(_WORKER_COUNT):
                 self._read_messages(index)
             grants, holder_count = len(self.history) + len(self._holders), len(self._holders)
             overlap_count = len(find_overlaps(self.history))
-            status = f"{grants:9} grants  {holder_count} inside  {overlap_count:3} overlaps"
+            status = f"{grants:7} acquired  {holder_count} holding  {overlap_count:3} overlaps"
             self._progress.update(self._progress.task_ids[0], description=status, refresh=True)
 
     def assign(self, index: int, job: DemoJob) -> None:
@@ -281,7 +282,7 @@ def build_result_row(lock: str, history: Sequence[Interval]) -> list[TableCell]:
             str(overlap_count),
             CellStyle.BAD if overlap_count else CellStyle.GOOD if had_long_job else CellStyle.PLAIN,
         ),
-        TableCell(f"next after {(next_ns - killed_ns) / NS_PER_S:.2f} s", CellStyle.GOOD)
+        TableCell(f"resumed in {(next_ns - killed_ns) / NS_PER_S:.2f} s", CellStyle.GOOD)
         if next_ns < inf
         else TableCell(f"{_WORKER_COUNT - 1} stuck", CellStyle.BAD),
         TableCell("out of order" if has_tokens else "none")

@@ -68,8 +68,8 @@ def get_worst_severity(findings: Iterable[Finding]) -> Severity:
 
 
 CHECKS: Final = (
-    *("server", "cluster", "memory", "restart", "failover", "clock", "permissions"),
-    *("messages", "latency", "leftovers", "connections", "quorum"),
+    *("server", "cluster", "memory", "persistence", "failover", "clock", "permissions"),
+    *("notifications", "latency", "cleanup", "connections", "quorum"),
 )
 
 

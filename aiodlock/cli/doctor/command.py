@@ -34,12 +34,12 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
     """Add `doctor` to the command line."""
     parser = subparsers.add_parser(
         "doctor",
-        help="see what a server promises a lock, and what endangers it",
-        description="Connects, and says what this server promises a lock and what endangers it:"
-        " its memory, disk, replicas, clock, speed, what this user may do, and what is left under"
-        " the prefix. It changes no setting, leaves no key, and takes 20 s at most.",
-        epilog="Exit code: 0 nothing worse than a note, 1 a warning, 2 a danger, 69 no server"
-        " answers, 64 wrong options.",
+        help="check whether a server is configured safely for locks",
+        description="Check a server for problems that affect locks: memory, persistence,"
+        " replication, clock, latency, permissions and leftover keys. Changes no settings, leaves"
+        " no keys behind, and takes at most 20 s.",
+        epilog="Exit codes: 0 no problems or only notes, 1 warning, 2 danger, 64 usage error, 69"
+        " server unreachable.",
     )
     options.add_connection_options(parser)
     parser.add_argument(
@@ -47,9 +47,9 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         type=_parse_ttl,
         default=30.0,
         metavar="SECONDS",
-        help="of the locks that will be here; default: %(default)g",
+        help="lock TTL to evaluate the server against (default: %(default)g)",
     )
-    parser.add_argument("--json", action="store_true", help="say it to a program")
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
     parser.set_defaults(run=_run)
 
 

@@ -14,7 +14,7 @@ from aiodlock.cli.terminal import CellStyle, TableCell, format_table
 
 _T = TypeVar("_T")
 
-_HEADER: Final = ("", "check", "what was seen")
+_HEADER: Final = ("", "check", "result")
 _MAX_WIDTH: Final = 100  # beyond this lines are hard to read
 _MIN_WIDTH: Final = 60
 _STYLES: Final = {
@@ -33,7 +33,7 @@ def format_text(findings: Sequence[Finding], config: DiagnosticsConfig, *, use_c
     has_multiple_servers = len(addresses) > 1
     for address in addresses:
         server_findings = [finding for finding in findings if finding.address == address]
-        lines += [address or "all of them, as a quorum", ""]
+        lines += [address or "Quorum", ""]
         lines += format_table(
             _HEADER, list(_build_rows(server_findings, width)), use_color=use_color
         )
@@ -102,7 +102,7 @@ def _format_explanation(kind: FindingKind, affected: Sequence[str], width: int) 
         f"{kind.severity}: {kind.id} ({kind.check})",
         *(_wrap_labeled("at", ", ".join(affected), width) if affected else ()),
         *_wrap_labeled("why", kind.why, width),
-        *_wrap_labeled("do", kind.remedy, width),
+        *_wrap_labeled("fix", kind.remedy, width),
         "",
     ]
 
@@ -126,8 +126,8 @@ def _format_summary(findings: Sequence[Finding], config: DiagnosticsConfig) -> s
     parts = [
         f"{count} {severity}{'s'[: count != 1]}" for severity, count in counts.items() if count
     ]
-    heading = f"For locks with a ttl of {config.ttl:g} s under {config.prefix!r}: "
-    return heading + (", ".join(parts) or "all is well")
+    heading = f"Summary (TTL {config.ttl:g} s, prefix {config.prefix!r}): "
+    return heading + (", ".join(parts) or "no problems found")
 
 
 def _deduplicate(items: Iterable[_T]) -> list[_T]:

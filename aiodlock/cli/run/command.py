@@ -31,42 +31,52 @@ if TYPE_CHECKING:
 # Not on Windows, which has no such signals and no process groups that they reach.
 _IS_SUPPORTED: Final = hasattr(signal.Signals, "SIGHUP")
 _EXIT_INTERRUPTED = 130  # 128 + SIGINT
-_USAGE = "aiodlock run [OPTION ...] NAME -- COMMAND [ARGUMENT ...]"
+_USAGE = "aiodlock run [OPTIONS] NAME -- COMMAND [ARG ...]"
 
 _DESCRIPTION = """\
-Wait for the lock NAME, run COMMAND under it, and give it up when COMMAND has ended. The lock is
-extended while COMMAND runs. If it is lost all the same, COMMAND is ended."""
+Acquire the lock NAME, run COMMAND, and release the lock when COMMAND exits.
+The lease is extended while COMMAND runs. If it is lost, COMMAND is terminated."""
 
 _EPILOG = """\
-COMMAND has our stdin, stdout and stderr, and our environment, AIODLOCK_URL with its password too
-(`-- env -u AIODLOCK_URL COMMAND` takes it away). AIODLOCK_NAME, AIODLOCK_HOLDER and
-AIODLOCK_FENCING_TOKEN, a number that grows with every grant of the lock, are added.
+environment:
+  COMMAND inherits stdin, stdout, stderr and the environment. That includes
+  AIODLOCK_URL and its password; to remove it, use
+  `-- env -u AIODLOCK_URL COMMAND`. These variables are added:
+    AIODLOCK_NAME           lock name
+    AIODLOCK_HOLDER         holder ID
+    AIODLOCK_HOLDERS        holder IDs of all enclosing `aiodlock run` commands
+    AIODLOCK_FENCING_TOKEN  number that increases with each acquisition
 
-COMMAND runs in a process group of its own. Signals that come to aiodlock go on to it; while
-aiodlock still waits they end the wait. On a loss the group gets SIGTERM, a moment later SIGKILL.
-If aiodlock itself is killed, so is the group.
+signals:
+  COMMAND runs in its own process group. Signals sent to aiodlock are forwarded
+  to it, or cancel the wait if the lock is not yet acquired. If the lease is
+  lost, the group receives SIGTERM and then SIGKILL. If aiodlock is killed, the
+  group is killed too.
 
-exit code: that of COMMAND, or 128 + n if signal n ended it (or the wait); or
-   64  wrong usage
-   69  the server cannot be reached
-   70  NAME is in use by another kind of lock, or by no lock at all
-   71  this machine lacks something: open files, processes, memory
-   74  the lock was lost
-   75  the lock was not got in time (-n, -w), or what -E says
-   77  the server does not allow what a lock needs
-  126  COMMAND cannot be executed
-  127  COMMAND was not found
+exit codes:
+  The exit code of COMMAND, 128+n if signal n ended COMMAND or the wait, or:
+   64  usage error
+   69  server unreachable
+   70  NAME is used by a different type of lock or by other data
+   71  operating system error, such as too many open files
+   74  lease lost
+   75  timed out acquiring the lock (-n, -w); change with -E
+   77  permission denied by the server
+  126  COMMAND is not executable
+  127  COMMAND not found
 
 examples:
-  aiodlock run -n nightly -- ./report.sh          on one machine; the others let it be
-  aiodlock run -w 600 deploy -- ./deploy.sh v42   one after the other, in 10 minutes at most
-  aiodlock run --permits 3 import -- ./load.sh a  three at once at most
-  aiodlock run --every 60 clean-up -- ./clean.sh  on one of all machines, each minute"""
+  aiodlock run -n nightly -- ./report.sh          skip if already running
+  aiodlock run -w 600 deploy -- ./deploy.sh v42   wait up to 10 minutes
+  aiodlock run --permits 3 import -- ./load.sh a  run at most 3 at a time
+  aiodlock run --every 60 clean-up -- ./clean.sh  run once a minute on one host"""
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add `run` to the command line; to the list of commands only where it is possible."""
-    help_options: dict[str, Any] = {"help": "run a command under a lock"} if _IS_SUPPORTED else {}
+    help_options: dict[str, Any] = (
+        {"help": "run a command while holding a lock"} if _IS_SUPPORTED else {}
+    )
     parser = subparsers.add_parser(
         "run",
         **help_options,
@@ -75,17 +85,20 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         epilog=_EPILOG,
         formatter_class=HelpFormatter,
     )
-    parser.add_argument("name", metavar="NAME", help="what is locked")
+    parser.add_argument("name", metavar="NAME", help="lock name")
     parser.add_argument(
-        "command", metavar="COMMAND", nargs=argparse.REMAINDER, help="with its arguments"
+        "command",
+        metavar="COMMAND",
+        nargs=argparse.REMAINDER,
+        help="command to run, and its arguments",
     )
     parser.add_argument(
         "--every",
         type=float,
         metavar="SECONDS",
-        help="run COMMAND again and again, on one machine at a time, from start to start so many"
-        " seconds, at least 0.1; sooner if it failed. Start this on each machine, as a service: it"
-        " goes on until a signal ends it",
+        help="start COMMAND every SECONDS (at least 0.1) on one machine at a time, and retry"
+        " sooner if it fails. Runs until stopped by a signal; start it as a service on each"
+        " machine",
     )
     _add_wait_options(parser)
     _add_hold_options(parser)
@@ -95,7 +108,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 
 def _add_wait_options(parser: argparse.ArgumentParser) -> None:
-    group = parser.add_argument_group("waiting, as long as it takes unless told otherwise")
+    group = parser.add_argument_group("wait options")
     exclusive = group.add_mutually_exclusive_group()
     exclusive.add_argument(
         "-n",
@@ -103,10 +116,14 @@ def _add_wait_options(parser: argparse.ArgumentParser) -> None:
         dest="wait",
         action="store_const",
         const=0.0,
-        help="do not wait: if the lock is not free, end with exit code 75",
+        help="exit with code 75 if the lock is not available immediately",
     )
     exclusive.add_argument(
-        "-w", "--wait", type=float, metavar="SECONDS", help="wait so long at most"
+        "-w",
+        "--wait",
+        type=float,
+        metavar="SECONDS",
+        help="maximum time to wait for the lock (default: no limit)",
     )
     group.add_argument(
         "-E",
@@ -114,54 +131,60 @@ def _add_wait_options(parser: argparse.ArgumentParser) -> None:
         type=_parse_exit_code,
         default=int(ExitCode.CONFLICT),
         metavar="N",
-        help="end with N instead of 75, from 0 to 255",
+        help="exit code to use when -n or -w times out, from 0 to 255 (default: %(default)s)",
     )
 
 
 def _add_hold_options(parser: argparse.ArgumentParser) -> None:
-    group = parser.add_argument_group("holding")
+    group = parser.add_argument_group("lease options")
     group.add_argument(
         "--ttl",
         type=float,
         default=30.0,
         metavar="SECONDS",
-        help="how soon the lock is free again if this machine dies; while COMMAND runs it is"
-        " extended in time. Default: %(default)g",
+        help="time to live of the lease, which limits how long the lock stays held if this machine"
+        " dies (default: %(default)g)",
     )
     group.add_argument(
         "--max-hold",
         type=float,
         metavar="SECONDS",
-        help="COMMAND is ended by then, as if the lock was lost; at least the ttl",
+        help="terminate COMMAND within this time, as if the lease were lost; must be at least"
+        " --ttl",
     )
     group.add_argument(
         "--hold-at-least",
         type=float,
         metavar="SECONDS",
-        help="nobody gets the lock again so soon after it was got, although COMMAND may have ended:"
-        " for a job that several machines start, whose clocks differ",
+        help="keep the lock unavailable for this long after acquiring it, even if COMMAND exits"
+        " sooner. Prevents duplicate runs of a scheduled job on machines whose clocks differ",
     )
 
 
 def _add_shared_lock_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group(
-        "locks that several may hold; all who use NAME must use the same kind"
+        "shared lock options", "All users of NAME must use the same type of lock."
     )
     exclusive = group.add_mutually_exclusive_group()
     exclusive.add_argument(
-        "--permits", type=int, metavar="N", help="at most N at once; on one server only"
+        "--permits",
+        type=int,
+        metavar="N",
+        help="use a semaphore with N permits (not supported on a quorum)",
     )
     exclusive.add_argument(
-        "--reader", action="store_true", help="share the lock with other readers"
+        "--reader", action="store_true", help="acquire a read lock, shared with other readers"
     )
     exclusive.add_argument(
-        "--writer", action="store_true", help="have the lock alone, without readers"
+        "--writer",
+        action="store_true",
+        help="acquire a write lock, which excludes readers and writers",
     )
 
 
 def _run(args: argparse.Namespace) -> int:
     if not _IS_SUPPORTED:
-        _raise_usage_error("`aiodlock run` needs Linux or macOS; the other commands work here")
+        _raise_usage_error("`aiodlock run` requires Linux or macOS")
     configure_logging(args)
     command = _parse_command(args)
     client = build_client(args, ttl=args.ttl)
@@ -207,12 +230,10 @@ def _parse_command(args: argparse.Namespace) -> list[str]:
         command = command[1:]
     if not command or not command[0]:  # "": the variable that it was to come from is not set.
         _raise_usage_error(
-            "no COMMAND: give it after --, as in `aiodlock run nightly -- ./report.sh`"
+            "missing COMMAND: pass it after --, as in `aiodlock run nightly -- ./report.sh`"
         )
     if command == args.command and command[0].startswith("-"):
-        _raise_usage_error(
-            f"{command[0]} stands behind NAME, where COMMAND begins: options come before it"
-        )
+        _raise_usage_error(f"option {command[0]} must come before NAME")
     return command
 
 
@@ -223,7 +244,8 @@ def _build_job(
     incompatible = (args.wait, args.hold_at_least, args.permits)
     if any(option is not None for option in incompatible) or args.reader or args.writer:
         raise ValueError(
-            "--every is not for -n, -w, --hold-at-least, --permits, --reader or --writer"
+            "--every cannot be combined with -n, -w, --hold-at-least, --permits, --reader or"
+            " --writer"
         )
 
     async def noop(lease: Lease) -> None: ...
@@ -236,10 +258,7 @@ def _build_job(
 def _build_lock(client: LockClient, args: argparse.Namespace) -> Lock:
     options = {"wait_timeout": args.wait, "max_hold": args.max_hold, "on_lost": "raise"}
     if args.hold_at_least is not None and (args.permits is not None or args.reader or args.writer):
-        raise ValueError(
-            "--hold-at-least is not for --permits, --reader or --writer: only a lock of one holder"
-            " can keep a name"
-        )
+        raise ValueError("--hold-at-least cannot be combined with --permits, --reader or --writer")
     if args.permits is not None:
         return client.semaphore(args.name, permits=args.permits, **options)
     if args.reader:

@@ -198,7 +198,10 @@ class ChildProcess:
             wait_flags = os.WEXITED | os.WNOHANG | os.WNOWAIT  # Its number stays taken.
             if os.waitid(os.P_PID, self._pgid, wait_flags):
                 self._is_monitored = False
-                log.warning("the command's guard was killed: if we are too, the command runs on")
+                log.warning(
+                    "the monitor process was killed; if aiodlock is killed too, the command will"
+                    " keep running"
+                )
 
     def _on_stopped(self, signum: Signals) -> None:
         """As a shell expects it of its jobs; somebody's SIGSTOP is left to that somebody."""

@@ -58,7 +58,7 @@ async def run_locked(client: LockClient, lock: Lock, command: Sequence[str]) -> 
                 assert signal_handler.first_signal is not None
                 return 128 + signal_handler.first_signal
             log_args = (lease.name, time.monotonic() - started_at, lease.fencing_token, lease.ttl)
-            log.info("got %r after %.1f s, fencing token %d, ttl %g s", *log_args)
+            log.info("acquired %r after %.1f s, fencing token %d, ttl %g s", *log_args)
             return await _run_with_lease(lease, command, signal_handler)
 
 
@@ -92,7 +92,7 @@ async def run_periodically(
                 if status != 0:  # It is not done: wait for our own cancel.
                     await asyncio.get_running_loop().create_future()
             elif status != 0:
-                outcome = "was ended" if status is None else f"ended with {status}"
+                outcome = "was terminated" if status is None else f"exited with code {status}"
                 raise CommandError(f"the command {outcome}", ExitCode.SOFTWARE)
 
         async with client:
@@ -124,11 +124,11 @@ async def _run_with_lease(
             status = await _run_command(command, lease, signal_handler)
     except LeaseLostError as error:
         if status is not None:
-            log.error("%s; the command had ended with %d by then", error, status)
+            log.error("%s; the command had already exited with code %d", error, status)
         return ExitCode.LOST
     if status is None:
         return ExitCode.LOST
-    log.info("the command ended with %d, %r is released", status, lease.name)
+    log.info("the command exited with code %d; released %r", status, lease.name)
     return status
 
 
@@ -181,7 +181,7 @@ async def _stop_child(
     if lost_task.done():
         remaining = min(_LOST_GRACE_S, grace)
     log.error(
-        "%s; the command gets SIGTERM, and SIGKILL in %.1f s",
+        "%s; sending SIGTERM to the command, then SIGKILL in %.1f s",
         _describe_loss(lease, lost_task),
         remaining,
     )
@@ -206,8 +206,8 @@ def _describe_loss(lease: Lease, lost_task: asyncio.Task[LostReason | None]) -> 
         token = lease.fencing_token
         return str(LeaseLostError(name=lease.name, fencing_token=token, reason=reason))
     explanation = (
-        "no server extends it"
+        "it could not be extended"
         if get_controller(lease).needs_extension()
-        else "it was held for --max-hold"
+        else "of the --max-hold limit"
     )
-    return f"the lease of {lease.name!r} is over in {lease.remaining:.1f} s, for {explanation}"
+    return f"the lease on {lease.name!r} expires in {lease.remaining:.1f} s because {explanation}"

@@ -61,7 +61,7 @@ async def test_each_address_of_a_host_name_is_a_member(
         async with LockClient.from_url(url) as locks, locks.lock("a", wait_timeout=30):
             warnings = caplog.text.count("has known bugs")
     kinds = await diagnose_finding_ids(url)
-    assert "etcd-member-away" in kinds
+    assert "etcd-member-down" in kinds
     assert warnings == int("etcd-old-version" in kinds)
 
 
@@ -128,7 +128,7 @@ async def test_doctor_reports_single_member_and_missing_compaction(
         *transient_ids,
     }
     await harness.delete_fencing_counter("a")
-    assert not await diagnose_finding_ids(etcd.url) & {"could-not-see", *transient_ids}
+    assert not await diagnose_finding_ids(etcd.url) & {"check-skipped", *transient_ids}
     assert await harness.leftovers() == []
     assert await diagnose_finding_ids(harness.url_for_port(_find_free_port())) == {"unreachable"}
 

@@ -51,7 +51,7 @@ async def test_lease_and_queue_survive_leader_crash(members: list[EtcdServer]) -
             await wait_until(lambda: has_subscription(other_locks))
             assert not waiting.done()
         assert (await waiting).fencing_token == lease.fencing_token + 1  # It stayed queued.
-    assert "etcd-member-away" in await diagnose_finding_ids(url)
+    assert "etcd-member-down" in await diagnose_finding_ids(url)
 
 
 async def test_lease_is_lost_in_time_when_member_loses_its_majority(

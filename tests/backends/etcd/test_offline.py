@@ -109,10 +109,10 @@ def test_call_and_stream_errors_are_parsed_in_both_formats(text: bytes) -> None:
             for old in ("3.3.99", "3.4.41", "3.5.27", "3.6.8")
         ),
         *(({"version": new}, None) for new in ("3.4.42", "3.6.9", "3.7.0")),
-        ({"size": 80}, "etcd-quota-near"),
-        ({"cluster_id": "2"}, "etcd-several-clusters"),
-        ({"version": ""}, "could-not-see"),
-        ({"voters": 0}, "could-not-see"),
+        ({"size": 80}, "etcd-quota-nearly-full"),
+        ({"cluster_id": "2"}, "etcd-multiple-clusters"),
+        ({"version": ""}, "check-skipped"),
+        ({"voters": 0}, "check-skipped"),
     ],
 )
 def test_doctor_reports_problem_of_a_single_member(change: Any, kind: str | None) -> None:

@@ -48,7 +48,7 @@ async def test_missing_setup_is_reported_and_documented_privileges_suffice(
     with pytest.raises(NotAllowedError, match="permission denied for table aiodlock_lease"):
         await lock.acquire()
     report = (await cli("doctor", "--json", "--url", app)).out
-    assert "postgres-rights" in report
+    assert "postgres-missing-privileges" in report
     assert "locks are in the schema s; also installed in: public" in report
     await pg.admin.execute("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA s TO app")
     async with lock as lease, connect_asyncpg(app) as db, db.transaction():

@@ -34,18 +34,18 @@ _CLUSTER_SLOTS: Final = 16384
 # What each question would have told.
 _PROBE_PURPOSES: Final = {
     "INFO": "memory, persistence, replicas, connections",
-    "CONFIG GET": "how often it writes to disk, min-replicas-to-write, limits and timeouts",
-    "CLUSTER INFO": "the state of the cluster, and which slots are served",
-    "TIME": "its clock",
-    "PUBLISH": "whether waiters hear of hand-offs",
-    "TYPE": "what is left under the prefix",
-    "PING": "how long an answer takes",
-    "EVALSHA": "how long an answer takes",
-    "SLOWLOG GET": "commands that kept it busy",
-    "PUBSUB NUMSUB": "whether Sentinels watch it",
-    "SCAN": "what is left under the prefix",
-    "GETRANGE": "whether another library wrote a lock",
-    "out of time": "what is missing here",
+    "CONFIG GET": "fsync policy, min-replicas-to-write, limits and timeouts",
+    "CLUSTER INFO": "cluster state and slot coverage",
+    "TIME": "clock offset",
+    "PUBLISH": "hand-off notifications",
+    "TYPE": "leftover keys",
+    "PING": "latency",
+    "EVALSHA": "latency",
+    "SLOWLOG GET": "slow commands",
+    "PUBSUB NUMSUB": "Sentinel monitoring",
+    "SCAN": "leftover keys",
+    "GETRANGE": "locks of other libraries",
+    "timed out": "remaining checks",
 }
 
 
@@ -92,7 +92,7 @@ def _check_server(facts: ServerFacts) -> _CheckResults:
     if not facts.info:
         return
     if facts.mode == "sentinel":
-        yield "sentinel", "a Sentinel, not a server that keeps locks"
+        yield "sentinel", "this is a Sentinel, not a data server"
         return
     product, version = detect_product(facts.info)
     detail = " ".join(filter(None, (product, version, facts.mode)))
@@ -104,8 +104,8 @@ def _check_server(facts: ServerFacts) -> _CheckResults:
         yield "server", detail
     if facts.sentinel_count:
         yield (
-            "sentinels",
-            f"{pluralize(facts.sentinel_count, 'Sentinel')} listening to its channel",
+            "sentinel-managed",
+            f"{pluralize(facts.sentinel_count, 'Sentinel')} monitoring this server",
         )
 
 
@@ -118,7 +118,7 @@ def _check_cluster(facts: ServerFacts) -> _CheckResults:
         is_healthy = state == "ok" and served == _CLUSTER_SLOTS
         yield ("cluster" if is_healthy else "slots-uncovered"), detail
     if (facts.get_number("cluster_known_nodes") or 0) > 1:
-        yield "one-node-of-many", f"one of {facts.get_number('cluster_known_nodes'):.0f} nodes"
+        yield "single-cluster-node", f"one of {facts.get_number('cluster_known_nodes'):.0f} nodes"
 
 
 def _check_memory(facts: ServerFacts) -> _CheckResults:
@@ -129,8 +129,11 @@ def _check_memory(facts: ServerFacts) -> _CheckResults:
     amount = format_size(used) + (f" of {format_size(limit)} used" if limit else ", no limit")
     if policy != "noeviction":
         evicted = facts.get_number("evicted_keys") or 0
-        eviction_note = f"; {pluralize(evicted, 'key')} thrown out" if evicted else ""
-        yield ("evicts" if limit else "may-evict"), f"{policy}; {amount}{eviction_note}"
+        eviction_note = f"; {pluralize(evicted, 'key')} evicted" if evicted else ""
+        yield (
+            ("eviction-enabled" if limit else "eviction-policy"),
+            f"{policy}; {amount}{eviction_note}",
+        )
     elif limit and used >= limit:
         yield "full", f"noeviction; {amount}"
     elif limit and used >= _WARNING_RATIO * limit:
@@ -149,27 +152,29 @@ def _check_persistence(facts: ServerFacts, *, is_quorum_node: bool) -> _CheckRes
     finding_id, detail = (
         _classify_appendfsync(facts.config)
         if aof_enabled
-        else ("forgets", _describe_snapshots(facts.config))
+        else ("aof-disabled", _describe_snapshots(facts.config))
     )
     if finding_id:
         yield (
-            ("restart-delay" if is_quorum_node and finding_id != "restart" else finding_id),
+            ("restart-delay" if is_quorum_node and finding_id != "persistence" else finding_id),
             detail,
         )
 
 
 def _classify_appendfsync(config: dict[str, str]) -> tuple[str, str]:
     appendfsync = config.get("appendfsync", "")
-    finding_id = {"always": "restart", "everysec": "loses-seconds", "no": "fsync-no"}.get(
+    finding_id = {"always": "persistence", "everysec": "fsync-everysec", "no": "fsync-no"}.get(
         appendfsync, ""
     )
-    return finding_id, f"append-only file, written to disk: {appendfsync}"
+    return finding_id, f"AOF enabled, appendfsync {appendfsync}"
 
 
 def _describe_snapshots(config: dict[str, str]) -> str:
     if "save" not in config:
-        return "no append-only file; snapshots could not be seen"
-    return f"snapshots only: {config['save']}" if config["save"] else "nothing on disk"
+        return "AOF disabled; snapshot settings unknown"
+    return (
+        f"snapshots only (save {config['save']})" if config["save"] else "persistence is disabled"
+    )
 
 
 def _check_failover(facts: ServerFacts, *, is_quorum_node: bool) -> _CheckResults:
@@ -177,7 +182,7 @@ def _check_failover(facts: ServerFacts, *, is_quorum_node: bool) -> _CheckResult
         return
     if facts.is_replica:
         link_status = facts.info.get("master_link_status", "unknown")
-        yield "replica", f"a replica, its link to the primary is {link_status}"
+        yield "replica", f"this is a replica; its link to the primary is {link_status}"
     elif not is_quorum_node:
         yield from _check_replicas(facts)
 
@@ -191,18 +196,21 @@ def _check_replicas(facts: ServerFacts) -> _CheckResults:
     if min_replicas and good_replicas is not None and good_replicas < min_replicas:
         yield (
             "too-few-replicas",
-            f"{good_replicas:.0f} keep up, min-replicas-to-write is {min_replicas:.0f}",
+            (
+                f"{pluralize(good_replicas, 'healthy replica')}, but min-replicas-to-write is"
+                f" {min_replicas:.0f}"
+            ),
         )
     for replica in facts.replicas:
         if replica.state != "online" or replica.lag_s > _MAX_REPLICA_LAG_S:
-            yield "replica-lags", f"{replica.address}: {replica.state}, {replica.lag_s:.0f} s ago"
+            yield "replica-lag", f"{replica.address}: {replica.state}, lag {replica.lag_s:.0f} s"
     if not facts.replicas:
         if not min_replicas:
-            yield "failover", "no replicas: while it is down, nobody locks"
+            yield "failover", "no replicas; locks are unavailable if it is down"
         return
-    yield "failover-loses", count
+    yield "async-replication", count
     if min_replicas is not None and not (min_replicas and facts.get_number("min-replicas-max-lag")):
-        yield "cut-off-primary", f"{count}, min-replicas-to-write is not in force"
+        yield "split-brain-risk", f"{count}, min-replicas-to-write is not enforced"
 
 
 def _check_clock(facts: ServerFacts) -> _CheckResults:
@@ -212,13 +220,16 @@ def _check_clock(facts: ServerFacts) -> _CheckResults:
     later = facts.clock_later or facts.clock
     step_s = abs(later.offset_s - offset_s)
     if step_s > _CLOCK_STEP_THRESHOLD_S + uncertainty_s + later.uncertainty_s:
-        yield "clock-steps", f"set by {step_s:.1f} s while we watched"
+        yield "clock-step", f"jumped by {step_s:.1f} s during the check"
     elif abs(offset_s) > MAX_CLOCK_OFFSET_S + uncertainty_s:
         direction = "ahead of" if offset_s > 0 else "behind"
-        yield "clock-off", f"{abs(offset_s):.1f} s {direction} ours"
+        yield "clock-offset", f"{abs(offset_s):.1f} s {direction} the local clock"
     else:
         # Below its own uncertainty the figure would be noise.
-        yield "clock", f"within {format_seconds(max(abs(offset_s), uncertainty_s))} of ours"
+        yield (
+            "clock",
+            f"within {format_seconds(max(abs(offset_s), uncertainty_s))} of the local clock",
+        )
 
 
 def _check_permissions(facts: ServerFacts) -> _CheckResults:
@@ -227,24 +238,24 @@ def _check_permissions(facts: ServerFacts) -> _CheckResults:
     asking_error = facts.denied.get("asking")
     missing_rules = [rule for rule in facts.denied if rule != "asking"]
     if missing_rules:
-        yield "not-allowed", "missing: " + " ".join(missing_rules)
+        yield "missing-permissions", "missing: " + " ".join(missing_rules)
     if asking_error is not None:
-        yield "no-asking", "missing: +asking"
+        yield "asking-denied", "missing: +asking"
     if facts.write_error:
-        yield "writes-refused", facts.write_error
+        yield "writes-rejected", facts.write_error
     for commands, reason in facts.failed.items():
-        yield "commands-fail", f"{commands}: {reason}"
+        yield "command-errors", f"{commands}: {reason}"
     if not missing_rules and not facts.failed and facts.write_error == "":
-        yield "permissions", "all that a lock needs, and a key was written"
+        yield "permissions", "all required commands allowed; test write succeeded"
 
 
 def _check_messages(facts: ServerFacts) -> _CheckResults:
     if facts.message_error:
-        yield "no-messages", facts.message_error
+        yield "no-notifications", facts.message_error
     elif facts.message_delays_s:
         yield (
-            "messages",
-            f"heard after {format_seconds(statistics.median(facts.message_delays_s))}",
+            "notifications",
+            f"delivered in {format_seconds(statistics.median(facts.message_delays_s))}",
         )
 
 
@@ -253,14 +264,14 @@ def _check_latency(facts: ServerFacts, config: DiagnosticsConfig) -> _CheckResul
         yield classify_latency(facts.latencies_s, config)
     limits = ("busy-reply-threshold", "lua-time-limit")
     if any(facts.config.get(limit) == "0" for limit in limits):
-        yield "script-limit", "no limit after which a script counts as stuck"
+        yield "script-limit", "the script time limit is disabled"
     slow = [
         entry for entry in facts.slow_commands if entry.seconds >= compute_slow_threshold(config)
     ]
     if recent := [entry for entry in slow if entry.age_s <= _SLOWLOG_WINDOW_S]:
         longest = max(recent, key=lambda entry: entry.seconds)
-        detail = f"the longest {longest.command} with {format_seconds(longest.seconds)}"
-        yield "slow-commands", f"{len(recent)} in the last hour, {detail}"
+        detail = f"the slowest was {longest.command} ({format_seconds(longest.seconds)})"
+        yield "slow-commands", f"{len(recent)} in the last hour; {detail}"
 
 
 def _check_keys(facts: ServerFacts) -> _CheckResults:
@@ -271,26 +282,29 @@ def _check_keys(facts: ServerFacts) -> _CheckResults:
     yield from suspect
     if not key_scan.is_complete:
         yield (
-            "not-all-keys",
-            f"{pluralize(key_scan.key_count, 'key')} looked at; not all keys were seen",
+            "incomplete-scan",
+            f"scan stopped after {pluralize(key_scan.key_count, 'key')}",
         )
     elif not suspect:
         yield (
-            "leftovers",
-            f"{pluralize(key_scan.key_count, 'key')} under the prefix, none left over",
+            "cleanup",
+            f"{pluralize(key_scan.key_count, 'key')} under the prefix, no leftovers",
         )
 
 
 def _report_suspect_keys(key_scan: KeyScanResult) -> _CheckResults:
     for finding_id, description, keys in (
-        ("no-ttl", "without a ttl", key_scan.no_ttl),
-        ("not-a-lock", "of another type", key_scan.wrong_type),
-        ("foreign-values", "of another library", key_scan.foreign),
-        ("dead-queues", "queued for by the dead", key_scan.dead_queues),
-        ("strangers", "of no lock", key_scan.unrecognized),
+        ("no-ttl", "without a TTL", key_scan.no_ttl),
+        ("not-a-lock", "of the wrong type", key_scan.wrong_type),
+        ("foreign-locks", "from another library", key_scan.foreign),
+        ("abandoned-queues", "with only expired waiters", key_scan.dead_queues),
+        ("unrecognized-keys", "not belonging to a lock", key_scan.unrecognized),
     ):
         if keys:
-            yield finding_id, f"{len(keys)} {description}: {format_key_sample(keys)}"
+            yield (
+                finding_id,
+                f"{pluralize(len(keys), 'key')} {description}: {format_key_sample(keys)}",
+            )
 
 
 def _check_connections(facts: ServerFacts) -> _CheckResults:
@@ -303,12 +317,12 @@ def _check_connections(facts: ServerFacts) -> _CheckResults:
         yield "idle-timeout", f"timeout {idle_s:.0f} s"
     hard_limit = parse_pubsub_buffer_limit(facts.config.get("client-output-buffer-limit", ""))
     if 0 < hard_limit < _MIN_PUBSUB_BUFFER_BYTES:
-        yield "message-buffer", f"at most {format_size(hard_limit)} for a subscriber"
+        yield "small-pubsub-buffer", f"Pub/Sub output buffer limit is {format_size(hard_limit)}"
 
 
 def _report_unavailable(facts: ServerFacts) -> _CheckResults:
     for label, reason in facts.unavailable.items():
-        yield "could-not-see", f"{_PROBE_PURPOSES.get(label, label)} ({label}: {reason})"
+        yield "check-skipped", f"{_PROBE_PURPOSES.get(label, label)} ({label}: {reason})"
 
 
 def detect_product(info: dict[str, str]) -> tuple[str, str]:

@@ -70,11 +70,11 @@ async def collect_facts(url: str, config: DiagnosticsConfig) -> ServerFacts:
         async with asyncio.timeout(PROBE_TIMEOUT_S + config.request_timeout):
             await _run_probes(probe)
     except (ProbeTimeoutError, TimeoutError):
-        facts.unavailable["out of time"] = f"so slow that {PROBE_TIMEOUT_S:.0f} s were not enough"
+        facts.unavailable["timed out"] = f"not finished after {PROBE_TIMEOUT_S:.0f} s"
     except (RedisError, OSError) as error:
         facts.failure = classify_error(error, has_responded=probe.has_responded)
     except (AttributeError, LookupError, TypeError, ValueError) as error:
-        facts.failure = "not-redis", f"an answer that no Redis gives: {error}"
+        facts.failure = "not-redis", f"unexpected response: {error}"
     finally:
         await probe.aclose()
     return facts
@@ -249,14 +249,14 @@ async def _measure_message_delays(probe: ProbeConnection, pubsub: PubSub) -> lis
     delays: list[float] = []
     await pubsub.subscribe(channel)
     if await pubsub.get_message(timeout=timeout_s) is None:
-        probe.facts.message_error = f"no answer to SUBSCRIBE within {timeout_s:g} s"
+        probe.facts.message_error = f"no response to SUBSCRIBE within {timeout_s:g} s"
         return delays
     deadline = time.monotonic() + _SAMPLING_TIMEOUT_S
     while len(delays) < _MAX_MESSAGE_SAMPLES and time.monotonic() < deadline:
         started_at = time.monotonic()
         await probe.redis.publish(channel, "")
         if await pubsub.get_message(timeout=timeout_s) is None:
-            probe.facts.message_error = f"published, but not heard within {timeout_s:g} s"
+            probe.facts.message_error = f"a test message was not received within {timeout_s:g} s"
             break
         delays.append(time.monotonic() - started_at)
     return delays

@@ -70,7 +70,7 @@ class ProbeConnection:
         try:
             yield
         except (AttributeError, LookupError, TypeError, ValueError) as error:
-            self.facts.unavailable[label] = f"an answer that no Redis gives: {error}"
+            self.facts.unavailable[label] = f"unexpected response: {error}"
 
     async def execute(self, label: str, *command: str | int) -> Any:
         """The reply to *command*; None where it is refused, which is noted under *label*."""

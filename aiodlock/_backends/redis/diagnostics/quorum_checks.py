@@ -19,17 +19,17 @@ def run_quorum_checks(nodes: Sequence[ServerFacts]) -> list[Observation]:
     if findings:
         return findings
     tolerated = (len(nodes) - 1) // 2
-    return [Observation("quorum", f"{len(nodes)} nodes, bears the loss of {tolerated}", "")]
+    return [Observation("quorum", f"{len(nodes)} nodes; {tolerated} can fail", "")]
 
 
 def _check_availability(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
     healthy = sum(not node.failure for node in nodes)
     majority = len(nodes) // 2 + 1
-    detail = f"{healthy} of {len(nodes)} nodes are well"
+    detail = f"{healthy} of {len(nodes)} nodes are healthy"
     if healthy < majority:
-        yield "no-majority", f"{detail}, and a majority is {majority}"
+        yield "no-majority", f"{detail}, but {majority} are required"
     elif healthy < len(nodes):
-        yield "nodes-missing", f"{detail}: bears the loss of {healthy - majority} more"
+        yield "nodes-down", f"{detail}; {healthy - majority} more can fail"
 
 
 def _check_node_count(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
@@ -37,19 +37,19 @@ def _check_node_count(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]
         yield "too-few-nodes", "2 nodes"
     elif len(nodes) % 2 == 0:
         tolerated = (len(nodes) - 1) // 2
-        yield "even-nodes", f"{len(nodes)} nodes bear the loss of {tolerated}"
+        yield "even-nodes", f"{len(nodes)} nodes; only {tolerated} can fail"
 
 
 def _check_independence(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
     for first, second in combinations(nodes, 2):
         pair = f"{first.address} and {second.address}"
         if _has_same_value(first, second, "run_id"):
-            yield "same-server", f"{pair} are one server"
+            yield "duplicate-node", f"{pair} are the same server"
         # A primary and its replicas have the same id of their history.
         elif _has_same_value(first, second, "master_replid"):
-            yield "nodes-replicate", f"{pair} have one history"
+            yield "replicated-nodes", f"{pair} have the same replication ID"
         elif (skew_s := _compute_clock_skew(first, second)) > MAX_CLOCK_OFFSET_S:
-            yield "clocks-differ", f"{pair} differ by {skew_s:.1f} s"
+            yield "clock-skew", f"{pair} differ by {skew_s:.1f} s"
 
 
 def _check_topology(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str]]:
