@@ -410,7 +410,11 @@ class Backend(ABC, Generic[StateT]):
 
     @abstractmethod
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
-        """Check whether the server is safe for locks with the given `ttl`."""
+        """Check whether the server is safe for locks with the given `ttl`.
+
+        The Redis and quorum backends ignore `timeout`. They return partial results after at most
+        15 s plus one request timeout.
+        """
 
     @abstractmethod
     def remove_waiter(self, token: str) -> None:

@@ -1,7 +1,8 @@
-"""The command `aiodlock`: one subcommand per file of this room.
+"""The `aiodlock` command.
 
-A subcommand is a module with `add_parser(subparsers)`, which sets `run` to a function from the
-parsed arguments to an exit code. To add one, write the module and put it into `_COMMANDS`.
+Each subcommand is a module with an `add_parser(subparsers)` function, which sets the `run` default
+to a function that takes the parsed arguments and returns an exit code. To add a subcommand, list
+its module in `_COMMANDS`.
 """
 
 import argparse
@@ -23,19 +24,19 @@ from aiodlock.cli.run import command as run
 __all__ = ["main"]
 
 _COMMANDS = (run, ls, show, wait, break_, doctor, postgres, server, demo, completion)
-_EXIT_INTERRUPTED = 130  # what a shell reports for a program that Ctrl-C ended
-_EXIT_BROKEN_PIPE = 141  # the same for SIGPIPE
+_EXIT_INTERRUPTED = 130  # 128 + SIGINT
+_EXIT_BROKEN_PIPE = 141  # 128 + SIGPIPE
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the subcommand that *argv* names; its exit code."""
+    """Run the subcommand given by `argv` (default: `sys.argv[1:]`) and return its exit code."""
     _open_missing_streams()
     args, unknown = _build_parser().parse_known_args(argv)
-    if unknown:  # Said by the command's own parser, with its usage.
+    if unknown:  # Use the subcommand's parser, so that the error shows the subcommand's usage.
         args.parser.error(f"unrecognized arguments: {' '.join(unknown)}")
     try:
         exit_code = cast(int, args.run(args))
-        sys.stdout.flush()  # Here, so that what it raises is told below.
+        sys.stdout.flush()  # Flush now, so that write errors are handled below.
         return exit_code
     except CommandError as command_error:
         print(f"aiodlock: {command_error}", file=sys.stderr)
@@ -46,7 +47,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except BrokenPipeError:
         _discard_stdout()
         return _EXIT_BROKEN_PIPE
-    except OSError as error:  # No file can be opened, no process started; the disk is full.
+    except OSError as error:  # For example, too many open files or a full disk.
         print(f"aiodlock: {error}", file=sys.stderr)
         with contextlib.suppress(OSError):
             _discard_stdout()
@@ -54,7 +55,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 class _ArgumentParser(argparse.ArgumentParser):
-    """Exits as the other commands do that run a command: 2 is one that theirs may end with."""
+    """Exits with 64 on a usage error, because `run` and `doctor` use 2 for other purposes."""
 
     def error(self, message: str) -> NoReturn:
         self.print_usage(sys.stderr)
@@ -84,12 +85,12 @@ def _get_version() -> str:
 
 
 def _open_missing_streams() -> None:
-    """Python has None for a stream that was closed before it began, as `>&-` in a crontab does."""
+    """Open /dev/null for any standard stream that was closed at startup, as by `>&-`."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, Path(os.devnull).open(mode))  # noqa: SIM115 - until the end
 
 
 def _discard_stdout() -> None:
-    # Python flushes stdout once more at exit; that would print a second BrokenPipeError.
+    # Python flushes stdout again at exit, which would print a second error.
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

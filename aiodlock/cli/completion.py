@@ -21,8 +21,8 @@ def _run(args: argparse.Namespace) -> int:
     import shtab
 
     if args.shell == "zsh":
-        # While zsh expects a free-form argument such as NAME, it completes no options unless it
-        # is told that the argument cannot start with a hyphen.
+        # When zsh expects a free-form argument such as NAME, it completes options only if that
+        # argument is declared not to start with a hyphen.
         for command in args.commands.values():
             for action in command._actions:  # noqa: SLF001 - argparse has no public accessor
                 if not action.option_strings and not action.choices:

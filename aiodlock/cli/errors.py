@@ -18,7 +18,7 @@ class ExitCode(enum.IntEnum):
 
 
 class CommandError(Exception):
-    """Ends a command. `main()` prints the message, so it must not contain a password."""
+    """Ends a command with a message and an exit code. The message must not contain a password."""
 
     def __init__(self, message: str, exit_code: int) -> None:
         super().__init__(message)

@@ -73,7 +73,7 @@ def add_connection_options(parser: argparse.ArgumentParser) -> None:
 def parse_seconds(text: str) -> float:
     """Parse a non-negative number of seconds."""
     value = float(text)
-    if not 0 <= value <= 1e9:  # Refuses nan, too.
+    if not 0 <= value <= 1e9:  # Also rejects NaN.
         raise argparse.ArgumentTypeError(f"must be a number of seconds from 0 to 1e9, got {text!r}")
     return value
 
@@ -104,7 +104,8 @@ def get_urls(args: argparse.Namespace, *, example: str = "redis://localhost:6379
     """
     urls: list[str] = args.url or _split_urls(os.environ.get(_URL_ENV_VAR, ""))
     if not urls:
-        # No default: on a machine that lost its variable a job would lock a server of its own.
+        # There is no default URL. With a default of localhost, a machine that lacks the variable
+        # would silently lock on a different server than all the others.
         raise CommandError(
             f"no server URL: pass --url {example} or set AIODLOCK_URL",
             ExitCode.USAGE,

@@ -1,4 +1,4 @@
-"""`aiodlock postgres`: sets a database up for locks, or prints the SQL that does."""
+"""`aiodlock postgres`: set up a database for locks, or print the setup SQL."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _TIMEOUT_S: Final = 15.0
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    """Add `postgres` to the command line."""
+    """Add the `postgres` command."""
     parser = subparsers.add_parser(
         "postgres",
         help="set up a PostgreSQL database for locks",
@@ -55,10 +55,10 @@ def _run(args: argparse.Namespace) -> int:
 
 
 def execute_sql(url: str, statements: str) -> str:
-    """Run *statements* in the database at *url*; the server's version.
+    """Execute `statements` in the database at `url`, and return the server version.
 
     Raises:
-        CommandError: It does not answer, or refuses.
+        CommandError: The server is unreachable or rejected the request.
     """
     from aiodlock._backends.postgres.connection import PostgresDatabase
 

@@ -19,7 +19,7 @@ _SHORT_ESCAPES: Final = {"\n": r"\n", "\r": r"\r", "\t": r"\t", "\x1b": r"\e", "
 
 
 class CellStyle(StrEnum):
-    """Whether a cell is good or bad news. The value is a rich style."""
+    """The color of a table cell. The value is a rich style."""
 
     PLAIN = ""
     GOOD = "green"
@@ -47,7 +47,7 @@ def format_table(
     Args:
         header: The column titles.
         rows: The cells of each row.
-        use_color: Whether to color the cells according to their tone.
+        use_color: Whether to color the cells according to their style.
         columns: The width to fit the table into. By default, nothing is truncated.
         truncatable: The indexes of the columns that may be truncated with an ellipsis. The other
             columns keep their width, even if the table is then wider than `columns`.
@@ -110,9 +110,9 @@ def supports_color(stream: TextIO) -> bool:
 
 
 def escape_control_chars(text: str) -> str:
-    r"""*text* in one line: what a terminal would act on or hide stands there as an escape.
+    """Escape control characters, invisible characters, and leading or trailing spaces.
 
-    The escapes are those of a shell's `$'...'`, so that the name can be given back to a command.
+    Uses the shell's `$'...'` syntax, so that an escaped name can be passed to another command.
     """
     escaped = "".join(map(_escape_char, text))
     leading, trailing = (
@@ -125,12 +125,12 @@ def escape_control_chars(text: str) -> str:
 
 
 def quote_name(name: str) -> str:
-    """*name* within a sentence."""
+    """Return a lock name, escaped and in single quotes."""
     return f"'{escape_control_chars(name)}'"
 
 
 def format_duration(seconds: float) -> str:
-    """*seconds* for people: `0.4 s`, `4 min 12 s`, `3 h 5 min`, `2 d 7 h`."""
+    """Format a duration, such as `0.4 s`, `4 min 12 s`, `3 h 5 min` or `2 d 7 h`."""
     if round(seconds, 1) < 60:
         return f"{seconds:.1f} s"
     minutes, whole_seconds = divmod(int(max(60, seconds)), 60)
@@ -145,11 +145,11 @@ def format_duration(seconds: float) -> str:
 def _escape_char(char: str) -> str:
     if char in _SHORT_ESCAPES:
         return _SHORT_ESCAPES[char]
-    # Not printable are also characters that turn the direction of writing, or take no room.
+    # `isprintable()` is also false for bidirectional overrides and zero-width characters.
     if char.isprintable():
         return char
     code = ord(char)
-    if 0xDC80 <= code <= 0xDCFF:  # A byte that was no UTF-8.
+    if 0xDC80 <= code <= 0xDCFF:  # A byte that is not valid UTF-8 (surrogateescape).
         return rf"\x{code - 0xDC00:02x}"
     if code < 0x80:
         return rf"\x{code:02x}"

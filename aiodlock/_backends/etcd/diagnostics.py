@@ -22,7 +22,7 @@ _QUOTA_WARNING_RATIO: Final = 0.8
 
 
 class MemberStatus(NamedTuple):
-    """What one tells the doctor; "" or 0 where it does not. `size` and `quota` are in bytes."""
+    """The status of one member. Unknown values are "" or 0. `size` and `quota` are in bytes."""
 
     cluster_id: str
     voters: int
@@ -37,7 +37,7 @@ class MemberStatus(NamedTuple):
 async def diagnose(
     gateway: EtcdGateway, prefix: str, *, ttl: float, timeout: float
 ) -> list[tuple[str, str]]:
-    """Ask each member of the URL by itself."""
+    """Query each member in the URL separately, and return `(finding ID, text)` pairs."""
     results = await probe_servers(
         gateway.url.endpoints,
         lambda address: _probe_member(gateway, address, prefix, timeout),
@@ -52,7 +52,7 @@ async def diagnose(
 def build_findings(
     members: Sequence[MemberStatus], unreachable: Sequence[str], *, ttl: float
 ) -> list[tuple[str, str]]:
-    """Out of what *members* told, and why others did not."""
+    """Return the findings for the members' statuses and the errors of unreachable members."""
     return [
         *_check_server(members, ttl),
         *_check_quota(members),
@@ -76,10 +76,10 @@ async def _probe_member(
                 await gateway.fetch_page("/version"),
                 await gateway.fetch_page("/metrics"),
             )
-            with contextlib.suppress(NotAllowedError):  # Some versions tell only root.
+            with contextlib.suppress(NotAllowedError):  # Some versions allow these only for root.
                 members = (await gateway.request("cluster/member/list", {}))["members"]
                 voters = sum(not member.get("isLearner") for member in members)
-                # Not by the list of alarms: asking for that can harm old versions (etcd#14419).
+                # Avoid the alarm list request, which can harm old versions (etcd#14419).
                 alarms = (await gateway.request("maintenance/status", {})).get("errors", [])
     except TimeoutError:
         raise TransientError(f"{address}: no response within {timeout:g} s") from None

@@ -1,4 +1,4 @@
-"""What `aiodlock doctor` sees in a database; `diagnostics.toml` says what each finding means."""
+"""PostgreSQL checks for `aiodlock doctor`. The findings are described in `diagnostics.toml`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SELECT current_setting('server_version') AS version,
 
 
 async def diagnose(database: PostgresDatabase, timeout: float) -> list[tuple[str, str]]:
-    """Each finding's id, and what was seen."""
+    """Check the database, and return `(finding ID, text)` pairs."""
     async with database.open_connection(timeout) as connection:
         await database.pin_schema(connection)
         facts = dict(

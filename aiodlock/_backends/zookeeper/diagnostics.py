@@ -1,4 +1,4 @@
-"""What `aiodlock doctor` says of ZooKeeper; the kinds are in diagnostics.toml."""
+"""ZooKeeper checks for `aiodlock doctor`. The findings are described in `diagnostics.toml`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,12 @@ _PROBE_TIMEOUT_S: Final = 2.0
 
 
 async def diagnose(session: ZooKeeperSession, config: ReplyReader | None) -> list[tuple[str, str]]:
-    """*session* is that of a lock; *config* lists the servers, if we may read it."""
+    """Check the ensemble, and return `(finding ID, text)` pairs.
+
+    Args:
+        session: A session like the one that a lock would use.
+        config: The contents of /zookeeper/config, or None if access was denied.
+    """
     findings = [("server", f"ZooKeeper; session timeout {session.timeout_ms / 1000:g} s")]
     errors = await probe_servers(
         session.url.endpoints, partial(_probe_server, session), _PROBE_TIMEOUT_S
@@ -33,7 +38,7 @@ async def diagnose(session: ZooKeeperSession, config: ReplyReader | None) -> lis
 
 
 async def _probe_server(template: ZooKeeperSession, server: ServerAddress) -> None:
-    """Raise `TransientError` unless *server* grants a session."""
+    """Raise `TransientError` unless `server` accepts a session."""
     async with contextlib.aclosing(
         ZooKeeperSession(template.url, template.tls, 10, _PROBE_TIMEOUT_S)
     ) as session:

@@ -1,4 +1,4 @@
-"""`aiodlock break`: take a name from who holds it."""
+"""`aiodlock break`: force-release a lock."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _MAX_WAITERS_SHOWN: Final = 5
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    """Add `break` to the command line."""
+    """Add the `break` command."""
     parser = subparsers.add_parser(
         "break",
         help="force-release a lock",
@@ -59,7 +59,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 def _run(args: argparse.Namespace) -> int:
     configure_logging(args)
-    # Two loops: in one that runs, Ctrl-C would not end the question.
+    # Prompt between two event loops, because Ctrl-C would not interrupt the prompt inside one.
     report = asyncio.run(_fetch_report(args))
     require_lock_key(report)
     grants = _select_grants(report, args)
@@ -74,7 +74,7 @@ def _run(args: argparse.Namespace) -> int:
 
 
 def _select_grants(report: LockReport, args: argparse.Namespace) -> tuple[HolderRecord, ...]:
-    """The grants that are to be broken."""
+    """Return the leases to break: all of them, or the one selected by `--fencing-token`."""
     if args.fencing_token is None:
         return report.snapshot.holders
     return tuple(
@@ -102,7 +102,7 @@ def _report_no_match(report: LockReport, args: argparse.Namespace) -> int:
 
 
 def _confirm(report: LockReport, args: argparse.Namespace) -> bool:
-    """Whether the person at the terminal agrees, or has done so before."""
+    """Show the lock and return whether the user confirmed, at the prompt or with `--yes`."""
     if not args.yes and not sys.stdin.isatty():
         raise CommandError(
             "cannot ask for confirmation because stdin is not a terminal; pass --yes",
@@ -116,10 +116,10 @@ def _confirm(report: LockReport, args: argparse.Namespace) -> bool:
     subject = (
         f"all {count} leases (use --fencing-token to select one)" if count > 1 else "this lease"
     )
-    # On stderr, so that stdout stays the result's.
+    # Prompt on stderr, so that stdout contains only the result.
     print(f"\nBreak {subject}? [y/N] ", end="", file=sys.stderr, flush=True)
     answer = sys.stdin.readline()
-    if not answer.endswith("\n"):  # Ctrl-D leaves the cursor behind the question.
+    if not answer.endswith("\n"):  # Ctrl-D does not move the cursor to a new line.
         print(file=sys.stderr)
     return answer.strip().lower() in ("y", "yes")
 
@@ -157,9 +157,9 @@ def _print_json_result(broken: list[HolderRecord], report: LockReport) -> None:
 
 
 async def _break_grant(admin: AdminClient, name: str, grant: HolderRecord) -> bool:
-    """Break *grant* and no other; whether it stood."""
+    """Break only the given lease. Return False if it had already ended."""
     lock = admin.locks.lock(name) if grant.access is None else admin.locks.reader(name)
     if grant.fencing_token is not None:
         return await lock.break_lock(fencing_token=grant.fencing_token)
-    # What another library wrote has no number; its own value tells it from the next one.
+    # Another library's lock has no fencing token, so identify it by its stored value.
     return await lock._break_lease(grant.value)  # noqa: SLF001

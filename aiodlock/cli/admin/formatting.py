@@ -19,10 +19,10 @@ from aiodlock.cli.terminal import TableCell, escape_control_chars, format_durati
 
 LOCK_TABLE_HEADER: Final = ("name", "state", "holder", "ttl", "waiters", "wait", "fencing token")
 TRUNCATABLE_COLUMNS: Final = (LOCK_TABLE_HEADER.index("name"), LOCK_TABLE_HEADER.index("holder"))
-"""Where there is little room: a part of a number would be another one."""
-# Of the 32 digits of a client id: enough to tell clients apart, and to find one in a log.
+"""Columns that may be truncated. Numeric columns are not, because the result would mislead."""
+# Eight of a client ID's 32 digits are enough to distinguish clients and to search a log.
 _SHORT_ID_LENGTH: Final = 8
-_UNKNOWN_TYPE: Final = "unknown type"  # what the script says
+_UNKNOWN_TYPE: Final = "unknown type"  # Returned by the Lua script if it cannot determine the type.
 _PARTITION_HEADER: Final = ("partition", "member", "items", "rebalancing")
 _KIND_BY_ACCESS: Final[dict[Access | None, str]] = {
     None: "lock",
@@ -34,7 +34,7 @@ _KIND_BY_ACCESS: Final[dict[Access | None, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class LockReport:
-    """What stands under *name*, whose lock has the key *key*."""
+    """The state of a lock, with its name and its key on the server."""
 
     name: str
     key: str
@@ -42,14 +42,14 @@ class LockReport:
 
     @property
     def is_free(self) -> bool:
-        """Whether who asks now gets it: nobody holds, nobody alive waits."""
+        """Whether the lock has no holder, guard or live waiter, so it can be acquired."""
         snapshot = self.snapshot
         is_taken = snapshot.holders or snapshot.foreign_type or snapshot.undecided
         return not (is_taken or snapshot.guard_pids) and self.longest_wait is None
 
     @property
     def is_idle(self) -> bool:
-        """Whether there is nothing to tell, of any node."""
+        """Whether no node has a holder, waiter, guard or foreign value for this lock."""
         votes = (vote for vote in self.snapshot.votes.values() if isinstance(vote, LockSnapshot))
         return not any(
             snapshot.holders or snapshot.foreign_type or snapshot.waiters or snapshot.guard_pids
@@ -58,17 +58,17 @@ class LockReport:
 
     @property
     def is_partition_group(self) -> bool:
-        """Whether it is the name of a group, held by its members."""
+        """Whether the holders are the members of a partition group."""
         return any(map(is_member, self.snapshot.holders))
 
     @property
     def longest_wait(self) -> float | None:
-        """Seconds, of the first who is alive."""
+        """The seconds that the first live waiter has waited, or None if there is no live waiter."""
         return next((waiter.waited for waiter in self.snapshot.queue if waiter.ttl_left > 0), None)
 
     @property
     def permits(self) -> int | None:
-        """How many may hold, as far as those who do, or else those who wait, allow."""
+        """The lowest semaphore limit among the holders (or else the waiters), or None."""
         fencing_tokens = [record.owner_token for record in self.snapshot.holders]
         fencing_tokens = fencing_tokens or [waiter.token for waiter in self.snapshot.queue]
         limits = [
@@ -80,7 +80,7 @@ class LockReport:
 
     @property
     def kind(self) -> str:
-        """What the name is locked as, in a word or two; "free" where nobody holds it, or waits."""
+        """The lock's type or state, such as "lock", "semaphore", "cooldown" or "free"."""
         if self.snapshot.foreign_type:
             return "not a lock"
         for first in self.snapshot.holders:
@@ -107,22 +107,22 @@ class PartitionAssignment(TypedDict):
 
 
 def print_status(args: argparse.Namespace, text: str) -> None:
-    """News on stderr, unless `-q` forbids them."""
+    """Print a status message to stderr, unless `--quiet` is set."""
     if not args.quiet:
         print(f"aiodlock: {text}", file=sys.stderr, flush=True)
 
 
 def print_json(value: dict[str, Any], *, indent: int | None = 2) -> None:
-    """*value* on stdout, in one document."""
-    # ASCII: a name may have a lone surrogate, which no stream can write.
+    """Print `value` to stdout as one JSON document."""
+    # Keep the default ASCII escaping, because a name may contain a lone surrogate.
     print(json.dumps(value, indent=indent), flush=True)
 
 
 def require_valid_name(name: str) -> None:
-    """Go on only if *name* may be locked.
+    """Check that `name` is a valid lock name.
 
     Raises:
-        CommandError: It may not.
+        CommandError: The name is invalid.
     """
     try:
         validate_name(name)
@@ -131,10 +131,10 @@ def require_valid_name(name: str) -> None:
 
 
 def require_lock_key(report: LockReport) -> None:
-    """Go on only if no key of another type is in the place of the lock.
+    """Check that the lock's key does not hold a value of another type.
 
     Raises:
-        CommandError: One is.
+        CommandError: The key is not a lock.
     """
     if report.snapshot.foreign_type:
         raise CommandError(
@@ -146,7 +146,7 @@ def require_lock_key(report: LockReport) -> None:
 
 
 def build_lock_row(report: LockReport) -> list[TableCell]:
-    """One line of `ls`."""
+    """Return the row for one lock in the `ls` table."""
     first = next(iter(report.snapshot.holders), None)
     wait = report.longest_wait
     cells = (
@@ -162,7 +162,7 @@ def build_lock_row(report: LockReport) -> list[TableCell]:
 
 
 def describe_kind(report: LockReport) -> str:
-    """The kind, with how many hold."""
+    """Return the text of the state column, including the holder count for a shared lock."""
     holder_count = report.snapshot.holder_count
     if report.kind == "readers" and report.snapshot.holders:
         return f"{holder_count} {'member' if report.is_partition_group else 'reader'}" + "s" * (
@@ -174,7 +174,7 @@ def describe_kind(report: LockReport) -> str:
 
 
 def format_report(report: LockReport, *, max_waiters: int | None = None) -> list[str]:
-    """All of it, for `show` and for `break`, with so many of the waiters."""
+    """Return the lines that `show` and `break` print, listing at most `max_waiters` waiters."""
     snapshot = report.snapshot
     is_held = snapshot.holders or snapshot.foreign_type or snapshot.guard_pids
     fields = [
@@ -197,7 +197,7 @@ def format_report(report: LockReport, *, max_waiters: int | None = None) -> list
 
 
 def describe_key_type(key_type: str) -> str:
-    """A key of that type, or of one that the server did not tell."""
+    """Return a noun phrase for a key type, such as "a hash"."""
     return (
         f"a value of {key_type}"
         if key_type == _UNKNOWN_TYPE
@@ -206,7 +206,7 @@ def describe_key_type(key_type: str) -> str:
 
 
 def summarize_report(report: LockReport) -> str:
-    """Who keeps it from being free, in one line."""
+    """Return a short phrase that describes the lock's state, such as "held by ..."."""
     snapshot = report.snapshot
     if snapshot.foreign_type:
         return f"not a lock (its key holds {describe_key_type(snapshot.foreign_type)})"
@@ -231,7 +231,7 @@ def _describe_guard(pid: int) -> str:
 
 
 def report_to_json(report: LockReport) -> dict[str, Any]:
-    """What `ls --json` says about one name."""
+    """Return the entry for one lock in `ls --json`."""
     snapshot = report.snapshot
     first = _holder_to_json(snapshot.holders[0]) if snapshot.holders else {}
     return {
@@ -254,7 +254,7 @@ def report_to_json(report: LockReport) -> dict[str, Any]:
 
 
 def full_report_to_json(report: LockReport) -> dict[str, Any]:
-    """What `show --json` says: the queue and the nodes, too."""
+    """Return the result of `show --json`, which adds the queue and the quorum nodes."""
     queue = [
         {
             "holder": _format_waiter(waiter.token),
@@ -277,16 +277,16 @@ def full_report_to_json(report: LockReport) -> dict[str, Any]:
 
 
 def format_holder(record: HolderRecord) -> str:
-    """Who holds, as shown to people."""
+    """Return the holder ID for display, without the secret part of the owner token."""
     if tokens.parse_value(record.value):
         return tokens.parse_holder(record.owner_token)
-    # What another library wrote proves its ownership, too: the beginning is enough to know it.
+    # Another library's value may be its secret owner token, so show only the start.
     length = len(record.value.encode(errors="surrogateescape"))
     return f"{record.value[:8]}... ({length} bytes)" if length > 8 else record.value
 
 
 def _is_cooldown(record: HolderRecord) -> bool:
-    """Whether it was released, but stays taken until its time is over."""
+    """Return whether the record represents a cooldown rather than a held lease."""
     return record.owner_token == tokens.make_cooldown_token(record.owner_token)
 
 
@@ -308,7 +308,7 @@ def _format_holder_column(report: LockReport) -> str:
 
 
 def _format_short_holders(snapshot: LockSnapshot) -> str:
-    """Who holds, where there is little room."""
+    """Return the abbreviated first holder and the number of other holders."""
     return shorten_holder(format_holder(snapshot.holders[0])) + _format_extra_holders(snapshot)
 
 
@@ -424,7 +424,10 @@ def _holder_to_json(record: HolderRecord) -> dict[str, Any]:
 def build_assignments(
     group: LockReport, reports: Iterable[LockReport]
 ) -> list[PartitionAssignment]:
-    """The members, the oldest first; then who is none, but holds names of *group* in *reports*."""
+    """Return the assignments of a partition group, using the item locks in `reports`.
+
+    Members come first, from oldest to newest, followed by non-members that still hold items.
+    """
     members, item_prefix = (
         [format_holder(record) for record in list_members_by_age(group.snapshot)],
         f"{group.name}:",
@@ -439,7 +442,7 @@ def build_assignments(
             holder = format_holder(report.snapshot.holders[0])
             items_by_holder.setdefault(holder, []).append(report.name.removeprefix(item_prefix))
     count, quotas = sum(map(len, items_by_holder.values())), dict.fromkeys(items_by_holder, 0)
-    for rank, member in enumerate(members):  # One client may be several members.
+    for rank, member in enumerate(members):  # One client may have joined several times.
         quotas[member] += compute_quota(count, len(members), rank)
     return [
         PartitionAssignment(
@@ -456,7 +459,7 @@ def build_assignments(
 def format_assignments(
     assignments: Sequence[PartitionAssignment], columns: int | None
 ) -> list[str]:
-    """A line for each, and an empty one below; nothing where there is no share."""
+    """Return the partition table and a blank line, or no lines if there are no assignments."""
     rows = [
         [
             TableCell(escape_control_chars(assignment["partition"])),

@@ -1,4 +1,4 @@
-"""`aiodlock ls`: the names that are held or waited for."""
+"""`aiodlock ls`: list the locks that are held or have waiters."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _MAX_LIMIT: Final = 100_000
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    """Add `ls` to the command line."""
+    """Add the `ls` command."""
     parser = subparsers.add_parser(
         "ls",
         help="list locks that are held or have waiters",
@@ -132,7 +132,7 @@ async def _watch(
     elapsed = 0.0
     while not stopped.is_set():
         show(listing, error_message)
-        # A large keyspace is searched for half of the time at most.
+        # Sleep at least as long as the scan took, to limit the load on a large keyspace.
         await asyncio.sleep(max(args.watch, elapsed))
         started_at = time.monotonic()
         try:
@@ -144,9 +144,9 @@ async def _watch(
 
 @contextlib.contextmanager
 def _stop_on_signal() -> Iterator[asyncio.Event]:
-    """End the block, without an error, when Ctrl-C or SIGTERM comes.
+    """Exit the block without an error on SIGINT or SIGTERM.
 
-    The event says so, too: on Python 3.11 redis-py swallows a cancel now and then.
+    Also sets the yielded event, because redis-py occasionally swallows cancellation on Python 3.11.
     """
     loop, task, stopped = asyncio.get_running_loop(), asyncio.current_task(), asyncio.Event()
     assert task is not None
@@ -237,7 +237,7 @@ def _heading(listing: LockListing, error_text: str, args: argparse.Namespace) ->
 
 
 def _format_notes(listing: LockListing, args: argparse.Namespace) -> list[str]:
-    """What the table does not tell by itself."""
+    """Return notes about unreachable nodes and about a truncated or empty listing."""
     notes = [
         f"{node} is unreachable: {escape_control_chars(reason)}"
         for node, reason in listing.unreachable.items()

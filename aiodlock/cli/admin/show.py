@@ -1,4 +1,4 @@
-"""`aiodlock show`: everything about one name."""
+"""`aiodlock show`: show the holders and waiters of a lock."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from aiodlock.cli.options import add_connection_options, configure_logging
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    """Add `show` to the command line."""
+    """Add the `show` command."""
     parser = subparsers.add_parser(
         "show",
         help="show the holders and waiters of a lock",

@@ -1,4 +1,4 @@
-"""`aiodlock wait`: until a name is free, without taking it."""
+"""`aiodlock wait`: wait until a lock is free, without acquiring it."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ from aiodlock.cli.options import (
 from aiodlock.cli.terminal import format_duration, quote_name
 
 _MAX_OUTAGE_S: Final = 30.0
-"""How long a server may be silent; a failover takes less."""
+"""The longest outage that `wait` tolerates. Long enough for a typical failover."""
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    """Add `wait` to the command line."""
+    """Add the `wait` command."""
     parser = subparsers.add_parser(
         "wait",
         help="wait until a lock is free, without acquiring it",
@@ -61,14 +61,15 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 
 def compute_poll_delay(report: LockReport | None) -> float:
-    """How long to wait before asking again: a release may come at any time, the end at its own.
+    """Return the seconds until the next poll. `report` is None if the server is unreachable.
 
-    None: the server is silent.
+    The delay shrinks as the lease nears expiry. It is at most 2 s, because the holder may release
+    the lock at any time.
     """
     if report is None:
         return 0.5
     if not report.snapshot.holders:
-        return 0.1  # Soon the first waiter has it.
+        return 0.1  # The first waiter is about to acquire the lock.
     remaining = report.snapshot.holders[0].ttl_left
     return 2.0 if remaining is None else min(remaining + 0.005, max(0.1, min(2.0, remaining / 15)))
 
@@ -97,16 +98,16 @@ class _LockPoller:
         self._args = args
         self._deadline = float("inf") if args.wait is None else started_at + args.wait
         self._last_reply_at = started_at
-        self._reported_owner: str | None = None  # Of which owner.
+        self._reported_owner: str | None = None  # The owner token that was last reported.
         self._has_warned = False
 
     async def wait_until_free(self) -> LockReport:
-        """What stood there last: nothing, or what does when the time is over.
+        """Poll until the lock is free or the deadline passes, and return its last state.
 
         Raises:
-            CommandError: It is no lock, or one that ends after us, so that it cannot become free.
+            CommandError: The key is not a lock, or an enclosing `aiodlock run` holds the lock.
         """
-        # Bound: until it is free, or the time is over, or nobody has answered for 30 s.
+        # `_poll()` also ends this loop, by raising after an outage of `_MAX_OUTAGE_S`.
         while True:
             report = await self._poll()
             now = time.monotonic()
@@ -121,7 +122,7 @@ class _LockPoller:
             await asyncio.sleep(min(compute_poll_delay(report), max(0.0, self._deadline - now)))
 
     async def _poll(self) -> LockReport | None:
-        """What stands there; None: nobody answered, and there is time to ask again."""
+        """Return the lock's state, or None if the server is unreachable and a retry is allowed."""
         try:
             if self._admin is None:
                 self._admin = await self._stack.enter_async_context(open_admin_client(self._args))
@@ -143,7 +144,7 @@ class _LockPoller:
         return report
 
     def _report_progress(self, report: LockReport) -> None:
-        """Once; of each further holder if more is to be said."""
+        """Print the initial state, and log later changes of holder at the info level."""
         owner = report.snapshot.holders[0].owner_token if report.snapshot.holders else ""
         if self._reported_owner is None:
             print_status(

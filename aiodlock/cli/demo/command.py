@@ -13,7 +13,7 @@ from aiodlock.cli.options import get_urls
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    """Add `demo` to the command line."""
+    """Add the `demo` command."""
     parser = subparsers.add_parser(
         "demo",
         help="compare aiodlock with naive locks under failures",
@@ -46,15 +46,16 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 
 def _run(args: argparse.Namespace) -> int:
-    if not 10 <= args.seconds <= 600:  # Also refuses nan.
+    if not 10 <= args.seconds <= 600:  # Also rejects NaN.
         args.parser.error("--seconds must be from 10 to 600")
-    # Here and not above: they load half of redis-py, which other commands can do without.
+    # Imported here because they load much of redis-py, which slows down the other commands.
     from aiodlock.cli.demo.scenario import run_demo
     from aiodlock.testing import lock_server, postgres_server
 
     start_server = postgres_server if args.store == "postgres" else lock_server
     with ExitStack() as stack:
-        # As Ctrl-C, by an exception: else the server's files, and keys on yours, would stay.
+        # Turn SIGTERM into an exception, so that the server's files and the demo's keys are
+        # removed.
         previous_handler = signal.signal(signal.SIGTERM, lambda signum, _: sys.exit(128 + signum))
         stack.callback(signal.signal, signal.SIGTERM, previous_handler)
         try:

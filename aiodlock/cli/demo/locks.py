@@ -1,4 +1,4 @@
-"""The locks that the demo compares: two as they are often written by hand, then aiodlock's."""
+"""The locks that the demo compares: two common naive implementations and aiodlock."""
 
 import asyncio
 import random
@@ -20,15 +20,15 @@ LOCK_DESCRIPTIONS: Final = {
     "aiodlock": "The lease is extended while the job runs, only the holder can release it, and"
     " each acquisition gets a higher fencing token.",
 }
-"""What is to be seen of each."""
+"""The explanation that is printed for each lock after the results."""
 SQL_LOCK_NAMES: Final = ("INSERT, no expiry", "expiry, plain DELETE", "aiodlock")
-"""What they are called on PostgreSQL."""
+"""The names of the equivalent locks on PostgreSQL."""
 
 
 def create_lock(
     name: str, url: str, prefix: str
 ) -> Callable[[], AbstractAsyncContextManager[Lease | None]]:
-    """One of `LOCK_DESCRIPTIONS` or `SQL_LOCK_NAMES`, to be held in `async with lock():`."""
+    """Return a context manager factory for a name in `LOCK_DESCRIPTIONS` or `SQL_LOCK_NAMES`."""
     if name == "aiodlock":
         return partial(LockClient.from_url(url, prefix=prefix).lock, name, ttl=TTL_S)
     ttl_ms = None if name.endswith("no expiry") else round(TTL_S * 1000)
@@ -46,4 +46,4 @@ async def _hold_naive_lock(redis: Redis, key: str, ttl_ms: int | None) -> AsyncI
     try:
         yield
     finally:
-        await redis.delete(key)  # Whoever's it is by now.
+        await redis.delete(key)  # Deliberate bug: another process may hold the lock by now.

@@ -1,4 +1,4 @@
-"""The demo on PostgreSQL: its locks made by hand are rows of a table."""
+"""PostgreSQL support for the demo, where the naive locks are rows in a table."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from aiodlock.cli.postgres import execute_sql
 
 @contextmanager
 def prepare_database(url: str, prefix: str) -> Iterator[str]:
-    """What the server is called. For this block it has a table named *prefix*."""
+    """Create a table named `prefix` for the block, and yield the server's name and version."""
     version = execute_sql(
         url,
-        "SELECT FROM aiodlock_lease LIMIT 0;"  # Says what to do where it is not set up.
+        "SELECT FROM aiodlock_lease LIMIT 0;"  # Fails early if setup has not been run.
         f'CREATE TABLE "{prefix}" (name text PRIMARY KEY, ends timestamptz)',
     )
     try:
@@ -28,12 +28,12 @@ def prepare_database(url: str, prefix: str) -> Iterator[str]:
         delete_statements = (
             f"DELETE FROM aiodlock_lease {condition}; DELETE FROM aiodlock_waiter {condition}"
         )
-        with suppress(CommandError):  # Ctrl-C reaches an embedded server too.
+        with suppress(CommandError):  # Ctrl-C may have stopped the embedded server.
             execute_sql(url, f'DROP TABLE "{prefix}"; {delete_statements}')
 
 
 class NaiveSqlLock:
-    """Whoever inserts the row holds the lock."""
+    """A lock that is acquired by inserting a row and released by deleting it."""
 
     _connection: Any = None
 
@@ -54,5 +54,5 @@ class NaiveSqlLock:
             await asyncio.sleep(random.uniform(0.01, 0.02))
         try:
             yield
-        finally:  # Whoever's it is by now.
+        finally:  # Deliberate bug: another process may hold the lock by now.
             await connection.execute(f'DELETE FROM "{self._table}" WHERE name = $1', self._name)

@@ -1,4 +1,4 @@
-"""Lets processes take turns under each lock, kills one, and tells who was inside when."""
+"""Run competing processes under each lock, kill a holder, and report overlaps and recovery."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ NS_PER_S: Final = 1_000_000_000
 _WORKER_COUNT: Final = 4
 _LONG_JOB_S: Final = 1.5 * TTL_S
 _KILL_AFTER_S: Final = 0.3
-_OBSERVATION_S: Final = 2 * TTL_S  # Long enough for a long job, and for the ttl of a killed holder.
+_OBSERVATION_S: Final = 2 * TTL_S  # Covers one long job, or the TTL of a killed holder.
 _PHASE_TIMEOUT_S: Final = 60.0  # For each phase; only a demo that is stuck should reach it.
 
 
 def run_demo(url: str, seconds: float) -> bool:
-    """Show each lock on the server at *url*, then a table; whether all went as it should."""
+    """Run the demo on the server at `url`, and return whether the results were as expected."""
     prefix = f"aiodlock-demo:{secrets.token_hex(4)}:"
     histories: list[list[Interval]] = []
     locks, prepare_server = tuple(LOCK_DESCRIPTIONS), _prepare_redis
@@ -96,7 +96,7 @@ def _show_progress(total: int) -> Iterator[Progress]:
 
 @contextmanager
 def _prepare_redis(url: str, prefix: str) -> Iterator[str]:
-    """What the server is called. After this block it has no key of the demo."""
+    """Yield the server's name and version, and delete the demo's keys after the block."""
     with Redis.from_url(url) as redis:
         try:
             server = " ".join(detect_product(redis.info("server")))
@@ -107,7 +107,7 @@ def _prepare_redis(url: str, prefix: str) -> Iterator[str]:
         try:
             yield server
         finally:
-            with suppress(RedisError):  # Ctrl-C reaches an embedded server too.
+            with suppress(RedisError):  # Ctrl-C may have stopped the embedded server.
                 redis.delete(
                     *(key for lock in LOCK_DESCRIPTIONS for key in build_keys(prefix, lock))
                 )
@@ -143,16 +143,16 @@ def _run_scenario(
             f" overlaps: {overlap_count}"
         )
     finally:
-        # By leaving they would hand the lock on once more.
+        # Kill the workers, because a clean exit would hand off the lock once more.
         for index in range(_WORKER_COUNT):
             pool.kill(index)
     return pool.history
 
 
 def _is_conclusive(lock: str, history: Sequence[Interval]) -> bool:
-    """Return whether *history* shows how *lock* handles both a killed holder and a long job."""
+    """Return whether `history` shows how `lock` handles both a killed holder and a long job."""
     if lock.endswith("no expiry"):
-        return True  # Nothing happens after the kill.
+        return True  # No worker can acquire this lock after its holder is killed.
     _, _, overlap_cell, recovery_cell, _ = build_result_row(lock, history)
     conclusive_styles = (CellStyle.GOOD, CellStyle.BAD) if lock == "aiodlock" else (CellStyle.BAD,)
     return recovery_cell.style is CellStyle.GOOD and overlap_cell.style in conclusive_styles
@@ -164,7 +164,7 @@ def _start_timer(seconds: float) -> Callable[[], bool]:
 
 
 class _WorkerPool:
-    """Processes that take turns under one lock, and who of them was inside when."""
+    """Worker processes that compete for one lock, and the history of when each one held it."""
 
     def __init__(self, lock: str, url: str, prefix: str, progress: Progress) -> None:
         self._progress = progress
@@ -192,21 +192,21 @@ class _WorkerPool:
             self._progress.update(self._progress.task_ids[0], description=status, refresh=True)
 
     def assign(self, index: int, job: DemoJob) -> None:
-        """Queue *job* for worker *index*."""
+        """Queue `job` for the worker at `index`."""
         self._workers[index][1].send(job)
 
     def kill(self, index: int) -> None:
-        """SIGKILL it, and take down all that it said before."""
+        """Kill a worker and record its remaining messages."""
         self._workers[index][0].kill()
         self._workers[index][0].join()
         with suppress(CommandError):
             self._read_messages(index)
-        if index in self._holders:  # Its entry is the last step that it is known to have taken.
+        if index in self._holders:  # The acquisition is the worker's last known step.
             self._record_release(index, self._holders[index][0])
 
     def _read_messages(self, index: int) -> None:
         pipe = self._workers[index][1]
-        with suppress(EOFError, ConnectionError):  # It was killed.
+        with suppress(EOFError, ConnectionError):  # The worker was killed.
             while pipe.poll():
                 match pipe.recv():
                     case int(at_ns):
@@ -229,9 +229,9 @@ class _WorkerPool:
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """One stay of one worker inside the section: from its grant until it left or was killed.
+    """The period from a worker's acquisition until it finished its job or was killed.
 
-    Its instants are of CLOCK_MONOTONIC, which all processes of one machine share.
+    Timestamps come from the monotonic clock, which all processes on a machine share.
     """
 
     worker: int
@@ -242,12 +242,12 @@ class Interval:
 
 
 def find_overlaps(history: Iterable[Interval]) -> list[tuple[Interval, Interval]]:
-    """Each entry that found somebody inside, behind whom it found.
+    """Return `(earlier, later)` for each interval that started before an earlier one ended.
 
-    An entry at the very instant of a leave is none: the section was handed over.
+    An interval that starts exactly when another ends is not an overlap.
     """
     pairs: list[tuple[Interval, Interval]] = []
-    last: Interval | None = None  # Of those entered so far, the one that stays longest.
+    last: Interval | None = None  # The interval with the latest end so far.
     for interval in sorted(history, key=attrgetter("enter_ns")):
         if last and interval.enter_ns < last.leave_ns:
             pairs.append((last, interval))
@@ -256,7 +256,7 @@ def find_overlaps(history: Iterable[Interval]) -> list[tuple[Interval, Interval]
 
 
 def find_out_of_order(history: Iterable[Interval]) -> list[tuple[Interval, Interval]]:
-    """Neighbours by entry whose fencing tokens do not grow; one without a token has 0."""
+    """Return consecutive intervals whose fencing tokens do not increase. None counts as 0."""
     return [
         (earlier, later)
         for earlier, later in pairwise(sorted(history, key=attrgetter("enter_ns")))
@@ -265,7 +265,7 @@ def find_out_of_order(history: Iterable[Interval]) -> list[tuple[Interval, Inter
 
 
 def build_result_row(lock: str, history: Sequence[Interval]) -> list[TableCell]:
-    """What the table says of *lock*, under which a holder was killed."""
+    """Return the row for `lock` in the results table."""
     overlap_count = len(find_overlaps(history))
     had_long_job = any(
         interval.leave_ns - interval.enter_ns > TTL_S * NS_PER_S for interval in history
@@ -294,10 +294,9 @@ def build_result_row(lock: str, history: Sequence[Interval]) -> list[TableCell]:
 def is_expected_outcome(
     no_expiry_row: list[TableCell], unchecked_row: list[TableCell], aiodlock_row: list[TableCell]
 ) -> bool:
-    """Whether the locks made by hand fail, and ours does not.
+    """Return whether both naive locks failed and aiodlock passed.
 
-    The former are the judge's control: if it finds nothing wrong with them, its word on ours is
-    worth nothing.
+    The naive locks are the control: if the checks miss their failures, a pass proves nothing.
     """
     controls_failed = no_expiry_row[3].style is unchecked_row[2].style is CellStyle.BAD
     return controls_failed and all(cell.style is CellStyle.GOOD for cell in aiodlock_row[2:])

@@ -1,4 +1,4 @@
-"""A process of the demo: it does one short job after the other under a lock, and says so."""
+"""A demo worker process, which runs jobs under a lock and reports each one to its parent."""
 
 from __future__ import annotations
 
@@ -20,9 +20,7 @@ if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
 SHORT_JOB_S: Final = 0.01
-_JOB_INTERVAL_S: Final = (
-    0.005  # Between two jobs, so that our own next try is not always the first.
-)
+_JOB_INTERVAL_S: Final = 0.005  # Gives the other workers a chance to acquire the lock.
 _STEP_S: Final = 0.05
 
 
@@ -34,8 +32,8 @@ class DemoJob(NamedTuple):
 
 
 def run_worker(lock: str, url: str, prefix: str, pipe: Connection) -> None:
-    """Work until killed; *pipe* hears of each entry, leave and crash, and may order a long job."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the demo, which ends us.
+    """Run jobs until killed. `pipe` carries jobs from the parent and reports back to it."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C.
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     logging.getLogger("aiodlock").setLevel(logging.ERROR)  # The demo reports lost leases itself.
     threading.Thread(target=_exit_with_parent, daemon=True).start()

@@ -13,7 +13,7 @@ from aiodlock._core.backend import Observation
 
 
 class Severity(enum.StrEnum):
-    """How bad a finding is."""
+    """The severity of a finding, from lowest to highest."""
 
     OK = "ok"
     NOTE = "note"
@@ -22,19 +22,20 @@ class Severity(enum.StrEnum):
 
     @property
     def rank(self) -> int:
-        """Larger is worse."""
+        """The position in the severity order. Higher is more severe."""
         return list(Severity).index(self)
 
 
 @dataclass(frozen=True, slots=True)
 class FindingKind:
-    """One thing that may be found.
+    """A type of finding.
 
     Attributes:
-        id: Its heading in the documentation; a kind that is ok has that of its check.
-        check: What was looked at.
-        why: What it does to a lock; "" where all is well.
-        remedy: What to do.
+        id: The identifier, which is also its heading in the documentation. For a check that
+            passed, this is the name of the check.
+        check: The check that reports it.
+        why: The effect on locks, or "" for a check that passed.
+        remedy: How to fix it.
     """
 
     id: str
@@ -46,7 +47,7 @@ class FindingKind:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What was seen that makes it one of its kind; *address* is "" for what concerns all nodes."""
+    """The result of a check. `address` is "" if the finding applies to a whole quorum."""
 
     kind: FindingKind
     text: str
@@ -62,7 +63,7 @@ def build_findings(observations: Iterable[Observation], default_address: str = "
 
 
 def get_worst_severity(findings: Iterable[Finding]) -> Severity:
-    """How bad the worst of them is."""
+    """Return the highest severity among `findings`, or OK if there are none."""
     severities = [finding.kind.severity for finding in findings]
     return max(severities, key=lambda severity: severity.rank, default=Severity.OK)
 
@@ -74,7 +75,7 @@ CHECKS: Final = (
 
 
 def _load_catalog() -> dict[str, FindingKind]:
-    """By id; for each check there is one besides that says all is well."""
+    """Return all finding kinds by ID, including an OK kind for each check."""
     folders = (resources.files(__package__), *resources.files("aiodlock._backends").iterdir())
     files = [folder / "diagnostics.toml" for folder in folders]
     text = "".join(file.read_text("utf-8") for file in files if file.is_file())

@@ -31,7 +31,7 @@ _SAMPLING_TIMEOUT_S: Final = 2.0
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    """Add `doctor` to the command line."""
+    """Add the `doctor` command."""
     parser = subparsers.add_parser(
         "doctor",
         help="check whether a server is configured safely for locks",
@@ -141,6 +141,6 @@ def _parse_ttl(text: str) -> float:
         seconds = float(text)
     except ValueError:
         seconds = math.nan
-    if not MIN_TTL_S <= seconds <= MAX_TTL_S:  # also refuses nan
+    if not MIN_TTL_S <= seconds <= MAX_TTL_S:  # Also rejects NaN.
         raise argparse.ArgumentTypeError(f"must be from {MIN_TTL_S:g} to {MAX_TTL_S:g}")
     return seconds

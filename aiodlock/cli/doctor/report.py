@@ -1,4 +1,4 @@
-"""Shows the findings of `aiodlock doctor` to people, or as JSON to programs."""
+"""Format the findings of `aiodlock doctor` as text or JSON."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from aiodlock.cli.terminal import CellStyle, TableCell, format_table
 _T = TypeVar("_T")
 
 _HEADER: Final = ("", "check", "result")
-_MAX_WIDTH: Final = 100  # beyond this lines are hard to read
+_MAX_WIDTH: Final = 100  # Longer lines are hard to read.
 _MIN_WIDTH: Final = 60
 _STYLES: Final = {
     Severity.OK: CellStyle.GOOD,
@@ -26,7 +26,7 @@ _STYLES: Final = {
 
 
 def format_text(findings: Sequence[Finding], config: DiagnosticsConfig, *, use_color: bool) -> str:
-    """A table for each server, then each kind that is not ok, with its why and remedy."""
+    """Return a table per server, an explanation of each kind of problem, and a summary."""
     width = max(_MIN_WIDTH, min(shutil.get_terminal_size((80, 24)).columns - 1, _MAX_WIDTH))
     lines: list[str] = []
     addresses = _deduplicate(finding.address for finding in findings)
@@ -93,7 +93,7 @@ def _build_rows(findings: Sequence[Finding], width: int) -> Iterator[list[TableC
 
 
 def _escape_unprintable(text: str) -> str:
-    """What a key or a server's words must not do: move the cursor, or change colours."""
+    """Escape control characters, so that keys and server errors cannot affect the terminal."""
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 

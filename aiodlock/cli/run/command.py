@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from aiodlock import Lease, Lock
 
-# Not on Windows, which has no such signals and no process groups that they reach.
+# Windows lacks the POSIX signals and process groups that this command needs.
 _IS_SUPPORTED: Final = hasattr(signal.Signals, "SIGHUP")
 _EXIT_INTERRUPTED = 130  # 128 + SIGINT
 _USAGE = "aiodlock run [OPTIONS] NAME -- COMMAND [ARG ...]"
@@ -73,7 +73,7 @@ examples:
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    """Add `run` to the command line; to the list of commands only where it is possible."""
+    """Add the `run` command. It is hidden from the help on unsupported platforms."""
     help_options: dict[str, Any] = (
         {"help": "run a command while holding a lock"} if _IS_SUPPORTED else {}
     )
@@ -225,10 +225,11 @@ async def _run_async(command: list[str], client: LockClient, args: argparse.Name
 
 def _parse_command(args: argparse.Namespace) -> list[str]:
     command: list[str] = args.command
-    # Whether argparse leaves it there depends on the version of Python.
+    # Some Python versions leave the separator in the arguments.
     if command[:1] == ["--"]:
         command = command[1:]
-    if not command or not command[0]:  # "": the variable that it was to come from is not set.
+    # An empty command usually comes from an unset shell variable.
+    if not command or not command[0]:
         _raise_usage_error(
             "missing COMMAND: pass it after --, as in `aiodlock run nightly -- ./report.sh`"
         )
@@ -240,7 +241,7 @@ def _parse_command(args: argparse.Namespace) -> list[str]:
 def _build_job(
     client: LockClient, args: argparse.Namespace
 ) -> functools.partial[Coroutine[Any, Any, None]]:
-    """`client.run`, which takes nothing more than the work."""
+    """Return `client.run` with all arguments bound except the job function."""
     incompatible = (args.wait, args.hold_at_least, args.permits)
     if any(option is not None for option in incompatible) or args.reader or args.writer:
         raise ValueError(
@@ -251,7 +252,7 @@ def _build_job(
     async def noop(lease: Lease) -> None: ...
 
     run = functools.partial(client.run, args.name, every=args.every, max_hold=args.max_hold)
-    run(noop).close()  # It checks the arguments.
+    run(noop).close()  # Validate the arguments without running the job.
     return run
 
 

@@ -1,10 +1,12 @@
-"""A program that ends a command as soon as the `aiodlock run` that started both is gone.
+"""A helper process that kills the command if `aiodlock run` dies.
 
-It is started before the command, in the process group that the command joins, with every signal
-blocked. Its stdin is a pipe that nobody else has: first comes the command's process id, then, when
-`aiodlock run` ended in whatever way, the end. After a command that ended by itself the guard is
-killed before the command's id can be another's. It imports nothing of aiodlock: so it costs about
-4 MB, 20 ms of CPU at its start and nothing after that.
+The monitor starts before the command, with all signals blocked, and leads the process group that
+the command joins. Its stdin is a private pipe from `aiodlock run`, which writes the command's PID.
+The pipe reaches EOF when `aiodlock run` exits for any reason. If the command exits normally, the
+monitor is killed before the command's PID can be reused.
+
+This script does not import aiodlock, so it needs only about 4 MB of memory and 20 ms of CPU time
+at startup.
 """
 
 import contextlib
@@ -13,7 +15,7 @@ import signal
 
 
 def main() -> None:
-    """Wait for the end of stdin, then kill the command and the group."""
+    """Wait for EOF on stdin, then kill the command and the process group."""
     pid = os.read(0, 32)
     os.read(0, 1)
     if pid:
@@ -23,7 +25,7 @@ def main() -> None:
 
 
 def kill_command(pid: int) -> None:
-    """SIGKILL *pid*, which is no member of our group any more if it leads one of its own."""
+    """Send SIGKILL to `pid`, or to its whole process group if it has started its own."""
     kill = os.killpg if os.getpgid(pid) == pid else os.kill
     kill(pid, signal.SIGKILL)
 

@@ -1,4 +1,4 @@
-"""A command that runs under a lock: a process group that signals reach and that ends with us."""
+"""Run a command in its own process group, forward signals to it, and kill it on exit."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from aiodlock.cli.run.signals import (
 
 _SHELL: Final = "/bin/sh"
 _MONITOR_SCRIPT: Final = str(Path(__file__).with_name("parent_monitor.py"))
-# Which Python ignores, and a command is not to.
+# Python ignores these signals, and the command must not inherit that setting.
 _SIGNALS_TO_RESET: Final = (Signals.SIGPIPE, Signals.SIGXFSZ)
 _HANDLED_SIGNALS: Final = (*CHILD_STATE_SIGNALS, Signals.SIGTSTP, Signals.SIGWINCH)
 _TERMINATING_SIGNALS: Final = (Signals.SIGHUP, Signals.SIGTERM)
@@ -42,13 +42,14 @@ async def spawn_child(
     signal_handler: SignalHandler,
     can_resume: Callable[[], bool],
 ) -> AsyncIterator[ChildProcess]:
-    """*command* in a process group of its own; it has ended when the block has.
+    """Start `command` in a new process group, and make sure that it has exited after the block.
 
-    It is killed at the end of the block if it runs still, and with us however we end. Signals that
-    *signal_handler* hears go to it. One that was stopped goes on only if it *can_resume*.
+    The command is killed if it is still running when the block exits, or if this process dies.
+    Signals received by `signal_handler` are forwarded to it. A stopped command is resumed only if
+    `can_resume()` returns True.
 
     Raises:
-        CommandError: It cannot be started.
+        CommandError: The command could not be started.
     """
     signal_handler.add_signals(_HANDLED_SIGNALS)
     with ParentMonitor() as monitor, ControllingTerminal(monitor.pid) as terminal:
@@ -59,7 +60,7 @@ async def spawn_child(
                 command, environment, monitor, terminal, signal_handler, can_resume
             )
         except OSError as error:
-            # As shells have it; a script whose interpreter is missing counts as not found, too.
+            # As in a shell, a script whose interpreter is missing also counts as not found.
             is_missing = isinstance(error, FileNotFoundError)
             exit_code = ExitCode.NOT_FOUND if is_missing else ExitCode.NOT_EXECUTABLE
             raise CommandError(f"{command[0]}: {error.strerror}", exit_code) from None
@@ -73,7 +74,10 @@ async def spawn_child(
 
 
 class ParentMonitor:
-    """A process that kills its group as soon as we are gone; the group has its number."""
+    """Manages the process that kills the command if this process dies.
+
+    The monitor's PID is also the ID of the command's process group.
+    """
 
     def __enter__(self) -> Self:
         read_end, self._pipe = os.pipe()
@@ -82,7 +86,7 @@ class ParentMonitor:
                 sys.executable,
                 [sys.executable, "-I", "-S", _MONITOR_SCRIPT],
                 {key: value for key, value in os.environ.items() if key != "AIODLOCK_URL"},
-                # Not our stdout: who reads it waits for the last one that has it.
+                # Do not inherit stdout, because its reader waits until every writer closes it.
                 file_actions=[
                     (os.POSIX_SPAWN_DUP2, read_end, 0),
                     (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
@@ -104,8 +108,8 @@ class ParentMonitor:
         os.close(self._pipe)
 
     def watch(self, pid: int) -> None:
-        """Kill *pid* too, if it left the group."""
-        with contextlib.suppress(BrokenPipeError):  # Somebody killed the guard.
+        """Send the command's PID to the monitor, in case the command leaves the process group."""
+        with contextlib.suppress(BrokenPipeError):  # The monitor was killed.
             os.write(self._pipe, b"%d" % pid)
 
 
@@ -143,12 +147,12 @@ class ChildProcess:
         except OSError as error:
             if error.errno != errno.ENOEXEC or command[0] == _SHELL:
                 raise
-            # A script without `#!`: for the shell, as execvp and so `flock` have it.
+            # Run a script without a `#!` line in the shell, as execvp() and flock do.
             script = shutil.which(command[0]) or command[0]
             return self._spawn([_SHELL, script, *command[1:]], environment)
 
     def handle_signal(self, signum: Signals) -> None:
-        """Do what *signum*, sent to us, means to the command."""
+        """Handle a signal that this process received, usually by forwarding it to the command."""
         if signum is Signals.SIGCHLD:
             self._poll_status()
         elif signum is Signals.SIGCONT:
@@ -157,20 +161,21 @@ class ChildProcess:
             self._send_signal(signum)
 
     def terminate(self) -> None:
-        """SIGTERM."""
+        """Send SIGTERM to the command and its process group."""
         self._send_signal(Signals.SIGTERM)
 
     def kill(self) -> None:
-        """SIGKILL, to the command and to all that are left of its group, the guard among them."""
+        """Send SIGKILL to the command and its process group, including the monitor."""
         self._is_monitored = False
         if not self.exit_status.done():
-            with contextlib.suppress(OSError):  # Of another user, by way of sudo.
+            with contextlib.suppress(OSError):  # The command may run as another user, under sudo.
                 kill_command(self._pid)
         os.killpg(self._pgid, signal.SIGKILL)
 
     def _send_signal(self, signum: Signals) -> None:
-        """Send it to the command, wherever it is; and to its group, unless it is personal."""
-        # One that is stopped hears of its end no sooner; shells and init systems do the same.
+        """Send a signal to the command, and to its group unless in `PROCESS_ONLY_SIGNALS`."""
+        # A stopped process handles a terminating signal only once it is resumed, so also send
+        # SIGCONT, as shells and init systems do.
         for current_signal in (
             (signum, Signals.SIGCONT) if signum in _TERMINATING_SIGNALS else (signum,)
         ):
@@ -185,7 +190,7 @@ class ChildProcess:
                     os.kill(self._pid, current_signal)
 
     def _poll_status(self) -> None:
-        """Something became of it, or of its guard."""
+        """Check whether the command has exited or stopped, or the monitor has died."""
         if self.exit_status.done():
             return
         pid, status = os.waitpid(self._pid, os.WNOHANG | os.WUNTRACED)
@@ -195,7 +200,8 @@ class ChildProcess:
             code = os.waitstatus_to_exitcode(status)
             self.exit_status.set_result(code if code >= 0 else 128 - code)
         elif self._is_monitored:
-            wait_flags = os.WEXITED | os.WNOHANG | os.WNOWAIT  # Its number stays taken.
+            # WNOWAIT keeps the group ID reserved.
+            wait_flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
             if os.waitid(os.P_PID, self._pgid, wait_flags):
                 self._is_monitored = False
                 log.warning(
@@ -204,7 +210,7 @@ class ChildProcess:
                 )
 
     def _on_stopped(self, signum: Signals) -> None:
-        """As a shell expects it of its jobs; somebody's SIGSTOP is left to that somebody."""
+        """Apply shell job control to a stopped command. An external SIGSTOP is left in effect."""
         if signum in _TTY_ACCESS_SIGNALS and self._terminal.lend():
             self._send_signal(Signals.SIGCONT)
         elif signum in _TTY_ACCESS_SIGNALS or signum is Signals.SIGTSTP:
@@ -213,9 +219,9 @@ class ChildProcess:
     def _suspend_self(self, signum: Signals) -> None:
         pgid = os.getpgrp() if self._terminal.reclaim() else 0
         if suspend_process(pgid):
-            return  # We go on, and what made us go on is to be heard yet.
-        # Nobody looks after us who could make both go on, so the command does at once; one that
-        # wants a terminal which it can never have is told what the kernel would tell it.
+            return  # This process was resumed. The SIGCONT handler will resume the command.
+        # No shell controls this process group, so nothing else would resume the command. If it
+        # needs the terminal, send SIGHUP first, as the kernel does for an orphaned process group.
         if signum in _TTY_ACCESS_SIGNALS:
             self._send_signal(Signals.SIGHUP)
         self._resume()

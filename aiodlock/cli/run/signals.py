@@ -1,4 +1,4 @@
-"""What `aiodlock run` has from the shell that started it: signals, and perhaps a terminal."""
+"""Signal handling and terminal job control for `aiodlock run`."""
 
 from __future__ import annotations
 
@@ -10,18 +10,19 @@ from collections.abc import Callable, Iterable, Iterator
 from signal import Signals
 from typing import Final, Self
 
-# These mean something only to who asked for them; the rest goes to a whole process group.
+# These signals have application-specific meanings, so only the command receives them. All other
+# signals are forwarded to its whole process group.
 PROCESS_ONLY_SIGNALS: Final = frozenset({Signals.SIGUSR1, Signals.SIGUSR2, Signals.SIGALRM})
-# By these people and init systems end a service, whatever it is at.
+# Users and init systems send these signals to stop a service.
 SHUTDOWN_SIGNALS: Final = (Signals.SIGHUP, Signals.SIGINT, Signals.SIGQUIT, Signals.SIGTERM)
-# Each of them ends a process that has nothing to say to it; so it ends our wait.
+# These signals terminate a process by default, so they cancel the wait for the lock.
 FATAL_SIGNALS: Final = (*SHUTDOWN_SIGNALS, *PROCESS_ONLY_SIGNALS)
-# What becomes of a command.
+# These signals report that the command exited or stopped, or that it should be resumed.
 CHILD_STATE_SIGNALS: Final = (Signals.SIGCHLD, Signals.SIGCONT)
 
 
 class SignalHandler:
-    """Hears the signals of `FATAL_SIGNALS`, and those of `add_signals`, while the block lasts.
+    """Handles `FATAL_SIGNALS`, and any signals passed to `add_signals()`, during a `with` block.
 
     Signals that were ignored at startup, as under `nohup`, stay ignored here and in the command.
     The exception is `CHILD_STATE_SIGNALS`, which are needed to detect that the command has ended.
@@ -30,14 +31,14 @@ class SignalHandler:
 
     def __init__(self) -> None:
         self.first_signal: Signals | None = None
-        """The first that came."""
+        """The first signal received."""
         self.shutdown_signal: Signals | None = None
-        """The last that is to end not only a command, but who runs it again and again."""
+        """The latest of the `SHUTDOWN_SIGNALS` received. It also ends an `--every` loop."""
         self._listener: Callable[[Signals], object] | None = None
         self._loop = asyncio.get_running_loop()
         self._handled: list[Signals] = []
         self.original_mask: set[int] = set()
-        """What was blocked before."""
+        """The signals that were blocked before the block was entered."""
 
     def __enter__(self) -> Self:
         self.original_mask = {*signal.pthread_sigmask(signal.SIG_BLOCK, ())}
@@ -50,7 +51,7 @@ class SignalHandler:
             self._loop.remove_signal_handler(signum)
 
     def add_signals(self, signums: Iterable[Signals]) -> None:
-        """From now on these too."""
+        """Start handling additional signals."""
         for signum in signums:
             if signum in CHILD_STATE_SIGNALS or signal.getsignal(signum) is not signal.SIG_IGN:
                 self._loop.add_signal_handler(signum, self._on_signal, signum)
@@ -59,7 +60,7 @@ class SignalHandler:
 
     @contextlib.contextmanager
     def forward_to(self, listener: Callable[[Signals], object]) -> Iterator[None]:
-        """*listener* gets each that comes during the block, in place of who got them before."""
+        """Pass signals to `listener` during the block, instead of to the previous listener."""
         previous, self._listener = self._listener, listener
         try:
             yield
@@ -75,7 +76,7 @@ class SignalHandler:
 
 
 class ControllingTerminal:
-    """Lends our terminal, if we have one, to the process group *pgid*.
+    """Gives control of this process's terminal, if any, to the process group `pgid`.
 
     SIGTTOU stays blocked until the enclosing `SignalHandler` exits. Otherwise, reclaiming the
     terminal or writing to it under `stty tostop` would stop this process while it holds a lease.
@@ -85,12 +86,12 @@ class ControllingTerminal:
         self._pgid = pgid
         self._fd: int | None = None
         self.was_requested = False
-        """Whether it was asked for once: then it is again after a stop."""
+        """Whether `lend()` has been called. If so, it is called again after a suspension."""
         self._is_lent = False
 
     def __enter__(self) -> Self:
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
-        with contextlib.suppress(OSError):  # A cron job has none.
+        with contextlib.suppress(OSError):  # There may be no terminal, as under cron.
             self._fd = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY)
         return self
 
@@ -100,9 +101,9 @@ class ControllingTerminal:
             os.close(self._fd)
 
     def lend(self) -> bool:
-        """Whether it has become the group's: only who has it can lend it."""
+        """Move the group to the foreground. Return False if this process is in the background."""
         self.was_requested = True
-        with contextlib.suppress(OSError):  # A terminal that was hung up.
+        with contextlib.suppress(OSError):  # The terminal may have been hung up.
             if self._fd is not None and os.tcgetpgrp(self._fd) == os.getpgrp():
                 os.tcsetpgrp(self._fd, self._pgid)
                 self._is_lent = True
@@ -110,7 +111,7 @@ class ControllingTerminal:
         return False
 
     def reclaim(self) -> bool:
-        """Whether it was lent, and is ours again."""
+        """Take back control of the terminal, and return whether it had been lent."""
         was_lent, self._is_lent = self._is_lent, False
         if was_lent and self._fd is not None:
             with contextlib.suppress(OSError):
@@ -119,21 +120,28 @@ class ControllingTerminal:
 
 
 def is_interactive() -> bool:
-    """Whether both stdin and stdout are a terminal, so that no pipeline needs it too."""
+    """Return whether stdin and stdout are both terminals, so that this is not a pipeline."""
     return os.isatty(0) and os.isatty(1)
 
 
 def interrupt_process_group() -> None:
-    """Let Ctrl-C, which only the command got, end a script or a loop around us too, and us."""
+    """Send SIGINT to this process group, so that Ctrl-C also ends an enclosing script or loop.
+
+    The terminal sends Ctrl-C only to the command, because the command is in the foreground.
+    """
     if is_interactive() and signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         os.killpg(os.getpgrp(), signal.SIGINT)
 
 
 def suspend_process(pgid: int) -> bool:
-    """Stop as Ctrl-Z does, *pgid* being ours or 0 for this process alone; go on with SIGCONT.
+    """Suspend this process as Ctrl-Z does, until it receives SIGCONT.
 
-    Whether we were stopped: the kernel does not stop a group that no shell looks after.
+    Args:
+        pgid: This process's group ID to suspend the whole group, or 0 for only this process.
+
+    Returns:
+        Whether the process was suspended. The kernel does not suspend an orphaned process group.
     """
     previous = signal.getsignal(signal.SIGTSTP)
     if previous is not signal.SIG_IGN:
@@ -144,7 +152,8 @@ def suspend_process(pgid: int) -> bool:
             os.killpg(pgid, signal.SIGTSTP)
         else:
             os.kill(os.getpid(), signal.SIGTSTP)
-        # It made us go on although it is blocked; that it is pending proves that we had stopped.
+        # A blocked SIGCONT still resumes the process and stays pending, which shows that the
+        # process was suspended.
         return signal.SIGCONT in signal.sigpending()
     finally:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCONT})

@@ -1,4 +1,4 @@
-"""The course of `aiodlock run`: wait for the lock, run the command, watch the lease, release it."""
+"""Acquire the lock, run the command while monitoring the lease, and release the lock."""
 
 from __future__ import annotations
 
@@ -25,26 +25,28 @@ from aiodlock.cli.options import HOLDERS_ENV_VAR, check_not_nested, log
 from aiodlock.cli.run.process import ChildProcess, spawn_child
 from aiodlock.cli.run.signals import FATAL_SIGNALS, SignalHandler
 
-# The end of a lease, in which a command that is told to end can do so while it is still ours: a
-# third of the ttl at most, which leaves the watchdog another third to try in again.
+# The command gets SIGTERM this long before the lease expires, so that it can exit while the lock is
+# still held. The grace period is at most a third of the TTL, which leaves the watchdog another
+# third
+# to retry a failed extension.
 _MAX_GRACE_S: Final = 5.0
 _GRACE_RATIO: Final = 1 / 3
-# The end of that grace, in which SIGKILL has its effect.
+# The final fraction of the grace period, reserved for SIGKILL to take effect.
 _KILL_RESERVE_RATIO: Final = 0.1
-# What a command gets to end in where the lease may be another's already.
+# The grace period when another client may already hold the lock.
 _LOST_GRACE_S: Final = 1.0
 
 
 async def run_locked(client: LockClient, lock: Lock, command: Sequence[str]) -> int:
-    """The exit code of one `aiodlock run`.
+    """Run `command` once while holding `lock`, and return the exit code.
 
     Args:
-        client: What *lock* was made by; it is closed at the end.
-        lock: With `on_lost="raise"`, for it is not us who work under it.
-        command: With its arguments.
+        client: The client that created `lock`. It is closed afterwards.
+        lock: A lock with `on_lost="raise"`, so that losing it does not cancel the supervisor.
+        command: The program and its arguments.
 
     Raises:
-        Failure, LockError: The command was not run.
+        CommandError, LockError: The command was not started.
     """
     with SignalHandler() as signal_handler:
         async with client:
@@ -67,15 +69,15 @@ async def run_periodically(
     job: Callable[[JobFunction], Coroutine[Any, Any, None]],
     command: Sequence[str],
 ) -> int:
-    """The exit code of `aiodlock run --every`, which only a signal ends.
+    """Run `command` as a periodic job until a signal arrives, and return the exit code.
 
     Args:
-        client: Closed at the end.
-        job: Its `run`, which takes nothing more than the work.
-        command: With its arguments.
+        client: The client, which is closed afterwards.
+        job: `client.run` with all arguments bound except the job function.
+        command: The program and its arguments.
 
     Raises:
-        LockError: Waiting is no use.
+        LockError: The job failed with a permanent error.
     """
     with SignalHandler() as signal_handler:
         stopped_by: list[Signals] = []
@@ -89,7 +91,8 @@ async def run_periodically(
             status = await _run_command(command, lease, signal_handler)
             if signal_handler.shutdown_signal is not None:
                 stop(signal_handler.shutdown_signal)
-                if status != 0:  # It is not done: wait for our own cancel.
+                # Wait to be cancelled, so that the run does not count as completed.
+                if status != 0:
                     await asyncio.get_running_loop().create_future()
             elif status != 0:
                 outcome = "was terminated" if status is None else f"exited with code {status}"
@@ -106,7 +109,7 @@ async def run_periodically(
 
 async def _acquire(lock: Lock) -> Lease:
     if os.environ.get(HOLDERS_ENV_VAR):
-        with contextlib.suppress(ServerUnreachable):  # Who waits for the lock waits for it too.
+        with contextlib.suppress(ServerUnreachable):  # `acquire()` handles outages.
             info = await lock.inspect()
             shared_holders = (entry.holder for entry in getattr(info, "holders", ()))
             check_not_nested(lock.name, (info.holder, *shared_holders))
@@ -135,8 +138,11 @@ async def _run_with_lease(
 async def _run_command(
     command: Sequence[str], lease: Lease, signal_handler: SignalHandler
 ) -> int | None:
-    """Run *command*; as `_supervise`. Cancelled, it is told to end, and waited for a moment."""
-    # What the command learns of the lease; of its owner token only the part for people.
+    """Start and supervise `command`. Return its exit code, or None if it was terminated.
+
+    On cancellation, send SIGTERM and wait up to `_LOST_GRACE_S` before killing the command.
+    """
+    # Pass the holder ID, but not the secret owner token.
     environment = os.environ | {
         "AIODLOCK_NAME": lease.name,
         "AIODLOCK_FENCING_TOKEN": str(lease.fencing_token),
@@ -155,11 +161,11 @@ async def _run_command(
 
 
 async def _supervise(child: ChildProcess, lease: Lease) -> int | None:
-    """That of *child*; None if it was ended, because the lease did not last as long."""
+    """Return the command's exit code, or None if it was terminated because the lease ended."""
     grace = min(_MAX_GRACE_S, lease.ttl * _GRACE_RATIO)
     lost_task = asyncio.create_task(lease.wait_lost())
     try:
-        # Once a ttl or so, and once more whenever an extension was late.
+        # Wakes about once per TTL, and more often if an extension is late.
         while not lost_task.done() and lease.remaining > grace:
             await _wait_for_exit_or_loss(child, lost_task, timeout=lease.remaining - grace)
             if child.exit_status.done():
@@ -173,9 +179,9 @@ async def _supervise(child: ChildProcess, lease: Lease) -> int | None:
 async def _stop_child(
     child: ChildProcess, lease: Lease, lost_task: asyncio.Task[LostReason | None], grace: float
 ) -> None:
-    """SIGTERM; then SIGKILL before the lease is over, or soon if it is another's already.
+    """Send SIGTERM, then SIGKILL before the lease expires, or soon if it is already lost.
 
-    SIGKILL also where the command has ended: it may have left some of its group behind.
+    SIGKILL is sent even if the command has exited, because processes may remain in its group.
     """
     remaining = max(0.0, lease.remaining - grace * _KILL_RESERVE_RATIO)
     if lost_task.done():
@@ -188,7 +194,7 @@ async def _stop_child(
     child.terminate()
     if lost_task.done():
         await asyncio.wait({child.exit_status}, timeout=remaining)
-    else:  # If it turns out to be another's, SIGTERM was long enough ago.
+    else:  # If the lease is lost during the grace period, kill the command without further delay.
         await _wait_for_exit_or_loss(child, lost_task, timeout=remaining)
     child.kill()
 

@@ -16,22 +16,22 @@ from ...diagnostics import (
 from .facts import KeyScanResult, ServerFacts
 
 UNTESTED_SERVERS: Final = ("dragonfly", "kvrocks", "garnet", "keydb")
-"""Servers that speak the same protocol, and are not tested."""
+"""Redis-compatible servers that aiodlock is not tested on."""
 
 _MAX_KEYS_SHOWN: Final = 3
 
 
 MAX_CLOCK_OFFSET_S: Final = 1.0
-"""Beyond this a difference between two clocks is told."""
+"""A larger difference between two clocks is reported."""
 
-_CLOCK_STEP_THRESHOLD_S: Final = 0.1  # more than slewing moves a clock while we look
-_MAX_REPLICA_LAG_S: Final = 5.0  # replicas report every second
+_CLOCK_STEP_THRESHOLD_S: Final = 0.1  # More than slewing can move a clock during one run.
+_MAX_REPLICA_LAG_S: Final = 5.0  # Replicas report every second.
 _WARNING_RATIO: Final = 0.9
 _SLOWLOG_WINDOW_S: Final = 3600.0
 _MIN_PUBSUB_BUFFER_BYTES: Final = 1 << 20
 _CLUSTER_SLOTS: Final = 16384
 
-# What each question would have told.
+# The information that is missing if each command is unavailable.
 _PROBE_PURPOSES: Final = {
     "INFO": "memory, persistence, replicas, connections",
     "CONFIG GET": "fsync policy, min-replicas-to-write, limits and timeouts",
@@ -82,7 +82,7 @@ def run_checks(
     return [Observation(finding_id, text, facts.address) for finding_id, text in results]
 
 
-# Each yields the ids of kinds with what was seen; that of its check, where all is well.
+# Each check yields `(finding ID, text)` pairs. A check that passes uses its own name as the ID.
 _CheckResults = Iterator[tuple[str, str]]
 
 
@@ -225,7 +225,7 @@ def _check_clock(facts: ServerFacts) -> _CheckResults:
         direction = "ahead of" if offset_s > 0 else "behind"
         yield "clock-offset", f"{abs(offset_s):.1f} s {direction} the local clock"
     else:
-        # Below its own uncertainty the figure would be noise.
+        # An offset smaller than the measurement's uncertainty would be noise.
         yield (
             "clock",
             f"within {format_seconds(max(abs(offset_s), uncertainty_s))} of the local clock",
@@ -326,7 +326,7 @@ def _report_unavailable(facts: ServerFacts) -> _CheckResults:
 
 
 def detect_product(info: dict[str, str]) -> tuple[str, str]:
-    """Who made it, with the version; those who imitate Redis give themselves away by a key."""
+    """Return the server's product name and version, based on its `INFO` fields."""
     for server in UNTESTED_SERVERS:
         if f"{server}_version" in info:
             return server.capitalize(), info[f"{server}_version"]
@@ -338,7 +338,7 @@ def detect_product(info: dict[str, str]) -> tuple[str, str]:
 
 
 def is_older(version: str, minimum: tuple[int, int]) -> bool:
-    """Whether *version* is before *minimum*; one that is no version is not."""
+    """Return whether `version` is older than `minimum`, or False if it cannot be parsed."""
     parts = version.split(".")
     if len(parts) < 2 or not (parts[0].isdecimal() and parts[1].isdecimal()):
         return False
@@ -346,7 +346,7 @@ def is_older(version: str, minimum: tuple[int, int]) -> bool:
 
 
 def parse_pubsub_buffer_limit(limits: str) -> float:
-    """The hard limit for pubsub out of `normal 0 0 0 slave ... pubsub 33554432 8388608 60`."""
+    """Return the Pub/Sub hard limit in bytes from `client-output-buffer-limit`, or 0."""
     fields = limits.split()
     if "pubsub" not in fields[:-1]:
         return 0
@@ -355,12 +355,12 @@ def parse_pubsub_buffer_limit(limits: str) -> float:
 
 
 def pluralize(number: float, noun: str) -> str:
-    """`1 key`, `2 keys`."""
+    """Return a count with its noun, such as `1 key` or `2 keys`."""
     return f"{number:.0f} {noun}" if number == 1 else f"{number:.0f} {noun}s"
 
 
 def format_key_sample(keys: Iterable[str]) -> str:
-    """The first of *keys*, whatever bytes are in them."""
+    """Return the first few keys in sorted order, with invalid UTF-8 escaped."""
     printable = [
         key.encode(errors="surrogateescape").decode(errors="backslashreplace") for key in keys
     ]
@@ -370,7 +370,7 @@ def format_key_sample(keys: Iterable[str]) -> str:
 
 
 def format_size(number: float) -> str:
-    """Bytes, as people say it."""
+    """Format a number of bytes, such as `1.5 kB`."""
     for unit in ("B", "kB", "MB"):
         if number < 999.5:
             return f"{number:.3g} {unit}"

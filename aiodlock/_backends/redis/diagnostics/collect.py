@@ -39,9 +39,9 @@ from .facts import (
     parse_replicas,
 )
 
-# Of anything that is measured: at most so many, or so long.
+# Each measurement stops at its sample limit or after `_SAMPLING_TIMEOUT_S`.
 _MAX_LATENCY_SAMPLES: Final = 30
-_MAX_CLOCK_SAMPLES: Final = 5  # of the clock; the quickest one counts
+_MAX_CLOCK_SAMPLES: Final = 5  # The sample with the shortest round trip is used.
 _MAX_MESSAGE_SAMPLES: Final = 5
 _SAMPLING_TIMEOUT_S: Final = 2.0
 
@@ -50,7 +50,8 @@ wall_clock = time.time
 
 _SLOWLOG_ENTRIES = 64
 
-# One by one: Redis 6.2 takes no more, and the whole of it has passwords in it.
+# Requested individually, because Redis 6.2 accepts only one parameter per command, and
+# `CONFIG GET *` would also return passwords.
 _CONFIG_PARAMETERS: Final = (
     *("maxmemory", "maxmemory-policy", "appendfsync", "save", "maxclients", "timeout"),
     *("min-replicas-to-write", "min-replicas-max-lag", "client-output-buffer-limit"),
@@ -59,14 +60,15 @@ _CONFIG_PARAMETERS: Final = (
 
 
 async def collect_facts(url: str, config: DiagnosticsConfig) -> ServerFacts:
-    """What can be seen of the server at *url*, however little; raises nothing of the server's.
+    """Return the available facts about the server at `url`. Errors are recorded, not raised.
 
-    Bounded by `PROBE_TIMEOUT_S` and one request more.
+    Takes at most `PROBE_TIMEOUT_S` plus one request timeout.
     """
     facts = ServerFacts(redact_redis_url(url))
     probe = ProbeConnection(url, config, facts)
     try:
-        # Twice: a server may drip, and on 3.11 redis-py swallows a cancel now and then.
+        # Both this timeout and the probe's own deadline are needed: a server may send a reply very
+        # slowly, and redis-py occasionally swallows cancellation on Python 3.11.
         async with asyncio.timeout(PROBE_TIMEOUT_S + config.request_timeout):
             await _run_probes(probe)
     except (ProbeTimeoutError, TimeoutError):
@@ -123,7 +125,7 @@ async def _collect_permissions(probe: ProbeConnection) -> None:
 
 
 def classify_error(error: BaseException, *, has_responded: bool) -> tuple[FailureReason, str]:
-    """Why a server cannot be asked, or no longer, by what redis-py raised; with its words."""
+    """Return the finding ID and the message for a redis-py error that ended the probe."""
     message = format_server_error(error)
     if isinstance(error, BusyLoadingError):
         return "loading", message
@@ -137,7 +139,7 @@ def classify_error(error: BaseException, *, has_responded: bool) -> tuple[Failur
         return "login", message
     if "CERTIFICATE_VERIFY_FAILED" in message:
         return "certificate", message
-    # A server that closes at once may want TLS; one that speaks HTTP answers with an H.
+    # A TLS port may close the connection immediately, and an HTTP server sends an invalid reply.
     is_protocol_error = (
         isinstance(error, InvalidResponse) or "closed by server" in message or "SSL" in message
     )
@@ -147,14 +149,14 @@ def classify_error(error: BaseException, *, has_responded: bool) -> tuple[Failur
 
 
 async def _ping(probe: ProbeConnection) -> None:
-    """Raises for whatever would be said to every further question."""
+    """Log in and ping the server. Raise any error that would also affect all later commands."""
     await probe.log_in()
     try:
         await probe.redis.execute_command("PING")  # type: ignore[no-untyped-call]
     except ResponseError as error:
         if str(error).startswith("BUSY "):
             raise
-        # PING is forbidden to this user, which is no matter.
+        # This user may not run PING, which locks do not need.
     probe.has_responded = True
 
 
@@ -165,7 +167,7 @@ async def _collect_info(probe: ProbeConnection) -> None:
         facts.info = parse_info(reply)
         facts.replicas = parse_replicas(facts.info)
     elif hello_reply := await probe.execute("HELLO", "HELLO"):
-        # It is never forbidden, and tells the little that stands in place of the rest.
+        # ACLs cannot deny HELLO, and its reply includes the version, mode and role.
         facts.info = _parse_hello(hello_reply)
     facts.unavailable.pop("HELLO", None)
 
@@ -184,7 +186,7 @@ async def _collect_config(probe: ProbeConnection) -> None:
     for name, reply in zip(_CONFIG_PARAMETERS, replies, strict=True):
         if isinstance(reply, Exception):
             probe.facts.unavailable["CONFIG GET"] = format_server_error(reply)
-        elif reply:  # [name, value]; nothing where the server has no such setting
+        elif reply:  # The reply is [name, value], or empty for an unknown setting.
             probe.facts.config[name] = str(reply[1])
 
 
@@ -205,7 +207,7 @@ async def _collect_sentinel_count(probe: ProbeConnection) -> None:
 
 
 async def measure_clock(probe: ProbeConnection) -> ClockOffset | None:
-    """Between two readings of our own; the quickest answer says it best."""
+    """Estimate the server's clock offset from the fastest of several `TIME` requests."""
     readings: list[ClockOffset] = []
     deadline = time.monotonic() + _SAMPLING_TIMEOUT_S
     while len(readings) < _MAX_CLOCK_SAMPLES and time.monotonic() < deadline:
@@ -222,7 +224,7 @@ async def measure_clock(probe: ProbeConnection) -> ClockOffset | None:
 
 
 async def measure_latency(probe: ProbeConnection, command: Sequence[str]) -> None:
-    """How long *command* takes."""
+    """Record the round-trip times of repeated calls to `command`."""
     deadline = time.monotonic() + _SAMPLING_TIMEOUT_S
     for _ in range(_MAX_LATENCY_SAMPLES):
         started_at = time.monotonic()
@@ -234,7 +236,7 @@ async def measure_latency(probe: ProbeConnection, command: Sequence[str]) -> Non
 
 
 async def measure_messages(probe: ProbeConnection) -> None:
-    """Whether what is published on an inbox of ours arrives."""
+    """Record whether and how quickly messages on a notification channel are delivered."""
     probe.check_deadline()
     async with probe.subscriber.pubsub() as pubsub:
         try:

@@ -1,4 +1,4 @@
-"""A connection to one server for `aiodlock doctor`: replies as they stand, bounds on everything."""
+"""The connection that `aiodlock doctor` uses, with unparsed replies and a deadline."""
 
 from __future__ import annotations
 
@@ -16,28 +16,28 @@ from ..compat import NO_DRIVER_INFO_OPTIONS
 from .facts import ServerFacts, format_server_error
 
 PROBE_TIMEOUT_S: Final = 15.0
-"""No question is asked after so long; the last one may take a request's time more."""
+"""No command starts after this time. The last one may take one more request timeout."""
 
 
 class ProbeConnection:
-    """A connection to one server; refusals are noted in the facts, an end of it is raised.
+    """A connection to one server that records rejected commands in `facts`.
 
     Raises:
-        RedisError, OSError: The server does not answer, or no longer.
-        ProbeTimeoutError: The time for this server is over.
+        RedisError, OSError: The connection failed.
+        ProbeTimeoutError: The deadline for this server has passed.
     """
 
     def __init__(self, url: str, config: DiagnosticsConfig, facts: ServerFacts) -> None:
         self._url = url
         self.config = config
         self.facts = facts
-        # One that subscribes is another's connection, as with a lock.
+        # Subscriptions use a separate connection, as they do for locks.
         self.redis, self.subscriber = self._create_clients()
         self.has_responded = False
         self._deadline = time.monotonic() + PROBE_TIMEOUT_S
 
     def check_deadline(self) -> None:
-        """Go on only while there is time."""
+        """Raise `ProbeTimeoutError` if the deadline has passed."""
         if time.monotonic() > self._deadline:
             raise ProbeTimeoutError
 
@@ -48,10 +48,10 @@ class ProbeConnection:
         )
 
     async def log_in(self) -> None:
-        """Connect as a lock does, by a handshake of its own; raises what is refused.
+        """Log in with the same settings as a lock client, then open the probe's connection.
 
-        Where that is well, but the other handshake is not, no password is set: the one is borne
-        with a password all the same, the other is not.
+        If the server has no password but the URL does, the lock client's handshake may succeed
+        while the probe's RESP2 handshake fails. The probe then reconnects without credentials.
         """
         lock_redis = Redis.from_url(self._url)
         _set_timeouts(lock_redis, self.config.request_timeout)
@@ -66,14 +66,14 @@ class ProbeConnection:
 
     @contextlib.contextmanager
     def record_parse_errors(self, label: str) -> Iterator[None]:
-        """Note under *label* an answer of a shape that no Redis gives."""
+        """Record an error under `label` if the block fails to parse a reply."""
         try:
             yield
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             self.facts.unavailable[label] = f"unexpected response: {error}"
 
     async def execute(self, label: str, *command: str | int) -> Any:
-        """The reply to *command*; None where it is refused, which is noted under *label*."""
+        """Return the reply to `command`, or record its error under `label` and return None."""
         self.check_deadline()
         try:
             return await self.redis.execute_command(*command)  # type: ignore[no-untyped-call]
@@ -82,7 +82,7 @@ class ProbeConnection:
             return None
 
     async def execute_many(self, *commands: tuple[str | int, ...]) -> list[Any]:
-        """The reply to each, or the error that it is, in one round trip."""
+        """Run the commands in one round trip, and return the reply or the error for each."""
         self.check_deadline()
         async with self.redis.pipeline(transaction=False) as pipe:
             for command in commands:
@@ -91,20 +91,20 @@ class ProbeConnection:
         return replies
 
     async def aclose(self) -> None:
-        """End both connections, whatever state they are in."""
+        """Close both connections, ignoring errors."""
         for redis in (self.redis, self.subscriber):
             with contextlib.suppress(RedisError, OSError):
                 await redis.aclose()
 
 
 class ProbeTimeoutError(Exception):
-    """The server answers, but so slowly that there was no time for all."""
+    """The server responded too slowly for all checks to finish."""
 
 
 def _create_probe_client(url: str, request_timeout: float, **credentials: None) -> Redis:
     redis = Redis.from_url(url)
     _set_timeouts(redis, request_timeout)
-    # Whatever the URL says: text that turns back into the same bytes.
+    # Override the URL's options, so that any bytes can be decoded and encoded without loss.
     redis.connection_pool.connection_kwargs.update(
         decode_responses=True,
         encoding="utf-8",
@@ -113,20 +113,20 @@ def _create_probe_client(url: str, request_timeout: float, **credentials: None) 
         **NO_DRIVER_INFO_OPTIONS,
         **credentials,
     )
-    # As the server says it: redis-py would make numbers of ids.
+    # Disable reply parsing, because redis-py would convert some IDs to numbers.
     redis.response_callbacks.clear()
     return redis
 
 
 def _set_timeouts(redis: Redis, request_timeout: float) -> None:
-    # Whatever the URL says.
+    # Override any timeouts in the URL.
     redis.connection_pool.connection_kwargs.update(
         socket_timeout=request_timeout, socket_connect_timeout=request_timeout
     )
 
 
 async def _connect(redis: Redis) -> None:
-    """Whatever is refused meanwhile is about the user, or the database."""
+    """Open a connection without running a command, so that only the handshake can fail."""
     pool = redis.connection_pool
     await pool.release(await pool.get_connection())  # type: ignore[no-untyped-call]
 

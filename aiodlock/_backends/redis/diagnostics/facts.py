@@ -1,4 +1,4 @@
-"""What `aiodlock doctor` has seen of one server, before anybody judges it."""
+"""The raw data that `aiodlock doctor` collects from one Redis server."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ FailureReason = Literal[
 
 @dataclass(frozen=True, slots=True)
 class ClockOffset:
-    """How far the server's clock is ahead of ours, known to within so much."""
+    """How far the server's clock is ahead of the local clock, and the uncertainty, in seconds."""
 
     offset_s: float
     uncertainty_s: float
@@ -28,7 +28,7 @@ class ClockOffset:
 
 @dataclass(frozen=True, slots=True)
 class SlowCommand:
-    """One that the server noted as slow, without its arguments, which are nobody's business."""
+    """A `SLOWLOG` entry. The arguments are omitted because they may contain secrets."""
 
     command: str
     seconds: float
@@ -37,16 +37,16 @@ class SlowCommand:
 
 @dataclass(slots=True)
 class KeyScanResult:
-    """Keys under the prefix, by what is odd about them.
+    """The suspicious keys under the prefix, grouped by problem.
 
     Attributes:
-        key_count: How many were looked at.
-        is_complete: Whether that was all of them.
-        no_ttl: Keys of locks that never expire.
-        wrong_type: Keys of locks that hold something of another type.
-        foreign: Locks that another library wrote.
-        dead_queues: Queues of a free lock in which nobody is alive.
-        unrecognized: Keys under the prefix that are no lock's.
+        key_count: The number of keys checked.
+        is_complete: Whether all keys under the prefix were checked.
+        no_ttl: Lock keys that never expire.
+        wrong_type: Lock keys that hold a value of another type.
+        foreign: Locks written by another library.
+        dead_queues: Queues of free locks whose waiters have all expired.
+        unrecognized: Keys that do not belong to a lock.
     """
 
     key_count: int = 0
@@ -60,26 +60,26 @@ class KeyScanResult:
 
 @dataclass(slots=True)
 class ServerFacts:
-    """What was seen of one server; what is missing was not seen, and `unavailable` says why.
+    """The data collected from one server. `unavailable` explains any missing values.
 
     Attributes:
-        address: Where it is, without a password.
-        failure: Why it could not be asked, or not to the end, with its own words.
-        info: `INFO`, or what `HELLO` told where that is refused.
-        config: `CONFIG GET` of what matters to a lock.
-        cluster: `CLUSTER INFO`, where it is in a cluster.
-        replicas: For each replica its state, with how many seconds it is behind.
-        unavailable: By question, why the server did not answer it.
-        clock, clock_later: Two readings, with all other questions between them.
-        denied: By command, the words in which this user is forbidden what a lock needs.
-        failed: By commands that a lock needs, why they fail although they are allowed.
-        write_error: Why the server takes no write from anybody, in its words; "": it does.
-        message_delays_s: From publishing to hearing, each; None: not tried.
-        message_error: Why messages do not come; "": they do.
-        latencies_s: Of calls of a script that locks use.
-        slow_commands: Out of the server's own log.
-        sentinel_count: How many listen to the channel of Sentinels.
-        key_scan: Keys under the prefix; None: not seen.
+        address: The server's URL without credentials.
+        failure: The finding ID and the error message, if an error ended the probe.
+        info: The `INFO` fields, or a few fields from `HELLO` if `INFO` was denied.
+        config: The settings that affect locks, from `CONFIG GET`.
+        cluster: The `CLUSTER INFO` fields, for a cluster node.
+        replicas: The state and lag of each replica.
+        unavailable: The error for each command that could not be used.
+        clock, clock_later: The clock offset at the start and at the end of the probe.
+        denied: The server's error for each missing ACL rule.
+        failed: The error for required commands that are permitted but fail.
+        write_error: The error from the test write, "" if it succeeded, or None if not attempted.
+        message_delays_s: The delivery time of each test message, or None if not attempted.
+        message_error: The reason that messages were not delivered, or "".
+        latencies_s: The round-trip times of a lock script, or of `PING` if scripts cannot run.
+        slow_commands: The recent `SLOWLOG` entries.
+        sentinel_count: The number of subscribers to the Sentinel channel.
+        key_scan: The result of the key scan, or None if it could not run.
     """
 
     address: str
@@ -102,7 +102,7 @@ class ServerFacts:
     key_scan: KeyScanResult | None = None
 
     def get_number(self, key: str) -> float | None:
-        """The figure that `INFO`, `CONFIG GET` or `CLUSTER INFO` gives for *key*, if seen."""
+        """Return the number for `key` from `INFO`, `CONFIG GET` or `CLUSTER INFO`, or None."""
         for source in (self.info, self.config, self.cluster):
             try:
                 return float(source[key])
@@ -120,13 +120,13 @@ class ServerFacts:
 
     @property
     def mode(self) -> str:
-        """Standalone, cluster or sentinel; Valkey has a key of its own for it."""
+        """The server mode: standalone, cluster or sentinel. Valkey uses a different field name."""
         return self.info.get("redis_mode") or self.info.get("server_mode", "")
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaInfo:
-    """One that follows the server."""
+    """A replica's address, replication state and lag."""
 
     address: str
     state: str
@@ -134,13 +134,13 @@ class ReplicaInfo:
 
 
 def parse_info(reply: str) -> dict[str, str]:
-    """The `key:value` lines of `INFO` and of `CLUSTER INFO`."""
+    """Parse the `key:value` lines of an `INFO` or `CLUSTER INFO` reply."""
     pairs = (line.strip().partition(":") for line in reply.splitlines())
     return {key: value for key, colon, value in pairs if colon and not key.startswith("#")}
 
 
 def parse_replicas(info: dict[str, str]) -> list[ReplicaInfo]:
-    """The replicas that `INFO` names, as `slave0:ip=10.0.0.7,port=6379,state=online,lag=1`."""
+    """Parse `INFO` fields such as `slave0:ip=10.0.0.7,port=6379,state=online,lag=1`."""
     replicas = []
     for index in range(int(info.get("connected_slaves", 0))):
         fields = dict(
@@ -152,7 +152,7 @@ def parse_replicas(info: dict[str, str]) -> list[ReplicaInfo]:
 
 
 def format_server_error(error: BaseException) -> str:
-    """The server's words, with the code before them, which redis-py takes away."""
+    """Return the server's error message, restoring the error code that redis-py strips."""
     code = getattr(error, "status_code", None)
     message = str(error) or type(error).__name__
     return f"{code} {message}" if code else message

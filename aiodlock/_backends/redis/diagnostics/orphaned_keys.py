@@ -1,4 +1,4 @@
-"""Looks through the keys under the prefix for what should not be there, by SCAN with a bound."""
+"""Find leftover and invalid keys under the prefix, using a bounded SCAN."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ if TYPE_CHECKING:
 
     from .connection import ProbeConnection
 
-_SCAN_COUNT: Final = 500  # keys in one step of SCAN: a tenth of a millisecond of the server's
+_SCAN_COUNT: Final = 500  # Each call takes about 0.1 ms on the server.
 _MAX_SCAN_CALLS: Final = 2000
 _SCAN_TIMEOUT_S: Final = 3.0
 _MAX_KEYS: Final = 2000
-_MAX_VALUE_BYTES: Final = 255  # of a lock's value; ours is shorter
+_MAX_VALUE_BYTES: Final = 255  # Longer than any lock value that aiodlock writes.
 _MAX_QUEUES: Final = 50
 _MAX_WAITERS: Final = 100
 
-# By what stands behind the name: the types that are right there.
+# The valid types for each key suffix.
 _TYPES_BY_SUFFIX: Final = {
-    "": ("string", "zset"),  # one holder, or several
+    "": ("string", "zset"),  # An exclusive lock or a shared lock.
     ":fence": ("string",),
     ":queue": ("zset",),
     ":alive": ("zset",),
@@ -34,7 +34,7 @@ _TYPES_BY_SUFFIX: Final = {
 
 
 async def find_orphaned_keys(probe: ProbeConnection) -> None:
-    """Note what is odd, unless this user may not look."""
+    """Store suspicious keys in `probe.facts.key_scan`, unless the user may not scan."""
     scanned = await _scan_keys(probe)
     if scanned is None:
         return
@@ -51,9 +51,9 @@ async def find_orphaned_keys(probe: ProbeConnection) -> None:
 
 
 async def _scan_keys(probe: ProbeConnection) -> tuple[list[str], bool] | None:
-    """Keys under the prefix, with whether these are all."""
+    """Return the keys under the prefix and whether the scan completed, or None if denied."""
     pattern = escape_glob(probe.config.prefix) + "*"
-    keys: set[str] = set()  # SCAN may name one twice.
+    keys: set[str] = set()  # SCAN may return duplicates.
     cursor, deadline = "0", time.monotonic() + _SCAN_TIMEOUT_S
     for _ in range(_MAX_SCAN_CALLS):
         reply = await probe.execute("SCAN", "SCAN", cursor, "MATCH", pattern, "COUNT", _SCAN_COUNT)
@@ -69,7 +69,7 @@ async def _scan_keys(probe: ProbeConnection) -> tuple[list[str], bool] | None:
 async def _classify_keys(
     probe: ProbeConnection, keys: Sequence[str], result: KeyScanResult
 ) -> bool:
-    """Sort the odd ones of *keys* into *result*; False where this user may not ask."""
+    """Add the suspicious keys to `result`. Return False if the server rejects the queries."""
     replies = await probe.execute_many(
         *(("TYPE", key) for key in keys), *(("PTTL", key) for key in keys)
     )
@@ -80,7 +80,7 @@ async def _classify_keys(
     lock_keys = []
     for key, key_type, ttl_ms in zip(keys, replies, replies[len(keys) :], strict=False):
         if ttl_ms == -2:
-            continue  # It has gone meanwhile.
+            continue  # The key was deleted after the scan.
         suffix = key[key.rfind("}") + 1 :]
         if (
             suffix not in _TYPES_BY_SUFFIX
@@ -101,7 +101,7 @@ async def _classify_keys(
 async def _find_foreign_locks(
     probe: ProbeConnection, lock_keys: Sequence[str], result: KeyScanResult
 ) -> None:
-    # Not GET: what another library wrote may be of any length.
+    # Use GETRANGE, because another library's value may be arbitrarily long.
     values: list[Any] = []
     if lock_keys:
         values = await probe.execute_many(
@@ -115,7 +115,7 @@ async def _find_foreign_locks(
 
 
 async def _is_dead_queue(probe: ProbeConnection, queue: str) -> bool:
-    """Whether nobody in *queue* is alive, nor holds: then nobody will empty it."""
+    """Return whether the lock is free and all waiters in `queue` have expired."""
     lock = queue.removesuffix(":queue")
     exists, waiters, server_time = await probe.execute_many(
         ("EXISTS", lock), ("ZRANGE", queue, 0, _MAX_WAITERS - 1), ("TIME",)
@@ -129,5 +129,5 @@ async def _is_dead_queue(probe: ProbeConnection, queue: str) -> bool:
         return False
     now_ms = int(server_time[0]) * 1000 + int(server_time[1]) // 1000
     scores = await probe.execute_many(*(("ZSCORE", f"{lock}:alive", waiter) for waiter in waiters))
-    # One without a liveness gets one with the next poll of anybody: it may live.
+    # A waiter without a heartbeat entry may be alive. The next poll by any waiter creates one.
     return all(isinstance(score, str) and float(score) < now_ms for score in scores)

@@ -1,7 +1,7 @@
-"""Tries whatever a lock needs to be allowed, on a key of a random name that is gone afterwards.
+"""Check permissions by running the required commands on a temporary key with a random name.
 
-Trying is better than asking (`ACL DRYRUN`): it works on every server, for every user, and also
-finds a server that takes no writes from anybody.
+Unlike `ACL DRYRUN`, this works on every server version and for every user. It also detects a server
+that rejects all writes.
 """
 
 from __future__ import annotations
@@ -25,12 +25,11 @@ if TYPE_CHECKING:
 _INSPECT_SCRIPT: Final = LuaScript("inspect")
 _INSPECT_SHA: Final = compute_sha1(_INSPECT_SCRIPT.source)
 _INSPECT_ARGS: Final = ("5", *["key"] * 5, "0")
-_CANDIDATE_KEY_COUNT: Final = (
-    256  # of which one is in a slot of this node's, in clusters of a usual size
-)
-_PROBE_KEY_TTL_MS: Final = 5000  # of the key that is written, should we end before we can delete it
+# In a cluster of typical size, at least one of this many random keys is in a slot of this node.
+_CANDIDATE_KEY_COUNT: Final = 256
+_PROBE_KEY_TTL_MS: Final = 5000  # Removes the key if the process exits before deleting it.
 
-# On a key that is not there, and without effect: XX writes to what exists only.
+# These commands have no effect on a key that does not exist. XX only updates existing entries.
 _REQUIRED_COMMANDS: Final[tuple[tuple[str, ...], ...]] = (
     ("EXISTS", "key"),
     ("GET", "key"),
@@ -50,15 +49,15 @@ _REQUIRED_COMMANDS: Final[tuple[tuple[str, ...], ...]] = (
     ("EVAL", _INSPECT_SCRIPT.source, *_INSPECT_ARGS),
     ("EVALSHA", _INSPECT_SHA, *_INSPECT_ARGS),
 )
-# The last one says something about the command behind it, so none may follow that minds.
+# ASKING must come last, because it affects the next command.
 _CLUSTER_COMMANDS: Final = (("CLUSTER", "SLOTS"), ("COMMAND", "COUNT"), ("ASKING",))
 
 
 async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
-    """Note what is refused, and whether a key can be written.
+    """Record the missing permissions, and whether the server accepts a write.
 
     Returns:
-        The call by which to measure: a script of ours that only reads, where that is possible.
+        The command for measuring latency: a read-only lock script if possible, otherwise PING.
     """
     facts = probe.facts
     key, is_local = await _pick_probe_key(probe)
@@ -78,7 +77,7 @@ async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
 
 
 async def _pick_probe_key(probe: ProbeConnection) -> tuple[str, bool]:
-    """A key that nobody has, in a slot of this node's; with whether there is one."""
+    """Return an unused key, preferably in one of this node's slots, and whether it is in one."""
     candidate_names = [f"doctor:{tokens.generate_client_id()}" for _ in range(_CANDIDATE_KEY_COUNT)]
     keys = [build_keys(probe.config.prefix, name).lock for name in candidate_names]
     if not probe.facts.is_clustered:
@@ -93,7 +92,7 @@ async def _pick_probe_key(probe: ProbeConnection) -> tuple[str, bool]:
 def _find_denied_rules(
     commands: list[tuple[str, ...]], replies: list[Any], prefix: str
 ) -> dict[str, str]:
-    """By the rule that is missing, the server's words."""
+    """Return the server's error message for each missing ACL rule."""
     denied = {}
     for command, reply in zip(commands, replies, strict=True):
         if not isinstance(reply, Exception):
@@ -101,7 +100,7 @@ def _find_denied_rules(
         if not isinstance(translate_error(reply, ""), NotAllowedError):
             continue
         message = str(reply)
-        # A refusal inside the script is not of the script: its own command is refused by itself.
+        # Ignore denials from inside the script, because those commands are also checked directly.
         if command[0].startswith("EVAL") and command[0].lower() not in message.lower():
             continue
         denied[_get_acl_rule(command, message, prefix)] = message
@@ -111,7 +110,7 @@ def _find_denied_rules(
 def _record_failures(
     probe: ProbeConnection, commands: list[tuple[str, ...]], replies: list[Any]
 ) -> None:
-    """Note what failed although it is not forbidden: some proxies know few commands."""
+    """Record commands that are permitted but fail, as on a proxy that does not support them."""
     failed: dict[str, list[str]] = {}
     for command, reply in zip(commands, replies, strict=True):
         if isinstance(reply, Exception) and not isinstance(
@@ -132,7 +131,7 @@ def _get_acl_rule(command: tuple[str, ...], message: str, prefix: str) -> str:
 
 
 async def _probe_write(probe: ProbeConnection, key: str) -> None:
-    """Write the key, with a ttl from the same command, and delete it."""
+    """Write `key` with a TTL, then delete it."""
     probe.check_deadline()
     try:
         await probe.redis.set(key, "", px=_PROBE_KEY_TTL_MS)

@@ -45,7 +45,7 @@ def _check_independence(nodes: Sequence[ServerFacts]) -> Iterator[tuple[str, str
         pair = f"{first.address} and {second.address}"
         if _has_same_value(first, second, "run_id"):
             yield "duplicate-node", f"{pair} are the same server"
-        # A primary and its replicas have the same id of their history.
+        # A primary and its replicas share a replication ID.
         elif _has_same_value(first, second, "master_replid"):
             yield "replicated-nodes", f"{pair} have the same replication ID"
         elif (skew_s := _compute_clock_skew(first, second)) > MAX_CLOCK_OFFSET_S:
@@ -65,7 +65,7 @@ def _has_same_value(first: ServerFacts, second: ServerFacts, key: str) -> bool:
 
 
 def _compute_clock_skew(first: ServerFacts, second: ServerFacts) -> float:
-    """How far their clocks are apart at least."""
+    """Return a lower bound for the difference between two nodes' clocks, in seconds."""
     if first.clock is None or second.clock is None:
         return 0.0
     skew_s = abs(first.clock.offset_s - second.clock.offset_s)

@@ -16,7 +16,7 @@ from .quorum_checks import has_reachable_majority, run_quorum_checks
 async def diagnose(
     servers: Sequence[RedisServer], *, ttl: float, prefix: str, request_timeout: float
 ) -> Diagnosis:
-    """Probe all servers concurrently, for at most `PROBE_TIMEOUT_S` plus one request.
+    """Probe all servers concurrently, for at most `PROBE_TIMEOUT_S` plus `request_timeout`.
 
     The probes open their own connections, so that they can explain a failed login.
 

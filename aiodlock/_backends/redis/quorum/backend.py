@@ -328,7 +328,10 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
         return await scan_names(self._servers, self._prefix, pattern, limit=limit, timeout=timeout)
 
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
-        """Ignores `timeout`: the probes have their own time limit and report partial results."""
+        """Check all nodes concurrently, for at most 15 s plus one request timeout.
+
+        Ignores `timeout`, so that a slow node yields partial results instead of an error.
+        """
         from ..diagnostics.runner import diagnose
 
         return await diagnose(
