@@ -199,7 +199,7 @@ async def test_demo_that_is_ended_leaves_nothing(
     """No process; and no file, unless it was killed."""
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     async with PseudoTerminal("", *PROGRAM, "demo") as demo:
-        await demo.expect("inside")
+        await demo.expect("holding")
         assert (
             len(list_session_processes(demo.process.pid)) >= 5
         )  # The demo, the server, and the surviving workers.

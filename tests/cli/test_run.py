@@ -240,7 +240,7 @@ sys.exit(main())
     assert (code, stderr) == (64, said)
     _, usage, _ = run_python("-c", python, "--help")
     assert "    wait " in usage
-    assert "    run " not in usage
+    assert "\n    run " not in usage
 
 
 # Waiting
@@ -532,7 +532,7 @@ async def test_run_whose_guard_was_killed_says_so_once(server: LockServer) -> No
         os.kill(os.getpgid(running.pids[0]), signal.SIGKILL)
         assert "the monitor process was killed" in await running.expect_stderr("monitor")
         running.process.terminate()
-        assert "guard" not in (await running.communicate())[2]
+        assert "monitor" not in (await running.communicate())[2]
 
 
 async def test_guard_outlives_the_signals_that_its_group_gets(server: LockServer) -> None:

@@ -141,7 +141,12 @@ async def test_doctor_reports_each_problem_only_when_present(
     monkeypatch.setattr("aiodlock._backends.postgres.diagnostics._LONG_TRANSACTION_S", 0)
     async with PgBouncer(pg.port) as pooler, pg.admin.transaction(isolation="repeatable_read"):
         await pg.admin.execute("SELECT 1")
-        assert await get_findings(pooler.url) == {"no-fsync", "pooler", "standby-lags", "dead-rows"}
+        assert await get_findings(pooler.url) == {
+            "no-fsync",
+            "pooler",
+            "async-standby",
+            "dead-rows",
+        }
 
 
 async def test_demo_succeeds_on_a_temporary_server() -> None:
