@@ -1,4 +1,4 @@
-"""`aiodlock ls`, `show`, `wait` and `break` on one server."""
+"""Tests for `aiodlock ls`, `show`, `wait` and `break` on a single server."""
 
 from __future__ import annotations
 
@@ -40,17 +40,17 @@ OPERATOR_PERMISSIONS = (
     *("+eval", "+evalsha", "+scan"),
     *("+exists", "+get", "+pttl", "+time", "+zcard", "+zrange", "+zrangebyscore", "+zscore"),
 )
-"""What `ls`, `show` and `wait` need."""
+"""The permissions that `ls`, `show` and `wait` need."""
 
 CONNECTION_COMMANDS = {"hello", "client|setinfo", "client|maint_notifications", "cluster|slots"} | {
     *("client", "cluster", "config", "config|resetstat", "info")
 }
-"""What redis-py sends on its own account, and this test; servers count it in different words."""
+"""Commands that redis-py or the test itself sends. Their names vary between server versions."""
 
 
 @pytest.fixture
 async def queue(redis: Redis) -> ScriptDriver:
-    """One holds `name`, another waits for it; neither does anything by itself."""
+    """A lock called "name" with one holder and one waiter, neither of which is a live client."""
     world = ScriptDriver(redis)
     await world.expect_granted(TOKEN_A)
     await world.expect_refused(TOKEN_B, waiter_ttl_ms=60_000)
@@ -60,10 +60,9 @@ async def queue(redis: Redis) -> ScriptDriver:
 # ls
 
 
-async def test_ls_of_held_and_waited_for_names_tells_what_stands(
+async def test_ls_reports_holder_ttl_token_and_waiters(
     cli: CliRunner, locks: LockClient, make_client: MakeClient
 ) -> None:
-    """Holder, time, number, queue and longest wait, as the client itself sees them."""
     other = make_client(label="other")
     async with locks.lock("a") as lease, locks.lock("b"), queued_waiter(other.lock("a")):
         info = await locks.lock("a").inspect()
@@ -76,10 +75,7 @@ async def test_ls_of_held_and_waited_for_names_tells_what_stands(
     assert second["longest_wait"] is None
 
 
-async def test_ls_of_a_queue_without_holder_says_nobody(
-    cli: CliRunner, queue: ScriptDriver
-) -> None:
-    """The queue is all that there is."""
+async def test_ls_lists_queue_without_holder(cli: CliRunner, queue: ScriptDriver) -> None:
     await queue.expire_lock()
     (only,) = (await cli("ls", "--json")).json["names"]
     assert (only["name"], only["held"], only["waiters"]) == ("name", False, 1)
@@ -87,8 +83,8 @@ async def test_ls_of_a_queue_without_holder_says_nobody(
     assert told.out.splitlines()[2].split()[:3] == ["name", "lock", "none"]
 
 
-async def test_ls_of_free_names_says_there_are_none(cli: CliRunner, locks: LockClient) -> None:
-    """What remembers the last fencing token is no lock; nor is a key outside of the prefix."""
+async def test_ls_omits_free_locks(cli: CliRunner, locks: LockClient) -> None:
+    """A leftover fencing counter does not count as a lock."""
     async with locks.lock("a"):
         pass
     told = await cli("ls")
@@ -111,18 +107,18 @@ async def test_ls_of_free_names_says_there_are_none(cli: CliRunner, locks: LockC
         ("job", []),
     ],
 )
-async def test_ls_with_a_pattern_lists_the_names_that_it_fits(
+async def test_ls_filters_by_pattern(
     cli: CliRunner, make_client: MakeClient, pattern: str, found: list[str]
 ) -> None:
-    """As a shell's, whatever signs stand in names and in the prefix."""
+    """Patterns use shell syntax, even if names or the prefix contain special characters."""
     locks = make_client(prefix="app[1]*:")
     async with locks.all("a[b]*", "a\\b", "job:1", "job:2", "{x}%"):
         told = await cli("ls", pattern, "--json", "--prefix", "app[1]*:")
     assert get_lock_names(told.json) == found
 
 
-async def test_ls_of_foreign_keys_shows_what_they_are(cli: CliRunner, redis: Redis) -> None:
-    """Another library's lock, other types, bytes that are no text, keys of no name: no crash."""
+async def test_ls_classifies_foreign_keys(cli: CliRunner, redis: Redis) -> None:
+    """Other libraries' locks, other key types, binary data and malformed keys cause no crash."""
     async with redis.lock("aiodlock:{old}", timeout=30):
         await redis.hset("aiodlock:{hash}", "field", "value")
         await redis.zadd("aiodlock:{board}", {"player": 7})
@@ -144,8 +140,8 @@ async def test_ls_of_foreign_keys_shows_what_they_are(cli: CliRunner, redis: Red
     }
 
 
-async def test_ls_keeps_control_characters_out(cli: CliRunner, locks: LockClient) -> None:
-    """A name may have an escape sequence, a line break, or turn the direction of writing."""
+async def test_ls_escapes_control_characters(cli: CliRunner, locks: LockClient) -> None:
+    """Names can contain escape sequences, line breaks or bidirectional overrides."""
     names = ("\x1b[31mred", "two\nlines", "back\u202ewards", "日本", "\x9b0m")
     async with locks.all(*names):
         told, found = await cli("ls"), await cli("ls", "--json")
@@ -153,7 +149,7 @@ async def test_ls_keeps_control_characters_out(cli: CliRunner, locks: LockClient
     assert len(lines) == 2 + len(names)
     assert all(line.isprintable() for line in lines)
     assert sorted(get_lock_names(found.json)) == sorted(names)
-    # Where the wide characters are, the column begins as many characters earlier.
+    # Two wide characters take four columns, so the next field starts two characters earlier.
     assert {line.index("lock") for line in lines[2:] if "日" not in line} == {
         next(line.index("lock") for line in lines if "日" in line) + 2
     }
@@ -166,27 +162,27 @@ async def test_ls_prints_names_verbatim_to_a_pipe(cli: CliRunner, locks: LockCli
     assert [line.split()[0] for line in result.out.splitlines()[2:]] == names
 
 
-async def test_ls_of_a_large_keyspace_asks_by_scan_and_changes_nothing(
+async def test_ls_scans_large_keyspace_without_writing(
     cli: CliRunner, locks: LockClient, redis: Redis
 ) -> None:
-    """One SCAN for each 1000 keys, never KEYS, and no command that writes."""
+    """`ls` sends one SCAN per 1000 keys, and never KEYS or a write command."""
     await redis.eval("for n = 1, 100000 do redis.call('SET', 'other:' .. n, n) end", 0)
     async with locks.lock("a", auto_extend=False):
         await redis.config_resetstat()
         told = await cli("ls", "--json")
         stats = await redis.info("commandstats")
     assert get_lock_names(told.json) == ["a"]
-    # SCAN may look at somewhat fewer keys than it is asked to.
+    # SCAN may visit fewer keys than its COUNT argument.
     assert 100 <= stats["cmdstat_scan"]["calls"] <= 150
     allowed = {rule[1:] for rule in OPERATOR_PERMISSIONS if rule[0] == "+"}
     used = {name.removeprefix("cmdstat_") for name in stats}
     assert used - allowed <= CONNECTION_COMMANDS
 
 
-async def test_ls_with_more_names_than_the_limit_says_that_there_are_more(
+async def test_ls_reports_truncation_at_limit(
     cli: CliRunner, locks: LockClient, redis: Redis
 ) -> None:
-    """It does not list more than it may, nor ask about them, nor search on: one SCAN finds them."""
+    """`ls` stops scanning at the limit, and inspects only the locks that it lists."""
     async with locks.all(*(f"n{number}" for number in range(5))):
         told = await cli("ls", "--limit", "3")
         assert len(told.out.splitlines()) == 2 + 3
@@ -201,10 +197,10 @@ async def test_ls_with_more_names_than_the_limit_says_that_there_are_more(
     assert stats["cmdstat_evalsha"]["calls"] == 10
 
 
-async def test_operator_with_few_permissions_looks_but_may_not_break(
+async def test_read_only_user_can_inspect_but_not_break(
     cli: CliRunner, server: LockServer, locks: LockClient
 ) -> None:
-    """Reading needs the reading commands, and SCAN for `ls` alone."""
+    """Inspection needs only read commands, and only `ls` needs SCAN."""
     async with locks.lock("a") as lease:
         async with redis_servers.create_acl_user(server, *OPERATOR_PERMISSIONS) as user:
             at = ("--url", user.url(server))
@@ -224,12 +220,11 @@ async def test_operator_with_few_permissions_looks_but_may_not_break(
 
 
 @pytest.mark.parametrize("without", [rule for rule in OPERATOR_PERMISSIONS if rule[0] == "+"])
-async def test_operator_without_one_of_the_permissions_is_refused(
+async def test_each_operator_permission_is_required(
     cli: CliRunner, server: LockServer, redis: Redis, queue: ScriptDriver, without: str
 ) -> None:
-    """None of them is named in vain."""
     await redis.zadd("aiodlock:{several}", {f"{CLIENT_1}:1r": await queue.now_ms() + 30_000})
-    await redis.script_flush()  # Else nobody needs EVAL.
+    await redis.script_flush()  # EVAL is needed only if the script is not cached.
     rules = [rule for rule in OPERATOR_PERMISSIONS if rule != without]
     async with redis_servers.create_acl_user(server, *rules) as user:
         told = await cli("ls", "--url", user.url(server))
@@ -239,10 +234,9 @@ async def test_operator_without_one_of_the_permissions_is_refused(
 # show
 
 
-async def test_show_of_a_held_name_tells_all_but_the_owner_token(
+async def test_show_lists_holder_and_waiters_without_owner_tokens(
     cli: CliRunner, locks: LockClient, make_client: MakeClient, redis: Redis
 ) -> None:
-    """The holder, its number, each waiter in order; what proves ownership, nowhere."""
     one, other = make_client(label="one"), make_client(label="other")
     async with (
         locks.lock("a") as lease,
@@ -264,8 +258,8 @@ async def test_show_of_a_held_name_tells_all_but_the_owner_token(
     assert all(token.rpartition(":")[0] in text.out for token in tokens)
 
 
-async def test_show_of_a_dead_waiter_says_so(cli: CliRunner, queue: ScriptDriver) -> None:
-    """It stands in the queue until the next poll finds it."""
+async def test_show_marks_dead_waiter(cli: CliRunner, queue: ScriptDriver) -> None:
+    """A dead waiter stays in the queue until the next poll removes it."""
     await queue.expire_waiters(TOKEN_B)
     before = await queue.state()
     told = await cli("show", "name")
@@ -277,8 +271,10 @@ async def test_show_of_a_dead_waiter_says_so(cli: CliRunner, queue: ScriptDriver
     assert after._replace(ttls_ms={}) == before._replace(ttls_ms={})
 
 
-async def test_show_of_a_free_or_kept_name_says_why(cli: CliRunner, locks: LockClient) -> None:
-    """It is free, with its last fencing token; or kept from all by who released it."""
+async def test_show_distinguishes_free_lock_from_cooldown(
+    cli: CliRunner, locks: LockClient
+) -> None:
+    """Both states include the last fencing token."""
     async with locks.lock("a") as lease:
         pass
     told = await cli("show", "a")
@@ -292,12 +288,12 @@ async def test_show_of_a_free_or_kept_name_says_why(cli: CliRunner, locks: LockC
     assert "released" in (await cli("show", "tick")).out
     found = (await cli("show", "tick", "--json")).json
     assert (found["kind"], found["fencing_token"]) == ("cooldown", lease.fencing_token)
-    assert (await cli("break", "tick", "--yes")).code == 0  # So a job may run once more.
+    assert (await cli("break", "tick", "--yes")).code == 0  # This lets a job run again early.
     assert not (await locks.lock("tick").inspect()).held
 
 
-async def test_ticket_that_waits_is_seen_and_broken(cli: CliRunner, locks: LockClient) -> None:
-    """By who gave it, and until when it is good; nobody can adopt it from the screen."""
+async def test_pending_ticket_can_be_shown_and_broken(cli: CliRunner, locks: LockClient) -> None:
+    """The output has the issuer and the expiry, but not the secret that `adopt` needs."""
     async with locks.lock("job") as lease:
         ticket = await lease.hand_over(within=3600 + 50)
     listed, told = await cli("ls"), await cli("show", "job")
@@ -312,8 +308,10 @@ async def test_ticket_that_waits_is_seen_and_broken(cli: CliRunner, locks: LockC
         await locks.adopt(ticket)
 
 
-async def test_lock_of_another_library_is_seen_and_broken(cli: CliRunner, redis: Redis) -> None:
-    """Of which only the beginning is shown, for it is what releases it."""
+async def test_lock_of_another_library_can_be_shown_and_broken(
+    cli: CliRunner, redis: Redis
+) -> None:
+    """The value is truncated, because the full value is enough to release the lock."""
     theirs = redis.lock("aiodlock:{old}", timeout=30)
     assert await theirs.acquire()
     value = theirs.local.token.decode()
@@ -328,15 +326,14 @@ async def test_lock_of_another_library_is_seen_and_broken(cli: CliRunner, redis:
 # wait
 
 
-async def test_wait_for_a_free_name_takes_nothing(cli: CliRunner, redis: Redis) -> None:
-    """Nothing is left on the server."""
+async def test_wait_for_free_lock_creates_no_keys(cli: CliRunner, redis: Redis) -> None:
     assert (await cli("wait", "a")).code == 0
     assert await redis.keys("*") == []
     assert (await cli("wait", "a", "-q")).err == ""
 
 
-async def test_wait_for_a_held_name_ends_in_time(cli: CliRunner, locks: LockClient) -> None:
-    """It says whom it waits for."""
+async def test_wait_for_held_lock_times_out(cli: CliRunner, locks: LockClient) -> None:
+    """The output names the holder."""
     async with locks.lock("a"):
         holder = (await locks.lock("a").inspect()).holder
         told = await cli("wait", "a", "--wait", "0.3", "--json")
@@ -347,8 +344,7 @@ async def test_wait_for_a_held_name_ends_in_time(cli: CliRunner, locks: LockClie
         assert (await cli("wait", "a", "--wait", "0", "-q")).err == ""
 
 
-async def test_wait_ends_when_the_name_is_released(cli: CliRunner, locks: LockClient) -> None:
-    """Long before its ttl is over."""
+async def test_wait_returns_when_lock_is_released(cli: CliRunner, locks: LockClient) -> None:
     lease = await locks.lock("a", ttl=3600).acquire()
     told = asyncio.create_task(cli("wait", "a", "--wait", "30"))
     await wait_until(lambda: "waiting for" in cli.read_stderr())
@@ -356,8 +352,8 @@ async def test_wait_ends_when_the_name_is_released(cli: CliRunner, locks: LockCl
     assert (await told).code == 0
 
 
-async def test_wait_leaves_the_dead_out_of_the_queue(cli: CliRunner, queue: ScriptDriver) -> None:
-    """A waiter who is alive is about to have it; a dead one never will."""
+async def test_wait_ignores_dead_waiters(cli: CliRunner, queue: ScriptDriver) -> None:
+    """A live waiter is about to acquire the lock, but a dead one never will."""
     await queue.expire_lock()
     told = await cli("wait", "name", "--wait", "0")
     assert (told.code, "not held, 1 waiting" in told.err) == (75, True)
@@ -366,10 +362,10 @@ async def test_wait_leaves_the_dead_out_of_the_queue(cli: CliRunner, queue: Scri
 
 
 @pytest.mark.deep
-async def test_wait_over_an_outage_goes_on(
+async def test_wait_retries_during_outage(
     cli: CliRunner, server: LockServer, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Who does not answer is asked again; here it comes back empty."""
+    """The server comes back empty, so the lock is then free."""
     await redis.set("aiodlock:{a}", "x", px=60_000)
     waiting = asyncio.create_task(cli("wait", "a", "-v", "--wait", "30"))
     await wait_until(lambda: "waiting for" in cli.read_stderr(), COMMAND_TIMEOUT_S)
@@ -379,8 +375,8 @@ async def test_wait_over_an_outage_goes_on(
     assert (await waiting).code == 0
 
 
-async def test_key_that_is_no_lock_is_left_alone(cli: CliRunner, redis: Redis) -> None:
-    """No lock comes of a hash, and it may be somebody's data."""
+async def test_wait_and_break_reject_key_of_wrong_type(cli: CliRunner, redis: Redis) -> None:
+    """Waiting cannot help, and the key may hold application data."""
     await redis.hset("aiodlock:{a}", "field", "value")
     for argv in (["wait", "a"], ["break", "a", "--yes"]):
         told = await cli(*argv)
@@ -391,31 +387,31 @@ async def test_key_that_is_no_lock_is_left_alone(cli: CliRunner, redis: Redis) -
 @pytest.mark.parametrize(
     ("ttl_left", "pause"), [(None, 2.0), (3600.0, 2.0), (15.0, 1.0), (0.03, 0.035), (0.6, 0.1)]
 )
-def test_pause_of_a_wait_is_bounded(ttl_left: float | None, pause: float) -> None:
-    """At most ten questions a second, at least one in two seconds, none long after the end."""
+def test_poll_delay_is_bounded(ttl_left: float | None, pause: float) -> None:
+    """The delay is normally 0.1 to 2 s, but never extends far beyond the lock's expiry."""
     assert compute_poll_delay(
         make_held_snapshot(HolderRecord(TOKEN_A, ttl_left, 7, None))
     ) == pytest.approx(pause)
 
 
-def test_pause_of_a_wait_for_nobody_is_short_but_not_nothing() -> None:
-    """Where only waiters are, or no server answers."""
+def test_poll_delay_without_holder_is_short_but_positive() -> None:
+    """Covers a lock that has only waiters, and an unreachable server."""
     assert compute_poll_delay(make_held_snapshot()) == 0.1
     assert compute_poll_delay(None) == 0.5
 
 
 def make_held_snapshot(*holders: HolderRecord) -> LockReport:
-    """What a server tells of a name."""
+    """Build a report for a lock with these holders."""
     return LockReport("a", "aiodlock:{a}", LockSnapshot(holders, len(holders)))
 
 
-# Breaking
+# break
 
 
 async def test_break_with_yes_hands_the_lock_to_the_next_waiter(
     cli: CliRunner, locks: LockClient, make_client: MakeClient
 ) -> None:
-    """Who has it then is told."""
+    """The output names the new holder."""
     other = make_client(label="other")
     lease = await locks.lock("a", auto_extend=False).acquire()
     async with queued_waiter(other.lock("a")):
@@ -433,7 +429,6 @@ async def test_break_with_yes_hands_the_lock_to_the_next_waiter(
 async def test_break_without_a_terminal_and_without_yes_is_a_usage_error(
     cli: CliRunner, locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever is not asked must have said so."""
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
     async with locks.lock("a") as lease:
         told = await cli("break", "a")
@@ -442,10 +437,10 @@ async def test_break_without_a_terminal_and_without_yes_is_a_usage_error(
     assert "--yes" in told.err
 
 
-async def test_break_of_a_name_that_nobody_holds_says_so(
+async def test_break_of_free_lock_exits_3(
     cli: CliRunner, server: LockServer, redis: Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An ending of its own; also where the holder releases before the answer comes."""
+    """This also applies if the holder releases the lock before the user confirms."""
     told = await cli("break", "a", "--yes")
     assert (told.code, "nothing to break" in told.err) == (3, True)
     assert (await cli("break", "a", "--yes", "--json")).json["broken"] == []
@@ -456,7 +451,7 @@ async def test_break_of_a_name_that_nobody_holds_says_so(
 
 
 class FakeStdin:
-    """Answers the question, after having done something else."""
+    """A terminal that calls `meanwhile` before it answers the confirmation prompt."""
 
     def __init__(self, answer: str, meanwhile: Any) -> None:
         self._answer, self._meanwhile = answer, meanwhile
@@ -471,7 +466,7 @@ class FakeStdin:
 
 @pytest.mark.parametrize("value", [f"{TOKEN_B}/1795992912345678", "another library's"])
 @pytest.mark.parametrize("shown", [f"{TOKEN_A}/1795992912345600", "a library's"])
-async def test_break_of_a_grant_that_ended_meanwhile_leaves_the_next_one_alone(
+async def test_break_does_not_affect_holder_that_acquired_during_prompt(
     cli: CliRunner,
     server: LockServer,
     redis: Redis,
@@ -479,7 +474,7 @@ async def test_break_of_a_grant_that_ended_meanwhile_leaves_the_next_one_alone(
     shown: str,
     value: str,
 ) -> None:
-    """Another holds when the answer comes: an ending of its own."""
+    """The holder changes before the user confirms, which has its own exit code."""
     await redis.set("aiodlock:{a}", shown, px=60_000)
     with BlockingRedis.from_url(server.url) as admin:
         swap = lambda: admin.set("aiodlock:{a}", value, px=60_000)  # noqa: E731
@@ -491,10 +486,10 @@ async def test_break_of_a_grant_that_ended_meanwhile_leaves_the_next_one_alone(
 
 
 @pytest.mark.parametrize("answer", ["n\n", "\n", "", "maybe\n"])
-async def test_break_that_is_not_agreed_to_breaks_nothing(
+async def test_declined_break_leaves_lock_held(
     cli: CliRunner, locks: LockClient, monkeypatch: pytest.MonkeyPatch, answer: str
 ) -> None:
-    """No, nothing, Ctrl-D."""
+    """Anything but yes declines, including an empty line and Ctrl-D."""
     monkeypatch.setattr(sys, "stdin", FakeStdin(answer, lambda: None))
     async with locks.lock("a") as lease:
         assert (await cli("break", "a")).code == 1
@@ -502,19 +497,20 @@ async def test_break_that_is_not_agreed_to_breaks_nothing(
         await lease.extend()
 
 
-async def test_break_shows_some_of_many_waiters(cli: CliRunner, redis: Redis) -> None:
-    """The question stays in sight; `show` has them all."""
+async def test_break_truncates_long_waiter_list(cli: CliRunner, redis: Redis) -> None:
+    """This keeps the prompt on the screen. `show` lists all waiters."""
     world = ScriptDriver(redis)
     await world.expect_granted(TOKEN_A)
     for number in range(7):
         await world.expect_refused(f"{CLIENT_2}:{number + 1}", waiter_ttl_ms=60_000)
     told, shown = await cli("break", "name", "--yes"), await cli("show", "name")
-    assert (told.err.count(CLIENT_2), "and 2 more" in told.err) == (5 + 1, True)  # One has it now.
+    # Five waiters are listed, and one appears again as the new holder.
+    assert (told.err.count(CLIENT_2), "and 2 more" in told.err) == (5 + 1, True)
     assert shown.out.count(CLIENT_2) == 1 + 6
 
 
-async def test_break_by_another_fencing_token_fails(cli: CliRunner, locks: LockClient) -> None:
-    """For scripts: what `show` showed a while ago, or nothing."""
+async def test_break_with_wrong_fencing_token_fails(cli: CliRunner, locks: LockClient) -> None:
+    """A script can make sure that it breaks only the lease that it inspected earlier."""
     async with locks.lock("a", auto_extend=False) as lease:
         number = str(lease.fencing_token - 1)
         told = await cli("break", "a", "--yes", "--fencing-token", number)
@@ -528,15 +524,13 @@ async def test_break_by_another_fencing_token_fails(cli: CliRunner, locks: LockC
         await lease.release()
 
 
-# All of them
+# All commands
 
 
 @pytest.mark.parametrize("command", ["show", "wait", "break"])
 @pytest.mark.parametrize("name", ["", "x" * 513, "\udcff"])
-async def test_commands_with_a_name_that_cannot_be_locked_are_a_usage_error(
-    cli: CliRunner, command: str, name: str
-) -> None:
-    """With what is allowed."""
+async def test_invalid_lock_name_is_a_usage_error(cli: CliRunner, command: str, name: str) -> None:
+    """The message states what a valid name is."""
     told = await cli(command, name)
     assert told.code == 64
     assert "non-empty str of at most 512" in told.err
@@ -546,16 +540,16 @@ async def test_commands_with_a_name_that_cannot_be_locked_are_a_usage_error(
     ("place", "code", "said"),
     [
         ("someone:hidden@127.0.0.1:1/3", 69, "redis://127.0.0.1:1/3: "),
-        # A user, a password, a number of a database: none of them is a missing permission.
+        # A bad user, password or database number is a login error, not a missing permission.
         ("someone:hidden@127.0.0.1:{port}/0", 77, "Redis rejected the login: "),
         ("127.0.0.1:{port}/99", 77, "Redis rejected the login: "),
     ],
 )
 @pytest.mark.parametrize("argv", [["ls"], ["show", "a"], ["break", "a", "--yes"]])
-async def test_commands_without_a_server_or_a_login_say_so_at_once(
+async def test_commands_report_connection_and_login_errors(
     cli: CliRunner, server: LockServer, argv: list[str], place: str, code: int, said: str
 ) -> None:
-    """In a line, without the password."""
+    """The error is a single line and does not contain the password."""
     url = f"redis://{place.format(port=server.port)}"
     told = await cli(argv[0], "--url", url, *argv[1:])
     assert (told.code, told.err.count("\n"), said in told.err) == (code, 1, True)
@@ -571,8 +565,8 @@ async def test_commands_without_a_server_or_a_login_say_so_at_once(
         *(["run", "-n", "a", "--", "true"], ["run", "-w", "0.1", "a", "--", "true"]),
     ],
 )
-async def test_commands_ask_a_silent_server_once(cli: CliRunner, argv: list[str]) -> None:
-    """They take as long as one request, not as several one after the other."""
+async def test_commands_do_not_retry_unresponsive_server(cli: CliRunner, argv: list[str]) -> None:
+    """A command fails after one request timeout, not after several in sequence."""
     taken: list[asyncio.StreamWriter] = []
     take = lambda _, writer: taken.append(writer)  # noqa: E731
     async with await asyncio.start_server(take, "127.0.0.1", 0) as server:
@@ -584,8 +578,7 @@ async def test_commands_ask_a_silent_server_once(cli: CliRunner, argv: list[str]
     assert "run `aiodlock doctor` for details" in told.err
 
 
-async def test_commands_on_a_silent_server_end_69(cli: CliRunner, server: LockServer) -> None:
-    """It keeps its connections and answers nobody."""
+async def test_ls_exits_69_if_server_is_paused(cli: CliRunner, server: LockServer) -> None:
     server.pause()
     told = await cli("ls")
     server.resume()
@@ -604,8 +597,9 @@ async def test_commands_on_a_silent_server_end_69(cli: CliRunner, server: LockSe
         (["wait", "a", "--wait-timeout", "2"], "unrecognized arguments: --wait-timeout 2"),
     ],
 )
-async def test_bad_options_are_told(cli: CliRunner, argv: list[str], message: str) -> None:
-    """A sentence, and nothing is asked."""
+async def test_invalid_option_is_a_usage_error(
+    cli: CliRunner, argv: list[str], message: str
+) -> None:
     told = await cli(*argv)
     assert told.code == 64
     assert message in told.err
@@ -616,10 +610,10 @@ async def test_bad_options_are_told(cli: CliRunner, argv: list[str], message: st
 @pytest.mark.parametrize(
     ("command", "code"), [("ls", 0), ("wait a -w 1", 0), ("run a -- sh -c 'exit 7'", 7)]
 )
-def test_command_without_a_stream_ends_as_it_would_with_it(
+def test_closed_standard_streams_do_not_change_exit_code(
     server: LockServer, closed: str, command: str, code: int
 ) -> None:
-    """As crontabs and services start it."""
+    """Cron and service managers may start a command with standard streams closed."""
     ended = subprocess.run(
         f'"{sys.executable}" -m aiodlock {command} {closed}',
         check=False,
@@ -631,18 +625,18 @@ def test_command_without_a_stream_ends_as_it_would_with_it(
     assert (ended.returncode, b"Traceback" in ended.stderr) == (code, False)
 
 
-# From keys to names
+# Key parsing and scan patterns
 
 
 @pytest.mark.deep
 @given(name=st.text(min_size=1, max_size=40), prefix=st.text("ab:*[]\\%?", max_size=5))
-def test_name_of_a_key_is_the_name_that_it_was_made_from(name: str, prefix: str) -> None:
-    """Both ways, of the lock and of its queue; the other keys are of no name."""
+def test_parse_lock_name_inverts_build_keys(name: str, prefix: str) -> None:
+    """The lock and queue keys map back to the name. The other keys map to None."""
     keys = _keys.build_keys(prefix, name)
     assert parse_lock_name(keys.lock, prefix) == parse_lock_name(keys.queue, prefix) == name
     assert parse_lock_name(keys.fence, prefix) is parse_lock_name(keys.alive, prefix) is None
 
 
-def test_glob_of_a_pattern_escapes_what_scan_takes_for_a_sign() -> None:
-    """In the prefix, and in the pattern up to its own first sign."""
+def test_scan_pattern_escapes_glob_characters() -> None:
+    """The prefix is escaped, and so is the pattern up to its first wildcard."""
     assert build_scan_pattern("a*[x]:", "job{:?2*") == "a\\*\\[x\\]:{job%7B:*"

@@ -1,4 +1,4 @@
-"""`aiodlock ls`, `show` and `break` about names that several may hold."""
+"""Tests for `aiodlock ls`, `show` and `break` on read-write locks and semaphores."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.support.servers.quorum import QuorumNodes
 pytestmark = pytest.mark.realtime
 
 
-async def test_ls_tells_how_many_hold_a_name(cli: CliRunner, locks: LockClient) -> None:
-    """A line for each name; the number of permits as the holders see it."""
+async def test_ls_shows_number_of_holders(cli: CliRunner, locks: LockClient) -> None:
+    """Each lock gets one line. The number of permits is the one that the holders configured."""
     pool = locks.semaphore("pool", permits=3)
     async with locks.reader("doc"), locks.reader("doc"), locks.writer("w"), pool, pool:
         told = await cli("ls")
@@ -30,10 +30,10 @@ async def test_ls_tells_how_many_hold_a_name(cli: CliRunner, locks: LockClient) 
     assert all("and 1 more" in line for line in lines[:2])
 
 
-async def test_show_of_a_name_that_several_hold_tells_what_each_does(
+async def test_show_reports_access_mode_of_holders_and_waiters(
     cli: CliRunner, locks: LockClient, make_client: MakeClient
 ) -> None:
-    """A writer who only reads now, too; and what those who wait ask for."""
+    """A downgraded writer is shown as reading."""
     async with locks.writer("doc") as lease, queued_waiter(make_client().writer("doc")):
         await lease.downgrade()
         async with queued_waiter(make_client().reader("doc")):
@@ -47,18 +47,18 @@ async def test_show_of_a_name_that_several_hold_tells_what_each_does(
     assert lease.owner_token not in told.out + text.out
 
 
-async def test_ls_of_permits_without_holders(cli: CliRunner, redis: Redis) -> None:
-    """The holder's time is over, the next poll has not come yet."""
+async def test_ls_lists_semaphore_with_only_waiters(cli: CliRunner, redis: Redis) -> None:
+    """The holder has expired, and the waiter has not polled yet."""
     await redis.zadd("aiodlock:{pool}:queue", {f"{CLIENT_1}:1s3": 1})
     (only,) = (await cli("ls", "--json")).json["names"]
     assert (only["kind"], only["held"], only["permits"]) == ("semaphore", False, 3)
     assert "0 of 3 permits" in (await cli("ls")).out
 
 
-async def test_break_of_one_permit_lets_the_next_waiter_in_and_leaves_the_others(
+async def test_breaking_one_permit_admits_next_waiter_and_keeps_other_holders(
     cli: CliRunner, locks: LockClient, make_client: MakeClient
 ) -> None:
-    """By its fencing token; without one, all that were shown."""
+    """`--fencing-token` selects one holder. Without it, all holders are broken."""
     lock = locks.semaphore("pool", permits=2, auto_extend=False)
     first, second = await lock.acquire(), await lock.acquire()
     async with queued_waiter(make_client(label="next").semaphore("pool", permits=2)) as task:
@@ -73,10 +73,10 @@ async def test_break_of_one_permit_lets_the_next_waiter_in_and_leaves_the_others
     await second.release()
 
 
-async def test_break_of_all_readers_lets_the_writer_in(
+async def test_breaking_all_readers_admits_writer(
     cli: CliRunner, locks: LockClient, make_client: MakeClient
 ) -> None:
-    """It tells how many it broke, and who has it then."""
+    """The output has the number of broken leases and the new holder."""
     lock = locks.reader("doc", auto_extend=False)
     readers = [await lock.acquire() for _ in range(3)]
     async with queued_waiter(make_client(label="next").writer("doc")) as task:
@@ -92,10 +92,9 @@ async def test_break_of_all_readers_lets_the_writer_in(
         await lease.release()
 
 
-async def test_operator_of_a_quorum_sees_and_breaks_its_readers(
+async def test_readers_on_quorum_can_be_shown_and_broken(
     nodes: QuorumNodes, cli: CliRunner
 ) -> None:
-    """Each on a majority of its own."""
     urls = nodes.urls[:3]
     at = [word for url in urls for word in ("--url", url)]
     async with LockClient.quorum(urls) as locks:

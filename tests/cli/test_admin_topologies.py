@@ -1,4 +1,4 @@
-"""`aiodlock ls`, `show`, `wait` and `break` on a cluster, over a quorum, and in a terminal."""
+"""Tests for `aiodlock ls`, `show`, `wait` and `break` on a cluster, a quorum and a terminal."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.servers.redis import LocalCluster, module_fixture
 
 pytestmark = pytest.mark.deep
 
-# A cluster
+# Redis Cluster
 
 
 @module_fixture
@@ -38,7 +38,7 @@ async def cluster() -> AsyncIterator[LocalCluster]:
         yield made
 
 
-async def test_operator_of_a_cluster_sees_and_breaks_what_any_primary_has(
+async def test_admin_commands_reach_every_cluster_primary(
     cluster: LocalCluster, cli: CliRunner
 ) -> None:
     """The URL of one node is enough."""
@@ -56,18 +56,18 @@ async def test_operator_of_a_cluster_sees_and_breaks_what_any_primary_has(
             await lease.release()
 
 
-async def test_operator_of_a_cluster_with_an_old_redis_py_is_told_which_it_needs(
+async def test_cluster_with_old_redis_py_reports_required_version(
     cluster: LocalCluster, cli: CliRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As a line, not as a traceback."""
+    """The error is a message, not a traceback."""
     monkeypatch.setattr(redis, "__version__", "7.4.1")
     told = await cli("ls", "--url", cluster.nodes[0].url)
     assert (told.code, told.out) == (ExitCode.SOFTWARE, "")
     assert "requires redis-py 8.0 or newer" in told.err
 
 
-async def test_run_on_a_cluster_locks_a_name_wherever_it_is(cluster: LocalCluster) -> None:
-    """By the URL of any node, as the other commands do; nothing stays."""
+async def test_run_acquires_lock_on_any_cluster_node(cluster: LocalCluster) -> None:
+    """The URL of any node works, and the key is removed afterwards."""
     owners = await cluster.get_slot_owners()
     for node in cluster.nodes:
         name = cluster.find_name_on_node(node, owners)
@@ -83,10 +83,8 @@ async def test_run_on_a_cluster_locks_a_name_wherever_it_is(cluster: LocalCluste
             assert await redis_servers.execute_command(node, "EXISTS", key) == 0
 
 
-async def test_ls_on_a_cluster_with_a_silent_primary_tells_what_the_others_have(
-    cluster: LocalCluster, cli: CliRunner
-) -> None:
-    """And which of them it did not hear."""
+async def test_ls_skips_unresponsive_cluster_primary(cluster: LocalCluster, cli: CliRunner) -> None:
+    """A warning names the unresponsive primary."""
     owners = await cluster.get_slot_owners()
     first, silent, _ = cluster.nodes
     name, lost = cluster.find_name_on_node(first, owners), cluster.find_name_on_node(silent, owners)
@@ -103,21 +101,21 @@ async def test_ls_on_a_cluster_with_a_silent_primary_tells_what_the_others_have(
     assert f"127.0.0.1:{silent.port} is unreachable" in told.err
 
 
-# A quorum
+# Quorum
 
 
 @pytest.fixture
 def of_three(
     nodes: QuorumNodes, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> CliRunner:
-    """Calls commands about the first three of the servers."""
+    """A CLI runner for a quorum of the first three servers."""
     return CliRunner(capsys, monkeypatch, *nodes.urls[:3])
 
 
-async def test_operator_of_a_quorum_sees_each_name_once_and_breaks_it_everywhere(
+async def test_quorum_lock_is_listed_once_and_broken_on_all_nodes(
     nodes: QuorumNodes, of_three: CliRunner
 ) -> None:
-    """What a majority has, with what each node says."""
+    """The output has the majority's view, and `show` adds the state of each node."""
     async with LockClient.quorum(nodes.urls[:3]) as locks:
         lease = await locks.lock("n", auto_extend=False).acquire()
 
@@ -138,10 +136,10 @@ async def test_operator_of_a_quorum_sees_each_name_once_and_breaks_it_everywhere
         await lease.release()
 
 
-async def test_operator_of_a_quorum_sees_past_dead_nodes(
+async def test_ls_and_show_tolerate_dead_quorum_minority(
     nodes: QuorumNodes, of_three: CliRunner
 ) -> None:
-    """What a majority has; and who is silent."""
+    """The output has the majority's view and identifies the unreachable node."""
     await nodes.set_value(KEY, f"{TOKEN_A}/1795992912345678", 0, 1)
     nodes.servers[2].kill()
     listed, shown = await of_three("ls"), await of_three("show", "n", "--json")
@@ -151,10 +149,10 @@ async def test_operator_of_a_quorum_sees_past_dead_nodes(
     assert [node["error"] is None for node in shown.json["nodes"]] == [True, True, False]
 
 
-async def test_operator_of_an_undecided_quorum_is_told(
+async def test_undecided_quorum_is_reported_as_unknown(
     nodes: QuorumNodes, of_three: CliRunner
 ) -> None:
-    """Who is silent may make a majority of what one of the others has: it is not free."""
+    """The unreachable node could complete a majority, so the lock must not be reported as free."""
     await nodes.set_value(KEY, f"{TOKEN_A}/1795992912345678", 0)
     nodes.servers[2].kill()
     assert (await of_three("show", "n", "--json")).json["held"] is None
@@ -163,8 +161,10 @@ async def test_operator_of_an_undecided_quorum_is_told(
     assert (await of_three("break", "n", "--yes")).code == 3
 
 
-async def test_operator_of_a_dead_quorum_gets_69(nodes: QuorumNodes, of_three: CliRunner) -> None:
-    """With what each node said."""
+async def test_admin_commands_exit_69_without_quorum_majority(
+    nodes: QuorumNodes, of_three: CliRunner
+) -> None:
+    """The error lists the nodes that failed."""
     for server in nodes.servers[1:3]:
         server.kill()
     for argv in (["ls"], ["show", "n"], ["wait", "n", "--wait", "0"], ["break", "n", "--yes"]):
@@ -174,11 +174,11 @@ async def test_operator_of_a_dead_quorum_gets_69(nodes: QuorumNodes, of_three: C
         assert told.err.count(f"redis://127.0.0.1:{nodes.servers[2].port}") == 1
 
 
-# In processes of their own
+# Subprocesses and terminals
 
 
 async def _collect_watch_output(url: str, word: str, *options: str) -> list[str]:
-    """The lines of a watching `ls`, which is told to end once *word* came three times."""
+    """Run `ls --watch` until `word` has appeared three times, and return its output lines."""
     watching = ("-m", "aiodlock", "ls", "--watch", "0.1", *options)
     async with PythonProcess(*watching, env={"AIODLOCK_URL": url}) as program:
         for _ in range(3):
@@ -188,7 +188,7 @@ async def _collect_watch_output(url: str, word: str, *options: str) -> list[str]
         return program.lines
 
 
-async def test_ls_watching_without_a_terminal_tells_block_after_block(
+async def test_ls_watch_prints_successive_listings_to_a_pipe(
     server: LockServer, locks: LockClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A pipe gets no escape sequences, even with FORCE_COLOR. SIGTERM exits with code 0."""
@@ -265,8 +265,8 @@ async def test_ls_watch_shows_names_literally_in_60_columns(
     assert names == [r"\e[31m", ":lock:", "[/x]", "n" * 7 + ellipsis]
 
 
-async def test_ls_watching_through_an_outage_goes_on(server: LockServer) -> None:
-    """It says that what it shows is old."""
+async def test_ls_watch_continues_through_outage(server: LockServer) -> None:
+    """During the outage, the screen shows that its data is stale."""
     async with PseudoTerminal(server.url, *WATCH_COMMAND) as terminal:
         await terminal.expect("state")
         server.kill()
@@ -281,10 +281,10 @@ async def test_ls_watching_through_an_outage_goes_on(server: LockServer) -> None
 @pytest.mark.parametrize(
     ("keys", "code", "is_held"), [(b"y\n", 0, False), (b"n\n", 1, True), (b"\x03", 130, True)]
 )
-async def test_break_in_a_terminal_asks_and_does_as_it_is_told(
+async def test_break_in_a_terminal_asks_for_confirmation(
     server: LockServer, locks: LockClient, keys: bytes, code: int, is_held: bool
 ) -> None:
-    """It shows what it would break, first; one Ctrl-C ends it."""
+    """The lock is shown before the prompt, and a single Ctrl-C aborts."""
     lease = await locks.lock("a", auto_extend=False).acquire()
     async with PseudoTerminal(server.url, *PROGRAM, "break", "a") as terminal:
         await terminal.expect("[y/N]")

@@ -1,4 +1,4 @@
-"""`aiodlock completion`."""
+"""Tests for `aiodlock completion`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`aiodlock demo`: how it judges a history, and the command as a process."""
+"""Tests for `aiodlock demo`: its history checks, and the command as a subprocess."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ from tests.support.processes.cli_run import is_alive
 def make_interval(
     enter: float, leave: float, token: int | None = None, *, killed: bool = False
 ) -> Interval:
-    """A stay from second *enter* to second *leave*."""
+    """Build an interval from times in seconds."""
     return Interval(0, round(enter * NS_PER_S), round(leave * NS_PER_S), token, killed)
 
 
-def test_overlaps_name_each_entry_that_found_somebody_inside() -> None:
-    """In whichever order the history comes; a hand-over at one instant is none."""
+def test_find_overlaps_reports_each_entry_while_lock_was_held() -> None:
+    """The order of the history is irrelevant, and intervals that only touch do not overlap."""
     long, first, second = make_interval(0, 10), make_interval(1, 2), make_interval(3, 4)
     assert find_overlaps([second, first, long]) == [(long, first), (long, second)]
     assert find_overlaps([make_interval(0, 1), make_interval(1, 2), make_interval(3, 4)]) == []
@@ -50,10 +50,10 @@ def test_overlaps_name_each_entry_that_found_somebody_inside() -> None:
 @pytest.mark.parametrize(
     ("tokens", "wrong"), [((3, 7, 8), 0), ((3, 3), 1), ((3, 2, 4), 1), ((3, None, 4), 1), ((), 0)]
 )
-def test_out_of_order_names_neighbours_that_do_not_grow(
+def test_find_out_of_order_reports_non_increasing_tokens(
     tokens: tuple[int | None, ...], wrong: int
 ) -> None:
-    """A missing token is as bad as a repeated one."""
+    """A missing token counts as out of order, like a repeated one."""
     history = [make_interval(at, at + 0.5, token) for at, token in enumerate(tokens)]
     assert len(find_out_of_order(history[::-1])) == wrong
 
@@ -71,8 +71,8 @@ CORRECT_HISTORY = (
 )
 
 
-def test_rows_say_what_was_seen() -> None:
-    """Of one who is stuck, one that lets two in, one that is a lock."""
+def test_result_row_summarizes_history() -> None:
+    """Covers a lock that is never released, one that allows overlaps, and a correct one."""
     rows = [
         [cell.text for cell in build_result_row("x", history)[1:]]
         for history in (NEVER_RELEASED_HISTORY, OVERLAPPING_HISTORY, CORRECT_HISTORY)
@@ -98,34 +98,34 @@ def test_rows_say_what_was_seen() -> None:
             OVERLAPPING_HISTORY,
             (*CORRECT_HISTORY, make_interval(3.5, 5, 4)),
             False,
-        ),  # Two inside.
+        ),  # Two holders overlap.
         (
             NEVER_RELEASED_HISTORY,
             OVERLAPPING_HISTORY,
             (*CORRECT_HISTORY, make_interval(5, 6, 3)),
             False,
-        ),  # A token twice.
+        ),  # A token is repeated.
         (
             NEVER_RELEASED_HISTORY,
             OVERLAPPING_HISTORY,
             CORRECT_HISTORY[:1],
             False,
-        ),  # Nobody went on.
+        ),  # No worker took over.
         (
             NEVER_RELEASED_HISTORY,
             OVERLAPPING_HISTORY,
             (CORRECT_HISTORY[0], CORRECT_HISTORY[2]),
             False,
-        ),  # No job outlasted the ttl.
+        ),  # No job outlasted the TTL.
     ],
 )
-def test_run_is_as_promised_if_only_the_locks_made_by_hand_fail(
+def test_outcome_is_expected_only_if_just_the_naive_locks_fail(
     no_expiry: tuple[Interval, ...],
     unchecked: tuple[Interval, ...],
     ours: tuple[Interval, ...],
     is_well: bool,
 ) -> None:
-    """If the judge finds nothing wrong with those, it may be blind."""
+    """The naive locks are negative controls: if they pass, the checks may be broken."""
     assert (
         is_expected_outcome(
             build_result_row("", no_expiry),
@@ -147,14 +147,13 @@ def test_run_is_as_promised_if_only_the_locks_made_by_hand_fail(
         (("demo",), 69, "AIODLOCK_SERVER"),
     ],
 )
-def test_demo_that_cannot_begin_says_why(
+def test_demo_reports_startup_error_without_traceback(
     argv: tuple[str, ...],
     code: int,
     words: str,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A sentence, no traceback."""
     monkeypatch.setenv("AIODLOCK_SERVER", "/nowhere/redis-server")
     assert run_main(*argv) == code
     out, err = capsys.readouterr()
@@ -164,8 +163,8 @@ def test_demo_that_cannot_begin_says_why(
 
 
 @pytest.mark.deep
-def test_demo_shows_what_it_promises(server: LockServer) -> None:
-    """Two naive locks that fail, ours that does not; and it leaves no key on a user's server."""
+def test_demo_shows_naive_locks_failing_and_aiodlock_passing(server: LockServer) -> None:
+    """The demo also leaves no keys on a server that the user provides."""
     done = subprocess.run(
         [*PROGRAM, "demo", "--url", server.url], capture_output=True, text=True, check=False
     )
@@ -189,14 +188,14 @@ def test_demo_shows_what_it_promises(server: LockServer) -> None:
     ],
     ids=["Ctrl-C", "SIGTERM", "SIGKILL"],
 )
-async def test_demo_that_is_ended_leaves_nothing(
+async def test_interrupted_demo_cleans_up(
     end: Callable[[PseudoTerminal], None],
     code: int,
     words: str,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """No process; and no file, unless it was killed."""
+    """No process survives, and temporary files remain only after SIGKILL."""
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     async with PseudoTerminal("", *PROGRAM, "demo") as demo:
         await demo.expect("holding")
@@ -244,7 +243,7 @@ async def test_demo_succeeds_after_a_pause_longer_than_the_ttl(server: LockServe
 
 
 @pytest.mark.deep
-def test_demo_whose_reader_goes_away_ends_quietly() -> None:
+def test_demo_exits_quietly_on_broken_pipe() -> None:
     """As in `aiodlock demo | head -1`."""
     pipe = subprocess.PIPE
     with subprocess.Popen([*PROGRAM, "demo"], stdout=pipe, stderr=pipe, text=True) as process:
@@ -256,7 +255,7 @@ def test_demo_whose_reader_goes_away_ends_quietly() -> None:
 
 
 def list_session_processes(leader: int) -> list[int]:
-    """The living processes of the session that *leader* began."""
+    """Return the live processes in the session of `leader`."""
     found = []
     for path in Path("/proc").glob("[0-9]*"):
         with suppress(ProcessLookupError):

@@ -1,4 +1,4 @@
-"""`aiodlock doctor` without a server: from facts to findings, to a page, to a screen."""
+"""Tests for `aiodlock doctor` that need no server: checks, parsing, documentation and output."""
 
 from __future__ import annotations
 
@@ -60,12 +60,12 @@ used_memory:500000
 valkey_version:9.1.2
 """
 
-# A fault, or what is nearly one.
+# Modifies healthy facts to introduce a problem, or a near miss.
 FactsMutator = Callable[[ServerFacts], Any]
 
 
 def make_healthy_facts(address: str = "redis://good:6379") -> ServerFacts:
-    """What a server without any fault tells."""
+    """Return the facts of a server that has no problems."""
     facts = ServerFacts(
         address=address,
         info=parse_info(HEALTHY_INFO),
@@ -99,7 +99,7 @@ def make_changed_facts(*changes: FactsMutator) -> ServerFacts:
 
 
 def get_finding_kinds(*changes: FactsMutator, is_node: bool = False) -> set[str]:
-    """The kinds that are found after *changes*."""
+    """Return the kinds of findings for a healthy server after applying `changes`."""
     return {
         finding.kind.id
         for finding in build_findings(
@@ -113,7 +113,7 @@ def with_info(**values: str) -> FactsMutator:
 
 
 def with_config(**values: str) -> FactsMutator:
-    """`GET_CONFIG GET` says so; `_` stands for `-`."""
+    """Override `CONFIG GET` results. Underscores in the names become hyphens."""
     settings = {key.replace("_", "-"): value for key, value in values.items()}
     return lambda facts: facts.config.update(settings)
 
@@ -127,7 +127,7 @@ def with_fields(**values: Any) -> FactsMutator:
 
 
 def with_probe_error(trouble: str) -> FactsMutator:
-    """It could not be asked."""
+    """Simulate a server that could not be queried."""
     return with_fields(failure=(trouble, "words"))
 
 
@@ -160,7 +160,7 @@ def with_orphaned_keys(**odd: Any) -> FactsMutator:
 
 NO_CHANGE: FactsMutator = combine()
 
-# By kind: what shows it, and what comes near but does not.
+# For each kind of finding: a change that triggers it, and a near miss that does not.
 CASES: dict[str, tuple[FactsMutator, FactsMutator]] = {
     "unreachable": (with_probe_error("unreachable"), with_probe_error("busy")),
     "not-redis": (with_probe_error("not-redis"), with_probe_error("login")),
@@ -256,14 +256,14 @@ CASES: dict[str, tuple[FactsMutator, FactsMutator]] = {
 
 
 @pytest.mark.parametrize("kind", CASES)
-def test_findings_name_a_fault_and_not_what_is_nearly_one(kind: str) -> None:
+def test_check_reports_problem_but_not_near_miss(kind: str) -> None:
     shows, does_not = CASES[kind]
     assert kind in get_finding_kinds(shows)
     assert kind not in get_finding_kinds(does_not)
 
 
-def test_findings_of_a_good_server_are_all_ok() -> None:
-    """One for each check of a single server; the text says what is promised."""
+def test_healthy_server_has_only_ok_findings() -> None:
+    """Each single-server check produces one finding with a description."""
     found = build_findings(run_checks(make_healthy_facts(), PLAN))
     assert get_worst_severity(found) is Severity.OK
     assert [one.kind.id for one in found] == [
@@ -272,8 +272,8 @@ def test_findings_of_a_good_server_are_all_ok() -> None:
     assert all(one.text and one.address == "redis://good:6379" for one in found)
 
 
-def test_findings_of_what_was_not_seen_guess_nothing() -> None:
-    """Neither a fault nor a promise; nor by half a fact: an append-only file without its fsync."""
+def test_checks_do_not_guess_unavailable_facts() -> None:
+    """Partial facts, such as AOF enabled with an unknown fsync policy, produce no finding either."""
     facts = ServerFacts(
         "x", unavailable={"INFO": "NOPERM", "CONFIG GET": "NOPERM", "SCAN": "NOPERM"}
     )
@@ -288,8 +288,8 @@ def test_findings_of_what_was_not_seen_guess_nothing() -> None:
     assert "snapshot settings unknown" in text
 
 
-def test_findings_are_judged_by_the_ttl() -> None:
-    """What is quick for half a minute is slow for half a second."""
+def test_latency_severity_depends_on_ttl() -> None:
+    """A latency that is fine for a TTL of 30 s is too high for a TTL of 0.5 s."""
     facts = make_changed_facts(with_fields(latencies_s=[0.06]))
     assert (
         get_worst_severity(build_findings(run_checks(facts, DiagnosticsConfig(ttl=30))))
@@ -305,11 +305,11 @@ def test_findings_are_judged_by_the_ttl() -> None:
     )
 
 
-# Between the nodes of a quorum
+# Quorum checks
 
 
 def make_quorum_facts(*changes: FactsMutator, count: int = 3) -> list[ServerFacts]:
-    """So many good ones, the first of them with these changes."""
+    """Return facts for `count` healthy nodes, applying the Nth change to the Nth node."""
     made = [make_healthy_facts(f"redis://node-{number}:6379") for number in range(count)]
     for node, change in zip(made, changes, strict=False):
         change(node)
@@ -318,7 +318,7 @@ def make_quorum_facts(*changes: FactsMutator, count: int = 3) -> list[ServerFact
 
 FIRST_NODE_URL = "redis://node-0:6379"
 
-# By kind: nodes that show it, and nodes that nearly do.
+# For each kind of finding: nodes that trigger it, and a near miss that does not.
 UNREACHABLE = with_probe_error("unreachable")
 
 QUORUM_CASES: dict[str, tuple[list[ServerFacts], list[ServerFacts]]] = {
@@ -352,13 +352,13 @@ QUORUM_CASES: dict[str, tuple[list[ServerFacts], list[ServerFacts]]] = {
 
 
 @pytest.mark.parametrize("kind", QUORUM_CASES)
-def test_findings_between_nodes_name_a_fault_and_not_what_is_nearly_one(kind: str) -> None:
+def test_quorum_check_reports_problem_but_not_near_miss(kind: str) -> None:
     shows, does_not = QUORUM_CASES[kind]
     assert kind in {one.kind.id for one in build_findings(run_quorum_checks(shows))}
     assert kind not in {one.kind.id for one in build_findings(run_quorum_checks(does_not))}
 
 
-def test_findings_between_good_nodes_say_what_they_bear() -> None:
+def test_quorum_finding_states_fault_tolerance() -> None:
     (found,) = build_findings(run_quorum_checks(make_quorum_facts(count=5)))
     assert (found.kind.severity, found.text) == (Severity.OK, "5 nodes; 2 can fail")
     (found,) = build_findings(run_quorum_checks(make_quorum_facts(UNREACHABLE, count=5)))
@@ -366,8 +366,8 @@ def test_findings_between_good_nodes_say_what_they_bear() -> None:
 
 
 @pytest.mark.parametrize("sync", ["everysec", "no", None])
-def test_findings_of_a_node_that_may_forget_ask_for_a_delay(sync: str | None) -> None:
-    """Where a single server would be told to keep more."""
+def test_non_durable_quorum_node_needs_restart_delay(sync: str | None) -> None:
+    """A single server would get a persistence finding instead."""
     change = with_info(aof_enabled="0") if sync is None else with_config(appendfsync=sync)
     assert "restart-delay" in get_finding_kinds(change, is_node=True)
     assert not {"aof-disabled", "fsync-no", "fsync-everysec"} & get_finding_kinds(
@@ -377,20 +377,20 @@ def test_findings_of_a_node_that_may_forget_ask_for_a_delay(sync: str | None) ->
     assert "restart-delay" not in get_finding_kinds(NO_CHANGE, is_node=True)
 
 
-def test_findings_of_a_node_leave_out_what_a_quorum_has_not() -> None:
-    """No failover and no messages; but a replica takes no votes."""
+def test_quorum_node_skips_inapplicable_checks() -> None:
+    """Failover and Pub/Sub do not apply to quorum nodes, but a replica still cannot vote."""
     found = get_finding_kinds(with_replica(), with_fields(message_error="refused"), is_node=True)
     assert not {"failover", "async-replication", "no-notifications"} & found
     assert "replica" in get_finding_kinds(with_info(role="slave"), is_node=True)
 
 
-# Kinds, and the page that explains them
+# Finding kinds and their documentation
 
 
-def test_kinds_each_have_a_case_and_a_section_of_the_page() -> None:
-    """Whoever adds a kind adds what shows it, and what does not; one that went leaves the page."""
+def test_every_finding_kind_is_tested_and_documented() -> None:
+    """A new kind needs a test case and a section, and a removed kind must lose its section."""
     bad = {id_ for id_, kind in FINDING_KINDS.items() if kind.severity is not Severity.OK}
-    # The tests of those stores have their cases.
+    # These kinds are covered by the tests of each backend.
     of_stores = {id_ for id_ in bad if id_.startswith(("postgres-", "etcd-", "zookeeper-"))}
     assert bad == {*CASES, *QUORUM_CASES, "restart-delay", "refused", *of_stores}
     general = {"severities", "exit-codes", "json-output", "effect-on-the-server"}
@@ -398,7 +398,7 @@ def test_kinds_each_have_a_case_and_a_section_of_the_page() -> None:
 
 
 def _parse_page_sections() -> dict[str, str]:
-    """The page, by the anchor of each heading."""
+    """Return the sections of the reference page, keyed by heading anchor."""
     parts = re.split(r"^##+ (.+)$", PAGE.read_text(), flags=re.MULTILINE)
     anchors = [re.sub(r"[^a-z0-9]+", "-", part.lower()).strip("-") for part in parts[1::2]]
     return dict(zip(anchors, parts[2::2], strict=True))
@@ -406,7 +406,7 @@ def _parse_page_sections() -> dict[str, str]:
 
 @pytest.mark.parametrize("id_", FINDING_KINDS)
 def test_page_explains_every_kind_under_its_anchor(id_: str) -> None:
-    """With the same why and remedy as the command, word for word."""
+    """The page must repeat the command's explanation and remedy word for word."""
     kind = FINDING_KINDS[id_]
     section = " ".join(_parse_page_sections()[id_].split())
     assert kind.why in section
@@ -415,11 +415,11 @@ def test_page_explains_every_kind_under_its_anchor(id_: str) -> None:
         assert f"**{kind.severity}**" in section
 
 
-# What is read
+# Parsing
 
 
-def test_lines_of_info_are_read_as_they_stand() -> None:
-    """Headings are none, an id of digits stays one; a word, or what was not seen, is no number."""
+def test_info_values_are_parsed_as_strings() -> None:
+    """Headings are skipped and IDs stay strings. Non-numeric or missing values give None."""
     told = parse_info("# Server\r\nrun_id:00e1\r\nos:Linux: x\r\n\r\n")
     assert told == {"run_id": "00e1", "os": "Linux: x"}
     facts = ServerFacts("x", info={"a": "1.5", "b": "yes"}, config={"c": "2"}, cluster={"d": "3"})
@@ -443,13 +443,15 @@ def test_lines_of_info_are_read_as_they_stand() -> None:
         (OSError("no route"), False, "unreachable"),
     ],
 )
-def test_trouble_is_told_by_the_error(error: Exception, has_answered: bool, kind: str) -> None:
-    """Who hangs up in the middle has shown before that it is a Redis."""
+def test_classify_error_maps_exception_to_finding_kind(
+    error: Exception, has_answered: bool, kind: str
+) -> None:
+    """A server that disconnects after it has responded is known to be Redis."""
     assert classify_error(error, has_responded=has_answered)[0] == kind
 
 
-def test_amounts_are_said_as_people_do() -> None:
-    """Never with an exponent."""
+def test_durations_and_sizes_are_human_readable() -> None:
+    """The output never uses scientific notation."""
     assert [format_seconds(s) for s in (0.0000213, 0.00996, 0.0999, 0.9999, 1, 59.96)] == [
         *("0.021 ms", "10 ms", "100 ms", "1000 ms", "1.0 s", "60.0 s")
     ]
@@ -458,7 +460,7 @@ def test_amounts_are_said_as_people_do() -> None:
     ] == [*("0 B", "0.976 kB", "1.5 kB", "100 MB", "5 GB", "3072 GB")]
 
 
-# What is shown
+# Output
 
 
 def collect_findings(*changes: FactsMutator) -> list[Finding]:
@@ -489,7 +491,7 @@ def test_text_fits_into_80_columns_with_the_worst_first(monkeypatch: pytest.Monk
 
 
 def test_text_of_several_servers_explains_a_kind_once() -> None:
-    """A table for each, one why, and where it was found; where all is well it says so."""
+    """Each server gets its own table, and the explanation lists the affected servers."""
     text = format_text(
         collect_findings(with_config(timeout="5"), with_config(timeout="5")), PLAN, use_color=False
     )
@@ -503,7 +505,7 @@ def test_text_of_several_servers_explains_a_kind_once() -> None:
     )
 
 
-def test_json_has_every_finding_with_its_reasons() -> None:
+def test_json_includes_explanation_and_remedy_for_every_finding() -> None:
     found = [
         *collect_findings(with_config(timeout="5")),
         *build_findings(run_quorum_checks(make_quorum_facts(count=4))),
@@ -538,8 +540,8 @@ def test_json_has_every_finding_with_its_reasons() -> None:
         (["unreachable", "not-redis", None], ["unreachable"], 69),
     ],
 )
-def test_exit_code_goes_by_the_worst(troubles: list[Any], kinds: list[str], code: int) -> None:
-    """69 only where no lock could be had, for nobody answers."""
+def test_exit_code_reflects_worst_finding(troubles: list[Any], kinds: list[str], code: int) -> None:
+    """The exit code is 69 only if too few servers respond for any lock to be acquired."""
     facts = [ServerFacts("x", failure=trouble and (trouble, "words")) for trouble in troubles]
     findings = [Finding(FINDING_KINDS[kind], "seen") for kind in kinds]
     assert compute_exit_code(findings, is_reachable=has_reachable_majority(facts)) == code
@@ -554,10 +556,10 @@ def test_exit_code_goes_by_the_worst(troubles: list[Any], kinds: list[str], code
         (["--prefix", "a{b}", "--url", "redis://localhost"], "without { and }"),
     ],
 )
-def test_doctor_with_bad_options_exits_64_and_says_what_is_allowed(
+def test_doctor_exits_64_on_invalid_options(
     argv: list[str], word: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Never 1 or 2, which are findings."""
+    """Exit codes 1 and 2 are reserved for findings."""
     monkeypatch.delenv("AIODLOCK_URL", raising=False)
     assert run_main("doctor", *argv) == 64
     assert word in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""`aiodlock run_doctor` on real servers: each fault is named, and a good server shows none."""
+"""Tests for `aiodlock doctor` against real servers, both healthy and misconfigured."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ ROOT = Path(__file__).parents[2]
 
 
 class DoctorResult:
-    """What the command said: its exit code, all of its output, and by kind what was seen."""
+    """The exit code and JSON output of `doctor`, with its findings indexed by kind."""
 
     def __init__(self, code: int, output: str) -> None:
         self.code, self.output = code, output
@@ -60,13 +60,13 @@ class DoctorResult:
 
 
 async def run_doctor(*urls: str, plan: DiagnosticsConfig = LONG_TIMEOUT_PLAN) -> DoctorResult:
-    """What it finds there; in this process, for most of a run is the start of a Python."""
+    """Run the diagnostics in this process, which avoids the cost of starting Python."""
     found, code = await run_diagnostics(urls, plan)
     return DoctorResult(code, format_json(found, plan, code))
 
 
 async def get_findings_by_kind(url: str) -> dict[str, str]:
-    """By kind, what it finds there, ok or not."""
+    """Return the text of every finding for one server, including OK findings, by kind."""
     return {
         one.kind.id: one.text
         for one in build_findings(
@@ -76,7 +76,7 @@ async def get_findings_by_kind(url: str) -> dict[str, str]:
 
 
 async def run_doctor_process(*argv: str, **environment: str) -> tuple[int, str, str]:
-    """The command, as a process of its own: its exit code, stdout and stderr."""
+    """Run the command in a subprocess. Return the exit code, stdout and stderr."""
     program = PythonProcess("-m", "aiodlock", "doctor", *argv, env=environment, stderr=PIPE)
     async with program:
         out, err = await program.process.communicate()
@@ -85,7 +85,7 @@ async def run_doctor_process(*argv: str, **environment: str) -> tuple[int, str, 
 
 
 def healthy_server(*options: str) -> LockServer:
-    """One without a fault but those of *options*."""
+    """Return a server that has no problems other than those caused by `options`."""
     return lock_server(*DURABLE_OPTIONS, *options)
 
 
@@ -94,15 +94,15 @@ async def list_keys(server: LockServer) -> list[str]:
 
 
 async def has_replication_field(server: LockServer, field: str, value: object) -> bool:
-    """Whether it says so about its replication."""
+    """Return whether `field` in `INFO replication` equals `value`."""
     return bool((await redis_servers.get_info(server, "replication")).get(field) == value)
 
 
-# A good server, and what doctor does to it
+# Healthy servers and side effects
 
 
-async def test_good_server_shows_no_fault_and_is_left_as_it_was() -> None:
-    """Exit code 0; no setting has changed, no key is left, and nothing that burdens was sent."""
+async def test_healthy_server_passes_and_is_not_modified() -> None:
+    """`doctor` changes no setting, leaves no key and sends no expensive command."""
     async with healthy_server() as server:
         before = await execute_command(server, "CONFIG", "GET", "*")
         code, out, err = await run_doctor_process("--json", "--url", server.url)
@@ -118,10 +118,10 @@ async def test_good_server_shows_no_fault_and_is_left_as_it_was() -> None:
         assert not {"cmdstat_keys", "cmdstat_config|set", "cmdstat_monitor"} & used.keys()
 
 
-async def test_key_of_a_doctor_that_is_cut_off_does_not_stay(
+async def test_probe_key_is_removed_after_connection_loss(
     server: LockServer, redis: Redis, proxy: ChaosProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is deleted although the answer was lost; and where that fails too, its ttl ends it."""
+    """The key is deleted even if a reply is lost. If the deletion also fails, the key expires."""
     lost = proxy.drop_replies(1, b"PX", close=True)
     facts = await collect_facts(proxy.url, LONG_TIMEOUT_PLAN)
     assert (lost.hits, facts.failure is not None) == (1, True)
@@ -137,8 +137,8 @@ async def test_key_of_a_doctor_that_is_cut_off_does_not_stay(
     assert 0 < await redis.pttl(key) <= 5000
 
 
-async def test_locks_in_use_are_no_leftovers() -> None:
-    """Held by one or several, waited for, released: every key of theirs is as it should be."""
+async def test_locks_in_use_are_not_reported_as_leftovers() -> None:
+    """Covers exclusive, shared, contended and released locks."""
     async with (
         healthy_server() as server,
         redis_servers.admin_client(server) as redis,
@@ -155,7 +155,7 @@ async def test_locks_in_use_are_no_leftovers() -> None:
     assert told.ok["cleanup"].startswith("11 keys")
 
 
-# Bad servers
+# Misconfigured servers
 
 
 CACHE_OPTIONS = (
@@ -185,14 +185,14 @@ CACHE_FINDINGS = {
             1,
             {"no-notifications": "unknown command"},
         ),
-        # Whatever else it answers. Unless it is told not to, redis-py may go without by itself.
+        # The test sets protocol=3, because redis-py might otherwise connect without HELLO.
         ((*DURABLE_OPTIONS, "--rename-command", "HELLO", ""), 2, {"resp2-only": "HELLO"}),
     ],
 )
-async def test_fault_of_a_server_is_named(
+async def test_misconfiguration_is_reported(
     options: tuple[str, ...], code: int, shows: dict[str, str]
 ) -> None:
-    """By what was seen, and by the write that it refuses."""
+    """The findings come from the server's settings and from a test write."""
     async with lock_server(*options) as server:
         told = await run_doctor(f"{server.url}?protocol=3")
         older = await run_doctor(f"{server.url}?protocol=2")
@@ -201,8 +201,7 @@ async def test_fault_of_a_server_is_named(
     assert "resp2-only" not in older.kinds
 
 
-async def test_primary_and_replica_under_sentinels_are_told_apart() -> None:
-    """The primary can be cut off; the replica takes no writes; a Sentinel keeps no locks."""
+async def test_primary_replica_and_sentinel_get_distinct_findings() -> None:
     async with redis_servers.start_sentinels() as watched:
         primary, replica, sentinel = await asyncio.gather(
             run_doctor((await watched.get_master()).url),
@@ -224,8 +223,8 @@ async def test_primary_and_replica_under_sentinels_are_told_apart() -> None:
     assert (sentinel.code, sentinel.kinds) == (2, {"sentinel"})
 
 
-async def test_primary_without_the_replicas_that_it_needs_is_named() -> None:
-    """It refuses all writes; and one that has just come is behind."""
+async def test_primary_with_too_few_replicas_is_reported() -> None:
+    """The primary rejects all writes, and a replica that has just connected is lagging."""
     options = ("--min-replicas-to-write", "1", "--repl-diskless-sync-delay", "60")
     async with healthy_server(*options) as primary:
         alone = await run_doctor(primary.url)
@@ -238,8 +237,8 @@ async def test_primary_without_the_replicas_that_it_needs_is_named() -> None:
     assert "wait_bgsave" in behind.bad["replica-lag"]
 
 
-async def test_cluster_that_is_whole_shows_no_fault() -> None:
-    """Any of its primaries, with a key in a slot of its own; a replica says what it is."""
+async def test_fully_covered_cluster_passes_cluster_check() -> None:
+    """Each primary is probed with a key in one of its own slots. A replica is reported as such."""
     async with redis_servers.start_cluster(replicas=True) as cluster:
         told = [await run_doctor(node.url) for node in cluster.nodes[:NODES]]
         replica = await run_doctor((await cluster.get_replica(0)).url)
@@ -250,8 +249,8 @@ async def test_cluster_that_is_whole_shows_no_fault() -> None:
     assert (replica.code, replica.kinds) == (2, {"aof-disabled", "single-cluster-node", "replica"})
 
 
-async def test_cluster_with_an_uncovered_slot_is_named() -> None:
-    """One slot of 16384 that is nobody's stops all of it, by the server's default."""
+async def test_uncovered_cluster_slot_is_reported() -> None:
+    """By default, one unassigned slot takes the whole cluster down."""
     async with healthy_server("--cluster-enabled", "yes") as server:
         await execute_command(server, "CLUSTER", "ADDSLOTS", *range(16383))
         told = await run_doctor(server.url)
@@ -260,11 +259,11 @@ async def test_cluster_with_an_uncovered_slot_is_named() -> None:
     assert "CLUSTERDOWN" in told.bad["writes-rejected"]
 
 
-# What this user may do
+# Permissions
 
 
-async def test_user_with_the_least_permissions_shows_no_fault(server: LockServer) -> None:
-    """What such a one may not ask is said, and not guessed."""
+async def test_user_with_minimal_permissions_passes(server: LockServer) -> None:
+    """Facts that the user may not read are reported as unavailable."""
     async with create_acl_user(server, *MINIMAL_PERMISSIONS) as somebody:
         told = await run_doctor(somebody.url(server))
     assert (told.code, told.kinds) == (0, {"check-skipped"})
@@ -282,8 +281,8 @@ FINDING_BY_MISSING_PERMISSION = dict.fromkeys(MINIMAL_PERMISSIONS, "missing-perm
 
 
 @pytest.mark.parametrize("missing", FINDING_BY_MISSING_PERMISSION)
-async def test_user_without_one_permission_is_told_which(server: LockServer, missing: str) -> None:
-    """Each of the least that a lock needs; and nothing is left behind."""
+async def test_each_missing_permission_is_reported(server: LockServer, missing: str) -> None:
+    """The probe also leaves no keys behind."""
     rules = [rule for rule in MINIMAL_PERMISSIONS if rule != missing]
     async with create_acl_user(server, *rules) as somebody:
         found = await get_findings_by_kind(somebody.url(server))
@@ -297,8 +296,8 @@ async def test_user_without_one_permission_is_told_which(server: LockServer, mis
     assert await list_keys(server) == []
 
 
-async def test_user_without_scripts_or_a_database_is_told(server: LockServer) -> None:
-    """What administrators like to take away; any other database than 0 needs `+select`."""
+async def test_denied_scripting_and_select_are_reported(server: LockServer) -> None:
+    """Administrators often disable scripting. Any database other than 0 requires `+select`."""
     async with create_acl_user(server, "+@all", "~*", "&*", "-@scripting") as somebody:
         told = await run_doctor(somebody.url(server))
     assert (told.code, told.bad["missing-permissions"]) == (2, "missing: +eval +evalsha")
@@ -308,8 +307,8 @@ async def test_user_without_scripts_or_a_database_is_told(server: LockServer) ->
     assert "select" in told.bad["login"]
 
 
-async def test_user_of_a_cluster_is_told_what_a_cluster_needs() -> None:
-    """The map of slots; and `ASKING`, without which a move is waited out."""
+async def test_missing_cluster_permissions_are_reported() -> None:
+    """A cluster client needs the slot map, and needs `ASKING` to work during a slot migration."""
     async with healthy_server("--cluster-enabled", "yes") as server:
         await execute_command(server, "CLUSTER", "ADDSLOTS", *range(16384))
         await wait_until(lambda: _is_cluster_ok(server))
@@ -327,11 +326,11 @@ async def _is_cluster_ok(server: LockServer) -> bool:
     return "cluster_state:ok" in await execute_command(server, "CLUSTER", "INFO")
 
 
-# Messages, clock, speed
+# Pub/Sub, clocks and latency
 
 
-async def test_server_without_messages_or_speed_is_named(proxy: ChaosProxy) -> None:
-    """Its scripts take more than a tenth of the TTL."""
+async def test_lost_messages_and_high_latency_are_reported(proxy: ChaosProxy) -> None:
+    """The delay makes scripts take more than a tenth of the TTL."""
     proxy.drop_messages()
     assert (
         "not received"
@@ -343,8 +342,10 @@ async def test_server_without_messages_or_speed_is_named(proxy: ChaosProxy) -> N
     assert (told.code, "slow" in told.bad) == (1, True)
 
 
-async def test_wrong_clock_is_named(server: LockServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By ours, which is set here, and by a second reading after everything else."""
+async def test_clock_offset_and_clock_step_are_reported(
+    server: LockServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The test shifts the local clock. A second reading at the end detects a clock step."""
     monkeypatch.setattr(_doctor_collect, "wall_clock", lambda: time.time() + 60)
     assert re.fullmatch(
         r"(59|60)\.\d s behind the local clock",
@@ -362,7 +363,7 @@ async def test_wrong_clock_is_named(server: LockServer, monkeypatch: pytest.Monk
     assert re.fullmatch(r"jumped by (59|60)\.\d s during the check", found["clock-step"])
 
 
-async def test_command_that_kept_the_server_busy_is_named_without_its_arguments() -> None:
+async def test_slow_command_is_reported_without_its_arguments() -> None:
     async with healthy_server("--enable-debug-command", "yes") as server:
         await execute_command(server, "DEBUG", "SLEEP", "1.1")
         await execute_command(server, "CONFIG", "SET", "slowlog-log-slower-than", 0)
@@ -376,8 +377,10 @@ async def test_command_that_kept_the_server_busy_is_named_without_its_arguments(
     assert "a-secret" not in told.output
 
 
-async def test_dripping_server_is_left(proxy: ChaosProxy, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It answers each question in time, but there is none for all; what was seen is told."""
+async def test_collection_stops_at_overall_time_limit(
+    proxy: ChaosProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each request succeeds, but the overall time limit runs out. Partial facts are kept."""
     # On the doctor's clock, every request takes a second.
     clock = SimpleNamespace(monotonic=proxy.requests.total)
     monkeypatch.setattr(_doctor_connection, "time", clock)
@@ -386,11 +389,11 @@ async def test_dripping_server_is_left(proxy: ChaosProxy, monkeypatch: pytest.Mo
     assert "timed out" in facts.unavailable
 
 
-# What is left under the prefix
+# Leftover keys
 
 
-async def test_leftovers_are_named(redis: Redis, server: LockServer) -> None:
-    """Each oddity once, and nothing of another prefix, whatever characters it has."""
+async def test_leftover_keys_are_reported(redis: Redis, server: LockServer) -> None:
+    """Each problem is reported once, and keys under other prefixes are ignored."""
     await redis.rpush("aiodlock:{a-list}", "x")
     await redis.zadd("aiodlock:{dead}:queue", {"w:1": 1})
     await redis.zadd("aiodlock:{dead}:alive", {"w:1": 1})
@@ -399,7 +402,7 @@ async def test_leftovers_are_named(redis: Redis, server: LockServer) -> None:
     await redis.set("aiodlock:{foreign}", "a-secret-of-redis-py", px=60_000)
     for key in ("aiodlock:stray", "aiodlock:{odd}:gone"):
         await redis.set(key, "x", px=60_000)
-    # As a name `100%` would be written in another way.
+    # `{100%}` is not a lock key, because aiodlock would escape the percent sign.
     for key in ("aiodlock:{no-ttl}", "aiodlock:{100%}", "another:{no-ttl}"):
         await redis.set(key, "x")
     told = await run_doctor(server.url)
@@ -417,8 +420,7 @@ async def test_leftovers_are_named(redis: Redis, server: LockServer) -> None:
     assert len(await list_keys(server)) == 9
 
 
-async def test_prefix_with_signs_means_itself(redis: Redis, server: LockServer) -> None:
-    """`*` and `[` are no patterns."""
+async def test_glob_characters_in_prefix_are_literal(redis: Redis, server: LockServer) -> None:
     await redis.set("a*[x]:{one}", "x")
     await redis.set("abc[x]:{two}", "x")
     _, out, _ = await run_doctor_process("--json", "--url", server.url, "--prefix", "a*[x]:")
@@ -426,7 +428,7 @@ async def test_prefix_with_signs_means_itself(redis: Redis, server: LockServer) 
     assert no_ttl["seen"] == "1 key without a TTL: a*[x]:{one}"
 
 
-async def test_doctor_says_that_there_are_more_keys(redis: Redis, server: LockServer) -> None:
+async def test_incomplete_key_scan_is_reported(redis: Redis, server: LockServer) -> None:
     async with redis.pipeline(transaction=False) as pipe:
         for number in range(2100):
             pipe.set(f"aiodlock:{{{number}}}:fence", "1", px=60_000)
@@ -435,11 +437,11 @@ async def test_doctor_says_that_there_are_more_keys(redis: Redis, server: LockSe
     assert told.bad["incomplete-scan"] == "scan stopped after 2000 keys"
 
 
-# Who cannot be asked
+# Connection and login failures
 
 
-async def test_wrong_password_is_named_and_not_shown() -> None:
-    """Refused by the server, so not unreachable; nor is a right one shown."""
+async def test_wrong_password_is_reported_but_not_printed() -> None:
+    """It is a login failure, not an unreachable server. The correct password is hidden too."""
     async with healthy_server("--requirepass", "right-secret") as server:
         url = server.url.replace("//", "//:{}@")
         for each in (url.format("wrong-secret"), server.url):
@@ -452,7 +454,7 @@ async def test_wrong_password_is_named_and_not_shown() -> None:
             assert (code, word in out, "secret" in out + err) == (expected, True, False)
 
 
-async def test_server_of_http_is_named() -> None:
+async def test_http_server_is_reported_as_not_redis() -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readline()
         writer.write(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n")
@@ -465,8 +467,8 @@ async def test_server_of_http_is_named() -> None:
     assert (told.code, told.kinds) == (69, {"not-redis"})
 
 
-async def test_port_of_tls_is_told_from_a_plain_one(server: LockServer) -> None:
-    """Either asked as the other; and a certificate that is not trusted is no wrong port."""
+async def test_tls_mismatch_and_untrusted_certificate_are_reported(server: LockServer) -> None:
+    """A mismatch in either direction fails, and an untrusted certificate is a distinct finding."""
     async with redis_servers.start_tls_proxy(server.port) as tls:
         plain = await run_doctor(f"redis://127.0.0.1:{tls.port}")
         well = await run_doctor(tls.url(tls.ca_file))
@@ -480,8 +482,8 @@ async def test_port_of_tls_is_told_from_a_plain_one(server: LockServer) -> None:
     assert "server" in well.ok
 
 
-async def test_quiet_doctor_says_nothing_of_what_is_well() -> None:
-    """Where there are no faults, cron sends no mail."""
+async def test_quiet_mode_prints_only_problems() -> None:
+    """Cron then sends no mail for a healthy server."""
     async with healthy_server() as server:
         assert await run_doctor_process("-q", "--url", server.url) == (0, "", "")
         await execute_command(server, "SET", "aiodlock:{n}", "x")
@@ -489,8 +491,8 @@ async def test_quiet_doctor_says_nothing_of_what_is_well() -> None:
     assert (code, "no-ttl" in out, "\nok " in out) == (1, True, False)
 
 
-async def test_password_where_none_is_set_is_well(server: LockServer) -> None:
-    """As it is for locks, which log in by another handshake than the questions."""
+async def test_unneeded_password_is_accepted(server: LockServer) -> None:
+    """Locks accept such a URL, so `doctor` must too, although its handshake is different."""
     url = f"redis://:secret@127.0.0.1:{server.port}"
     async with LockClient.from_url(url) as locks, locks.lock("n"):
         told = await run_doctor(url)
@@ -499,10 +501,10 @@ async def test_password_where_none_is_set_is_well(server: LockServer) -> None:
 
 
 @pytest.mark.parametrize("question", ["INFO", "TIME", "SLOWLOG GET", "PUBSUB NUMSUB", "SCAN"])
-async def test_answer_of_a_strange_shape_is_noted_and_the_rest_is_asked(
+async def test_malformed_reply_is_reported_and_other_checks_continue(
     server: LockServer, monkeypatch: pytest.MonkeyPatch, question: str
 ) -> None:
-    """As imitations give it; a number in place of a list, or of a text."""
+    """A Redis-compatible server might return a number instead of a list or a string."""
     whole = _doctor_connection.ProbeConnection.execute
 
     async def ask_(
@@ -519,10 +521,10 @@ async def test_answer_of_a_strange_shape_is_noted_and_the_rest_is_asked(
 @pytest.mark.parametrize(
     ("command", "kind"), [("CONFIG", "check-skipped"), ("ZRANK", "command-errors")]
 )
-async def test_command_that_a_proxy_does_not_know_is_noted(
+async def test_command_unsupported_by_proxy_is_reported(
     server: LockServer, monkeypatch: pytest.MonkeyPatch, command: str, kind: str
 ) -> None:
-    """It answers by an error of its own, which is not about permissions."""
+    """The proxy's error must not be mistaken for a missing permission."""
     whole = _doctor_connection.ProbeConnection.execute_many
 
     async def ask_all(
@@ -539,8 +541,8 @@ async def test_command_that_a_proxy_does_not_know_is_noted(
     assert ("permissions" in told.ok) == (kind == "check-skipped")
 
 
-async def test_server_that_falls_silent_is_unreachable(proxy: ChaosProxy) -> None:
-    """From the start, and in the middle: what was seen before is told all the same."""
+async def test_unresponsive_server_is_reported_as_unreachable(proxy: ChaosProxy) -> None:
+    """If the server stops responding partway through, the earlier findings are still reported."""
     proxy.delay_replies(60, b"TIME")
     middle = await run_doctor(proxy.url, plan=DiagnosticsConfig())
     assert (middle.code, "unreachable" in middle.bad, "memory" in middle.ok) == (69, True, True)
@@ -550,7 +552,7 @@ async def test_server_that_falls_silent_is_unreachable(proxy: ChaosProxy) -> Non
         assert (told.code, told.kinds) == (69, {"unreachable"})
 
 
-async def test_server_with_an_endless_script_is_named() -> None:
+async def test_server_running_endless_script_is_reported_as_busy() -> None:
     async with (
         healthy_server("--lua-time-limit", "5") as server,
         redis_servers.admin_client(server) as redis,
@@ -572,7 +574,7 @@ async def _is_busy(server: LockServer) -> bool:
     return False
 
 
-async def test_server_without_room_for_a_connection_is_named() -> None:
+async def test_connection_limit_is_reported() -> None:
     async with healthy_server("--maxclients", "10") as server, AsyncExitStack() as stack:
         for _ in range(8):
             redis = await stack.enter_async_context(redis_servers.admin_client(server))
@@ -591,10 +593,10 @@ async def test_server_without_room_for_a_connection_is_named() -> None:
     assert (full.code, full.kinds) == (2, {"connections-full"})
 
 
-# A quorum
+# Quorum
 
 
-async def test_quorum_of_good_nodes_shows_no_fault() -> None:
+async def test_healthy_quorum_passes_until_nodes_die() -> None:
     async with AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(healthy_server()) for _ in range(NODES)]
         urls = [node.url for node in nodes]
@@ -607,8 +609,8 @@ async def test_quorum_of_good_nodes_shows_no_fault() -> None:
             assert (told.code, told.kinds) == (code, {"unreachable", kind})
 
 
-async def test_quorum_of_nodes_that_are_not_independent_is_named(servers: list[LockServer]) -> None:
-    """The same server twice by two names, one that follows another, and an even number."""
+async def test_dependent_quorum_nodes_are_reported(servers: list[LockServer]) -> None:
+    """Covers one server listed under two names, a replica of another node, and an even count."""
     one, other, third = servers[:NODES]
     alias = one.url.replace("127.0.0.1", "localhost")
     try:
@@ -629,24 +631,24 @@ async def test_quorum_of_nodes_that_are_not_independent_is_named(servers: list[L
     assert "no-notifications" not in told.bad
 
 
-# The page that shows it
+# Documentation
 
 
 def read_documented_output() -> list[str]:
-    """Its blocks of the command's output."""
+    """Return the sample `doctor` outputs from the diagnostics page."""
     page = (ROOT / "docs/operations/diagnostics.md").read_text()
     blocks = re.findall(r"^```text\n(.*?)\n```$", page, re.DOTALL | re.MULTILINE)
     return [block for block in blocks if block.startswith("redis://")]
 
 
 def normalize_output(text: str) -> list[str]:
-    """What does not change from run to run, or with the server's make."""
+    """Mask the parts of the output that vary between runs or server implementations."""
     text = re.sub(r"redis://\S+|Valkey|Redis(?= )", "-", text)
     return [re.sub(r"[\d.]+|-{2,}|\b[kM]B", "#", line).rstrip() for line in text.splitlines()]
 
 
-async def test_page_shows_what_the_command_says() -> None:
-    """A cache with a key that nobody deletes, then a server for locks; but for the figures."""
+async def test_documented_output_matches_command() -> None:
+    """The page shows a cache with a leaked key, then a well-configured server."""
     cache, better = read_documented_output()
     async with lock_server("--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru") as server:
         await execute_command(server, "SET", "aiodlock:{nightly-report}", "worker-3")

@@ -1,4 +1,4 @@
-"""`aiodlock run`: a command under a lock, whatever becomes of either."""
+"""Tests for `aiodlock run` with real processes: exit codes, signals, waiting and lease loss."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ pytestmark = pytest.mark.deep
 KEY = "aiodlock:{n}"
 RUN_COMMAND = (sys.executable, "-m", "aiodlock", "run")
 THREE_URLS = ("--url", "redis://h", "--url", "redis://i", "--url", "redis://j")
-# It ends with 0 when it gets SIGUSR1.
+# A command that exits with code 0 on SIGUSR1.
 WAIT_FOR_SIGUSR1 = ("sh", "-c", "trap 'exit 0' USR1; echo ready; while :; do sleep 0.01; done")
 
 
-# What the command has, and what its end means
+# The command's environment and exit code
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ WAIT_FOR_SIGUSR1 = ("sh", "-c", "trap 'exit 0' USR1; echo ready; while :; do sle
         (["/etc/passwd"], 126, "aiodlock: /etc/passwd: Permission denied\n"),
     ],
 )
-async def test_run_ends_with_the_status_that_a_shell_would_give(
+async def test_run_exit_code_follows_shell_conventions(
     server: LockServer, redis: Redis, command: list[str], code: int, said: str
 ) -> None:
     assert await run_cli(server.url, "-q", "n", "--", *command) == (code, "", said)
@@ -71,7 +71,7 @@ async def test_run_ends_with_the_status_that_a_shell_would_give(
 
 
 async def test_script_without_interpreter_is_run_by_sh(server: LockServer, tmp_path: Path) -> None:
-    """With its arguments and status, by its path or found in PATH: as `flock` has it."""
+    """As with `flock`, the script can be given by path or found in PATH."""
     script = tmp_path / "job"
     script.write_text('echo "$0 $1"; exit 5')
     script.chmod(0o755)
@@ -81,8 +81,8 @@ async def test_script_without_interpreter_is_run_by_sh(server: LockServer, tmp_p
         assert ended == (5, f"{script} one\n", "")
 
 
-async def test_run_that_can_start_no_process_ends_71(server: LockServer, redis: Redis) -> None:
-    """No process can be started: a sentence, and no lock stays."""
+async def test_run_exits_71_if_spawn_fails(server: LockServer, redis: Redis) -> None:
+    """The error is a single line, and the lock is released."""
     python = """
 import os, sys
 from aiodlock.cli import main
@@ -99,7 +99,7 @@ sys.exit(main())
     assert await leftover_keys(redis) == []
 
 
-def test_command_whose_output_finds_no_room_ends_71() -> None:
+def test_cli_exits_71_if_output_device_is_full() -> None:
     command = f'"{sys.executable}" -m aiodlock doctor --url redis://127.0.0.1:1 >/dev/full'
     ended = subprocess.run(
         command, check=False, shell=True, capture_output=True, timeout=RUN_TIMEOUT_S
@@ -118,8 +118,8 @@ async def test_command_has_the_lease_in_its_environment(server: LockServer, redi
         assert value.endswith(f"/{fencing_token}")
 
 
-async def test_command_has_our_descriptors_to_itself(server: LockServer, tmp_path: Path) -> None:
-    """Every word of ours goes to stderr, and without -v there is none where all goes well."""
+async def test_command_inherits_file_descriptors(server: LockServer, tmp_path: Path) -> None:
+    """aiodlock writes only to stderr, and without -v writes nothing on success."""
     everything = "cat; echo out; echo err >&2; echo three >&3"
     process = await asyncio.create_subprocess_shell(
         f'printf in | "$PYTHON" -m aiodlock run n -- sh -c "{everything}" 3>three',
@@ -132,15 +132,15 @@ async def test_command_has_our_descriptors_to_itself(server: LockServer, tmp_pat
     assert (tmp_path / "three").read_text() == "three\n"
 
 
-async def test_command_is_told_of_a_closed_pipe_as_ever(server: LockServer) -> None:
-    """SIGPIPE, which Python ignores, has its effect on the command."""
+async def test_command_gets_default_sigpipe_handling(server: LockServer) -> None:
+    """Python ignores SIGPIPE, and the command must not inherit that."""
     code, out, _ = await run_cli(server.url, "n", "--", "sh", "-c", "yes | head -n 1; echo $?")
     assert (code, out) == (0, "y\n0\n")
     shell = 'trap "" USR1; sh -c "kill -PIPE \\$\\$"; echo $?'
     assert (await run_cli(server.url, "n", "--", "sh", "-c", shell))[1] == "141\n"
 
 
-async def test_verbose_run_says_what_it_does(server: LockServer) -> None:
+async def test_verbose_run_logs_each_step(server: LockServer) -> None:
     _, out, err = await run_cli(
         server.url, "-v", "n", "--", "sh", "-c", "echo $AIODLOCK_FENCING_TOKEN"
     )
@@ -153,12 +153,12 @@ async def test_verbose_run_says_what_it_does(server: LockServer) -> None:
 
 
 async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServer) -> None:
-    """As `flock` does; the command's own options are its own."""
+    """As with `flock`, options after the command name belong to the command."""
     assert (await run_cli(server.url, "n", "echo", "-n", "a", "--", "b"))[1] == "a -- b"
     assert (await run_cli(server.url, "n", "--", "echo", "--", "-n"))[1] == "-- -n\n"
 
 
-# Wrong usage
+# Usage errors
 
 
 @pytest.mark.parametrize(
@@ -208,7 +208,7 @@ async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServ
         (["--url", "redis://h", "--url", "redis://i", "n", "--", "true"], "3 or more"),
     ],
 )
-def test_run_used_wrongly_exits_64_and_says_what_is_allowed(
+def test_run_exits_64_on_invalid_arguments(
     argv: list[str], word: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AIODLOCK_URL", "redis://localhost:1")
@@ -216,17 +216,17 @@ def test_run_used_wrongly_exits_64_and_says_what_is_allowed(
     assert word in capsys.readouterr().err
 
 
-def test_run_without_a_server_exits_64_and_says_how_to_name_one(
+def test_run_without_url_exits_64_and_names_the_variable(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """None is assumed: a machine without the variable must not lock a server of its own."""
+    """There is no default URL, so that a misconfigured machine cannot lock on its own server."""
     monkeypatch.delenv("AIODLOCK_URL", raising=False)
     assert run_main("run", "n", "--", "true") == 64
     assert "AIODLOCK_URL" in capsys.readouterr().err
 
 
 def test_run_on_windows_exits_64_and_is_not_listed() -> None:
-    """It has no such signals; the other commands are there."""
+    """Windows lacks the required signals. The other commands remain available."""
     python = """
 import signal, sys
 for name in ("SIGHUP", "SIGQUIT", "SIGUSR1"):
@@ -251,7 +251,7 @@ sys.exit(main())
 async def test_run_under_the_same_lock_exits_64_and_does_not_wait(
     server: LockServer, kind: tuple[str, ...], between: tuple[str, ...]
 ) -> None:
-    """In the crontab, and again in the script that it starts: it would wait for its own end."""
+    """A crontab entry and its script might both take the lock, which would deadlock."""
     inner = (*between, *RUN_COMMAND, *kind, "n", "--", "echo", "ran")
     code, out, err = await run_cli(server.url, *kind, "n", "--", *inner)
     assert (code, out) == (64, "")
@@ -259,7 +259,7 @@ async def test_run_under_the_same_lock_exits_64_and_does_not_wait(
 
 
 async def test_wait_under_the_same_lock_exits_64_and_does_not_wait(server: LockServer) -> None:
-    """It waits for its own end, too; to ask once is no wait."""
+    """This would also deadlock. A single check with `-w 0` is allowed."""
     inner = (sys.executable, "-m", "aiodlock", "wait", "n")
     code, _, err = await run_cli(server.url, "n", "--", *inner)
     assert (code, "'n' is already held by an enclosing" in err) == (64, True)
@@ -276,8 +276,8 @@ async def test_run_under_another_lock_runs(server: LockServer, other: list[str])
     )
 
 
-async def test_program_that_waits_for_the_run_around_it_is_told_so(server: LockServer) -> None:
-    """It takes the lock by the API, and would wait for its own end."""
+async def test_lock_timeout_in_child_identifies_parent_run_as_holder(server: LockServer) -> None:
+    """The child tries to acquire the same lock through the Python API."""
     program = """
 import asyncio, os
 from aiodlock import LockClient, LockTimeout
@@ -293,7 +293,7 @@ asyncio.run(main())
     assert "held by the parent `aiodlock run` process " in out
 
 
-async def test_runs_of_one_name_take_turns(server: LockServer, tmp_path: Path) -> None:
+async def test_runs_with_same_lock_are_serialized(server: LockServer, tmp_path: Path) -> None:
     shell = "echo in >> journal; sleep 0.05; echo out >> journal"
     command = ("n", "--", "sh", "-c", f"cd {tmp_path}; {shell}")
     ended = await asyncio.gather(*(run_cli(server.url, *command) for _ in range(4)))
@@ -305,7 +305,7 @@ async def test_runs_of_one_name_take_turns(server: LockServer, tmp_path: Path) -
     ("options", "code"),
     [(["-n"], 75), (["--no-wait"], 75), (["-w", "2"], 75), (["-n", "-E", "9"], 9)],
 )
-async def test_run_that_does_not_get_the_lock_in_time_ends_without_the_command(
+async def test_run_does_not_start_command_after_wait_timeout(
     server: LockServer, locks: LockClient, redis: Redis, options: list[str], code: int
 ) -> None:
     async with locks.lock("n") as lease:
@@ -317,7 +317,7 @@ async def test_run_that_does_not_get_the_lock_in_time_ends_without_the_command(
         assert await leftover_keys(redis, ignore_tombstones=True) == [KEY]
 
 
-async def test_run_that_waited_begins_with_the_whole_ttl(
+async def test_run_starts_with_full_ttl_after_waiting(
     server: LockServer, locks: LockClient, redis: Redis
 ) -> None:
     """An unconfirmed hand-off would last 6 s at most."""
@@ -330,7 +330,7 @@ async def test_run_that_waited_begins_with_the_whole_ttl(
 
 
 @pytest.mark.parametrize("name", ["HUP", "INT", "TERM", "USR1"])
-async def test_signal_to_a_waiting_run_ends_it_and_its_place(
+async def test_signal_makes_waiting_run_leave_queue_and_exit(
     server: LockServer, locks: LockClient, redis: Redis, name: str
 ) -> None:
     number = Signals[f"SIG{name}"]
@@ -342,10 +342,10 @@ async def test_signal_to_a_waiting_run_ends_it_and_its_place(
         assert await leftover_keys(redis, ignore_tombstones=True) == [KEY]
 
 
-async def test_signal_before_the_grant_arrives_keeps_the_command_from_beginning(
+async def test_signal_before_acquire_reply_prevents_command_from_starting(
     server: LockServer, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """The lock is ours by then, and is given up."""
+    """The server has already granted the lock, so it must be released."""
     digest = await script_digest(redis, "acquire")
     proxy.delay_replies(60, matching=digest.encode())
     async with CliRunProcess(proxy.url, "n", "--", "echo", "ran") as running:
@@ -359,8 +359,10 @@ async def test_signal_before_the_grant_arrives_keeps_the_command_from_beginning(
 
 
 @pytest.mark.parametrize("name", ["HUP", "INT", "QUIT", "TERM"])
-async def test_signal_reaches_the_whole_family(server: LockServer, redis: Redis, name: str) -> None:
-    # A shell has its background processes ignore SIGINT and SIGQUIT; this one does not.
+async def test_termination_signal_is_forwarded_to_process_group(
+    server: LockServer, redis: Redis, name: str
+) -> None:
+    # A shell makes its background processes ignore SIGINT and SIGQUIT, so use Python instead.
     code = "import subprocess, os; c = subprocess.Popen(['sleep', '600'])"
     python = f"{code}; print(os.getpid(), c.pid, flush=True); os.execvp('sleep', ['sleep', '600'])"
     number = Signals[f"SIG{name}"]
@@ -373,10 +375,10 @@ async def test_signal_reaches_the_whole_family(server: LockServer, redis: Redis,
 
 
 @pytest.mark.parametrize(("sent", "heard"), [("USR1", "USR1"), ("ALRM", "ALRM"), ("TSTP", "CONT")])
-async def test_personal_signal_reaches_the_command_alone(
+async def test_other_signals_do_not_kill_children_of_command(
     server: LockServer, sent: str, heard: str
 ) -> None:
-    """A child would die of it. What SIGTSTP stops goes on at once, for nobody else could do it."""
+    """The signal would kill the command's child. With no shell, SIGTSTP is followed by SIGCONT."""
     python = f"""
 import signal, subprocess, sys, time
 child = subprocess.Popen(["sleep", "600"])
@@ -398,8 +400,8 @@ while True:
         assert (await running.communicate())[:2] == (4, "alive\n")
 
 
-async def test_signal_that_was_ignored_from_the_start_stays_so(server: LockServer) -> None:
-    """As `nohup` wants it: for the run, and for the command."""
+async def test_signal_ignored_at_startup_stays_ignored(server: LockServer) -> None:
+    """`nohup` relies on this, for both `aiodlock run` and the command."""
     process = await asyncio.create_subprocess_shell(
         f'trap "" HUP; exec "$PYTHON" -m aiodlock run --url {server.url} n --'
         ' sh -c "echo ready; kill -HUP \\$\\$; read _; echo alive"',
@@ -419,7 +421,7 @@ BLOCK_SIGNALS = "signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD, signa
 
 
 def start_with_preamble(before: str, url: str, *arguments: str) -> Awaitable[Process]:
-    """`aiodlock run`, by somebody who did *before* and has left it so."""
+    """Start `aiodlock run` with the signal state that the Python code `before` sets up."""
     python = f"""
 import os, signal, sys
 {before}
@@ -432,8 +434,10 @@ os.execv(sys.executable, [sys.executable, *sys.argv[1:]])
 
 
 @pytest.mark.parametrize("before", [IGNORE_SIGCHLD, BLOCK_SIGNALS])
-async def test_run_started_deaf_to_children_hears_the_end(server: LockServer, before: str) -> None:
-    """It is inherited, from daemons and from threads of other runtimes."""
+async def test_run_detects_exit_if_sigchld_was_ignored_or_blocked(
+    server: LockServer, before: str
+) -> None:
+    """That signal state can be inherited from daemons or from threads of other runtimes."""
     process = await start_with_preamble(
         before, server.url, "n", "--", "sh", "-c", "echo begun; exit 7"
     )
@@ -442,10 +446,10 @@ async def test_run_started_deaf_to_children_hears_the_end(server: LockServer, be
     assert process.returncode == 7
 
 
-async def test_run_by_who_has_blocked_sigterm_hears_it_and_the_command_has_it_blocked(
+async def test_blocked_sigterm_is_unblocked_for_run_but_not_for_command(
     server: LockServer, locks: LockClient
 ) -> None:
-    """While it waits it ends of it; what it starts, it starts as it was started."""
+    """SIGTERM still ends a waiting `aiodlock run`, and the command inherits the original mask."""
     status = ("n", "--", "grep", "SigBlk", "/proc/self/status")
     process = await start_with_preamble(BLOCK_SIGNALS, server.url, *status)
     out, _ = await process.communicate()
@@ -461,8 +465,8 @@ async def test_run_by_who_has_blocked_sigterm_hears_it_and_the_command_has_it_bl
             assert await process.wait() == 143
 
 
-async def test_command_that_somebody_stops_keeps_its_lock(server: LockServer, redis: Redis) -> None:
-    """SIGSTOP is an operator's, who lets it go on when he likes; SIGTERM still ends it."""
+async def test_stopped_command_keeps_its_lock(server: LockServer, redis: Redis) -> None:
+    """A command that an operator stops with SIGSTOP stays stopped, but SIGTERM still ends it."""
     async with CliRunProcess(server.url, *SHORT_TTL, "n", "--", *COMMAND_WITH_CHILD) as running:
         await running.wait_started()
         os.kill(running.pids[0], signal.SIGSTOP)
@@ -474,27 +478,27 @@ async def test_command_that_somebody_stops_keeps_its_lock(server: LockServer, re
         assert (await running.communicate())[0] == 143
 
 
-# The end of a run that nobody can hear
+# When `aiodlock run` itself dies
 
 
 @pytest.mark.parametrize("around", [(), ("setsid",)], ids=["", "leads a session"])
-async def test_killed_run_takes_the_command_and_its_own_along(
+async def test_killing_run_kills_command_and_its_children(
     server: LockServer, redis: Redis, around: tuple[str, ...]
 ) -> None:
-    """Also where SIGTERM would not end them, or they left our group. The key keeps its ttl."""
+    """This holds even if they ignore SIGTERM or start a new session. The key is left to expire."""
     async with CliRunProcess(server.url, "n", "--", *around, *COMMAND_IGNORING_SIGTERM) as running:
         await running.wait_started()
         command, child = running.pids
         assert (os.getsid(command) == command == os.getpgid(child)) is bool(around)
-        # Once it sleeps, it has told the guard, which it does right after the start.
+        # `aiodlock run` notifies the guard right after starting the command, and before it sleeps.
         await wait_until(lambda: get_process_state(running.process.pid) == "S", RUN_TIMEOUT_S)
         running.process.kill()
         await running.wait_for_children_exit()
         assert 0 < (await get_ttls(redis))[KEY] <= 30_000
 
 
-async def test_command_dies_with_whatever_fails_in_us() -> None:
-    """Before the error goes on, and with it the lock."""
+async def test_exception_in_run_kills_command() -> None:
+    """The command is killed before the exception propagates and releases the lock."""
     with SignalHandler() as inbox:
         with pytest.raises(ZeroDivisionError):
             async with (
@@ -509,7 +513,7 @@ async def test_command_dies_with_whatever_fails_in_us() -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 async def test_run_leaves_no_guard_behind(server: LockServer, number: Signals) -> None:
-    """It ends with the command; and with us, if we are killed."""
+    """The guard exits when the command does, or when `aiodlock run` is killed."""
     async with CliRunProcess(server.url, "n", "--", *COMMAND_WITH_CHILD) as running:
         await running.wait_started()
         running.pids.append(os.getpgid(running.pids[0]))
@@ -521,8 +525,8 @@ async def test_run_leaves_no_guard_behind(server: LockServer, number: Signals) -
         await running.wait_for_children_exit()
 
 
-async def test_run_whose_guard_was_killed_says_so_once(server: LockServer) -> None:
-    """It goes on: nobody but us could end the command with us."""
+async def test_run_warns_once_if_guard_is_killed(server: LockServer) -> None:
+    """The command keeps running, but would no longer be killed if `aiodlock run` died."""
     async with CliRunProcess(server.url, "-q", "n", "--", *COMMAND_WITH_CHILD) as quiet:
         await quiet.wait_started()
         quiet.process.terminate()
@@ -535,8 +539,8 @@ async def test_run_whose_guard_was_killed_says_so_once(server: LockServer) -> No
         assert "monitor" not in (await running.communicate())[2]
 
 
-async def test_guard_outlives_the_signals_that_its_group_gets(server: LockServer) -> None:
-    """A command that did not end of them still ends with us."""
+async def test_guard_survives_signals_to_its_process_group(server: LockServer) -> None:
+    """A command that survives those signals must still die with `aiodlock run`."""
     shell = "trap 'echo heard' HUP INT QUIT TERM; echo $$; while :; do sleep 0.01; done"
     async with CliRunProcess(server.url, "n", "--", "sh", "-c", shell) as running:
         await running.wait_started()
@@ -548,10 +552,10 @@ async def test_guard_outlives_the_signals_that_its_group_gets(server: LockServer
         await running.wait_for_children_exit()
 
 
-# Loss of the lease
+# Lease loss
 
 
-# It ends at SIGTERM, and leaves one that does not.
+# A command that exits on SIGTERM, but leaves behind a child that ignores it.
 LEAVES_CHILD_BEHIND = ("sh", "-c", "sh -c 'trap \"\" TERM; echo $PPID $$; sleep 600' & wait")
 LOCAL_EXPIRY_MESSAGE = "it could not be extended; sending SIGTERM to the command, then SIGKILL in"
 
@@ -567,10 +571,10 @@ LOCAL_EXPIRY_MESSAGE = "it could not be extended; sending SIGTERM to the command
         ("frozen", COMMAND_IGNORING_SIGTERM, LOCAL_EXPIRY_MESSAGE),
     ],
 )
-async def test_run_that_loses_the_lock_ends_the_command(
+async def test_lease_loss_terminates_command(
     server: LockServer, redis: Redis, loss: str, command: tuple[str, ...], told: str
 ) -> None:
-    """SIGTERM, soon SIGKILL, to all of its group; 74."""
+    """The process group gets SIGTERM and then SIGKILL, and the exit code is 74."""
     async with CliRunProcess(server.url, *SHORT_TTL, "-q", "n", "--", *command) as running:
         await running.wait_started()
         if loss == "deleted":
@@ -587,8 +591,10 @@ async def test_run_that_loses_the_lock_ends_the_command(
 
 
 @pytest.mark.parametrize(("by", "code"), [("SIGTERM", 5), ("loss", 74)], ids=["SIGTERM", "loss"])
-async def test_command_ends_in_order(server: LockServer, redis: Redis, by: str, code: int) -> None:
-    """A signal to us is passed on, and we wait; after a loss its status is not ours."""
+async def test_command_can_clean_up_on_sigterm(
+    server: LockServer, redis: Redis, by: str, code: int
+) -> None:
+    """After a forwarded signal, the exit code is the command's. After a lease loss, it is 74."""
     shell = "trap 'echo cleaned; exit 5' TERM; echo ready; while :; do sleep 0.01; done"
     async with CliRunProcess(server.url, *SHORT_TTL, "n", "--", "sh", "-c", shell) as running:
         assert await running.read_line() == "ready"
@@ -599,7 +605,7 @@ async def test_command_ends_in_order(server: LockServer, redis: Redis, by: str, 
         assert (await running.communicate())[:2] == (code, "cleaned\n")
 
 
-async def test_command_that_ends_in_time_is_not_lost(server: LockServer, redis: Redis) -> None:
+async def test_run_extends_lease_until_command_exits(server: LockServer, redis: Redis) -> None:
     async with CliRunProcess(server.url, *SHORT_TTL, "n", "--", *WAIT_FOR_SIGUSR1) as running:
         await running.read_line()
         await _wait_until_extended(redis)
@@ -608,16 +614,16 @@ async def test_command_that_ends_in_time_is_not_lost(server: LockServer, redis: 
     assert await leftover_keys(redis) == []
 
 
-async def test_max_hold_ends_the_command(server: LockServer) -> None:
+async def test_max_hold_terminates_command(server: LockServer) -> None:
     options = ("--ttl", "2", "--max-hold", "2")
     assert (await run_cli(server.url, *options, "n", "--", *COMMAND_IGNORING_SIGTERM))[0] == 74
 
 
 @pytest.mark.parametrize("loss", ["key", "server"])
-async def test_loss_without_notice_is_told_at_the_end(
+async def test_failed_release_is_reported_after_command_exits(
     server: LockServer, redis: Redis, loss: str
 ) -> None:
-    """By the release: 74, for the work was not under the lock. If no server answers it was."""
+    """A deleted key gives exit code 74. An unreachable server does not, as the lease was valid."""
     async with CliRunProcess(server.url, "n", "--", *WAIT_FOR_SIGUSR1) as running:
         await running.read_line()
         if loss == "key":
@@ -633,19 +639,19 @@ async def test_loss_without_notice_is_told_at_the_end(
             assert (code, "release" in err) == (0, True)
 
 
-# Servers that are not there, or do not allow it
+# Connection and permission errors
 
 
 @pytest.mark.parametrize(
     ("place", "options", "code", "said"),
     [
         ("127.0.0.1:1/3", ["-n"], 69, "aiodlock: redis://127.0.0.1:1/3: "),
-        # It would wait for ever, and it can never be had.
+        # There is no wait timeout here, so retrying a rejected login would never end.
         ("someone:hidden@127.0.0.1:{port}", [], 77, "Redis rejected the login: "),
         ("127.0.0.1:{port}/99", [], 77, "Redis rejected the login: "),
     ],
 )
-async def test_run_without_a_server_or_a_login_says_so(
+async def test_run_reports_connection_and_login_errors(
     server: LockServer, place: str, options: list[str], code: int, said: str
 ) -> None:
     url = f"redis://{place.format(port=server.port)}"
@@ -653,16 +659,16 @@ async def test_run_without_a_server_or_a_login_says_so(
     assert (ended, out, err.count("\n"), said in err) == (code, "", 1, True)
 
 
-async def test_run_that_is_not_allowed_says_what_is_missing(server: LockServer) -> None:
+async def test_run_reports_missing_permission(server: LockServer) -> None:
     async with create_acl_user(server, "+ping") as poor:
         code, out, err = await run_cli(poor.url(server), "n", "--", "echo", "ran")
     assert (code, out, "eval" in err.lower(), poor.password in err) == (77, "", True, False)
 
 
-async def test_run_of_a_name_that_is_locked_in_another_way_exits_70(
+async def test_run_exits_70_on_wrong_lock_type(
     server: LockServer, redis: Redis, locks: LockClient
 ) -> None:
-    """One name, one kind of lock; and a list will not become one by waiting."""
+    """Waiting cannot fix a key that holds a list or a different type of lock."""
     await redis.rpush(KEY, "item")
     async with locks.semaphore("s", permits=2):
         for name in ("n", "s"):
@@ -671,9 +677,10 @@ async def test_run_of_a_name_that_is_locked_in_another_way_exits_70(
 
 
 @pytest.mark.parametrize("by_option", [False, True])
-async def test_password_is_shown_nowhere(server: LockServer, by_option: bool) -> None:
-    """Not in what we say, nor to those who look at the processes that we start."""
-    url = server.url.replace("redis://", "redis://default:geheim@")  # Any will do.
+async def test_password_is_not_exposed(server: LockServer, by_option: bool) -> None:
+    """It appears neither in the output nor in the arguments or environment of the guard."""
+    # The server accepts any password.
+    url = server.url.replace("redis://", "redis://default:geheim@")
     options = ["--url", url] if by_option else []
     async with CliRunProcess(
         None if by_option else url, "-v", *options, "n", "--", *COMMAND_WITH_CHILD
@@ -702,11 +709,11 @@ async def test_password_is_shown_nowhere(server: LockServer, by_option: bool) ->
         ("unix:///run/valkey.sock", "unix:///run/valkey.sock"),
     ],
 )
-def test_shown_url_has_no_password(url: str, expected: str) -> None:
+def test_redact_url_removes_password(url: str, expected: str) -> None:
     assert redact_url(url) == expected
 
 
-# Options of the lock
+# Lock options
 
 
 async def test_run_with_hold_at_least_does_not_wait(
@@ -717,7 +724,7 @@ async def test_run_with_hold_at_least_does_not_wait(
     assert await locks.lock("n").try_acquire() is None
 
 
-async def test_runs_with_permits_are_inside_together_up_to_that_many(server: LockServer) -> None:
+async def test_permits_limit_number_of_concurrent_runs(server: LockServer) -> None:
     options = ("--permits", "2", "n", "--")
     async with (
         CliRunProcess(server.url, *options, *COMMAND_WITH_CHILD) as one,
@@ -743,7 +750,7 @@ async def test_readers_run_together_and_writers_alone(server: LockServer) -> Non
     assert (code, holder.count(":")) == (0, 1)
 
 
-async def test_run_with_a_prefix_locks_under_it(server: LockServer, redis: Redis) -> None:
+async def test_run_uses_key_prefix(server: LockServer, redis: Redis) -> None:
     async with CliRunProcess(
         server.url, "--prefix", "jobs:", "n", "--", *COMMAND_WITH_CHILD
     ) as running:
@@ -783,11 +790,11 @@ def _read_cmdline_and_environ(pid: int) -> str:
     return (proc / "cmdline").read_text() + (proc / "environ").read_text()
 
 
-# Again and again
+# Periodic runs with --every
 
 
-async def test_command_runs_every_so_often_on_one_machine(server: LockServer) -> None:
-    """By the server's clock, of which the fencing token has the microseconds."""
+async def test_every_runs_command_once_per_interval_across_processes(server: LockServer) -> None:
+    """The fencing token gives the server's time in microseconds."""
     options = ("--every", "1", "n", "--", "sh", "-c", "echo $AIODLOCK_FENCING_TOKEN")
     async with (
         CliRunProcess(server.url, *options) as one,
@@ -807,10 +814,10 @@ async def test_command_runs_every_so_often_on_one_machine(server: LockServer) ->
         (COMMAND_WITH_CHILD, False),
     ],
 )
-async def test_signal_ends_it_with_its_command(
+async def test_signal_stops_periodic_run_and_its_command(
     server: LockServer, redis: Redis, command: tuple[str, ...], *, is_done: bool
 ) -> None:
-    """A run that ended well all the same counts; one that was cut off leaves the name free."""
+    """A run that still succeeds starts the cooldown. An interrupted run leaves the lock free."""
     async with CliRunProcess(server.url, "--every", "30", "n", "--", *command) as run_:
         await run_.wait_started()
         run_.process.send_signal(signal.SIGTERM)
@@ -819,7 +826,7 @@ async def test_signal_ends_it_with_its_command(
     assert (":0/" in str(await redis.get(KEY))) == is_done
 
 
-async def test_command_that_fails_or_hangs_is_told_of_in_a_line_and_run_again(
+async def test_failed_or_hung_periodic_command_is_logged_and_retried(
     server: LockServer, redis: Redis
 ) -> None:
     for options, command, why in (

@@ -1,4 +1,4 @@
-"""`aiodlock run` at a terminal: who may read from it, and what its keys do."""
+"""Tests for `aiodlock run` in a terminal: input, Ctrl-C and job control."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ pytestmark = pytest.mark.deep
 CTRL_C, CTRL_Z = b"\x03", b"\x1a"
 RUN_COMMAND = (sys.executable, "-m", "aiodlock", "run")
 READ_LINE_COMMAND = ("sh", "-c", "echo re''ady; read line; echo got:$line")
-# One that ignores SIGTTIN is told that it cannot read, if it has not the terminal.
+# A background process that ignores SIGTTIN gets a read error instead of being stopped.
 IGNORE_SIGTTIN_SCRIPT = (
     "import signal, sys; signal.signal(signal.SIGTTIN, signal.SIG_IGN); "
     "print('rea' + 'dy', flush=True); print('got:' + sys.stdin.readline(), flush=True)"
 )
 IGNORE_SIGTTIN_COMMAND = ("python3", "-S", "-c", IGNORE_SIGTTIN_SCRIPT)
-# No shell, which may overhear a signal while it starts a process.
+# Avoid a shell, which can miss a signal while it is starting a process.
 SLEEP_COMMAND = (
     "python3",
     "-S",
@@ -38,7 +38,7 @@ SLEEP_COMMAND = (
 
 
 async def test_command_reads_from_the_terminal(server: LockServer) -> None:
-    """Although it is in a process group of its own."""
+    """This works even though the command has its own process group."""
     async with PseudoTerminal(server.url, *RUN_COMMAND, "n", "--", *READ_LINE_COMMAND) as terminal:
         await terminal.expect("ready")
         terminal.send_keys(b"word\n")
@@ -47,7 +47,7 @@ async def test_command_reads_from_the_terminal(server: LockServer) -> None:
 
 
 async def test_command_in_a_pipeline_reads_the_terminal(server: LockServer, tmp_path: Path) -> None:
-    """Not before, for the rest of the pipeline may be who uses it."""
+    """It gets the terminal only when it reads, as the rest of the pipeline may need it."""
     command = shlex.join(
         [*RUN_COMMAND, "n", "--", "sh", "-c", "echo ready >&2; read line; echo $line"]
     )
@@ -59,8 +59,10 @@ async def test_command_in_a_pipeline_reads_the_terminal(server: LockServer, tmp_
 
 
 @pytest.mark.parametrize("is_in_a_loop", [False, True])
-async def test_ctrl_c_ends_both_of_us(server: LockServer, redis: Redis, is_in_a_loop: bool) -> None:
-    """By the same signal, as a shell expects of what it runs: so a loop around us ends, too."""
+async def test_ctrl_c_terminates_command_and_run(
+    server: LockServer, redis: Redis, is_in_a_loop: bool
+) -> None:
+    """`aiodlock run` itself dies of SIGINT, so that a shell loop around it stops too."""
     program: tuple[str, ...] = (*RUN_COMMAND, "n", "--", *SLEEP_COMMAND)
     if is_in_a_loop:
         program = ("sh", "-c", f"for i in 1 2; do {shlex.join(program)}; done; echo after")
@@ -73,8 +75,7 @@ async def test_ctrl_c_ends_both_of_us(server: LockServer, redis: Redis, is_in_a_
         assert await leftover_keys(redis) == []
 
 
-async def test_ctrl_c_that_the_command_handles_is_its_own_affair(server: LockServer) -> None:
-    """Its status is ours then."""
+async def test_command_that_handles_ctrl_c_sets_exit_code(server: LockServer) -> None:
     shell = "trap 'exit 4' INT; echo ready; while :; do sleep 0.01; done"
     async with PseudoTerminal(server.url, *RUN_COMMAND, "n", "--", "sh", "-c", shell) as terminal:
         await terminal.expect("ready")
@@ -85,8 +86,8 @@ async def test_ctrl_c_that_the_command_handles_is_its_own_affair(server: LockSer
 @pytest.mark.parametrize(
     "command", [READ_LINE_COMMAND, IGNORE_SIGTTIN_COMMAND], ids=["reads", "deaf"]
 )
-async def test_ctrl_z_and_fg_stop_and_go_on(server: LockServer, command: tuple[str, ...]) -> None:
-    """The shell sees one job, which is stopped; it has the terminal again before it goes on."""
+async def test_ctrl_z_suspends_and_fg_resumes(server: LockServer, command: tuple[str, ...]) -> None:
+    """The shell sees one stopped job. The command regains the terminal before it continues."""
     async with PseudoTerminal(server.url, "sh", "-i") as terminal:
         await terminal.expect("prompt>")
         terminal.send_keys(f"{shlex.join([*RUN_COMMAND, 'n', '--', *command])}\n".encode())
@@ -98,8 +99,8 @@ async def test_ctrl_z_and_fg_stop_and_go_on(server: LockServer, command: tuple[s
         await terminal.expect("got:word")
 
 
-async def test_job_in_the_background_that_reads_is_stopped_as_any(server: LockServer) -> None:
-    """Until it is brought to the front."""
+async def test_background_job_is_stopped_when_it_reads(server: LockServer) -> None:
+    """The job continues once it is brought to the foreground."""
     async with PseudoTerminal(server.url, "sh", "-i") as terminal:
         await terminal.expect("prompt>")
         terminal.send_keys(
@@ -114,7 +115,7 @@ async def test_job_in_the_background_that_reads_is_stopped_as_any(server: LockSe
 
 
 async def test_ctrl_z_without_a_shell_does_nothing(server: LockServer) -> None:
-    """Nobody could let it go on, as the kernel knows: a container's first process, for one."""
+    """Nothing could resume the job, as when it is the first process of a container."""
     async with PseudoTerminal(server.url, *RUN_COMMAND, "n", "--", *READ_LINE_COMMAND) as terminal:
         await terminal.expect("ready")
         terminal.send_keys(CTRL_Z)
@@ -124,8 +125,10 @@ async def test_ctrl_z_without_a_shell_does_nothing(server: LockServer) -> None:
         assert await terminal.wait_for_exit() == 0
 
 
-async def test_job_stopped_too_long(server: LockServer, locks: LockClient, tmp_path: Path) -> None:
-    """While it was stopped nobody extended it: the next holder may be at work."""
+async def test_job_suspended_past_its_ttl_does_no_more_work(
+    server: LockServer, locks: LockClient, tmp_path: Path
+) -> None:
+    """The lease expired while the job was stopped, so another holder may be working."""
     python = (
         f"import time; out = open('{tmp_path}/out', 'a', 1); out.write('more\\n')\n"
         "print('re' + 'ady', flush=True)\n"
@@ -149,8 +152,10 @@ async def test_job_stopped_too_long(server: LockServer, locks: LockClient, tmp_p
 
 
 @pytest.mark.parametrize("tostop", [False, True])
-async def test_we_speak_from_the_background(server: LockServer, redis: Redis, tostop: bool) -> None:
-    """Also where `stty tostop` would stop who speaks from the background."""
+async def test_run_can_log_while_command_owns_terminal(
+    server: LockServer, redis: Redis, tostop: bool
+) -> None:
+    """This works even with `stty tostop`, which stops background processes that write."""
     stty = "stty tostop; " if tostop else ""
     shell = f"{stty}echo ready; while :; do sleep 0.01; done"
     options = (*SHORT_TTL, "n", "--")

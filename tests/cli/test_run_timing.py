@@ -1,4 +1,7 @@
-"""When `aiodlock run` signals its command, on the virtual clock. test_run.py has real processes."""
+"""Tests for the timing of the signals that `aiodlock run` sends, on the virtual clock.
+
+test_run.py has the tests with real processes.
+"""
 
 from __future__ import annotations
 
@@ -85,8 +88,10 @@ async def test_command_may_run_for_many_ttls(locks: LockClient) -> None:
     assert child.signals == {}
 
 
-async def test_command_is_killed_if_another_holds_the_lock(locks: LockClient, redis: Redis) -> None:
-    """Its grace was the end of a lease that was ours; it is not any more."""
+async def test_command_is_killed_immediately_if_lock_has_new_owner(
+    locks: LockClient, redis: Redis
+) -> None:
+    """The grace period lasts only as long as the lease, so it ends when the lease is lost."""
     lease = await locks.lock("n", ttl=60).acquire()
     child = StubbornChild()
     lost = asyncio.create_task(lease.wait_lost())
@@ -97,5 +102,5 @@ async def test_command_is_killed_if_another_holds_the_lock(locks: LockClient, re
     await redis.set(KEY, "another")
     with pytest.raises(LeaseLostError):
         await lease.extend()
-    await asyncio.wait_for(ending, 0.001)  # Its lease had 58 s.
+    await asyncio.wait_for(ending, 0.001)  # The lease had 58 s left.
     assert list(child.signals) == ["TERM", "KILL"]

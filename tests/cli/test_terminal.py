@@ -22,16 +22,16 @@ from tests.support.internals import (
 
 
 @given(st.text(st.characters(), max_size=30))
-def test_harmless_text_is_one_printable_line(text: str) -> None:
-    """Whatever was in it, bytes that are no text, too."""
+def test_escaped_text_is_one_printable_line(text: str) -> None:
+    """The input includes surrogates, which stand for undecodable bytes."""
     shown = escape_control_chars(text)
     assert shown.isprintable()
     assert shown == shown.strip(" ")
 
 
 @given(st.text("a\\\n\x1b\x80n x2e0\u202e", max_size=8), st.text("a\\\n\x1bnx 2e0", max_size=8))
-def test_harmless_texts_of_different_names_differ(one: str, other: str) -> None:
-    """An operator must know which name is meant."""
+def test_distinct_names_stay_distinct_after_escaping(one: str, other: str) -> None:
+    """An operator must be able to tell any two names apart."""
     assert (escape_control_chars(one) == escape_control_chars(other)) == (one == other)
 
 
@@ -51,14 +51,14 @@ def test_harmless_texts_of_different_names_differ(one: str, other: str) -> None:
         ("", ""),
     ],
 )
-def test_harmless_writes_what_a_terminal_acts_on_as_an_escape(text: str, shown: str) -> None:
+def test_control_characters_are_escaped(text: str, shown: str) -> None:
     assert escape_control_chars(text) == shown
     assert quote_name(text) == f"'{shown}'"
 
 
 @pytest.mark.parametrize("name", ["two\nlines", "\x1b[31m", "a\\nb", "\u202e日本", " a "])
-def test_harmless_text_can_be_given_back_through_a_shell(name: str) -> None:
-    """Within `$'...'`."""
+def test_escaped_name_round_trips_through_shell(name: str) -> None:
+    """The escapes are those of Bash's `$'...'` quoting."""
     command = ["bash", "-c", f"printf %s $'{escape_control_chars(name)}'"]
     environment = {"LC_ALL": "C.UTF-8", "PATH": "/usr/bin:/bin"}
     done = subprocess.run(command, capture_output=True, check=True, env=environment)
@@ -127,7 +127,7 @@ def test_large_table_looks_the_same_without_using_rich_for_layout(
     assert format_table(head, rows * 500, use_color=False) == small[:2] + small[2:] * 500
 
 
-def test_table_with_colours_stays_aligned(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_table_with_colors_stays_aligned(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NO_COLOR", raising=False)
     rows = [
         [TableCell("one"), TableCell("7", CellStyle.BAD)],
@@ -146,10 +146,9 @@ def test_table_with_colours_stays_aligned(monkeypatch: pytest.MonkeyPatch) -> No
         (True, "xterm", "1", False),
     ],
 )
-def test_colour_is_for_terminals_whose_user_wants_it(
+def test_color_requires_capable_terminal_and_respects_no_color(
     is_terminal: bool, term: str, no_color: str, is_wanted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """NO_COLOR and dumb terminals are respected."""
     monkeypatch.delenv("FORCE_COLOR", raising=False)
     monkeypatch.setenv("TERM", term)
     monkeypatch.setenv("NO_COLOR", no_color)
@@ -171,5 +170,5 @@ def test_colour_is_for_terminals_whose_user_wants_it(
         (90000, "1 d 1 h"),
     ],
 )
-def test_span_is_told_in_the_two_largest_units(seconds: float, words: str) -> None:
+def test_duration_uses_two_largest_units(seconds: float, words: str) -> None:
     assert format_duration(seconds) == words
