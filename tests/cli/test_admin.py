@@ -51,13 +51,13 @@ CONNECTION_COMMANDS = {"hello", "client|setinfo", "client|maint_notifications", 
 @pytest.fixture
 async def queue(redis: Redis) -> ScriptDriver:
     """A lock called "name" with one holder and one waiter, neither of which is a live client."""
-    world = ScriptDriver(redis)
-    await world.expect_granted(TOKEN_A)
-    await world.expect_refused(TOKEN_B, waiter_ttl_ms=60_000)
-    return world
+    driver = ScriptDriver(redis)
+    await driver.expect_granted(TOKEN_A)
+    await driver.expect_refused(TOKEN_B, waiter_ttl_ms=60_000)
+    return driver
 
 
-# ls
+# aiodlock ls
 
 
 async def test_ls_reports_holder_ttl_token_and_waiters(
@@ -79,18 +79,18 @@ async def test_ls_lists_queue_without_holder(cli: CliRunner, queue: ScriptDriver
     await queue.expire_lock()
     (only,) = (await cli("ls", "--json")).json["names"]
     assert (only["name"], only["held"], only["waiters"]) == ("name", False, 1)
-    told = await cli("ls")
-    assert told.out.splitlines()[2].split()[:3] == ["name", "lock", "none"]
+    result = await cli("ls")
+    assert result.out.splitlines()[2].split()[:3] == ["name", "lock", "none"]
 
 
 async def test_ls_omits_free_locks(cli: CliRunner, locks: LockClient) -> None:
     """A leftover fencing counter does not count as a lock."""
     async with locks.lock("a"):
         pass
-    told = await cli("ls")
-    assert told.code == 0
-    assert len(told.out.splitlines()) == 2
-    assert "no active locks match '*'" in told.err
+    result = await cli("ls")
+    assert result.code == 0
+    assert len(result.out.splitlines()) == 2
+    assert "no active locks match '*'" in result.err
     assert (await cli("ls", "-q")).err == ""
 
 
@@ -113,8 +113,8 @@ async def test_ls_filters_by_pattern(
     """Patterns use shell syntax, even if names or the prefix contain special characters."""
     locks = make_client(prefix="app[1]*:")
     async with locks.all("a[b]*", "a\\b", "job:1", "job:2", "{x}%"):
-        told = await cli("ls", pattern, "--json", "--prefix", "app[1]*:")
-    assert get_lock_names(told.json) == found
+        result = await cli("ls", pattern, "--json", "--prefix", "app[1]*:")
+    assert get_lock_names(result.json) == found
 
 
 async def test_ls_classifies_foreign_keys(cli: CliRunner, redis: Redis) -> None:
@@ -127,10 +127,10 @@ async def test_ls_classifies_foreign_keys(cli: CliRunner, redis: Redis) -> None:
         for key in (b"aiodlock:{\xff}", "aiodlock:{100%}", "aiodlock:{}", "aiodlock:plain"):
             await redis.set(key, "x")
         await redis.rpush("aiodlock:{list}:queue", "x")
-        told = await cli("ls", "--json")
+        result = await cli("ls", "--json")
         text = await cli("ls")
-    assert told.code == text.code == 0
-    kinds = {each["name"]: (each["kind"], each["not_a_lock"]) for each in told.json["names"]}
+    assert result.code == text.code == 0
+    kinds = {each["name"]: (each["kind"], each["not_a_lock"]) for each in result.json["names"]}
     assert kinds == {
         "old": ("foreign", None),
         "hash": ("not a lock", "hash"),
@@ -144,8 +144,8 @@ async def test_ls_escapes_control_characters(cli: CliRunner, locks: LockClient) 
     """Names can contain escape sequences, line breaks or bidirectional overrides."""
     names = ("\x1b[31mred", "two\nlines", "back\u202ewards", "日本", "\x9b0m")
     async with locks.all(*names):
-        told, found = await cli("ls"), await cli("ls", "--json")
-    lines = told.out.splitlines()
+        result, found = await cli("ls"), await cli("ls", "--json")
+    lines = result.out.splitlines()
     assert len(lines) == 2 + len(names)
     assert all(line.isprintable() for line in lines)
     assert sorted(get_lock_names(found.json)) == sorted(names)
@@ -169,9 +169,9 @@ async def test_ls_scans_large_keyspace_without_writing(
     await redis.eval("for n = 1, 100000 do redis.call('SET', 'other:' .. n, n) end", 0)
     async with locks.lock("a", auto_extend=False):
         await redis.config_resetstat()
-        told = await cli("ls", "--json")
+        result = await cli("ls", "--json")
         stats = await redis.info("commandstats")
-    assert get_lock_names(told.json) == ["a"]
+    assert get_lock_names(result.json) == ["a"]
     # SCAN may visit fewer keys than its COUNT argument.
     assert 100 <= stats["cmdstat_scan"]["calls"] <= 150
     allowed = {rule[1:] for rule in OPERATOR_PERMISSIONS if rule[0] == "+"}
@@ -184,9 +184,9 @@ async def test_ls_reports_truncation_at_limit(
 ) -> None:
     """`ls` stops scanning at the limit, and inspects only the locks that it lists."""
     async with locks.all(*(f"n{number}" for number in range(5))):
-        told = await cli("ls", "--limit", "3")
-        assert len(told.out.splitlines()) == 2 + 3
-        assert "more than 3 locks" in told.err
+        result = await cli("ls", "--limit", "3")
+        assert len(result.out.splitlines()) == 2 + 3
+        assert "more than 3 locks" in result.err
         assert (await cli("ls", "--limit", "3", "--json")).json["is_complete"] is False
         assert (await cli("ls", "--limit", "5", "--json")).json["is_complete"] is True
     await redis.eval("for n = 1, 9999 do redis.call('SET', 'aiodlock:{' .. n .. '}', n) end", 0)
@@ -203,18 +203,18 @@ async def test_read_only_user_can_inspect_but_not_break(
     """Inspection needs only read commands, and only `ls` needs SCAN."""
     async with locks.lock("a") as lease:
         async with redis_servers.create_acl_user(server, *OPERATOR_PERMISSIONS) as user:
-            at = ("--url", user.url(server))
-            assert get_lock_names((await cli("ls", "--json", *at)).json) == ["a"]
-            assert (await cli("show", "a", *at)).code == 0
-            assert (await cli("wait", "a", "--wait", "0", *at)).code == 75
-            refused = await cli("break", "a", "--yes", *at)
+            url_args = ("--url", user.url(server))
+            assert get_lock_names((await cli("ls", "--json", *url_args)).json) == ["a"]
+            assert (await cli("show", "a", *url_args)).code == 0
+            assert (await cli("wait", "a", "--wait", "0", *url_args)).code == 75
+            refused = await cli("break", "a", "--yes", *url_args)
         assert refused.code == 77
         assert "denied a required command" in refused.err
         assert "run `aiodlock doctor` for details" in refused.err
         without_scan = [rule for rule in OPERATOR_PERMISSIONS if rule != "+scan"]
         async with redis_servers.create_acl_user(server, *without_scan) as user:
-            at = ("--url", user.url(server))
-            codes = [(await cli("ls", *at)).code, (await cli("show", "a", *at)).code]
+            url_args = ("--url", user.url(server))
+            codes = [(await cli("ls", *url_args)).code, (await cli("show", "a", *url_args)).code]
             assert codes == [77, 0]
         assert lease.is_held
 
@@ -227,11 +227,11 @@ async def test_each_operator_permission_is_required(
     await redis.script_flush()  # EVAL is needed only if the script is not cached.
     rules = [rule for rule in OPERATOR_PERMISSIONS if rule != without]
     async with redis_servers.create_acl_user(server, *rules) as user:
-        told = await cli("ls", "--url", user.url(server))
-    assert told.code == 77, told
+        result = await cli("ls", "--url", user.url(server))
+    assert result.code == 77, result
 
 
-# show
+# aiodlock show
 
 
 async def test_show_lists_holder_and_waiters_without_owner_tokens(
@@ -244,8 +244,8 @@ async def test_show_lists_holder_and_waiters_without_owner_tokens(
         queued_waiter(other.lock("a")),
     ):
         tokens = [lease.owner_token, *await redis.zrange("aiodlock:{a}:queue", 0, -1)]
-        told, text = await cli("show", "a", "--json"), await cli("show", "a")
-    found = told.json
+        result, text = await cli("show", "a", "--json"), await cli("show", "a")
+    found = result.json
     assert (found["key"], found["fencing_token"]) == ("aiodlock:{a}", lease.fencing_token)
     assert 0 <= found["holders"][0]["held_for"] < COMMAND_TIMEOUT_S
     queue = found["queue"]
@@ -254,7 +254,7 @@ async def test_show_lists_holder_and_waiters_without_owner_tokens(
     assert all(0 < each["alive_for"] <= 6.0 for each in queue)
     assert str(lease.fencing_token) in text.out
     assert len(tokens) == 3
-    assert not [token for token in tokens if token in told.out + text.out]
+    assert not [token for token in tokens if token in result.out + text.out]
     assert all(token.rpartition(":")[0] in text.out for token in tokens)
 
 
@@ -262,8 +262,8 @@ async def test_show_marks_dead_waiter(cli: CliRunner, queue: ScriptDriver) -> No
     """A dead waiter stays in the queue until the next poll removes it."""
     await queue.expire_waiters(TOKEN_B)
     before = await queue.state()
-    told = await cli("show", "name")
-    assert "overdue" in told.out
+    result = await cli("show", "name")
+    assert "overdue" in result.out
     (only,) = (await cli("show", "name", "--json")).json["queue"]
     assert only["holder"] == CLIENT_2
     assert only["alive_for"] < 0
@@ -277,10 +277,10 @@ async def test_show_distinguishes_free_lock_from_cooldown(
     """Both states include the last fencing token."""
     async with locks.lock("a") as lease:
         pass
-    told = await cli("show", "a")
-    assert told.code == 0
-    assert re.search(r"^state +free$", told.out, re.MULTILINE)
-    assert str(lease.fencing_token) in told.out
+    result = await cli("show", "a")
+    assert result.code == 0
+    assert re.search(r"^state +free$", result.out, re.MULTILINE)
+    assert str(lease.fencing_token) in result.out
     never = (await cli("show", "never", "--json")).json
     assert (never["held"], never["kind"], never["last_fencing_token"]) == (False, "free", None)
     async with locks.lock("tick", hold_at_least=30) as lease:
@@ -296,13 +296,13 @@ async def test_pending_ticket_can_be_shown_and_broken(cli: CliRunner, locks: Loc
     """The output has the issuer and the expiry, but not the secret that `adopt` needs."""
     async with locks.lock("job") as lease:
         ticket = await lease.hand_over(within=3600 + 50)
-    listed, told = await cli("ls"), await cli("show", "job")
+    listed, result = await cli("ls"), await cli("show", "job")
     assert re.search(r"job +ticket +\S+ +1 h 0 min", listed.out)
-    assert "(handed over; the ticket has not been adopted yet)" in told.out
+    assert "(handed over; the ticket has not been adopted yet)" in result.out
     found = (await cli("show", "job", "--json")).json
     assert (found["kind"], found["holder"]) == ("ticket", lease.holder)
     secret = lease.owner_token.rpartition(":")[2]
-    assert secret not in f"{listed.out} {told.out} {found}"
+    assert secret not in f"{listed.out} {result.out} {found}"
     assert (await cli("break", "job", "--yes")).code == 0
     with pytest.raises(LeaseLostError):
         await locks.adopt(ticket)
@@ -315,15 +315,15 @@ async def test_lock_of_another_library_can_be_shown_and_broken(
     theirs = redis.lock("aiodlock:{old}", timeout=30)
     assert await theirs.acquire()
     value = theirs.local.token.decode()
-    told, text = await cli("show", "old", "--json"), await cli("show", "old")
-    assert told.json["holder"].startswith(value[:8])
-    assert told.json["fencing_token"] is None
+    result, text = await cli("show", "old", "--json"), await cli("show", "old")
+    assert result.json["holder"].startswith(value[:8])
+    assert result.json["fencing_token"] is None
     broken = await cli("break", "old", "--yes")
     assert (broken.code, await redis.get("aiodlock:{old}")) == (0, None)
-    assert value not in told.out + text.out + broken.err
+    assert value not in result.out + text.out + broken.err
 
 
-# wait
+# aiodlock wait
 
 
 async def test_wait_for_free_lock_creates_no_keys(cli: CliRunner, redis: Redis) -> None:
@@ -336,27 +336,27 @@ async def test_wait_for_held_lock_times_out(cli: CliRunner, locks: LockClient) -
     """The output names the holder."""
     async with locks.lock("a"):
         holder = (await locks.lock("a").inspect()).holder
-        told = await cli("wait", "a", "--wait", "0.3", "--json")
-        assert told.code == 75
-        assert f"waiting for 'a': held by {holder}" in told.err
-        assert (told.json["free"], told.json["holder"]) == (False, holder)
-        assert told.json["waited"] >= 0.3
+        result = await cli("wait", "a", "--wait", "0.3", "--json")
+        assert result.code == 75
+        assert f"waiting for 'a': held by {holder}" in result.err
+        assert (result.json["free"], result.json["holder"]) == (False, holder)
+        assert result.json["waited"] >= 0.3
         assert (await cli("wait", "a", "--wait", "0", "-q")).err == ""
 
 
 async def test_wait_returns_when_lock_is_released(cli: CliRunner, locks: LockClient) -> None:
     lease = await locks.lock("a", ttl=3600).acquire()
-    told = asyncio.create_task(cli("wait", "a", "--wait", "30"))
+    result = asyncio.create_task(cli("wait", "a", "--wait", "30"))
     await wait_until(lambda: "waiting for" in cli.read_stderr())
     await lease.release()
-    assert (await told).code == 0
+    assert (await result).code == 0
 
 
 async def test_wait_ignores_dead_waiters(cli: CliRunner, queue: ScriptDriver) -> None:
     """A live waiter is about to acquire the lock, but a dead one never will."""
     await queue.expire_lock()
-    told = await cli("wait", "name", "--wait", "0")
-    assert (told.code, "not held, 1 waiting" in told.err) == (75, True)
+    result = await cli("wait", "name", "--wait", "0")
+    assert (result.code, "not held, 1 waiting" in result.err) == (75, True)
     await queue.expire_waiters(TOKEN_B)
     assert (await cli("wait", "name", "--wait", "0")).code == 0
 
@@ -379,19 +379,19 @@ async def test_wait_and_break_reject_key_of_wrong_type(cli: CliRunner, redis: Re
     """Waiting cannot help, and the key may hold application data."""
     await redis.hset("aiodlock:{a}", "field", "value")
     for argv in (["wait", "a"], ["break", "a", "--yes"]):
-        told = await cli(*argv)
-        assert (told.code, "holds a hash, not a lock" in told.err) == (70, True)
+        result = await cli(*argv)
+        assert (result.code, "holds a hash, not a lock" in result.err) == (70, True)
     assert await redis.hgetall("aiodlock:{a}") == {"field": "value"}
 
 
 @pytest.mark.parametrize(
-    ("ttl_left", "pause"), [(None, 2.0), (3600.0, 2.0), (15.0, 1.0), (0.03, 0.035), (0.6, 0.1)]
+    ("ttl_left", "delay"), [(None, 2.0), (3600.0, 2.0), (15.0, 1.0), (0.03, 0.035), (0.6, 0.1)]
 )
-def test_poll_delay_is_bounded(ttl_left: float | None, pause: float) -> None:
+def test_poll_delay_is_bounded(ttl_left: float | None, delay: float) -> None:
     """The delay is normally 0.1 to 2 s, but never extends far beyond the lock's expiry."""
     assert compute_poll_delay(
         make_held_snapshot(HolderRecord(TOKEN_A, ttl_left, 7, None))
-    ) == pytest.approx(pause)
+    ) == pytest.approx(delay)
 
 
 def test_poll_delay_without_holder_is_short_but_positive() -> None:
@@ -405,7 +405,7 @@ def make_held_snapshot(*holders: HolderRecord) -> LockReport:
     return LockReport("a", "aiodlock:{a}", LockSnapshot(holders, len(holders)))
 
 
-# break
+# aiodlock break
 
 
 async def test_break_with_yes_hands_the_lock_to_the_next_waiter(
@@ -415,15 +415,15 @@ async def test_break_with_yes_hands_the_lock_to_the_next_waiter(
     other = make_client(label="other")
     lease = await locks.lock("a", auto_extend=False).acquire()
     async with queued_waiter(other.lock("a")):
-        told = await cli("break", "a", "--yes", "--json")
-        assert told.code == 0
+        result = await cli("break", "a", "--yes", "--json")
+        assert result.code == 0
         info = await locks.lock("a").inspect()
         assert info.holder is not None
         assert info.holder.startswith("other:")
     await lease.release()
-    assert [each["fencing_token"] for each in told.json["broken"]] == [lease.fencing_token]
-    assert told.json["now"]["holder"] == info.holder
-    assert lease.owner_token not in told.out + told.err
+    assert [each["fencing_token"] for each in result.json["broken"]] == [lease.fencing_token]
+    assert result.json["now"]["holder"] == info.holder
+    assert lease.owner_token not in result.out + result.err
 
 
 async def test_break_without_a_terminal_and_without_yes_is_a_usage_error(
@@ -431,18 +431,18 @@ async def test_break_without_a_terminal_and_without_yes_is_a_usage_error(
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
     async with locks.lock("a") as lease:
-        told = await cli("break", "a")
+        result = await cli("break", "a")
         await lease.extend()
-    assert told.code == 64
-    assert "--yes" in told.err
+    assert result.code == 64
+    assert "--yes" in result.err
 
 
 async def test_break_of_free_lock_exits_3(
     cli: CliRunner, server: LockServer, redis: Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This also applies if the holder releases the lock before the user confirms."""
-    told = await cli("break", "a", "--yes")
-    assert (told.code, "nothing to break" in told.err) == (3, True)
+    result = await cli("break", "a", "--yes")
+    assert (result.code, "nothing to break" in result.err) == (3, True)
     assert (await cli("break", "a", "--yes", "--json")).json["broken"] == []
     await redis.set("aiodlock:{a}", f"{TOKEN_A}/1795992912345600", px=60_000)
     with BlockingRedis.from_url(server.url) as admin:
@@ -479,9 +479,9 @@ async def test_break_does_not_affect_holder_that_acquired_during_prompt(
     with BlockingRedis.from_url(server.url) as admin:
         swap = lambda: admin.set("aiodlock:{a}", value, px=60_000)  # noqa: E731
         monkeypatch.setattr(sys, "stdin", FakeStdin("y\n", swap))
-        told = await cli("break", "a")
-    assert told.code == 4
-    assert "nothing was broken" in told.err
+        result = await cli("break", "a")
+    assert result.code == 4
+    assert "nothing was broken" in result.err
     assert await redis.get("aiodlock:{a}") == value
 
 
@@ -499,13 +499,13 @@ async def test_declined_break_leaves_lock_held(
 
 async def test_break_truncates_long_waiter_list(cli: CliRunner, redis: Redis) -> None:
     """This keeps the prompt on the screen. `show` lists all waiters."""
-    world = ScriptDriver(redis)
-    await world.expect_granted(TOKEN_A)
+    driver = ScriptDriver(redis)
+    await driver.expect_granted(TOKEN_A)
     for number in range(7):
-        await world.expect_refused(f"{CLIENT_2}:{number + 1}", waiter_ttl_ms=60_000)
-    told, shown = await cli("break", "name", "--yes"), await cli("show", "name")
+        await driver.expect_refused(f"{CLIENT_2}:{number + 1}", waiter_ttl_ms=60_000)
+    result, shown = await cli("break", "name", "--yes"), await cli("show", "name")
     # Five waiters are listed, and one appears again as the new holder.
-    assert (told.err.count(CLIENT_2), "and 2 more" in told.err) == (5 + 1, True)
+    assert (result.err.count(CLIENT_2), "and 2 more" in result.err) == (5 + 1, True)
     assert shown.out.count(CLIENT_2) == 1 + 6
 
 
@@ -513,13 +513,13 @@ async def test_break_with_wrong_fencing_token_fails(cli: CliRunner, locks: LockC
     """A script can make sure that it breaks only the lease that it inspected earlier."""
     async with locks.lock("a", auto_extend=False) as lease:
         number = str(lease.fencing_token - 1)
-        told = await cli("break", "a", "--yes", "--fencing-token", number)
-        assert told.code == 4
-        assert f"nothing was broken: no current lease has fencing token {number}" in told.err
-        assert f"fencing token: {lease.fencing_token}" in told.err
+        result = await cli("break", "a", "--yes", "--fencing-token", number)
+        assert result.code == 4
+        assert f"nothing was broken: no current lease has fencing token {number}" in result.err
+        assert f"fencing token: {lease.fencing_token}" in result.err
         await lease.extend()
-        told = await cli("break", "a", "--yes", "--fencing-token", str(lease.fencing_token))
-        assert told.code == 0
+        result = await cli("break", "a", "--yes", "--fencing-token", str(lease.fencing_token))
+        assert result.code == 0
         assert not (await locks.lock("a").inspect()).held
         await lease.release()
 
@@ -531,13 +531,13 @@ async def test_break_with_wrong_fencing_token_fails(cli: CliRunner, locks: LockC
 @pytest.mark.parametrize("name", ["", "x" * 513, "\udcff"])
 async def test_invalid_lock_name_is_a_usage_error(cli: CliRunner, command: str, name: str) -> None:
     """The message states what a valid name is."""
-    told = await cli(command, name)
-    assert told.code == 64
-    assert "non-empty str of at most 512" in told.err
+    result = await cli(command, name)
+    assert result.code == 64
+    assert "non-empty str of at most 512" in result.err
 
 
 @pytest.mark.parametrize(
-    ("place", "code", "said"),
+    ("address", "code", "message"),
     [
         ("someone:hidden@127.0.0.1:1/3", 69, "redis://127.0.0.1:1/3: "),
         # A bad user, password or database number is a login error, not a missing permission.
@@ -547,14 +547,14 @@ async def test_invalid_lock_name_is_a_usage_error(cli: CliRunner, command: str, 
 )
 @pytest.mark.parametrize("argv", [["ls"], ["show", "a"], ["break", "a", "--yes"]])
 async def test_commands_report_connection_and_login_errors(
-    cli: CliRunner, server: LockServer, argv: list[str], place: str, code: int, said: str
+    cli: CliRunner, server: LockServer, argv: list[str], address: str, code: int, message: str
 ) -> None:
     """The error is a single line and does not contain the password."""
-    url = f"redis://{place.format(port=server.port)}"
-    told = await cli(argv[0], "--url", url, *argv[1:])
-    assert (told.code, told.err.count("\n"), said in told.err) == (code, 1, True)
-    assert "hidden" not in told.err + told.out
-    assert ".;" not in told.err
+    url = f"redis://{address.format(port=server.port)}"
+    result = await cli(argv[0], "--url", url, *argv[1:])
+    assert (result.code, result.err.count("\n"), message in result.err) == (code, 1, True)
+    assert "hidden" not in result.err + result.out
+    assert ".;" not in result.err
 
 
 @pytest.mark.deep
@@ -571,18 +571,18 @@ async def test_commands_do_not_retry_unresponsive_server(cli: CliRunner, argv: l
     take = lambda _, writer: taken.append(writer)  # noqa: E731
     async with await asyncio.start_server(take, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
-        told = await cli(argv[0], "--url", f"redis://127.0.0.1:{port}", *argv[1:])
+        result = await cli(argv[0], "--url", f"redis://127.0.0.1:{port}", *argv[1:])
         for writer in taken:
             writer.close()
-    assert (told.code, len(taken)) == (69, 1)
-    assert "run `aiodlock doctor` for details" in told.err
+    assert (result.code, len(taken)) == (69, 1)
+    assert "run `aiodlock doctor` for details" in result.err
 
 
 async def test_ls_exits_69_if_server_is_paused(cli: CliRunner, server: LockServer) -> None:
     server.pause()
-    told = await cli("ls")
+    result = await cli("ls")
     server.resume()
-    assert told.code == 69
+    assert result.code == 69
 
 
 @pytest.mark.parametrize(
@@ -600,9 +600,9 @@ async def test_ls_exits_69_if_server_is_paused(cli: CliRunner, server: LockServe
 async def test_invalid_option_is_a_usage_error(
     cli: CliRunner, argv: list[str], message: str
 ) -> None:
-    told = await cli(*argv)
-    assert told.code == 64
-    assert message in told.err
+    result = await cli(*argv)
+    assert result.code == 64
+    assert message in result.err
 
 
 @pytest.mark.deep

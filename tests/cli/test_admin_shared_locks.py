@@ -20,9 +20,9 @@ async def test_ls_shows_number_of_holders(cli: CliRunner, locks: LockClient) -> 
     """Each lock gets one line. The number of permits is the one that the holders configured."""
     pool = locks.semaphore("pool", permits=3)
     async with locks.reader("doc"), locks.reader("doc"), locks.writer("w"), pool, pool:
-        told = await cli("ls")
+        result = await cli("ls")
         doc, many, writer = (await cli("ls", "--json")).json["names"]
-    lines = told.out.splitlines()[2:]
+    lines = result.out.splitlines()[2:]
     kinds = ["2 readers", "2 of 3 permits", "writer"]
     assert [kind in line for kind, line in zip(kinds, lines, strict=True)] == [True] * 3
     assert [each["kind"] for each in (doc, many, writer)] == ["readers", "semaphore", "writer"]
@@ -37,14 +37,14 @@ async def test_show_reports_access_mode_of_holders_and_waiters(
     async with locks.writer("doc") as lease, queued_waiter(make_client().writer("doc")):
         await lease.downgrade()
         async with queued_waiter(make_client().reader("doc")):
-            told, text = await cli("show", "doc", "--json"), await cli("show", "doc")
-    (holder,) = told.json["holders"]
+            result, text = await cli("show", "doc", "--json"), await cli("show", "doc")
+    (holder,) = result.json["holders"]
     assert (holder["access"], holder["fencing_token"]) == ("reading", lease.fencing_token)
     assert 0 <= holder["held_for"] < COMMAND_TIMEOUT_S
     lines = text.out.splitlines()
     assert ", reading" in next(line for line in lines if line.startswith("holder"))
     assert [line.split()[2] for line in lines[-2:]] == ["writing", "reading"]
-    assert lease.owner_token not in told.out + text.out
+    assert lease.owner_token not in result.out + text.out
 
 
 async def test_ls_lists_semaphore_with_only_waiters(cli: CliRunner, redis: Redis) -> None:
@@ -62,9 +62,9 @@ async def test_breaking_one_permit_admits_next_waiter_and_keeps_other_holders(
     lock = locks.semaphore("pool", permits=2, auto_extend=False)
     first, second = await lock.acquire(), await lock.acquire()
     async with queued_waiter(make_client(label="next").semaphore("pool", permits=2)) as task:
-        told = await cli("break", "pool", "--yes", "--fencing-token", str(first.fencing_token))
+        result = await cli("break", "pool", "--yes", "--fencing-token", str(first.fencing_token))
         third = await asyncio.wait_for(task, COMMAND_TIMEOUT_S)
-        assert told.code == 0
+        assert result.code == 0
         now = {each.fencing_token for each in (await lock.inspect()).holders}
         assert now == {second.fencing_token, third.fencing_token}
         assert (await cli("break", "pool", "--yes")).code == 0
@@ -80,14 +80,14 @@ async def test_breaking_all_readers_admits_writer(
     lock = locks.reader("doc", auto_extend=False)
     readers = [await lock.acquire() for _ in range(3)]
     async with queued_waiter(make_client(label="next").writer("doc")) as task:
-        told = await cli("break", "doc", "--yes", "--json")
+        result = await cli("break", "doc", "--yes", "--json")
         writer = await asyncio.wait_for(task, COMMAND_TIMEOUT_S)
-    assert told.code == 0
-    assert "broke 3 of 3 leases" in told.err
-    assert {each["fencing_token"] for each in told.json["broken"]} == {
+    assert result.code == 0
+    assert "broke 3 of 3 leases" in result.err
+    assert {each["fencing_token"] for each in result.json["broken"]} == {
         lease.fencing_token for lease in readers
     }
-    assert told.json["now"]["fencing_token"] == writer.fencing_token
+    assert result.json["now"]["fencing_token"] == writer.fencing_token
     for lease in readers:
         await lease.release()
 
@@ -96,15 +96,15 @@ async def test_readers_on_quorum_can_be_shown_and_broken(
     nodes: QuorumNodes, cli: CliRunner
 ) -> None:
     urls = nodes.urls[:3]
-    at = [word for url in urls for word in ("--url", url)]
+    url_args = [word for url in urls for word in ("--url", url)]
     async with LockClient.quorum(urls) as locks:
         lock = locks.reader("doc", auto_extend=False)
         readers = [await lock.acquire() for _ in range(2)]
-        told = await cli("show", "doc", "--json", *at)
-        assert {each["fencing_token"] for each in told.json["holders"]} == {
+        result = await cli("show", "doc", "--json", *url_args)
+        assert {each["fencing_token"] for each in result.json["holders"]} == {
             lease.fencing_token for lease in readers
         }
-        assert (await cli("break", "doc", "--yes", *at)).code == 0
+        assert (await cli("break", "doc", "--yes", *url_args)).code == 0
         assert not (await lock.inspect()).held
         for lease in readers:
             await lease.release()

@@ -49,8 +49,8 @@ async def test_admin_commands_reach_every_cluster_primary(
         leases = [await locks.lock(name, auto_extend=False).acquire() for name in names]
         assert get_lock_names((await cli("ls", "--json", *url)).json) == names
         for lease in leases:
-            told = await cli("show", lease.name, "--json", *url)
-            assert told.json["fencing_token"] == lease.fencing_token
+            result = await cli("show", lease.name, "--json", *url)
+            assert result.json["fencing_token"] == lease.fencing_token
             assert (await cli("break", lease.name, "--yes", *url)).code == 0
             assert (await cli("wait", lease.name, *url)).code == 0
             await lease.release()
@@ -61,9 +61,9 @@ async def test_cluster_with_old_redis_py_reports_required_version(
 ) -> None:
     """The error is a message, not a traceback."""
     monkeypatch.setattr(redis, "__version__", "7.4.1")
-    told = await cli("ls", "--url", cluster.nodes[0].url)
-    assert (told.code, told.out) == (ExitCode.SOFTWARE, "")
-    assert "requires redis-py 8.0 or newer" in told.err
+    result = await cli("ls", "--url", cluster.nodes[0].url)
+    assert (result.code, result.out) == (ExitCode.SOFTWARE, "")
+    assert "requires redis-py 8.0 or newer" in result.err
 
 
 async def test_run_acquires_lock_on_any_cluster_node(cluster: LocalCluster) -> None:
@@ -86,26 +86,26 @@ async def test_run_acquires_lock_on_any_cluster_node(cluster: LocalCluster) -> N
 async def test_ls_skips_unresponsive_cluster_primary(cluster: LocalCluster, cli: CliRunner) -> None:
     """A warning names the unresponsive primary."""
     owners = await cluster.get_slot_owners()
-    first, silent, _ = cluster.nodes
-    name, lost = cluster.find_name_on_node(first, owners), cluster.find_name_on_node(silent, owners)
-    for node, each in ((first, name), (silent, lost)):
+    first, paused, _ = cluster.nodes
+    name, lost = cluster.find_name_on_node(first, owners), cluster.find_name_on_node(paused, owners)
+    for node, each in ((first, name), (paused, lost)):
         await redis_servers.execute_command(node, "SET", f"aiodlock:{{{each}}}", "x", "PX", 60_000)
-    silent.pause()
+    paused.pause()
     try:
-        told = await cli("ls", "--url", first.url)
+        result = await cli("ls", "--url", first.url)
     finally:
-        silent.resume()
+        paused.resume()
         await cluster.wait_healthy()
-    assert told.code == 0
-    assert name in told.out
-    assert f"127.0.0.1:{silent.port} is unreachable" in told.err
+    assert result.code == 0
+    assert name in result.out
+    assert f"127.0.0.1:{paused.port} is unreachable" in result.err
 
 
 # Quorum
 
 
 @pytest.fixture
-def of_three(
+def quorum_cli(
     nodes: QuorumNodes, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> CliRunner:
     """A CLI runner for a quorum of the first three servers."""
@@ -113,7 +113,7 @@ def of_three(
 
 
 async def test_quorum_lock_is_listed_once_and_broken_on_all_nodes(
-    nodes: QuorumNodes, of_three: CliRunner
+    nodes: QuorumNodes, quorum_cli: CliRunner
 ) -> None:
     """The output has the majority's view, and `show` adds the state of each node."""
     async with LockClient.quorum(nodes.urls[:3]) as locks:
@@ -124,25 +124,25 @@ async def test_quorum_lock_is_listed_once_and_broken_on_all_nodes(
             return all(str(lease.fencing_token) in str(value) for value in values)
 
         await wait_until(is_on_every_node)
-        (only,) = (await of_three("ls", "--json")).json["names"]
+        (only,) = (await quorum_cli("ls", "--json")).json["names"]
         assert only["holder"] == lease.holder
         assert only["fencing_token"] == lease.fencing_token
-        told, text = await of_three("show", "n", "--json"), await of_three("show", "n")
-        assert [bool(node["holders"]) for node in told.json["nodes"]] == [True] * 3
+        result, text = await quorum_cli("show", "n", "--json"), await quorum_cli("show", "n")
+        assert [bool(node["holders"]) for node in result.json["nodes"]] == [True] * 3
         assert all(f"127.0.0.1:{server.port}" in text.out for server in nodes.servers[:3])
-        assert lease.owner_token not in told.out + text.out
-        assert (await of_three("break", "n", "--yes")).code == 0
+        assert lease.owner_token not in result.out + text.out
+        assert (await quorum_cli("break", "n", "--yes")).code == 0
         assert (await nodes.get_values())[:3] == [None] * 3
         await lease.release()
 
 
 async def test_ls_and_show_tolerate_dead_quorum_minority(
-    nodes: QuorumNodes, of_three: CliRunner
+    nodes: QuorumNodes, quorum_cli: CliRunner
 ) -> None:
     """The output has the majority's view and identifies the unreachable node."""
     await nodes.set_value(KEY, f"{TOKEN_A}/1795992912345678", 0, 1)
     nodes.servers[2].kill()
-    listed, shown = await of_three("ls"), await of_three("show", "n", "--json")
+    listed, shown = await quorum_cli("ls"), await quorum_cli("show", "n", "--json")
     assert "1795992912345678" in listed.out
     assert f"127.0.0.1:{nodes.servers[2].port} is unreachable" in listed.err
     assert shown.json["held"] is True
@@ -150,28 +150,28 @@ async def test_ls_and_show_tolerate_dead_quorum_minority(
 
 
 async def test_undecided_quorum_is_reported_as_unknown(
-    nodes: QuorumNodes, of_three: CliRunner
+    nodes: QuorumNodes, quorum_cli: CliRunner
 ) -> None:
     """The unreachable node could complete a majority, so the lock must not be reported as free."""
     await nodes.set_value(KEY, f"{TOKEN_A}/1795992912345678", 0)
     nodes.servers[2].kill()
-    assert (await of_three("show", "n", "--json")).json["held"] is None
-    assert (await of_three("wait", "n", "--wait", "0")).code == 75
-    assert "unknown" in (await of_three("ls")).out
-    assert (await of_three("break", "n", "--yes")).code == 3
+    assert (await quorum_cli("show", "n", "--json")).json["held"] is None
+    assert (await quorum_cli("wait", "n", "--wait", "0")).code == 75
+    assert "unknown" in (await quorum_cli("ls")).out
+    assert (await quorum_cli("break", "n", "--yes")).code == 3
 
 
 async def test_admin_commands_exit_69_without_quorum_majority(
-    nodes: QuorumNodes, of_three: CliRunner
+    nodes: QuorumNodes, quorum_cli: CliRunner
 ) -> None:
     """The error lists the nodes that failed."""
     for server in nodes.servers[1:3]:
         server.kill()
     for argv in (["ls"], ["show", "n"], ["wait", "n", "--wait", "0"], ["break", "n", "--yes"]):
-        told = await of_three(*argv)
-        assert told.code == 69
-        assert "too few quorum nodes" in told.err
-        assert told.err.count(f"redis://127.0.0.1:{nodes.servers[2].port}") == 1
+        result = await quorum_cli(*argv)
+        assert result.code == 69
+        assert "too few quorum nodes" in result.err
+        assert result.err.count(f"redis://127.0.0.1:{nodes.servers[2].port}") == 1
 
 
 # Subprocesses and terminals

@@ -88,7 +88,7 @@ def test_result_row_summarizes_history() -> None:
 
 
 @pytest.mark.parametrize(
-    ("no_expiry", "unchecked", "ours", "is_well"),
+    ("no_expiry", "unchecked", "ours", "expected"),
     [
         (NEVER_RELEASED_HISTORY, OVERLAPPING_HISTORY, CORRECT_HISTORY, True),
         (CORRECT_HISTORY, OVERLAPPING_HISTORY, CORRECT_HISTORY, False),
@@ -123,7 +123,7 @@ def test_outcome_is_expected_only_if_just_the_naive_locks_fail(
     no_expiry: tuple[Interval, ...],
     unchecked: tuple[Interval, ...],
     ours: tuple[Interval, ...],
-    is_well: bool,
+    expected: bool,
 ) -> None:
     """The naive locks are negative controls: if they pass, the checks may be broken."""
     assert (
@@ -132,12 +132,12 @@ def test_outcome_is_expected_only_if_just_the_naive_locks_fail(
             build_result_row("", unchecked),
             build_result_row("", ours),
         )
-        is is_well
+        is expected
     )
 
 
 @pytest.mark.parametrize(
-    ("argv", "code", "words"),
+    ("argv", "code", "message"),
     [
         ((), 64, "COMMAND"),
         (("fly",), 64, "invalid choice"),
@@ -150,7 +150,7 @@ def test_outcome_is_expected_only_if_just_the_naive_locks_fail(
 def test_demo_reports_startup_error_without_traceback(
     argv: tuple[str, ...],
     code: int,
-    words: str,
+    message: str,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -158,7 +158,7 @@ def test_demo_reports_startup_error_without_traceback(
     assert run_main(*argv) == code
     out, err = capsys.readouterr()
     assert out == ""
-    assert words in err
+    assert message in err
     assert "Traceback" not in err
 
 
@@ -180,7 +180,7 @@ def test_demo_shows_naive_locks_failing_and_aiodlock_passing(server: LockServer)
 
 @pytest.mark.deep
 @pytest.mark.parametrize(
-    ("end", "code", "words"),
+    ("end", "code", "message"),
     [
         (lambda demo: demo.send_keys(b"\x03"), 130, "interrupted"),
         (lambda demo: demo.process.terminate(), 143, ""),
@@ -191,7 +191,7 @@ def test_demo_shows_naive_locks_failing_and_aiodlock_passing(server: LockServer)
 async def test_interrupted_demo_cleans_up(
     end: Callable[[PseudoTerminal], None],
     code: int,
-    words: str,
+    message: str,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -206,7 +206,7 @@ async def test_interrupted_demo_cleans_up(
         assert await demo.wait_for_exit() == code
         await wait_until(lambda: not list_session_processes(demo.process.pid))
         assert "Traceback" not in demo.output
-        assert words in demo.output
+        assert message in demo.output
     assert code < 0 or list(tmp_path.iterdir()) == []  # noqa: ASYNC240
 
 

@@ -126,9 +126,9 @@ def with_fields(**values: Any) -> FactsMutator:
     return change
 
 
-def with_probe_error(trouble: str) -> FactsMutator:
+def with_probe_error(failure: str) -> FactsMutator:
     """Simulate a server that could not be queried."""
-    return with_fields(failure=(trouble, "words"))
+    return with_fields(failure=(failure, "words"))
 
 
 def combine(*changes: FactsMutator) -> FactsMutator:
@@ -150,12 +150,12 @@ def with_replica(state: str = "online", lag: int = 0, **settings: str) -> FactsM
 
 
 def with_cluster(ok: str = "16384", state: str = "ok", nodes: str = "1") -> FactsMutator:
-    told = {"cluster_state": state, "cluster_slots_ok": ok, "cluster_known_nodes": nodes}
-    return combine(with_info(cluster_enabled="1", server_mode="cluster"), with_fields(cluster=told))
+    data = {"cluster_state": state, "cluster_slots_ok": ok, "cluster_known_nodes": nodes}
+    return combine(with_info(cluster_enabled="1", server_mode="cluster"), with_fields(cluster=data))
 
 
-def with_orphaned_keys(**odd: Any) -> FactsMutator:
-    return with_fields(key_scan=KeyScanResult(**{"key_count": 7, **odd}))
+def with_orphaned_keys(**fields: Any) -> FactsMutator:
+    return with_fields(key_scan=KeyScanResult(**{"key_count": 7, **fields}))
 
 
 NO_CHANGE: FactsMutator = combine()
@@ -257,9 +257,9 @@ CASES: dict[str, tuple[FactsMutator, FactsMutator]] = {
 
 @pytest.mark.parametrize("kind", CASES)
 def test_check_reports_problem_but_not_near_miss(kind: str) -> None:
-    shows, does_not = CASES[kind]
-    assert kind in get_finding_kinds(shows)
-    assert kind not in get_finding_kinds(does_not)
+    problem, near_miss = CASES[kind]
+    assert kind in get_finding_kinds(problem)
+    assert kind not in get_finding_kinds(near_miss)
 
 
 def test_healthy_server_has_only_ok_findings() -> None:
@@ -273,7 +273,7 @@ def test_healthy_server_has_only_ok_findings() -> None:
 
 
 def test_checks_do_not_guess_unavailable_facts() -> None:
-    """Partial facts, such as AOF enabled with an unknown fsync policy, produce no finding either."""
+    """Partial facts, such as AOF with an unknown fsync policy, produce no finding either."""
     facts = ServerFacts(
         "x", unavailable={"INFO": "NOPERM", "CONFIG GET": "NOPERM", "SCAN": "NOPERM"}
     )
@@ -310,10 +310,10 @@ def test_latency_severity_depends_on_ttl() -> None:
 
 def make_quorum_facts(*changes: FactsMutator, count: int = 3) -> list[ServerFacts]:
     """Return facts for `count` healthy nodes, applying the Nth change to the Nth node."""
-    made = [make_healthy_facts(f"redis://node-{number}:6379") for number in range(count)]
-    for node, change in zip(made, changes, strict=False):
+    nodes = [make_healthy_facts(f"redis://node-{number}:6379") for number in range(count)]
+    for node, change in zip(nodes, changes, strict=False):
         change(node)
-    return made
+    return nodes
 
 
 FIRST_NODE_URL = "redis://node-0:6379"
@@ -353,9 +353,9 @@ QUORUM_CASES: dict[str, tuple[list[ServerFacts], list[ServerFacts]]] = {
 
 @pytest.mark.parametrize("kind", QUORUM_CASES)
 def test_quorum_check_reports_problem_but_not_near_miss(kind: str) -> None:
-    shows, does_not = QUORUM_CASES[kind]
-    assert kind in {one.kind.id for one in build_findings(run_quorum_checks(shows))}
-    assert kind not in {one.kind.id for one in build_findings(run_quorum_checks(does_not))}
+    problem, near_miss = QUORUM_CASES[kind]
+    assert kind in {one.kind.id for one in build_findings(run_quorum_checks(problem))}
+    assert kind not in {one.kind.id for one in build_findings(run_quorum_checks(near_miss))}
 
 
 def test_quorum_finding_states_fault_tolerance() -> None:
@@ -391,8 +391,8 @@ def test_every_finding_kind_is_tested_and_documented() -> None:
     """A new kind needs a test case and a section, and a removed kind must lose its section."""
     bad = {id_ for id_, kind in FINDING_KINDS.items() if kind.severity is not Severity.OK}
     # These kinds are covered by the tests of each backend.
-    of_stores = {id_ for id_ in bad if id_.startswith(("postgres-", "etcd-", "zookeeper-"))}
-    assert bad == {*CASES, *QUORUM_CASES, "restart-delay", "refused", *of_stores}
+    backend_kinds = {id_ for id_ in bad if id_.startswith(("postgres-", "etcd-", "zookeeper-"))}
+    assert bad == {*CASES, *QUORUM_CASES, "restart-delay", "refused", *backend_kinds}
     general = {"severities", "exit-codes", "json-output", "effect-on-the-server"}
     assert set(_parse_page_sections()) - general == FINDING_KINDS.keys()
 
@@ -420,14 +420,14 @@ def test_page_explains_every_kind_under_its_anchor(id_: str) -> None:
 
 def test_info_values_are_parsed_as_strings() -> None:
     """Headings are skipped and IDs stay strings. Non-numeric or missing values give None."""
-    told = parse_info("# Server\r\nrun_id:00e1\r\nos:Linux: x\r\n\r\n")
-    assert told == {"run_id": "00e1", "os": "Linux: x"}
+    data = parse_info("# Server\r\nrun_id:00e1\r\nos:Linux: x\r\n\r\n")
+    assert data == {"run_id": "00e1", "os": "Linux: x"}
     facts = ServerFacts("x", info={"a": "1.5", "b": "yes"}, config={"c": "2"}, cluster={"d": "3"})
     assert [facts.get_number(key) for key in "abcde"] == [1.5, None, 2.0, 3.0, None]
 
 
 @pytest.mark.parametrize(
-    ("error", "has_answered", "kind"),
+    ("error", "has_responded", "kind"),
     [
         (InvalidResponse('got "H"'), False, "not-redis"),
         (RedisConnectionError("Connection closed by server."), False, "not-redis"),
@@ -444,10 +444,10 @@ def test_info_values_are_parsed_as_strings() -> None:
     ],
 )
 def test_classify_error_maps_exception_to_finding_kind(
-    error: Exception, has_answered: bool, kind: str
+    error: Exception, has_responded: bool, kind: str
 ) -> None:
     """A server that disconnects after it has responded is known to be Redis."""
-    assert classify_error(error, has_responded=has_answered)[0] == kind
+    assert classify_error(error, has_responded=has_responded)[0] == kind
 
 
 def test_durations_and_sizes_are_human_readable() -> None:
@@ -464,8 +464,8 @@ def test_durations_and_sizes_are_human_readable() -> None:
 
 
 def collect_findings(*changes: FactsMutator) -> list[Finding]:
-    made = make_quorum_facts(*changes, count=len(changes))
-    return [finding for facts in made for finding in build_findings(run_checks(facts, PLAN))]
+    nodes = make_quorum_facts(*changes, count=len(changes))
+    return [finding for facts in nodes for finding in build_findings(run_checks(facts, PLAN))]
 
 
 def test_text_fits_into_80_columns_with_the_worst_first(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -510,10 +510,10 @@ def test_json_includes_explanation_and_remedy_for_every_finding() -> None:
         *collect_findings(with_config(timeout="5")),
         *build_findings(run_quorum_checks(make_quorum_facts(count=4))),
     ]
-    told = json.loads(format_json(found, PLAN, 0))
-    assert (told["worst"], told["exit_code"], told["ttl"]) == ("note", 0, 30.0)
-    assert len(told["findings"]) == len(found)
-    by_kind = {one["kind"]: one for one in told["findings"]}
+    data = json.loads(format_json(found, PLAN, 0))
+    assert (data["worst"], data["exit_code"], data["ttl"]) == ("note", 0, 30.0)
+    assert len(data["findings"]) == len(found)
+    by_kind = {one["kind"]: one for one in data["findings"]}
     assert by_kind["even-nodes"]["server"] is None
     assert by_kind["idle-timeout"] == {
         "server": FIRST_NODE_URL,
@@ -527,7 +527,7 @@ def test_json_includes_explanation_and_remedy_for_every_finding() -> None:
 
 
 @pytest.mark.parametrize(
-    ("troubles", "kinds", "code"),
+    ("failures", "kinds", "code"),
     [
         ([None], ["server"], 0),
         ([None], ["server", "fsync-everysec"], 0),
@@ -540,15 +540,15 @@ def test_json_includes_explanation_and_remedy_for_every_finding() -> None:
         (["unreachable", "not-redis", None], ["unreachable"], 69),
     ],
 )
-def test_exit_code_reflects_worst_finding(troubles: list[Any], kinds: list[str], code: int) -> None:
+def test_exit_code_reflects_worst_finding(failures: list[Any], kinds: list[str], code: int) -> None:
     """The exit code is 69 only if too few servers respond for any lock to be acquired."""
-    facts = [ServerFacts("x", failure=trouble and (trouble, "words")) for trouble in troubles]
+    facts = [ServerFacts("x", failure=failure and (failure, "words")) for failure in failures]
     findings = [Finding(FINDING_KINDS[kind], "seen") for kind in kinds]
     assert compute_exit_code(findings, is_reachable=has_reachable_majority(facts)) == code
 
 
 @pytest.mark.parametrize(
-    ("argv", "word"),
+    ("argv", "message"),
     [
         ([], "no server URL"),
         (["--url", "http://localhost"], "Unsupported URL scheme 'http'"),
@@ -557,9 +557,12 @@ def test_exit_code_reflects_worst_finding(troubles: list[Any], kinds: list[str],
     ],
 )
 def test_doctor_exits_64_on_invalid_options(
-    argv: list[str], word: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    argv: list[str],
+    message: str,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Exit codes 1 and 2 are reserved for findings."""
     monkeypatch.delenv("AIODLOCK_URL", raising=False)
     assert run_main("doctor", *argv) == 64
-    assert word in capsys.readouterr().err
+    assert message in capsys.readouterr().err

@@ -106,9 +106,9 @@ async def test_healthy_server_passes_and_is_not_modified() -> None:
     async with healthy_server() as server:
         before = await execute_command(server, "CONFIG", "GET", "*")
         code, out, err = await run_doctor_process("--json", "--url", server.url)
-        told = DoctorResult(code, out)
-        assert (code, err, told.bad) == (0, "", {})
-        assert set(told.ok) == {
+        result = DoctorResult(code, out)
+        assert (code, err, result.bad) == (0, "", {})
+        assert set(result.ok) == {
             *("server", "memory", "persistence", "failover", "clock", "permissions"),
             *("notifications", "latency", "cleanup", "connections"),
         }
@@ -149,10 +149,10 @@ async def test_locks_in_use_are_not_reported_as_leftovers() -> None:
         async with locks.lock("held"), locks.reader("read"), locks.semaphore("s", permits=2):
             waiting = asyncio.create_task(locks.lock("held").acquire())
             await wait_until(lambda: redis.exists("aiodlock:{held}:queue"))
-            told = await run_doctor(server.url)
+            result = await run_doctor(server.url)
         await (await waiting).release()
-    assert (told.code, told.bad) == (0, {})
-    assert told.ok["cleanup"].startswith("11 keys")
+    assert (result.code, result.bad) == (0, {})
+    assert result.ok["cleanup"].startswith("11 keys")
 
 
 # Misconfigured servers
@@ -194,10 +194,10 @@ async def test_misconfiguration_is_reported(
 ) -> None:
     """The findings come from the server's settings and from a test write."""
     async with lock_server(*options) as server:
-        told = await run_doctor(f"{server.url}?protocol=3")
+        result = await run_doctor(f"{server.url}?protocol=3")
         older = await run_doctor(f"{server.url}?protocol=2")
-    assert (told.code, told.kinds) == (code, set(shows))
-    assert all(word in told.bad[kind] for kind, word in shows.items())
+    assert (result.code, result.kinds) == (code, set(shows))
+    assert all(word in result.bad[kind] for kind, word in shows.items())
     assert "resp2-only" not in older.kinds
 
 
@@ -240,12 +240,12 @@ async def test_primary_with_too_few_replicas_is_reported() -> None:
 async def test_fully_covered_cluster_passes_cluster_check() -> None:
     """Each primary is probed with a key in one of its own slots. A replica is reported as such."""
     async with redis_servers.start_cluster(replicas=True) as cluster:
-        told = [await run_doctor(node.url) for node in cluster.nodes[:NODES]]
+        result = [await run_doctor(node.url) for node in cluster.nodes[:NODES]]
         replica = await run_doctor((await cluster.get_replica(0)).url)
     expected = {"aof-disabled", "single-cluster-node", "async-replication", "split-brain-risk"}
-    assert [one.kinds for one in told] == [expected] * NODES
-    assert all(one.ok["cluster"] == "state ok, 16384 of 16384 slots served" for one in told)
-    assert all("permissions" in one.ok for one in told)
+    assert [one.kinds for one in result] == [expected] * NODES
+    assert all(one.ok["cluster"] == "state ok, 16384 of 16384 slots served" for one in result)
+    assert all("permissions" in one.ok for one in result)
     assert (replica.code, replica.kinds) == (2, {"aof-disabled", "single-cluster-node", "replica"})
 
 
@@ -253,10 +253,10 @@ async def test_uncovered_cluster_slot_is_reported() -> None:
     """By default, one unassigned slot takes the whole cluster down."""
     async with healthy_server("--cluster-enabled", "yes") as server:
         await execute_command(server, "CLUSTER", "ADDSLOTS", *range(16383))
-        told = await run_doctor(server.url)
-    assert told.code == 2
-    assert told.bad["slots-uncovered"] == "state fail, 16383 of 16384 slots served"
-    assert "CLUSTERDOWN" in told.bad["writes-rejected"]
+        result = await run_doctor(server.url)
+    assert result.code == 2
+    assert result.bad["slots-uncovered"] == "state fail, 16383 of 16384 slots served"
+    assert "CLUSTERDOWN" in result.bad["writes-rejected"]
 
 
 # Permissions
@@ -264,13 +264,13 @@ async def test_uncovered_cluster_slot_is_reported() -> None:
 
 async def test_user_with_minimal_permissions_passes(server: LockServer) -> None:
     """Facts that the user may not read are reported as unavailable."""
-    async with create_acl_user(server, *MINIMAL_PERMISSIONS) as somebody:
-        told = await run_doctor(somebody.url(server))
-    assert (told.code, told.kinds) == (0, {"check-skipped"})
-    assert told.ok.keys() == {"server", "clock", "permissions", "notifications", "latency"}
-    assert re.fullmatch(r"(Valkey|Redis) \d+\.\d+\.\d+ standalone", told.ok["server"])
-    assert "INFO" in told.output
-    assert "NOPERM" in told.output
+    async with create_acl_user(server, *MINIMAL_PERMISSIONS) as user:
+        result = await run_doctor(user.url(server))
+    assert (result.code, result.kinds) == (0, {"check-skipped"})
+    assert result.ok.keys() == {"server", "clock", "permissions", "notifications", "latency"}
+    assert re.fullmatch(r"(Valkey|Redis) \d+\.\d+\.\d+ standalone", result.ok["server"])
+    assert "INFO" in result.output
+    assert "NOPERM" in result.output
 
 
 FINDING_BY_MISSING_PERMISSION = dict.fromkeys(MINIMAL_PERMISSIONS, "missing-permissions") | {
@@ -284,8 +284,8 @@ FINDING_BY_MISSING_PERMISSION = dict.fromkeys(MINIMAL_PERMISSIONS, "missing-perm
 async def test_each_missing_permission_is_reported(server: LockServer, missing: str) -> None:
     """The probe also leaves no keys behind."""
     rules = [rule for rule in MINIMAL_PERMISSIONS if rule != missing]
-    async with create_acl_user(server, *rules) as somebody:
-        found = await get_findings_by_kind(somebody.url(server))
+    async with create_acl_user(server, *rules) as user:
+        found = await get_findings_by_kind(user.url(server))
     kind = FINDING_BY_MISSING_PERMISSION[missing]
     assert {"missing-permissions", "no-notifications"} & found.keys() == {kind}
     if kind == "missing-permissions":
@@ -298,13 +298,13 @@ async def test_each_missing_permission_is_reported(server: LockServer, missing: 
 
 async def test_denied_scripting_and_select_are_reported(server: LockServer) -> None:
     """Administrators often disable scripting. Any database other than 0 requires `+select`."""
-    async with create_acl_user(server, "+@all", "~*", "&*", "-@scripting") as somebody:
-        told = await run_doctor(somebody.url(server))
-    assert (told.code, told.bad["missing-permissions"]) == (2, "missing: +eval +evalsha")
-    async with create_acl_user(server, *MINIMAL_PERMISSIONS) as somebody:
-        told = await run_doctor(f"{somebody.url(server)}/3")
-    assert (told.code, told.kinds) == (2, {"login"})
-    assert "select" in told.bad["login"]
+    async with create_acl_user(server, "+@all", "~*", "&*", "-@scripting") as user:
+        result = await run_doctor(user.url(server))
+    assert (result.code, result.bad["missing-permissions"]) == (2, "missing: +eval +evalsha")
+    async with create_acl_user(server, *MINIMAL_PERMISSIONS) as user:
+        result = await run_doctor(f"{user.url(server)}/3")
+    assert (result.code, result.kinds) == (2, {"login"})
+    assert "select" in result.bad["login"]
 
 
 async def test_missing_cluster_permissions_are_reported() -> None:
@@ -315,8 +315,8 @@ async def test_missing_cluster_permissions_are_reported() -> None:
         async with create_acl_user(server, *MINIMAL_PERMISSIONS) as plain:
             without = await run_doctor(plain.url(server))
         rules = (*MINIMAL_PERMISSIONS, *CLUSTER_PERMISSIONS, "+asking")
-        async with create_acl_user(server, *rules) as knowing:
-            with_ = await run_doctor(knowing.url(server))
+        async with create_acl_user(server, *rules) as cluster_user:
+            with_ = await run_doctor(cluster_user.url(server))
     assert without.bad["missing-permissions"] == "missing: +cluster|slots +command"
     assert without.bad["asking-denied"] == "missing: +asking"
     assert (with_.code, with_.kinds) == (0, {"check-skipped"})
@@ -338,8 +338,8 @@ async def test_lost_messages_and_high_latency_are_reported(proxy: ChaosProxy) ->
     )
     proxy.heal()
     proxy.delay_replies(1.1, b"EVALSHA")
-    told = await run_doctor(proxy.url, plan=DiagnosticsConfig(ttl=10, request_timeout=30))
-    assert (told.code, "slow" in told.bad) == (1, True)
+    result = await run_doctor(proxy.url, plan=DiagnosticsConfig(ttl=10, request_timeout=30))
+    assert (result.code, "slow" in result.bad) == (1, True)
 
 
 async def test_clock_offset_and_clock_step_are_reported(
@@ -352,11 +352,11 @@ async def test_clock_offset_and_clock_step_are_reported(
         (await get_findings_by_kind(server.url))["clock-offset"],
     )
     monkeypatch.setattr(_doctor_collect, "wall_clock", time.time)
-    whole = _doctor_collect._collect_sentinel_count
+    original = _doctor_collect._collect_sentinel_count
 
-    async def step(asker: _doctor_connection.ProbeConnection) -> None:
+    async def step(connection: _doctor_connection.ProbeConnection) -> None:
         monkeypatch.setattr(_doctor_collect, "wall_clock", lambda: time.time() - 60)
-        await whole(asker)
+        await original(connection)
 
     monkeypatch.setattr(_doctor_collect, "_collect_sentinel_count", step)
     found = await get_findings_by_kind(server.url)
@@ -369,12 +369,12 @@ async def test_slow_command_is_reported_without_its_arguments() -> None:
         await execute_command(server, "CONFIG", "SET", "slowlog-log-slower-than", 0)
         await execute_command(server, "ECHO", "a-secret-of-somebody")
         await execute_command(server, "CONFIG", "SET", "slowlog-log-slower-than", 10_000)
-        told = await run_doctor(server.url, plan=DiagnosticsConfig(ttl=10, request_timeout=30))
-    assert told.kinds - {"slow", "too-slow"} == {"slow-commands"}
-    found = re.search(r"DEBUG \(([\d.]+) s", told.bad["slow-commands"])
+        result = await run_doctor(server.url, plan=DiagnosticsConfig(ttl=10, request_timeout=30))
+    assert result.kinds - {"slow", "too-slow"} == {"slow-commands"}
+    found = re.search(r"DEBUG \(([\d.]+) s", result.bad["slow-commands"])
     assert found is not None
     assert float(found[1]) >= 1.1
-    assert "a-secret" not in told.output
+    assert "a-secret" not in result.output
 
 
 async def test_collection_stops_at_overall_time_limit(
@@ -405,8 +405,8 @@ async def test_leftover_keys_are_reported(redis: Redis, server: LockServer) -> N
     # `{100%}` is not a lock key, because aiodlock would escape the percent sign.
     for key in ("aiodlock:{no-ttl}", "aiodlock:{100%}", "another:{no-ttl}"):
         await redis.set(key, "x")
-    told = await run_doctor(server.url)
-    assert told.code == 1
+    result = await run_doctor(server.url)
+    assert result.code == 1
     expected = {
         "no-ttl": "1 key without a TTL: aiodlock:{no-ttl}",
         "not-a-lock": "1 key of the wrong type: aiodlock:{a-list}",
@@ -415,8 +415,8 @@ async def test_leftover_keys_are_reported(redis: Redis, server: LockServer) -> N
         "unrecognized-keys": "3 keys not belonging to a lock:"
         " aiodlock:stray, aiodlock:{100%}, aiodlock:{odd}:gone",
     }
-    assert {kind: told.bad[kind] for kind in expected} == expected
-    assert "a-secret" not in told.output
+    assert {kind: result.bad[kind] for kind in expected} == expected
+    assert "a-secret" not in result.output
     assert len(await list_keys(server)) == 9
 
 
@@ -433,20 +433,20 @@ async def test_incomplete_key_scan_is_reported(redis: Redis, server: LockServer)
         for number in range(2100):
             pipe.set(f"aiodlock:{{{number}}}:fence", "1", px=60_000)
         await pipe.execute()
-    told = await run_doctor(server.url)
-    assert told.bad["incomplete-scan"] == "scan stopped after 2000 keys"
+    result = await run_doctor(server.url)
+    assert result.bad["incomplete-scan"] == "scan stopped after 2000 keys"
 
 
 # Connection and login failures
 
 
 async def test_wrong_password_is_reported_but_not_printed() -> None:
-    """It is a login failure, not an unreachable server. The correct password is hidden too."""
+    """The server is not reported as unreachable. A correct password is not printed either."""
     async with healthy_server("--requirepass", "right-secret") as server:
         url = server.url.replace("//", "//:{}@")
         for each in (url.format("wrong-secret"), server.url):
-            told = await run_doctor(each)
-            assert (told.code, told.kinds, "secret" in told.output) == (2, {"login"}, False)
+            result = await run_doctor(each)
+            assert (result.code, result.kinds, "secret" in result.output) == (2, {"login"}, False)
         for which, expected, word in (("right", 0, "no problems found"), ("wrong", 2, "login")):
             code, out, err = await run_doctor_process(
                 "-v", AIODLOCK_URL=url.format(f"{which}-secret")
@@ -463,15 +463,15 @@ async def test_http_server_is_reported_as_not_redis() -> None:
 
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as http:
         port = http.sockets[0].getsockname()[1]
-        told = await run_doctor(f"redis://127.0.0.1:{port}")
-    assert (told.code, told.kinds) == (69, {"not-redis"})
+        result = await run_doctor(f"redis://127.0.0.1:{port}")
+    assert (result.code, result.kinds) == (69, {"not-redis"})
 
 
 async def test_tls_mismatch_and_untrusted_certificate_are_reported(server: LockServer) -> None:
     """A mismatch in either direction fails, and an untrusted certificate is a distinct finding."""
     async with redis_servers.start_tls_proxy(server.port) as tls:
         plain = await run_doctor(f"redis://127.0.0.1:{tls.port}")
-        well = await run_doctor(tls.url(tls.ca_file))
+        trusted = await run_doctor(tls.url(tls.ca_file))
         distrusted = await run_doctor(f"rediss://localhost:{tls.port}")
     reverse = await run_doctor(
         server.url.replace("redis://", "rediss://"), plan=DiagnosticsConfig()
@@ -479,7 +479,7 @@ async def test_tls_mismatch_and_untrusted_certificate_are_reported(server: LockS
     assert (plain.code, plain.kinds) == (69, {"not-redis"})
     assert (distrusted.code, distrusted.kinds) == (69, {"certificate"})
     assert reverse.code == 69
-    assert "server" in well.ok
+    assert "server" in trusted.ok
 
 
 async def test_quiet_mode_prints_only_problems() -> None:
@@ -495,27 +495,27 @@ async def test_unneeded_password_is_accepted(server: LockServer) -> None:
     """Locks accept such a URL, so `doctor` must too, although its handshake is different."""
     url = f"redis://:secret@127.0.0.1:{server.port}"
     async with LockClient.from_url(url) as locks, locks.lock("n"):
-        told = await run_doctor(url)
-    assert "login" not in told.kinds
-    assert {"server", "permissions", "notifications"} <= told.ok.keys()
+        result = await run_doctor(url)
+    assert "login" not in result.kinds
+    assert {"server", "permissions", "notifications"} <= result.ok.keys()
 
 
-@pytest.mark.parametrize("question", ["INFO", "TIME", "SLOWLOG GET", "PUBSUB NUMSUB", "SCAN"])
+@pytest.mark.parametrize("probe", ["INFO", "TIME", "SLOWLOG GET", "PUBSUB NUMSUB", "SCAN"])
 async def test_malformed_reply_is_reported_and_other_checks_continue(
-    server: LockServer, monkeypatch: pytest.MonkeyPatch, question: str
+    server: LockServer, monkeypatch: pytest.MonkeyPatch, probe: str
 ) -> None:
     """A Redis-compatible server might return a number instead of a list or a string."""
-    whole = _doctor_connection.ProbeConnection.execute
+    original = _doctor_connection.ProbeConnection.execute
 
-    async def ask_(
-        asker: _doctor_connection.ProbeConnection, asked: str, *command: str | int
+    async def execute(
+        connection: _doctor_connection.ProbeConnection, request: str, *command: str | int
     ) -> Any:
-        return 5 if asked == question else await whole(asker, asked, *command)
+        return 5 if request == probe else await original(connection, request, *command)
 
-    monkeypatch.setattr(_doctor_connection.ProbeConnection, "execute", ask_)
-    told = await run_doctor(server.url)
-    assert "unexpected response" in told.bad["check-skipped"]
-    assert {"permissions", "notifications"} <= told.ok.keys()
+    monkeypatch.setattr(_doctor_connection.ProbeConnection, "execute", execute)
+    result = await run_doctor(server.url)
+    assert "unexpected response" in result.bad["check-skipped"]
+    assert {"permissions", "notifications"} <= result.ok.keys()
 
 
 @pytest.mark.parametrize(
@@ -525,20 +525,20 @@ async def test_command_unsupported_by_proxy_is_reported(
     server: LockServer, monkeypatch: pytest.MonkeyPatch, command: str, kind: str
 ) -> None:
     """The proxy's error must not be mistaken for a missing permission."""
-    whole = _doctor_connection.ProbeConnection.execute_many
+    original = _doctor_connection.ProbeConnection.execute_many
 
-    async def ask_all(
-        asker: _doctor_connection.ProbeConnection, *commands: tuple[str | int, ...]
+    async def execute_many(
+        connection: _doctor_connection.ProbeConnection, *commands: tuple[str | int, ...]
     ) -> list[Any]:
-        replies = await whole(asker, *commands)
+        replies = await original(connection, *commands)
         pairs = zip(commands, replies, strict=True)
         error = ResponseError("unsupported")
-        return [error if asked[0] == command else reply for asked, reply in pairs]
+        return [error if request[0] == command else reply for request, reply in pairs]
 
-    monkeypatch.setattr(_doctor_connection.ProbeConnection, "execute_many", ask_all)
-    told = await run_doctor(server.url)
-    assert "unsupported" in told.bad[kind]
-    assert ("permissions" in told.ok) == (kind == "check-skipped")
+    monkeypatch.setattr(_doctor_connection.ProbeConnection, "execute_many", execute_many)
+    result = await run_doctor(server.url)
+    assert "unsupported" in result.bad[kind]
+    assert ("permissions" in result.ok) == (kind == "check-skipped")
 
 
 async def test_unresponsive_server_is_reported_as_unreachable(proxy: ChaosProxy) -> None:
@@ -548,8 +548,8 @@ async def test_unresponsive_server_is_reported_as_unreachable(proxy: ChaosProxy)
     assert (middle.code, "unreachable" in middle.bad, "memory" in middle.ok) == (69, True, True)
     proxy.black_hole()
     for url in (proxy.url, "redis://127.0.0.1:1"):
-        told = await run_doctor(url, plan=DiagnosticsConfig())
-        assert (told.code, told.kinds) == (69, {"unreachable"})
+        result = await run_doctor(url, plan=DiagnosticsConfig())
+        assert (result.code, result.kinds) == (69, {"unreachable"})
 
 
 async def test_server_running_endless_script_is_reported_as_busy() -> None:
@@ -559,11 +559,11 @@ async def test_server_running_endless_script_is_reported_as_busy() -> None:
     ):
         endless = asyncio.ensure_future(redis.eval("while true do end", 0))
         await wait_until(lambda: _is_busy(server))
-        told = await run_doctor(server.url)
+        result = await run_doctor(server.url)
         await execute_command(server, "SCRIPT", "KILL")
         await asyncio.wait({endless})
         assert endless.exception() is not None
-    assert (told.code, told.kinds) == (2, {"busy"})
+    assert (result.code, result.kinds) == (2, {"busy"})
 
 
 async def _is_busy(server: LockServer) -> bool:
@@ -600,13 +600,13 @@ async def test_healthy_quorum_passes_until_nodes_die() -> None:
     async with AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(healthy_server()) for _ in range(NODES)]
         urls = [node.url for node in nodes]
-        told = await run_doctor(*urls)
-        assert (told.code, told.bad) == (0, {})
-        assert told.ok["quorum"] == "3 nodes; 1 can fail"
+        result = await run_doctor(*urls)
+        assert (result.code, result.bad) == (0, {})
+        assert result.ok["quorum"] == "3 nodes; 1 can fail"
         for node, code, kind in zip(nodes, (2, 69), ("nodes-down", "no-majority"), strict=False):
             node.kill()
-            told = await run_doctor(*urls)
-            assert (told.code, told.kinds) == (code, {"unreachable", kind})
+            result = await run_doctor(*urls)
+            assert (result.code, result.kinds) == (code, {"unreachable", kind})
 
 
 async def test_dependent_quorum_nodes_are_reported(servers: list[LockServer]) -> None:
@@ -616,19 +616,20 @@ async def test_dependent_quorum_nodes_are_reported(servers: list[LockServer]) ->
     try:
         await execute_command(third, "REPLICAOF", "127.0.0.1", other.port)
         await wait_until(lambda: has_replication_field(third, "master_link_status", "up"))
-        told = await run_doctor(one.url, alias, other.url, third.url)
+        result = await run_doctor(one.url, alias, other.url, third.url)
     finally:
         await execute_command(third, "REPLICAOF", "NO", "ONE")
-    assert told.code == 2
+    assert result.code == 2
     assert {
         *("duplicate-node", "replicated-nodes", "even-nodes", "replica"),
         *("node-with-replicas", "restart-delay"),
-    } <= told.kinds
-    assert told.bad["duplicate-node"] == f"{one.url} and {alias} are the same server"
+    } <= result.kinds
+    assert result.bad["duplicate-node"] == f"{one.url} and {alias} are the same server"
     assert (
-        told.bad["replicated-nodes"] == f"{other.url} and {third.url} have the same replication ID"
+        result.bad["replicated-nodes"]
+        == f"{other.url} and {third.url} have the same replication ID"
     )
-    assert "no-notifications" not in told.bad
+    assert "no-notifications" not in result.bad
 
 
 # Documentation

@@ -52,7 +52,7 @@ WAIT_FOR_SIGUSR1 = ("sh", "-c", "trap 'exit 0' USR1; echo ready; while :; do sle
 
 
 @pytest.mark.parametrize(
-    ("command", "code", "said"),
+    ("command", "code", "message"),
     [
         (["true"], 0, ""),
         (["sh", "-c", "exit 3"], 3, ""),
@@ -64,9 +64,9 @@ WAIT_FOR_SIGUSR1 = ("sh", "-c", "trap 'exit 0' USR1; echo ready; while :; do sle
     ],
 )
 async def test_run_exit_code_follows_shell_conventions(
-    server: LockServer, redis: Redis, command: list[str], code: int, said: str
+    server: LockServer, redis: Redis, command: list[str], code: int, message: str
 ) -> None:
-    assert await run_cli(server.url, "-q", "n", "--", *command) == (code, "", said)
+    assert await run_cli(server.url, "-q", "n", "--", *command) == (code, "", message)
     assert await leftover_keys(redis) == []
 
 
@@ -119,7 +119,7 @@ async def test_command_has_the_lease_in_its_environment(server: LockServer, redi
 
 
 async def test_command_inherits_file_descriptors(server: LockServer, tmp_path: Path) -> None:
-    """aiodlock writes only to stderr, and without -v writes nothing on success."""
+    """`aiodlock run` writes only to stderr, and without -v writes nothing on success."""
     everything = "cat; echo out; echo err >&2; echo three >&3"
     process = await asyncio.create_subprocess_shell(
         f'printf in | "$PYTHON" -m aiodlock run n -- sh -c "{everything}" 3>three',
@@ -162,7 +162,7 @@ async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServ
 
 
 @pytest.mark.parametrize(
-    ("argv", "word"),
+    ("argv", "message"),
     [
         ([], "required: NAME"),
         (["n"], "missing COMMAND"),
@@ -209,11 +209,14 @@ async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServ
     ],
 )
 def test_run_exits_64_on_invalid_arguments(
-    argv: list[str], word: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    argv: list[str],
+    message: str,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("AIODLOCK_URL", "redis://localhost:1")
     assert run_main("run", *argv) == 64
-    assert word in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 def test_run_without_url_exits_64_and_names_the_variable(
@@ -236,8 +239,8 @@ from aiodlock.cli import main
 sys.exit(main())
 """
     code, _, stderr = run_python("-c", python, "run", "n", "--", "true")
-    said = "aiodlock: `aiodlock run` requires Linux or macOS\n"
-    assert (code, stderr) == (64, said)
+    message = "aiodlock: `aiodlock run` requires Linux or macOS\n"
+    assert (code, stderr) == (64, message)
     _, usage, _ = run_python("-c", python, "--help")
     assert "    wait " in usage
     assert "\n    run " not in usage
@@ -374,22 +377,24 @@ async def test_termination_signal_is_forwarded_to_process_group(
         assert await leftover_keys(redis) == []
 
 
-@pytest.mark.parametrize(("sent", "heard"), [("USR1", "USR1"), ("ALRM", "ALRM"), ("TSTP", "CONT")])
+@pytest.mark.parametrize(
+    ("sent", "received"), [("USR1", "USR1"), ("ALRM", "ALRM"), ("TSTP", "CONT")]
+)
 async def test_other_signals_do_not_kill_children_of_command(
-    server: LockServer, sent: str, heard: str
+    server: LockServer, sent: str, received: str
 ) -> None:
     """The signal would kill the command's child. With no shell, SIGTSTP is followed by SIGCONT."""
     python = f"""
 import signal, subprocess, sys, time
 child = subprocess.Popen(["sleep", "600"])
-def hear(*_):
+def handle(*_):
     try:
         print(child.wait(0.2))
     except subprocess.TimeoutExpired:
         print("alive")
     child.kill()
     sys.exit(4)
-signal.signal(signal.SIG{heard}, hear)
+signal.signal(signal.SIG{received}, handle)
 print("ready", flush=True)
 while True:
     time.sleep(0.01)
@@ -437,7 +442,7 @@ os.execv(sys.executable, [sys.executable, *sys.argv[1:]])
 async def test_run_detects_exit_if_sigchld_was_ignored_or_blocked(
     server: LockServer, before: str
 ) -> None:
-    """That signal state can be inherited from daemons or from threads of other runtimes."""
+    """Signal dispositions and masks can be inherited from daemons or other runtimes."""
     process = await start_with_preamble(
         before, server.url, "n", "--", "sh", "-c", "echo begun; exit 7"
     )
@@ -499,12 +504,12 @@ async def test_killing_run_kills_command_and_its_children(
 
 async def test_exception_in_run_kills_command() -> None:
     """The command is killed before the exception propagates and releases the lock."""
-    with SignalHandler() as inbox:
+    with SignalHandler() as signals:
         with pytest.raises(ZeroDivisionError):
             async with (
                 asyncio.timeout(RUN_TIMEOUT_S),
                 _run_process.spawn_child(
-                    COMMAND_IGNORING_SIGTERM, os.environ, inbox, lambda: True
+                    COMMAND_IGNORING_SIGTERM, os.environ, signals, lambda: True
                 ) as child,
             ):
                 raise ZeroDivisionError
@@ -541,12 +546,12 @@ async def test_run_warns_once_if_guard_is_killed(server: LockServer) -> None:
 
 async def test_guard_survives_signals_to_its_process_group(server: LockServer) -> None:
     """A command that survives those signals must still die with `aiodlock run`."""
-    shell = "trap 'echo heard' HUP INT QUIT TERM; echo $$; while :; do sleep 0.01; done"
+    shell = "trap 'echo received' HUP INT QUIT TERM; echo $$; while :; do sleep 0.01; done"
     async with CliRunProcess(server.url, "n", "--", "sh", "-c", shell) as running:
         await running.wait_started()
         for name in ("HUP", "INT", "QUIT", "TERM"):
             running.process.send_signal(Signals[f"SIG{name}"])
-            assert await running.read_line() == "heard"
+            assert await running.read_line() == "received"
         assert is_alive(os.getpgid(running.pids[0]))
         running.process.kill()
         await running.wait_for_children_exit()
@@ -561,7 +566,7 @@ LOCAL_EXPIRY_MESSAGE = "it could not be extended; sending SIGTERM to the command
 
 
 @pytest.mark.parametrize(
-    ("loss", "command", "told"),
+    ("loss", "command", "message"),
     [
         *(
             ("deleted", command, "deleted")
@@ -572,7 +577,7 @@ LOCAL_EXPIRY_MESSAGE = "it could not be extended; sending SIGTERM to the command
     ],
 )
 async def test_lease_loss_terminates_command(
-    server: LockServer, redis: Redis, loss: str, command: tuple[str, ...], told: str
+    server: LockServer, redis: Redis, loss: str, command: tuple[str, ...], message: str
 ) -> None:
     """The process group gets SIGTERM and then SIGKILL, and the exit code is 74."""
     async with CliRunProcess(server.url, *SHORT_TTL, "-q", "n", "--", *command) as running:
@@ -585,7 +590,7 @@ async def test_lease_loss_terminates_command(
             server.pause()
         code, _, err = await running.communicate()
         await running.wait_for_children_exit()
-        assert (code, told in err) == (74, True)
+        assert (code, message in err) == (74, True)
         if loss in ("deleted", "taken"):
             assert await redis.get(KEY) == (None if loss == "deleted" else "another")
 
@@ -643,7 +648,7 @@ async def test_failed_release_is_reported_after_command_exits(
 
 
 @pytest.mark.parametrize(
-    ("place", "options", "code", "said"),
+    ("address", "options", "code", "message"),
     [
         ("127.0.0.1:1/3", ["-n"], 69, "aiodlock: redis://127.0.0.1:1/3: "),
         # There is no wait timeout here, so retrying a rejected login would never end.
@@ -652,17 +657,17 @@ async def test_failed_release_is_reported_after_command_exits(
     ],
 )
 async def test_run_reports_connection_and_login_errors(
-    server: LockServer, place: str, options: list[str], code: int, said: str
+    server: LockServer, address: str, options: list[str], code: int, message: str
 ) -> None:
-    url = f"redis://{place.format(port=server.port)}"
+    url = f"redis://{address.format(port=server.port)}"
     ended, out, err = await run_cli(url, *options, "n", "--", "echo", "ran")
-    assert (ended, out, err.count("\n"), said in err) == (code, "", 1, True)
+    assert (ended, out, err.count("\n"), message in err) == (code, "", 1, True)
 
 
 async def test_run_reports_missing_permission(server: LockServer) -> None:
-    async with create_acl_user(server, "+ping") as poor:
-        code, out, err = await run_cli(poor.url(server), "n", "--", "echo", "ran")
-    assert (code, out, "eval" in err.lower(), poor.password in err) == (77, "", True, False)
+    async with create_acl_user(server, "+ping") as user:
+        code, out, err = await run_cli(user.url(server), "n", "--", "echo", "ran")
+    assert (code, out, "eval" in err.lower(), user.password in err) == (77, "", True, False)
 
 
 async def test_run_exits_70_on_wrong_lock_type(
@@ -678,9 +683,9 @@ async def test_run_exits_70_on_wrong_lock_type(
 
 @pytest.mark.parametrize("by_option", [False, True])
 async def test_password_is_not_exposed(server: LockServer, by_option: bool) -> None:
-    """It appears neither in the output nor in the arguments or environment of the guard."""
+    """The password is in neither the output nor the guard's arguments or environment."""
     # The server accepts any password.
-    url = server.url.replace("redis://", "redis://default:geheim@")
+    url = server.url.replace("redis://", "redis://default:hunter2@")
     options = ["--url", url] if by_option else []
     async with CliRunProcess(
         None if by_option else url, "-v", *options, "n", "--", *COMMAND_WITH_CHILD
@@ -693,19 +698,19 @@ async def test_password_is_not_exposed(server: LockServer, by_option: bool) -> N
         running.process.terminate()
         _, out, err = await running.communicate()
         assert "acquired 'n' after" in err
-        assert "geheim" not in seen + out + err
+        assert "hunter2" not in seen + out + err
 
 
 @pytest.mark.parametrize(
     ("url", "expected"),
     [
         ("redis://h", "redis://h"),
-        ("redis://:geheim@h:7/3?password=geheim", "redis://h:7/3"),
-        ("rediss://user:geheim@h", "rediss://h"),
-        ("redis://:geheim", "an unreadable URL"),
-        ("redis://:geh/eim@h", "an unreadable URL"),
-        ("redis://:1geheim@h/x", "redis://h"),
-        ("unix://user:geheim@/run/valkey.sock?db=1", "unix:///run/valkey.sock"),
+        ("redis://:hunter2@h:7/3?password=hunter2", "redis://h:7/3"),
+        ("rediss://user:hunter2@h", "rediss://h"),
+        ("redis://:hunter2", "an unreadable URL"),
+        ("redis://:hun/ter2@h", "an unreadable URL"),
+        ("redis://:1hunter2@h/x", "redis://h"),
+        ("unix://user:hunter2@/run/valkey.sock?db=1", "unix:///run/valkey.sock"),
         ("unix:///run/valkey.sock", "unix:///run/valkey.sock"),
     ],
 )
@@ -738,15 +743,15 @@ async def test_permits_limit_number_of_concurrent_runs(server: LockServer) -> No
 
 
 async def test_readers_run_together_and_writers_alone(server: LockServer) -> None:
-    told = ("sh", "-c", 'test "$AIODLOCK_FENCING_TOKEN" -gt 0 && echo $AIODLOCK_HOLDER')
+    command = ("sh", "-c", 'test "$AIODLOCK_FENCING_TOKEN" -gt 0 && echo $AIODLOCK_HOLDER')
     async with CliRunProcess(server.url, "--reader", "n", "--", *COMMAND_WITH_CHILD) as reader:
         await reader.wait_started()
-        code, holder, _ = await run_cli(server.url, "-n", "--reader", "n", "--", *told)
+        code, holder, _ = await run_cli(server.url, "-n", "--reader", "n", "--", *command)
         assert (code, holder.count(":")) == (0, 1)
         assert (await run_cli(server.url, "-n", "--writer", "n", "--", "true"))[0] == 75
         reader.process.send_signal(signal.SIGTERM)
         await reader.communicate()
-    code, holder, _ = await run_cli(server.url, "-n", "--writer", "n", "--", *told)
+    code, holder, _ = await run_cli(server.url, "-n", "--writer", "n", "--", *command)
     assert (code, holder.count(":")) == (0, 1)
 
 

@@ -47,7 +47,7 @@ async def test_command_reads_from_the_terminal(server: LockServer) -> None:
 
 
 async def test_command_in_a_pipeline_reads_the_terminal(server: LockServer, tmp_path: Path) -> None:
-    """It gets the terminal only when it reads, as the rest of the pipeline may need it."""
+    """The command gets the terminal only when it reads, as other commands may need it."""
     command = shlex.join(
         [*RUN_COMMAND, "n", "--", "sh", "-c", "echo ready >&2; read line; echo $line"]
     )
@@ -84,7 +84,7 @@ async def test_command_that_handles_ctrl_c_sets_exit_code(server: LockServer) ->
 
 
 @pytest.mark.parametrize(
-    "command", [READ_LINE_COMMAND, IGNORE_SIGTTIN_COMMAND], ids=["reads", "deaf"]
+    "command", [READ_LINE_COMMAND, IGNORE_SIGTTIN_COMMAND], ids=["reads", "ignores-sigttin"]
 )
 async def test_ctrl_z_suspends_and_fg_resumes(server: LockServer, command: tuple[str, ...]) -> None:
     """The shell sees one stopped job. The command regains the terminal before it continues."""

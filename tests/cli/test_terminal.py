@@ -158,7 +158,7 @@ def test_color_requires_capable_terminal_and_respects_no_color(
 
 
 @pytest.mark.parametrize(
-    ("seconds", "words"),
+    ("seconds", "expected"),
     [
         (0.04, "0.0 s"),
         (59.94, "59.9 s"),
@@ -170,5 +170,5 @@ def test_color_requires_capable_terminal_and_respects_no_color(
         (90000, "1 d 1 h"),
     ],
 )
-def test_duration_uses_two_largest_units(seconds: float, words: str) -> None:
-    assert format_duration(seconds) == words
+def test_duration_uses_two_largest_units(seconds: float, expected: str) -> None:
+    assert format_duration(seconds) == expected
