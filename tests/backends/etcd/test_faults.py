@@ -145,7 +145,7 @@ async def test_unsupported_operations_raise_and_keep_the_lease(harness: EtcdHarn
     async with (await harness.new_client()).lock("a") as lease:
         with pytest.raises(NotAllowedError, match="too large lease TTL"):
             await lease.extend(1e11)
-        with pytest.raises(RuntimeError, match="no hand_over"):
+        with pytest.raises(RuntimeError, match=r"hand_over\(\) is not supported"):
             await lease.hand_over(within=5)
         assert await lease.extend() > 20
 

@@ -587,8 +587,8 @@ def _replies_match(step: Step, expected: object, observed: ServerObservation) ->
         return bool(expected[0]) == bool(observed.reply[0])  # Error texts differ between servers.
     left = step.ms_left_at if isinstance(step, ScriptStep) else ()
     return all(
-        _values_match(ours, actual) or (at in left and _is_near(ours, actual, observed.slack_ms))
-        for at, (ours, actual) in enumerate(zip(expected, observed.reply, strict=True))
+        _values_match(item, actual) or (at in left and _is_near(item, actual, observed.slack_ms))
+        for at, (item, actual) in enumerate(zip(expected, observed.reply, strict=True))
     )
 
 
