@@ -1,16 +1,16 @@
-"""The contract of Lock and Lease: the rules that every store keeps.
+"""Contract cases: the behavior of `Lock` and `Lease` that every backend must provide.
 
-Each store has a small test file, `tests/backends/test_<store>.py`, which says how its `World` is
-opened and which rules do not apply to it, with the reason. The rules know names and lives, no
-keys.
+Each backend has a small test file, `tests/contract/test_<backend>.py`, which opens its
+`BackendHarness` and lists the cases that do not apply, with a reason for each. Cases access the
+server only through the harness, so they do not depend on a key layout.
 
-Every rule runs on the virtual clock and against real servers, so it must tolerate a slow machine:
+Every case runs on the virtual clock and against real servers, so it must tolerate a slow machine:
 
 * Check durations with `assert_elapsed`, which applies upper bounds only on the virtual clock.
 * Keep the default TTL of 30 s for a lease that must stay held. `frequent_renewals` and
   `poll_interval` speed up the watchdog and waiters instead.
 * Use `without_polling` to prove that a notification woke a waiter.
-* Use `timed_case` only if the rule cannot avoid a race with the clock.
+* Use `timed_case` only if the case cannot avoid a race with the clock.
 
 A pause of about 4 s is the limit: servers drop a waiter 6 s after its last poll, whatever its TTL.
 """
@@ -61,19 +61,19 @@ TTL_S = 0.6
 """The TTL of a lease that is meant to expire."""
 
 SHORT_TTL_S = 0.2
-"""Where it must run out, and nothing else happens meanwhile."""
+"""A shorter TTL, for cases that have nothing to do before the lease expires."""
 
 MAX_RENEWAL_INTERVAL_S = 10.0
 """The longest time between two renewals with the default TTL."""
 
 
 def expected_value(lease: Lease) -> str:
-    """What holds the name while *lease* is held."""
+    """Return the value that the server stores while `lease` is held."""
     return _tokens.format_value(lease.owner_token, lease.fencing_token)
 
 
 async def new_client_pair(harness: BackendHarness) -> tuple[LockClient, LockClient]:
-    """Two clients that know nothing of each other."""
+    """Return two independent clients of the same backend."""
     return await harness.new_client(), await harness.new_client()
 
 
@@ -83,32 +83,32 @@ ContractCase: TypeAlias = Callable[[HarnessT], Awaitable[None]]
 CASES: dict[str, ContractCase[Any]] = {}
 
 CONNECTION_CASES: list[ContractCase[Any]] = []
-"""Those in which the way to the server has a part: `test_redis_clients` runs them on kinds of clients."""
+"""Cases that depend on the connection. `test_redis_clients` runs them with each client type."""
 
 TIMED_CASES: dict[str, str] = {}
-"""Rules that run against real servers only in the deep suite, with the reason."""
+"""Cases that run against real servers only in the deep suite, with the reason."""
 
 
 def contract_case(case: ContractCase[HarnessT]) -> ContractCase[HarnessT]:
-    """*case* is part of the contract: it runs on every store."""
+    """Register a case that runs on every backend."""
     CASES[case.__name__] = case
     return case
 
 
 def connection_case(case: ContractCase[HarnessT]) -> ContractCase[HarnessT]:
-    """It runs on every kind of client, too."""
+    """Register a case that runs on every backend and with every Redis client type."""
     CONNECTION_CASES.append(case)
     return contract_case(case)
 
 
 def timed_case(case: ContractCase[HarnessT]) -> ContractCase[HarnessT]:
-    """Register a rule that races with the clock. It should still tolerate a pause of about 2 s."""
+    """Register a case that races with the clock. It should still tolerate a pause of about 2 s."""
     TIMED_CASES[case.__name__] = "a long pause of the machine would fail it"
     return contract_case(case)
 
 
 def without_polling(case: ContractCase[HarnessT]) -> ContractCase[HarnessT]:
-    """Run a rule so that only a notification wakes a waiter that has no `wait_timeout`."""
+    """Run a case so that only a notification wakes a waiter that has no `wait_timeout`."""
 
     @functools.wraps(case)
     async def run(harness: HarnessT) -> None:
@@ -120,7 +120,12 @@ def without_polling(case: ContractCase[HarnessT]) -> ContractCase[HarnessT]:
 
 
 def case_params(*extra: ContractCase[Any], without: Mapping[str, str] | None = None) -> list[Any]:
-    """For `parametrize`: all, and *extra* of the store's own, but those *without*, with reasons."""
+    """Return the contract cases as parameters for `pytest.mark.parametrize`.
+
+    Args:
+        extra: Additional, backend-specific cases.
+        without: Names of the cases to leave out, each mapped to the reason.
+    """
     excluded = without or {}
     assert excluded.keys() <= CASES.keys(), "a rule was renamed"
     selected = [*CASES.values(), *extra]
@@ -129,12 +134,12 @@ def case_params(*extra: ContractCase[Any], without: Mapping[str, str] | None = N
     ]
 
 
-# One holder.
+# Mutual exclusion.
 
 
 @connection_case
 async def lock_is_exclusive(harness: BackendHarness) -> None:
-    """Whoever comes second does not get it; another name is another lock; tokens grow."""
+    """A held lock cannot be acquired, other names are unaffected, and fencing tokens increase."""
     client, other_client = await new_client_pair(harness)
     async with client.lock("a").acquire(wait_timeout=5) as first:
         assert await harness.get_value("a") == expected_value(first)
@@ -149,7 +154,7 @@ async def lock_is_exclusive(harness: BackendHarness) -> None:
 
 @contract_case
 async def lock_is_exclusive_under_contention(harness: BackendHarness) -> None:
-    """Never two inside, each as often as it asked, and tokens in the order of the grants."""
+    """Nine tasks on three clients never overlap, and get fencing tokens in increasing order."""
     holder_count = 0
     tokens: list[int] = []
 
@@ -172,7 +177,7 @@ async def lock_is_exclusive_under_contention(harness: BackendHarness) -> None:
 
 @contract_case
 async def try_acquire_does_not_wait_or_queue(harness: BackendHarness) -> None:
-    """Held: `None` at once, and nobody stands in the queue for it."""
+    """`try_acquire()` on a held lock returns None immediately and does not join the queue."""
     client, other_client = await new_client_pair(harness)
     async with client.lock("a", ttl=30).acquire(wait_timeout=5):
         started_at = time.monotonic()
@@ -187,7 +192,7 @@ async def try_acquire_does_not_wait_or_queue(harness: BackendHarness) -> None:
 @contract_case
 @without_polling
 async def try_acquire_does_not_overtake_waiter(harness: BackendHarness) -> None:
-    """Free, but another waits: `None`, and that one has it now."""
+    """`try_acquire()` on a free lock with a waiter returns None and hands the lock to the waiter."""
     client, other_client = await new_client_pair(harness)
     holder = await client.lock("a", ttl=30).acquire(wait_timeout=5)
     waiting = asyncio.create_task(other_client.lock("a").acquire())
@@ -205,7 +210,7 @@ async def try_acquire_does_not_overtake_waiter(harness: BackendHarness) -> None:
 
 @contract_case
 async def lock_held_by_other_library_is_respected(harness: BackendHarness) -> None:
-    """What stands in the key excludes us, is shown, is not ours to free, and is waited out."""
+    """A value written by another library counts as a holder until that library deletes it."""
     locks = await harness.new_client()
     await harness.set_value("a", "another's")
     assert await locks.lock("a").try_acquire() is None
@@ -226,7 +231,7 @@ async def lock_held_by_other_library_is_respected(harness: BackendHarness) -> No
 
 @contract_case
 async def expired_lease_cannot_affect_next_holder(harness: BackendHarness) -> None:
-    """A holder whose time ran out takes nothing of the next one's away, whatever it calls."""
+    """Extending or releasing an expired lease does not change the next holder's lock."""
     client, other_client = await new_client_pair(harness)
     late = await client.lock("a", ttl=SHORT_TTL_S, auto_extend=False).acquire(wait_timeout=5)
     async with other_client.lock("a").acquire(wait_timeout=5) as next_lease:
@@ -241,7 +246,7 @@ async def expired_lease_cannot_affect_next_holder(harness: BackendHarness) -> No
 
 @contract_case
 async def release_is_idempotent(harness: BackendHarness) -> None:
-    """Five at once and one later: one of them did it, and none complains."""
+    """Of five concurrent releases and a later one, exactly one returns True and none raises."""
     locks = await harness.new_client()
     lease = await locks.lock("a").acquire(wait_timeout=5)
     released = await asyncio.gather(*(lease.release() for _ in range(5)))
@@ -256,7 +261,7 @@ async def release_is_idempotent(harness: BackendHarness) -> None:
 @connection_case
 @without_polling
 async def release_hands_off_in_fifo_order(harness: BackendHarness) -> None:
-    """Waiters of two clients get it in the order in which they came, without a poll between."""
+    """Waiters on two clients acquire the lock in arrival order, without polling."""
     client, other_client = await new_client_pair(harness)
     order: list[str] = []
 
@@ -285,7 +290,7 @@ async def release_hands_off_in_fifo_order(harness: BackendHarness) -> None:
 
 @contract_case
 async def cancelled_and_timed_out_waiters_are_skipped(harness: BackendHarness) -> None:
-    """Case 051: One is cancelled, one gives up in time: the others go on in their order."""
+    """After one waiter is cancelled and another times out, the rest acquire the lock in order."""
     client, other_client = await new_client_pair(harness)
     order: list[str] = []
 
@@ -304,7 +309,7 @@ async def cancelled_and_timed_out_waiters_are_skipped(harness: BackendHarness) -
         ]
     ):
         tasks.append(asyncio.create_task(queue(*waiter)))
-        if position < 3:  # The last may be gone by then.
+        if position < 3:  # The last waiter may time out before it is counted.
             await wait_until(functools.partial(has_waiters, client, position + 1))
     tasks[1].cancel()
     results = await asyncio.gather(tasks[1], tasks[3], return_exceptions=True)
@@ -320,13 +325,14 @@ async def cancelled_and_timed_out_waiters_are_skipped(harness: BackendHarness) -
 @contract_case
 @without_polling
 async def dead_waiter_is_skipped(harness: BackendHarness) -> None:
-    """It is first in the queue and polls no more: the release goes to the one behind it."""
+    """A release skips the first waiter if that waiter has stopped polling."""
     client, other_client = await new_client_pair(harness)
     holder = await client.lock("a").acquire(wait_timeout=5)
     await add_dead_waiter(other_client, waiter_ttl_s=0.6)
     waiting = asyncio.create_task(other_client.lock("a").acquire())
     await wait_until(lambda: was_refused(other_client))
-    await asyncio.sleep(0.7 + harness.expiry_granularity_s)  # Until the server counts it as dead.
+    # Wait until the server considers the first waiter dead.
+    await asyncio.sleep(0.7 + harness.expiry_granularity_s)
     await wait_until(lambda: receives_wakeups(other_client))
     released_at = time.monotonic()
     await holder.release()
@@ -337,7 +343,7 @@ async def dead_waiter_is_skipped(harness: BackendHarness) -> None:
 
 @connection_case
 async def cancelled_waiter_leaves_no_state(harness: BackendHarness) -> None:
-    """Neither in the queue nor, when the lock comes free, in the key."""
+    """A cancelled waiter is removed from the queue and is not granted the lock later."""
     client, other_client = await new_client_pair(harness)
     async with client.lock("a").acquire(wait_timeout=5):
         waiting = asyncio.create_task(other_client.lock("a").acquire())
@@ -353,13 +359,14 @@ async def cancelled_waiter_leaves_no_state(harness: BackendHarness) -> None:
 
 @contract_case
 async def acquire_cancelled_at_any_step_leaves_no_state(harness: BackendHarness) -> None:
-    """At each of its steps, in each way, on a free lock and on one that is handed over."""
+    """Cancel at every step, in every `CancelMode`, both on a free lock and during a hand-off."""
     client, other_client = await new_client_pair(harness)
     lock = client.lock("a")
     handing: list[asyncio.Task[None]] = []
 
     async def give_up(held: Lease) -> None:
-        # Not before it was refused, or is over: on a slow store it would find the lock free.
+        # Wait until the other client has been refused or has finished. Otherwise, on a slow
+        # backend, it would find the lock free and there would be no hand-off.
         await wait_until(lambda: not handing or was_refused(client))
         await release_after_delay(held.release)
 
@@ -386,7 +393,7 @@ async def acquire_cancelled_at_any_step_leaves_no_state(harness: BackendHarness)
 
 @timed_case
 async def acquire_times_out_and_reports_holder(harness: BackendHarness) -> None:
-    """Neither before nor long after `wait_timeout`; the place in the queue is given up."""
+    """`LockTimeout` is raised after `wait_timeout`, and the waiter is removed from the queue."""
     client, other_client = await new_client_pair(harness)
     async with client.lock("a", ttl=30).acquire(wait_timeout=5) as lease:
         started_at = time.monotonic()
@@ -405,7 +412,7 @@ async def acquire_times_out_and_reports_holder(harness: BackendHarness) -> None:
 
 @contract_case
 async def polling_waiters_keep_fifo_order(harness: BackendHarness) -> None:
-    """`retry=Backoff(...)` stands in the same queue as the others."""
+    """Waiters with `retry=Backoff(...)` use the same queue as waiters that are notified."""
     client, other_client = await new_client_pair(harness)
     polling = Backoff(initial=0.02, maximum=0.05)
     order: list[str] = []
@@ -432,12 +439,12 @@ async def polling_waiters_keep_fifo_order(harness: BackendHarness) -> None:
     assert await harness.leftovers() == []
 
 
-# Time.
+# Expiry and extension.
 
 
 @contract_case
 async def expiry_frees_lock_and_notifies_holder(harness: BackendHarness) -> None:
-    """Without a watchdog it ends at its deadline, EXPIRED, and the head is awake then."""
+    """Without a watchdog, the lease is lost as EXPIRED, and the first waiter takes over promptly."""
     client, other_client = await new_client_pair(harness)
     started_at = time.monotonic()
     lease = await client.lock("a", ttl=TTL_S, auto_extend=False).acquire(wait_timeout=5)
@@ -453,7 +460,7 @@ async def expiry_frees_lock_and_notifies_holder(harness: BackendHarness) -> None
 
 @contract_case
 async def extend_never_shortens_lease(harness: BackendHarness) -> None:
-    """Less than there is changes nothing; more is got, by the server's word too."""
+    """A shorter TTL has no effect. A longer TTL takes effect on the client and on the server."""
     locks = await harness.new_client()
     async with locks.lock("a", ttl=30).acquire(wait_timeout=5) as lease:
         assert await lease.extend(1) > 20
@@ -466,7 +473,7 @@ async def extend_never_shortens_lease(harness: BackendHarness) -> None:
 
 @contract_case
 async def extend_never_recreates_deleted_lock(harness: BackendHarness) -> None:
-    """What is gone is gone: DELETED, and nothing stands there afterwards."""
+    """Extending a deleted lock raises `LeaseLostError` (DELETED) and stores nothing."""
     locks = await harness.new_client()
     lease = await locks.lock("a", ttl=30).acquire(wait_timeout=5)
     await harness.delete("a")
@@ -481,7 +488,7 @@ async def extend_never_recreates_deleted_lock(harness: BackendHarness) -> None:
 
 @contract_case
 async def lease_expires_on_client_before_server(harness: BackendHarness) -> None:
-    """After a grant, after extensions, after a hand-off: the server has more time than we say."""
+    """The key outlives the local deadline after an acquisition, an extension and a hand-off."""
     client, other_client = await new_client_pair(harness)
     lease = await client.lock("a", ttl=30).acquire(wait_timeout=5)
     waiting = asyncio.create_task(other_client.lock("a", ttl=30).acquire(wait_timeout=20))
@@ -498,7 +505,9 @@ async def lease_expires_on_client_before_server(harness: BackendHarness) -> None
 
 @contract_case
 async def server_clock_jump_does_not_lengthen_lease(harness: BackendHarness) -> None:
-    """The server's clock is set back, and right again: the next extension tells, and is soon."""
+    """If the server's clock is set back, the client neither trusts the longer TTL nor extends
+    later.
+    """
     locks = await harness.new_client()
     with frequent_renewals(), pytest.raises(LeaseLostError):
         async with locks.lock("a").acquire(wait_timeout=5) as lease:
@@ -511,7 +520,7 @@ async def server_clock_jump_does_not_lengthen_lease(harness: BackendHarness) -> 
 
 @contract_case
 async def every_key_has_a_ttl(harness: BackendHarness) -> None:
-    """Held and waited for, handed over, released: no key is without a TTL."""
+    """No key lacks a TTL while the lock is contended, after a hand-off or after the release."""
     client, other_client = await new_client_pair(harness)
     lease = await client.lock("a", ttl=30).acquire(wait_timeout=5)
     waiting = asyncio.create_task(other_client.lock("a").acquire(wait_timeout=20))
@@ -527,7 +536,7 @@ async def every_key_has_a_ttl(harness: BackendHarness) -> None:
 
 @contract_case
 async def lease_is_bounded_by_max_hold(harness: BackendHarness) -> None:
-    """No extension takes the key or the lease beyond `max_hold`."""
+    """An extension cannot move the local deadline or the key's expiry beyond `max_hold`."""
     locks = await harness.new_client()
     started_at = time.monotonic()
     lease = await locks.lock("a", ttl=30, max_hold=60).acquire(wait_timeout=5)
@@ -564,7 +573,7 @@ async def lease_is_extended_with_or_without_waiting(harness: BackendHarness) -> 
 
 @contract_case
 async def lease_has_full_ttl_after_waiting(harness: BackendHarness) -> None:
-    """On the client and on the server, whichever client released the lock."""
+    """A lease from a hand-off has its full TTL on client and server, whichever client released."""
     client, other_client = await new_client_pair(harness)
     lease = await client.lock("a", ttl=30).acquire()
     for locks, auto_extend in (
@@ -584,7 +593,7 @@ async def lease_has_full_ttl_after_waiting(harness: BackendHarness) -> None:
     await lease.release()
 
 
-# Loss.
+# Lease loss and network faults.
 
 
 @connection_case
@@ -615,7 +624,7 @@ async def watchdog_extends_leases_and_detects_deletion(harness: BackendHarness) 
 
 @contract_case
 async def stolen_lock_is_reported_and_not_released(harness: BackendHarness) -> None:
-    """Another value in the key: STOLEN, and the release at the end of the block spares it."""
+    """An overwritten lock is lost as STOLEN, and leaving the block does not delete the new value."""
     locks = await harness.new_client()
     started_at = time.monotonic()
     with frequent_renewals(), pytest.raises(LeaseLostError) as lost:
@@ -630,7 +639,7 @@ async def stolen_lock_is_reported_and_not_released(harness: BackendHarness) -> N
 
 @contract_case
 async def unresponsive_server_does_not_delay_lease_loss(harness: BackendHarness) -> None:
-    """Nothing is answered any more: the body is told at its deadline, UNREACHABLE."""
+    """If the server stops responding, the block is cancelled at the deadline with UNREACHABLE."""
     locks, network = await harness.new_proxied_client()
     started_at = time.monotonic()
     with pytest.raises(LeaseLostError) as lost:
@@ -652,7 +661,7 @@ async def unresponsive_server_does_not_delay_lease_loss(harness: BackendHarness)
 
 @contract_case
 async def operations_survive_lost_reply(harness: BackendHarness) -> None:
-    """The server has done it and the answer is lost, once for each call: nobody notices."""
+    """Acquire, extend and release succeed if the server executes them but one reply is lost."""
     locks, network = await harness.new_proxied_client()
     lock = locks.lock("a")
     async with lock.acquire(wait_timeout=5):
@@ -673,7 +682,7 @@ async def operations_survive_lost_reply(harness: BackendHarness) -> None:
 
 @connection_case
 async def client_reconnects_after_connection_loss(harness: BackendHarness) -> None:
-    """The server drops every connection: the lease stands, the waiter still gets it."""
+    """After all connections are dropped, the lease is still held and the waiter gets the lock."""
     client, other_client = await new_client_pair(harness)
     holder = await client.lock("a").acquire(wait_timeout=5)
     waiting = asyncio.create_task(other_client.lock("a").acquire(wait_timeout=20))
@@ -684,16 +693,16 @@ async def client_reconnects_after_connection_loss(harness: BackendHarness) -> No
     assert await holder.release() is True
     async with await waiting as lease:
         assert lease.is_held
-    # A waiter may have a try under way when it is cut: that leaves a tombstone.
+    # A request that was in flight when the waiter's connection dropped leaves a tombstone.
     assert await harness.leftovers(ignore_tombstones=True) == []
 
 
-# Order.
+# Fencing tokens.
 
 
 @contract_case
 async def fencing_tokens_always_increase(harness: BackendHarness) -> None:
-    """By acquisition, expiry, hand-off, a broken lock, and after the counter itself was lost."""
+    """Tokens increase after an expiry, a hand-off, `break_lock()` and the loss of the counter."""
     client, other_client = await new_client_pair(harness)
     first = await client.lock("a", ttl=SHORT_TTL_S, auto_extend=False).acquire(wait_timeout=5)
     after_expiry = await other_client.lock("a").acquire(wait_timeout=5)
@@ -715,12 +724,12 @@ async def fencing_tokens_always_increase(harness: BackendHarness) -> None:
     assert await first.release() is False
 
 
-# Operators.
+# Inspecting and breaking locks.
 
 
 @connection_case
 async def inspect_reports_holder(harness: BackendHarness) -> None:
-    """`inspect` names the holder of a lock, and nobody of a free one."""
+    """`inspect()` returns the holder of a held lock, and no holder for a free lock."""
     client, other_client = await new_client_pair(harness)
     info = await other_client.lock("a").inspect()
     assert info == LockInfo(False, None, None, None, 0, info.votes)
@@ -738,7 +747,7 @@ async def inspect_reports_holder(harness: BackendHarness) -> None:
 
 @connection_case
 async def break_lock_admits_next_waiter(harness: BackendHarness) -> None:
-    """The waiter gets it; the holder learns at its next word that it is another's."""
+    """The waiter gets the lock, and the old holder's next extension fails with STOLEN."""
     client, other_client = await new_client_pair(harness)
     holder = await client.lock("a", ttl=30).acquire(wait_timeout=5)
     waiting = asyncio.create_task(client.lock("a").acquire(wait_timeout=20))
@@ -755,7 +764,7 @@ async def break_lock_admits_next_waiter(harness: BackendHarness) -> None:
 
 @contract_case
 async def break_lock_checks_fencing_token(harness: BackendHarness) -> None:
-    """Another fencing token, or a free lock: False, and nothing has changed."""
+    """`break_lock()` returns False and does nothing for a free lock or an old fencing token."""
     client, other_client = await new_client_pair(harness)
     old = await client.lock("a").acquire(wait_timeout=5)
     await old.release()
@@ -767,14 +776,14 @@ async def break_lock_checks_fencing_token(harness: BackendHarness) -> None:
     assert await harness.leftovers() == []
 
 
-# Names.
+# Lock names.
 
 
 @connection_case
 async def names_may_contain_special_characters(harness: BackendHarness) -> None:
-    """Each is a lock of its own, which others are refused, or handed; all are free at the end.
+    """Each unusual name is a separate lock that can be acquired, waited for and released.
 
-    `%7B` is what `{` is encoded as, so the two must not meet in one key.
+    `{` is encoded as `%7B`, so the names include both to check that their keys do not collide.
     """
     client, other_client = await new_client_pair(harness)
     names = ["{", "}", "{a}", "%", "%7B", "%257B", " ", "\0", "\r\n", "*", "[a-z]?", "n:queue"]
@@ -798,7 +807,7 @@ async def names_may_contain_special_characters(harness: BackendHarness) -> None:
 
 @contract_case
 async def prefixes_isolate_locks(harness: BackendHarness) -> None:
-    """The same name under each is two locks."""
+    """The same name under two prefixes refers to two independent locks."""
     one, other = await harness.new_client(prefix="one:"), await harness.new_client(prefix="other:")
     async with one.lock("a").acquire(wait_timeout=5) as first:
         waiting = asyncio.create_task(one.lock("a").acquire(wait_timeout=20))
@@ -810,12 +819,12 @@ async def prefixes_isolate_locks(harness: BackendHarness) -> None:
     assert await (await waiting).release() is True
 
 
-# The end of a client.
+# Closing a client.
 
 
 @contract_case
 async def aclose_removes_waiters_before_releasing(harness: BackendHarness) -> None:
-    """Its own waiter is first, and yet another client's gets the lock that it gives back."""
+    """The lock goes to another client, although the closing client's own waiter was first."""
     closing, other_client = await new_client_pair(harness)
     lease = await closing.lock("a").acquire(wait_timeout=5)
     own_waiter = asyncio.create_task(closing.lock("a").acquire(wait_timeout=20))
@@ -833,7 +842,7 @@ async def aclose_removes_waiters_before_releasing(harness: BackendHarness) -> No
 
 @contract_case
 async def aclose_cancels_block_and_waits_for_it(harness: BackendHarness) -> None:
-    """CLOSED; it cleans up while the lock still stands, and is released when it has left."""
+    """The block is cancelled with CLOSED, and the lock stays held until its cleanup has finished."""
     closing, other_client = await new_client_pair(harness)
     entered = asyncio.Event()
     seen: list[object] = []
@@ -861,12 +870,12 @@ async def aclose_cancels_block_and_waits_for_it(harness: BackendHarness) -> None
     assert seen[1] == seen[2]
 
 
-# More than a mutex.
+# Recipes.
 
 
 @contract_case
 async def task_can_reenter_reentrant_lock(harness: BackendHarness) -> None:
-    """The same lease, until the last block is left; nobody else is let in between."""
+    """Nested blocks share one lease, which excludes other tasks until the outermost block exits."""
     client, other_client = await new_client_pair(harness)
     lock = client.lock("a", reentrant=True)
     async with lock.acquire(wait_timeout=5) as lease:
@@ -882,13 +891,13 @@ async def task_can_reenter_reentrant_lock(harness: BackendHarness) -> None:
 
 
 async def acquire_with_timeout(lock: Lock, seconds: float) -> None:
-    """In vain."""
+    """Acquire `lock` with a `wait_timeout` of `seconds`."""
     await lock.acquire(wait_timeout=seconds)
 
 
 @contract_case
 async def multi_lock_acquires_all_or_none(harness: BackendHarness) -> None:
-    """In whichever order they are named; what was got in vain is given back."""
+    """Names may be given in any order, and a failed attempt releases the locks that it acquired."""
     client, other_client = await new_client_pair(harness)
     async with other_client.lock("b").acquire(wait_timeout=5):
         with pytest.raises(LockTimeout):
@@ -906,13 +915,13 @@ async def multi_lock_acquires_all_or_none(harness: BackendHarness) -> None:
 
 
 async def are_free(harness: BackendHarness, *names: str) -> bool:
-    """Whether nobody holds them."""
+    """Return whether none of the locks is held."""
     return [await harness.get_value(name) for name in names] == [None] * len(names)
 
 
 @contract_case
 async def hold_at_least_delays_next_acquisition(harness: BackendHarness) -> None:
-    """By nobody, from the release on; then the waiter has it."""
+    """A waiter acquires the lock only when the cooldown that follows the release has ended."""
     client, other_client = await new_client_pair(harness)
     started_at = time.monotonic()
     with poll_interval(0.05):  # The end of the cooldown sends no notification.
@@ -929,7 +938,7 @@ async def hold_at_least_delays_next_acquisition(harness: BackendHarness) -> None
 
 @contract_case
 async def ticket_transfers_lease_to_other_client(harness: BackendHarness) -> None:
-    """In another client: one grant after the other, with no time in between."""
+    """The lock is never free between `hand_over()` and `adopt()`, and the ticket works only once."""
     client, other_client = await new_client_pair(harness)
     lease = await client.lock("a").acquire(wait_timeout=5)
     ticket = await lease.hand_over(within=30)
@@ -946,7 +955,7 @@ async def ticket_transfers_lease_to_other_client(harness: BackendHarness) -> Non
 
 @contract_case
 async def once_shares_result_with_all_callers(harness: BackendHarness) -> None:
-    """Those who wait for it hear of its end at once, and it leaves the result."""
+    """The function runs once. Concurrent and later callers get its cached result."""
     clients, runs = await new_client_pair(harness), list[int]()
 
     async def work() -> int:
@@ -963,7 +972,7 @@ async def once_shares_result_with_all_callers(harness: BackendHarness) -> None:
 
 @contract_case
 async def election_reports_leader_and_elects_successor(harness: BackendHarness) -> None:
-    """One at a time, with a larger number each time; and who asks is told."""
+    """`leader()` reports the current term, and the next term has a larger number."""
     client, other_client = await new_client_pair(harness)
     async with client.election("a", wait_timeout=5) as term:
         leader = await other_client.election("a").leader()
@@ -977,14 +986,14 @@ async def election_reports_leader_and_elects_successor(harness: BackendHarness) 
 
 
 async def run_one_term(locks: LockClient) -> int:
-    """Stand, lead, resign."""
+    """Win the election, resign immediately and return the term number."""
     async with locks.election("a", wait_timeout=20) as term:
         return term.number
 
 
 @contract_case
 async def periodic_job_never_runs_early(harness: BackendHarness) -> None:
-    """From start to start, whoever runs it, and also where the one that ran it is gone."""
+    """Runs start at least `every` seconds apart, even after the instance that ran last has stopped."""
     starts: list[float] = []
 
     async def work(lease: Lease) -> None:
@@ -1026,11 +1035,14 @@ async def shorter_job_interval_takes_effect(harness: BackendHarness) -> None:
         job = tasks.create_task(new.run("a", work, every=0.1))
 
 
-# What the rules share.
+# Helpers.
 
 
 async def has_waiters(locks: LockClient, count: int, *, name: str = "a") -> bool:
-    """Whether so many wait for it; where there is no queue, of the clients in this process."""
+    """Return whether the lock has exactly `count` waiters.
+
+    On a backend without a queue, this counts the waiters of all clients in this process.
+    """
     info = await locks.lock(name).inspect()
     if has_queue(locks):
         return info.waiters == count
@@ -1042,7 +1054,7 @@ async def has_waiters(locks: LockClient, count: int, *, name: str = "a") -> bool
 
 
 def was_refused(locks: LockClient) -> bool:
-    """Return whether the server has told one of the client's waiters that the lock is held."""
+    """Return whether one of the client's waiters has found the lock held."""
     return any(wait._last_refusal for wait in locks._get_runtime()._acquire_loops)
 
 
@@ -1071,7 +1083,7 @@ def has_queue(locks: LockClient) -> bool:
 
 
 def receives_wakeups(locks: LockClient) -> bool:
-    """Whether the client's inbox is subscribed, if it has need of one."""
+    """Return whether the client is subscribed to hand-off notifications, or does not need to be."""
     assert locks._runtime is not None
     backend: Any = locks._runtime.backend
     return bool(
@@ -1082,7 +1094,7 @@ def receives_wakeups(locks: LockClient) -> bool:
 
 
 async def add_dead_waiter(locks: LockClient, *, waiter_ttl_s: float) -> None:
-    """Somebody queues for "a" with one poll, and is never heard of again."""
+    """Add a waiter to the queue of lock "a" that polls once and never again."""
     assert locks._runtime is not None
     token_suffix = locks.lock("a")._policy.token_suffix
     token = (
@@ -1100,7 +1112,7 @@ async def add_dead_waiter(locks: LockClient, *, waiter_ttl_s: float) -> None:
 
 
 async def release_after_delay(release: Callable[[], Awaitable[object]]) -> None:
-    """As a holder whose body takes a moment."""
+    """Call `release` after a short delay that stands for the holder's work."""
     await asyncio.sleep(0.01)
     await release()
 

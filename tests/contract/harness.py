@@ -1,4 +1,4 @@
-"""What the worlds of the contract share whose store is opened by a URL, and is not Redis."""
+"""The interface between contract cases and backends, and a base class for non-Redis harnesses."""
 
 from __future__ import annotations
 
@@ -15,18 +15,20 @@ LOCK_ONLY_EXCLUSIONS: Final = dict.fromkeys(
     ["ticket_transfers_lease_to_other_client", "once_shares_result_with_all_callers"],
     "it has neither tickets nor kept results, and refuses both with a sentence",
 )
-"""Why rules do not apply."""
+"""Cases that do not apply to backends without hand-over and `once()`, with the reason."""
 
 
 class UrlHarness(AsyncExitStack, ABC):
-    """The clients of a `World`, closed at the end of its `async with`; a subclass looks inside.
+    """Base class for a `BackendHarness` whose clients are created from a URL.
 
-    Each client has a proxy of its own, so that its connections can be cut on any server.
+    Clients are closed when the harness exits. Each client connects through its own proxy, so that
+    connections can be dropped on any type of server. Subclasses add the methods that access the
+    stored data.
     """
 
     expiry_granularity_s = 0.0
     request_patterns: ClassVar[Mapping[str, bytes]]
-    """For "acquire", "extend" and "release": bytes by which the proxy knows that request."""
+    """Bytes that identify an "acquire", "extend" or "release" request to the proxy."""
 
     def __init__(self, port: int) -> None:
         super().__init__()
@@ -36,7 +38,7 @@ class UrlHarness(AsyncExitStack, ABC):
 
     @abstractmethod
     def url_for_port(self, port: int) -> str:
-        """The URL of the store, if it listened on that port of 127.0.0.1."""
+        """Return the backend's URL with the address replaced by `port` on 127.0.0.1."""
 
     async def new_client(self, **options: Any) -> LockClient:
         return (await self.new_proxied_client(**options))[0]
@@ -54,7 +56,7 @@ class UrlHarness(AsyncExitStack, ABC):
 
 @dataclass
 class ProxyFaults:
-    """The `Network` of a client that has one server."""
+    """`NetworkFaults` for a client that connects to a single server."""
 
     proxy: ChaosProxy
     request_patterns: Mapping[str, bytes]
@@ -71,10 +73,14 @@ class ProxyFaults:
 
 
 class NetworkFaults(Protocol):
-    """The ways from one client to all of its servers, disturbed together."""
+    """Fault injection for the connections from one client to all of its servers."""
 
     def drop_replies(self, call: str) -> Callable[[], int]:
-        """Lose the next reply to "acquire", "extend" or "release"; how many were can be asked."""
+        """Drop the next reply to "acquire", "extend" or "release".
+
+        Returns:
+            A function that returns the number of replies dropped so far.
+        """
 
     def black_hole(self) -> None: ...
 
@@ -82,52 +88,52 @@ class NetworkFaults(Protocol):
 
 
 class BackendHarness(Protocol):
-    """An empty store: clients on it, and what somebody with all rights sees and does there."""
+    """An initially empty backend, with a client factory and direct access to the stored data."""
 
     @property
     def label(self) -> str:
-        """What it is called in reports."""
+        """The backend's name in test reports."""
 
     @property
     def expiry_granularity_s(self) -> float:
-        """How much later than asked, at most, the server ends what nobody renews. Never sooner."""
+        """The maximum delay with which the server expires a lock. It never expires one early."""
 
     async def new_client(self, **options: Any) -> LockClient:
-        """A client with those options, entered; closed when the world ends."""
+        """Return an open client with the given options. The harness closes it on exit."""
 
     async def new_proxied_client(self) -> tuple[LockClient, NetworkFaults]:
-        """A client whose ways to the servers can be disturbed."""
+        """Return an open client and the fault injector for its connections."""
 
     async def drop_connections(self) -> None:
-        """Every server drops every client."""
+        """Drop all client connections on every server."""
 
     async def get_value(self, name: str) -> str | None:
-        """What holds *name*; of a lease that is its `value_of`."""
+        """Return the lock's stored value, or None if it is free. See `cases.expected_value`."""
 
     async def get_ttl_s(self, name: str) -> float:
-        """For how long it will hold it at least."""
+        """Return the minimum time, in seconds, until the server expires the lock."""
 
     async def get_all_ttls_s(self) -> list[float]:
-        """Seconds left of everything that stands there, whatever it is for."""
+        """Return the remaining TTL, in seconds, of every stored key."""
 
     async def leftovers(self, *, ignore_tombstones: bool = False) -> list[str]:
-        """What should not be there when nobody holds or waits."""
+        """Return the stored keys that should not exist once there are no holders or waiters."""
 
     async def set_value(self, name: str, value: str) -> None:
-        """Have another's value hold *name*, behind its holder's back."""
+        """Overwrite the lock with `value`, without notifying its holder."""
 
     async def delete(self, name: str) -> None:
-        """Free *name* behind its holder's back."""
+        """Delete the lock, without notifying its holder."""
 
     async def delete_fencing_counter(self, name: str) -> None:
-        """Forget the last fencing token of *name*."""
+        """Delete the lock's last fencing token from the server."""
 
     async def set_clock_back(self, name: str) -> None:
-        """What that does to *name*, which is held: it is so for an hour longer."""
+        """Simulate a server clock that is set back, so that the held lock expires in about an hour."""
 
 
 class SharedLockClient:
-    """A client whose locks are of one kind; else as it is."""
+    """A `LockClient` wrapper whose `lock()` returns a read lock, write lock or semaphore."""
 
     def __init__(self, client: LockClient, make: Callable[..., Lock]) -> None:
         self._client = client

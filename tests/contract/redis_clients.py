@@ -28,7 +28,7 @@ CONTRACT_CASES = {
 
 @asynccontextmanager
 async def from_url(url: str, server: LockServer) -> AsyncIterator[RedisHarness]:
-    """`LockClient.from_url`."""
+    """Open a harness whose clients are created with `LockClient.from_url`."""
     async with AsyncExitStack() as stack:
         admin = await stack.enter_async_context(retrying_admin_client(server))
 

@@ -1,4 +1,4 @@
-"""The contract, on a cluster of three primaries."""
+"""Run the contract cases on a Redis Cluster with three primaries."""
 
 from __future__ import annotations
 

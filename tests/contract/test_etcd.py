@@ -1,4 +1,4 @@
-"""The contract, on etcd."""
+"""Run the contract cases on etcd."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The contract, in the memory of this process, on one node or over a quorum."""
+"""Run the contract cases on the in-memory backend, with one node and with a quorum."""
 
 from __future__ import annotations
 

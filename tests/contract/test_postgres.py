@@ -1,4 +1,4 @@
-"""The contract, on PostgreSQL: every rule."""
+"""Run the contract cases on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -21,6 +21,6 @@ async def test_postgres_contract(rule: ContractCase[BackendHarness], pg: Postgre
 async def test_postgres_write_lock_contract(
     rule: ContractCase[BackendHarness], pg: PostgresHarness
 ) -> None:
-    """Readers and permits differ from it only in how many holders they allow."""
+    """Read locks and semaphores differ from a write lock only in how many holders they allow."""
     pg.lock_factory = LockClient.writer
     await rule(pg)

@@ -1,4 +1,4 @@
-"""The contract, over a quorum of independent servers."""
+"""Run the contract cases on a quorum of independent Redis servers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The contract, on one server of Redis or Valkey."""
+"""Run the contract cases on a single Redis or Valkey server."""
 
 from __future__ import annotations
 

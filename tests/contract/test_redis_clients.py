@@ -1,4 +1,4 @@
-"""Every kind of client that people have, under the rules in which the connection has a part."""
+"""Run the connection-related contract cases with many redis-py client configurations."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ pytestmark = pytest.mark.deep
 
 @dataclass
 class SharedServers:
-    """The servers that all kinds share."""
+    """The servers that all client configurations share."""
 
     plain: LockServer
     socket_server: LockServer
@@ -55,7 +55,7 @@ HarnessFactory: TypeAlias = Callable[[SharedServers], AbstractAsyncContextManage
 
 
 def from_redis(**options: Any) -> HarnessFactory:
-    """`Redis(host=..., port=..., **options)` of the user's."""
+    """Return a harness factory for `Redis(host=..., port=..., **options)`."""
 
     def open_it(standing: SharedServers) -> AbstractAsyncContextManager[RedisHarness]:
         async def new(_: Remap | None) -> Redis:
@@ -69,7 +69,7 @@ def from_redis(**options: Any) -> HarnessFactory:
 
 
 def from_pool(pool_class: type[ConnectionPool], **options: Any) -> HarnessFactory:
-    """A client on a pool that the user made."""
+    """Return a harness factory for a client with a user-supplied connection pool."""
 
     def open_it(standing: SharedServers) -> AbstractAsyncContextManager[RedisHarness]:
         async def new(_: Remap | None) -> Redis:
@@ -81,10 +81,10 @@ def from_pool(pool_class: type[ConnectionPool], **options: Any) -> HarnessFactor
 
 
 class LifoPool(ConnectionPool):
-    """A pool of the user's own making."""
+    """A user-defined connection pool class."""
 
     def get_available_connection(self) -> Any:
-        """As the pool of redis-py, but it makes a new one rather than take the oldest."""
+        """Return the most recently released connection, or a new one if none is idle."""
         if not self._available_connections:
             return super().get_available_connection()  # type: ignore[no-untyped-call]
         connection = self._available_connections.pop()
@@ -94,7 +94,7 @@ class LifoPool(ConnectionPool):
 
 @asynccontextmanager
 async def over_tls(standing: SharedServers) -> AsyncIterator[RedisHarness]:
-    """`rediss://` with certificates checked."""
+    """Open a harness that connects to a `rediss://` URL and verifies the certificate."""
     async with (
         redis_servers.start_tls_proxy(standing.plain.port) as tls,
         from_url(tls.url(tls.ca_file), standing.plain) as made,
@@ -104,7 +104,7 @@ async def over_tls(standing: SharedServers) -> AsyncIterator[RedisHarness]:
 
 @asynccontextmanager
 async def with_least_permissions(standing: SharedServers) -> AsyncIterator[RedisHarness]:
-    """A user who may do what locks need, and nothing else."""
+    """Open a harness whose ACL user has only the permissions that locks require."""
     async with (
         redis_servers.create_acl_user(standing.plain, *MINIMAL_PERMISSIONS) as user,
         from_url(user.url(standing.plain), standing.plain) as made,
@@ -113,7 +113,7 @@ async def with_least_permissions(standing: SharedServers) -> AsyncIterator[Redis
 
 
 def from_cluster(**options: Any) -> HarnessFactory:
-    """`RedisCluster` of three nodes."""
+    """Return a harness factory for a `RedisCluster` client of three nodes."""
 
     def open_it(standing: SharedServers) -> AbstractAsyncContextManager[RedisHarness]:
         async def new(_: Remap | None) -> RedisCluster:
@@ -126,7 +126,7 @@ def from_cluster(**options: Any) -> HarnessFactory:
 
 
 class RotatingCredentials(StreamingCredentialProvider):
-    """Credentials that change under those who use them, as those of clouds do."""
+    """A credential provider that changes the password while in use, as cloud providers do."""
 
     def __init__(self, user: redis_servers.AclUser) -> None:
         self._user = user
@@ -148,7 +148,7 @@ class RotatingCredentials(StreamingCredentialProvider):
         return True
 
     async def rotate(self, server: LockServer) -> None:
-        """A new password, told to redis-py; with the old one nobody logs in any more."""
+        """Replace the password on the server and send the new one to redis-py."""
         self._user = redis_servers.AclUser(self._user.name, f"{self._user.password}+")
         words = ("SETUSER", self._user.name, "resetpass", f">{self._user.password}")
         await redis_servers.execute_command(server, "ACL", *words)
@@ -159,7 +159,7 @@ class RotatingCredentials(StreamingCredentialProvider):
 
 @asynccontextmanager
 async def with_streamed_credentials(standing: SharedServers) -> AsyncIterator[RedisHarness]:
-    """A provider whose password changes between any two clients."""
+    """Open a harness that rotates the password each time it creates a client."""
     server = standing.plain
     async with redis_servers.create_acl_user(server, "+@all", "~*", "&*") as user:
         provider = RotatingCredentials(user)
@@ -180,7 +180,7 @@ CLIENT_TYPES: dict[str, HarnessFactory] = {
     "three connections": from_redis(max_connections=3),
     "a blocking pool": from_pool(BlockingConnectionPool, max_connections=3, timeout=1),
     "a pool of the user's making": from_pool(LifoPool),
-    # Every pair of values; redis-py's own choice, RESP3 UTF-8 as bytes, is the first kind.
+    # These four cover every pair of values for the protocol, the encoding and response decoding.
     "RESP2 latin-1 decoded": from_redis(protocol=2, encoding="latin-1", decode_responses=True),
     "RESP2 utf-8 as bytes": from_redis(protocol=2),
     "RESP3 latin-1 as bytes": from_redis(protocol=3, encoding="latin-1"),
@@ -200,7 +200,7 @@ if REDIS_PY_MAJOR >= 8:
 
 @module_fixture
 async def standing(session_server: LockServer) -> AsyncIterator[SharedServers]:
-    """Every server, started at once."""
+    """Start the additional servers concurrently."""
     async with AsyncExitStack() as stack:
         cluster, unix = await asyncio.gather(
             stack.enter_async_context(redis_servers.start_cluster()),
@@ -214,16 +214,14 @@ async def standing(session_server: LockServer) -> AsyncIterator[SharedServers]:
 async def test_client_of_every_kind_keeps_the_contract(
     kind: str, rule: str, standing: SharedServers
 ) -> None:
-    """Cases 083 and 110: whatever it connects to, and how."""
     async with CLIENT_TYPES[kind](standing) as world:
         await CONTRACT_CASES[rule](world)
 
 
-# What only some kinds have.
+# Behavior that is specific to a client configuration.
 
 
 async def test_client_over_tls_with_a_wrong_ca_says_so_at_once(server: LockServer) -> None:
-    """The certificate is not signed by whom we trust: no lock, and the cause is told."""
     async with (
         redis_servers.start_tls_proxy(server.port) as tls,
         LockClient.from_url(tls.url(tls.wrong_ca_file), request_timeout=3600) as locks,
@@ -235,7 +233,7 @@ async def test_client_over_tls_with_a_wrong_ca_says_so_at_once(server: LockServe
 
 
 async def test_lease_whose_password_changed_does_not_notice(server: LockServer) -> None:
-    """The password changes and the server drops the connections, three times; it is extended."""
+    """The watchdog keeps extending through three password changes that drop all connections."""
     with frequent_renewals():
         async with redis_servers.create_acl_user(server, "+@all", "~*", "&*") as user:
             provider = RotatingCredentials(user)
@@ -262,7 +260,7 @@ async def test_lease_whose_password_changed_does_not_notice(server: LockServer) 
 async def test_block_that_ends_while_no_token_can_be_had_raises_its_own_error_and_releases(
     kind: str, standing: SharedServers
 ) -> None:
-    """The cloud is away for a moment, just when every connection was lost."""
+    """All connections are lost while the credential provider is briefly unavailable."""
     await standing.cluster.flush()
     cloud = redis_servers.FlakyCredentialProvider()
     servers = [standing.plain] if kind == "Redis" else standing.cluster.nodes
@@ -283,14 +281,14 @@ async def test_block_that_ends_while_no_token_can_be_had_raises_its_own_error_an
 
 
 class BrokenPool(ConnectionPool):
-    """A pool of the user's own making, with a fault in it."""
+    """A user-defined connection pool that always raises."""
 
     def get_available_connection(self) -> Any:
         raise redis_servers.NoTokenError("no token")
 
 
 async def fail_on_connect(_: Any) -> None:
-    """What a user has done with each new connection."""
+    """Raise an error. Used as the `redis_connect_func` callback."""
     raise redis_servers.NoTokenError("no token")
 
 
@@ -298,7 +296,7 @@ async def fail_on_connect(_: Any) -> None:
 async def test_whatever_is_raised_while_connecting_is_no_answer(
     culprit: str, standing: SharedServers
 ) -> None:
-    """Of whatever class, and with it as the cause."""
+    """Any exception type is wrapped, and the original exception is the root cause."""
     cloud = redis_servers.FlakyCredentialProvider()
     cloud.is_unavailable = True
     port = standing.plain.port
@@ -318,7 +316,7 @@ async def test_whatever_is_raised_while_connecting_is_no_answer(
 async def test_who_has_no_time_for_another_try_hears_what_the_last_one_met(
     server: LockServer,
 ) -> None:
-    """In the words of whoever raised it: the pause before the next try is longer than a request."""
+    """The retry delay exceeds `request_timeout`, so a request times out before it can reconnect."""
     async with (
         Redis(port=server.port, redis_connect_func=fail_on_connect) as redis,
         LockClient(redis, request_timeout=0.03) as locks,
@@ -335,7 +333,7 @@ async def test_who_has_no_time_for_another_try_hears_what_the_last_one_met(
 async def test_who_has_no_time_for_another_map_hears_what_the_last_try_met(
     standing: SharedServers,
 ) -> None:
-    """On a cluster. The cloud refuses at first, and then says nothing."""
+    """The credential provider first raises and then hangs, so the slot map cannot be loaded."""
     cloud = redis_servers.FlakyCredentialProvider()
     cloud.is_unavailable = True
     redis = standing.cluster.client(credential_provider=cloud)
@@ -351,12 +349,11 @@ async def test_who_has_no_time_for_another_map_hears_what_the_last_try_met(
 
 
 def get_root_cause(error: BaseException) -> BaseException:
-    """The cause of its cause, to the first."""
+    """Return the last exception in the `__cause__` chain."""
     return error if error.__cause__ is None else get_root_cause(error.__cause__)
 
 
 async def test_client_with_a_wrong_password_is_not_allowed_at_once(server: LockServer) -> None:
-    """Nobody waits for a password to become right."""
     async with redis_servers.create_acl_user(server, "+@all", "~*", "&*") as user:
         wrong = redis_servers.AclUser(user.name, "wrong")
         async with (
@@ -370,7 +367,7 @@ async def test_client_with_a_wrong_password_is_not_allowed_at_once(server: LockS
 def test_client_of_a_cluster_with_an_old_redis_py_is_told_which_it_needs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """All else works with it."""
+    """Only the cluster client requires redis-py 8."""
     monkeypatch.setattr(redis_py, "__version__", "7.4.1")
     with pytest.raises(RuntimeError, match=r"requires redis-py 8\.0 or newer, found 7\.4\.1"):
         LockClient(RedisCluster(host="localhost", port=1))
@@ -380,17 +377,17 @@ def test_client_of_a_cluster_with_an_old_redis_py_is_told_which_it_needs(
     "client", [Redis, pytest.param(RedisCluster, marks=REQUIRES_CLUSTER_SUPPORT)]
 )
 def test_client_with_one_connection_is_refused(client: Callable[..., Any]) -> None:
-    """One connection cannot carry both requests and messages: said when it is made."""
+    """Requests and pub/sub messages need separate connections."""
     with pytest.raises(ValueError, match="max_connections"):
         LockClient(client(host="localhost", port=1, max_connections=1))
 
 
 @pytest.mark.parametrize("policy", ["volatile-ttl", "allkeys-random"])
 async def test_case_081_holder_whose_key_was_evicted_is_told(policy: str) -> None:
-    """At its next extension; the next grant has a larger fencing token, counter or not.
+    """The next extension detects the loss, and the next fencing token is still larger.
 
-    (That the policy is unfit for locks is for the documentation to say: asking for it would take
-    rights that locks do not need.)
+    The token must increase even if the counter was evicted too. The client does not check the
+    eviction policy, because that would require permissions that locks do not otherwise need.
     """
     async with (
         lock_server("--maxmemory", "4mb", "--maxmemory-policy", policy) as server,
@@ -410,7 +407,7 @@ async def test_case_081_holder_whose_key_was_evicted_is_told(policy: str) -> Non
 
 
 async def test_databases_of_one_server_do_not_share_locks(server: LockServer) -> None:
-    """The same name in two databases is two locks; a hand-off goes to its own database."""
+    """The same name in two databases is two locks, and hand-offs do not cross databases."""
     async with (
         LockClient.from_url(f"{server.url}/1") as one,
         LockClient.from_url(f"{server.url}/2") as two,
@@ -426,7 +423,6 @@ async def test_databases_of_one_server_do_not_share_locks(server: LockServer) ->
 
 
 async def test_url_with_options_of_redis_py_is_heeded(server: LockServer) -> None:
-    """`?client_name=...&protocol=2` in the URL is what the server sees."""
     url = f"{server.url}/3?client_name=locker&protocol=2"
     async with LockClient.from_url(url) as locks, locks.lock("a").acquire(wait_timeout=5):
         clients = await redis_servers.execute_command(server, "CLIENT", "LIST")

@@ -1,4 +1,4 @@
-"""The contract, on a master and its replica that Sentinels watch."""
+"""Run the contract cases on a Redis primary and replica that Sentinel monitors."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.deep
 
 @module_fixture
 async def sentinels() -> AsyncIterator[SentinelDeployment]:
-    """They do not take a busy machine for a dead master: each rule looks at one server."""
+    """Start Sentinels with a long timeout, so that a busy machine does not cause a failover."""
     async with start_sentinels() as made:
         for sentinel in made.sentinels:
             await execute_command(

@@ -1,6 +1,7 @@
-"""The contract of Lock and Lease, kept by readers, by a writer, by a semaphore of one permit.
+"""Run the contract cases with read locks, write locks and semaphores that have one permit.
 
-Each lets one in at a time where another kind would be second: so every rule of a lock is theirs.
+Write locks and these semaphores are exclusive, so they must behave like a plain lock. For read
+locks, only the first client reads and the other clients use write locks.
 """
 
 from __future__ import annotations
@@ -58,12 +59,12 @@ BACKENDS: Final = {
     "memory": IN_MEMORY_EXCLUSIONS,
     "quorum": QUORUM_EXCLUSIONS,
 }
-"""To what differs here Sentinel is one server, and every quorum the same."""
+"""Excluded cases by backend. Sentinel and other quorum sizes add nothing for shared locks."""
 
 
 @dataclass
 class SharedLockHarness(RedisHarness):
-    """The same store; what stands there is looked at as what several may hold."""
+    """A Redis harness that reads and writes the sorted sets in which shared locks are stored."""
 
     async def get_value(self, name: str) -> str | None:
         found = [await _read_value(admin, name) for admin in self.admins]
@@ -84,7 +85,7 @@ class SharedLockHarness(RedisHarness):
 
     async def leftovers(self, *, ignore_tombstones: bool = False) -> list[str]:
         found = await super().leftovers(ignore_tombstones=ignore_tombstones)
-        # Beside a holder its grant; alone it would be left.
+        # A grants key is expected while the lock is held, so report it only if it is the only key.
         return [key for key in found if key.removesuffix(":grants") == key or len(found) == 1]
 
 
@@ -96,7 +97,10 @@ async def _read_value(admin: AnyRedis, name: str) -> str | None:
 
 
 def with_lock_type(world: RedisHarness, kind: str) -> SharedLockHarness:
-    """*world*, with clients of that *kind* of lock; beside a first reader the others write."""
+    """Return a copy of the harness whose clients create locks of type `kind`.
+
+    For "reader", only the first client creates read locks. Later clients create write locks.
+    """
     made = 0
 
     async def make(remap: Any, **options: Any) -> LockClient:
@@ -117,11 +121,11 @@ def with_lock_type(world: RedisHarness, kind: str) -> SharedLockHarness:
 
 
 def list_cases(store: str, *marks: pytest.MarkDecorator) -> list[Any]:
-    """Return every combination of lock type and rule that applies to a backend."""
+    """Return every combination of lock type and contract case that applies to a backend."""
     return [
         pytest.param(store, kind, *rule.values, id=f"{store}-{kind}-{rule.id}", marks=marks)
         for kind in LOCK_FACTORIES
-        if (store, kind) != ("quorum", "semaphore")  # Refused there.
+        if (store, kind) != ("quorum", "semaphore")  # A quorum does not support semaphores.
         for rule in case_params(
             *REDIS_CASES,
             without=BACKENDS[store]

@@ -1,4 +1,4 @@
-"""The contract on ZooKeeper."""
+"""Run the contract cases on ZooKeeper."""
 
 from __future__ import annotations
 

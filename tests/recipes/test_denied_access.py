@@ -1,4 +1,4 @@
-"""Long-running work survives a login that is disabled for a moment, on real servers."""
+"""Tests that jobs and other long-running work survive a briefly disabled login."""
 
 from __future__ import annotations
 

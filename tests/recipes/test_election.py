@@ -1,4 +1,4 @@
-"""One leader out of many candidates: in turn, told of its end, seen by others."""
+"""Tests for leader election with `LockClient.election()`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.redis.keys import is_clean
 
 
 async def test_candidates_lead_in_order_of_coming(make_client: MakeClient, redis: Redis) -> None:
-    """Of several clients; each term has a larger number, and the next begins at once."""
+    """Each term has a larger number and starts as soon as the previous term ends."""
     terms: list[tuple[int, int]] = []
     ends = [asyncio.Event() for _ in range(4)]
 
@@ -55,7 +55,7 @@ async def test_candidates_lead_in_order_of_coming(make_client: MakeClient, redis
 
 @pytest.mark.realtime
 async def test_observer_sees_who_leads(make_client: MakeClient, redis: Redis) -> None:
-    """From any client, by one call; nobody before and after the term."""
+    """Any client can query the leader. There is no leader before or after the term."""
     locks, others = make_client(label="web-1"), make_client()
     election = others.election("n")
     assert await election.leader() is None
@@ -78,7 +78,7 @@ async def test_observer_sees_who_leads(make_client: MakeClient, redis: Redis) ->
 async def test_lock_and_election_of_one_name_exclude_each_other(
     make_client: MakeClient,
 ) -> None:
-    """It is the same key, of the same kind."""
+    """An election is stored as a plain lock with the same name."""
     locks, others = make_client(), make_client()
     async with locks.election("n") as term:
         assert await others.lock("n").try_acquire() is None
@@ -94,7 +94,7 @@ async def test_lock_and_election_of_one_name_exclude_each_other(
 
 
 async def test_deposed_leader_is_told_once_and_why(make_client: MakeClient, redis: Redis) -> None:
-    """Its body is cancelled; the next candidate leads with a larger number."""
+    """The error gives the reason for the loss, and the next term has a larger number."""
     locks, cancels = make_client(ttl=0.3), 0
     with pytest.raises(LeaseLostError) as lost:
         async with locks.election("n") as term:
@@ -121,7 +121,7 @@ async def test_deposed_leader_is_told_once_and_why(make_client: MakeClient, redi
 
 
 async def test_term_ends_with_its_block_or_when_it_lasts_too_long(make_client: MakeClient) -> None:
-    """To resign is no loss; `max_hold` is the length of a term; `on_lost` is that of a lock."""
+    """Resigning is not a loss. `max_hold` and `on_lost` work as they do for a lock."""
     locks = make_client(ttl=0.2)
     async with locks.election("n") as term:
         watching = asyncio.create_task(term.wait_ended())

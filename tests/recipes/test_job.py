@@ -1,4 +1,4 @@
-"""A job: run by one instance at a time, on time, whatever its work, its lease or its server do."""
+"""Tests for `LockClient.run()`: scheduling, failures, lease loss and cancellation."""
 
 from __future__ import annotations
 
@@ -33,10 +33,11 @@ FAST_RETRY = Backoff(initial=0.05, factor=1, maximum=0.05, jitter=0)
 
 
 class JobService:
-    """Instances that run one job; ``starts`` has when each run began, and where.
+    """A group of instances that run the same job.
 
     Attributes:
-        body: What the work does besides.
+        starts: The start time and instance number of each run.
+        body: An optional async function that each run calls with its lease.
     """
 
     def __init__(self) -> None:
@@ -46,7 +47,7 @@ class JobService:
         self.body: Callable[[Lease], Any] | None = None
 
     def begin(self, locks: LockClient, **options: Any) -> asyncio.Task[None]:
-        """One more instance."""
+        """Start another instance and return its task."""
         number = len(self.tasks)
 
         async def work(lease: Lease) -> None:
@@ -67,7 +68,7 @@ class JobService:
 
     @property
     def gaps(self) -> list[float]:
-        """Seconds from start to start."""
+        """The intervals between consecutive starts, in seconds."""
         return [b - a for (a, _), (b, _) in itertools.pairwise(self.starts)]
 
 
@@ -80,13 +81,13 @@ async def service() -> AsyncIterator[JobService]:
     await asyncio.gather(*made.tasks, return_exceptions=True)
 
 
-# When it runs.
+# Scheduling.
 
 
 async def test_each_run_begins_on_time_on_whichever_instance(
     make_client: MakeClient, service: JobService
 ) -> None:
-    """Those who wait poll far more rarely than that."""
+    """The interval is much shorter than the poll interval, so polling alone would be too late."""
     for _ in range(3):
         service.begin(make_client(), every=0.15)
     await service.ran(11)
@@ -97,7 +98,7 @@ async def test_each_run_begins_on_time_on_whichever_instance(
 async def test_run_that_takes_longer_is_followed_at_once(
     make_client: MakeClient, service: JobService
 ) -> None:
-    """It never overlaps itself, and what it missed is not made up for."""
+    """Runs never overlap, and missed runs are not made up."""
 
     async def slow(lease: Lease) -> None:
         await asyncio.sleep(0.25 if len(service.starts) == 1 else 0)
@@ -112,7 +113,7 @@ async def test_run_that_takes_longer_is_followed_at_once(
 async def test_instance_that_ends_after_its_run_makes_the_next_neither_early_nor_late(
     make_client: MakeClient, service: JobService, redis: Redis
 ) -> None:
-    """The others asked last when another had it, and nobody tells them that it is free."""
+    """The standby last polled during the run, and is not notified when the cooldown ends."""
     second = make_client()
     await ensure_subscribed(second)
     service.body = lambda _: wait_until(lambda: has_queue_length(redis, 1))
@@ -154,7 +155,7 @@ async def test_standby_takes_over_from_a_disconnected_instance_after_ttl(
 async def test_work_that_goes_on_ends_the_job_where_it_returns(
     make_client: MakeClient, service: JobService, redis: Redis
 ) -> None:
-    """And the next instance begins."""
+    """The next instance then takes over immediately."""
     ends = [asyncio.Event(), asyncio.Event()]
     service.body = lambda _: ends[len(service.starts) - 1].wait()
     first = service.begin(make_client())
@@ -169,7 +170,7 @@ async def test_work_that_goes_on_ends_the_job_where_it_returns(
     assert await is_clean(redis)
 
 
-# What the work does.
+# Failing and hanging work.
 
 
 @pytest.mark.parametrize("error", [RuntimeError("its own"), asyncio.CancelledError("its own")])
@@ -179,7 +180,7 @@ async def test_work_that_raises_is_told_of_and_tried_again(
     caplog: pytest.LogCaptureFixture,
     error: BaseException,
 ) -> None:
-    """After a pause, on whichever instance; a cancel that nobody asked for is no other error."""
+    """A `CancelledError` that the work raises without being cancelled counts as a failure too."""
     recorder = RecordingObserver()
 
     async def fail(lease: Lease) -> None:
@@ -202,7 +203,7 @@ async def test_work_that_raises_is_told_of_and_tried_again(
 async def test_pauses_after_failures_grow_but_end_with_the_next_start(
     make_client: MakeClient, service: JobService
 ) -> None:
-    """And begin anew after a run that was well, or went well for long."""
+    """The delay resets after a successful run, or after a run that lasted long before failing."""
 
     async def fail(lease: Lease) -> None:
         if len(service.starts) == 4:
@@ -222,7 +223,7 @@ async def test_pauses_after_failures_grow_but_end_with_the_next_start(
 async def test_run_that_hangs_is_cancelled_and_has_failed(
     make_client: MakeClient, service: JobService, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """After `max_hold`, which may be shorter than *every*."""
+    """`max_hold` may be shorter than `every`."""
     recorder = RecordingObserver()
     service.body = lambda _: wait_for_cancellation()
     service.begin(make_client(observer=recorder), every=30, ttl=0.2, max_hold=0.2, retry=FAST_RETRY)
@@ -235,7 +236,7 @@ async def test_run_that_hangs_is_cancelled_and_has_failed(
 async def test_run_that_does_not_end_when_it_hangs_loses_its_lease(
     make_client: MakeClient, service: JobService
 ) -> None:
-    """A ttl later: another instance does not wait for it any longer."""
+    """The lease ends one TTL after `max_hold`, and another instance takes over."""
     recorder, ends_at = RecordingObserver(), time.monotonic() + 1.5
 
     async def stubborn(lease: Lease) -> None:
@@ -253,13 +254,13 @@ async def test_run_that_does_not_end_when_it_hangs_loses_its_lease(
     assert recorder.last("lost").reason is LostReason.MAX_HOLD
 
 
-# What becomes of its lease, and of the server.
+# Lease loss and server outages.
 
 
 async def test_job_goes_on_after_a_lease_was_lost(
     make_client: MakeClient, service: JobService, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The work is cancelled, or finds out by itself; one warning for each."""
+    """One warning is logged per loss, whether the watchdog or the work itself detects it."""
     ends: list[BaseException] = []
 
     async def lose(lease: Lease) -> None:
@@ -287,7 +288,7 @@ async def test_job_goes_on_after_a_lease_was_lost(
 async def test_server_that_is_away_for_long_is_waited_for(
     make_client: MakeClient, proxy: ChaosProxy, service: JobService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Longer than an acquisition has patience."""
+    """The outage lasts longer than `MAX_OUTAGE_S`, after which a plain acquisition would fail."""
     monkeypatch.setattr(_acquire, "MAX_OUTAGE_S", 0.3)
     service.begin(make_client(proxy.url, request_timeout=0.2), every=0.1, ttl=0.5)
     await service.ran(2)
@@ -304,7 +305,7 @@ async def test_standing_by_for_long_is_worth_no_warning(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """It is what the others are for."""
+    """Waiting indefinitely is normal for a standby instance."""
     monkeypatch.setattr(_acquire, "MAX_OUTAGE_S", 0.1)
     async with make_client().lock("n"):
         service.begin(make_client(ttl=1))
@@ -316,7 +317,9 @@ async def test_standing_by_for_long_is_worth_no_warning(
 async def test_what_waiting_cannot_mend_comes_out(
     make_client: MakeClient, service: JobService, redis: Redis
 ) -> None:
-    """A name that is no lock; a client that is closed, during a run and while another has it."""
+    """The errors are a key of the wrong type, and a client that is closed while active or on
+    standby.
+    """
     await redis.rpush(KEY, "not a lock")
     with pytest.raises(WrongLockTypeError):
         await service.begin(make_client())
@@ -400,7 +403,7 @@ async def test_leader_that_returns_because_of_a_loss_runs_again(
     await service.ran(2, 0.4)
 
 
-# A changed interval.
+# Changing the interval.
 
 
 @pytest.mark.parametrize("deployed_after", [2, 7])
@@ -496,14 +499,14 @@ async def test_cooldown_that_blocks_other_callers_is_reported(
     assert message.startswith("Job 'n' is delayed for 86400 s")
 
 
-# Its end.
+# Cancellation.
 
 
 @pytest.mark.parametrize("obeys", [True, False])
 async def test_cancelled_job_ends_and_the_next_instance_goes_on_at_once(
     make_client: MakeClient, service: JobService, redis: Redis, *, obeys: bool
 ) -> None:
-    """Once the work has ended, also where that takes a while, or swallows the cancel."""
+    """The standby starts once the work has ended, even if it is slow or swallows the cancellation."""
     cleaned: list[float] = []
 
     async def work(lease: Lease) -> None:
@@ -529,7 +532,7 @@ async def test_cancelled_job_ends_and_the_next_instance_goes_on_at_once(
 
 
 async def test_job_cancelled_anywhere_leaves_nothing(locks: LockClient, redis: Redis) -> None:
-    """Not the work, and no name that is taken, unless a run was done or has failed."""
+    """The work has stopped, and a cooldown is stored only if a periodic run completed."""
     inside, ended = 0, False
 
     async def work(lease: Lease) -> None:
@@ -550,7 +553,8 @@ async def test_job_cancelled_anywhere_leaves_nothing(locks: LockClient, redis: R
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.05):
                 await locks.run("n", work, every=20)
-        await asyncio.sleep(0)  # A scope that was cancelled while the time was over says so here.
+        # Deliver a cancellation that arrived at the same time as the timeout.
+        await asyncio.sleep(0)
 
     async def after() -> None:
         nonlocal ended
@@ -565,7 +569,7 @@ async def test_job_cancelled_anywhere_leaves_nothing(locks: LockClient, redis: R
         assert (await cancel_at_every_step(scenario, after)).steps >= 3
 
 
-# What is refused.
+# Argument validation.
 
 
 @pytest.mark.parametrize(
@@ -584,7 +588,7 @@ async def test_job_cancelled_anywhere_leaves_nothing(locks: LockClient, redis: R
 def test_argument_that_is_not_allowed_is_refused_at_once(
     arguments: dict[str, Any], error: type[Exception], words: str
 ) -> None:
-    """Before anything is awaited."""
+    """`run()` raises when it is called, before its result is awaited."""
 
     async def work(lease: Lease) -> None: ...
 
@@ -596,7 +600,6 @@ def test_argument_that_is_not_allowed_is_refused_at_once(
 
 
 async def test_work_may_be_any_async_callable(locks: LockClient) -> None:
-    """A function with more arguments, an object, a method."""
     got: list[object] = []
 
     class Work:
@@ -611,7 +614,7 @@ async def test_work_may_be_any_async_callable(locks: LockClient) -> None:
     assert got == ["n", "n", "more"]
 
 
-# In processes.
+# Multiple processes.
 
 
 @pytest.mark.deep

@@ -1,4 +1,4 @@
-"""Several names at once: all or none, in one order, lost together, each released by itself."""
+"""Tests for acquiring several locks together with `LockClient.all()`."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ from tests.support.timing import RESOLUTION_S, approx_s, assert_elapsed
 
 
 def key_for(name: str) -> str:
-    """The key of a name that needs no escapes."""
+    """Return the Redis key for a lock name that needs no escaping."""
     return f"aiodlock:{{{name}}}"
 
 
 async def holds_exactly(redis: Redis, *names: str) -> bool:
-    """Whether these alone are held, and nobody waits for any."""
+    """Return whether exactly these locks are held and none has a waiter."""
     return await leftover_keys(redis, ignore_tombstones=True) == [key_for(name) for name in names]
 
 
@@ -64,7 +64,7 @@ async def assert_times_out(locks: LockClient, *names: str, wait_timeout: float) 
 
 
 async def test_names_are_acquired_in_the_order_of_bytes(locks: LockClient, redis: Redis) -> None:
-    """However they were given; the order is one that any program can follow."""
+    """The order does not depend on the arguments, and programs in any language can reproduce it."""
     names = ["b", "a", "ä", "Z", "a", "\U0001f512", "\uffff", "{x}"]
     all_locks = locks.all(*names)
     assert all_locks.names == ("Z", "a", "b", "{x}", "ä", "\uffff", "\U0001f512")
@@ -81,8 +81,7 @@ async def test_names_are_acquired_in_the_order_of_bytes(locks: LockClient, redis
 
 
 async def test_orders_of_names_make_no_deadlock(make_client: MakeClient, redis: Redis) -> None:
-    """Of one client and of another, round after round."""
-    # Case 101.
+    """Tasks on the same client and on different clients compete repeatedly."""
     clients, inside, done = [make_client(), make_client()], 0, 0
 
     async def work(locks: LockClient, *names: str) -> None:
@@ -104,7 +103,7 @@ async def test_orders_of_names_make_no_deadlock(make_client: MakeClient, redis: 
 
 
 async def test_one_that_is_not_got_in_time_leaves_none(locks: LockClient, redis: Redis) -> None:
-    """The error names it; the budget is one for all of them; one request each, if it is 0."""
+    """The error names the lock that timed out. `wait_timeout` covers all locks and may be 0."""
     async with locks.lock("b"), locks.lock("d"):
         for wait_timeout in (0.3, 0):
             with traffic.Stopwatch() as took:
@@ -119,7 +118,7 @@ async def test_one_that_is_not_got_in_time_leaves_none(locks: LockClient, redis:
 async def test_budget_that_one_name_used_up_is_not_given_to_the_next(
     make_client: MakeClient, locks: LockClient, redis: Redis
 ) -> None:
-    """The wait for the first is paid for by the second; it is asked once more, at the end."""
+    """Time spent waiting for the first lock is deducted from the wait for the second."""
     first = await make_client().lock("a").acquire()
 
     async def release_later() -> bool:
@@ -138,7 +137,7 @@ async def test_budget_that_one_name_used_up_is_not_given_to_the_next(
 async def test_many_names_do_not_outlast_the_budget(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """All are free, but far away: what is left when the time is over has a tenth of a second."""
+    """All locks are free, but the server is slow. Requests may continue for 0.1 s past the timeout."""
     locks = make_client(proxy.url)
     async with locks.lock("warm"):
         proxy.delay_replies(0.04, traffic.original_script_sha("acquire"))
@@ -152,7 +151,7 @@ async def test_many_names_do_not_outlast_the_budget(
 
 
 async def test_name_that_cannot_be_acquired_leaves_none(locks: LockClient, redis: Redis) -> None:
-    """A key that is no lock; one that the task holds already, and would wait for for ever."""
+    """The errors are a key of the wrong type, and a lock that the task already holds."""
     await redis.rpush(key_for("b"), "not a lock")
     with pytest.raises(WrongLockTypeError) as taken:
         await enter_multi_lock(locks)
@@ -169,7 +168,7 @@ async def test_name_that_cannot_be_acquired_leaves_none(locks: LockClient, redis
 
 
 async def test_locks_shared_by_tasks_are_entered_in_turn(locks: LockClient, redis: Redis) -> None:
-    """As a lock is: each entry is its own; and a fixture may end in another task."""
+    """Each entry gets its own leases. A block may exit in another task, as in an async fixture."""
     pair = locks.all("a", "b")
 
     async def work() -> dict[str, int]:
@@ -215,7 +214,6 @@ def test_argument_that_is_not_allowed_is_refused_at_construction(
 
 
 async def test_names_that_are_polled_for_are_got(make_client: MakeClient, redis: Redis) -> None:
-    """The other options are those of each lock."""
     other = await make_client().lock("b").acquire()
     retry = Backoff(initial=0.01, maximum=0.02)
     waiting = asyncio.create_task(enter_multi_lock(make_client(), retry=retry, ttl=7, max_hold=9))
@@ -224,7 +222,7 @@ async def test_names_that_are_polled_for_are_got(make_client: MakeClient, redis:
     assert await waiting == [7.0, 7.0]
 
 
-# Losing one.
+# Lease loss.
 
 
 async def test_lost_lease_ends_the_body_and_frees_others(locks: LockClient, redis: Redis) -> None:
@@ -260,12 +258,12 @@ async def test_loss_that_extending_all_finds_is_raised_there_and_cancels_nothing
             await redis.delete(key_for("a"))
             with pytest.raises(LeaseLostError, match="'a'"):
                 await leases.extend()
-            await asyncio.sleep(0)  # A cancel would come out here.
+            await asyncio.sleep(0)  # A pending cancellation would be raised here.
             assert_not_cancelled()
 
 
 async def test_all_lost_at_once_cancel_once(make_client: MakeClient, proxy: ChaosProxy) -> None:
-    """A silent server: the first in order is named, the others stand in its notes."""
+    """The error names the first lock, and its notes name the others."""
     locks = make_client(proxy.url, request_timeout=0.2)
     cancels = 0
     with pytest.raises(LeaseLostError) as lost:
@@ -288,7 +286,7 @@ async def test_all_lost_at_once_cancel_once(make_client: MakeClient, proxy: Chao
 async def test_lease_lost_while_the_next_is_waited_for_ends_the_wait(
     make_client: MakeClient, redis: Redis, on_lost: str
 ) -> None:
-    """Whatever `on_lost` is: there is no body yet that could go on without it."""
+    """`on_lost` makes no difference, because the block has not been entered yet."""
     async with make_client().lock("b"):
         waiting = asyncio.create_task(enter_multi_lock(make_client(), ttl=0.3, on_lost=on_lost))
         await wait_until(lambda: has_queue_length(redis, 1, key_for("b")))
@@ -301,7 +299,6 @@ async def test_lease_lost_while_the_next_is_waited_for_ends_the_wait(
 
 
 async def test_body_not_to_be_cancelled_runs_to_its_end(locks: LockClient, redis: Redis) -> None:
-    """`on_lost="raise"`: it may ask; the error comes at the end."""
     with pytest.raises(LeaseLostError) as lost:
         async with locks.all("a", "b", ttl=0.3, on_lost="raise") as leases:
             await redis.delete(key_for("a"))
@@ -313,7 +310,7 @@ async def test_body_not_to_be_cancelled_runs_to_its_end(locks: LockClient, redis
 
 
 async def test_loss_found_by_a_call_is_raised_there(locks: LockClient, redis: Redis) -> None:
-    """`extend` of all; the body is not cancelled as well; its own error gets a note."""
+    """The loss does not also cancel the block. If the block raises another error, it gets a note."""
     with pytest.raises(LeaseLostError) as at_the_end:
         async with locks.all("a", "b") as leases:
             assert 39 < await leases.extend(40) <= 40
@@ -334,7 +331,7 @@ async def test_loss_found_by_a_call_is_raised_there(locks: LockClient, redis: Re
 
 
 async def test_too_little_time_names_the_lease_that_has_it(locks: LockClient) -> None:
-    """And none is lost by that."""
+    """The failed check does not mark any lease as lost."""
     async with locks.all("a", "b", ttl=5) as leases:
         await leases["a"].extend(60)
         with pytest.raises(LeaseLostError) as short:
@@ -344,7 +341,6 @@ async def test_too_little_time_names_the_lease_that_has_it(locks: LockClient) ->
 
 
 async def test_one_released_by_hand_is_not_lost(locks: LockClient, redis: Redis) -> None:
-    """Each is released by itself: earlier than the block, too."""
     async with locks.all("a", "b") as leases:
         watching = asyncio.create_task(leases.wait_lost())
         await asyncio.sleep(0)
@@ -357,13 +353,13 @@ async def test_one_released_by_hand_is_not_lost(locks: LockClient, redis: Redis)
     assert await is_clean(redis)
 
 
-# Ends of other kinds.
+# Releasing and cleanup.
 
 
 async def test_release_whose_reply_is_lost_is_repeated(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """The others do not wait for it, and nothing is taken for a loss."""
+    """The lost reply is not mistaken for a lost lease."""
     async with make_client(proxy.url).all("a", "b", "c"):
         fault = traffic.drop_script_replies(proxy)
     assert fault.hits == 1
@@ -373,7 +369,7 @@ async def test_release_whose_reply_is_lost_is_repeated(
 async def test_release_without_an_answer_is_a_warning_of_each(
     make_client: MakeClient, proxy: ChaosProxy, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The work was done under the locks; all are sent at once, so it takes one request's time."""
+    """The releases are sent concurrently, so together they take one request timeout."""
     locks = make_client(proxy.url, request_timeout=0.3)
     with caplog.at_level(logging.WARNING, "aiodlock"):
         async with locks.all("a", "b", "c", "d"):
@@ -386,7 +382,6 @@ async def test_release_without_an_answer_is_a_warning_of_each(
 
 
 async def test_close_tells_the_body_and_releases_all(make_client: MakeClient, redis: Redis) -> None:
-    """Once, by CLOSED; the keys are gone when it is closed."""
     locks = make_client()
     inside, cancels = asyncio.Event(), list[str]()
 
@@ -409,7 +404,7 @@ async def test_close_tells_the_body_and_releases_all(make_client: MakeClient, re
 
 
 async def test_block_that_is_thrown_away_is_released(locks: LockClient, redis: Redis) -> None:
-    """A generator's end can still await; a coroutine's cannot, in the block or while it waits."""
+    """A closed generator can still await, but a closed coroutine must release in the background."""
 
     async def numbers() -> AsyncGenerator[int]:
         async with locks.all("a", "b"):
@@ -439,14 +434,14 @@ async def test_block_that_is_thrown_away_is_released(locks: LockClient, redis: R
         await wait_until(lambda: holds_exactly(redis, "b"), RESOLUTION_S)
 
 
-# Elsewhere.
+# Multiple processes and deadlocks.
 
 
 @pytest.mark.deep
 async def test_processes_that_name_the_same_in_any_order_never_overlap_while_they_are_killed(
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Three processes of four tasks, each second a kill of a holder: one inside, none stuck."""
+    """Three processes of four tasks name the locks in any order. A holder is killed every second."""
     order = WorkerConfig(server.url, "several names", tasks=4, ttl=0.5)
     async with ContenderPool(order, workers=3, redis=redis) as crowd:
         for _ in range(4):
@@ -465,7 +460,7 @@ async def test_processes_that_name_the_same_in_any_order_never_overlap_while_the
 async def test_case_101_two_who_wait_for_each_other_end_in_the_time_of_one(
     make_client: MakeClient,
 ) -> None:
-    """One by one, in different orders, no library can sort them: `wait_timeout` ends it."""
+    """Only `wait_timeout` can end a deadlock between locks that are acquired separately."""
     both_hold = asyncio.Barrier(2)
 
     async def work(who: str, first: str, second: str, wait_timeout: float) -> str:

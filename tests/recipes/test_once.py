@@ -1,4 +1,4 @@
-"""A function that runs once for all who call it: who runs, and who gets what."""
+"""Tests for `LockClient.once()`, which runs a function once and shares its result."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ RESULT_KEY = f"{KEY}:result"
 
 @pytest.fixture(params=["server", "memory"])
 def url(request: pytest.FixtureRequest, server: LockServer) -> str:
-    """Each store, empty."""
+    """Return the URL of an empty Redis or in-memory backend."""
     return server.url if request.param == "server" else f"memory://{uuid.uuid4()}"
 
 
 class ControlledFunction:
-    """A function of several clients, named `n`, which ends when it is told to."""
+    """A function that counts its runs and returns when the test resolves the `end` future."""
 
     def __init__(self, keep: float = 60, **options: Any) -> None:
         self.count = 0
@@ -53,7 +53,7 @@ class ControlledFunction:
         self._options = options
 
     def of(self, locks: LockClient) -> Callable[[], Awaitable[Any]]:
-        """As one process has it."""
+        """Return the function decorated with `locks.once("n")`."""
 
         @locks.once("n", keep=self._keep, **self._options)
         async def work() -> Any:
@@ -64,7 +64,7 @@ class ControlledFunction:
 
 
 async def test_one_runs_for_all(make_client: MakeClient, url: str) -> None:
-    """Those who wait, and those who come within `keep`; the next one after it runs again."""
+    """Concurrent callers and later callers share one result until `keep` has elapsed."""
     runs = ControlledFunction(keep=0.5)
     works = [runs.of(make_client(url)) for _ in range(3)]
     calls = [asyncio.ensure_future(work()) for work in works for _ in range(10)]
@@ -94,7 +94,7 @@ async def test_queued_callers_get_the_result_on_a_real_server(
 
 
 async def test_all_who_wait_hear_of_the_end_at_once(make_client: MakeClient, redis: Redis) -> None:
-    """Not one after the other, nor when they poll; and nothing else is left."""
+    """Waiters neither poll nor take turns, and only the result key remains."""
     others, runs = make_client(), ControlledFunction()
     await ensure_subscribed(others)
     first = asyncio.ensure_future(runs.of(make_client())())
@@ -110,7 +110,7 @@ async def test_all_who_wait_hear_of_the_end_at_once(make_client: MakeClient, red
 
 
 async def test_what_is_raised_is_not_kept(make_client: MakeClient) -> None:
-    """It comes out where it happened, and the next one runs; also after a cancel."""
+    """Only the caller that ran gets the exception. The next caller runs, as after a cancellation."""
     count = 0
 
     @make_client().once("{name}", keep=20)
@@ -131,7 +131,7 @@ async def test_what_is_raised_is_not_kept(make_client: MakeClient) -> None:
 
 
 async def test_it_runs_under_the_lock_of_that_name(make_client: MakeClient, redis: Redis) -> None:
-    """A plain lock waits for the run, and gets its turn when that ends."""
+    """A plain lock with the same name waits until the function returns."""
     locks, runs = make_client(), ControlledFunction()
     call = asyncio.ensure_future(runs.of(make_client())())
     await wait_until(lambda: runs.count)
@@ -146,7 +146,7 @@ async def test_it_runs_under_the_lock_of_that_name(make_client: MakeClient, redi
 async def test_nobody_is_handed_the_lock_after_the_run(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """Somebody who did not hear of the end would run again."""
+    """If the lock were handed off, a waiter that missed the notification would run again."""
     others, runs = make_client(proxy.url), ControlledFunction()
     await ensure_subscribed(others)
     first = asyncio.ensure_future(runs.of(make_client())())
@@ -166,7 +166,7 @@ async def test_nobody_is_handed_the_lock_after_the_run(
 async def test_result_that_cannot_be_kept_is_an_error(
     make_client: MakeClient, redis: Redis
 ) -> None:
-    """Of the call that ran, at its end; nothing is left."""
+    """The caller that ran the function gets the error, and nothing is stored."""
     locks = make_client()
     for result, error in ((object(), TypeError), ("x" * 1_000_000, ValueError)):
         runs = ControlledFunction()
@@ -197,7 +197,7 @@ async def test_result_that_cannot_be_kept_is_an_error(
 async def test_result_comes_back_as_it_was(
     make_client: MakeClient, url: str, result: object, dumps: Any, loads: Any
 ) -> None:
-    """To the call that ran, and from the server."""
+    """The first call runs the function, and the second call reads the stored result."""
     runs = ControlledFunction(**({"dumps": dumps, "loads": loads} if dumps else {}))
     runs.end.set_result(result)
     work = runs.of(make_client(url))
@@ -221,7 +221,6 @@ async def test_run_whose_lease_was_lost_keeps_nothing(
 
 
 async def test_who_may_not_wait_is_told(make_client: MakeClient) -> None:
-    """By the options of a lock."""
     locks, runs = make_client(), ControlledFunction(wait_timeout=0.05)
     first = asyncio.ensure_future(runs.of(locks)())
     await wait_until(lambda: runs.count)
@@ -250,7 +249,6 @@ async def test_observer_hears_who_ran_and_who_did_not(make_client: MakeClient) -
 
 
 def test_arguments_are_checked() -> None:
-    """Where the function is defined."""
     locks = LockClient.from_url("memory://")
     with pytest.raises(ValueError, match=r"keep must be a number of seconds, at least 0\.1"):
         locks.once("n", keep=0)
@@ -346,7 +344,7 @@ async def test_unreadable_result_of_an_earlier_release_is_named(locks: LockClien
         await ControlledFunction(loads=int).of(locks)()
 
 
-# Faults.
+# Network faults, cancellation and crashes.
 
 
 @pytest.mark.parametrize("is_silent", [False, True], ids=["reset", "silent"])
@@ -354,7 +352,7 @@ async def test_unreadable_result_of_an_earlier_release_is_named(locks: LockClien
 async def test_lost_reply_is_asked_for_again(
     make_client: MakeClient, proxy: ChaosProxy, script: str, is_silent: bool
 ) -> None:
-    """One run, and its result."""
+    """The function still runs only once."""
     locks = make_client(proxy.url)
     await locks.once("warm up", keep=1)(asyncio.sleep)(0)
     fault = (traffic.stall_replies if is_silent else traffic.drop_script_replies)(proxy, script, 1)
@@ -387,7 +385,7 @@ async def test_storing_the_result_is_retried_until_the_lease_expires(
 async def test_result_is_returned_whether_its_end_was_answered_or_not(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """The release after it finds no lease, and that is no loss."""
+    """The release that follows finds the lock already gone, which must not count as a loss."""
     runs = ControlledFunction()
     runs.end.set_result(1)
     locks = make_client(proxy.url, request_timeout=0.2)
@@ -399,7 +397,7 @@ async def test_result_is_returned_whether_its_end_was_answered_or_not(
 
 
 async def test_cancelled_anywhere(make_client: MakeClient, redis: Redis) -> None:
-    """There is a result, or the name is free; a waiter leaves the queue."""
+    """At most the result remains, whether the cancelled caller was running or waiting."""
     locks = make_client()
 
     async def after() -> None:
@@ -453,7 +451,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 @pytest.mark.deep
 async def test_crash_in_the_middle_costs_one_more_run(server: LockServer, redis: Redis) -> None:
-    """Of 200 callers in 4 processes; those that are left get the second one's result."""
+    """With 200 callers in 4 processes, the survivors all get the result of the second run."""
     async with AsyncExitStack() as stack:
         doomed = await stack.enter_async_context(
             PythonProcess("-c", CALLERS_SCRIPT, server.url, "60")

@@ -1,4 +1,4 @@
-"""A share: each name on one member, evenly, whatever `serve`, the list or the server do."""
+"""Tests for `LockClient.partition()`, which divides items evenly among a group's members."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ NAMES = [f"n{number}" for number in range(11)]
 
 
 class PartitionGroup:
-    """Members of one group; all that it knows, `serve` has written.
+    """The members of one group, with a record of their `serve` calls.
 
     Attributes:
-        body: What `serve` does.
+        body: The async function that `serve` awaits for each item.
     """
 
     def __init__(self) -> None:
@@ -88,7 +88,7 @@ class PartitionGroup:
 async def bots(
     make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[PartitionGroup]:
-    """They end before their clients, and count each other more often than in real life."""
+    """Yield a group that rebalances quickly. Its members stop before their clients close."""
     monkeypatch.setattr(_member, "_BALANCE_INTERVAL_S", 0.03)
     monkeypatch.setattr(_member, "_MIN_BALANCE_INTERVAL_S", 0.01)
     monkeypatch.setattr(_item_source, "_CHANGE_POLL_INTERVAL_S", 0.2)
@@ -98,7 +98,7 @@ async def bots(
 
 
 async def count_excess_moves(bots: PartitionGroup, new_client: Callable[[], LockClient]) -> int:
-    """Three join, the first leaves; how many more names moved than had to."""
+    """Add three members, remove the first, and return the number of unnecessary item moves."""
     async with new_client() as a, new_client() as b, new_client() as c:
         bots.join(a)
         await bots.have(11)
@@ -141,7 +141,7 @@ async def test_names_are_shared_on_a_cluster(bots: PartitionGroup) -> None:
 async def test_names_are_shared_on_a_quorum_with_a_node_down(
     bots: PartitionGroup, servers: list[LockServer], fencing: bool
 ) -> None:
-    """A newcomer without a fencing token may count as the oldest, and get one name more."""
+    """Without fencing tokens, a new member may rank as the oldest and get one extra item."""
     urls = [servers[0].url, servers[1].url, "redis://localhost:1"]
     assert await count_excess_moves(bots, lambda: LockClient.quorum(urls, fencing=fencing)) <= 4
 
@@ -163,7 +163,7 @@ async def test_more_members_than_the_server_tells_serve_every_name(locks: LockCl
     await bots.end()
 
 
-# What `serve` does.
+# Failing and slow `serve` functions.
 
 
 @pytest.mark.parametrize("error", [None, ValueError("no"), asyncio.CancelledError()])
@@ -174,7 +174,7 @@ async def test_serve_that_ends_begins_again_later_and_later_with_a_new_lease(
     caplog: pytest.LogCaptureFixture,
     error: Any,
 ) -> None:
-    """An end during the pause frees the name at once."""
+    """Leaving the group during the retry delay releases the item immediately."""
 
     async def end() -> None:
         if error is not None:
@@ -223,11 +223,11 @@ async def test_serve_that_ignored_its_cancel_gets_another_when_its_lease_is_lost
     await wait_until(lambda: not bots.on, 0.003)
 
 
-# What the list does.
+# Changes to the item list.
 
 
 async def test_names_vanish_and_come_back(bots: PartitionGroup, locks: LockClient) -> None:
-    """Also while the old `serve` has not ended."""
+    """A re-added item is not served again until its previous `serve` call has ended."""
     names, bots.body = {"a", "b"}, bots.ignore_cancel
     share = bots.join(locks, names, refresh=0.01)
     await bots.have(2)
@@ -242,7 +242,7 @@ async def test_names_vanish_and_come_back(bots: PartitionGroup, locks: LockClien
 async def test_change_that_one_member_finds_reaches_the_others(
     bots: PartitionGroup, make_client: MakeClient
 ) -> None:
-    """With the old list they would have no room for what it gives up."""
+    """With the old list, the other member's quota would be too small for the released items."""
     names = set(NAMES)
     first = bots.join(make_client(), names, refresh=0.05)
     await bots.have(11)
@@ -270,7 +270,7 @@ async def test_names_that_another_does_not_list_are_served_until_it_does(
 async def test_list_is_read_again_after_its_task_group_failed(
     bots: PartitionGroup, locks: LockClient
 ) -> None:
-    """Before Python 3.13 that leaves its task looking cancelled."""
+    """Before Python 3.13, a failed `TaskGroup` leaves its parent task marked as cancelling."""
     answers = iter([["a"], []])
 
     async def query() -> list[str]:
@@ -327,11 +327,11 @@ async def test_first_list_that_raises_comes_out(bots: PartitionGroup, locks: Loc
         await bots.members[0]
 
 
-# What the server does.
+# Lease loss and server failures.
 
 
 async def test_share_goes_on_after_losses(bots: PartitionGroup, locks: LockClient) -> None:
-    """Of the membership, which ends no `serve`; of one name; of everything."""
+    """Lose the membership (which cancels no `serve` call), then one item, then every lease."""
     bots.join(locks)
     await bots.have(11)
     assert await locks.reader("bots").break_lock()
@@ -407,7 +407,7 @@ async def test_what_waiting_cannot_mend_comes_out(bots: PartitionGroup, locks: L
 async def test_share_cancelled_anywhere_leaves_nothing(
     bots: PartitionGroup, locks: LockClient, redis: Redis, error: type[Exception] | None
 ) -> None:
-    """Each turn of the loop is a step of the body: the cancel meets every task at every await."""
+    """The block yields on every loop iteration, so each task is cancelled at every `await`."""
     await locks.partition("bots").owner("connected")
 
     async def scenario() -> None:
@@ -419,7 +419,8 @@ async def test_share_cancelled_anywhere_leaves_nothing(
                         await asyncio.sleep(0)
                 if error:
                     raise error
-        await asyncio.sleep(0.001)  # A cancel that made room for the body's error comes here.
+        # Deliver a cancellation that was deferred so that the block's error could propagate.
+        await asyncio.sleep(0.001)
 
     async def after() -> None:
         assert bots.on == {}
@@ -428,14 +429,14 @@ async def test_share_cancelled_anywhere_leaves_nothing(
     assert (await cancel_at_every_step(scenario, after)).steps >= 10
 
 
-# What operators see.
+# CLI output.
 
 
 @pytest.mark.realtime
 async def test_ls_tells_members_their_names_and_who_is_moving(
     bots: PartitionGroup, make_client: MakeClient, cli: CliRunner
 ) -> None:
-    """Also where the pattern fits the group alone; other readers are no share."""
+    """The pattern may match only the group's name. Ordinary read locks are not listed as groups."""
 
     async def told(*arguments: str) -> list[str]:
         rows = (await cli("ls", *arguments)).out.partition("\n\n")[0].splitlines()[2:]
@@ -457,7 +458,7 @@ async def test_ls_tells_members_their_names_and_who_is_moving(
     assert (part["names"], part["quota"]) == (sorted(NAMES), 11)
 
 
-# What is refused.
+# Argument validation.
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Readers, who share a name, with the writer, who has it alone."""
+"""Tests for read locks and write locks: `LockClient.reader()` and `LockClient.writer()`."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ W1, W2 = f"{CLIENT_3}:1w", f"{CLIENT_1}:3w"
 async def enqueue_in_order(
     redis: Redis, *acquiring: Coroutine[Any, Any, Lease]
 ) -> list[asyncio.Task[Lease]]:
-    """Tasks that acquire, one behind the other in the queue."""
+    """Start a task for each acquisition, so that they join the queue in the given order."""
     before = int(await redis.zcard(f"{KEY}:queue"))
     tasks = []
     for number, coroutine in enumerate(acquiring, before + 1):
@@ -64,13 +64,13 @@ async def enqueue_in_order(
     return tasks
 
 
-# Who may be inside.
+# Admission and fairness.
 
 
 async def test_readers_of_two_clients_share_and_a_writer_waits_for_all_of_them(
     redis: Redis, make_client: MakeClient
 ) -> None:
-    """It enters with the last reader's release, by message, and then nobody reads."""
+    """The last reader's release hands the lock to the writer, which then excludes everyone else."""
     ours, others = make_client(), make_client()
     first = await ours.reader("x").acquire()
     second = await others.reader("x").acquire()
@@ -101,7 +101,7 @@ async def test_crowd_of_readers_enters_although_one_call_lets_in_a_part(
     *,
     by_own_client: bool,
 ) -> None:
-    """Nobody polls by itself here: the newest is woken, by reply or by message, and goes on."""
+    """Polling is disabled. The last reader of each batch is woken and admits the next batch."""
     monkeypatch.setattr(QueuedAcquireLoop, "_compute_delay", lambda _: 60.0)
     ours, others = make_client(), make_client()
     await ensure_subscribed(ours)
@@ -118,7 +118,7 @@ async def test_crowd_of_readers_enters_although_one_call_lets_in_a_part(
 async def test_neighbouring_readers_of_any_client_enter_together(
     redis: Redis, make_client: MakeClient
 ) -> None:
-    """One release of the writer lets three in; the writer behind them waits, with who follows."""
+    """One release admits three readers. The next writer, and the reader behind it, keep waiting."""
     ours, others = make_client(), make_client()
     await asyncio.gather(ensure_subscribed(ours), ensure_subscribed(others))
     writer = await ours.writer("x").acquire()
@@ -147,7 +147,7 @@ async def test_neighbouring_readers_of_any_client_enter_together(
 async def test_reader_does_not_overtake_a_waiting_writer_nor_a_writer_readers(
     redis: Redis, make_client: MakeClient
 ) -> None:
-    """One queue for both: with readers that come for ever, a writer gets in all the same."""
+    """Readers and writers share one queue, so a constant stream of readers cannot starve a writer."""
     ours, others = make_client(), make_client()
     entered = {"r": 0, "w": 0}
     asked_at: dict[str, int] = {}
@@ -157,7 +157,8 @@ async def test_reader_does_not_overtake_a_waiting_writer_nor_a_writer_readers(
         while not stop.is_set():
             async with locks.reader("x").acquire(wait_timeout=20):
                 entered["r"] += 1
-                # Of eight readers each may be before either writer once, and on its way twice.
+                # Each of the eight readers can be queued once ahead of each writer, and can enter
+                # twice more while requests are in flight.
                 assert all(entered["r"] - before <= 4 * 8 for before in asked_at.values())
                 await asyncio.sleep(stay_s)
 
@@ -175,7 +176,7 @@ async def test_reader_does_not_overtake_a_waiting_writer_nor_a_writer_readers(
         stop.set()
 
     async with asyncio.TaskGroup() as group:
-        for number in range(8):  # Of different lengths: some are inside whenever one leaves.
+        for number in range(8):  # Different hold times ensure that the readers always overlap.
             locks = (ours, others)[number % 2]
             group.create_task(read_again_and_again(locks, 0.003 + 0.002 * number))
         await wait_until(lambda: entered["r"] > 20)
@@ -188,7 +189,7 @@ async def test_reader_does_not_overtake_a_waiting_writer_nor_a_writer_readers(
 async def test_inspect_shows_every_holder_with_what_it_does(
     redis: Redis, make_client: MakeClient
 ) -> None:
-    """Who, for how long, with which fencing token; and how many wait."""
+    """The result includes each holder's TTL and fencing token, and the number of waiters."""
     ours, others = make_client(label="ours"), make_client(label="others")
     first = await ours.reader("x", ttl=60).acquire()
     second = await others.reader("x", ttl=90).acquire()
@@ -212,7 +213,7 @@ async def test_inspect_shows_every_holder_with_what_it_does(
 
 @pytest.mark.realtime
 async def test_every_key_of_shared_holders_has_a_ttl(redis: Redis, locks: LockClient) -> None:
-    """The lock and its grants live as long as the longest life of a holder."""
+    """The lock key and the grants key last as long as the holder with the longest TTL."""
     async with locks.reader("x", ttl=60) as longest, locks.reader("x", ttl=30):
         (writing,) = await enqueue_in_order(redis, locks.writer("x").acquire())
         lives = await get_ttls(redis)
@@ -223,17 +224,15 @@ async def test_every_key_of_shared_holders_has_a_ttl(redis: Redis, locks: LockCl
         await asyncio.wait([writing])
 
 
-# A writer that reads from now on.
+# Downgrading.
 
 
 @pytest.mark.realtime
 async def test_writer_that_downgrades_lets_in_the_readers_at_the_head(
     redis: Redis, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With its fencing token, and until it leaves; the writer behind them waits for all."""
-    monkeypatch.setattr(
-        QueuedAcquireLoop, "_compute_delay", lambda _: 60.0
-    )  # Nobody polls by itself.
+    """The lease keeps its fencing token, and the next writer waits for it as for any reader."""
+    monkeypatch.setattr(QueuedAcquireLoop, "_compute_delay", lambda _: 60.0)  # Disable polling.
     ours, others = make_client(), make_client()
     await asyncio.gather(ensure_subscribed(ours), ensure_subscribed(others))
     async with ours.writer("x").acquire() as lease:
@@ -261,7 +260,6 @@ async def test_writer_that_downgrades_lets_in_the_readers_at_the_head(
 
 
 async def test_downgrade_of_what_is_no_writers_lease_is_refused(locks: LockClient) -> None:
-    """A reader's, a permit, a plain one; and a writer's that was released."""
     for lock in (locks.reader("r"), locks.semaphore("s", permits=1), locks.lock("p")):
         async with lock as lease:
             with pytest.raises(RuntimeError, match="not a write lock"):
@@ -277,7 +275,6 @@ async def test_downgrade_of_what_is_no_writers_lease_is_refused(locks: LockClien
 async def test_downgrade_of_a_lease_that_is_gone_raises_its_loss(
     redis: Redis, locks: LockClient, reason: LostReason
 ) -> None:
-    """Nobody is made a reader that is no holder."""
     lease = await locks.writer("x").acquire()
     if reason is LostReason.DELETED:
         await redis.delete(KEY)
@@ -293,7 +290,7 @@ async def test_downgrade_of_a_lease_that_is_gone_raises_its_loss(
 async def test_downgrade_whose_reply_is_lost_is_asked_for_again(
     redis: Redis, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """It is idempotent: readers enter once."""
+    """Downgrading is idempotent, so the retry is safe."""
     locks, others = make_client(proxy.url), make_client()
     async with locks.writer("x").acquire() as lease:
         (reading,) = await enqueue_in_order(redis, others.reader("x").acquire())
@@ -308,7 +305,7 @@ async def test_downgrade_whose_reply_is_lost_is_asked_for_again(
 async def test_downgrade_that_is_never_answered_raises_in_time(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """The lease goes on; the client may ask again."""
+    """The lease stays held, and the downgrade can be tried again."""
     locks = make_client(proxy.url, request_timeout=0.2)
     async with locks.writer("x").acquire() as lease:
         proxy.black_hole()
@@ -321,17 +318,17 @@ async def test_downgrade_that_is_never_answered_raises_in_time(
         await lease.downgrade()
 
 
-# Waiting for oneself.
+# Self-deadlock detection.
 
 
 async def test_case_099_reader_that_would_become_the_writer_is_refused_with_the_reason(
     redis: Redis, locks: LockClient
 ) -> None:
-    """It would wait for itself for ever; what it has it keeps, and nothing is left in the queue."""
+    """The task would wait for itself. It keeps its read lock and is removed from the queue."""
     async with locks.reader("x") as lease:
         with pytest.raises(RuntimeError, match="a read lock cannot be upgraded"):
             await locks.writer("x").acquire(wait_timeout=30)
-        async with locks.reader("x"):  # Nobody waits: readers share, their own task too.
+        async with locks.reader("x"):  # With no writer queued, a task may hold two read locks.
             assert await locks.writer("x").try_acquire() is None
         assert lease.is_held
     assert await leftover_keys(redis) == []
@@ -340,7 +337,7 @@ async def test_case_099_reader_that_would_become_the_writer_is_refused_with_the_
 async def test_task_that_is_cancelled_while_it_leaves_the_queue_is_cancelled(
     proxy: ChaosProxy, make_client: MakeClient, redis: Redis
 ) -> None:
-    """What it was about to be told does not take the place of the cancel."""
+    """The pending self-deadlock error must not replace the cancellation."""
     locks = make_client(proxy.url)
 
     async def upgrade() -> None:
@@ -359,7 +356,7 @@ async def test_task_that_is_cancelled_while_it_leaves_the_queue_is_cancelled(
 async def test_case_099_writer_that_asks_to_read_is_refused_and_told_of_downgrade(
     locks: LockClient,
 ) -> None:
-    """Until it has downgraded."""
+    """The error suggests `downgrade()`, after which the task can acquire a read lock."""
     async with locks.writer("x") as lease:
         with pytest.raises(RuntimeError, match=r"lease\.downgrade\(\)"):
             await locks.reader("x").acquire()
@@ -373,12 +370,13 @@ async def test_case_099_writer_that_asks_to_read_is_refused_and_told_of_downgrad
 async def test_case_099_reader_that_reads_again_behind_a_waiting_writer_is_refused(
     redis: Redis, locks: LockClient
 ) -> None:
-    """The writer waits for its first lease, it would wait for the writer."""
+    """The writer waits for the first read lock, and the second would wait for the writer."""
     async with locks.reader("x"):
         (writing,) = await enqueue_in_order(redis, locks.writer("x").acquire())
         with pytest.raises(RuntimeError, match="a writer is queued in between"):
             await locks.reader("x").acquire()
-        other = asyncio.create_task(locks.reader("x").acquire())  # Another task just waits.
+        # A different task can wait safely.
+        other = asyncio.create_task(locks.reader("x").acquire())
         await wait_until(queue_length_is(redis, 2))
     await (await writing).release()
     await (await other).release()
@@ -388,7 +386,6 @@ async def test_case_099_reader_that_reads_again_behind_a_waiting_writer_is_refus
 async def test_task_that_reads_one_name_may_wait_to_write_another(
     redis: Redis, make_client: MakeClient
 ) -> None:
-    """It holds nothing that it waits for."""
     ours, others = make_client(), make_client()
     held = await others.reader("x").acquire()
     async with ours.reader("y"):
@@ -402,7 +399,7 @@ async def test_task_that_reads_one_name_may_wait_to_write_another(
 async def test_writer_that_waits_for_a_reader_in_another_task_is_not_refused(
     redis: Redis, locks: LockClient
 ) -> None:
-    """Of the same client; it gets in when the other has left."""
+    """The reader uses the same client, but this is not a self-deadlock."""
     may_leave = asyncio.Event()
 
     async def read() -> None:
@@ -416,13 +413,13 @@ async def test_writer_that_waits_for_a_reader_in_another_task_is_not_refused(
         await reading
 
 
-# Crashes, expiry, breaking.
+# Crashes, expiry and broken locks.
 
 
 async def test_crashed_reader_frees_only_itself(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
-    """The others read on until they leave, and only then does the writer get in."""
+    """The writer keeps waiting until the remaining reader has released the lock."""
     await shared_driver.acquire_all(R1, ttl_ms=150)
     lease = await locks.reader("x").acquire()
     (writing,) = await enqueue_in_order(shared_driver.redis, locks.writer("x").acquire())
@@ -439,7 +436,7 @@ async def test_crashed_reader_frees_only_itself(
 async def test_holder_whose_time_is_over_is_not_shown(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
-    """Though nobody has cleared it away yet."""
+    """The expired entry is still stored, because no script has removed it yet."""
     await shared_driver.acquire_all(R1, R2)
     await shared_driver.expire_holders(R1)
     told = await locks.reader("x").inspect()
@@ -447,7 +444,7 @@ async def test_holder_whose_time_is_over_is_not_shown(
 
 
 async def _has_live_tokens(hand: SharedScriptDriver, tokens: list[str]) -> bool:
-    """Whether these, and no others, live."""
+    """Return whether `tokens` are exactly the holders that have not expired."""
     now_ms = await hand.now_ms()
     lives = (await hand.state()).holders
     return sorted(token for token, end_ms in lives.items() if end_ms > now_ms) == sorted(tokens)
@@ -456,7 +453,7 @@ async def _has_live_tokens(hand: SharedScriptDriver, tokens: list[str]) -> bool:
 async def test_writer_enters_when_the_last_crashed_reader_has_ended(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
-    """Nobody tells of it: the head polls at the end of the first, then at the end of the next."""
+    """Expiry sends no notification, so the first waiter polls when each holder is due to expire."""
     await shared_driver.acquire_all(R1, ttl_ms=150)
     await shared_driver.acquire_all(R2, ttl_ms=400)
     began_at = time.monotonic()
@@ -467,7 +464,6 @@ async def test_writer_enters_when_the_last_crashed_reader_has_ended(
 async def test_reader_whose_time_ran_out_cannot_extend_and_takes_nothing_away(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
-    """Its end is its own: the other reader's lease stands."""
     late = await locks.reader("x", ttl=0.15, auto_extend=False).acquire()
     async with locks.reader("x").acquire() as lease:
         with pytest.raises(LeaseLostError) as error:
@@ -483,7 +479,6 @@ async def test_reader_whose_time_ran_out_cannot_extend_and_takes_nothing_away(
 async def test_reader_is_extended_by_its_watchdog(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
-    """It outlasts its ttl, alone and beside another."""
     async with locks.reader("x", ttl=0.3) as first, locks.reader("x", ttl=0.3) as second:
         await asyncio.sleep(0.7)
         assert (first.is_held, second.is_held) == (True, True)
@@ -492,7 +487,7 @@ async def test_reader_is_extended_by_its_watchdog(
 
 @pytest.mark.realtime
 async def test_reader_deleted_behind_its_back_is_lost(redis: Redis, locks: LockClient) -> None:
-    """Its body is cancelled, whether its entry or its grant is gone."""
+    """The block is cancelled whether the lock key or the grants key is deleted."""
     for key in (KEY, f"{KEY}:grants"):
         with frequent_renewals(), pytest.raises(LeaseLostError) as error:
             async with locks.reader("x"):
@@ -505,7 +500,7 @@ async def test_reader_deleted_behind_its_back_is_lost(redis: Redis, locks: LockC
 async def test_reader_that_is_gone_beside_another_was_deleted_and_not_robbed(
     redis: Redis, make_client: MakeClient
 ) -> None:
-    """It learns it when it leaves: others who hold are no thieves."""
+    """The release detects the loss. Other readers are legitimate, so the reason is not STOLEN."""
     ours, others = make_client(), make_client()
     async with others.reader("x"):
         with pytest.raises(LeaseLostError) as error:
@@ -518,7 +513,6 @@ async def test_reader_that_is_gone_beside_another_was_deleted_and_not_robbed(
 async def test_key_that_became_something_else_is_lost_as_stolen(
     redis: Redis, locks: LockClient
 ) -> None:
-    """At the next extension."""
     with frequent_renewals(), pytest.raises(LeaseLostError) as error:
         async with locks.writer("x"):
             await redis.set(KEY, "something else", px=30_000)
@@ -528,7 +522,7 @@ async def test_key_that_became_something_else_is_lost_as_stolen(
 
 @pytest.mark.realtime
 async def test_break_lock_breaks_one_grant_or_all(redis: Redis, make_client: MakeClient) -> None:
-    """And the next waiter gets in."""
+    """Breaking all leases admits the next waiter."""
     ours, others = make_client(), make_client()
     leases = [await ours.reader("x").acquire() for _ in range(3)]
     lock = others.writer("x")
@@ -544,13 +538,13 @@ async def test_break_lock_breaks_one_grant_or_all(redis: Redis, make_client: Mak
     assert [await lease.release() for lease in leases] == [False] * 3
 
 
-# What is lost on the way, or comes late.
+# Lost and delayed requests, timeouts and cancellation.
 
 
 async def test_late_copy_of_a_readers_acquire_is_refused_by_its_tombstone(
     redis: Redis, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """It was stuck while its connection died, and arrives when all is over."""
+    """The request is delayed, its connection is dropped, and it arrives after the cleanup."""
     locks = make_client(proxy.url)
     async with locks.reader("warm"):
         pass
@@ -569,8 +563,8 @@ async def test_late_copy_of_a_readers_acquire_is_refused_by_its_tombstone(
 async def test_hand_off_to_a_reader_that_is_gone_is_given_back(
     shared_driver: SharedScriptDriver, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """Its release was not answered: its client releases it again, as what it was."""
-    locks = make_client(proxy.url)  # Without the proxy the answer may come at once.
+    """The first release got no reply, so the client releases again, using the shared lock script."""
+    locks = make_client(proxy.url)  # Without the proxy, the reply could beat the zero timeout.
     await shared_driver.acquire_all(W1)
     waiter = asyncio.create_task(locks.reader("x").acquire())
     await wait_until(queue_length_is(shared_driver.redis, 1))
@@ -582,7 +576,8 @@ async def test_hand_off_to_a_reader_that_is_gone_is_given_back(
         gone = Acquisition("x", stray, is_shared=True, was_sent=True)
         with pytest.raises(TransientError):
             await locks._runtime.backend.release(gone, timeout=0.0)  # type: ignore[union-attr]
-        await locks.reader("x").inspect()  # behind that release, which did arrive
+        # This round trip ensures that the server has processed the release.
+        await locks.reader("x").inspect()
         channel = _keys.build_channel("aiodlock:", parse_client_id(token))
         await shared_driver.redis.zadd(
             shared_driver.keys.lock, {stray: await shared_driver.now_ms() + 30_000}
@@ -596,7 +591,6 @@ async def test_hand_off_to_a_reader_that_is_gone_is_given_back(
 async def test_wait_that_is_over_tells_who_holds_and_makes_room_for_those_behind(
     redis: Redis, make_client: MakeClient
 ) -> None:
-    """A writer that gives up lets the readers in that stood behind it."""
     ours, others = make_client(label="ours"), make_client()
     async with ours.reader("x") as lease:
         writing = asyncio.create_task(others.writer("x").acquire(wait_timeout=0.5))
@@ -622,14 +616,14 @@ async def test_downgrade_cancelled_anywhere_leaves_nothing(redis: Redis, locks: 
     assert done.steps >= 2
 
 
-# Names of another kind.
+# Conflicts between lock types.
 
 
 @pytest.mark.realtime
 async def test_name_of_another_kind_is_refused_and_left_as_it_is(
     redis: Redis, locks: LockClient
 ) -> None:
-    """Whoever comes second, in whichever order, hears that the name is taken."""
+    """Check every pair of incompatible lock types, in both orders."""
     makers: dict[str, Callable[[], Lock]] = {
         "lock": lambda: locks.lock("x"),
         "reader": lambda: locks.reader("x"),
@@ -653,7 +647,7 @@ async def test_name_of_another_kind_is_refused_and_left_as_it_is(
 async def test_waiter_of_another_kind_on_a_free_name_is_not_overtaken(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
-    """Nor let in: it would hold by scripts that it does not know."""
+    """The reader neither overtakes the queued plain lock waiter nor admits it as a shared holder."""
     await shared_driver.redis.zadd(shared_driver.keys.queue, {f"{CLIENT_2}:7": 5})
     await shared_driver.redis.pexpire(shared_driver.keys.queue, 30_000)
     with pytest.raises(WrongLockTypeError):
@@ -666,7 +660,7 @@ async def test_waiter_of_another_kind_on_a_free_name_is_not_overtaken(
 async def test_lock_on_a_free_name_for_which_a_sharer_waits_is_refused(
     shared_driver: SharedScriptDriver, locks: LockClient, token: str
 ) -> None:
-    """It neither takes the name nor hands it to who cannot hold it so; the sharer gets it."""
+    """The plain lock neither takes the name nor hands it off. The waiter can still acquire it."""
     await shared_driver.redis.zadd(shared_driver.keys.queue, {token: 5})
     await shared_driver.refresh_waiter(token, 6_000)
     for wait_timeout in (0, 5):
@@ -677,12 +671,11 @@ async def test_lock_on_a_free_name_for_which_a_sharer_waits_is_refused(
     await shared_driver.acquire_all(token)
 
 
-# The scripts by hand, each rule with the line without which it fails.
+# The Lua scripts, called directly.
 
 
 @pytest.mark.realtime
 async def test_writer_is_alone(shared_driver: SharedScriptDriver) -> None:
-    """Nobody enters beside it, and it beside nobody."""
     await shared_driver.acquire_all(R1)
     await shared_driver.enqueue(W1)
     await shared_driver.release(R1)
@@ -693,7 +686,7 @@ async def test_writer_is_alone(shared_driver: SharedScriptDriver) -> None:
 
 @pytest.mark.realtime
 async def test_only_the_head_enters(shared_driver: SharedScriptDriver) -> None:
-    """A reader would fit in, but a writer waits before it."""
+    """The second reader is compatible with the holder, but a writer is queued ahead of it."""
     await shared_driver.acquire_all(R1)
     await shared_driver.enqueue(W1, R2)
     await shared_driver.enqueue(R2)
@@ -704,7 +697,7 @@ async def test_only_the_head_enters(shared_driver: SharedScriptDriver) -> None:
 
 @pytest.mark.realtime
 async def test_neighbours_enter_together(shared_driver: SharedScriptDriver) -> None:
-    """By a release, and by the poll of another."""
+    """Either a release or another waiter's poll can admit the readers."""
     for by_release in (True, False):
         await shared_driver.redis.flushall()
         await shared_driver.acquire_all(W1)
@@ -720,7 +713,7 @@ async def test_neighbours_enter_together(shared_driver: SharedScriptDriver) -> N
 
 @pytest.mark.realtime
 async def test_ended_holder_is_none(shared_driver: SharedScriptDriver) -> None:
-    """It keeps nobody out, cannot extend, and its grant goes with it."""
+    """An expired holder blocks no one and cannot extend, and its grant is removed."""
     (token,) = await shared_driver.acquire_all(W1)
     await shared_driver.expire_holders(W1)
     assert await shared_driver.extend(W1, token) is None
@@ -732,7 +725,7 @@ async def test_ended_holder_is_none(shared_driver: SharedScriptDriver) -> None:
 
 @pytest.mark.realtime
 async def test_grant_asked_for_again_is_the_same(shared_driver: SharedScriptDriver) -> None:
-    """It has its number still, though others wait; but not when its life is over."""
+    """A retry returns the same fencing token, even with waiters, unless the lease has expired."""
     (token,) = await shared_driver.acquire_all(W1)
     await shared_driver.enqueue(R1)
     answer = await shared_driver.acquire(W1)
@@ -746,7 +739,7 @@ async def test_grant_asked_for_again_is_the_same(shared_driver: SharedScriptDriv
 
 @pytest.mark.realtime
 async def test_extension_is_of_that_grant(shared_driver: SharedScriptDriver) -> None:
-    """Not of an earlier one to the same token, nor of another's; nor does it make one."""
+    """Both the owner token and the fencing token must match, and a missing grant is not recreated."""
     (token,) = await shared_driver.acquire_all(R1)
     assert await shared_driver.extend(R1, token - 1) is None
     assert await shared_driver.extend(R2, token) is None
@@ -758,7 +751,7 @@ async def test_extension_is_of_that_grant(shared_driver: SharedScriptDriver) -> 
 
 @pytest.mark.realtime
 async def test_release_removes_one(shared_driver: SharedScriptDriver) -> None:
-    """Its own, whether anybody waits or not; and a second time nothing."""
+    """This holds with and without waiters, and a repeated release has no effect."""
     await shared_driver.acquire_all(R1, R2, R3)
     assert await shared_driver.release(R1) == (True, [])
     assert await shared_driver.release(R1) == (False, [])
@@ -770,7 +763,7 @@ async def test_release_removes_one(shared_driver: SharedScriptDriver) -> None:
 
 @pytest.mark.realtime
 async def test_evicted_lock_leaves_no_grant(shared_driver: SharedScriptDriver) -> None:
-    """By the next poll, and by the next release."""
+    """Both an acquisition and a release remove the stale grants."""
     await shared_driver.acquire_all(R1)
     await shared_driver.redis.delete(shared_driver.keys.lock)
     await shared_driver.acquire_all(R2)
@@ -783,7 +776,7 @@ async def test_evicted_lock_leaves_no_grant(shared_driver: SharedScriptDriver) -
 
 @pytest.mark.realtime
 async def test_places_are_by_arrival(shared_driver: SharedScriptDriver) -> None:
-    """Who polls again keeps its place; who comes later stands behind, whatever the clock says."""
+    """Polling keeps a waiter's position, and new waiters go last even if the clock was set back."""
     await shared_driver.acquire_all(W1)
     await shared_driver.redis.zadd(shared_driver.keys.queue, {R1: 2**52})
     await shared_driver.refresh_waiter(R1, 6_000)
@@ -794,7 +787,6 @@ async def test_places_are_by_arrival(shared_driver: SharedScriptDriver) -> None:
 
 @pytest.mark.realtime
 async def test_waiter_that_polls_lives(shared_driver: SharedScriptDriver) -> None:
-    """Though its liveness had passed: its own poll does not drop it."""
     await shared_driver.acquire_all(W1)
     await shared_driver.enqueue(R1, R2)
     await shared_driver.expire_waiters(R1)
@@ -804,7 +796,7 @@ async def test_waiter_that_polls_lives(shared_driver: SharedScriptDriver) -> Non
 
 @pytest.mark.realtime
 async def test_downgrade_of_no_holder_makes_none(shared_driver: SharedScriptDriver) -> None:
-    """A waiting writer, one whose life is over, one whose grant was evicted."""
+    """Check a waiting writer, a writer whose grant was evicted and an expired writer."""
     await shared_driver.acquire_all(W1)
     await shared_driver.enqueue(W2)
     assert await shared_driver.release(W2, mode="r") == (False, [])
@@ -819,7 +811,7 @@ async def test_downgrade_of_no_holder_makes_none(shared_driver: SharedScriptDriv
 
 @pytest.mark.realtime
 async def test_dead_head_keeps_nobody_out(shared_driver: SharedScriptDriver) -> None:
-    """The writer at the head polls no more: the next poll of anybody, or release, passes it."""
+    """Both a poll and a release skip a first waiter that has stopped polling."""
     for by_release in (True, False):
         await shared_driver.redis.flushall()
         await shared_driver.acquire_all(R1, R2)
@@ -836,7 +828,7 @@ async def test_dead_head_keeps_nobody_out(shared_driver: SharedScriptDriver) -> 
 async def test_holder_that_is_queued_is_not_granted_again(
     shared_driver: SharedScriptDriver,
 ) -> None:
-    """As after a failover to a stale queue: it keeps its life and its number, and leaves it."""
+    """A failover can leave a holder in the queue. It is dequeued, and keeps its TTL and token."""
     for by_release in (True, False):
         await shared_driver.redis.flushall()
         tokens = await shared_driver.acquire_all(R1, R2)
@@ -854,7 +846,7 @@ async def test_holder_that_is_queued_is_not_granted_again(
 
 @pytest.mark.realtime
 async def test_lives_are_never_shortened(shared_driver: SharedScriptDriver) -> None:
-    """Of the keys, by a holder with a shorter ttl; of a holder, by its own shorter extension."""
+    """A shorter TTL reduces neither the TTL of the keys nor that of an existing holder."""
     (token,) = await shared_driver.acquire_all(R1, ttl_ms=600_000)
     await shared_driver.acquire_all(R2, ttl_ms=30_000)
     state = await shared_driver.state()
@@ -869,7 +861,6 @@ async def test_lives_are_never_shortened(shared_driver: SharedScriptDriver) -> N
 
 @pytest.mark.realtime
 async def test_lives_grow_with_the_longest(shared_driver: SharedScriptDriver) -> None:
-    """Both keys outlive every holder."""
     await shared_driver.acquire_all(R1, ttl_ms=30_000)
     await shared_driver.acquire_all(R2, ttl_ms=600_000)
     state = await shared_driver.state()
@@ -878,7 +869,7 @@ async def test_lives_grow_with_the_longest(shared_driver: SharedScriptDriver) ->
 
 @pytest.mark.realtime
 async def test_fencing_tokens_grow(shared_driver: SharedScriptDriver) -> None:
-    """In the order of the grants, also of those that are made at once, and ahead of the clock."""
+    """This includes readers admitted together, and a counter that is ahead of the clock."""
     await shared_driver.redis.set(shared_driver.keys.fence, 2**52, ex=86_400)
     (first,) = await shared_driver.acquire_all(W1)
     await shared_driver.enqueue(R1, R2, R3)
@@ -896,7 +887,7 @@ async def test_fencing_tokens_grow(shared_driver: SharedScriptDriver) -> None:
 
 @pytest.mark.realtime
 async def test_downgrade_marks_until_release(shared_driver: SharedScriptDriver) -> None:
-    """Readers enter beside it; after it left nothing of the mark is left."""
+    """Readers can join a downgraded writer, and its release removes the downgrade marker."""
     await shared_driver.acquire_all(W1)
     await shared_driver.release(W1, mode="r")
     await shared_driver.acquire_all(R1)
@@ -906,7 +897,7 @@ async def test_downgrade_marks_until_release(shared_driver: SharedScriptDriver) 
 
 @pytest.mark.realtime
 async def test_grant_lives_as_long_as_its_waiter(shared_driver: SharedScriptDriver) -> None:
-    """Who is let in without asking holds no longer than it is known to live."""
+    """A waiter that is admitted by another client may be dead, so it does not get its full TTL."""
     await shared_driver.acquire_all(W1)
     await shared_driver.acquire(R1, waiter_ttl_ms=5_000)
     alive_until_ms = (await shared_driver.state()).waiter_deadlines[R1]
@@ -915,13 +906,13 @@ async def test_grant_lives_as_long_as_its_waiter(shared_driver: SharedScriptDriv
     assert end_ms == alive_until_ms
 
 
-# A cluster, a quorum, memory.
+# Quorums, options and owner tokens.
 
 
 @pytest.mark.deep
 @pytest.mark.parametrize("fencing", [True, False])
 async def test_readers_and_writers_on_a_quorum_exclude_each_other(fencing: bool) -> None:
-    """One of three nodes is down all the time; a majority of the others decides."""
+    """One of the three nodes is down throughout, so the other two form the majority."""
     with lock_server() as one, lock_server() as two, lock_server() as three:
         urls = [server.url for server in (one, two, three)]
         async with (
@@ -959,7 +950,7 @@ async def test_readers_and_writers_on_a_quorum_exclude_each_other(fencing: bool)
 
 @pytest.mark.deep
 async def test_quorum_of_readers_and_writers_never_has_both_inside() -> None:
-    """Many of both, on three nodes, without a queue."""
+    """Readers and writers compete by polling, because a quorum has no queue."""
     inside: list[str] = []
     seen = {"r": 0, "w": 0}
 
@@ -990,7 +981,6 @@ async def test_quorum_of_readers_and_writers_never_has_both_inside() -> None:
 async def test_options_of_reader_and_writer_are_those_of_a_lock(
     locks: LockClient, make: Callable[..., Lock]
 ) -> None:
-    """Checked at construction, in the same words."""
     for name, bad in (
         ("", {}),
         ("x", {"ttl": 0}),
@@ -1013,7 +1003,7 @@ async def test_options_of_reader_and_writer_are_those_of_a_lock(
     [("", None, 1), ("r", "reading", 1), ("w", "writing", 1), ("s12", "permit", 12)],
 )
 def test_owner_token_tells_what_it_asks_for(tail: str, access: str | None, limit: int) -> None:
-    """By its tail; whatever letters its label has."""
+    """Only the suffix counts, even if the client's label contains the same letters."""
     token = _tokens.format_owner_token(_tokens.format_holder("srw-s7", "0" * 32), 45) + tail
     assert _tokens.parse_access(token) == access
     assert _tokens.parse_limit(token) == limit

@@ -1,4 +1,4 @@
-"""A task that enters its own lock again: the same lease; or it is told what is wrong."""
+"""Tests for reentrant locks, and for self-deadlock detection in locks that are not reentrant."""
 
 from __future__ import annotations
 
@@ -35,18 +35,18 @@ def again(locks: LockClient) -> Lock:
 
 @pytest.fixture
 def short(locks: LockClient) -> Lock:
-    """The same, whose watchdog soon sees that it is lost."""
+    """Return a reentrant lock with a short TTL, so that the watchdog detects a loss quickly."""
     return locks.lock("n", ttl=0.3, reentrant=True)
 
 
-# Entering again.
+# Reentering.
 
 
 @pytest.mark.realtime
 async def test_task_that_enters_again_gets_the_same_lease_without_a_call(
     locks: LockClient, again: Lock, redis: Redis
 ) -> None:
-    """By every way in, from any lock of that name; not one script call is made."""
+    """This applies to every way of acquiring, and to any reentrant lock with the same name."""
     async with again as lease:
         calls = await traffic.count_command_calls(redis, "evalsha")
         entered: list[Lease | None] = []
@@ -67,7 +67,7 @@ async def test_task_that_enters_again_gets_the_same_lease_without_a_call(
 
 
 async def test_last_release_of_as_many_as_acquired_frees(again: Lock, redis: Redis) -> None:
-    """Each release undoes one acquisition; one more is a release of what is released."""
+    """Each release undoes one acquisition, and an extra release has no effect."""
     lease = await again.acquire()
     assert await again.acquire() is lease
     assert await lease.release() is False
@@ -82,7 +82,7 @@ async def test_last_release_of_as_many_as_acquired_frees(again: Lock, redis: Red
 
 
 async def test_release_within_a_block_is_not_undone_again(again: Lock, redis: Redis) -> None:
-    """A release undoes the innermost block's own entry, as it does with a plain lease."""
+    """An explicit release undoes the innermost block's acquisition, as with a plain lease."""
     async with again as lease:
         async with again:
             await lease.release()
@@ -97,7 +97,7 @@ async def test_release_within_a_block_is_not_undone_again(again: Lock, redis: Re
 
 
 async def test_block_whose_inner_acquisition_is_kept_stays(again: Lock, redis: Redis) -> None:
-    """What counts is how many entries are left, not which."""
+    """Only the number of unreleased acquisitions matters, not their order."""
     async with again:
         kept = await again.acquire()
     assert kept.is_held
@@ -110,7 +110,6 @@ async def test_block_whose_inner_acquisition_is_kept_stays(again: Lock, redis: R
 
 
 async def test_release_for_good_ends_nested_blocks_quietly(again: Lock, redis: Redis) -> None:
-    """As often as it was acquired: the blocks have nothing left to undo."""
     async with again as lease, again:
         assert await lease.release() is False
         assert await lease.release() is True
@@ -120,7 +119,7 @@ async def test_release_for_good_ends_nested_blocks_quietly(again: Lock, redis: R
 
 
 async def test_other_task_and_child_task_wait_their_turn(again: Lock, redis: Redis) -> None:
-    """The right is the task's: not its children's, which are handed the lock in their turn."""
+    """Only the holding task can reenter. The tasks that it starts cannot."""
     order: list[str] = []
 
     async def child() -> None:
@@ -139,7 +138,6 @@ async def test_other_task_and_child_task_wait_their_turn(again: Lock, redis: Red
 
 
 async def test_decorated_function_that_calls_itself_runs(locks: LockClient, redis: Redis) -> None:
-    """`locked` takes the option as it takes all of a lock's."""
 
     @locks.locked("n", reentrant=True)
     async def countdown(n: int) -> int:
@@ -149,17 +147,17 @@ async def test_decorated_function_that_calls_itself_runs(locks: LockClient, redi
     assert await is_clean(redis)
 
 
-# Loss, errors and cancels.
+# Lease loss, errors and cancellation.
 
 
 async def test_lost_lease_cancels_once_and_ends_every_block(short: Lock, redis: Redis) -> None:
-    """The inner block raises; where that is caught, the outer one does, at its end."""
+    """The inner block raises. If that error is caught, the outer block raises again on exit."""
     cancels = 0
     told: list[LostReason] = []
     with pytest.raises(LeaseLostError) as outer:
         async with short.acquire():
             async with short:
-                pass  # Its end gives nothing back.
+                pass  # Leaving this block does not release the lock.
             try:
                 async with short:
                     await redis.delete(KEY)
@@ -167,7 +165,7 @@ async def test_lost_lease_cancels_once_and_ends_every_block(short: Lock, redis: 
                         await wait_for_cancellation()
                     except asyncio.CancelledError:
                         cancels += 1
-                        await asyncio.sleep(0.002)  # it may clean up
+                        await asyncio.sleep(0.002)  # Cleanup is not cancelled a second time.
                         raise
             except LeaseLostError as error:
                 told.append(error.reason)
@@ -179,7 +177,6 @@ async def test_lost_lease_cancels_once_and_ends_every_block(short: Lock, redis: 
 
 
 async def test_lost_lease_without_a_block_is_in_nobodys_way(short: Lock, redis: Redis) -> None:
-    """A loop that acquires again after a loss gets a new lease."""
     first = await short.acquire()
     await redis.delete(KEY)
     assert await first.wait_lost() is LostReason.DELETED
@@ -190,7 +187,7 @@ async def test_lost_lease_without_a_block_is_in_nobodys_way(short: Lock, redis: 
 
 
 async def test_lost_lease_entered_again_raises_rather_than_waits(again: Lock, redis: Redis) -> None:
-    """A new lease would hide the loss from the block around; a new task gets a new one."""
+    """A new lease would hide the loss from the enclosing block. Other tasks can still acquire."""
 
     async def enter() -> None:
         async with again.acquire(wait_timeout=5):
@@ -211,7 +208,7 @@ async def test_lost_lease_entered_again_raises_rather_than_waits(again: Lock, re
 
 
 async def test_error_in_the_inner_block_keeps_the_lock(again: Lock, redis: Redis) -> None:
-    """Its own error comes out of both, untouched."""
+    """The error propagates unchanged through both blocks."""
     error = ValueError("the body's own")
     with pytest.raises(ValueError, match="own") as raised:
         async with again:
@@ -224,11 +221,11 @@ async def test_error_in_the_inner_block_keeps_the_lock(again: Lock, redis: Redis
     assert await is_clean(redis)
 
 
-# Ends of other kinds.
+# Closing and garbage collection.
 
 
 async def test_close_waits_for_the_outermost_block(make_client: MakeClient, redis: Redis) -> None:
-    """The inner block's end releases nothing; the outer one's does, and the key is gone then."""
+    """The lock is released when the outer block exits, not when the inner block does."""
     locks = make_client()
     again = locks.lock("n", reentrant=True)
     inside, clean = asyncio.Event(), list[bool]()
@@ -255,7 +252,6 @@ async def test_close_waits_for_the_outermost_block(make_client: MakeClient, redi
 
 
 async def test_close_releases_what_is_acquired_twice(make_client: MakeClient, redis: Redis) -> None:
-    """Also where blocks were left, but an acquisition was kept."""
     locks = make_client()
     again = locks.lock("n", reentrant=True)
     lease = await again.acquire()
@@ -268,20 +264,20 @@ async def test_close_releases_what_is_acquired_twice(make_client: MakeClient, re
 
 
 async def test_lease_thrown_away_may_be_acquired_anew(again: Lock, redis: Redis) -> None:
-    """The list of reentrant leases keeps none alive."""
+    """The registry of reentrant leases must not keep a lease alive."""
     held = {await again.acquire(), await again.acquire()}
     assert len(held) == 1
     with pytest.warns(ResourceWarning, match="garbage-collected"):
         held.clear()
     await wait_until(lambda: not watchdog_task_names(), RESOLUTION_S)
-    assert await again.try_acquire() is None  # it stands until its ttl is over
+    assert await again.try_acquire() is None  # The key remains until its TTL expires.
     await redis.delete(KEY)
     async with again as anew:
         assert anew.is_held
 
 
 async def test_nested_blocks_of_a_generator_release_at_its_end(again: Lock, redis: Redis) -> None:
-    """It runs out in another task, as fixtures do; or is closed."""
+    """The generator either finishes in another task, as async fixtures do, or is closed."""
 
     async def generator() -> AsyncGenerator[Lease]:
         async with again as lease, again:
@@ -301,7 +297,7 @@ async def test_nested_blocks_of_a_generator_release_at_its_end(again: Lock, redi
 
 
 async def test_coroutine_destroyed_in_nested_blocks_is_released(again: Lock, redis: Redis) -> None:
-    """It cannot await; the lock is given back in the background."""
+    """A closed coroutine cannot await, so the lock is released in the background."""
 
     async def work() -> None:
         async with again, again:
@@ -313,7 +309,7 @@ async def test_coroutine_destroyed_in_nested_blocks_is_released(again: Lock, red
     await wait_until(lambda: is_clean(redis), RESOLUTION_S)
 
 
-# Without the option.
+# Locks that are not reentrant.
 
 
 @pytest.mark.parametrize("is_same", [True, False], ids=["same object", "second object"])
@@ -321,7 +317,7 @@ async def test_coroutine_destroyed_in_nested_blocks_is_released(again: Lock, red
 async def test_plain_lock_entered_again_without_an_end_is_refused_at_once(
     locks: LockClient, redis: Redis, retry: Backoff | None, *, is_same: bool
 ) -> None:
-    """Told what to do instead; the lease goes on, and nobody stands in the queue."""
+    """The error suggests `reentrant=True`. The lease stays held, and no waiter remains queued."""
     lock = locks.lock("n", retry=retry)
     inner = lock if is_same else locks.lock("n", retry=retry)
 
@@ -338,7 +334,7 @@ async def test_plain_lock_entered_again_without_an_end_is_refused_at_once(
 
 
 async def test_reentrant_and_plain_locks_exclude_each_other(locks: LockClient, again: Lock) -> None:
-    """Entering a lease again takes that option at both places, and says so."""
+    """Reentering requires `reentrant=True` on both the outer and the inner lock."""
     plain = locks.lock("n")
     for first, second in ((again, plain), (plain, again)):
         async with first:
@@ -354,7 +350,7 @@ async def test_reentrant_and_plain_locks_exclude_each_other(locks: LockClient, a
 async def test_wait_for_oneself_that_has_an_end_is_an_ordinary_timeout(
     locks: LockClient, outer: dict[str, Any], wait_timeout: float
 ) -> None:
-    """It does not hang, so nothing is wrong with it."""
+    """The wait cannot hang, so it is not reported as a deadlock."""
     async with locks.lock("n", **outer):
         with pytest.raises(LockTimeout):
             await locks.lock("n").acquire(wait_timeout=wait_timeout)
@@ -364,7 +360,7 @@ async def test_wait_for_oneself_that_has_an_end_is_an_ordinary_timeout(
 async def test_wait_for_oneself_that_ends_with_the_lease_is_granted(
     make_client: MakeClient, outer: dict[str, Any]
 ) -> None:
-    """For ever, but what it waits for is not."""
+    """The wait has no timeout, but it ends when the outer lease expires."""
     locks = make_client(ttl=0.2)
     with pytest.raises(LeaseLostError):
         async with locks.lock("n", on_lost="raise", **outer), asyncio.timeout(5):
@@ -372,7 +368,7 @@ async def test_wait_for_oneself_that_ends_with_the_lease_is_granted(
 
 
 async def test_task_that_waits_for_another_is_not_refused(locks: LockClient, redis: Redis) -> None:
-    """Nor one whose own lease was never entered, for another task may release that."""
+    """A lease acquired without a block is not tied to a task, because any task may release it."""
     lease = await locks.lock("n").acquire()
     waiting = asyncio.create_task(locks.lock("n").acquire())
     await wait_until(lambda: has_queue_length(redis, 1))
@@ -380,14 +376,13 @@ async def test_task_that_waits_for_another_is_not_refused(locks: LockClient, red
     async with await waiting as second:
         third = asyncio.create_task(locks.lock("n").acquire())
         await asyncio.sleep(0)
-        # Asked behind the third's request, and answered behind it.
+        # The server processes this query after the third task's request.
         assert (await locks.lock("n").inspect()).waiters == 1
         assert second.is_held
     await (await third).release()
 
 
 async def test_plain_lock_entered_again_on_a_quorum_is_refused() -> None:
-    """At its first answer, with nothing left."""
     locks = LockClient.quorum([f"memory://again{n}" for n in range(3)])
     async with locks:
         async with locks.lock("n"):
@@ -415,7 +410,7 @@ def test_reentrant_that_is_no_bool_is_refused(locks: LockClient, value: Any) -> 
 async def test_case_099_task_that_would_wait_for_itself_is_told_so_by_every_kind(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, kind: str, told: str, *, is_same: bool
 ) -> None:
-    """Not a hang; it has left the queue by then, and what it has it keeps."""
+    """The task has left the queue when the error is raised, and it keeps its first lease."""
     locks = make_client(proxy.url)
     first = LOCK_TYPES[kind](locks)
     async with first as entered:

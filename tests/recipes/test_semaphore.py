@@ -1,4 +1,4 @@
-"""Permits: how many may hold a name at once."""
+"""Tests for `LockClient.semaphore()`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ TASKS = 1000
 async def test_thousand_tasks_with_ten_permits_are_never_more_than_ten_inside(
     redis: Redis, make_client: MakeClient, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Each has its turns, and a cycle costs about three calls: queue, confirm and release."""
+    """Tasks get equal turns, and a cycle takes about three calls: enqueue, confirm and release."""
     clients = [make_client(), make_client()]
     inside, most = 0, 0
     turns = [0] * TASKS
@@ -71,7 +71,7 @@ async def test_thousand_tasks_with_ten_permits_are_never_more_than_ten_inside(
         )
     assert most == PERMITS
     assert jain >= 0.99
-    # A waiter polls each 2 s beside that, while its wait is longer.
+    # Long waits add one poll per waiter about every 2 s.
     assert calls / cycles <= 3.3 + seconds / 1.8 * TASKS / cycles
     assert await leftover_keys(redis) == []
 
@@ -80,7 +80,7 @@ async def test_thousand_tasks_with_ten_permits_are_never_more_than_ten_inside(
 async def test_cycle_of_short_waits_costs_little_more_than_three_calls(
     redis: Redis, make_client: MakeClient
 ) -> None:
-    """Forty tasks in two clients: nobody waits as long as a poll."""
+    """With forty tasks on two clients, no wait is long enough to require a poll."""
     clients = [make_client(), make_client()]
     cycles = 0
     calls = await traffic.count_command_calls(redis, "evalsha")
@@ -100,7 +100,7 @@ async def test_cycle_of_short_waits_costs_little_more_than_three_calls(
 async def test_permits_are_given_by_arrival_and_as_many_as_there_is_room_for(
     redis: Redis, make_client: MakeClient
 ) -> None:
-    """Three inside, four wait: two releases let the first two in, by message."""
+    """With three holders and four waiters, two releases wake exactly the first two waiters."""
     ours, others = make_client(), make_client()
     leases = [await ours.semaphore("x", permits=3).acquire() for _ in range(3)]
     assert await others.semaphore("x", permits=3).try_acquire() is None
@@ -130,7 +130,7 @@ async def test_permits_are_given_by_arrival_and_as_many_as_there_is_room_for(
 async def test_permit_of_a_crashed_holder_comes_back_by_its_ttl(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
-    """The others keep theirs."""
+    """The other holder keeps its permit."""
     lock = locks.semaphore("x", permits=2)
     async with lock as lease:
         await shared_driver.acquire_all(f"{CLIENT_2}:1s2", ttl_ms=200)
@@ -145,7 +145,7 @@ async def test_permit_of_a_crashed_holder_comes_back_by_its_ttl(
 async def test_two_deployments_with_different_permits_let_in_the_smaller_number(
     redis: Redis, make_client: MakeClient
 ) -> None:
-    """Whoever bears two is never inside with more than one other; without it there is room."""
+    """A holder with `permits=2` limits the semaphore to two holders for as long as it holds."""
     old, new = make_client(), make_client()
     few, many = old.semaphore("x", permits=2), new.semaphore("x", permits=3)
     first, second = await few.acquire(), await many.acquire()
@@ -153,7 +153,7 @@ async def test_two_deployments_with_different_permits_let_in_the_smaller_number(
     assert await few.try_acquire() is None
     entering = [asyncio.create_task(many.acquire(wait_timeout=20)) for _ in range(2)]
     await wait_until(queue_length_is(redis, 2))
-    await first.release()  # Now nobody inside bears less than three.
+    await first.release()  # The only remaining holder allows three permits.
     leases = await asyncio.gather(*entering)
     assert await few.try_acquire() is None
     waiter = asyncio.create_task(few.acquire(wait_timeout=20))
@@ -170,7 +170,7 @@ async def test_two_deployments_with_different_permits_let_in_the_smaller_number(
 async def test_task_with_every_permit_that_asks_for_one_more_is_refused(
     locks: LockClient,
 ) -> None:
-    """It would wait for itself; with permits in other hands it waits for those."""
+    """A task may wait for another permit only if a different task holds at least one."""
     lock = locks.semaphore("x", permits=2)
     async with lock, lock:
         with pytest.raises(RuntimeError, match="it holds all the permits"):
@@ -184,7 +184,6 @@ async def test_task_with_every_permit_that_asks_for_one_more_is_refused(
 
 
 async def test_permit_is_extended_and_lost_by_itself(redis: Redis, locks: LockClient) -> None:
-    """Each lease has a watchdog of its own."""
     lock = locks.semaphore("x", permits=2, ttl=0.4)
     async with lock as kept:
         with pytest.raises(LeaseLostError) as error:
@@ -211,23 +210,23 @@ async def test_permits_that_are_no_number_of_permits_are_refused(locks: LockClie
 
 
 async def test_semaphore_over_a_quorum_is_refused_with_the_reason() -> None:
-    """It would let in more than its permits."""
+    """A semaphore on a quorum could admit more holders than it has permits."""
     async with LockClient.quorum([f"memory://node{n}" for n in range(3)]) as locks:
         with pytest.raises(ValueError, match="unsafe on a quorum"):
             locks.semaphore("x", permits=2)
 
 
-# The scripts by hand, each rule with the line without which it fails.
+# The Lua scripts, called directly.
 
 
 def make_permit_token(client: str, number: int, permits: int) -> str:
-    """An owner token."""
+    """Return the owner token of a semaphore acquisition."""
     return f"{client}:{number}s{permits}"
 
 
 @pytest.mark.realtime
 async def test_no_more_than_permits(shared_driver: SharedScriptDriver) -> None:
-    """By entering at once, and by being let in."""
+    """The limit applies both to direct acquisitions and to waiters admitted from the queue."""
     await shared_driver.acquire_all(
         make_permit_token(CLIENT_1, 1, 2), make_permit_token(CLIENT_2, 1, 2)
     )
@@ -248,7 +247,7 @@ async def test_no_more_than_permits(shared_driver: SharedScriptDriver) -> None:
 
 @pytest.mark.realtime
 async def test_smallest_number_counts(shared_driver: SharedScriptDriver) -> None:
-    """Of all inside, not only of the one that ends first; and of who enters."""
+    """The limit is the minimum over the new contender and all holders, not just the first."""
     await shared_driver.acquire_all(make_permit_token(CLIENT_1, 1, 3), ttl_ms=30_000)
     await shared_driver.acquire_all(make_permit_token(CLIENT_2, 1, 2), ttl_ms=60_000)
     await shared_driver.enqueue(make_permit_token(CLIENT_1, 2, 3))
@@ -261,7 +260,7 @@ async def test_smallest_number_counts(shared_driver: SharedScriptDriver) -> None
 
 @pytest.mark.realtime
 async def test_room_is_filled(shared_driver: SharedScriptDriver) -> None:
-    """Two end, three wait: the next release of anybody lets two in."""
+    """Two permits expire while three clients wait. The next release, by any client, admits two."""
     await shared_driver.acquire_all(
         *(make_permit_token(CLIENT_1, number, 3) for number in (1, 2, 3))
     )

@@ -1,4 +1,4 @@
-"""What names that several may hold must bear: other kinds, strangers' keys, full servers."""
+"""Tests for read locks, write locks and semaphores under type conflicts and server faults."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.support.virtual.redis import VirtualServer
 KEY = "aiodlock:{x}"
 
 
-# Other kinds.
+# Conflicts between lock types.
 
 
 @pytest.mark.parametrize("tail", ["r", "w", "s2"])
@@ -41,7 +41,7 @@ KEY = "aiodlock:{x}"
 async def test_lock_that_is_refused_hands_a_free_name_to_nobody_who_would_share_it(
     shared_driver: SharedScriptDriver, locks: LockClient, tail: str
 ) -> None:
-    """Neither its poll nor its clean-up; and the waiter enters when it polls."""
+    """Neither the attempt nor its cleanup writes the lock key, so the waiter can still acquire it."""
     waiter = f"{CLIENT_2}:1{tail}"
     await shared_driver.acquire_all(f"{CLIENT_3}:1w" if tail != "s2" else f"{CLIENT_3}:1s1")
     await shared_driver.enqueue(waiter)
@@ -60,7 +60,6 @@ async def test_lock_that_is_refused_hands_a_free_name_to_nobody_who_would_share_
 async def test_dead_waiter_of_another_kind_keeps_nobody_out(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
-    """Whoever is dead stands for no kind."""
     await shared_driver.redis.zadd(shared_driver.keys.queue, {f"{CLIENT_2}:7": 5})
     await shared_driver.redis.zadd(shared_driver.keys.alive, {f"{CLIENT_2}:7": 5})
     for key in (shared_driver.keys.queue, shared_driver.keys.alive):
@@ -77,7 +76,7 @@ async def test_dead_waiter_of_another_kind_keeps_nobody_out(
 async def test_sorted_set_of_a_stranger_is_refused_and_left_as_it_is(
     redis: Redis, locks: LockClient, make: Callable[..., Lock]
 ) -> None:
-    """Its scores may look like instants long ago."""
+    """The application's scores could be mistaken for expiry times in the past."""
     scores = {f"player {n}": n for n in range(1_500)}
     await redis.zadd(KEY, scores)
     lock = make(locks, "x")
@@ -89,13 +88,13 @@ async def test_sorted_set_of_a_stranger_is_refused_and_left_as_it_is(
     assert await leftover_keys(redis) == [KEY]
 
 
-# Waiting for oneself.
+# Self-deadlock detection.
 
 
 async def test_reader_whose_lease_is_lost_may_wait_for_the_writer(
     redis: Redis, make_client: MakeClient
 ) -> None:
-    """It holds nothing any more: it waits for the others."""
+    """The task no longer holds the lock, so it is waiting only for other holders."""
     ours, others = make_client(), make_client()
     with pytest.raises(LeaseLostError):
         async with ours.reader("x", on_lost="raise") as lease:
@@ -118,7 +117,7 @@ async def _release_after_waiter_queues(redis: Redis, lease: Lease) -> None:
 async def test_wait_for_an_own_share_that_ends_by_itself_is_granted(
     locks: LockClient, options: dict[str, float]
 ) -> None:
-    """Its ttl, or its limit, is over sooner than for ever."""
+    """The read lock expires after its TTL or `max_hold`, so the wait is not a deadlock."""
     reader = locks.reader("x", ttl=0.3, on_lost="raise", **options)  # type: ignore[arg-type]
     with pytest.raises(LeaseLostError):
         async with reader, locks.writer("x", ttl=0.3).acquire(wait_timeout=20) as lease:
@@ -132,7 +131,7 @@ async def test_wait_for_an_own_share_that_ends_by_itself_is_granted(
 async def test_task_whose_own_permits_leave_no_room_is_told(
     make_client: MakeClient, held: list[int], asked: int, is_refused: bool
 ) -> None:
-    """By the smallest number that anyone inside, or it, bears; with room it just enters."""
+    """The limit is the smallest `permits` value among the held permits and the new request."""
     locks = make_client()
     leases = [await locks.semaphore("x", permits=permits).acquire() for permits in held]
     entered = [await lease.__aenter__() for lease in leases]
@@ -149,7 +148,7 @@ async def test_task_whose_own_permits_leave_no_room_is_told(
 async def test_downgraded_writer_that_reads_again_behind_a_writer_is_told_as_a_reader(
     redis: Redis, locks: LockClient, make_client: MakeClient
 ) -> None:
-    """It is no writer any more, so that to downgrade is no advice."""
+    """The task is now a reader, so the error must not suggest `downgrade()`."""
     async with locks.writer("x") as lease:
         await lease.downgrade()
         writing = asyncio.create_task(make_client().writer("x").acquire(wait_timeout=20))
@@ -159,12 +158,12 @@ async def test_downgraded_writer_that_reads_again_behind_a_writer_is_told_as_a_r
     await (await writing).release()
 
 
-# Servers that refuse, and what lies between.
+# Server and network faults.
 
 
 @pytest.mark.realtime
 async def test_server_without_memory_for_more_extends_what_several_hold() -> None:
-    """As it does a lock: nothing is added."""
+    """Extending and releasing add no data, so they work as they do for a plain lock."""
     async with (
         lock_server() as server,
         Redis.from_url(server.url) as admin,
@@ -173,7 +172,7 @@ async def test_server_without_memory_for_more_extends_what_several_hold() -> Non
         kinds = (locks.reader("r"), locks.semaphore("s", permits=2), locks.writer("w"))
         leases = [await lock.acquire() for lock in kinds]
         for lease in leases:
-            await lease.extend()  # The script is known now; to load one takes memory, too.
+            await lease.extend()  # Load the script now, because that needs memory too.
         await admin.config_set("maxmemory", 1)
         for lease in leases:
             assert await lease.extend(60) > 50
@@ -185,7 +184,7 @@ async def test_server_without_memory_for_more_extends_what_several_hold() -> Non
 async def test_release_that_gets_the_reply_of_an_acquire_ends_in_time(
     make_client: MakeClient, proxy: ChaosProxy, kind: str
 ) -> None:
-    """Something between lost a reply, and all that follow are one behind."""
+    """The release's reply is dropped, so each later reply is matched with the previous request."""
     locks = make_client(proxy.url, request_timeout=0.5)
     make = locks.lock if kind == "lock" else locks.reader
     lease = await make("x").acquire()
@@ -200,19 +199,19 @@ async def test_release_that_gets_the_reply_of_an_acquire_ends_in_time(
         await other.release()
 
 
-# Over a quorum.
+# Quorums.
 
 
 @pytest.fixture
 async def three(virtual_loop: VirtualLoop) -> AsyncIterator[QuorumNodes]:
-    """A quorum of three, with a proxy before each."""
+    """Yield a quorum of three nodes, each behind its own proxy."""
     servers = [cast(LockServer, VirtualServer(virtual_loop)) for _ in range(3)]
     async with quorum_servers.open_nodes(servers) as nodes:
         yield nodes
 
 
 async def test_downgraded_writer_is_healed_beside_a_reader(three: QuorumNodes) -> None:
-    """It asks only to read, and so outlives the next node that fails."""
+    """The lease is restored on a recovered node as a read lock, so it survives the next failure."""
     async with (
         three.open_client(ttl=1.0, request_timeout=0.6) as ours,
         three.open_client(ttl=1.0, request_timeout=0.6) as others,
@@ -237,7 +236,7 @@ async def _has_holder_count(nodes: QuorumNodes, index: int, count: int) -> bool:
 
 
 async def test_downgrade_over_a_quorum_is_asked_for_again(three: QuorumNodes) -> None:
-    """One node is silent, and the reply of another is lost with its connection."""
+    """One node is unresponsive, and another node's connection drops before its reply arrives."""
     async with three.open_client(ttl=5) as locks:
         await quorum_servers.warm_up(locks)
         async with locks.writer("x") as lease:
