@@ -211,9 +211,7 @@ async def standing(session_server: LockServer) -> AsyncIterator[SharedServers]:
 
 @pytest.mark.parametrize("rule", CONTRACT_CASES)
 @pytest.mark.parametrize("kind", CLIENT_TYPES)
-async def test_client_of_every_kind_keeps_the_contract(
-    kind: str, rule: str, standing: SharedServers
-) -> None:
+async def test_client_configuration_contract(kind: str, rule: str, standing: SharedServers) -> None:
     async with CLIENT_TYPES[kind](standing) as world:
         await CONTRACT_CASES[rule](world)
 
@@ -221,7 +219,7 @@ async def test_client_of_every_kind_keeps_the_contract(
 # Behavior that is specific to a client configuration.
 
 
-async def test_client_over_tls_with_a_wrong_ca_says_so_at_once(server: LockServer) -> None:
+async def test_untrusted_tls_certificate_fails_without_retrying(server: LockServer) -> None:
     async with (
         redis_servers.start_tls_proxy(server.port) as tls,
         LockClient.from_url(tls.url(tls.wrong_ca_file), request_timeout=3600) as locks,
@@ -232,7 +230,7 @@ async def test_client_over_tls_with_a_wrong_ca_says_so_at_once(server: LockServe
         assert "certificate verify failed" in str(error.value.__cause__)
 
 
-async def test_lease_whose_password_changed_does_not_notice(server: LockServer) -> None:
+async def test_lease_survives_password_rotation(server: LockServer) -> None:
     """The watchdog keeps extending through three password changes that drop all connections."""
     with frequent_renewals():
         async with redis_servers.create_acl_user(server, "+@all", "~*", "&*") as user:
@@ -257,7 +255,7 @@ async def test_lease_whose_password_changed_does_not_notice(server: LockServer) 
 
 
 @pytest.mark.parametrize("kind", ["Redis", "RedisCluster"])
-async def test_block_that_ends_while_no_token_can_be_had_raises_its_own_error_and_releases(
+async def test_credential_outage_does_not_mask_block_error_or_prevent_release(
     kind: str, standing: SharedServers
 ) -> None:
     """All connections are lost while the credential provider is briefly unavailable."""
@@ -293,7 +291,7 @@ async def fail_on_connect(_: Any) -> None:
 
 
 @pytest.mark.parametrize("culprit", ["credentials", "credentials of a cluster", "callback", "pool"])
-async def test_whatever_is_raised_while_connecting_is_no_answer(
+async def test_error_while_connecting_raises_server_unreachable(
     culprit: str, standing: SharedServers
 ) -> None:
     """Any exception type is wrapped, and the original exception is the root cause."""
@@ -313,7 +311,7 @@ async def test_whatever_is_raised_while_connecting_is_no_answer(
             assert isinstance(get_root_cause(told.value), redis_servers.NoTokenError)
 
 
-async def test_who_has_no_time_for_another_try_hears_what_the_last_one_met(
+async def test_timeout_before_reconnect_reports_last_connection_error(
     server: LockServer,
 ) -> None:
     """The retry delay exceeds `request_timeout`, so a request times out before it can reconnect."""
@@ -330,7 +328,7 @@ async def test_who_has_no_time_for_another_try_hears_what_the_last_one_met(
     assert told.endswith("last error: NoTokenError: no token")
 
 
-async def test_who_has_no_time_for_another_map_hears_what_the_last_try_met(
+async def test_timeout_loading_cluster_slots_reports_last_connection_error(
     standing: SharedServers,
 ) -> None:
     """The credential provider first raises and then hangs, so the slot map cannot be loaded."""
@@ -353,7 +351,7 @@ def get_root_cause(error: BaseException) -> BaseException:
     return error if error.__cause__ is None else get_root_cause(error.__cause__)
 
 
-async def test_client_with_a_wrong_password_is_not_allowed_at_once(server: LockServer) -> None:
+async def test_wrong_password_fails_without_retrying(server: LockServer) -> None:
     async with redis_servers.create_acl_user(server, "+@all", "~*", "&*") as user:
         wrong = redis_servers.AclUser(user.name, "wrong")
         async with (
@@ -364,7 +362,7 @@ async def test_client_with_a_wrong_password_is_not_allowed_at_once(server: LockS
                 await locks.lock("a").acquire(wait_timeout=3600)
 
 
-def test_client_of_a_cluster_with_an_old_redis_py_is_told_which_it_needs(
+def test_cluster_with_old_redis_py_reports_required_version(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Only the cluster client requires redis-py 8."""
@@ -376,14 +374,14 @@ def test_client_of_a_cluster_with_an_old_redis_py_is_told_which_it_needs(
 @pytest.mark.parametrize(
     "client", [Redis, pytest.param(RedisCluster, marks=REQUIRES_CLUSTER_SUPPORT)]
 )
-def test_client_with_one_connection_is_refused(client: Callable[..., Any]) -> None:
+def test_client_limited_to_one_connection_is_rejected(client: Callable[..., Any]) -> None:
     """Requests and pub/sub messages need separate connections."""
     with pytest.raises(ValueError, match="max_connections"):
         LockClient(client(host="localhost", port=1, max_connections=1))
 
 
 @pytest.mark.parametrize("policy", ["volatile-ttl", "allkeys-random"])
-async def test_case_081_holder_whose_key_was_evicted_is_told(policy: str) -> None:
+async def test_evicted_key_is_reported_as_lease_loss(policy: str) -> None:
     """The next extension detects the loss, and the next fencing token is still larger.
 
     The token must increase even if the counter was evicted too. The client does not check the
@@ -422,7 +420,7 @@ async def test_databases_of_one_server_do_not_share_locks(server: LockServer) ->
         assert await (await waiting).release() is True
 
 
-async def test_url_with_options_of_redis_py_is_heeded(server: LockServer) -> None:
+async def test_redis_py_options_in_url_are_applied(server: LockServer) -> None:
     url = f"{server.url}/3?client_name=locker&protocol=2"
     async with LockClient.from_url(url) as locks, locks.lock("a").acquire(wait_timeout=5):
         clients = await redis_servers.execute_command(server, "CLIENT", "LIST")

@@ -85,7 +85,7 @@ async def test_denial_at_startup_is_logged_and_raised(
 
 
 @pytest.mark.deep
-async def test_jobs_and_shares_continue_after_a_denial(
+async def test_jobs_and_partitioners_continue_after_a_denial(
     account: Account, caplog: pytest.LogCaptureFixture
 ) -> None:
     locks, runs, names = account.locks, list[str](), ["a"]

@@ -27,7 +27,9 @@ from tests.support.proxy import ChaosProxy
 from tests.support.redis.keys import is_clean
 
 
-async def test_candidates_lead_in_order_of_coming(make_client: MakeClient, redis: Redis) -> None:
+async def test_candidates_are_elected_in_arrival_order(
+    make_client: MakeClient, redis: Redis
+) -> None:
     """Each term has a larger number and starts as soon as the previous term ends."""
     terms: list[tuple[int, int]] = []
     ends = [asyncio.Event() for _ in range(4)]
@@ -54,7 +56,7 @@ async def test_candidates_lead_in_order_of_coming(make_client: MakeClient, redis
 
 
 @pytest.mark.realtime
-async def test_observer_sees_who_leads(make_client: MakeClient, redis: Redis) -> None:
+async def test_leader_returns_the_current_leader(make_client: MakeClient, redis: Redis) -> None:
     """Any client can query the leader. There is no leader before or after the term."""
     locks, others = make_client(label="web-1"), make_client()
     election = others.election("n")
@@ -75,7 +77,7 @@ async def test_observer_sees_who_leads(make_client: MakeClient, redis: Redis) ->
         await election.leader()
 
 
-async def test_lock_and_election_of_one_name_exclude_each_other(
+async def test_lock_and_election_with_same_name_exclude_each_other(
     make_client: MakeClient,
 ) -> None:
     """An election is stored as a plain lock with the same name."""
@@ -93,7 +95,7 @@ async def test_lock_and_election_of_one_name_exclude_each_other(
                 pytest.fail("elected")
 
 
-async def test_deposed_leader_is_told_once_and_why(make_client: MakeClient, redis: Redis) -> None:
+async def test_deposed_leader_is_cancelled_once(make_client: MakeClient, redis: Redis) -> None:
     """The error gives the reason for the loss, and the next term has a larger number."""
     locks, cancels = make_client(ttl=0.3), 0
     with pytest.raises(LeaseLostError) as lost:
@@ -120,7 +122,7 @@ async def test_deposed_leader_is_told_once_and_why(make_client: MakeClient, redi
         assert later.number > term.number
 
 
-async def test_term_ends_with_its_block_or_when_it_lasts_too_long(make_client: MakeClient) -> None:
+async def test_term_ends_on_block_exit_or_after_max_hold(make_client: MakeClient) -> None:
     """Resigning is not a loss. `max_hold` and `on_lost` work as they do for a lock."""
     locks = make_client(ttl=0.2)
     async with locks.election("n") as term:
@@ -152,7 +154,9 @@ async def test_disconnected_leader_is_succeeded_after_ttl(
                 assert not first.is_leading
 
 
-async def test_shared_election_knows_which_term_ends(locks: LockClient, redis: Redis) -> None:
+async def test_election_shared_by_tasks_ends_the_correct_term(
+    locks: LockClient, redis: Redis
+) -> None:
     election = locks.election("n")
 
     async def fixture() -> AsyncGenerator[Term]:
@@ -195,7 +199,7 @@ async def test_term_without_fencing_has_no_number() -> None:
         ("n", {"on_lost": "shout"}, ValueError),
     ],
 )
-def test_argument_that_is_not_allowed_is_refused_at_construction(
+def test_invalid_arguments_are_rejected_at_construction(
     locks: LockClient, name: Any, options: Any, error: type[Exception]
 ) -> None:
     with pytest.raises(error):

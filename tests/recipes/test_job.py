@@ -84,7 +84,7 @@ async def service() -> AsyncIterator[JobService]:
 # Scheduling.
 
 
-async def test_each_run_begins_on_time_on_whichever_instance(
+async def test_runs_start_on_time_across_instances(
     make_client: MakeClient, service: JobService
 ) -> None:
     """The interval is much shorter than the poll interval, so polling alone would be too late."""
@@ -95,7 +95,7 @@ async def test_each_run_begins_on_time_on_whichever_instance(
     assert {number for _, number in service.starts} == {0, 1, 2}
 
 
-async def test_run_that_takes_longer_is_followed_at_once(
+async def test_next_run_starts_immediately_after_an_overrun(
     make_client: MakeClient, service: JobService
 ) -> None:
     """Runs never overlap, and missed runs are not made up."""
@@ -110,7 +110,7 @@ async def test_run_that_takes_longer_is_followed_at_once(
     assert service.gaps == pytest.approx([0.25, 0.1, 0.1], abs=0.005)
 
 
-async def test_instance_that_ends_after_its_run_makes_the_next_neither_early_nor_late(
+async def test_next_run_is_on_time_after_the_active_instance_stops(
     make_client: MakeClient, service: JobService, redis: Redis
 ) -> None:
     """The standby last polled during the run, and is not notified when the cooldown ends."""
@@ -152,7 +152,7 @@ async def test_standby_takes_over_from_a_disconnected_instance_after_ttl(
     assert service.gaps[0] == pytest.approx(3, abs=0.005)
 
 
-async def test_work_that_goes_on_ends_the_job_where_it_returns(
+async def test_job_without_interval_ends_when_its_work_returns(
     make_client: MakeClient, service: JobService, redis: Redis
 ) -> None:
     """The next instance then takes over immediately."""
@@ -174,7 +174,7 @@ async def test_work_that_goes_on_ends_the_job_where_it_returns(
 
 
 @pytest.mark.parametrize("error", [RuntimeError("its own"), asyncio.CancelledError("its own")])
-async def test_work_that_raises_is_told_of_and_tried_again(
+async def test_failed_run_is_reported_and_retried(
     make_client: MakeClient,
     service: JobService,
     caplog: pytest.LogCaptureFixture,
@@ -200,7 +200,7 @@ async def test_work_that_raises_is_told_of_and_tried_again(
     assert record.exc_info[1] is error
 
 
-async def test_pauses_after_failures_grow_but_end_with_the_next_start(
+async def test_retry_delay_grows_but_is_capped_by_the_interval(
     make_client: MakeClient, service: JobService
 ) -> None:
     """The delay resets after a successful run, or after a run that lasted long before failing."""
@@ -220,7 +220,7 @@ async def test_pauses_after_failures_grow_but_end_with_the_next_start(
     assert service.gaps == pytest.approx(expected, abs=0.005)
 
 
-async def test_run_that_hangs_is_cancelled_and_has_failed(
+async def test_run_exceeding_max_hold_is_cancelled_and_reported_as_failed(
     make_client: MakeClient, service: JobService, caplog: pytest.LogCaptureFixture
 ) -> None:
     """`max_hold` may be shorter than `every`."""
@@ -233,7 +233,7 @@ async def test_run_that_hangs_is_cancelled_and_has_failed(
     assert "await never" in caplog.text, "the traceback does not say where it hung"
 
 
-async def test_run_that_does_not_end_when_it_hangs_loses_its_lease(
+async def test_run_that_ignores_max_hold_cancellation_loses_its_lease(
     make_client: MakeClient, service: JobService
 ) -> None:
     """The lease ends one TTL after `max_hold`, and another instance takes over."""
@@ -257,7 +257,7 @@ async def test_run_that_does_not_end_when_it_hangs_loses_its_lease(
 # Lease loss and server outages.
 
 
-async def test_job_goes_on_after_a_lease_was_lost(
+async def test_job_continues_after_lease_loss(
     make_client: MakeClient, service: JobService, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """One warning is logged per loss, whether the watchdog or the work itself detects it."""
@@ -285,7 +285,7 @@ async def test_job_goes_on_after_a_lease_was_lost(
     assert all(r.getMessage().startswith("Job 'n' was interrupted: ") for r in told)
 
 
-async def test_server_that_is_away_for_long_is_waited_for(
+async def test_job_resumes_after_a_long_outage(
     make_client: MakeClient, proxy: ChaosProxy, service: JobService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The outage lasts longer than `MAX_OUTAGE_S`, after which a plain acquisition would fail."""
@@ -299,7 +299,7 @@ async def test_server_that_is_away_for_long_is_waited_for(
     await service.ran(seen + 2)
 
 
-async def test_standing_by_for_long_is_worth_no_warning(
+async def test_long_standby_logs_no_warning(
     make_client: MakeClient,
     service: JobService,
     monkeypatch: pytest.MonkeyPatch,
@@ -314,7 +314,7 @@ async def test_standing_by_for_long_is_worth_no_warning(
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
-async def test_what_waiting_cannot_mend_comes_out(
+async def test_permanent_errors_propagate(
     make_client: MakeClient, service: JobService, redis: Redis
 ) -> None:
     """The errors are a key of the wrong type, and a client that is closed while active or on
@@ -503,7 +503,7 @@ async def test_cooldown_that_blocks_other_callers_is_reported(
 
 
 @pytest.mark.parametrize("obeys", [True, False])
-async def test_cancelled_job_ends_and_the_next_instance_goes_on_at_once(
+async def test_standby_takes_over_immediately_from_a_cancelled_job(
     make_client: MakeClient, service: JobService, redis: Redis, *, obeys: bool
 ) -> None:
     """The standby starts once the work has ended, even if it is slow or swallows the cancellation."""
@@ -531,7 +531,7 @@ async def test_cancelled_job_ends_and_the_next_instance_goes_on_at_once(
     assert service.starts[1][0] >= cleaned[0]
 
 
-async def test_job_cancelled_anywhere_leaves_nothing(locks: LockClient, redis: Redis) -> None:
+async def test_job_cancelled_at_any_step_leaves_no_state(locks: LockClient, redis: Redis) -> None:
     """The work has stopped, and a cooldown is stored only if a periodic run completed."""
     inside, ended = 0, False
 
@@ -585,7 +585,7 @@ async def test_job_cancelled_anywhere_leaves_nothing(locks: LockClient, redis: R
         ({"work": wait_for_cancellation()}, TypeError, "async function"),
     ],
 )
-def test_argument_that_is_not_allowed_is_refused_at_once(
+def test_invalid_arguments_are_rejected_immediately(
     arguments: dict[str, Any], error: type[Exception], words: str
 ) -> None:
     """`run()` raises when it is called, before its result is awaited."""
@@ -618,7 +618,7 @@ async def test_work_may_be_any_async_callable(locks: LockClient) -> None:
 
 
 @pytest.mark.deep
-async def test_job_of_three_processes_outlives_kills_and_stops(server: LockServer) -> None:
+async def test_job_survives_killed_and_paused_processes(server: LockServer) -> None:
     """Freeze and kill the active instance, then restart all of them. Runs continue throughout."""
     async with job_service.run_service(
         "-m", "tests.support.processes.job_service", server.url

@@ -63,7 +63,7 @@ async def assert_times_out(locks: LockClient, *names: str, wait_timeout: float) 
 # Acquiring.
 
 
-async def test_names_are_acquired_in_the_order_of_bytes(locks: LockClient, redis: Redis) -> None:
+async def test_locks_are_acquired_in_byte_order(locks: LockClient, redis: Redis) -> None:
     """The order does not depend on the arguments, and programs in any language can reproduce it."""
     names = ["b", "a", "ä", "Z", "a", "\U0001f512", "\uffff", "{x}"]
     all_locks = locks.all(*names)
@@ -80,7 +80,9 @@ async def test_names_are_acquired_in_the_order_of_bytes(locks: LockClient, redis
     assert await is_clean(redis)
 
 
-async def test_orders_of_names_make_no_deadlock(make_client: MakeClient, redis: Redis) -> None:
+async def test_opposite_argument_orders_do_not_deadlock(
+    make_client: MakeClient, redis: Redis
+) -> None:
     """Tasks on the same client and on different clients compete repeatedly."""
     clients, inside, done = [make_client(), make_client()], 0, 0
 
@@ -102,7 +104,7 @@ async def test_orders_of_names_make_no_deadlock(make_client: MakeClient, redis: 
     assert await is_clean(redis)
 
 
-async def test_one_that_is_not_got_in_time_leaves_none(locks: LockClient, redis: Redis) -> None:
+async def test_timeout_on_one_lock_releases_the_others(locks: LockClient, redis: Redis) -> None:
     """The error names the lock that timed out. `wait_timeout` covers all locks and may be 0."""
     async with locks.lock("b"), locks.lock("d"):
         for wait_timeout in (0.3, 0):
@@ -115,7 +117,7 @@ async def test_one_that_is_not_got_in_time_leaves_none(locks: LockClient, redis:
         assert len(leases) == 3
 
 
-async def test_budget_that_one_name_used_up_is_not_given_to_the_next(
+async def test_wait_timeout_is_shared_by_all_locks(
     make_client: MakeClient, locks: LockClient, redis: Redis
 ) -> None:
     """Time spent waiting for the first lock is deducted from the wait for the second."""
@@ -134,7 +136,7 @@ async def test_budget_that_one_name_used_up_is_not_given_to_the_next(
     await wait_until(lambda: is_clean(redis, ignore_tombstones=True), RESOLUTION_S)
 
 
-async def test_many_names_do_not_outlast_the_budget(
+async def test_many_free_locks_respect_wait_timeout(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """All locks are free, but the server is slow. Requests may continue for 0.1 s past the timeout."""
@@ -150,7 +152,7 @@ async def test_many_names_do_not_outlast_the_budget(
     await wait_until(lambda: is_clean(redis, ignore_tombstones=True), RESOLUTION_S)
 
 
-async def test_name_that_cannot_be_acquired_leaves_none(locks: LockClient, redis: Redis) -> None:
+async def test_error_on_one_lock_releases_the_others(locks: LockClient, redis: Redis) -> None:
     """The errors are a key of the wrong type, and a lock that the task already holds."""
     await redis.rpush(key_for("b"), "not a lock")
     with pytest.raises(WrongLockTypeError) as taken:
@@ -167,7 +169,7 @@ async def test_name_that_cannot_be_acquired_leaves_none(locks: LockClient, redis
             await locks.lock("a").acquire()
 
 
-async def test_locks_shared_by_tasks_are_entered_in_turn(locks: LockClient, redis: Redis) -> None:
+async def test_multi_lock_can_be_shared_by_tasks(locks: LockClient, redis: Redis) -> None:
     """Each entry gets its own leases. A block may exit in another task, as in an async fixture."""
     pair = locks.all("a", "b")
 
@@ -206,14 +208,14 @@ async def test_locks_shared_by_tasks_are_entered_in_turn(locks: LockClient, redi
         (["a"], {"ttl": 2, "max_hold": 1}, ValueError, "max_hold"),
     ],
 )
-def test_argument_that_is_not_allowed_is_refused_at_construction(
+def test_invalid_arguments_are_rejected_at_construction(
     locks: LockClient, names: Any, options: Any, error: type[Exception], said: str
 ) -> None:
     with pytest.raises(error, match=said):
         locks.all(*names, **options)
 
 
-async def test_names_that_are_polled_for_are_got(make_client: MakeClient, redis: Redis) -> None:
+async def test_lock_options_apply_to_every_lock(make_client: MakeClient, redis: Redis) -> None:
     other = await make_client().lock("b").acquire()
     retry = Backoff(initial=0.01, maximum=0.02)
     waiting = asyncio.create_task(enter_multi_lock(make_client(), retry=retry, ttl=7, max_hold=9))
@@ -225,7 +227,9 @@ async def test_names_that_are_polled_for_are_got(make_client: MakeClient, redis:
 # Lease loss.
 
 
-async def test_lost_lease_ends_the_body_and_frees_others(locks: LockClient, redis: Redis) -> None:
+async def test_losing_one_lease_cancels_block_and_releases_the_others(
+    locks: LockClient, redis: Redis
+) -> None:
     cancels, started = 0, time.monotonic()
     with pytest.raises(LeaseLostError) as lost:
         async with locks.all("a", "b", "c", ttl=0.3) as leases:
@@ -250,7 +254,7 @@ async def test_lost_lease_ends_the_body_and_frees_others(locks: LockClient, redi
     assert watchdog_task_names() == []
 
 
-async def test_loss_that_extending_all_finds_is_raised_there_and_cancels_nothing(
+async def test_loss_detected_by_extend_does_not_cancel_the_task(
     locks: LockClient, redis: Redis
 ) -> None:
     with pytest.raises(LeaseLostError):
@@ -262,7 +266,9 @@ async def test_loss_that_extending_all_finds_is_raised_there_and_cancels_nothing
             assert_not_cancelled()
 
 
-async def test_all_lost_at_once_cancel_once(make_client: MakeClient, proxy: ChaosProxy) -> None:
+async def test_losing_all_leases_cancels_only_once(
+    make_client: MakeClient, proxy: ChaosProxy
+) -> None:
     """The error names the first lock, and its notes name the others."""
     locks = make_client(proxy.url, request_timeout=0.2)
     cancels = 0
@@ -283,7 +289,7 @@ async def test_all_lost_at_once_cancel_once(make_client: MakeClient, proxy: Chao
 
 
 @pytest.mark.parametrize("on_lost", ["cancel", "raise"])
-async def test_lease_lost_while_the_next_is_waited_for_ends_the_wait(
+async def test_losing_a_lease_aborts_the_wait_for_the_next_lock(
     make_client: MakeClient, redis: Redis, on_lost: str
 ) -> None:
     """`on_lost` makes no difference, because the block has not been entered yet."""
@@ -298,7 +304,7 @@ async def test_lease_lost_while_the_next_is_waited_for_ends_the_wait(
         await wait_until(lambda: holds_exactly(redis, "b"), RESOLUTION_S)
 
 
-async def test_body_not_to_be_cancelled_runs_to_its_end(locks: LockClient, redis: Redis) -> None:
+async def test_on_lost_raise_lets_the_block_finish(locks: LockClient, redis: Redis) -> None:
     with pytest.raises(LeaseLostError) as lost:
         async with locks.all("a", "b", ttl=0.3, on_lost="raise") as leases:
             await redis.delete(key_for("a"))
@@ -309,7 +315,9 @@ async def test_body_not_to_be_cancelled_runs_to_its_end(locks: LockClient, redis
     assert await is_clean(redis)
 
 
-async def test_loss_found_by_a_call_is_raised_there(locks: LockClient, redis: Redis) -> None:
+async def test_loss_detected_by_extend_is_reported_again_on_exit(
+    locks: LockClient, redis: Redis
+) -> None:
     """The loss does not also cancel the block. If the block raises another error, it gets a note."""
     with pytest.raises(LeaseLostError) as at_the_end:
         async with locks.all("a", "b") as leases:
@@ -330,7 +338,7 @@ async def test_loss_found_by_a_call_is_raised_there(locks: LockClient, redis: Re
     assert await is_clean(redis)
 
 
-async def test_too_little_time_names_the_lease_that_has_it(locks: LockClient) -> None:
+async def test_check_names_the_lease_with_too_little_time(locks: LockClient) -> None:
     """The failed check does not mark any lease as lost."""
     async with locks.all("a", "b", ttl=5) as leases:
         await leases["a"].extend(60)
@@ -340,7 +348,7 @@ async def test_too_little_time_names_the_lease_that_has_it(locks: LockClient) ->
         assert leases.is_held
 
 
-async def test_one_released_by_hand_is_not_lost(locks: LockClient, redis: Redis) -> None:
+async def test_releasing_one_lease_early_is_not_a_loss(locks: LockClient, redis: Redis) -> None:
     async with locks.all("a", "b") as leases:
         watching = asyncio.create_task(leases.wait_lost())
         await asyncio.sleep(0)
@@ -356,7 +364,7 @@ async def test_one_released_by_hand_is_not_lost(locks: LockClient, redis: Redis)
 # Releasing and cleanup.
 
 
-async def test_release_whose_reply_is_lost_is_repeated(
+async def test_release_is_retried_after_a_lost_reply(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The lost reply is not mistaken for a lost lease."""
@@ -366,7 +374,7 @@ async def test_release_whose_reply_is_lost_is_repeated(
     assert await is_clean(redis, ignore_tombstones=True)
 
 
-async def test_release_without_an_answer_is_a_warning_of_each(
+async def test_release_timeout_logs_a_warning_for_each_lock(
     make_client: MakeClient, proxy: ChaosProxy, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The releases are sent concurrently, so together they take one request timeout."""
@@ -381,7 +389,9 @@ async def test_release_without_an_answer_is_a_warning_of_each(
     proxy.heal()
 
 
-async def test_close_tells_the_body_and_releases_all(make_client: MakeClient, redis: Redis) -> None:
+async def test_aclose_cancels_block_once_and_releases_all_locks(
+    make_client: MakeClient, redis: Redis
+) -> None:
     locks = make_client()
     inside, cancels = asyncio.Event(), list[str]()
 
@@ -403,7 +413,9 @@ async def test_close_tells_the_body_and_releases_all(make_client: MakeClient, re
     assert (lost.value.name, lost.value.reason, cancels) == ("a", LostReason.CLOSED, ["told"])
 
 
-async def test_block_that_is_thrown_away_is_released(locks: LockClient, redis: Redis) -> None:
+async def test_closing_a_generator_or_coroutine_releases_all_locks(
+    locks: LockClient, redis: Redis
+) -> None:
     """A closed generator can still await, but a closed coroutine must release in the background."""
 
     async def numbers() -> AsyncGenerator[int]:
@@ -438,7 +450,7 @@ async def test_block_that_is_thrown_away_is_released(locks: LockClient, redis: R
 
 
 @pytest.mark.deep
-async def test_processes_that_name_the_same_in_any_order_never_overlap_while_they_are_killed(
+async def test_multi_lock_stays_exclusive_while_processes_are_killed(
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Three processes of four tasks name the locks in any order. A holder is killed every second."""
@@ -457,7 +469,7 @@ async def test_processes_that_name_the_same_in_any_order_never_overlap_while_the
     assert find_out_of_order(history) == []
 
 
-async def test_case_101_two_who_wait_for_each_other_end_in_the_time_of_one(
+async def test_deadlock_between_separate_locks_ends_at_the_first_timeout(
     make_client: MakeClient,
 ) -> None:
     """Only `wait_timeout` can end a deadlock between locks that are acquired separately."""

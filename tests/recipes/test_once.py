@@ -63,7 +63,7 @@ class ControlledFunction:
         return work
 
 
-async def test_one_runs_for_all(make_client: MakeClient, url: str) -> None:
+async def test_function_runs_once_for_all_callers(make_client: MakeClient, url: str) -> None:
     """Concurrent callers and later callers share one result until `keep` has elapsed."""
     runs = ControlledFunction(keep=0.5)
     works = [runs.of(make_client(url)) for _ in range(3)]
@@ -93,7 +93,9 @@ async def test_queued_callers_get_the_result_on_a_real_server(
     assert min((await get_ttls(redis)).values()) > 0
 
 
-async def test_all_who_wait_hear_of_the_end_at_once(make_client: MakeClient, redis: Redis) -> None:
+async def test_all_waiters_are_notified_of_the_result_together(
+    make_client: MakeClient, redis: Redis
+) -> None:
     """Waiters neither poll nor take turns, and only the result key remains."""
     others, runs = make_client(), ControlledFunction()
     await ensure_subscribed(others)
@@ -109,7 +111,7 @@ async def test_all_who_wait_hear_of_the_end_at_once(make_client: MakeClient, red
     assert min((await get_ttls(redis)).values()) > 0
 
 
-async def test_what_is_raised_is_not_kept(make_client: MakeClient) -> None:
+async def test_once_does_not_cache_exceptions(make_client: MakeClient) -> None:
     """Only the caller that ran gets the exception. The next caller runs, as after a cancellation."""
     count = 0
 
@@ -130,7 +132,9 @@ async def test_what_is_raised_is_not_kept(make_client: MakeClient) -> None:
     assert ends[2:] == [3, 3]
 
 
-async def test_it_runs_under_the_lock_of_that_name(make_client: MakeClient, redis: Redis) -> None:
+async def test_function_holds_the_lock_with_the_same_name(
+    make_client: MakeClient, redis: Redis
+) -> None:
     """A plain lock with the same name waits until the function returns."""
     locks, runs = make_client(), ControlledFunction()
     call = asyncio.ensure_future(runs.of(make_client())())
@@ -143,7 +147,7 @@ async def test_it_runs_under_the_lock_of_that_name(make_client: MakeClient, redi
         assert await runs.of(locks)() == await call == 1, "a kept result needs no lock"
 
 
-async def test_nobody_is_handed_the_lock_after_the_run(
+async def test_lock_is_not_handed_off_to_callers_after_a_successful_run(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """If the lock were handed off, a waiter that missed the notification would run again."""
@@ -163,9 +167,7 @@ async def test_nobody_is_handed_the_lock_after_the_run(
     assert runs.count == 1
 
 
-async def test_result_that_cannot_be_kept_is_an_error(
-    make_client: MakeClient, redis: Redis
-) -> None:
+async def test_result_that_cannot_be_cached_raises(make_client: MakeClient, redis: Redis) -> None:
     """The caller that ran the function gets the error, and nothing is stored."""
     locks = make_client()
     for result, error in ((object(), TypeError), ("x" * 1_000_000, ValueError)):
@@ -194,7 +196,7 @@ async def test_result_that_cannot_be_kept_is_an_error(
     ids=["str", "bytes", "as much as there may be"],
 )
 @pytest.mark.realtime
-async def test_result_comes_back_as_it_was(
+async def test_result_survives_serialization(
     make_client: MakeClient, url: str, result: object, dumps: Any, loads: Any
 ) -> None:
     """The first call runs the function, and the second call reads the stored result."""
@@ -206,9 +208,7 @@ async def test_result_comes_back_as_it_was(
 
 
 @pytest.mark.realtime
-async def test_run_whose_lease_was_lost_keeps_nothing(
-    make_client: MakeClient, redis: Redis
-) -> None:
+async def test_result_is_not_cached_after_lease_loss(make_client: MakeClient, redis: Redis) -> None:
     runs = ControlledFunction(on_lost="raise")
     call = asyncio.ensure_future(runs.of(make_client())())
     await wait_until(lambda: runs.count)
@@ -220,7 +220,7 @@ async def test_run_whose_lease_was_lost_keeps_nothing(
     assert await leftover_keys(redis) == [KEY]
 
 
-async def test_who_may_not_wait_is_told(make_client: MakeClient) -> None:
+async def test_waiting_caller_respects_wait_timeout(make_client: MakeClient) -> None:
     locks, runs = make_client(), ControlledFunction(wait_timeout=0.05)
     first = asyncio.ensure_future(runs.of(locks)())
     await wait_until(lambda: runs.count)
@@ -230,7 +230,7 @@ async def test_who_may_not_wait_is_told(make_client: MakeClient) -> None:
     assert await first == 1
 
 
-async def test_observer_hears_who_ran_and_who_did_not(make_client: MakeClient) -> None:
+async def test_observer_distinguishes_runs_from_cached_results(make_client: MakeClient) -> None:
     class Ends(Observer):
         heard: list[str] = []  # noqa: RUF012
 
@@ -248,7 +248,7 @@ async def test_observer_hears_who_ran_and_who_did_not(make_client: MakeClient) -
     assert Ends.heard == ["released", "cached"]
 
 
-def test_arguments_are_checked() -> None:
+def test_invalid_arguments_are_rejected_at_decoration() -> None:
     locks = LockClient.from_url("memory://")
     with pytest.raises(ValueError, match=r"keep must be a number of seconds, at least 0\.1"):
         locks.once("n", keep=0)
@@ -264,7 +264,7 @@ def test_arguments_are_checked() -> None:
 
 
 @pytest.mark.parametrize("key", [None, "", " ", SecretStr("a"), [SecretStr("a")]])
-async def test_field_that_identifies_nothing_is_rejected(locks: LockClient, key: object) -> None:
+async def test_empty_or_masked_name_field_is_rejected(locks: LockClient, key: object) -> None:
     async def order(key: object) -> None:
         pytest.fail("the function ran")
 
@@ -336,7 +336,7 @@ async def test_forward_reference_is_checked_before_the_function_runs(locks: Lock
             await charge()
 
 
-async def test_unreadable_result_of_an_earlier_release_is_named(locks: LockClient) -> None:
+async def test_unreadable_cached_result_raises_with_advice(locks: LockClient) -> None:
     old = ControlledFunction()
     old.end.set_result("text")
     await old.of(locks)()
@@ -349,7 +349,7 @@ async def test_unreadable_result_of_an_earlier_release_is_named(locks: LockClien
 
 @pytest.mark.parametrize("is_silent", [False, True], ids=["reset", "silent"])
 @pytest.mark.parametrize("script", ["run_once", "store_result"])
-async def test_lost_reply_is_asked_for_again(
+async def test_request_is_retried_after_a_lost_reply(
     make_client: MakeClient, proxy: ChaosProxy, script: str, is_silent: bool
 ) -> None:
     """The function still runs only once."""
@@ -382,7 +382,7 @@ async def test_storing_the_result_is_retried_until_the_lease_expires(
     assert (await waiter, runs.count) == (1, expected_runs)
 
 
-async def test_result_is_returned_whether_its_end_was_answered_or_not(
+async def test_result_is_returned_although_storing_it_was_not_acknowledged(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
     """The release that follows finds the lock already gone, which must not count as a loss."""
@@ -396,7 +396,9 @@ async def test_result_is_returned_whether_its_end_was_answered_or_not(
     assert await redis.exists(RESULT_KEY)
 
 
-async def test_cancelled_anywhere(make_client: MakeClient, redis: Redis) -> None:
+async def test_call_cancelled_at_any_step_leaves_no_lock_or_waiter(
+    make_client: MakeClient, redis: Redis
+) -> None:
     """At most the result remains, whether the cancelled caller was running or waiting."""
     locks = make_client()
 
@@ -450,7 +452,9 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @pytest.mark.deep
-async def test_crash_in_the_middle_costs_one_more_run(server: LockServer, redis: Redis) -> None:
+async def test_crash_during_a_run_causes_exactly_one_more_run(
+    server: LockServer, redis: Redis
+) -> None:
     """With 200 callers in 4 processes, the survivors all get the result of the second run."""
     async with AsyncExitStack() as stack:
         doomed = await stack.enter_async_context(

@@ -119,7 +119,7 @@ async def count_excess_moves(bots: PartitionGroup, new_client: Callable[[], Lock
     return len(bots.starts) - (11 + 5 + 3 + 4)
 
 
-async def test_only_what_must_move_moves(
+async def test_rebalancing_moves_the_minimum_number_of_items(
     bots: PartitionGroup, make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert await count_excess_moves(bots, make_client) == 0
@@ -127,18 +127,18 @@ async def test_only_what_must_move_moves(
     assert caplog.messages == []
 
 
-async def test_names_are_shared_in_memory(bots: PartitionGroup) -> None:
+async def test_items_are_partitioned_in_memory(bots: PartitionGroup) -> None:
     assert await count_excess_moves(bots, lambda: LockClient.from_url("memory://bots")) == 0
 
 
 @pytest.mark.deep
-async def test_names_are_shared_on_a_cluster(bots: PartitionGroup) -> None:
+async def test_items_are_partitioned_on_a_cluster(bots: PartitionGroup) -> None:
     async with redis_servers.start_cluster() as cluster, cluster.client() as redis:
         assert await count_excess_moves(bots, lambda: LockClient(redis)) == 0
 
 
 @pytest.mark.parametrize("fencing", [True, False])
-async def test_names_are_shared_on_a_quorum_with_a_node_down(
+async def test_items_are_partitioned_on_a_quorum_with_a_node_down(
     bots: PartitionGroup, servers: list[LockServer], fencing: bool
 ) -> None:
     """Without fencing tokens, a new member may rank as the oldest and get one extra item."""
@@ -146,7 +146,7 @@ async def test_names_are_shared_on_a_quorum_with_a_node_down(
     assert await count_excess_moves(bots, lambda: LockClient.quorum(urls, fencing=fencing)) <= 4
 
 
-def test_quotas_add_up_and_no_join_makes_one_larger() -> None:
+def test_quotas_are_even_and_never_grow_when_a_member_joins() -> None:
     for count, members in itertools.product(range(30), range(1, 9)):
         quotas = [_group.compute_quota(count, members, place) for place in range(members)]
         assert (sum(quotas), max(quotas) - min(quotas) <= 1) == (count, True)
@@ -156,7 +156,7 @@ def test_quotas_add_up_and_no_join_makes_one_larger() -> None:
 
 
 @pytest.mark.deep
-async def test_more_members_than_the_server_tells_serve_every_name(locks: LockClient) -> None:
+async def test_all_items_are_served_with_more_members_than_inspect_lists(locks: LockClient) -> None:
     bots, names = PartitionGroup(), [str(number) for number in range(3)]
     shares = [bots.join(locks, names) for _ in range(205)]
     await wait_until(lambda: sum(len(share.owned) == 1 for share in shares) == 3)
@@ -167,7 +167,7 @@ async def test_more_members_than_the_server_tells_serve_every_name(locks: LockCl
 
 
 @pytest.mark.parametrize("error", [None, ValueError("no"), asyncio.CancelledError()])
-async def test_serve_that_ends_begins_again_later_and_later_with_a_new_lease(
+async def test_serve_is_restarted_with_backoff_and_a_new_lease(
     bots: PartitionGroup,
     locks: LockClient,
     redis: Redis,
@@ -190,7 +190,7 @@ async def test_serve_that_ends_begins_again_later_and_later_with_a_new_lease(
     assert await is_clean(redis, ignore_tombstones=True)
 
 
-async def test_serve_that_ignores_its_cancel_delays_only_its_name(
+async def test_serve_that_ignores_cancellation_delays_only_its_item(
     bots: PartitionGroup,
     make_client: MakeClient,
     caplog: pytest.LogCaptureFixture,
@@ -211,7 +211,7 @@ async def test_serve_that_ignores_its_cancel_delays_only_its_name(
     assert "failed" not in caplog.text.lower()
 
 
-async def test_serve_that_ignored_its_cancel_gets_another_when_its_lease_is_lost(
+async def test_serve_that_ignored_cancellation_is_cancelled_again_on_lease_loss(
     bots: PartitionGroup, locks: LockClient
 ) -> None:
     bots.body = bots.ignore_cancel
@@ -226,7 +226,9 @@ async def test_serve_that_ignored_its_cancel_gets_another_when_its_lease_is_lost
 # Changes to the item list.
 
 
-async def test_names_vanish_and_come_back(bots: PartitionGroup, locks: LockClient) -> None:
+async def test_items_can_be_removed_and_added_again(
+    bots: PartitionGroup, locks: LockClient
+) -> None:
     """A re-added item is not served again until its previous `serve` call has ended."""
     names, bots.body = {"a", "b"}, bots.ignore_cancel
     share = bots.join(locks, names, refresh=0.01)
@@ -239,7 +241,7 @@ async def test_names_vanish_and_come_back(bots: PartitionGroup, locks: LockClien
     await wait_until(lambda: share.owned == bots.on.keys() == {"a", "c"})
 
 
-async def test_change_that_one_member_finds_reaches_the_others(
+async def test_list_change_seen_by_one_member_reaches_the_others(
     bots: PartitionGroup, make_client: MakeClient
 ) -> None:
     """With the old list, the other member's quota would be too small for the released items."""
@@ -254,7 +256,7 @@ async def test_change_that_one_member_finds_reaches_the_others(
     await bots.have(5, 5)
 
 
-async def test_names_that_another_does_not_list_are_served_until_it_does(
+async def test_all_items_are_served_while_members_have_different_lists(
     bots: PartitionGroup, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     few = ["other"]
@@ -287,7 +289,7 @@ async def test_list_is_read_again_after_its_task_group_failed(
     await bots.have(2)
 
 
-async def test_newcomer_makes_all_read_the_list(
+async def test_new_member_triggers_a_list_refresh(
     bots: PartitionGroup, make_client: MakeClient
 ) -> None:
     names = NAMES[:2]
@@ -299,7 +301,7 @@ async def test_newcomer_makes_all_read_the_list(
 
 
 @pytest.mark.parametrize("bad", [OSError("no database"), asyncio.CancelledError(), None, [""]])
-async def test_list_that_fails_later_leaves_the_old_one(
+async def test_failed_refresh_keeps_the_previous_list(
     bots: PartitionGroup, locks: LockClient, caplog: pytest.LogCaptureFixture, bad: Any
 ) -> None:
     answer: Any = ["a"]
@@ -318,7 +320,9 @@ async def test_list_that_fails_later_leaves_the_old_one(
     assert len(bots.starts) == 2
 
 
-async def test_first_list_that_raises_comes_out(bots: PartitionGroup, locks: LockClient) -> None:
+async def test_error_loading_the_first_list_propagates(
+    bots: PartitionGroup, locks: LockClient
+) -> None:
     async def listed() -> list[str]:
         raise KeyError("no database")
 
@@ -330,7 +334,9 @@ async def test_first_list_that_raises_comes_out(bots: PartitionGroup, locks: Loc
 # Lease loss and server failures.
 
 
-async def test_share_goes_on_after_losses(bots: PartitionGroup, locks: LockClient) -> None:
+async def test_partitioner_recovers_from_lease_loss(
+    bots: PartitionGroup, locks: LockClient
+) -> None:
     """Lose the membership (which cancels no `serve` call), then one item, then every lease."""
     bots.join(locks)
     await bots.have(11)
@@ -343,7 +349,7 @@ async def test_share_goes_on_after_losses(bots: PartitionGroup, locks: LockClien
     assert len(bots.starts) == 23
 
 
-async def test_share_outlives_its_server(
+async def test_partitioner_survives_a_server_restart(
     bots: PartitionGroup, make_client: MakeClient, server: LockServer
 ) -> None:
     for _ in range(2):
@@ -355,7 +361,7 @@ async def test_share_outlives_its_server(
     await bots.have(6, 5)
 
 
-async def test_server_that_forgot_all_ends_each_serve_long_before_its_next_extension(
+async def test_server_data_loss_restarts_serve_before_the_next_extension(
     bots: PartitionGroup, locks: LockClient, redis: Redis
 ) -> None:
     bots.join(locks, ttl=300)
@@ -364,7 +370,7 @@ async def test_server_that_forgot_all_ends_each_serve_long_before_its_next_exten
     await wait_until(lambda: len(bots.starts) == 22, 0.2)
 
 
-async def test_other_reader_of_the_group_gets_no_share(
+async def test_plain_reader_of_the_group_lock_is_not_a_member(
     bots: PartitionGroup, locks: LockClient
 ) -> None:
     async with locks.reader("bots"):
@@ -372,7 +378,7 @@ async def test_other_reader_of_the_group_gets_no_share(
         await bots.have(11)
 
 
-async def test_name_that_is_no_lock_stops_no_other(
+async def test_item_with_wrong_key_type_does_not_block_other_items(
     bots: PartitionGroup, locks: LockClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     await redis.hset("aiodlock:{bots:n1}", "a", "b")
@@ -381,7 +387,9 @@ async def test_name_that_is_no_lock_stops_no_other(
     assert caplog.text.count("could not acquire lock 'bots:n1'") == 1
 
 
-async def test_what_waiting_cannot_mend_comes_out(bots: PartitionGroup, locks: LockClient) -> None:
+async def test_startup_and_permanent_errors_propagate(
+    bots: PartitionGroup, locks: LockClient
+) -> None:
     share = locks.partition("bots", NAMES, bots.serve, wait_timeout=0)
     async with locks.lock("bots"):
         with pytest.raises(WrongLockTypeError):
@@ -404,7 +412,7 @@ async def test_what_waiting_cannot_mend_comes_out(bots: PartitionGroup, locks: L
 
 @pytest.mark.deep
 @pytest.mark.parametrize("error", [None, KeyError])
-async def test_share_cancelled_anywhere_leaves_nothing(
+async def test_partitioner_cancelled_at_any_step_leaves_no_state(
     bots: PartitionGroup, locks: LockClient, redis: Redis, error: type[Exception] | None
 ) -> None:
     """The block yields on every loop iteration, so each task is cancelled at every `await`."""
@@ -433,7 +441,7 @@ async def test_share_cancelled_anywhere_leaves_nothing(
 
 
 @pytest.mark.realtime
-async def test_ls_tells_members_their_names_and_who_is_moving(
+async def test_ls_shows_members_items_and_pending_moves(
     bots: PartitionGroup, make_client: MakeClient, cli: CliRunner
 ) -> None:
     """The pattern may match only the group's name. Ordinary read locks are not listed as groups."""
@@ -477,7 +485,7 @@ async def test_ls_tells_members_their_names_and_who_is_moving(
         ({"retry": None}, TypeError, "Backoff"),
     ],
 )
-def test_bad_argument_of_a_share_is_refused_at_once(
+def test_invalid_arguments_are_rejected_at_construction(
     arguments: dict[str, Any], error: type[Exception], words: str
 ) -> None:
     good: dict[str, Any] = {"name": "bots", "names": NAMES, "serve": PartitionGroup().serve}
@@ -485,6 +493,6 @@ def test_bad_argument_of_a_share_is_refused_at_once(
         LockClient.from_url("redis://unused").partition(**(good | arguments))
 
 
-async def test_share_without_names_cannot_be_entered(locks: LockClient) -> None:
+async def test_partitioner_without_items_cannot_be_entered(locks: LockClient) -> None:
     with pytest.raises(TypeError, match="only supports owner"):
         await locks.partition("bots").__aenter__()

@@ -67,7 +67,7 @@ async def enqueue_in_order(
 # Admission and fairness.
 
 
-async def test_readers_of_two_clients_share_and_a_writer_waits_for_all_of_them(
+async def test_readers_share_the_lock_and_writer_waits_for_all_of_them(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """The last reader's release hands the lock to the writer, which then excludes everyone else."""
@@ -94,7 +94,7 @@ async def test_readers_of_two_clients_share_and_a_writer_waits_for_all_of_them(
 
 @pytest.mark.parametrize("by_own_client", [True, False])
 @pytest.mark.realtime
-async def test_crowd_of_readers_enters_although_one_call_lets_in_a_part(
+async def test_many_waiting_readers_are_admitted_in_batches(
     redis: Redis,
     make_client: MakeClient,
     monkeypatch: pytest.MonkeyPatch,
@@ -115,7 +115,7 @@ async def test_crowd_of_readers_enters_although_one_call_lets_in_a_part(
         await lease.release()
 
 
-async def test_neighbouring_readers_of_any_client_enter_together(
+async def test_adjacent_readers_from_different_clients_are_admitted_together(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """One release admits three readers. The next writer, and the reader behind it, keep waiting."""
@@ -144,9 +144,7 @@ async def test_neighbouring_readers_of_any_client_enter_together(
     assert await leftover_keys(redis) == []
 
 
-async def test_reader_does_not_overtake_a_waiting_writer_nor_a_writer_readers(
-    redis: Redis, make_client: MakeClient
-) -> None:
+async def test_readers_do_not_starve_writers(redis: Redis, make_client: MakeClient) -> None:
     """Readers and writers share one queue, so a constant stream of readers cannot starve a writer."""
     ours, others = make_client(), make_client()
     entered = {"r": 0, "w": 0}
@@ -186,7 +184,7 @@ async def test_reader_does_not_overtake_a_waiting_writer_nor_a_writer_readers(
 
 
 @pytest.mark.realtime
-async def test_inspect_shows_every_holder_with_what_it_does(
+async def test_inspect_lists_every_holder_and_its_access_mode(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """The result includes each holder's TTL and fencing token, and the number of waiters."""
@@ -212,7 +210,7 @@ async def test_inspect_shows_every_holder_with_what_it_does(
 
 
 @pytest.mark.realtime
-async def test_every_key_of_shared_holders_has_a_ttl(redis: Redis, locks: LockClient) -> None:
+async def test_every_shared_lock_key_has_a_ttl(redis: Redis, locks: LockClient) -> None:
     """The lock key and the grants key last as long as the holder with the longest TTL."""
     async with locks.reader("x", ttl=60) as longest, locks.reader("x", ttl=30):
         (writing,) = await enqueue_in_order(redis, locks.writer("x").acquire())
@@ -228,7 +226,7 @@ async def test_every_key_of_shared_holders_has_a_ttl(redis: Redis, locks: LockCl
 
 
 @pytest.mark.realtime
-async def test_writer_that_downgrades_lets_in_the_readers_at_the_head(
+async def test_downgrade_admits_readers_at_the_head_of_the_queue(
     redis: Redis, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The lease keeps its fencing token, and the next writer waits for it as for any reader."""
@@ -259,7 +257,7 @@ async def test_writer_that_downgrades_lets_in_the_readers_at_the_head(
     assert await leftover_keys(redis) == []
 
 
-async def test_downgrade_of_what_is_no_writers_lease_is_refused(locks: LockClient) -> None:
+async def test_downgrade_requires_a_held_write_lock(locks: LockClient) -> None:
     for lock in (locks.reader("r"), locks.semaphore("s", permits=1), locks.lock("p")):
         async with lock as lease:
             with pytest.raises(RuntimeError, match="not a write lock"):
@@ -272,7 +270,7 @@ async def test_downgrade_of_what_is_no_writers_lease_is_refused(locks: LockClien
 
 @pytest.mark.parametrize("reason", [LostReason.DELETED, LostReason.STOLEN])
 @pytest.mark.realtime
-async def test_downgrade_of_a_lease_that_is_gone_raises_its_loss(
+async def test_downgrade_of_a_lost_lease_raises_lease_lost_error(
     redis: Redis, locks: LockClient, reason: LostReason
 ) -> None:
     lease = await locks.writer("x").acquire()
@@ -287,7 +285,7 @@ async def test_downgrade_of_a_lease_that_is_gone_raises_its_loss(
     await lease.release()
 
 
-async def test_downgrade_whose_reply_is_lost_is_asked_for_again(
+async def test_downgrade_is_retried_after_a_lost_reply(
     redis: Redis, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """Downgrading is idempotent, so the retry is safe."""
@@ -302,7 +300,7 @@ async def test_downgrade_whose_reply_is_lost_is_asked_for_again(
     assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
-async def test_downgrade_that_is_never_answered_raises_in_time(
+async def test_downgrade_times_out_if_the_server_does_not_respond(
     make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """The lease stays held, and the downgrade can be tried again."""
@@ -321,9 +319,7 @@ async def test_downgrade_that_is_never_answered_raises_in_time(
 # Self-deadlock detection.
 
 
-async def test_case_099_reader_that_would_become_the_writer_is_refused_with_the_reason(
-    redis: Redis, locks: LockClient
-) -> None:
+async def test_upgrading_a_read_lock_raises(redis: Redis, locks: LockClient) -> None:
     """The task would wait for itself. It keeps its read lock and is removed from the queue."""
     async with locks.reader("x") as lease:
         with pytest.raises(RuntimeError, match="a read lock cannot be upgraded"):
@@ -334,7 +330,7 @@ async def test_case_099_reader_that_would_become_the_writer_is_refused_with_the_
     assert await leftover_keys(redis) == []
 
 
-async def test_task_that_is_cancelled_while_it_leaves_the_queue_is_cancelled(
+async def test_cancellation_during_self_deadlock_cleanup_propagates(
     proxy: ChaosProxy, make_client: MakeClient, redis: Redis
 ) -> None:
     """The pending self-deadlock error must not replace the cancellation."""
@@ -353,7 +349,7 @@ async def test_task_that_is_cancelled_while_it_leaves_the_queue_is_cancelled(
     assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
-async def test_case_099_writer_that_asks_to_read_is_refused_and_told_of_downgrade(
+async def test_writer_acquiring_the_same_lock_again_raises(
     locks: LockClient,
 ) -> None:
     """The error suggests `downgrade()`, after which the task can acquire a read lock."""
@@ -367,7 +363,7 @@ async def test_case_099_writer_that_asks_to_read_is_refused_and_told_of_downgrad
             pass
 
 
-async def test_case_099_reader_that_reads_again_behind_a_waiting_writer_is_refused(
+async def test_second_read_lock_behind_a_waiting_writer_raises(
     redis: Redis, locks: LockClient
 ) -> None:
     """The writer waits for the first read lock, and the second would wait for the writer."""
@@ -383,7 +379,7 @@ async def test_case_099_reader_that_reads_again_behind_a_waiting_writer_is_refus
     assert await leftover_keys(redis) == []
 
 
-async def test_task_that_reads_one_name_may_wait_to_write_another(
+async def test_reader_may_wait_for_a_write_lock_with_another_name(
     redis: Redis, make_client: MakeClient
 ) -> None:
     ours, others = make_client(), make_client()
@@ -396,7 +392,7 @@ async def test_task_that_reads_one_name_may_wait_to_write_another(
     assert await leftover_keys(redis) == []
 
 
-async def test_writer_that_waits_for_a_reader_in_another_task_is_not_refused(
+async def test_writer_may_wait_for_a_reader_in_another_task(
     redis: Redis, locks: LockClient
 ) -> None:
     """The reader uses the same client, but this is not a self-deadlock."""
@@ -416,7 +412,7 @@ async def test_writer_that_waits_for_a_reader_in_another_task_is_not_refused(
 # Crashes, expiry and broken locks.
 
 
-async def test_crashed_reader_frees_only_itself(
+async def test_crashed_reader_expires_without_affecting_other_readers(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
     """The writer keeps waiting until the remaining reader has released the lock."""
@@ -433,7 +429,7 @@ async def test_crashed_reader_frees_only_itself(
 
 
 @pytest.mark.realtime
-async def test_holder_whose_time_is_over_is_not_shown(
+async def test_inspect_omits_expired_holders(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
     """The expired entry is still stored, because no script has removed it yet."""
@@ -450,7 +446,7 @@ async def _has_live_tokens(hand: SharedScriptDriver, tokens: list[str]) -> bool:
     return sorted(token for token, end_ms in lives.items() if end_ms > now_ms) == sorted(tokens)
 
 
-async def test_writer_enters_when_the_last_crashed_reader_has_ended(
+async def test_writer_acquires_when_the_last_crashed_reader_expires(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
     """Expiry sends no notification, so the first waiter polls when each holder is due to expire."""
@@ -461,7 +457,7 @@ async def test_writer_enters_when_the_last_crashed_reader_has_ended(
         assert_elapsed(began_at, 0.4)
 
 
-async def test_reader_whose_time_ran_out_cannot_extend_and_takes_nothing_away(
+async def test_expired_reader_cannot_extend_or_affect_other_readers(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
     late = await locks.reader("x", ttl=0.15, auto_extend=False).acquire()
@@ -476,7 +472,7 @@ async def test_reader_whose_time_ran_out_cannot_extend_and_takes_nothing_away(
         assert await lease.extend() > 20
 
 
-async def test_reader_is_extended_by_its_watchdog(
+async def test_watchdog_extends_every_reader(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
     async with locks.reader("x", ttl=0.3) as first, locks.reader("x", ttl=0.3) as second:
@@ -486,7 +482,7 @@ async def test_reader_is_extended_by_its_watchdog(
 
 
 @pytest.mark.realtime
-async def test_reader_deleted_behind_its_back_is_lost(redis: Redis, locks: LockClient) -> None:
+async def test_deleted_read_lock_is_reported_as_lost(redis: Redis, locks: LockClient) -> None:
     """The block is cancelled whether the lock key or the grants key is deleted."""
     for key in (KEY, f"{KEY}:grants"):
         with frequent_renewals(), pytest.raises(LeaseLostError) as error:
@@ -497,7 +493,7 @@ async def test_reader_deleted_behind_its_back_is_lost(redis: Redis, locks: LockC
 
 
 @pytest.mark.realtime
-async def test_reader_that_is_gone_beside_another_was_deleted_and_not_robbed(
+async def test_removed_reader_is_lost_as_deleted_while_others_hold(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """The release detects the loss. Other readers are legitimate, so the reason is not STOLEN."""
@@ -510,9 +506,7 @@ async def test_reader_that_is_gone_beside_another_was_deleted_and_not_robbed(
 
 
 @pytest.mark.realtime
-async def test_key_that_became_something_else_is_lost_as_stolen(
-    redis: Redis, locks: LockClient
-) -> None:
+async def test_overwritten_write_lock_is_lost_as_stolen(redis: Redis, locks: LockClient) -> None:
     with frequent_renewals(), pytest.raises(LeaseLostError) as error:
         async with locks.writer("x"):
             await redis.set(KEY, "something else", px=30_000)
@@ -521,7 +515,7 @@ async def test_key_that_became_something_else_is_lost_as_stolen(
 
 
 @pytest.mark.realtime
-async def test_break_lock_breaks_one_grant_or_all(redis: Redis, make_client: MakeClient) -> None:
+async def test_break_lock_breaks_one_lease_or_all(redis: Redis, make_client: MakeClient) -> None:
     """Breaking all leases admits the next waiter."""
     ours, others = make_client(), make_client()
     leases = [await ours.reader("x").acquire() for _ in range(3)]
@@ -541,7 +535,7 @@ async def test_break_lock_breaks_one_grant_or_all(redis: Redis, make_client: Mak
 # Lost and delayed requests, timeouts and cancellation.
 
 
-async def test_late_copy_of_a_readers_acquire_is_refused_by_its_tombstone(
+async def test_tombstone_rejects_a_delayed_read_lock_request(
     redis: Redis, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """The request is delayed, its connection is dropped, and it arrives after the cleanup."""
@@ -560,7 +554,7 @@ async def test_late_copy_of_a_readers_acquire_is_refused_by_its_tombstone(
     assert str(tombstone).startswith("!")
 
 
-async def test_hand_off_to_a_reader_that_is_gone_is_given_back(
+async def test_hand_off_to_a_departed_waiter_is_released(
     shared_driver: SharedScriptDriver, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """The first release got no reply, so the client releases again, using the shared lock script."""
@@ -588,7 +582,7 @@ async def test_hand_off_to_a_reader_that_is_gone_is_given_back(
     await asyncio.wait([waiter])
 
 
-async def test_wait_that_is_over_tells_who_holds_and_makes_room_for_those_behind(
+async def test_writer_timeout_reports_holder_and_admits_readers_behind_it(
     redis: Redis, make_client: MakeClient
 ) -> None:
     ours, others = make_client(label="ours"), make_client()
@@ -604,7 +598,9 @@ async def test_wait_that_is_over_tells_who_holds_and_makes_room_for_those_behind
     assert await leftover_keys(redis) == []
 
 
-async def test_downgrade_cancelled_anywhere_leaves_nothing(redis: Redis, locks: LockClient) -> None:
+async def test_downgrade_cancelled_at_any_step_leaves_no_state(
+    redis: Redis, locks: LockClient
+) -> None:
     async def use() -> None:
         async with locks.writer("x") as lease:
             await lease.downgrade()
@@ -620,7 +616,7 @@ async def test_downgrade_cancelled_anywhere_leaves_nothing(redis: Redis, locks: 
 
 
 @pytest.mark.realtime
-async def test_name_of_another_kind_is_refused_and_left_as_it_is(
+async def test_acquiring_a_name_held_by_another_lock_type_raises(
     redis: Redis, locks: LockClient
 ) -> None:
     """Check every pair of incompatible lock types, in both orders."""
@@ -644,7 +640,7 @@ async def test_name_of_another_kind_is_refused_and_left_as_it_is(
 
 
 @pytest.mark.realtime
-async def test_waiter_of_another_kind_on_a_free_name_is_not_overtaken(
+async def test_read_lock_raises_if_a_plain_lock_waiter_is_queued(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
     """The reader neither overtakes the queued plain lock waiter nor admits it as a shared holder."""
@@ -657,7 +653,7 @@ async def test_waiter_of_another_kind_on_a_free_name_is_not_overtaken(
 
 @pytest.mark.parametrize("token", [R1, W1, f"{CLIENT_1}:4s2"], ids=["reader", "writer", "permit"])
 @pytest.mark.realtime
-async def test_lock_on_a_free_name_for_which_a_sharer_waits_is_refused(
+async def test_plain_lock_raises_if_a_shared_lock_waiter_is_queued(
     shared_driver: SharedScriptDriver, locks: LockClient, token: str
 ) -> None:
     """The plain lock neither takes the name nor hands it off. The waiter can still acquire it."""
@@ -675,7 +671,7 @@ async def test_lock_on_a_free_name_for_which_a_sharer_waits_is_refused(
 
 
 @pytest.mark.realtime
-async def test_writer_is_alone(shared_driver: SharedScriptDriver) -> None:
+async def test_writer_is_always_the_only_holder(shared_driver: SharedScriptDriver) -> None:
     await shared_driver.acquire_all(R1)
     await shared_driver.enqueue(W1)
     await shared_driver.release(R1)
@@ -685,7 +681,7 @@ async def test_writer_is_alone(shared_driver: SharedScriptDriver) -> None:
 
 
 @pytest.mark.realtime
-async def test_only_the_head_enters(shared_driver: SharedScriptDriver) -> None:
+async def test_only_the_head_of_the_queue_is_admitted(shared_driver: SharedScriptDriver) -> None:
     """The second reader is compatible with the holder, but a writer is queued ahead of it."""
     await shared_driver.acquire_all(R1)
     await shared_driver.enqueue(W1, R2)
@@ -696,7 +692,7 @@ async def test_only_the_head_enters(shared_driver: SharedScriptDriver) -> None:
 
 
 @pytest.mark.realtime
-async def test_neighbours_enter_together(shared_driver: SharedScriptDriver) -> None:
+async def test_adjacent_readers_are_admitted_together(shared_driver: SharedScriptDriver) -> None:
     """Either a release or another waiter's poll can admit the readers."""
     for by_release in (True, False):
         await shared_driver.redis.flushall()
@@ -712,7 +708,7 @@ async def test_neighbours_enter_together(shared_driver: SharedScriptDriver) -> N
 
 
 @pytest.mark.realtime
-async def test_ended_holder_is_none(shared_driver: SharedScriptDriver) -> None:
+async def test_expired_holder_does_not_count(shared_driver: SharedScriptDriver) -> None:
     """An expired holder blocks no one and cannot extend, and its grant is removed."""
     (token,) = await shared_driver.acquire_all(W1)
     await shared_driver.expire_holders(W1)
@@ -724,7 +720,7 @@ async def test_ended_holder_is_none(shared_driver: SharedScriptDriver) -> None:
 
 
 @pytest.mark.realtime
-async def test_grant_asked_for_again_is_the_same(shared_driver: SharedScriptDriver) -> None:
+async def test_repeated_acquire_returns_the_same_grant(shared_driver: SharedScriptDriver) -> None:
     """A retry returns the same fencing token, even with waiters, unless the lease has expired."""
     (token,) = await shared_driver.acquire_all(W1)
     await shared_driver.enqueue(R1)
@@ -738,7 +734,7 @@ async def test_grant_asked_for_again_is_the_same(shared_driver: SharedScriptDriv
 
 
 @pytest.mark.realtime
-async def test_extension_is_of_that_grant(shared_driver: SharedScriptDriver) -> None:
+async def test_extend_requires_a_matching_grant(shared_driver: SharedScriptDriver) -> None:
     """Both the owner token and the fencing token must match, and a missing grant is not recreated."""
     (token,) = await shared_driver.acquire_all(R1)
     assert await shared_driver.extend(R1, token - 1) is None
@@ -750,7 +746,7 @@ async def test_extension_is_of_that_grant(shared_driver: SharedScriptDriver) -> 
 
 
 @pytest.mark.realtime
-async def test_release_removes_one(shared_driver: SharedScriptDriver) -> None:
+async def test_release_removes_only_its_own_holder(shared_driver: SharedScriptDriver) -> None:
     """This holds with and without waiters, and a repeated release has no effect."""
     await shared_driver.acquire_all(R1, R2, R3)
     assert await shared_driver.release(R1) == (True, [])
@@ -762,7 +758,7 @@ async def test_release_removes_one(shared_driver: SharedScriptDriver) -> None:
 
 
 @pytest.mark.realtime
-async def test_evicted_lock_leaves_no_grant(shared_driver: SharedScriptDriver) -> None:
+async def test_grants_of_an_evicted_lock_are_removed(shared_driver: SharedScriptDriver) -> None:
     """Both an acquisition and a release remove the stale grants."""
     await shared_driver.acquire_all(R1)
     await shared_driver.redis.delete(shared_driver.keys.lock)
@@ -775,7 +771,7 @@ async def test_evicted_lock_leaves_no_grant(shared_driver: SharedScriptDriver) -
 
 
 @pytest.mark.realtime
-async def test_places_are_by_arrival(shared_driver: SharedScriptDriver) -> None:
+async def test_queue_is_ordered_by_arrival(shared_driver: SharedScriptDriver) -> None:
     """Polling keeps a waiter's position, and new waiters go last even if the clock was set back."""
     await shared_driver.acquire_all(W1)
     await shared_driver.redis.zadd(shared_driver.keys.queue, {R1: 2**52})
@@ -786,7 +782,9 @@ async def test_places_are_by_arrival(shared_driver: SharedScriptDriver) -> None:
 
 
 @pytest.mark.realtime
-async def test_waiter_that_polls_lives(shared_driver: SharedScriptDriver) -> None:
+async def test_overdue_waiter_keeps_its_position_when_it_polls(
+    shared_driver: SharedScriptDriver,
+) -> None:
     await shared_driver.acquire_all(W1)
     await shared_driver.enqueue(R1, R2)
     await shared_driver.expire_waiters(R1)
@@ -795,7 +793,7 @@ async def test_waiter_that_polls_lives(shared_driver: SharedScriptDriver) -> Non
 
 
 @pytest.mark.realtime
-async def test_downgrade_of_no_holder_makes_none(shared_driver: SharedScriptDriver) -> None:
+async def test_downgrade_by_a_non_holder_grants_nothing(shared_driver: SharedScriptDriver) -> None:
     """Check a waiting writer, a writer whose grant was evicted and an expired writer."""
     await shared_driver.acquire_all(W1)
     await shared_driver.enqueue(W2)
@@ -810,7 +808,7 @@ async def test_downgrade_of_no_holder_makes_none(shared_driver: SharedScriptDriv
 
 
 @pytest.mark.realtime
-async def test_dead_head_keeps_nobody_out(shared_driver: SharedScriptDriver) -> None:
+async def test_dead_waiter_does_not_block_the_queue(shared_driver: SharedScriptDriver) -> None:
     """Both a poll and a release skip a first waiter that has stopped polling."""
     for by_release in (True, False):
         await shared_driver.redis.flushall()
@@ -845,7 +843,7 @@ async def test_holder_that_is_queued_is_not_granted_again(
 
 
 @pytest.mark.realtime
-async def test_lives_are_never_shortened(shared_driver: SharedScriptDriver) -> None:
+async def test_ttls_are_never_shortened(shared_driver: SharedScriptDriver) -> None:
     """A shorter TTL reduces neither the TTL of the keys nor that of an existing holder."""
     (token,) = await shared_driver.acquire_all(R1, ttl_ms=600_000)
     await shared_driver.acquire_all(R2, ttl_ms=30_000)
@@ -860,7 +858,7 @@ async def test_lives_are_never_shortened(shared_driver: SharedScriptDriver) -> N
 
 
 @pytest.mark.realtime
-async def test_lives_grow_with_the_longest(shared_driver: SharedScriptDriver) -> None:
+async def test_key_ttls_grow_to_the_longest_holder_ttl(shared_driver: SharedScriptDriver) -> None:
     await shared_driver.acquire_all(R1, ttl_ms=30_000)
     await shared_driver.acquire_all(R2, ttl_ms=600_000)
     state = await shared_driver.state()
@@ -868,7 +866,7 @@ async def test_lives_grow_with_the_longest(shared_driver: SharedScriptDriver) ->
 
 
 @pytest.mark.realtime
-async def test_fencing_tokens_grow(shared_driver: SharedScriptDriver) -> None:
+async def test_fencing_tokens_increase_in_grant_order(shared_driver: SharedScriptDriver) -> None:
     """This includes readers admitted together, and a counter that is ahead of the clock."""
     await shared_driver.redis.set(shared_driver.keys.fence, 2**52, ex=86_400)
     (first,) = await shared_driver.acquire_all(W1)
@@ -886,7 +884,7 @@ async def test_fencing_tokens_grow(shared_driver: SharedScriptDriver) -> None:
 
 
 @pytest.mark.realtime
-async def test_downgrade_marks_until_release(shared_driver: SharedScriptDriver) -> None:
+async def test_downgrade_lasts_until_release(shared_driver: SharedScriptDriver) -> None:
     """Readers can join a downgraded writer, and its release removes the downgrade marker."""
     await shared_driver.acquire_all(W1)
     await shared_driver.release(W1, mode="r")
@@ -896,7 +894,7 @@ async def test_downgrade_marks_until_release(shared_driver: SharedScriptDriver) 
 
 
 @pytest.mark.realtime
-async def test_grant_lives_as_long_as_its_waiter(shared_driver: SharedScriptDriver) -> None:
+async def test_hand_off_expires_at_the_waiter_deadline(shared_driver: SharedScriptDriver) -> None:
     """A waiter that is admitted by another client may be dead, so it does not get its full TTL."""
     await shared_driver.acquire_all(W1)
     await shared_driver.acquire(R1, waiter_ttl_ms=5_000)
@@ -949,7 +947,7 @@ async def test_readers_and_writers_on_a_quorum_exclude_each_other(fencing: bool)
 
 
 @pytest.mark.deep
-async def test_quorum_of_readers_and_writers_never_has_both_inside() -> None:
+async def test_writer_on_a_quorum_is_exclusive_under_contention() -> None:
     """Readers and writers compete by polling, because a quorum has no queue."""
     inside: list[str] = []
     seen = {"r": 0, "w": 0}
@@ -978,7 +976,7 @@ async def test_quorum_of_readers_and_writers_never_has_both_inside() -> None:
 
 
 @pytest.mark.parametrize("make", [LockClient.reader, LockClient.writer])
-async def test_options_of_reader_and_writer_are_those_of_a_lock(
+async def test_reader_and_writer_validate_options_like_a_plain_lock(
     locks: LockClient, make: Callable[..., Lock]
 ) -> None:
     for name, bad in (
@@ -1002,7 +1000,9 @@ async def test_options_of_reader_and_writer_are_those_of_a_lock(
     ("tail", "access", "limit"),
     [("", None, 1), ("r", "reading", 1), ("w", "writing", 1), ("s12", "permit", 12)],
 )
-def test_owner_token_tells_what_it_asks_for(tail: str, access: str | None, limit: int) -> None:
+def test_owner_token_suffix_encodes_access_mode_and_limit(
+    tail: str, access: str | None, limit: int
+) -> None:
     """Only the suffix counts, even if the client's label contains the same letters."""
     token = _tokens.format_owner_token(_tokens.format_holder("srw-s7", "0" * 32), 45) + tail
     assert _tokens.parse_access(token) == access

@@ -43,7 +43,7 @@ def short(locks: LockClient) -> Lock:
 
 
 @pytest.mark.realtime
-async def test_task_that_enters_again_gets_the_same_lease_without_a_call(
+async def test_reentering_returns_the_same_lease_without_a_request(
     locks: LockClient, again: Lock, redis: Redis
 ) -> None:
     """This applies to every way of acquiring, and to any reentrant lock with the same name."""
@@ -66,7 +66,7 @@ async def test_task_that_enters_again_gets_the_same_lease_without_a_call(
     assert await is_clean(redis)
 
 
-async def test_last_release_of_as_many_as_acquired_frees(again: Lock, redis: Redis) -> None:
+async def test_lock_is_freed_by_the_last_matching_release(again: Lock, redis: Redis) -> None:
     """Each release undoes one acquisition, and an extra release has no effect."""
     lease = await again.acquire()
     assert await again.acquire() is lease
@@ -81,7 +81,7 @@ async def test_last_release_of_as_many_as_acquired_frees(again: Lock, redis: Red
         assert later.fencing_token > lease.fencing_token
 
 
-async def test_release_within_a_block_is_not_undone_again(again: Lock, redis: Redis) -> None:
+async def test_block_exit_does_not_repeat_an_explicit_release(again: Lock, redis: Redis) -> None:
     """An explicit release undoes the innermost block's acquisition, as with a plain lease."""
     async with again as lease:
         async with again:
@@ -96,7 +96,7 @@ async def test_release_within_a_block_is_not_undone_again(again: Lock, redis: Re
     assert await is_clean(redis)
 
 
-async def test_block_whose_inner_acquisition_is_kept_stays(again: Lock, redis: Redis) -> None:
+async def test_unreleased_inner_acquisition_outlives_the_block(again: Lock, redis: Redis) -> None:
     """Only the number of unreleased acquisitions matters, not their order."""
     async with again:
         kept = await again.acquire()
@@ -109,7 +109,7 @@ async def test_block_whose_inner_acquisition_is_kept_stays(again: Lock, redis: R
     assert kept.state == "released"
 
 
-async def test_release_for_good_ends_nested_blocks_quietly(again: Lock, redis: Redis) -> None:
+async def test_nested_blocks_exit_cleanly_after_a_full_release(again: Lock, redis: Redis) -> None:
     async with again as lease, again:
         assert await lease.release() is False
         assert await lease.release() is True
@@ -118,7 +118,7 @@ async def test_release_for_good_ends_nested_blocks_quietly(again: Lock, redis: R
             lease.check()
 
 
-async def test_other_task_and_child_task_wait_their_turn(again: Lock, redis: Redis) -> None:
+async def test_child_tasks_wait_for_the_lock(again: Lock, redis: Redis) -> None:
     """Only the holding task can reenter. The tasks that it starts cannot."""
     order: list[str] = []
 
@@ -137,7 +137,7 @@ async def test_other_task_and_child_task_wait_their_turn(again: Lock, redis: Red
     assert await is_clean(redis)
 
 
-async def test_decorated_function_that_calls_itself_runs(locks: LockClient, redis: Redis) -> None:
+async def test_reentrant_locked_function_can_recurse(locks: LockClient, redis: Redis) -> None:
 
     @locks.locked("n", reentrant=True)
     async def countdown(n: int) -> int:
@@ -150,7 +150,9 @@ async def test_decorated_function_that_calls_itself_runs(locks: LockClient, redi
 # Lease loss, errors and cancellation.
 
 
-async def test_lost_lease_cancels_once_and_ends_every_block(short: Lock, redis: Redis) -> None:
+async def test_lease_loss_cancels_once_and_raises_from_every_block(
+    short: Lock, redis: Redis
+) -> None:
     """The inner block raises. If that error is caught, the outer block raises again on exit."""
     cancels = 0
     told: list[LostReason] = []
@@ -176,7 +178,9 @@ async def test_lost_lease_cancels_once_and_ends_every_block(short: Lock, redis: 
     assert outer.value.reason is LostReason.DELETED
 
 
-async def test_lost_lease_without_a_block_is_in_nobodys_way(short: Lock, redis: Redis) -> None:
+async def test_acquire_after_a_loss_outside_a_block_returns_a_new_lease(
+    short: Lock, redis: Redis
+) -> None:
     first = await short.acquire()
     await redis.delete(KEY)
     assert await first.wait_lost() is LostReason.DELETED
@@ -186,7 +190,7 @@ async def test_lost_lease_without_a_block_is_in_nobodys_way(short: Lock, redis: 
     await first.release()
 
 
-async def test_lost_lease_entered_again_raises_rather_than_waits(again: Lock, redis: Redis) -> None:
+async def test_reentering_a_lost_lease_raises(again: Lock, redis: Redis) -> None:
     """A new lease would hide the loss from the enclosing block. Other tasks can still acquire."""
 
     async def enter() -> None:
@@ -224,7 +228,7 @@ async def test_error_in_the_inner_block_keeps_the_lock(again: Lock, redis: Redis
 # Closing and garbage collection.
 
 
-async def test_close_waits_for_the_outermost_block(make_client: MakeClient, redis: Redis) -> None:
+async def test_aclose_waits_for_the_outermost_block(make_client: MakeClient, redis: Redis) -> None:
     """The lock is released when the outer block exits, not when the inner block does."""
     locks = make_client()
     again = locks.lock("n", reentrant=True)
@@ -251,7 +255,9 @@ async def test_close_waits_for_the_outermost_block(make_client: MakeClient, redi
     assert clean == [False, True]
 
 
-async def test_close_releases_what_is_acquired_twice(make_client: MakeClient, redis: Redis) -> None:
+async def test_aclose_releases_a_lock_that_was_acquired_twice(
+    make_client: MakeClient, redis: Redis
+) -> None:
     locks = make_client()
     again = locks.lock("n", reentrant=True)
     lease = await again.acquire()
@@ -263,7 +269,7 @@ async def test_close_releases_what_is_acquired_twice(make_client: MakeClient, re
     assert await is_clean(redis)
 
 
-async def test_lease_thrown_away_may_be_acquired_anew(again: Lock, redis: Redis) -> None:
+async def test_garbage_collected_lease_is_not_reentered(again: Lock, redis: Redis) -> None:
     """The registry of reentrant leases must not keep a lease alive."""
     held = {await again.acquire(), await again.acquire()}
     assert len(held) == 1
@@ -276,7 +282,7 @@ async def test_lease_thrown_away_may_be_acquired_anew(again: Lock, redis: Redis)
         assert anew.is_held
 
 
-async def test_nested_blocks_of_a_generator_release_at_its_end(again: Lock, redis: Redis) -> None:
+async def test_nested_blocks_in_a_generator_release_when_it_ends(again: Lock, redis: Redis) -> None:
     """The generator either finishes in another task, as async fixtures do, or is closed."""
 
     async def generator() -> AsyncGenerator[Lease]:
@@ -296,7 +302,9 @@ async def test_nested_blocks_of_a_generator_release_at_its_end(again: Lock, redi
     assert await is_clean(redis)
 
 
-async def test_coroutine_destroyed_in_nested_blocks_is_released(again: Lock, redis: Redis) -> None:
+async def test_closing_a_coroutine_in_nested_blocks_releases_the_lock(
+    again: Lock, redis: Redis
+) -> None:
     """A closed coroutine cannot await, so the lock is released in the background."""
 
     async def work() -> None:
@@ -314,7 +322,7 @@ async def test_coroutine_destroyed_in_nested_blocks_is_released(again: Lock, red
 
 @pytest.mark.parametrize("is_same", [True, False], ids=["same object", "second object"])
 @pytest.mark.parametrize("retry", [None, Backoff()], ids=["hand-off", "polling"])
-async def test_plain_lock_entered_again_without_an_end_is_refused_at_once(
+async def test_reentering_a_plain_lock_without_timeout_raises(
     locks: LockClient, redis: Redis, retry: Backoff | None, *, is_same: bool
 ) -> None:
     """The error suggests `reentrant=True`. The lease stays held, and no waiter remains queued."""
@@ -347,7 +355,7 @@ async def test_reentrant_and_plain_locks_exclude_each_other(locks: LockClient, a
     [({}, 0.05), ({}, 0), ({"auto_extend": False}, 0.05), ({"max_hold": 60}, 0.05)],
     ids=["finite", "one request", "it ends by itself", "it ends by max_hold"],
 )
-async def test_wait_for_oneself_that_has_an_end_is_an_ordinary_timeout(
+async def test_reentering_a_plain_lock_with_timeout_raises_lock_timeout(
     locks: LockClient, outer: dict[str, Any], wait_timeout: float
 ) -> None:
     """The wait cannot hang, so it is not reported as a deadlock."""
@@ -357,7 +365,7 @@ async def test_wait_for_oneself_that_has_an_end_is_an_ordinary_timeout(
 
 
 @pytest.mark.parametrize("outer", [{"auto_extend": False, "ttl": 0.2}, {"max_hold": 0.3}])
-async def test_wait_for_oneself_that_ends_with_the_lease_is_granted(
+async def test_task_may_wait_for_its_own_expiring_lease(
     make_client: MakeClient, outer: dict[str, Any]
 ) -> None:
     """The wait has no timeout, but it ends when the outer lease expires."""
@@ -367,7 +375,9 @@ async def test_wait_for_oneself_that_ends_with_the_lease_is_granted(
             await (await locks.lock("n", ttl=0.2).acquire(wait_timeout=None)).release()
 
 
-async def test_task_that_waits_for_another_is_not_refused(locks: LockClient, redis: Redis) -> None:
+async def test_waiting_for_another_task_is_not_a_self_deadlock(
+    locks: LockClient, redis: Redis
+) -> None:
     """A lease acquired without a block is not tied to a task, because any task may release it."""
     lease = await locks.lock("n").acquire()
     waiting = asyncio.create_task(locks.lock("n").acquire())
@@ -382,7 +392,7 @@ async def test_task_that_waits_for_another_is_not_refused(locks: LockClient, red
     await (await third).release()
 
 
-async def test_plain_lock_entered_again_on_a_quorum_is_refused() -> None:
+async def test_reentering_a_plain_lock_on_a_quorum_raises() -> None:
     locks = LockClient.quorum([f"memory://again{n}" for n in range(3)])
     async with locks:
         async with locks.lock("n"):
@@ -393,7 +403,7 @@ async def test_plain_lock_entered_again_on_a_quorum_is_refused() -> None:
 
 
 @pytest.mark.parametrize("value", [1, None, "yes"])
-def test_reentrant_that_is_no_bool_is_refused(locks: LockClient, value: Any) -> None:
+def test_reentrant_must_be_a_bool(locks: LockClient, value: Any) -> None:
     with pytest.raises(TypeError, match="reentrant must be True or False"):
         locks.lock("n", reentrant=value)
 
@@ -407,7 +417,7 @@ def test_reentrant_that_is_no_bool_is_refused(locks: LockClient, value: Any) -> 
         ("permit of one", "it holds all the permits"),
     ],
 )
-async def test_case_099_task_that_would_wait_for_itself_is_told_so_by_every_kind(
+async def test_self_deadlock_is_detected_for_every_lock_type(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis, kind: str, told: str, *, is_same: bool
 ) -> None:
     """The task has left the queue when the error is raised, and it keeps its first lease."""

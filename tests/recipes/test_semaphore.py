@@ -30,7 +30,7 @@ TASKS = 1000
 
 
 @pytest.mark.deep
-async def test_thousand_tasks_with_ten_permits_are_never_more_than_ten_inside(
+async def test_thousand_tasks_never_exceed_ten_permits(
     redis: Redis, make_client: MakeClient, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Tasks get equal turns, and a cycle takes about three calls: enqueue, confirm and release."""
@@ -77,7 +77,7 @@ async def test_thousand_tasks_with_ten_permits_are_never_more_than_ten_inside(
 
 
 @pytest.mark.deep
-async def test_cycle_of_short_waits_costs_little_more_than_three_calls(
+async def test_short_waits_take_about_three_calls_per_cycle(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """With forty tasks on two clients, no wait is long enough to require a poll."""
@@ -97,7 +97,7 @@ async def test_cycle_of_short_waits_costs_little_more_than_three_calls(
     assert (await traffic.count_command_calls(redis, "evalsha") - calls) / cycles <= 3.3
 
 
-async def test_permits_are_given_by_arrival_and_as_many_as_there_is_room_for(
+async def test_free_permits_are_granted_in_arrival_order(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """With three holders and four waiters, two releases wake exactly the first two waiters."""
@@ -127,7 +127,7 @@ async def test_permits_are_given_by_arrival_and_as_many_as_there_is_room_for(
     assert await leftover_keys(redis) == []
 
 
-async def test_permit_of_a_crashed_holder_comes_back_by_its_ttl(
+async def test_crashed_holders_permit_is_freed_after_ttl(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
     """The other holder keeps its permit."""
@@ -142,7 +142,7 @@ async def test_permit_of_a_crashed_holder_comes_back_by_its_ttl(
     assert await leftover_keys(shared_driver.redis) == []
 
 
-async def test_two_deployments_with_different_permits_let_in_the_smaller_number(
+async def test_clients_with_different_permits_use_the_smaller_limit(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """A holder with `permits=2` limits the semaphore to two holders for as long as it holds."""
@@ -167,7 +167,7 @@ async def test_two_deployments_with_different_permits_let_in_the_smaller_number(
     assert await leftover_keys(redis) == []
 
 
-async def test_task_with_every_permit_that_asks_for_one_more_is_refused(
+async def test_task_holding_all_permits_cannot_wait_for_another(
     locks: LockClient,
 ) -> None:
     """A task may wait for another permit only if a different task holds at least one."""
@@ -183,7 +183,7 @@ async def test_task_with_every_permit_that_asks_for_one_more_is_refused(
             pass
 
 
-async def test_permit_is_extended_and_lost_by_itself(redis: Redis, locks: LockClient) -> None:
+async def test_permits_are_extended_and_lost_independently(redis: Redis, locks: LockClient) -> None:
     lock = locks.semaphore("x", permits=2, ttl=0.4)
     async with lock as kept:
         with pytest.raises(LeaseLostError) as error:
@@ -196,7 +196,7 @@ async def test_permit_is_extended_and_lost_by_itself(redis: Redis, locks: LockCl
     assert await leftover_keys(redis) == []
 
 
-async def test_permits_that_are_no_number_of_permits_are_refused(locks: LockClient) -> None:
+async def test_invalid_permit_count_is_rejected(locks: LockClient) -> None:
     allowed = "permits must be an int from 1 to 1000000000"
     for permits in (0, -1, 10**9 + 1):
         with pytest.raises(ValueError, match=allowed):
@@ -209,7 +209,7 @@ async def test_permits_that_are_no_number_of_permits_are_refused(locks: LockClie
         assert lock.permits == 10**9
 
 
-async def test_semaphore_over_a_quorum_is_refused_with_the_reason() -> None:
+async def test_semaphore_is_not_supported_on_a_quorum() -> None:
     """A semaphore on a quorum could admit more holders than it has permits."""
     async with LockClient.quorum([f"memory://node{n}" for n in range(3)]) as locks:
         with pytest.raises(ValueError, match="unsafe on a quorum"):
@@ -225,7 +225,7 @@ def make_permit_token(client: str, number: int, permits: int) -> str:
 
 
 @pytest.mark.realtime
-async def test_no_more_than_permits(shared_driver: SharedScriptDriver) -> None:
+async def test_scripts_never_exceed_the_permit_limit(shared_driver: SharedScriptDriver) -> None:
     """The limit applies both to direct acquisitions and to waiters admitted from the queue."""
     await shared_driver.acquire_all(
         make_permit_token(CLIENT_1, 1, 2), make_permit_token(CLIENT_2, 1, 2)
@@ -246,7 +246,7 @@ async def test_no_more_than_permits(shared_driver: SharedScriptDriver) -> None:
 
 
 @pytest.mark.realtime
-async def test_smallest_number_counts(shared_driver: SharedScriptDriver) -> None:
+async def test_scripts_apply_the_smallest_permit_limit(shared_driver: SharedScriptDriver) -> None:
     """The limit is the minimum over the new contender and all holders, not just the first."""
     await shared_driver.acquire_all(make_permit_token(CLIENT_1, 1, 3), ttl_ms=30_000)
     await shared_driver.acquire_all(make_permit_token(CLIENT_2, 1, 2), ttl_ms=60_000)
@@ -259,7 +259,7 @@ async def test_smallest_number_counts(shared_driver: SharedScriptDriver) -> None
 
 
 @pytest.mark.realtime
-async def test_room_is_filled(shared_driver: SharedScriptDriver) -> None:
+async def test_release_grants_all_free_permits(shared_driver: SharedScriptDriver) -> None:
     """Two permits expire while three clients wait. The next release, by any client, admits two."""
     await shared_driver.acquire_all(
         *(make_permit_token(CLIENT_1, number, 3) for number in (1, 2, 3))

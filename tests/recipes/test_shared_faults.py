@@ -38,7 +38,7 @@ KEY = "aiodlock:{x}"
 
 @pytest.mark.parametrize("tail", ["r", "w", "s2"])
 @pytest.mark.realtime
-async def test_lock_that_is_refused_hands_a_free_name_to_nobody_who_would_share_it(
+async def test_rejected_plain_lock_does_not_hand_off_to_a_shared_lock_waiter(
     shared_driver: SharedScriptDriver, locks: LockClient, tail: str
 ) -> None:
     """Neither the attempt nor its cleanup writes the lock key, so the waiter can still acquire it."""
@@ -57,7 +57,7 @@ async def test_lock_that_is_refused_hands_a_free_name_to_nobody_who_would_share_
 
 
 @pytest.mark.realtime
-async def test_dead_waiter_of_another_kind_keeps_nobody_out(
+async def test_dead_waiter_of_another_lock_type_is_ignored(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
     await shared_driver.redis.zadd(shared_driver.keys.queue, {f"{CLIENT_2}:7": 5})
@@ -73,7 +73,7 @@ async def test_dead_waiter_of_another_kind_keeps_nobody_out(
     [LockClient.reader, LockClient.writer, functools.partial(LockClient.semaphore, permits=2)],
 )
 @pytest.mark.realtime
-async def test_sorted_set_of_a_stranger_is_refused_and_left_as_it_is(
+async def test_unrelated_sorted_set_is_rejected_and_not_modified(
     redis: Redis, locks: LockClient, make: Callable[..., Lock]
 ) -> None:
     """The application's scores could be mistaken for expiry times in the past."""
@@ -91,7 +91,7 @@ async def test_sorted_set_of_a_stranger_is_refused_and_left_as_it_is(
 # Self-deadlock detection.
 
 
-async def test_reader_whose_lease_is_lost_may_wait_for_the_writer(
+async def test_reader_with_a_lost_lease_may_wait_for_the_write_lock(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """The task no longer holds the lock, so it is waiting only for other holders."""
@@ -114,7 +114,7 @@ async def _release_after_waiter_queues(redis: Redis, lease: Lease) -> None:
 
 
 @pytest.mark.parametrize("options", [{"auto_extend": False}, {"max_hold": 0.4}])
-async def test_wait_for_an_own_share_that_ends_by_itself_is_granted(
+async def test_task_may_wait_for_its_own_expiring_read_lock(
     locks: LockClient, options: dict[str, float]
 ) -> None:
     """The read lock expires after its TTL or `max_hold`, so the wait is not a deadlock."""
@@ -128,7 +128,7 @@ async def test_wait_for_an_own_share_that_ends_by_itself_is_granted(
     ("held", "asked", "is_refused"),
     [([1], 2, True), ([3, 3, 5], 5, True), ([3], 5, False), ([2, 2], 5, True)],
 )
-async def test_task_whose_own_permits_leave_no_room_is_told(
+async def test_semaphore_self_deadlock_uses_the_smallest_limit(
     make_client: MakeClient, held: list[int], asked: int, is_refused: bool
 ) -> None:
     """The limit is the smallest `permits` value among the held permits and the new request."""
@@ -145,7 +145,7 @@ async def test_task_whose_own_permits_leave_no_room_is_told(
         await lease.__aexit__(None, None, None)
 
 
-async def test_downgraded_writer_that_reads_again_behind_a_writer_is_told_as_a_reader(
+async def test_downgraded_writer_gets_the_reader_self_deadlock_error(
     redis: Redis, locks: LockClient, make_client: MakeClient
 ) -> None:
     """The task is now a reader, so the error must not suggest `downgrade()`."""
@@ -162,7 +162,7 @@ async def test_downgraded_writer_that_reads_again_behind_a_writer_is_told_as_a_r
 
 
 @pytest.mark.realtime
-async def test_server_without_memory_for_more_extends_what_several_hold() -> None:
+async def test_shared_locks_can_be_extended_when_server_is_out_of_memory() -> None:
     """Extending and releasing add no data, so they work as they do for a plain lock."""
     async with (
         lock_server() as server,
@@ -181,7 +181,7 @@ async def test_server_without_memory_for_more_extends_what_several_hold() -> Non
 
 
 @pytest.mark.parametrize("kind", ["lock", "reader"])
-async def test_release_that_gets_the_reply_of_an_acquire_ends_in_time(
+async def test_release_that_receives_an_acquire_reply_does_not_hang(
     make_client: MakeClient, proxy: ChaosProxy, kind: str
 ) -> None:
     """The release's reply is dropped, so each later reply is matched with the previous request."""
@@ -210,7 +210,9 @@ async def three(virtual_loop: VirtualLoop) -> AsyncIterator[QuorumNodes]:
         yield nodes
 
 
-async def test_downgraded_writer_is_healed_beside_a_reader(three: QuorumNodes) -> None:
+async def test_downgraded_writer_is_restored_on_a_node_that_has_a_reader(
+    three: QuorumNodes,
+) -> None:
     """The lease is restored on a recovered node as a read lock, so it survives the next failure."""
     async with (
         three.open_client(ttl=1.0, request_timeout=0.6) as ours,
@@ -235,7 +237,7 @@ async def _has_holder_count(nodes: QuorumNodes, index: int, count: int) -> bool:
     return int(await nodes.admins[index].zcard(KEY)) == count
 
 
-async def test_downgrade_over_a_quorum_is_asked_for_again(three: QuorumNodes) -> None:
+async def test_downgrade_on_a_quorum_is_retried_after_a_lost_reply(three: QuorumNodes) -> None:
     """One node is unresponsive, and another node's connection drops before its reply arrives."""
     async with three.open_client(ttl=5) as locks:
         await quorum_servers.warm_up(locks)
