@@ -192,7 +192,7 @@ async def try_acquire_does_not_wait_or_queue(harness: BackendHarness) -> None:
 @contract_case
 @without_polling
 async def try_acquire_does_not_overtake_waiter(harness: BackendHarness) -> None:
-    """`try_acquire()` on a free lock with a waiter returns None and hands the lock to the waiter."""
+    """If the lock is free but has a waiter, `try_acquire()` hands it to that waiter."""
     client, other_client = await new_client_pair(harness)
     holder = await client.lock("a", ttl=30).acquire(wait_timeout=5)
     waiting = asyncio.create_task(other_client.lock("a").acquire())
@@ -444,7 +444,7 @@ async def polling_waiters_keep_fifo_order(harness: BackendHarness) -> None:
 
 @contract_case
 async def expiry_frees_lock_and_notifies_holder(harness: BackendHarness) -> None:
-    """Without a watchdog, the lease is lost as EXPIRED, and the first waiter takes over promptly."""
+    """Without a watchdog, the lease is lost as EXPIRED, and the first waiter takes over."""
     client, other_client = await new_client_pair(harness)
     started_at = time.monotonic()
     lease = await client.lock("a", ttl=TTL_S, auto_extend=False).acquire(wait_timeout=5)
@@ -505,9 +505,7 @@ async def lease_expires_on_client_before_server(harness: BackendHarness) -> None
 
 @contract_case
 async def server_clock_jump_does_not_lengthen_lease(harness: BackendHarness) -> None:
-    """If the server's clock is set back, the client neither trusts the longer TTL nor extends
-    later.
-    """
+    """The client ignores the extra TTL that results from setting the server's clock back."""
     locks = await harness.new_client()
     with frequent_renewals(), pytest.raises(LeaseLostError):
         async with locks.lock("a").acquire(wait_timeout=5) as lease:
@@ -624,7 +622,7 @@ async def watchdog_extends_leases_and_detects_deletion(harness: BackendHarness) 
 
 @contract_case
 async def stolen_lock_is_reported_and_not_released(harness: BackendHarness) -> None:
-    """An overwritten lock is lost as STOLEN, and leaving the block does not delete the new value."""
+    """An overwritten lock is lost as STOLEN, and the release keeps the new value."""
     locks = await harness.new_client()
     started_at = time.monotonic()
     with frequent_renewals(), pytest.raises(LeaseLostError) as lost:
@@ -842,7 +840,7 @@ async def aclose_removes_waiters_before_releasing(harness: BackendHarness) -> No
 
 @contract_case
 async def aclose_cancels_block_and_waits_for_it(harness: BackendHarness) -> None:
-    """The block is cancelled with CLOSED, and the lock stays held until its cleanup has finished."""
+    """The block is cancelled with CLOSED, and the lock stays held during its cleanup."""
     closing, other_client = await new_client_pair(harness)
     entered = asyncio.Event()
     seen: list[object] = []
@@ -938,7 +936,7 @@ async def hold_at_least_delays_next_acquisition(harness: BackendHarness) -> None
 
 @contract_case
 async def ticket_transfers_lease_to_other_client(harness: BackendHarness) -> None:
-    """The lock is never free between `hand_over()` and `adopt()`, and the ticket works only once."""
+    """The lock stays held from `hand_over()` to `adopt()`, and the ticket works only once."""
     client, other_client = await new_client_pair(harness)
     lease = await client.lock("a").acquire(wait_timeout=5)
     ticket = await lease.hand_over(within=30)
@@ -993,7 +991,7 @@ async def run_one_term(locks: LockClient) -> int:
 
 @contract_case
 async def periodic_job_never_runs_early(harness: BackendHarness) -> None:
-    """Runs start at least `every` seconds apart, even after the instance that ran last has stopped."""
+    """Runs start at least `every` seconds apart, even if the last instance to run stops."""
     starts: list[float] = []
 
     async def work(lease: Lease) -> None:

@@ -129,7 +129,7 @@ class BackendHarness(Protocol):
         """Delete the lock's last fencing token from the server."""
 
     async def set_clock_back(self, name: str) -> None:
-        """Simulate a server clock that is set back, so that the held lock expires in about an hour."""
+        """Simulate setting the server's clock back, so that the lock lasts about an hour more."""
 
 
 class SharedLockClient:

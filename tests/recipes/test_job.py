@@ -317,9 +317,7 @@ async def test_long_standby_logs_no_warning(
 async def test_permanent_errors_propagate(
     make_client: MakeClient, service: JobService, redis: Redis
 ) -> None:
-    """The errors are a key of the wrong type, and a client that is closed while active or on
-    standby.
-    """
+    """Check a key of the wrong type, and closing the client while active or on standby."""
     await redis.rpush(KEY, "not a lock")
     with pytest.raises(WrongLockTypeError):
         await service.begin(make_client())
@@ -506,7 +504,7 @@ async def test_cooldown_that_blocks_other_callers_is_reported(
 async def test_standby_takes_over_immediately_from_a_cancelled_job(
     make_client: MakeClient, service: JobService, redis: Redis, *, obeys: bool
 ) -> None:
-    """The standby starts once the work has ended, even if it is slow or swallows the cancellation."""
+    """The work must end first, even if it is slow to stop or swallows the cancellation."""
     cleaned: list[float] = []
 
     async def work(lease: Lease) -> None:

@@ -139,7 +139,7 @@ async def test_wait_timeout_is_shared_by_all_locks(
 async def test_many_free_locks_respect_wait_timeout(
     make_client: MakeClient, proxy: ChaosProxy, redis: Redis
 ) -> None:
-    """All locks are free, but the server is slow. Requests may continue for 0.1 s past the timeout."""
+    """The server is slow. Requests may continue for at most 0.1 s after the timeout."""
     locks = make_client(proxy.url)
     async with locks.lock("warm"):
         proxy.delay_replies(0.04, traffic.original_script_sha("acquire"))
@@ -153,7 +153,7 @@ async def test_many_free_locks_respect_wait_timeout(
 
 
 async def test_error_on_one_lock_releases_the_others(locks: LockClient, redis: Redis) -> None:
-    """The errors are a key of the wrong type, and a lock that the task already holds."""
+    """Check a key of the wrong type, and a lock that the task already holds."""
     await redis.rpush(key_for("b"), "not a lock")
     with pytest.raises(WrongLockTypeError) as taken:
         await enter_multi_lock(locks)
@@ -318,7 +318,7 @@ async def test_on_lost_raise_lets_the_block_finish(locks: LockClient, redis: Red
 async def test_loss_detected_by_extend_is_reported_again_on_exit(
     locks: LockClient, redis: Redis
 ) -> None:
-    """The loss does not also cancel the block. If the block raises another error, it gets a note."""
+    """If the block raises an error of its own, the loss is added to that error as a note."""
     with pytest.raises(LeaseLostError) as at_the_end:
         async with locks.all("a", "b") as leases:
             assert 39 < await leases.extend(40) <= 40
@@ -453,7 +453,7 @@ async def test_closing_a_generator_or_coroutine_releases_all_locks(
 async def test_multi_lock_stays_exclusive_while_processes_are_killed(
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Three processes of four tasks name the locks in any order. A holder is killed every second."""
+    """Three processes list the locks in different orders. A holder is killed every second."""
     order = WorkerConfig(server.url, "several names", tasks=4, ttl=0.5)
     async with ContenderPool(order, workers=3, redis=redis) as crowd:
         for _ in range(4):

@@ -112,7 +112,7 @@ async def test_all_waiters_are_notified_of_the_result_together(
 
 
 async def test_once_does_not_cache_exceptions(make_client: MakeClient) -> None:
-    """Only the caller that ran gets the exception. The next caller runs, as after a cancellation."""
+    """After an exception or a cancellation, the next caller runs the function."""
     count = 0
 
     @make_client().once("{name}", keep=20)

@@ -145,7 +145,7 @@ async def test_adjacent_readers_from_different_clients_are_admitted_together(
 
 
 async def test_readers_do_not_starve_writers(redis: Redis, make_client: MakeClient) -> None:
-    """Readers and writers share one queue, so a constant stream of readers cannot starve a writer."""
+    """Readers and writers share one queue, so new readers wait behind a queued writer."""
     ours, others = make_client(), make_client()
     entered = {"r": 0, "w": 0}
     asked_at: dict[str, int] = {}
@@ -557,7 +557,7 @@ async def test_tombstone_rejects_a_delayed_read_lock_request(
 async def test_hand_off_to_a_departed_waiter_is_released(
     shared_driver: SharedScriptDriver, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
-    """The first release got no reply, so the client releases again, using the shared lock script."""
+    """The first release got no reply, so the client releases the shared lock again."""
     locks = make_client(proxy.url)  # Without the proxy, the reply could beat the zero timeout.
     await shared_driver.acquire_all(W1)
     waiter = asyncio.create_task(locks.reader("x").acquire())
@@ -643,7 +643,7 @@ async def test_acquiring_a_name_held_by_another_lock_type_raises(
 async def test_read_lock_raises_if_a_plain_lock_waiter_is_queued(
     shared_driver: SharedScriptDriver, locks: LockClient
 ) -> None:
-    """The reader neither overtakes the queued plain lock waiter nor admits it as a shared holder."""
+    """The reader must neither overtake that waiter nor admit it as a shared holder."""
     await shared_driver.redis.zadd(shared_driver.keys.queue, {f"{CLIENT_2}:7": 5})
     await shared_driver.redis.pexpire(shared_driver.keys.queue, 30_000)
     with pytest.raises(WrongLockTypeError):
@@ -735,7 +735,7 @@ async def test_repeated_acquire_returns_the_same_grant(shared_driver: SharedScri
 
 @pytest.mark.realtime
 async def test_extend_requires_a_matching_grant(shared_driver: SharedScriptDriver) -> None:
-    """Both the owner token and the fencing token must match, and a missing grant is not recreated."""
+    """The owner token and the fencing token must match. A missing grant is not recreated."""
     (token,) = await shared_driver.acquire_all(R1)
     assert await shared_driver.extend(R1, token - 1) is None
     assert await shared_driver.extend(R2, token) is None

@@ -41,7 +41,7 @@ KEY = "aiodlock:{x}"
 async def test_rejected_plain_lock_does_not_hand_off_to_a_shared_lock_waiter(
     shared_driver: SharedScriptDriver, locks: LockClient, tail: str
 ) -> None:
-    """Neither the attempt nor its cleanup writes the lock key, so the waiter can still acquire it."""
+    """Neither the attempt nor its cleanup writes the key, so the waiter can still acquire."""
     waiter = f"{CLIENT_2}:1{tail}"
     await shared_driver.acquire_all(f"{CLIENT_3}:1w" if tail != "s2" else f"{CLIENT_3}:1s1")
     await shared_driver.enqueue(waiter)
