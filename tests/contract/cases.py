@@ -103,7 +103,7 @@ def connection_case(case: ContractCase[HarnessT]) -> ContractCase[HarnessT]:
 
 def timed_case(case: ContractCase[HarnessT]) -> ContractCase[HarnessT]:
     """Register a case that races with the clock. It should still tolerate a pause of about 2 s."""
-    TIMED_CASES[case.__name__] = "a long pause of the machine would fail it"
+    TIMED_CASES[case.__name__] = "a long pause on the test machine would make this case fail"
     return contract_case(case)
 
 
@@ -127,7 +127,7 @@ def case_params(*extra: ContractCase[Any], without: Mapping[str, str] | None = N
         without: Names of the cases to leave out, each mapped to the reason.
     """
     excluded = without or {}
-    assert excluded.keys() <= CASES.keys(), "a rule was renamed"
+    assert excluded.keys() <= CASES.keys(), "an excluded case does not exist"
     selected = [*CASES.values(), *extra]
     return [
         pytest.param(case, id=case.__name__) for case in selected if case.__name__ not in excluded
@@ -212,15 +212,15 @@ async def try_acquire_does_not_overtake_waiter(harness: BackendHarness) -> None:
 async def lock_held_by_other_library_is_respected(harness: BackendHarness) -> None:
     """A value written by another library counts as a holder until that library deletes it."""
     locks = await harness.new_client()
-    await harness.set_value("a", "another's")
+    await harness.set_value("a", "foreign")
     assert await locks.lock("a").try_acquire() is None
     info = await locks.lock("a").inspect()
-    holders = (Holder("another's", info.ttl_left, None, None),)
-    assert info == LockInfo(True, "another's", info.ttl_left, None, 0, info.votes, holders)
+    holders = (Holder("foreign", info.ttl_left, None, None),)
+    assert info == LockInfo(True, "foreign", info.ttl_left, None, 0, info.votes, holders)
     with poll_interval(0.05):  # Another library's release sends no notification.
         waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=20))
         await wait_until(lambda: has_waiters(locks, 1))
-        assert await harness.get_value("a") == "another's"
+        assert await harness.get_value("a") == "foreign"
         await harness.delete("a")
         assert await (await waiting).release() is True
     assert await harness.leftovers() == []
@@ -385,7 +385,7 @@ async def acquire_cancelled_at_any_step_leaves_no_state(harness: BackendHarness)
             await finish_cleanup(client)
         assert await harness.leftovers(ignore_tombstones=True) == []
 
-    for label, before in {"free": None, "handed over": hand_over}.items():
+    for label, before in {"free": None, "handed off": hand_over}.items():
         label = f"a lock, {label}, on {harness.label}"
         done = await cancel_at_every_step(use, free_again, before=before, label=label)
         assert done.runs >= done.steps * len(CancelMode)
@@ -627,12 +627,12 @@ async def stolen_lock_is_reported_and_not_released(harness: BackendHarness) -> N
     started_at = time.monotonic()
     with frequent_renewals(), pytest.raises(LeaseLostError) as lost:
         async with locks.lock("a").acquire(wait_timeout=5) as lease:
-            await harness.set_value("a", "another's")
+            await harness.set_value("a", "foreign")
             await wait_for_cancellation()
     assert lost.value.reason is LostReason.STOLEN
     assert_elapsed(started_at, up_to=MAX_RENEWAL_INTERVAL_S)
     assert await lease.wait_lost() is LostReason.STOLEN
-    assert await harness.get_value("a") == "another's"
+    assert await harness.get_value("a") == "foreign"
 
 
 @contract_case
@@ -1003,7 +1003,7 @@ async def periodic_job_never_runs_early(harness: BackendHarness) -> None:
     instances = [asyncio.create_task(locks.run("a", work, every=SHORT_TTL_S)) for locks in clients]
     for instance in instances:
         target_count = len(starts) + 3
-        await wait_until(lambda: len(starts) >= target_count, 20)  # noqa: B023 - it is over by then
+        await wait_until(lambda: len(starts) >= target_count, 20)  # noqa: B023 - awaited within this iteration
         instance.cancel()
         await asyncio.wait([instance])
     # A pause just before `work` reads the clock shortens the next gap, but never the total.
@@ -1115,17 +1115,17 @@ async def release_after_delay(release: Callable[[], Awaitable[object]]) -> None:
     await release()
 
 
-UNSUPPORTED_OPTION_REASON: Final = "such a lock takes neither `reentrant` nor `hold_at_least`"
-EXCLUSIVE_ONLY_REASON: Final = "`all` and `election` are made of locks"
+UNSUPPORTED_OPTION_REASON: Final = "shared locks do not support `reentrant` or `hold_at_least`"
+EXCLUSIVE_ONLY_REASON: Final = "`all()` and `election()` always use plain locks"
 CANNOT_BE_STOLEN_REASON: Final = (
-    "where several may hold, whoever else does is no thief: the loss is DELETED"
+    "a shared lock may have other holders, so a loss is reported as DELETED, not STOLEN"
 )
 SHARED_LOCK_EXCLUSIONS: Final = {
-    "ticket_transfers_lease_to_other_client": "only that of a plain lock does",
-    "once_shares_result_with_all_callers": "it is a plain lock",
-    "shorter_job_interval_takes_effect": "it is a plain lock",
-    "periodic_job_never_runs_early": "it is a plain lock",
-    "lock_held_by_other_library_is_respected": "other libraries know one kind of lock only",
+    "ticket_transfers_lease_to_other_client": "only plain locks support `hand_over()`",
+    "once_shares_result_with_all_callers": "`once()` always uses a plain lock",
+    "shorter_job_interval_takes_effect": "`run()` always uses a plain lock",
+    "periodic_job_never_runs_early": "`run()` always uses a plain lock",
+    "lock_held_by_other_library_is_respected": "other libraries only use plain locks",
     "stolen_lock_is_reported_and_not_released": CANNOT_BE_STOLEN_REASON,
     "break_lock_admits_next_waiter": CANNOT_BE_STOLEN_REASON,
     "task_can_reenter_reentrant_lock": UNSUPPORTED_OPTION_REASON,

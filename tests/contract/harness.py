@@ -13,7 +13,7 @@ from tests.support.proxy import ChaosProxy
 
 LOCK_ONLY_EXCLUSIONS: Final = dict.fromkeys(
     ["ticket_transfers_lease_to_other_client", "once_shares_result_with_all_callers"],
-    "it has neither tickets nor kept results, and refuses both with a sentence",
+    "the backend does not support `hand_over()` or `once()`",
 )
 """Cases that do not apply to backends without hand-over and `once()`, with the reason."""
 

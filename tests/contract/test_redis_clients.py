@@ -173,26 +173,26 @@ async def with_streamed_credentials(standing: SharedServers) -> AsyncIterator[Re
 
 
 CLIENT_TYPES: dict[str, HarnessFactory] = {
-    "Redis with a pool of its own": from_redis(),
+    "default client": from_redis(),
     "LockClient.from_url": lambda standing: from_url(standing.plain.url, standing.plain),
-    "a single connection client": from_redis(single_connection_client=True),
+    "single connection client": from_redis(single_connection_client=True),
     "two connections": from_redis(max_connections=2),
     "three connections": from_redis(max_connections=3),
-    "a blocking pool": from_pool(BlockingConnectionPool, max_connections=3, timeout=1),
-    "a pool of the user's making": from_pool(LifoPool),
+    "blocking pool": from_pool(BlockingConnectionPool, max_connections=3, timeout=1),
+    "custom pool": from_pool(LifoPool),
     # These four cover every pair of values for the protocol, the encoding and response decoding.
     "RESP2 latin-1 decoded": from_redis(protocol=2, encoding="latin-1", decode_responses=True),
     "RESP2 utf-8 as bytes": from_redis(protocol=2),
     "RESP3 latin-1 as bytes": from_redis(protocol=3, encoding="latin-1"),
     "RESP3 utf-8 decoded": from_redis(protocol=3, decode_responses=True),
-    "a Unix socket": lambda standing: from_url(standing.socket_url, standing.socket_server),
+    "Unix socket": lambda standing: from_url(standing.socket_url, standing.socket_server),
     "TLS": over_tls,
     "database 7": from_redis(db=7),
     "streaming credentials": with_streamed_credentials,
-    "least permissions": with_least_permissions,
+    "minimal permissions": with_least_permissions,
 }
 if REDIS_PY_MAJOR >= 8:
-    CLIENT_TYPES["responses as RESP3 has them"] = from_redis(legacy_responses=False)
+    CLIENT_TYPES["native RESP3 responses"] = from_redis(legacy_responses=False)
     CLIENT_TYPES["RedisCluster that reads from replicas, RESP2, decoded"] = from_cluster(
         load_balancing_strategy=LoadBalancingStrategy.ROUND_ROBIN, protocol=2, decode_responses=True
     )
@@ -268,13 +268,13 @@ async def test_credential_outage_does_not_mask_block_error_or_prevent_release(
         else standing.cluster.client(credential_provider=cloud)
     )
     async with redis, LockClient(redis) as locks:
-        with pytest.raises(KeyError, match="its own"):
+        with pytest.raises(KeyError, match="user error"):
             async with locks.lock("a"):
                 cloud.is_unavailable = True
                 for server in servers:
                     await redis_servers.execute_command(server, "CLIENT", "KILL", "TYPE", "normal")
                 asyncio.get_running_loop().call_later(0.3, setattr, cloud, "is_unavailable", False)
-                raise KeyError("its own")
+                raise KeyError("user error")
         assert not (await locks.lock("a").inspect()).held
 
 
@@ -290,7 +290,7 @@ async def fail_on_connect(_: Any) -> None:
     raise redis_servers.NoTokenError("no token")
 
 
-@pytest.mark.parametrize("culprit", ["credentials", "credentials of a cluster", "callback", "pool"])
+@pytest.mark.parametrize("culprit", ["credentials", "cluster credentials", "callback", "pool"])
 async def test_error_while_connecting_raises_server_unreachable(
     culprit: str, standing: SharedServers
 ) -> None:
@@ -300,7 +300,7 @@ async def test_error_while_connecting_raises_server_unreachable(
     port = standing.plain.port
     redis: Any = {
         "credentials": lambda: Redis(port=port, credential_provider=cloud),
-        "credentials of a cluster": lambda: standing.cluster.client(credential_provider=cloud),
+        "cluster credentials": lambda: standing.cluster.client(credential_provider=cloud),
         "callback": lambda: Redis(port=port, redis_connect_func=fail_on_connect),
         "pool": lambda: Redis.from_pool(BrokenPool()),  # type: ignore[no-untyped-call]
     }[culprit]()

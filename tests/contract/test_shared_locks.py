@@ -51,7 +51,7 @@ SKIPPED_WHEN_SHARED: Final = dict.fromkeys(
         "polling_waiters_keep_fifo_order",
         "aclose_removes_waiters_before_releasing",
     ],
-    "two readers of one client: they share",
+    "the case needs two locks from the same client to conflict, but read locks do not",
 )
 BACKENDS: Final = {
     "server": {},

@@ -21,14 +21,14 @@ SHARED_LOCK_EXCLUSIONS = {
             "shorter_job_interval_takes_effect",
             "periodic_job_never_runs_early",
         ],
-        "no node outlives its process: hold_at_least and every are refused",
+        "znodes are ephemeral, so `hold_at_least` and `every` are not supported",
     ),
     **dict.fromkeys(
         ["extend_never_shortens_lease", "lease_expires_on_client_before_server"],
-        "extend(60) is more than the session has, and is refused; test_sessions has the rest",
+        "extend(60) exceeds the session timeout and is rejected; see test_sessions",
     ),
-    "lease_is_bounded_by_max_hold": "the client ends the node, not the server: see test_sessions",
-    "server_clock_jump_does_not_lengthen_lease": "sessions do not go by the wall clock",
+    "lease_is_bounded_by_max_hold": "the client enforces `max_hold`; see test_sessions",
+    "server_clock_jump_does_not_lengthen_lease": "sessions do not use the wall clock",
 }
 
 

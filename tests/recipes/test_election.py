@@ -68,8 +68,8 @@ async def test_leader_returns_the_current_leader(make_client: MakeClient, redis:
         assert leader.number == term.number
         assert await locks.election("n").leader() == leader
     assert await election.leader() is None
-    await redis.set(KEY, "another's", px=60_000)
-    assert await election.leader() == Leader("another's", None)
+    await redis.set(KEY, "foreign", px=60_000)
+    assert await election.leader() == Leader("foreign", None)
     assert election.name == "n"
     await redis.delete(KEY)
     await redis.rpush(KEY, "not a lock")
@@ -86,7 +86,7 @@ async def test_lock_and_election_with_same_name_exclude_each_other(
         assert await others.lock("n").try_acquire() is None
         with pytest.raises(RuntimeError, match="already holds lock 'n'"):
             async with locks.election("n"):
-                pytest.fail("leads twice")
+                pytest.fail("the same task was elected twice")
         assert term.is_leading
     async with others.lock("n") as lease:
         assert await locks.election("n").leader() == Leader(lease.holder, lease.fencing_token)

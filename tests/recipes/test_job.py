@@ -173,7 +173,9 @@ async def test_job_without_interval_ends_when_its_work_returns(
 # Failing and hanging work.
 
 
-@pytest.mark.parametrize("error", [RuntimeError("its own"), asyncio.CancelledError("its own")])
+@pytest.mark.parametrize(
+    "error", [RuntimeError("user error"), asyncio.CancelledError("user error")]
+)
 async def test_failed_run_is_reported_and_retried(
     make_client: MakeClient,
     service: JobService,
@@ -230,7 +232,7 @@ async def test_run_exceeding_max_hold_is_cancelled_and_reported_as_failed(
     await service.ran(2)
     assert 0.25 <= service.gaps[0] < 0.255
     assert str(recorder.last("job_failed").error) == "Timed out after max_hold=0.2 s"
-    assert "await never" in caplog.text, "the traceback does not say where it hung"
+    assert "await never" in caplog.text, "the traceback does not show where the work hung"
 
 
 async def test_run_that_ignores_max_hold_cancellation_loses_its_lease(

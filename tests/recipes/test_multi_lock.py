@@ -328,12 +328,12 @@ async def test_loss_detected_by_extend_is_reported_again_on_exit(
                 await leases.extend()
             await asyncio.sleep(0.01)
     assert at_the_call.value.name == at_the_end.value.name == "b"
-    with pytest.raises(ValueError, match="own") as raised:
+    with pytest.raises(ValueError, match="user error") as raised:
         async with locks.all("a", "b") as leases:
             await redis.delete(key_for("b"))
             with pytest.raises(LeaseLostError):
                 await leases.extend()
-            raise ValueError("the body's own")
+            raise ValueError("user error")
     assert any("'b'" in note for note in raised.value.__notes__)
     assert await is_clean(redis)
 
@@ -401,7 +401,7 @@ async def test_aclose_cancels_block_once_and_releases_all_locks(
             try:
                 await wait_for_cancellation()
             except asyncio.CancelledError:
-                cancels.append("told")
+                cancels.append("cancelled")
                 raise
 
     task = asyncio.create_task(work())
@@ -410,7 +410,7 @@ async def test_aclose_cancels_block_once_and_releases_all_locks(
     assert await is_clean(redis)
     with pytest.raises(LeaseLostError) as lost:
         await task
-    assert (lost.value.name, lost.value.reason, cancels) == ("a", LostReason.CLOSED, ["told"])
+    assert (lost.value.name, lost.value.reason, cancels) == ("a", LostReason.CLOSED, ["cancelled"])
 
 
 async def test_closing_a_generator_or_coroutine_releases_all_locks(
@@ -464,7 +464,7 @@ async def test_multi_lock_stays_exclusive_while_processes_are_killed(
         assert crowd.crashed == 0
     history = crowd.history
     with capsys.disabled():
-        print(f"\nseveral names, 3 processes: {len(history)} grants, {kills} kills of a holder")
+        print(f"\nmulti-lock, 3 processes: {len(history)} grants, {kills} holders killed")
     assert all(any(stay.was_killed for stay in both) for both in find_overlaps(history))
     assert find_out_of_order(history) == []
 

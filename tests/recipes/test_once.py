@@ -144,7 +144,9 @@ async def test_function_holds_the_lock_with_the_same_name(
     await wait_until(lambda: has_queue_length(redis, 1))
     runs.end.set_result(1)
     async with await asyncio.wait_for(waiting, 0.002):
-        assert await runs.of(locks)() == await call == 1, "a kept result needs no lock"
+        assert await runs.of(locks)() == await call == 1, (
+            "a cached result must not require the lock"
+        )
 
 
 async def test_lock_is_not_handed_off_to_callers_after_a_successful_run(
@@ -180,7 +182,7 @@ async def test_result_that_cannot_be_cached_raises(make_client: MakeClient, redi
     with pytest.raises(TypeError, match="dumps must return str or bytes; got a int"):
         await runs.of(locks)()
     runs = ControlledFunction(dumps=str, loads=int)
-    runs.end.set_result("no number")
+    runs.end.set_result("not a number")
     with pytest.raises(ValueError, match=r"'n' has run.* dumps and loads.* invalid literal"):
         await runs.of(locks)()
     assert await leftover_keys(redis) == []
@@ -193,7 +195,7 @@ async def test_result_that_cannot_be_cached_raises(make_client: MakeClient, redi
         ((b"\xff\x00", {3}), pickle.dumps, pickle.loads),
         ("x" * 999_998, None, None),
     ],
-    ids=["str", "bytes", "as much as there may be"],
+    ids=["str", "bytes", "maximum size"],
 )
 @pytest.mark.realtime
 async def test_result_survives_serialization(
@@ -212,7 +214,7 @@ async def test_result_is_not_cached_after_lease_loss(make_client: MakeClient, re
     runs = ControlledFunction(on_lost="raise")
     call = asyncio.ensure_future(runs.of(make_client())())
     await wait_until(lambda: runs.count)
-    await redis.set(KEY, "another", px=60_000)
+    await redis.set(KEY, "foreign", px=60_000)
     runs.end.set_result(1)
     with pytest.raises(LeaseLostError) as error:
         await call
@@ -442,7 +444,7 @@ async def main(url, seconds):
         async def work():
             print("runs")
             await asyncio.sleep(float(seconds))
-            return "it"
+            return "result"
 
         results = await asyncio.gather(*(work() for _ in range(50)))
         print("all have", *set(results))
@@ -466,5 +468,5 @@ async def test_crash_during_a_run_causes_exactly_one_more_run(
         await wait_until(lambda: has_queue_length(redis, 199), 30)
         doomed.kill()
         for other in others:
-            await other.expect_line("all have it")
+            await other.expect_line("all have result")
     assert sum(other.lines.count("runs") for other in others) == 1

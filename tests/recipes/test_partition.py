@@ -423,7 +423,7 @@ async def test_partitioner_cancelled_at_any_step_leaves_no_state(
             async with locks.partition("bots", NAMES[:3], bots.serve):
                 for _ in range(200):
                     if len(bots.on) < 3:
-                        time.sleep(0.0005)  # noqa: ASYNC251 - the server answers within few turns
+                        time.sleep(0.0005)  # noqa: ASYNC251 - lets the server respond in a few steps
                         await asyncio.sleep(0)
                 if error:
                     raise error

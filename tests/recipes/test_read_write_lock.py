@@ -277,7 +277,7 @@ async def test_downgrade_of_a_lost_lease_raises_lease_lost_error(
     if reason is LostReason.DELETED:
         await redis.delete(KEY)
     else:
-        await redis.set(KEY, "a stranger's", px=30_000)
+        await redis.set(KEY, "foreign", px=30_000)
     with pytest.raises(LeaseLostError) as error:
         await lease.downgrade()
     assert error.value.reason is reason

@@ -60,7 +60,7 @@ async def test_reentering_returns_the_same_lease_without_a_request(
         assert await lease.release() is False
         assert all(inner is lease for inner in entered)
         assert await traffic.count_command_calls(redis, "evalsha") == calls
-        assert lease.ttl == 30, "the options of the first stay"
+        assert lease.ttl == 30, "the options of the first acquisition apply"
         assert await redis.get(KEY) == f"{lease.owner_token}/{lease.fencing_token}"
     assert lease.state == "released"
     assert await is_clean(redis)
@@ -213,8 +213,8 @@ async def test_reentering_a_lost_lease_raises(again: Lock, redis: Redis) -> None
 
 async def test_error_in_the_inner_block_keeps_the_lock(again: Lock, redis: Redis) -> None:
     """The error propagates unchanged through both blocks."""
-    error = ValueError("the body's own")
-    with pytest.raises(ValueError, match="own") as raised:
+    error = ValueError("user error")
+    with pytest.raises(ValueError, match="user error") as raised:
         async with again:
             try:
                 async with again:
@@ -353,7 +353,7 @@ async def test_reentrant_and_plain_locks_exclude_each_other(locks: LockClient, a
 @pytest.mark.parametrize(
     ("outer", "wait_timeout"),
     [({}, 0.05), ({}, 0), ({"auto_extend": False}, 0.05), ({"max_hold": 60}, 0.05)],
-    ids=["finite", "one request", "it ends by itself", "it ends by max_hold"],
+    ids=["finite", "single attempt", "no watchdog", "max_hold"],
 )
 async def test_reentering_a_plain_lock_with_timeout_raises_lock_timeout(
     locks: LockClient, outer: dict[str, Any], wait_timeout: float

@@ -67,7 +67,7 @@ async def test_thousand_tasks_never_exceed_ten_permits(
     with capsys.disabled():
         print(
             f"\n{PERMITS} permits, {TASKS} tasks, {cycles} cycles in {seconds:.1f} s: "
-            f"at most {most} inside, Jain {jain:.4f}, {calls / cycles:.2f} EVALSHA per cycle"
+            f"at most {most} holders, Jain {jain:.4f}, {calls / cycles:.2f} EVALSHA per cycle"
         )
     assert most == PERMITS
     assert jain >= 0.99
