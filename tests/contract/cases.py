@@ -362,32 +362,32 @@ async def acquire_cancelled_at_any_step_leaves_no_state(harness: BackendHarness)
     """Cancel at every step, in every `CancelMode`, both on a free lock and during a hand-off."""
     client, other_client = await new_client_pair(harness)
     lock = client.lock("a")
-    handing: list[asyncio.Task[None]] = []
+    releasers: list[asyncio.Task[None]] = []
 
-    async def give_up(held: Lease) -> None:
+    async def release_when_contended(held: Lease) -> None:
         # Wait until the other client has been refused or has finished. Otherwise, on a slow
         # backend, it would find the lock free and there would be no hand-off.
-        await wait_until(lambda: not handing or was_refused(client))
+        await wait_until(lambda: not releasers or was_refused(client))
         await release_after_delay(held.release)
 
     async def use() -> None:
         async with lock.acquire(wait_timeout=20):
             await asyncio.sleep(0)
 
-    async def hand_over() -> None:
+    async def start_hand_off() -> None:
         held = await other_client.lock("a").acquire(wait_timeout=5)
-        handing.append(asyncio.create_task(give_up(held)))
+        releasers.append(asyncio.create_task(release_when_contended(held)))
 
-    async def free_again() -> None:
-        while handing:
-            await handing.pop()
+    async def assert_no_leftovers() -> None:
+        while releasers:
+            await releasers.pop()
         if not is_virtual():
             await finish_cleanup(client)
         assert await harness.leftovers(ignore_tombstones=True) == []
 
-    for label, before in {"free": None, "handed off": hand_over}.items():
+    for label, before in {"free": None, "handed off": start_hand_off}.items():
         label = f"a lock, {label}, on {harness.label}"
-        done = await cancel_at_every_step(use, free_again, before=before, label=label)
+        done = await cancel_at_every_step(use, assert_no_leftovers, before=before, label=label)
         assert done.runs >= done.steps * len(CancelMode)
 
 
@@ -499,8 +499,8 @@ async def lease_expires_on_client_before_server(harness: BackendHarness) -> None
         assert lease.remaining > 20
         await assert_key_outlives_deadline(harness, lease)
     await lease.release()
-    async with await waiting as handed:
-        await assert_key_outlives_deadline(harness, handed)
+    async with await waiting as handed_off:
+        await assert_key_outlives_deadline(harness, handed_off)
 
 
 @contract_case
@@ -559,11 +559,11 @@ async def lease_is_extended_with_or_without_waiting(harness: BackendHarness) -> 
     await wait_until(lambda: has_waiters(client, 1))
     await holder.release()
     async with (
-        await waiting as handed,
+        await waiting as handed_off,
         other_client.lock("b", ttl=ttl).acquire(wait_timeout=5) as direct,
     ):
         await asyncio.sleep(_clock.compute_waiter_ttl(ttl) + harness.expiry_granularity_s + 0.3)
-        for lease in (handed, direct):
+        for lease in (handed_off, direct):
             assert lease.state == "held" if is_virtual() else lease.is_held
             assert await harness.get_value(lease.name) == expected_value(lease)
             assert await client.lock(lease.name).try_acquire() is None
@@ -707,17 +707,17 @@ async def fencing_tokens_always_increase(harness: BackendHarness) -> None:
     waiting = asyncio.create_task(client.lock("a").acquire(wait_timeout=20))
     await wait_until(lambda: has_waiters(other_client, 1))
     await after_expiry.release()
-    handed = await waiting
+    handed_off = await waiting
     assert await other_client.lock("a").break_lock() is True
     after_break = await other_client.lock("a").acquire(wait_timeout=5)
     await after_break.release()
     await harness.delete_fencing_counter("a")
     after_loss = await client.lock("a").acquire(wait_timeout=5)
     tokens = [
-        lease.fencing_token for lease in (first, after_expiry, handed, after_break, after_loss)
+        lease.fencing_token for lease in (first, after_expiry, handed_off, after_break, after_loss)
     ]
     assert tokens == sorted(set(tokens))
-    assert await handed.release() is False
+    assert await handed_off.release() is False
     assert await after_loss.release() is True
     assert await first.release() is False
 

@@ -17,8 +17,8 @@ from tests.backends.redis.harness import (
 from tests.contract.cases import CONNECTION_CASES
 
 CONTRACT_CASES = {
-    rule.__name__: rule
-    for rule in [
+    case.__name__: case
+    for case in [
         *CONNECTION_CASES,
         scripts_are_reloaded_after_script_flush,
         aclose_leaves_user_redis_client_open,
@@ -32,9 +32,9 @@ async def from_url(url: str, server: LockServer) -> AsyncIterator[RedisHarness]:
     async with AsyncExitStack() as stack:
         admin = await stack.enter_async_context(retrying_admin_client(server))
 
-        async def make(_: None, **options: Any) -> LockClient:
+        async def create_client(_: None, **options: Any) -> LockClient:
             return await stack.enter_async_context(LockClient.from_url(url, **options))
 
-        world = RedisHarness(url, make, [admin], stack, [server])
-        await world.flush()
-        yield world
+        harness = RedisHarness(url, create_client, [admin], stack, [server])
+        await harness.flush()
+        yield harness

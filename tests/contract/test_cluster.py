@@ -12,9 +12,9 @@ from tests.support.servers.redis import LocalCluster
 pytestmark = [pytest.mark.deep, REQUIRES_CLUSTER_SUPPORT]
 
 
-@pytest.mark.parametrize("rule", case_params(*REDIS_CASES))
+@pytest.mark.parametrize("case", case_params(*REDIS_CASES))
 async def test_cluster_contract(
-    rule: ContractCase[RedisHarness], optional_cluster: LocalCluster
+    case: ContractCase[RedisHarness], optional_cluster: LocalCluster
 ) -> None:
-    async with cluster_harness(optional_cluster) as world:
-        await rule(world)
+    async with cluster_harness(optional_cluster) as harness:
+        await case(harness)

@@ -20,7 +20,7 @@ def etcd() -> Iterator[EtcdServer]:
         yield server
 
 
-@pytest.mark.parametrize("rule", case_params(without=LOCK_ONLY_EXCLUSIONS))
-async def test_etcd_contract(rule: ContractCase[EtcdHarness], etcd: EtcdServer) -> None:
-    async with EtcdHarness(etcd) as world:
-        await rule(world)
+@pytest.mark.parametrize("case", case_params(without=LOCK_ONLY_EXCLUSIONS))
+async def test_etcd_contract(case: ContractCase[EtcdHarness], etcd: EtcdServer) -> None:
+    async with EtcdHarness(etcd) as harness:
+        await case(harness)

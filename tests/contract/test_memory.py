@@ -14,15 +14,15 @@ from tests.backends.redis.harness import (
 from tests.contract.cases import ContractCase, case_params
 
 
-@pytest.mark.parametrize("rule", case_params(*REDIS_CASES, without=IN_MEMORY_EXCLUSIONS))
-async def test_memory_contract(rule: ContractCase[RedisHarness]) -> None:
-    async with memory_harness() as world:
-        await rule(world)
+@pytest.mark.parametrize("case", case_params(*REDIS_CASES, without=IN_MEMORY_EXCLUSIONS))
+async def test_memory_contract(case: ContractCase[RedisHarness]) -> None:
+    async with memory_harness() as harness:
+        await case(harness)
 
 
 @pytest.mark.parametrize(
-    "rule", case_params(*REDIS_CASES, without=IN_MEMORY_EXCLUSIONS | QUORUM_EXCLUSIONS)
+    "case", case_params(*REDIS_CASES, without=IN_MEMORY_EXCLUSIONS | QUORUM_EXCLUSIONS)
 )
-async def test_memory_quorum_contract(rule: ContractCase[RedisHarness]) -> None:
-    async with memory_harness(nodes=3) as world:
-        await rule(world)
+async def test_memory_quorum_contract(case: ContractCase[RedisHarness]) -> None:
+    async with memory_harness(nodes=3) as harness:
+        await case(harness)

@@ -12,15 +12,15 @@ from tests.contract.harness import BackendHarness
 pytestmark = pytest.mark.deep
 
 
-@pytest.mark.parametrize("rule", case_params())
-async def test_postgres_contract(rule: ContractCase[BackendHarness], pg: PostgresHarness) -> None:
-    await rule(pg)
+@pytest.mark.parametrize("case", case_params())
+async def test_postgres_contract(case: ContractCase[BackendHarness], pg: PostgresHarness) -> None:
+    await case(pg)
 
 
-@pytest.mark.parametrize("rule", case_params(without=SHARED_LOCK_EXCLUSIONS))
+@pytest.mark.parametrize("case", case_params(without=SHARED_LOCK_EXCLUSIONS))
 async def test_postgres_write_lock_contract(
-    rule: ContractCase[BackendHarness], pg: PostgresHarness
+    case: ContractCase[BackendHarness], pg: PostgresHarness
 ) -> None:
     """Read locks and semaphores differ from a write lock only in how many holders they allow."""
     pg.lock_factory = LockClient.writer
-    await rule(pg)
+    await case(pg)

@@ -17,9 +17,9 @@ pytestmark = pytest.mark.deep
 
 
 @pytest.mark.parametrize("count", [3, 5])
-@pytest.mark.parametrize("rule", case_params(*REDIS_CASES, without=QUORUM_EXCLUSIONS))
+@pytest.mark.parametrize("case", case_params(*REDIS_CASES, without=QUORUM_EXCLUSIONS))
 async def test_quorum_contract(
-    rule: ContractCase[RedisHarness], servers: list[LockServer], count: int
+    case: ContractCase[RedisHarness], servers: list[LockServer], count: int
 ) -> None:
-    async with quorum_harness(servers[:count]) as world:
-        await rule(world)
+    async with quorum_harness(servers[:count]) as harness:
+        await case(harness)

@@ -9,23 +9,23 @@ from tests.backends.redis.harness import REDIS_CASES, RedisHarness, standalone_h
 from tests.contract.cases import CASES, TIMED_CASES, ContractCase, case_params
 
 
-@pytest.mark.parametrize("rule", case_params(*REDIS_CASES))
-async def test_redis_contract(rule: ContractCase[RedisHarness], server: LockServer) -> None:
+@pytest.mark.parametrize("case", case_params(*REDIS_CASES))
+async def test_redis_contract(case: ContractCase[RedisHarness], server: LockServer) -> None:
     """Check exact time bounds on the virtual clock."""
-    async with standalone_harness(server) as world:
-        await rule(world)
+    async with standalone_harness(server) as harness:
+        await case(harness)
 
 
 @pytest.mark.realtime
-@pytest.mark.parametrize("rule", case_params(*REDIS_CASES, without=TIMED_CASES))
-async def test_real_redis_contract(rule: ContractCase[RedisHarness], server: LockServer) -> None:
+@pytest.mark.parametrize("case", case_params(*REDIS_CASES, without=TIMED_CASES))
+async def test_real_redis_contract(case: ContractCase[RedisHarness], server: LockServer) -> None:
     """Check order and state against a real server."""
-    async with standalone_harness(server) as world:
-        await rule(world)
+    async with standalone_harness(server) as harness:
+        await case(harness)
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("rule", TIMED_CASES)
-async def test_real_redis_timed_cases(rule: str, server: LockServer) -> None:
-    async with standalone_harness(server) as world:
-        await CASES[rule](world)
+@pytest.mark.parametrize("case", TIMED_CASES)
+async def test_real_redis_timed_cases(case: str, server: LockServer) -> None:
+    async with standalone_harness(server) as harness:
+        await CASES[case](harness)

@@ -57,27 +57,31 @@ HarnessFactory: TypeAlias = Callable[[SharedServers], AbstractAsyncContextManage
 def from_redis(**options: Any) -> HarnessFactory:
     """Return a harness factory for `Redis(host=..., port=..., **options)`."""
 
-    def open_it(standing: SharedServers) -> AbstractAsyncContextManager[RedisHarness]:
-        async def new(_: Remap | None) -> Redis:
-            return Redis(host=redis_servers.HOST, port=standing.plain.port, **options)
+    def open_harness(shared_servers: SharedServers) -> AbstractAsyncContextManager[RedisHarness]:
+        async def create_redis(_: Remap | None) -> Redis:
+            return Redis(host=redis_servers.HOST, port=shared_servers.plain.port, **options)
 
         return redis_harness(
-            new, retrying_admin_client(standing.plain, options.get("db", 0)), standing.plain
+            create_redis,
+            retrying_admin_client(shared_servers.plain, options.get("db", 0)),
+            shared_servers.plain,
         )
 
-    return open_it
+    return open_harness
 
 
 def from_pool(pool_class: type[ConnectionPool], **options: Any) -> HarnessFactory:
     """Return a harness factory for a client with a user-supplied connection pool."""
 
-    def open_it(standing: SharedServers) -> AbstractAsyncContextManager[RedisHarness]:
-        async def new(_: Remap | None) -> Redis:
-            return Redis.from_pool(pool_class.from_url(standing.plain.url, **options))
+    def open_harness(shared_servers: SharedServers) -> AbstractAsyncContextManager[RedisHarness]:
+        async def create_redis(_: Remap | None) -> Redis:
+            return Redis.from_pool(pool_class.from_url(shared_servers.plain.url, **options))
 
-        return redis_harness(new, retrying_admin_client(standing.plain), standing.plain)
+        return redis_harness(
+            create_redis, retrying_admin_client(shared_servers.plain), shared_servers.plain
+        )
 
-    return open_it
+    return open_harness
 
 
 class LifoPool(ConnectionPool):
@@ -93,36 +97,36 @@ class LifoPool(ConnectionPool):
 
 
 @asynccontextmanager
-async def over_tls(standing: SharedServers) -> AsyncIterator[RedisHarness]:
+async def over_tls(shared_servers: SharedServers) -> AsyncIterator[RedisHarness]:
     """Open a harness that connects to a `rediss://` URL and verifies the certificate."""
     async with (
-        redis_servers.start_tls_proxy(standing.plain.port) as tls,
-        from_url(tls.url(tls.ca_file), standing.plain) as made,
+        redis_servers.start_tls_proxy(shared_servers.plain.port) as tls,
+        from_url(tls.url(tls.ca_file), shared_servers.plain) as harness,
     ):
-        yield made
+        yield harness
 
 
 @asynccontextmanager
-async def with_least_permissions(standing: SharedServers) -> AsyncIterator[RedisHarness]:
+async def with_minimal_permissions(shared_servers: SharedServers) -> AsyncIterator[RedisHarness]:
     """Open a harness whose ACL user has only the permissions that locks require."""
     async with (
-        redis_servers.create_acl_user(standing.plain, *MINIMAL_PERMISSIONS) as user,
-        from_url(user.url(standing.plain), standing.plain) as made,
+        redis_servers.create_acl_user(shared_servers.plain, *MINIMAL_PERMISSIONS) as user,
+        from_url(user.url(shared_servers.plain), shared_servers.plain) as harness,
     ):
-        yield made
+        yield harness
 
 
 def from_cluster(**options: Any) -> HarnessFactory:
     """Return a harness factory for a `RedisCluster` client of three nodes."""
 
-    def open_it(standing: SharedServers) -> AbstractAsyncContextManager[RedisHarness]:
-        async def new(_: Remap | None) -> RedisCluster:
-            return standing.cluster.client(**options)
+    def open_harness(shared_servers: SharedServers) -> AbstractAsyncContextManager[RedisHarness]:
+        async def create_redis(_: Remap | None) -> RedisCluster:
+            return shared_servers.cluster.client(**options)
 
-        admin = standing.cluster.client(decode_responses=True)
-        return redis_harness(new, admin, *standing.cluster.nodes)
+        admin = shared_servers.cluster.client(decode_responses=True)
+        return redis_harness(create_redis, admin, *shared_servers.cluster.nodes)
 
-    return open_it
+    return open_harness
 
 
 class RotatingCredentials(StreamingCredentialProvider):
@@ -150,31 +154,33 @@ class RotatingCredentials(StreamingCredentialProvider):
     async def rotate(self, server: LockServer) -> None:
         """Replace the password on the server and send the new one to redis-py."""
         self._user = redis_servers.AclUser(self._user.name, f"{self._user.password}+")
-        words = ("SETUSER", self._user.name, "resetpass", f">{self._user.password}")
-        await redis_servers.execute_command(server, "ACL", *words)
+        command = ("SETUSER", self._user.name, "resetpass", f">{self._user.password}")
+        await redis_servers.execute_command(server, "ACL", *command)
         token = SimpleToken(self._user.password, -1, 0, {"oid": self._user.name})
         for callback in self._callbacks:
             await callback(token)
 
 
 @asynccontextmanager
-async def with_streamed_credentials(standing: SharedServers) -> AsyncIterator[RedisHarness]:
+async def with_streamed_credentials(shared_servers: SharedServers) -> AsyncIterator[RedisHarness]:
     """Open a harness that rotates the password each time it creates a client."""
-    server = standing.plain
+    server = shared_servers.plain
     async with redis_servers.create_acl_user(server, "+@all", "~*", "&*") as user:
         provider = RotatingCredentials(user)
 
-        async def new(_: Remap | None) -> Redis:
+        async def create_redis(_: Remap | None) -> Redis:
             await provider.rotate(server)
             return Redis(port=server.port, credential_provider=provider)
 
-        async with redis_harness(new, retrying_admin_client(server), server) as made:
-            yield made
+        async with redis_harness(create_redis, retrying_admin_client(server), server) as harness:
+            yield harness
 
 
 CLIENT_TYPES: dict[str, HarnessFactory] = {
     "default client": from_redis(),
-    "LockClient.from_url": lambda standing: from_url(standing.plain.url, standing.plain),
+    "LockClient.from_url": lambda shared_servers: from_url(
+        shared_servers.plain.url, shared_servers.plain
+    ),
     "single connection client": from_redis(single_connection_client=True),
     "two connections": from_redis(max_connections=2),
     "three connections": from_redis(max_connections=3),
@@ -185,11 +191,13 @@ CLIENT_TYPES: dict[str, HarnessFactory] = {
     "RESP2 utf-8 as bytes": from_redis(protocol=2),
     "RESP3 latin-1 as bytes": from_redis(protocol=3, encoding="latin-1"),
     "RESP3 utf-8 decoded": from_redis(protocol=3, decode_responses=True),
-    "Unix socket": lambda standing: from_url(standing.socket_url, standing.socket_server),
+    "Unix socket": lambda shared_servers: from_url(
+        shared_servers.socket_url, shared_servers.socket_server
+    ),
     "TLS": over_tls,
     "database 7": from_redis(db=7),
     "streaming credentials": with_streamed_credentials,
-    "minimal permissions": with_least_permissions,
+    "minimal permissions": with_minimal_permissions,
 }
 if REDIS_PY_MAJOR >= 8:
     CLIENT_TYPES["native RESP3 responses"] = from_redis(legacy_responses=False)
@@ -199,7 +207,7 @@ if REDIS_PY_MAJOR >= 8:
 
 
 @module_fixture
-async def standing(session_server: LockServer) -> AsyncIterator[SharedServers]:
+async def shared_servers(session_server: LockServer) -> AsyncIterator[SharedServers]:
     """Start the additional servers concurrently."""
     async with AsyncExitStack() as stack:
         cluster, unix = await asyncio.gather(
@@ -209,11 +217,13 @@ async def standing(session_server: LockServer) -> AsyncIterator[SharedServers]:
         yield SharedServers(session_server, *unix, cluster)
 
 
-@pytest.mark.parametrize("rule", CONTRACT_CASES)
+@pytest.mark.parametrize("case", CONTRACT_CASES)
 @pytest.mark.parametrize("kind", CLIENT_TYPES)
-async def test_client_configuration_contract(kind: str, rule: str, standing: SharedServers) -> None:
-    async with CLIENT_TYPES[kind](standing) as world:
-        await CONTRACT_CASES[rule](world)
+async def test_client_configuration_contract(
+    kind: str, case: str, shared_servers: SharedServers
+) -> None:
+    async with CLIENT_TYPES[kind](shared_servers) as harness:
+        await CONTRACT_CASES[case](harness)
 
 
 # Behavior that is specific to a client configuration.
@@ -256,24 +266,26 @@ async def test_lease_survives_password_rotation(server: LockServer) -> None:
 
 @pytest.mark.parametrize("kind", ["Redis", "RedisCluster"])
 async def test_credential_outage_does_not_mask_block_error_or_prevent_release(
-    kind: str, standing: SharedServers
+    kind: str, shared_servers: SharedServers
 ) -> None:
     """All connections are lost while the credential provider is briefly unavailable."""
-    await standing.cluster.flush()
-    cloud = redis_servers.FlakyCredentialProvider()
-    servers = [standing.plain] if kind == "Redis" else standing.cluster.nodes
+    await shared_servers.cluster.flush()
+    provider = redis_servers.FlakyCredentialProvider()
+    servers = [shared_servers.plain] if kind == "Redis" else shared_servers.cluster.nodes
     redis: Any = (
-        Redis(port=standing.plain.port, credential_provider=cloud)
+        Redis(port=shared_servers.plain.port, credential_provider=provider)
         if kind == "Redis"
-        else standing.cluster.client(credential_provider=cloud)
+        else shared_servers.cluster.client(credential_provider=provider)
     )
     async with redis, LockClient(redis) as locks:
         with pytest.raises(KeyError, match="user error"):
             async with locks.lock("a"):
-                cloud.is_unavailable = True
+                provider.is_unavailable = True
                 for server in servers:
                     await redis_servers.execute_command(server, "CLIENT", "KILL", "TYPE", "normal")
-                asyncio.get_running_loop().call_later(0.3, setattr, cloud, "is_unavailable", False)
+                asyncio.get_running_loop().call_later(
+                    0.3, setattr, provider, "is_unavailable", False
+                )
                 raise KeyError("user error")
         assert not (await locks.lock("a").inspect()).held
 
@@ -290,25 +302,25 @@ async def fail_on_connect(_: Any) -> None:
     raise redis_servers.NoTokenError("no token")
 
 
-@pytest.mark.parametrize("culprit", ["credentials", "cluster credentials", "callback", "pool"])
+@pytest.mark.parametrize("source", ["credentials", "cluster credentials", "callback", "pool"])
 async def test_error_while_connecting_raises_server_unreachable(
-    culprit: str, standing: SharedServers
+    source: str, shared_servers: SharedServers
 ) -> None:
     """Any exception type is wrapped, and the original exception is the root cause."""
-    cloud = redis_servers.FlakyCredentialProvider()
-    cloud.is_unavailable = True
-    port = standing.plain.port
+    provider = redis_servers.FlakyCredentialProvider()
+    provider.is_unavailable = True
+    port = shared_servers.plain.port
     redis: Any = {
-        "credentials": lambda: Redis(port=port, credential_provider=cloud),
-        "cluster credentials": lambda: standing.cluster.client(credential_provider=cloud),
+        "credentials": lambda: Redis(port=port, credential_provider=provider),
+        "cluster credentials": lambda: shared_servers.cluster.client(credential_provider=provider),
         "callback": lambda: Redis(port=port, redis_connect_func=fail_on_connect),
         "pool": lambda: Redis.from_pool(BrokenPool()),  # type: ignore[no-untyped-call]
-    }[culprit]()
+    }[source]()
     async with aclosing(redis), LockClient(redis, request_timeout=1.5) as locks:
-        for asking in (locks.lock("a").try_acquire, locks.lock("a").inspect):
-            with pytest.raises(ServerUnreachable, match="no token") as told:
-                await asking()
-            assert isinstance(get_root_cause(told.value), redis_servers.NoTokenError)
+        for operation in (locks.lock("a").try_acquire, locks.lock("a").inspect):
+            with pytest.raises(ServerUnreachable, match="no token") as error:
+                await operation()
+            assert isinstance(get_root_cause(error.value), redis_servers.NoTokenError)
 
 
 async def test_timeout_before_reconnect_reports_last_connection_error(
@@ -320,30 +332,30 @@ async def test_timeout_before_reconnect_reports_last_connection_error(
         LockClient(redis, request_timeout=0.03) as locks,
         asyncio.timeout(30),
     ):
-        told = ""
-        while "last error" not in told:
+        message = ""
+        while "last error" not in message:
             with pytest.raises(ServerUnreachable) as unreachable:
                 await locks.lock("a").inspect()
-            told = str(unreachable.value)
-    assert told.endswith("last error: NoTokenError: no token")
+            message = str(unreachable.value)
+    assert message.endswith("last error: NoTokenError: no token")
 
 
 async def test_timeout_loading_cluster_slots_reports_last_connection_error(
-    standing: SharedServers,
+    shared_servers: SharedServers,
 ) -> None:
     """The credential provider first raises and then hangs, so the slot map cannot be loaded."""
-    cloud = redis_servers.FlakyCredentialProvider()
-    cloud.is_unavailable = True
-    redis = standing.cluster.client(credential_provider=cloud)
+    provider = redis_servers.FlakyCredentialProvider()
+    provider.is_unavailable = True
+    redis = shared_servers.cluster.client(credential_provider=provider)
     async with aclosing(redis), LockClient(redis, request_timeout=30) as locks:
         with pytest.raises(ServerUnreachable, match="no token"):
             await locks.lock("a").try_acquire()
-        cloud.get_credentials_async = asyncio.Event().wait  # type: ignore[assignment]
+        provider.get_credentials_async = asyncio.Event().wait  # type: ignore[assignment]
         with pytest.raises(
             ServerUnreachable, match=r"timed out waiting for a .*; last error: .*no token"
-        ) as told:
+        ) as error:
             await locks.lock("a").acquire(wait_timeout=0.05)
-    assert isinstance(get_root_cause(told.value), redis_servers.NoTokenError)
+    assert isinstance(get_root_cause(error.value), redis_servers.NoTokenError)
 
 
 def get_root_cause(error: BaseException) -> BaseException:
@@ -424,7 +436,7 @@ async def test_redis_py_options_in_url_are_applied(server: LockServer) -> None:
     url = f"{server.url}/3?client_name=locker&protocol=2"
     async with LockClient.from_url(url) as locks, locks.lock("a").acquire(wait_timeout=5):
         clients = await redis_servers.execute_command(server, "CLIENT", "LIST")
-    ours = [line for line in clients.splitlines() if "name=locker" in line]
-    assert len(ours) == 1
-    assert " db=3 " in ours[0]
-    assert " resp=2 " in ours[0]
+    connections = [line for line in clients.splitlines() if "name=locker" in line]
+    assert len(connections) == 1
+    assert " db=3 " in connections[0]
+    assert " resp=2 " in connections[0]

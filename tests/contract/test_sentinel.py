@@ -22,17 +22,17 @@ pytestmark = pytest.mark.deep
 @module_fixture
 async def sentinels() -> AsyncIterator[SentinelDeployment]:
     """Start Sentinels with a long timeout, so that a busy machine does not cause a failover."""
-    async with start_sentinels() as made:
-        for sentinel in made.sentinels:
+    async with start_sentinels() as deployment:
+        for sentinel in deployment.sentinels:
             await execute_command(
                 sentinel, "SENTINEL", "SET", SERVICE, "down-after-milliseconds", 60_000
             )
-        yield made
+        yield deployment
 
 
-@pytest.mark.parametrize("rule", case_params(*REDIS_CASES))
+@pytest.mark.parametrize("case", case_params(*REDIS_CASES))
 async def test_sentinel_contract(
-    rule: ContractCase[RedisHarness], sentinels: SentinelDeployment
+    case: ContractCase[RedisHarness], sentinels: SentinelDeployment
 ) -> None:
-    async with sentinel_harness(sentinels) as world:
-        await rule(world)
+    async with sentinel_harness(sentinels) as harness:
+        await case(harness)

@@ -96,39 +96,46 @@ async def _read_value(admin: AnyRedis, name: str) -> str | None:
     return None
 
 
-def with_lock_type(world: RedisHarness, kind: str) -> SharedLockHarness:
+def with_lock_type(harness: RedisHarness, kind: str) -> SharedLockHarness:
     """Return a copy of the harness whose clients create locks of type `kind`.
 
     For "reader", only the first client creates read locks. Later clients create write locks.
     """
-    made = 0
+    client_count = 0
 
-    async def make(remap: Any, **options: Any) -> LockClient:
-        nonlocal made
-        made += 1
-        of_this = "writer" if kind == "reader" and made > 1 else kind
+    async def create_client(remap: Any, **options: Any) -> LockClient:
+        nonlocal client_count
+        client_count += 1
+        lock_type = "writer" if kind == "reader" and client_count > 1 else kind
         return cast(
             LockClient,
-            SharedLockClient(await world.client_factory(remap, **options), LOCK_FACTORIES[of_this]),
+            SharedLockClient(
+                await harness.client_factory(remap, **options), LOCK_FACTORIES[lock_type]
+            ),
         )
 
     calls = ("acquire", "extend", "release")
-    scripts = {call: f"shared_{world.script_names.get(call, call)}" for call in calls}
-    label = f"{world.label}, {kind}"
+    scripts = {call: f"shared_{harness.script_names.get(call, call)}" for call in calls}
+    label = f"{harness.label}, {kind}"
     return SharedLockHarness(
-        **{**vars(world), "label": label, "client_factory": make, "script_names": scripts}
+        **{
+            **vars(harness),
+            "label": label,
+            "client_factory": create_client,
+            "script_names": scripts,
+        }
     )
 
 
-def list_cases(store: str, *marks: pytest.MarkDecorator) -> list[Any]:
+def list_cases(backend: str, *marks: pytest.MarkDecorator) -> list[Any]:
     """Return every combination of lock type and contract case that applies to a backend."""
     return [
-        pytest.param(store, kind, *rule.values, id=f"{store}-{kind}-{rule.id}", marks=marks)
+        pytest.param(backend, kind, *case.values, id=f"{backend}-{kind}-{case.id}", marks=marks)
         for kind in LOCK_FACTORIES
-        if (store, kind) != ("quorum", "semaphore")  # A quorum does not support semaphores.
-        for rule in case_params(
+        if (backend, kind) != ("quorum", "semaphore")  # A quorum does not support semaphores.
+        for case in case_params(
             *REDIS_CASES,
-            without=BACKENDS[store]
+            without=BACKENDS[backend]
             | SHARED_LOCK_EXCLUSIONS
             | (SKIPPED_WHEN_SHARED if kind == "reader" else {}),
         )
@@ -136,18 +143,18 @@ def list_cases(store: str, *marks: pytest.MarkDecorator) -> list[Any]:
 
 
 @pytest.mark.parametrize(
-    ("store", "kind", "rule"), [*list_cases("server"), *list_cases("memory", pytest.mark.deep)]
+    ("backend", "kind", "case"), [*list_cases("server"), *list_cases("memory", pytest.mark.deep)]
 )
 async def test_shared_lock_contract(
-    store: str, kind: str, rule: ContractCase[RedisHarness], server: LockServer
+    backend: str, kind: str, case: ContractCase[RedisHarness], server: LockServer
 ) -> None:
-    async with standalone_harness(server) if store == "server" else memory_harness() as world:
-        await rule(with_lock_type(world, kind))
+    async with standalone_harness(server) if backend == "server" else memory_harness() as harness:
+        await case(with_lock_type(harness, kind))
 
 
 @pytest.mark.deep
 @pytest.mark.parametrize(
-    ("store", "kind", "rule"),
+    ("backend", "kind", "case"),
     [
         *list_cases("server"),
         *list_cases("cluster", REQUIRES_CLUSTER_SUPPORT),
@@ -155,17 +162,17 @@ async def test_shared_lock_contract(
     ],
 )
 async def test_real_redis_shared_lock_contract(
-    store: str,
+    backend: str,
     kind: str,
-    rule: ContractCase[RedisHarness],
+    case: ContractCase[RedisHarness],
     server: LockServer,
     optional_cluster: LocalCluster,
     servers: list[LockServer],
 ) -> None:
-    stores: dict[str, AbstractAsyncContextManager[RedisHarness]] = {
+    harnesses: dict[str, AbstractAsyncContextManager[RedisHarness]] = {
         "server": standalone_harness(server),
         "cluster": cluster_harness(optional_cluster),
         "quorum": quorum_harness(servers[:3]),
     }
-    async with stores[store] as world:
-        await rule(with_lock_type(world, kind))
+    async with harnesses[backend] as harness:
+        await case(with_lock_type(harness, kind))

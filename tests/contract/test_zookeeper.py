@@ -13,7 +13,7 @@ from tests.support.servers.zookeeper import ZooKeeperServer
 
 pytestmark = pytest.mark.deep
 
-SHARED_LOCK_EXCLUSIONS = {
+ZOOKEEPER_EXCLUSIONS = {
     **LOCK_ONLY_EXCLUSIONS,
     **dict.fromkeys(
         [
@@ -38,9 +38,9 @@ def zookeeper() -> Iterator[ZooKeeperServer]:
         yield server
 
 
-@pytest.mark.parametrize("rule", case_params(without=SHARED_LOCK_EXCLUSIONS))
+@pytest.mark.parametrize("case", case_params(without=ZOOKEEPER_EXCLUSIONS))
 async def test_zookeeper_contract(
-    rule: ContractCase[BackendHarness], zookeeper: ZooKeeperServer
+    case: ContractCase[BackendHarness], zookeeper: ZooKeeperServer
 ) -> None:
-    async with ZooKeeperHarness(zookeeper) as world:
-        await rule(world)
+    async with ZooKeeperHarness(zookeeper) as harness:
+        await case(harness)

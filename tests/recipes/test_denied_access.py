@@ -97,20 +97,22 @@ async def test_jobs_and_partitioners_continue_after_a_denial(
         return (await locks.lock("standby").inspect()).waiters == 1
 
     async with (
-        locks.partition("bots", names, serve, refresh=0.1) as share,
+        locks.partition("bots", names, serve, refresh=0.1) as partitioner,
         asyncio.TaskGroup() as jobs,
     ):
         async with account.admin.lock("standby"):
             periodic = jobs.create_task(locks.run("periodic", work, every=0.1))
             jobs.create_task(locks.run("standby", work))
             await wait_until(is_standing_by)
-            await wait_until(lambda: runs and share.owned)
+            await wait_until(lambda: runs and partitioner.owned)
             await account.set_enabled(False)
             names.append("b")
             await wait_until(lambda: caplog.text.count("was denied; retrying") == 3)
             runs.clear()
             await account.set_enabled(True)
-        await wait_until(lambda: set(runs) == {"periodic", "standby"} and len(share.owned) == 2)
+        await wait_until(
+            lambda: set(runs) == {"periodic", "standby"} and len(partitioner.owned) == 2
+        )
         periodic.cancel()
 
 

@@ -34,7 +34,7 @@ async def test_candidates_are_elected_in_arrival_order(
     terms: list[tuple[int, int]] = []
     ends = [asyncio.Event() for _ in range(4)]
 
-    async def stand(candidate: int, locks: LockClient) -> None:
+    async def campaign(candidate: int, locks: LockClient) -> None:
         async with locks.election("n") as term:
             assert term.is_leading
             terms.append((candidate, term.number))
@@ -42,11 +42,11 @@ async def test_candidates_are_elected_in_arrival_order(
 
     tasks = []
     for candidate in range(4):
-        tasks.append(asyncio.create_task(stand(candidate, make_client())))
+        tasks.append(asyncio.create_task(campaign(candidate, make_client())))
         await wait_until(lambda: terms)
         await wait_until(lambda waiting=candidate: has_queue_length(redis, waiting))  # type: ignore[misc]
     for candidate in range(4):
-        await wait_until(lambda so_many=candidate + 1: len(terms) == so_many, 0.003)  # type: ignore[misc]
+        await wait_until(lambda count=candidate + 1: len(terms) == count, 0.003)  # type: ignore[misc]
         ends[candidate].set()
     await asyncio.gather(*tasks)
     assert [candidate for candidate, _ in terms] == [0, 1, 2, 3]
@@ -163,13 +163,13 @@ async def test_election_shared_by_tasks_ends_the_correct_term(
         async with election as term:
             yield term
 
-    async def stand_once() -> int:
+    async def run_one_term() -> int:
         async with election as term:
             return term.number
 
     held = fixture()
     term = await asyncio.create_task(held.__anext__())
-    waiting = asyncio.create_task(stand_once())
+    waiting = asyncio.create_task(run_one_term())
     await wait_until(lambda: has_queue_length(redis, 1))
     with pytest.raises(StopAsyncIteration):
         await asyncio.create_task(held.__anext__())

@@ -42,28 +42,28 @@ class JobService:
 
     def __init__(self) -> None:
         self.starts: list[tuple[float, int]] = []
-        self.inside = 0
+        self.active_runs = 0
         self.tasks: list[asyncio.Task[None]] = []
         self.body: Callable[[Lease], Any] | None = None
 
-    def begin(self, locks: LockClient, **options: Any) -> asyncio.Task[None]:
+    def start(self, locks: LockClient, **options: Any) -> asyncio.Task[None]:
         """Start another instance and return its task."""
         number = len(self.tasks)
 
         async def work(lease: Lease) -> None:
             self.starts.append((time.monotonic(), number))
-            assert self.inside == 0
-            self.inside += 1
+            assert self.active_runs == 0
+            self.active_runs += 1
             try:
                 if self.body is not None:
                     await self.body(lease)
             finally:
-                self.inside -= 1
+                self.active_runs -= 1
 
         self.tasks.append(asyncio.create_task(locks.run("n", work, **options)))
         return self.tasks[-1]
 
-    async def ran(self, times: int, limit_s: float = 10) -> None:
+    async def wait_for_runs(self, times: int, limit_s: float = 10) -> None:
         await wait_until(lambda: len(self.starts) >= times, limit_s)
 
     @property
@@ -74,11 +74,11 @@ class JobService:
 
 @pytest.fixture
 async def service() -> AsyncIterator[JobService]:
-    made = JobService()
-    yield made
-    for task in made.tasks:
+    instances = JobService()
+    yield instances
+    for task in instances.tasks:
         task.cancel()
-    await asyncio.gather(*made.tasks, return_exceptions=True)
+    await asyncio.gather(*instances.tasks, return_exceptions=True)
 
 
 # Scheduling.
@@ -89,8 +89,8 @@ async def test_runs_start_on_time_across_instances(
 ) -> None:
     """The interval is much shorter than the poll interval, so polling alone would be too late."""
     for _ in range(3):
-        service.begin(make_client(), every=0.15)
-    await service.ran(11)
+        service.start(make_client(), every=0.15)
+    await service.wait_for_runs(11)
     assert 0.15 <= min(service.gaps) <= max(service.gaps) < 0.155
     assert {number for _, number in service.starts} == {0, 1, 2}
 
@@ -105,8 +105,8 @@ async def test_next_run_starts_immediately_after_an_overrun(
 
     service.body = slow
     for _ in range(2):
-        service.begin(make_client(), every=0.1)
-    await service.ran(4)
+        service.start(make_client(), every=0.1)
+    await service.wait_for_runs(4)
     assert service.gaps == pytest.approx([0.25, 0.1, 0.1], abs=0.005)
 
 
@@ -117,13 +117,13 @@ async def test_next_run_is_on_time_after_the_active_instance_stops(
     second = make_client()
     await ensure_subscribed(second)
     service.body = lambda _: wait_until(lambda: has_queue_length(redis, 1))
-    first = service.begin(make_client(), every=1)
-    await service.ran(1)
-    service.begin(second, every=1)
-    await wait_until(lambda: service.inside == 0)
+    first = service.start(make_client(), every=1)
+    await service.wait_for_runs(1)
+    service.start(second, every=1)
+    await wait_until(lambda: service.active_runs == 0)
     service.body = None
     first.cancel()
-    await service.ran(2)
+    await service.wait_for_runs(2)
     assert 1 <= service.gaps[0] < 1.005
 
 
@@ -131,12 +131,12 @@ async def test_rolling_restart_keeps_the_schedule(
     make_client: MakeClient, service: JobService
 ) -> None:
     for _ in range(3):
-        service.begin(make_client(), every=1)
+        service.start(make_client(), every=1)
     for old in list(service.tasks):
         await asyncio.sleep(0.7)
-        service.begin(make_client(), every=1)
+        service.start(make_client(), every=1)
         old.cancel()
-    await service.ran(5)
+    await service.wait_for_runs(5)
     assert 1 <= min(service.gaps) <= max(service.gaps) < 1.005
 
 
@@ -144,11 +144,11 @@ async def test_standby_takes_over_from_a_disconnected_instance_after_ttl(
     make_client: MakeClient, proxy: ChaosProxy, service: JobService
 ) -> None:
     service.body = lambda _: wait_for_cancellation()
-    service.begin(make_client(proxy.url), every=60, ttl=3)
-    await service.ran(1)
+    service.start(make_client(proxy.url), every=60, ttl=3)
+    await service.wait_for_runs(1)
     proxy.black_hole()
-    service.begin(make_client(), every=60, ttl=3)
-    await service.ran(2)
+    service.start(make_client(), every=60, ttl=3)
+    await service.wait_for_runs(2)
     assert service.gaps[0] == pytest.approx(3, abs=0.005)
 
 
@@ -158,13 +158,13 @@ async def test_job_without_interval_ends_when_its_work_returns(
     """The next instance then takes over immediately."""
     ends = [asyncio.Event(), asyncio.Event()]
     service.body = lambda _: ends[len(service.starts) - 1].wait()
-    first = service.begin(make_client())
-    await service.ran(1)
-    second = service.begin(make_client())
+    first = service.start(make_client())
+    await service.wait_for_runs(1)
+    second = service.start(make_client())
     await wait_until(lambda: has_queue_length(redis, 1))
     ends[0].set()
     await first
-    await service.ran(2, 0.003)
+    await service.wait_for_runs(2, 0.003)
     ends[1].set()
     await second
     assert await is_clean(redis)
@@ -190,8 +190,8 @@ async def test_failed_run_is_reported_and_retried(
             raise error
 
     service.body = fail
-    service.begin(make_client(observer=recorder), every=30, retry=FAST_RETRY)
-    await service.ran(2)
+    service.start(make_client(observer=recorder), every=30, retry=FAST_RETRY)
+    await service.wait_for_runs(2)
     assert 0.05 <= service.gaps[0] < 0.055
     assert recorder.event_names[:4] == ["waiting", "acquired", "job_failed", "released"]
     assert recorder.last("job_failed").error is error
@@ -214,10 +214,10 @@ async def test_retry_delay_grows_but_is_capped_by_the_interval(
             raise ValueError
 
     service.body = fail
-    service.begin(
+    service.start(
         make_client(), every=0.3, retry=Backoff(initial=0.1, factor=2, maximum=0.4, jitter=0)
     )
-    await service.ran(8, 20)
+    await service.wait_for_runs(8, 20)
     expected = [0.1, 0.2, 0.3, 0.41, 0.2, 0.3, 0.1]
     assert service.gaps == pytest.approx(expected, abs=0.005)
 
@@ -228,8 +228,8 @@ async def test_run_exceeding_max_hold_is_cancelled_and_reported_as_failed(
     """`max_hold` may be shorter than `every`."""
     recorder = RecordingObserver()
     service.body = lambda _: wait_for_cancellation()
-    service.begin(make_client(observer=recorder), every=30, ttl=0.2, max_hold=0.2, retry=FAST_RETRY)
-    await service.ran(2)
+    service.start(make_client(observer=recorder), every=30, ttl=0.2, max_hold=0.2, retry=FAST_RETRY)
+    await service.wait_for_runs(2)
     assert 0.25 <= service.gaps[0] < 0.255
     assert str(recorder.last("job_failed").error) == "Timed out after max_hold=0.2 s"
     assert "await never" in caplog.text, "the traceback does not show where the work hung"
@@ -242,16 +242,16 @@ async def test_run_that_ignores_max_hold_cancellation_loses_its_lease(
     recorder, ends_at = RecordingObserver(), time.monotonic() + 1.5
 
     async def stubborn(lease: Lease) -> None:
-        service.inside = 0
+        service.active_runs = 0
         while time.monotonic() < ends_at:
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(0.01)
 
     service.body = stubborn
-    service.begin(make_client(observer=recorder), ttl=0.3, max_hold=0.3)
-    await service.ran(1)
-    service.begin(make_client(), ttl=0.3)
-    await service.ran(2)
+    service.start(make_client(observer=recorder), ttl=0.3, max_hold=0.3)
+    await service.wait_for_runs(1)
+    service.start(make_client(), ttl=0.3)
+    await service.wait_for_runs(2)
     assert service.gaps[0] == pytest.approx(0.6, abs=0.005)
     assert recorder.last("lost").reason is LostReason.MAX_HOLD
 
@@ -278,13 +278,13 @@ async def test_job_continues_after_lease_loss(
             raise
 
     service.body = lose
-    service.begin(make_client(), ttl=0.3)
-    await service.ran(3)
+    service.start(make_client(), ttl=0.3)
+    await service.wait_for_runs(3)
     await service.tasks[0]
     assert [type(end).__name__ for end in ends] == ["CancelledError", "LeaseLostError"]
-    told = [record for record in caplog.records if record.levelno >= logging.WARNING]
-    assert len(told) == 2
-    assert all(r.getMessage().startswith("Job 'n' was interrupted: ") for r in told)
+    warnings = [record for record in caplog.records if record.levelno >= logging.WARNING]
+    assert len(warnings) == 2
+    assert all(r.getMessage().startswith("Job 'n' was interrupted: ") for r in warnings)
 
 
 async def test_job_resumes_after_a_long_outage(
@@ -292,13 +292,13 @@ async def test_job_resumes_after_a_long_outage(
 ) -> None:
     """The outage lasts longer than `MAX_OUTAGE_S`, after which a plain acquisition would fail."""
     monkeypatch.setattr(_acquire, "MAX_OUTAGE_S", 0.3)
-    service.begin(make_client(proxy.url, request_timeout=0.2), every=0.1, ttl=0.5)
-    await service.ran(2)
+    service.start(make_client(proxy.url, request_timeout=0.2), every=0.1, ttl=0.5)
+    await service.wait_for_runs(2)
     proxy.black_hole()
     await asyncio.sleep(1.5)
     seen = len(service.starts)
     proxy.heal(deliver=False)
-    await service.ran(seen + 2)
+    await service.wait_for_runs(seen + 2)
 
 
 async def test_long_standby_logs_no_warning(
@@ -310,9 +310,9 @@ async def test_long_standby_logs_no_warning(
     """Waiting indefinitely is normal for a standby instance."""
     monkeypatch.setattr(_acquire, "MAX_OUTAGE_S", 0.1)
     async with make_client().lock("n"):
-        service.begin(make_client(ttl=1))
+        service.start(make_client(ttl=1))
         await asyncio.sleep(1)
-    await service.ran(1)
+    await service.wait_for_runs(1)
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
@@ -322,12 +322,12 @@ async def test_permanent_errors_propagate(
     """Check a key of the wrong type, and closing the client while active or on standby."""
     await redis.rpush(KEY, "not a lock")
     with pytest.raises(WrongLockTypeError):
-        await service.begin(make_client())
+        await service.start(make_client())
     await redis.delete(KEY)
     service.body = lambda _: wait_for_cancellation()
     clients = make_client(), make_client()
     for locks in clients:
-        task = service.begin(locks)
+        task = service.start(locks)
         await wait_until(lambda: service.starts)
     await wait_until(lambda: has_queue_length(redis, 1))
     for task, locks in zip(service.tasks[:0:-1], clients[::-1], strict=True):
@@ -345,13 +345,13 @@ async def test_run_that_finishes_after_its_lease_expired_is_not_repeated(
         time.sleep(1.3)  # noqa: ASYNC251
 
     service.body = block
-    job = service.begin(make_client(), every=every, ttl=1)
+    job = service.start(make_client(), every=every, ttl=1)
     await asyncio.sleep(5)
     assert (len(service.starts), job.done()) == (1, every is None)
     if every is not None:
         job.cancel()
-        service.begin(make_client(), every=every)
-        await service.ran(2)
+        service.start(make_client(), every=every)
+        await service.wait_for_runs(2)
         assert service.gaps == pytest.approx([10], abs=0.005)
 
 
@@ -364,21 +364,21 @@ async def test_outage_at_the_end_of_a_run_does_not_repeat_it(
         proxy.black_hole()
 
     service.body = disconnect
-    service.begin(make_client(proxy.url), every=3600, ttl=6)
+    service.start(make_client(proxy.url), every=3600, ttl=6)
     await asyncio.sleep(outage)
     proxy.heal(deliver=False)
     await asyncio.sleep(5)
     assert len(service.starts) == 1
     assert await make_client().lock("n").break_lock()
-    await service.ran(2, 1)
+    await service.wait_for_runs(2, 1)
 
 
 async def test_work_that_releases_its_lease_keeps_the_schedule(
     locks: LockClient, service: JobService
 ) -> None:
     service.body = Lease.release
-    service.begin(locks, every=1)
-    await service.ran(2)
+    service.start(locks, every=1)
+    await service.wait_for_runs(2)
     assert service.gaps == pytest.approx([1], abs=0.005)
 
 
@@ -388,8 +388,8 @@ async def test_repeated_lease_losses_back_off(locks: LockClient, service: JobSer
         await wait_for_cancellation()
 
     service.body = block
-    service.begin(locks, every=3600, ttl=1, retry=Backoff(initial=1, maximum=60, jitter=0))
-    await service.ran(3, 15)
+    service.start(locks, every=3600, ttl=1, retry=Backoff(initial=1, maximum=60, jitter=0))
+    await service.wait_for_runs(3, 15)
     assert service.gaps == pytest.approx([2 + 1, 2 + 2], abs=0.005)
 
 
@@ -397,10 +397,10 @@ async def test_leader_that_returns_because_of_a_loss_runs_again(
     locks: LockClient, service: JobService, redis: Redis
 ) -> None:
     service.body = Lease.wait_lost
-    service.begin(locks, ttl=1, retry=FAST_RETRY)
-    await service.ran(1)
+    service.start(locks, ttl=1, retry=FAST_RETRY)
+    await service.wait_for_runs(1)
     await redis.delete(KEY)
-    await service.ran(2, 0.4)
+    await service.wait_for_runs(2, 0.4)
 
 
 # Changing the interval.
@@ -410,12 +410,12 @@ async def test_leader_that_returns_because_of_a_loss_runs_again(
 async def test_shorter_interval_counts_from_the_last_start(
     make_client: MakeClient, service: JobService, deployed_after: float
 ) -> None:
-    old = service.begin(make_client(), every=86400)
+    old = service.start(make_client(), every=86400)
     await asyncio.sleep(deployed_after)
     old.cancel()
     for _ in range(3):
-        service.begin(make_client(), every=5)
-    await service.ran(3)
+        service.start(make_client(), every=5)
+    await service.wait_for_runs(3)
     assert service.gaps == pytest.approx([max(5, deployed_after), 5], abs=0.01)
 
 
@@ -423,8 +423,8 @@ async def test_rolling_deployment_uses_the_shorter_interval(
     make_client: MakeClient, service: JobService
 ) -> None:
     for every in (86400, 2, 86400, 2):
-        service.begin(make_client(), every=every)
-    await service.ran(9, 20)
+        service.start(make_client(), every=every)
+    await service.wait_for_runs(9, 20)
     assert service.gaps == pytest.approx([2] * 8, abs=0.01)
     assert {number for _, number in service.starts} == {0, 1, 2, 3}
 
@@ -432,11 +432,11 @@ async def test_rolling_deployment_uses_the_shorter_interval(
 async def test_delayed_request_does_not_end_the_next_cooldown(
     make_client: MakeClient, proxy: ChaosProxy, service: JobService
 ) -> None:
-    service.begin(make_client(), every=86400)
-    await service.ran(1)
+    service.start(make_client(), every=86400)
+    await service.wait_for_runs(1)
     await asyncio.sleep(1)  # The old instance is now first in the queue, so it runs next too.
-    service.begin(make_client(), every=10)
-    service.begin(make_client(proxy.url), every=10)
+    service.start(make_client(), every=10)
+    service.start(make_client(proxy.url), every=10)
     await asyncio.sleep(1)
     delayed = proxy.delay_requests(0.5, traffic.original_script_sha("release"))
     await asyncio.sleep(13)
@@ -448,10 +448,10 @@ async def test_shorter_interval_does_not_break_a_running_job(
     make_client: MakeClient, service: JobService
 ) -> None:
     service.body = lambda _: asyncio.sleep(5.5)
-    service.begin(make_client(), every=86400)
-    await service.ran(1)
-    service.begin(make_client(), every=1)
-    await service.ran(2)
+    service.start(make_client(), every=86400)
+    await service.wait_for_runs(1)
+    service.start(make_client(), every=1)
+    await service.wait_for_runs(2)
     assert 5.5 <= service.gaps[0] <= 6.5
 
 
@@ -466,7 +466,7 @@ async def test_cooldown_is_broken_although_quorum_nodes_store_different_values()
 
 async def test_unchanged_interval_is_not_shortened_without_fencing(service: JobService) -> None:
     async with LockClient.quorum([f"memory://job-{n}" for n in "abc"], fencing=False) as locks:
-        service.begin(locks, every=40)
+        service.start(locks, every=40)
         await asyncio.sleep(85)
     assert len(service.gaps) == 2
     assert min(service.gaps) >= 40
@@ -479,9 +479,9 @@ async def test_unchanged_interval_is_not_shortened_after_a_late_grant(
     async with locks.lock("warm up"):
         pass
     proxy.delay_replies(5, n=1)
-    service.begin(locks, every=10)
+    service.start(locks, every=10)
     await asyncio.sleep(7)
-    service.begin(make_client(), every=10)
+    service.start(make_client(), every=10)
     await asyncio.sleep(9)
     assert service.gaps == pytest.approx([10], abs=0.005)
 
@@ -493,7 +493,7 @@ async def test_cooldown_that_blocks_other_callers_is_reported(
         pass
     with pytest.raises(LockTimeout, match=r"cooldown for another 86400\.0 s; `aiodlock break`"):
         await locks.lock("n").acquire(wait_timeout=0)
-    service.begin(locks)
+    service.start(locks)
     await asyncio.sleep(3)
     (message,) = caplog.messages
     assert message.startswith("Job 'n' is delayed for 86400 s")
@@ -502,9 +502,9 @@ async def test_cooldown_that_blocks_other_callers_is_reported(
 # Cancellation.
 
 
-@pytest.mark.parametrize("obeys", [True, False])
+@pytest.mark.parametrize("reraises", [True, False])
 async def test_standby_takes_over_immediately_from_a_cancelled_job(
-    make_client: MakeClient, service: JobService, redis: Redis, *, obeys: bool
+    make_client: MakeClient, service: JobService, redis: Redis, *, reraises: bool
 ) -> None:
     """The work must end first, even if it is slow to stop or swallows the cancellation."""
     cleaned: list[float] = []
@@ -516,37 +516,37 @@ async def test_standby_takes_over_immediately_from_a_cancelled_job(
             await asyncio.sleep(0.05)
             lease.check()
             cleaned.append(time.monotonic())
-            if obeys:
+            if reraises:
                 raise
 
     service.body = work
-    first = service.begin(make_client(), every=30)
-    await service.ran(1)
-    service.begin(make_client(), every=30)
+    first = service.start(make_client(), every=30)
+    await service.wait_for_runs(1)
+    service.start(make_client(), every=30)
     await wait_until(lambda: has_queue_length(redis, 1))
     first.cancel()
     with pytest.raises(asyncio.CancelledError):
         await first
-    await service.ran(2, 0.003)
+    await service.wait_for_runs(2, 0.003)
     assert service.starts[1][0] >= cleaned[0]
 
 
 async def test_job_cancelled_at_any_step_leaves_no_state(locks: LockClient, redis: Redis) -> None:
     """The work has stopped, and a cooldown is stored only if a periodic run completed."""
-    inside, ended = 0, False
+    active_runs, ended = 0, False
 
     async def work(lease: Lease) -> None:
-        nonlocal inside, ended
-        inside += 1
+        nonlocal active_runs, ended
+        active_runs += 1
         ended = False
         try:
             for _ in range(3):
                 await asyncio.sleep(0.001)
             ended = True
         finally:
-            inside -= 1
+            active_runs -= 1
 
-    async def act() -> None:
+    async def run_once() -> None:
         await locks.run("n", work)
 
     async def every() -> None:
@@ -558,14 +558,14 @@ async def test_job_cancelled_at_any_step_leaves_no_state(locks: LockClient, redi
 
     async def after() -> None:
         nonlocal ended
-        assert inside == 0
-        kept = str(await redis.get(KEY) or "")
-        assert (":0/" in kept) == (ended and scenario is every)
+        assert active_runs == 0
+        value = str(await redis.get(KEY) or "")
+        assert (":0/" in value) == (ended and scenario is every)
         await redis.delete(KEY)
         assert await is_clean(redis, ignore_tombstones=True)
         ended = False
 
-    for scenario in (act, every):
+    for scenario in (run_once, every):
         assert (await cancel_at_every_step(scenario, after)).steps >= 3
 
 
@@ -573,7 +573,7 @@ async def test_job_cancelled_at_any_step_leaves_no_state(locks: LockClient, redi
 
 
 @pytest.mark.parametrize(
-    ("arguments", "error", "words"),
+    ("arguments", "error", "message"),
     [
         ({"every": 0.05}, ValueError, r"every .* at least 0.1"),
         ({"every": "60"}, TypeError, r"every .* at least 0.1"),
@@ -586,32 +586,32 @@ async def test_job_cancelled_at_any_step_leaves_no_state(locks: LockClient, redi
     ],
 )
 def test_invalid_arguments_are_rejected_immediately(
-    arguments: dict[str, Any], error: type[Exception], words: str
+    arguments: dict[str, Any], error: type[Exception], message: str
 ) -> None:
     """`run()` raises when it is called, before its result is awaited."""
 
     async def work(lease: Lease) -> None: ...
 
     locks = LockClient.from_url("memory://")
-    with pytest.raises(error, match=words):
+    with pytest.raises(error, match=message):
         _ = locks.run(**{"name": "n", "work": work, **arguments})
     if asyncio.iscoroutine(arguments.get("work")):
         arguments["work"].close()
 
 
 async def test_work_may_be_any_async_callable(locks: LockClient) -> None:
-    got: list[object] = []
+    received: list[object] = []
 
     class Work:
         async def __call__(self, lease: Lease) -> None:
-            got.append(lease.name)
+            received.append(lease.name)
 
-    async def work(what: str, lease: Lease) -> None:
-        got.append(what)
+    async def work(label: str, lease: Lease) -> None:
+        received.append(label)
 
     for each in (Work(), Work().__call__, functools.partial(work, "more")):
         await locks.run("n", each)
-    assert got == ["n", "n", "more"]
+    assert received == ["n", "n", "more"]
 
 
 # Multiple processes.
@@ -624,16 +624,16 @@ async def test_job_survives_killed_and_paused_processes(server: LockServer) -> N
         "-m", "tests.support.processes.job_service", server.url
     ) as job:
 
-        def count(how: str) -> int:
-            return sum(run.outcome == how and run.ended_s < math.inf for run in job.runs)
+        def count(outcome: str) -> int:
+            return sum(run.outcome == outcome and run.ended_s < math.inf for run in job.runs)
 
         for _ in range(3):
             await job.start_instance()
         while count("killed") < 2:  # A signal only counts if it arrives during a run.
             stopped = await job.wait_for_active_instance()
-            standing = asyncio.create_task(stopped.pause_for(2 * job_service.TTL_S))
+            pausing = asyncio.create_task(stopped.pause_for(2 * job_service.TTL_S))
             await wait_until(lambda: job.runs[-1] is not stopped.runs[-1])  # noqa: B023
-            await standing
+            await pausing
             await (await job.wait_for_active_instance()).terminate(signal.SIGKILL)
             await job.start_instance()
         for old in [one for one in job.instances if one.process.returncode is None]:

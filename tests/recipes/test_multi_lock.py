@@ -108,10 +108,10 @@ async def test_timeout_on_one_lock_releases_the_others(locks: LockClient, redis:
     """The error names the lock that timed out. `wait_timeout` covers all locks and may be 0."""
     async with locks.lock("b"), locks.lock("d"):
         for wait_timeout in (0.3, 0):
-            with traffic.Stopwatch() as took:
+            with traffic.Stopwatch() as stopwatch:
                 timeout = await assert_times_out(locks, *"dcba", wait_timeout=wait_timeout)
             assert timeout.name == "b"
-            assert took.elapsed_s == approx_s(wait_timeout)
+            assert stopwatch.elapsed_s == approx_s(wait_timeout)
             await wait_until(lambda: holds_exactly(redis, "b", "d"), RESOLUTION_S)
     async with locks.all("a", "b", "c", wait_timeout=0) as leases:
         assert len(leases) == 3
@@ -129,9 +129,9 @@ async def test_wait_timeout_is_shared_by_all_locks(
 
     async with make_client().lock("b"):
         releasing = asyncio.create_task(release_later())
-        with traffic.Stopwatch() as took:
+        with traffic.Stopwatch() as stopwatch:
             assert (await assert_times_out(locks, "a", "b", wait_timeout=1.2)).name == "b"
-        assert took.elapsed_s == approx_s(1.2)
+        assert stopwatch.elapsed_s == approx_s(1.2)
         assert await releasing is True
     await wait_until(lambda: is_clean(redis, ignore_tombstones=True), RESOLUTION_S)
 
@@ -194,7 +194,7 @@ async def test_multi_lock_can_be_shared_by_tasks(locks: LockClient, redis: Redis
 
 
 @pytest.mark.parametrize(
-    ("names", "options", "error", "said"),
+    ("names", "options", "error", "message"),
     [
         ([], {}, ValueError, "at least one lock name"),
         ([["a", "b"]], {}, TypeError, "non-empty str"),
@@ -209,9 +209,9 @@ async def test_multi_lock_can_be_shared_by_tasks(locks: LockClient, redis: Redis
     ],
 )
 def test_invalid_arguments_are_rejected_at_construction(
-    locks: LockClient, names: Any, options: Any, error: type[Exception], said: str
+    locks: LockClient, names: Any, options: Any, error: type[Exception], message: str
 ) -> None:
-    with pytest.raises(error, match=said):
+    with pytest.raises(error, match=message):
         locks.all(*names, **options)
 
 
@@ -384,8 +384,8 @@ async def test_release_timeout_logs_a_warning_for_each_lock(
             proxy.black_hole()
             started = time.monotonic()
     assert_elapsed(started, 0.3)
-    said = [text for text in caplog.messages if "may stay held until it expires" in text]
-    assert [name for name in "abcd" if any(f"{name!r}" in text for text in said)] == list("abcd")
+    logged = [text for text in caplog.messages if "may stay held until it expires" in text]
+    assert [name for name in "abcd" if any(f"{name!r}" in text for text in logged)] == list("abcd")
     proxy.heal()
 
 
@@ -454,18 +454,18 @@ async def test_multi_lock_stays_exclusive_while_processes_are_killed(
     server: LockServer, redis: Redis, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Three processes list the locks in different orders. A holder is killed every second."""
-    order = WorkerConfig(server.url, "several names", tasks=4, ttl=0.5)
-    async with ContenderPool(order, workers=3, redis=redis) as crowd:
+    config = WorkerConfig(server.url, "several names", tasks=4, ttl=0.5)
+    async with ContenderPool(config, workers=3, redis=redis) as pool:
         for _ in range(4):
             await asyncio.sleep(1)
-            await crowd.kill_holder()
-        kills, grants = len(crowd.kills), len(crowd.history)
-        await wait_until(lambda: len(crowd.history) > grants + 50, 20)
-        assert crowd.crashed == 0
-    history = crowd.history
+            await pool.kill_holder()
+        kills, grants = len(pool.kills), len(pool.history)
+        await wait_until(lambda: len(pool.history) > grants + 50, 20)
+        assert pool.crashed == 0
+    history = pool.history
     with capsys.disabled():
         print(f"\nmulti-lock, 3 processes: {len(history)} grants, {kills} holders killed")
-    assert all(any(stay.was_killed for stay in both) for both in find_overlaps(history))
+    assert all(any(interval.was_killed for interval in both) for both in find_overlaps(history))
     assert find_out_of_order(history) == []
 
 
@@ -475,8 +475,8 @@ async def test_deadlock_between_separate_locks_ends_at_the_first_timeout(
     """Only `wait_timeout` can end a deadlock between locks that are acquired separately."""
     both_hold = asyncio.Barrier(2)
 
-    async def work(who: str, first: str, second: str, wait_timeout: float) -> str:
-        locks = make_client(label=who)
+    async def work(label: str, first: str, second: str, wait_timeout: float) -> str:
+        locks = make_client(label=label)
         async with locks.lock(first):
             await both_hold.wait()
             try:

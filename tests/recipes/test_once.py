@@ -52,7 +52,7 @@ class ControlledFunction:
         self._keep = keep
         self._options = options
 
-    def of(self, locks: LockClient) -> Callable[[], Awaitable[Any]]:
+    def bind(self, locks: LockClient) -> Callable[[], Awaitable[Any]]:
         """Return the function decorated with `locks.once("n")`."""
 
         @locks.once("n", keep=self._keep, **self._options)
@@ -66,7 +66,7 @@ class ControlledFunction:
 async def test_function_runs_once_for_all_callers(make_client: MakeClient, url: str) -> None:
     """Concurrent callers and later callers share one result until `keep` has elapsed."""
     runs = ControlledFunction(keep=0.5)
-    works = [runs.of(make_client(url)) for _ in range(3)]
+    works = [runs.bind(make_client(url)) for _ in range(3)]
     calls = [asyncio.ensure_future(work()) for work in works for _ in range(10)]
     await wait_until(lambda: runs.count)
     await asyncio.sleep(0.1)
@@ -85,7 +85,7 @@ async def test_queued_callers_get_the_result_on_a_real_server(
     locks: LockClient, redis: Redis
 ) -> None:
     runs = ControlledFunction()
-    calls = [asyncio.ensure_future(runs.of(locks)()) for _ in range(4)]
+    calls = [asyncio.ensure_future(runs.bind(locks)()) for _ in range(4)]
     await wait_until(lambda: has_queue_length(redis, 3))
     runs.end.set_result(1)
     assert await asyncio.gather(*calls) == [1] * 4
@@ -99,14 +99,14 @@ async def test_all_waiters_are_notified_of_the_result_together(
     """Waiters neither poll nor take turns, and only the result key remains."""
     others, runs = make_client(), ControlledFunction()
     await ensure_subscribed(others)
-    first = asyncio.ensure_future(runs.of(make_client())())
+    first = asyncio.ensure_future(runs.bind(make_client())())
     await wait_until(lambda: runs.count)
-    calls = [asyncio.ensure_future(runs.of(others)()) for _ in range(100)]
+    calls = [asyncio.ensure_future(runs.bind(others)()) for _ in range(100)]
     await wait_until(lambda: has_queue_length(redis, 100))
-    began = time.monotonic()
+    started_at = time.monotonic()
     runs.end.set_result(None)
     assert set(await asyncio.gather(first, *calls)) == {None}
-    assert time.monotonic() - began < 0.002
+    assert time.monotonic() - started_at < 0.002
     assert (runs.count, await leftover_keys(redis)) == (1, [RESULT_KEY])
     assert min((await get_ttls(redis)).values()) > 0
 
@@ -137,14 +137,14 @@ async def test_function_holds_the_lock_with_the_same_name(
 ) -> None:
     """A plain lock with the same name waits until the function returns."""
     locks, runs = make_client(), ControlledFunction()
-    call = asyncio.ensure_future(runs.of(make_client())())
+    call = asyncio.ensure_future(runs.bind(make_client())())
     await wait_until(lambda: runs.count)
     assert await locks.lock("n").try_acquire() is None
     waiting = asyncio.ensure_future(locks.lock("n").acquire())
     await wait_until(lambda: has_queue_length(redis, 1))
     runs.end.set_result(1)
     async with await asyncio.wait_for(waiting, 0.002):
-        assert await runs.of(locks)() == await call == 1, (
+        assert await runs.bind(locks)() == await call == 1, (
             "a cached result must not require the lock"
         )
 
@@ -155,14 +155,14 @@ async def test_lock_is_not_handed_off_to_callers_after_a_successful_run(
     """If the lock were handed off, a waiter that missed the notification would run again."""
     others, runs = make_client(proxy.url), ControlledFunction()
     await ensure_subscribed(others)
-    first = asyncio.ensure_future(runs.of(make_client())())
+    first = asyncio.ensure_future(runs.bind(make_client())())
     await wait_until(lambda: runs.count)
-    waiting = asyncio.ensure_future(runs.of(others)())
+    waiting = asyncio.ensure_future(runs.bind(others)())
     await wait_until(lambda: has_queue_length(redis, 1))
-    unheard = proxy.drop_messages(1)
+    dropped = proxy.drop_messages(1)
     runs.end.set_result(1)
     await first
-    await wait_until(lambda: unheard.hits)
+    await wait_until(lambda: dropped.hits)
     async with make_client().lock("n").acquire(wait_timeout=0):
         pass
     assert await waiting == 1
@@ -176,15 +176,15 @@ async def test_result_that_cannot_be_cached_raises(make_client: MakeClient, redi
         runs = ControlledFunction()
         runs.end.set_result(result)
         with pytest.raises(error, match=r"JSON serializable|at most 1000000 bytes; got 1000002"):
-            await runs.of(locks)()
+            await runs.bind(locks)()
     runs = ControlledFunction(dumps=lambda result: result)
     runs.end.set_result(1)
     with pytest.raises(TypeError, match="dumps must return str or bytes; got a int"):
-        await runs.of(locks)()
+        await runs.bind(locks)()
     runs = ControlledFunction(dumps=str, loads=int)
     runs.end.set_result("not a number")
     with pytest.raises(ValueError, match=r"'n' has run.* dumps and loads.* invalid literal"):
-        await runs.of(locks)()
+        await runs.bind(locks)()
     assert await leftover_keys(redis) == []
 
 
@@ -204,7 +204,7 @@ async def test_result_survives_serialization(
     """The first call runs the function, and the second call reads the stored result."""
     runs = ControlledFunction(**({"dumps": dumps, "loads": loads} if dumps else {}))
     runs.end.set_result(result)
-    work = runs.of(make_client(url))
+    work = runs.bind(make_client(url))
     assert [await work(), await work()] == [result, result]
     assert runs.count == 1
 
@@ -212,7 +212,7 @@ async def test_result_survives_serialization(
 @pytest.mark.realtime
 async def test_result_is_not_cached_after_lease_loss(make_client: MakeClient, redis: Redis) -> None:
     runs = ControlledFunction(on_lost="raise")
-    call = asyncio.ensure_future(runs.of(make_client())())
+    call = asyncio.ensure_future(runs.bind(make_client())())
     await wait_until(lambda: runs.count)
     await redis.set(KEY, "foreign", px=60_000)
     runs.end.set_result(1)
@@ -224,30 +224,30 @@ async def test_result_is_not_cached_after_lease_loss(make_client: MakeClient, re
 
 async def test_waiting_caller_respects_wait_timeout(make_client: MakeClient) -> None:
     locks, runs = make_client(), ControlledFunction(wait_timeout=0.05)
-    first = asyncio.ensure_future(runs.of(locks)())
+    first = asyncio.ensure_future(runs.bind(locks)())
     await wait_until(lambda: runs.count)
     with pytest.raises(LockTimeout):
-        await runs.of(locks)()
+        await runs.bind(locks)()
     runs.end.set_result(1)
     assert await first == 1
 
 
 async def test_observer_distinguishes_runs_from_cached_results(make_client: MakeClient) -> None:
-    class Ends(Observer):
-        heard: list[str] = []  # noqa: RUF012
+    class OutcomeObserver(Observer):
+        events: list[str] = []  # noqa: RUF012
 
         def released(self, event: object) -> None:
-            self.heard.append("released")
+            self.events.append("released")
 
         def not_acquired(self, event: NotAcquiredEvent) -> None:
-            self.heard.append(event.outcome)
+            self.events.append(event.outcome)
 
     runs = ControlledFunction()
     runs.end.set_result(1)
-    work = runs.of(make_client(observer=Ends()))
+    work = runs.bind(make_client(observer=OutcomeObserver()))
     await work()
     await work()
-    assert Ends.heard == ["released", "cached"]
+    assert OutcomeObserver.events == ["released", "cached"]
 
 
 def test_invalid_arguments_are_rejected_at_decoration() -> None:
@@ -341,9 +341,9 @@ async def test_forward_reference_is_checked_before_the_function_runs(locks: Lock
 async def test_unreadable_cached_result_raises_with_advice(locks: LockClient) -> None:
     old = ControlledFunction()
     old.end.set_result("text")
-    await old.of(locks)()
+    await old.bind(locks)()
     with pytest.raises(ValueError, match=r"stored result of 'n'.* change the name"):
-        await ControlledFunction(loads=int).of(locks)()
+        await ControlledFunction(loads=int).bind(locks)()
 
 
 # Network faults, cancellation and crashes.
@@ -360,7 +360,7 @@ async def test_request_is_retried_after_a_lost_reply(
     fault = (traffic.stall_replies if is_silent else traffic.drop_script_replies)(proxy, script, 1)
     runs = ControlledFunction()
     runs.end.set_result(1)
-    assert [await runs.of(locks)(), await runs.of(make_client())()] == [1, 1]
+    assert [await runs.bind(locks)(), await runs.bind(make_client())()] == [1, 1]
     assert (runs.count, fault.hits) == (1, 1)
 
 
@@ -370,9 +370,9 @@ async def test_storing_the_result_is_retried_until_the_lease_expires(
     make_client: MakeClient, proxy: ChaosProxy, outage: float, expected_runs: int, cancel: bool
 ) -> None:
     runs = ControlledFunction()
-    call = asyncio.ensure_future(runs.of(make_client(proxy.url))())
+    call = asyncio.ensure_future(runs.bind(make_client(proxy.url))())
     await wait_until(lambda: runs.count)
-    waiter = asyncio.ensure_future(runs.of(make_client())())
+    waiter = asyncio.ensure_future(runs.bind(make_client())())
     proxy.black_hole()
     runs.end.set_result(1)
     loop = asyncio.get_running_loop()
@@ -394,7 +394,7 @@ async def test_result_is_returned_although_storing_it_was_not_acknowledged(
     await locks.once("warm up", keep=1)(asyncio.sleep)(0)
     proxy.drop_replies(100, script_sha("store_result"), close=True)
     asyncio.get_running_loop().call_later(0.25, proxy.heal)
-    assert await runs.of(locks)() == 1
+    assert await runs.bind(locks)() == 1
     assert await redis.exists(RESULT_KEY)
 
 
@@ -411,20 +411,20 @@ async def test_call_cancelled_at_any_step_leaves_no_lock_or_waiter(
     async def run() -> None:
         runs = ControlledFunction()
         runs.end.set_result(1)
-        assert [await runs.of(locks)(), await runs.of(locks)()] == [1, 1]
+        assert [await runs.bind(locks)(), await runs.bind(locks)()] == [1, 1]
 
     assert (await cancel_at_every_step(run, after)).steps == 3
-    theirs, running = ControlledFunction(), list[asyncio.Future[Any]]()
-    others = theirs.of(make_client())
+    other_function, running = ControlledFunction(), list[asyncio.Future[Any]]()
+    others = other_function.bind(make_client())
 
     async def begin() -> None:
-        theirs.end, count = asyncio.get_running_loop().create_future(), theirs.count
+        other_function.end, count = asyncio.get_running_loop().create_future(), other_function.count
         running.append(asyncio.ensure_future(others()))
-        await wait_until(lambda: theirs.count > count)
-        asyncio.get_running_loop().call_later(0.02, theirs.end.set_result, 1)
+        await wait_until(lambda: other_function.count > count)
+        asyncio.get_running_loop().call_later(0.02, other_function.end.set_result, 1)
 
     async def wait() -> None:
-        assert await ControlledFunction().of(locks)() == 1
+        assert await ControlledFunction().bind(locks)() == 1
 
     async def after_both() -> None:
         assert await running.pop() == 1

@@ -35,37 +35,37 @@ class PartitionGroup:
     """
 
     def __init__(self) -> None:
-        self.on: dict[str, Lease] = {}
+        self.active: dict[str, Lease] = {}
         self.starts: list[tuple[float, Lease]] = []
-        self.twice: list[str] = []
+        self.duplicates: list[str] = []
         self.members: list[asyncio.Task[None]] = []
-        self.may_end = asyncio.Event()
+        self.can_finish = asyncio.Event()
         self.body: Callable[[], Any] = asyncio.Event().wait
 
     async def serve(self, name: str, lease: Lease) -> None:
-        if name in self.on:
-            self.twice.append(name)
-        self.on[name] = lease
+        if name in self.active:
+            self.duplicates.append(name)
+        self.active[name] = lease
         self.starts.append((time.monotonic(), lease))
         try:
             await self.body()
         finally:
             await asyncio.sleep(0)
-            del self.on[name]
+            del self.active[name]
 
     def join(self, locks: LockClient, names: Any = NAMES, **options: Any) -> Partitioner:
-        share = locks.partition("bots", names, self.serve, **options)
+        partitioner = locks.partition("bots", names, self.serve, **options)
 
         async def stay() -> None:
-            async with share:
+            async with partitioner:
                 await asyncio.Event().wait()
 
         self.members.append(asyncio.create_task(stay()))
-        return share
+        return partitioner
 
-    async def have(self, *counts: int) -> None:
+    async def wait_for_counts(self, *counts: int) -> None:
         def now() -> list[int]:
-            return sorted(Counter(lease.holder for lease in self.on.values()).values())
+            return sorted(Counter(lease.holder for lease in self.active.values()).values())
 
         # On the virtual clock, fail before an expired TTL or a periodic refresh can hide a bug.
         is_virtual = isinstance(asyncio.get_running_loop(), VirtualLoop)
@@ -74,93 +74,94 @@ class PartitionGroup:
     async def ignore_cancel(self) -> None:
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.Event().wait()
-        await self.may_end.wait()
+        await self.can_finish.wait()
 
     async def end(self) -> None:
-        self.may_end.set()
+        self.can_finish.set()
         for member in self.members:
             member.cancel()
         await asyncio.gather(*self.members, return_exceptions=True)
-        assert (self.on, self.twice) == ({}, [])
+        assert (self.active, self.duplicates) == ({}, [])
 
 
 @pytest.fixture
-async def bots(
+async def group(
     make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[PartitionGroup]:
     """Yield a group that rebalances quickly. Its members stop before their clients close."""
     monkeypatch.setattr(_member, "_BALANCE_INTERVAL_S", 0.03)
     monkeypatch.setattr(_member, "_MIN_BALANCE_INTERVAL_S", 0.01)
     monkeypatch.setattr(_item_source, "_CHANGE_POLL_INTERVAL_S", 0.2)
-    made = PartitionGroup()
-    yield made
-    await made.end()
+    group = PartitionGroup()
+    yield group
+    await group.end()
 
 
-async def count_excess_moves(bots: PartitionGroup, new_client: Callable[[], LockClient]) -> int:
+async def count_excess_moves(group: PartitionGroup, new_client: Callable[[], LockClient]) -> int:
     """Add three members, remove the first, and return the number of unnecessary item moves."""
     async with new_client() as a, new_client() as b, new_client() as c:
-        bots.join(a)
-        await bots.have(11)
-        bots.join(b)
-        await bots.have(6, 5)
-        share = bots.join(c)
-        await bots.have(4, 4, 3)
-        bots.members[0].cancel()
-        await bots.have(6, 5)
-        for name, lease in bots.on.items():
+        group.join(a)
+        await group.wait_for_counts(11)
+        group.join(b)
+        await group.wait_for_counts(6, 5)
+        partitioner = group.join(c)
+        await group.wait_for_counts(4, 4, 3)
+        group.members[0].cancel()
+        await group.wait_for_counts(6, 5)
+        for name, lease in group.active.items():
             assert (lease.name, lease.holder) == (
                 f"bots:{name}",
                 await a.partition("bots").owner(name),
             )
-        assert len({bots.on[name].holder for name in share.owned}) == 1
-        await bots.end()
-        assert (await share.owner("n1"), share.owned) == (None, frozenset())
-    return len(bots.starts) - (11 + 5 + 3 + 4)
+        assert len({group.active[name].holder for name in partitioner.owned}) == 1
+        await group.end()
+        assert (await partitioner.owner("n1"), partitioner.owned) == (None, frozenset())
+    return len(group.starts) - (11 + 5 + 3 + 4)
 
 
 async def test_rebalancing_moves_the_minimum_number_of_items(
-    bots: PartitionGroup, make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
+    group: PartitionGroup, make_client: MakeClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    assert await count_excess_moves(bots, make_client) == 0
+    assert await count_excess_moves(group, make_client) == 0
     assert await is_clean(redis, ignore_tombstones=True)
     assert caplog.messages == []
 
 
-async def test_items_are_partitioned_in_memory(bots: PartitionGroup) -> None:
-    assert await count_excess_moves(bots, lambda: LockClient.from_url("memory://bots")) == 0
+async def test_items_are_partitioned_in_memory(group: PartitionGroup) -> None:
+    assert await count_excess_moves(group, lambda: LockClient.from_url("memory://bots")) == 0
 
 
 @pytest.mark.deep
-async def test_items_are_partitioned_on_a_cluster(bots: PartitionGroup) -> None:
+async def test_items_are_partitioned_on_a_cluster(group: PartitionGroup) -> None:
     async with redis_servers.start_cluster() as cluster, cluster.client() as redis:
-        assert await count_excess_moves(bots, lambda: LockClient(redis)) == 0
+        assert await count_excess_moves(group, lambda: LockClient(redis)) == 0
 
 
 @pytest.mark.parametrize("fencing", [True, False])
 async def test_items_are_partitioned_on_a_quorum_with_a_node_down(
-    bots: PartitionGroup, servers: list[LockServer], fencing: bool
+    group: PartitionGroup, servers: list[LockServer], fencing: bool
 ) -> None:
     """Without fencing tokens, a new member may rank as the oldest and get one extra item."""
     urls = [servers[0].url, servers[1].url, "redis://localhost:1"]
-    assert await count_excess_moves(bots, lambda: LockClient.quorum(urls, fencing=fencing)) <= 4
+    assert await count_excess_moves(group, lambda: LockClient.quorum(urls, fencing=fencing)) <= 4
 
 
 def test_quotas_are_even_and_never_grow_when_a_member_joins() -> None:
     for count, members in itertools.product(range(30), range(1, 9)):
-        quotas = [_group.compute_quota(count, members, place) for place in range(members)]
+        quotas = [_group.compute_quota(count, members, rank) for rank in range(members)]
         assert (sum(quotas), max(quotas) - min(quotas) <= 1) == (count, True)
         assert all(
-            _group.compute_quota(count, members + 1, at) <= had for at, had in enumerate(quotas)
+            _group.compute_quota(count, members + 1, rank) <= quota
+            for rank, quota in enumerate(quotas)
         )
 
 
 @pytest.mark.deep
 async def test_all_items_are_served_with_more_members_than_inspect_lists(locks: LockClient) -> None:
-    bots, names = PartitionGroup(), [str(number) for number in range(3)]
-    shares = [bots.join(locks, names) for _ in range(205)]
-    await wait_until(lambda: sum(len(share.owned) == 1 for share in shares) == 3)
-    await bots.end()
+    group, names = PartitionGroup(), [str(number) for number in range(3)]
+    partitioners = [group.join(locks, names) for _ in range(205)]
+    await wait_until(lambda: sum(len(partitioner.owned) == 1 for partitioner in partitioners) == 3)
+    await group.end()
 
 
 # Failing and slow `serve` functions.
@@ -168,7 +169,7 @@ async def test_all_items_are_served_with_more_members_than_inspect_lists(locks: 
 
 @pytest.mark.parametrize("error", [None, ValueError("no"), asyncio.CancelledError()])
 async def test_serve_is_restarted_with_backoff_and_a_new_lease(
-    bots: PartitionGroup,
+    group: PartitionGroup,
     locks: LockClient,
     redis: Redis,
     caplog: pytest.LogCaptureFixture,
@@ -180,231 +181,231 @@ async def test_serve_is_restarted_with_backoff_and_a_new_lease(
         if error is not None:
             raise error
 
-    bots.body = end
-    bots.join(locks, ["a"], retry=Backoff(initial=0.001, factor=50, maximum=60, jitter=0))
+    group.body = end
+    group.join(locks, ["a"], retry=Backoff(initial=0.001, factor=50, maximum=60, jitter=0))
     await wait_until(lambda: len(caplog.messages) >= 3)
-    await bots.end()
-    assert bots.starts[2][0] - bots.starts[1][0] == pytest.approx(0.05, abs=0.002)
-    assert len({lease.fencing_token for _, lease in bots.starts}) == len(bots.starts)
+    await group.end()
+    assert group.starts[2][0] - group.starts[1][0] == pytest.approx(0.05, abs=0.002)
+    assert len({lease.fencing_token for _, lease in group.starts}) == len(group.starts)
     assert all(text.startswith("Job 'bots:a' failed") for text in caplog.messages)
     assert await is_clean(redis, ignore_tombstones=True)
 
 
 async def test_serve_that_ignores_cancellation_delays_only_its_item(
-    bots: PartitionGroup,
+    group: PartitionGroup,
     make_client: MakeClient,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_item_worker, "_STUCK_WARNING_DELAY_S", 0.05)
-    bots.body = lambda: bots.ignore_cancel() if len(bots.starts) == 1 else asyncio.Event().wait()
-    bots.join(make_client())
-    await bots.have(11)
-    bots.members[0].cancel()
-    bots.join(make_client())
-    await bots.have(1, 10)
-    stuck = bots.starts[0][1]
+    group.body = lambda: group.ignore_cancel() if len(group.starts) == 1 else asyncio.Event().wait()
+    group.join(make_client())
+    await group.wait_for_counts(11)
+    group.members[0].cancel()
+    group.join(make_client())
+    await group.wait_for_counts(1, 10)
+    stuck = group.starts[0][1]
     await wait_until(lambda: f"serve() for {stuck.name!r} is still running" in caplog.text, 0.06)
-    assert (stuck.is_held, bots.members[0].done()) == (True, False)
-    bots.may_end.set()
-    await bots.have(11)
+    assert (stuck.is_held, group.members[0].done()) == (True, False)
+    group.can_finish.set()
+    await group.wait_for_counts(11)
     assert "failed" not in caplog.text.lower()
 
 
 async def test_serve_that_ignored_cancellation_is_cancelled_again_on_lease_loss(
-    bots: PartitionGroup, locks: LockClient
+    group: PartitionGroup, locks: LockClient
 ) -> None:
-    bots.body = bots.ignore_cancel
-    share = bots.join(locks, ["a"])
-    await bots.have(1)
-    bots.members[0].cancel()
-    await wait_until(lambda: not share.owned)
+    group.body = group.ignore_cancel
+    partitioner = group.join(locks, ["a"])
+    await group.wait_for_counts(1)
+    group.members[0].cancel()
+    await wait_until(lambda: not partitioner.owned)
     await lose_lease(locks, "bots:a")
-    await wait_until(lambda: not bots.on, 0.003)
+    await wait_until(lambda: not group.active, 0.003)
 
 
 # Changes to the item list.
 
 
 async def test_items_can_be_removed_and_added_again(
-    bots: PartitionGroup, locks: LockClient
+    group: PartitionGroup, locks: LockClient
 ) -> None:
     """A re-added item is not served again until its previous `serve` call has ended."""
-    names, bots.body = {"a", "b"}, bots.ignore_cancel
-    share = bots.join(locks, names, refresh=0.01)
-    await bots.have(2)
+    names, group.body = {"a", "b"}, group.ignore_cancel
+    partitioner = group.join(locks, names, refresh=0.01)
+    await group.wait_for_counts(2)
     names.clear()
-    await wait_until(lambda: not share.owned)
+    await wait_until(lambda: not partitioner.owned)
     names.update("ac")
-    await wait_until(lambda: share.owned == {"c"})
-    bots.may_end.set()
-    await wait_until(lambda: share.owned == bots.on.keys() == {"a", "c"})
+    await wait_until(lambda: partitioner.owned == {"c"})
+    group.can_finish.set()
+    await wait_until(lambda: partitioner.owned == group.active.keys() == {"a", "c"})
 
 
 async def test_list_change_seen_by_one_member_reaches_the_others(
-    bots: PartitionGroup, make_client: MakeClient
+    group: PartitionGroup, make_client: MakeClient
 ) -> None:
     """With the old list, the other member's quota would be too small for the released items."""
     names = set(NAMES)
-    first = bots.join(make_client(), names, refresh=0.05)
-    await bots.have(11)
-    bots.join(make_client(), names, refresh=3600)
-    await bots.have(6, 5)
+    first = group.join(make_client(), names, refresh=0.05)
+    await group.wait_for_counts(11)
+    group.join(make_client(), names, refresh=3600)
+    await group.wait_for_counts(6, 5)
     names &= first.owned
-    await bots.have(3, 3)
+    await group.wait_for_counts(3, 3)
     names.update("abcd")
-    await bots.have(5, 5)
+    await group.wait_for_counts(5, 5)
 
 
 async def test_all_items_are_served_while_members_have_different_lists(
-    bots: PartitionGroup, make_client: MakeClient, caplog: pytest.LogCaptureFixture
+    group: PartitionGroup, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     few = ["other"]
-    bots.join(make_client(), few, refresh=0.05)
-    await bots.have(1)
-    bots.join(make_client(ttl=1.5), refresh=0.05)
-    await bots.have(1, 11)
+    group.join(make_client(), few, refresh=0.05)
+    await group.wait_for_counts(1)
+    group.join(make_client(ttl=1.5), refresh=0.05)
+    await group.wait_for_counts(1, 11)
     assert "check that all members have the same list" in caplog.text
     few[:] = NAMES
-    await bots.have(6, 5)
+    await group.wait_for_counts(6, 5)
 
 
 async def test_list_is_read_again_after_its_task_group_failed(
-    bots: PartitionGroup, locks: LockClient
+    group: PartitionGroup, locks: LockClient
 ) -> None:
     """Before Python 3.13, a failed `TaskGroup` leaves its parent task marked as cancelling."""
-    answers = iter([["a"], []])
+    responses = iter([["a"], []])
 
     async def query() -> list[str]:
-        if names := next(answers, ["a", "b"]):
+        if names := next(responses, ["a", "b"]):
             return names
         raise OSError("no database")
 
-    async def listed() -> list[str]:
+    async def list_items() -> list[str]:
         async with asyncio.TaskGroup() as tasks:
-            asking = tasks.create_task(query())
-        return asking.result()
+            task = tasks.create_task(query())
+        return task.result()
 
-    bots.join(locks, listed, refresh=0.01)
-    await bots.have(2)
+    group.join(locks, list_items, refresh=0.01)
+    await group.wait_for_counts(2)
 
 
 async def test_new_member_triggers_a_list_refresh(
-    bots: PartitionGroup, make_client: MakeClient
+    group: PartitionGroup, make_client: MakeClient
 ) -> None:
     names = NAMES[:2]
-    bots.join(make_client(), names)
-    await bots.have(2)
+    group.join(make_client(), names)
+    await group.wait_for_counts(2)
     names += NAMES[2:]
-    bots.join(make_client(), names)
-    await bots.have(6, 5)
+    group.join(make_client(), names)
+    await group.wait_for_counts(6, 5)
 
 
 @pytest.mark.parametrize("bad", [OSError("no database"), asyncio.CancelledError(), None, [""]])
 async def test_failed_refresh_keeps_the_previous_list(
-    bots: PartitionGroup, locks: LockClient, caplog: pytest.LogCaptureFixture, bad: Any
+    group: PartitionGroup, locks: LockClient, caplog: pytest.LogCaptureFixture, bad: Any
 ) -> None:
-    answer: Any = ["a"]
+    response: Any = ["a"]
 
-    async def listed() -> Any:
-        if isinstance(answer, BaseException):
-            raise answer
-        return answer
+    async def list_items() -> Any:
+        if isinstance(response, BaseException):
+            raise response
+        return response
 
-    bots.join(locks, listed, refresh=0.01)
-    await bots.have(1)
-    answer = bad
+    group.join(locks, list_items, refresh=0.01)
+    await group.wait_for_counts(1)
+    response = bad
     await wait_until(lambda: "keeping the previous list" in caplog.text)
-    answer = ["a", "b", "b"]
-    await bots.have(2)
-    assert len(bots.starts) == 2
+    response = ["a", "b", "b"]
+    await group.wait_for_counts(2)
+    assert len(group.starts) == 2
 
 
 async def test_error_loading_the_first_list_propagates(
-    bots: PartitionGroup, locks: LockClient
+    group: PartitionGroup, locks: LockClient
 ) -> None:
-    async def listed() -> list[str]:
+    async def list_items() -> list[str]:
         raise KeyError("no database")
 
-    bots.join(locks, listed)
+    group.join(locks, list_items)
     with pytest.raises(KeyError, match="no database"):
-        await bots.members[0]
+        await group.members[0]
 
 
 # Lease loss and server failures.
 
 
 async def test_partitioner_recovers_from_lease_loss(
-    bots: PartitionGroup, locks: LockClient
+    group: PartitionGroup, locks: LockClient
 ) -> None:
     """Lose the membership (which cancels no `serve` call), then one item, then every lease."""
-    bots.join(locks)
-    await bots.have(11)
+    group.join(locks)
+    await group.wait_for_counts(11)
     assert await locks.reader("bots").break_lock()
     await lose_lease(locks, "bots:n1")
-    await wait_until(lambda: len(bots.starts) == 12, 0.2)
+    await wait_until(lambda: len(group.starts) == 12, 0.2)
     async with server_unreachable(locks, 60):
-        await bots.have()
-    await bots.have(11)
-    assert len(bots.starts) == 23
+        await group.wait_for_counts()
+    await group.wait_for_counts(11)
+    assert len(group.starts) == 23
 
 
 async def test_partitioner_survives_a_server_restart(
-    bots: PartitionGroup, make_client: MakeClient, server: LockServer
+    group: PartitionGroup, make_client: MakeClient, server: LockServer
 ) -> None:
     for _ in range(2):
-        bots.join(make_client(ttl=2))
-    await bots.have(6, 5)
+        group.join(make_client(ttl=2))
+    await group.wait_for_counts(6, 5)
     server.kill()
-    await bots.have()
+    await group.wait_for_counts()
     server.restart()
-    await bots.have(6, 5)
+    await group.wait_for_counts(6, 5)
 
 
 async def test_server_data_loss_restarts_serve_before_the_next_extension(
-    bots: PartitionGroup, locks: LockClient, redis: Redis
+    group: PartitionGroup, locks: LockClient, redis: Redis
 ) -> None:
-    bots.join(locks, ttl=300)
-    await bots.have(11)
+    group.join(locks, ttl=300)
+    await group.wait_for_counts(11)
     await redis.flushall()
-    await wait_until(lambda: len(bots.starts) == 22, 0.2)
+    await wait_until(lambda: len(group.starts) == 22, 0.2)
 
 
 async def test_plain_reader_of_the_group_lock_is_not_a_member(
-    bots: PartitionGroup, locks: LockClient
+    group: PartitionGroup, locks: LockClient
 ) -> None:
     async with locks.reader("bots"):
-        bots.join(locks)
-        await bots.have(11)
+        group.join(locks)
+        await group.wait_for_counts(11)
 
 
 async def test_item_with_wrong_key_type_does_not_block_other_items(
-    bots: PartitionGroup, locks: LockClient, redis: Redis, caplog: pytest.LogCaptureFixture
+    group: PartitionGroup, locks: LockClient, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     await redis.hset("aiodlock:{bots:n1}", "a", "b")
-    bots.join(locks)
-    await bots.have(10)
+    group.join(locks)
+    await group.wait_for_counts(10)
     assert caplog.text.count("could not acquire lock 'bots:n1'") == 1
 
 
 async def test_startup_and_permanent_errors_propagate(
-    bots: PartitionGroup, locks: LockClient
+    group: PartitionGroup, locks: LockClient
 ) -> None:
-    share = locks.partition("bots", NAMES, bots.serve, wait_timeout=0)
+    partitioner = locks.partition("bots", NAMES, group.serve, wait_timeout=0)
     async with locks.lock("bots"):
         with pytest.raises(WrongLockTypeError):
-            await share.__aenter__()
+            await partitioner.__aenter__()
     async with server_unreachable(locks):
         with pytest.raises(ServerUnreachable):
-            await share.__aenter__()
-    share = bots.join(locks)
-    await bots.have(11)
+            await partitioner.__aenter__()
+    partitioner = group.join(locks)
+    await group.wait_for_counts(11)
     with pytest.raises(RuntimeError, match="already been entered"):
-        await share.__aenter__()
+        await partitioner.__aenter__()
     await locks.aclose()
     with pytest.raises(RuntimeError, match="closed"):
-        await bots.members[0]
-    assert bots.members[0].cancelling() == 0
+        await group.members[0]
+    assert group.members[0].cancelling() == 0
 
 
 # Cancellation.
@@ -413,16 +414,16 @@ async def test_startup_and_permanent_errors_propagate(
 @pytest.mark.deep
 @pytest.mark.parametrize("error", [None, KeyError])
 async def test_partitioner_cancelled_at_any_step_leaves_no_state(
-    bots: PartitionGroup, locks: LockClient, redis: Redis, error: type[Exception] | None
+    group: PartitionGroup, locks: LockClient, redis: Redis, error: type[Exception] | None
 ) -> None:
     """The block yields on every loop iteration, so each task is cancelled at every `await`."""
     await locks.partition("bots").owner("connected")
 
     async def scenario() -> None:
         with contextlib.suppress(KeyError):
-            async with locks.partition("bots", NAMES[:3], bots.serve):
+            async with locks.partition("bots", NAMES[:3], group.serve):
                 for _ in range(200):
-                    if len(bots.on) < 3:
+                    if len(group.active) < 3:
                         time.sleep(0.0005)  # noqa: ASYNC251 - lets the server respond in a few steps
                         await asyncio.sleep(0)
                 if error:
@@ -431,7 +432,7 @@ async def test_partitioner_cancelled_at_any_step_leaves_no_state(
         await asyncio.sleep(0.001)
 
     async def after() -> None:
-        assert bots.on == {}
+        assert group.active == {}
         assert await is_clean(redis, ignore_tombstones=True)
 
     assert (await cancel_at_every_step(scenario, after)).steps >= 10
@@ -442,24 +443,24 @@ async def test_partitioner_cancelled_at_any_step_leaves_no_state(
 
 @pytest.mark.realtime
 async def test_ls_shows_members_items_and_pending_moves(
-    bots: PartitionGroup, make_client: MakeClient, cli: CliRunner
+    group: PartitionGroup, make_client: MakeClient, cli: CliRunner
 ) -> None:
     """The pattern may match only the group's name. Ordinary read locks are not listed as groups."""
 
-    async def told(*arguments: str) -> list[str]:
+    async def list_rows(*arguments: str) -> list[str]:
         rows = (await cli("ls", *arguments)).out.partition("\n\n")[0].splitlines()[2:]
         return [f"{row[1][0]} {' '.join(row[2:])}" for row in map(str.split, rows)]
 
-    bots.body = bots.ignore_cancel
-    first = bots.join(make_client(label="a"))
-    await bots.have(11)
-    second = bots.join(locks := make_client(label="b"))
+    group.body = group.ignore_cancel
+    first = group.join(make_client(label="a"))
+    await group.wait_for_counts(11)
+    second = group.join(locks := make_client(label="b"))
     await wait_until(lambda: len(first.owned) == 6)
-    assert await told() == await told("bots") == ["a 11 releasing 5", "b 0 acquiring 5"]
-    bots.members[0].cancel()
+    assert await list_rows() == await list_rows("bots") == ["a 11 releasing 5", "b 0 acquiring 5"]
+    group.members[0].cancel()
     await wait_until(lambda: not first.owned)
-    assert await told() == ["b 0 acquiring 11", "a 11 releasing 11 (member left or died)"]
-    bots.may_end.set()
+    assert await list_rows() == ["b 0 acquiring 11", "a 11 releasing 11 (member left or died)"]
+    group.can_finish.set()
     await wait_until(lambda: len(second.owned) == 11)
     async with locks.reader("doc"), locks.lock("doc:1"):
         (part,) = (await cli("ls", "--json")).json["partitions"]
@@ -470,7 +471,7 @@ async def test_ls_shows_members_items_and_pending_moves(
 
 
 @pytest.mark.parametrize(
-    ("arguments", "error", "words"),
+    ("arguments", "error", "message"),
     [
         ({"name": ""}, ValueError, "non-empty"),
         ({"names": "abc"}, TypeError, "collection of str"),
@@ -486,10 +487,10 @@ async def test_ls_shows_members_items_and_pending_moves(
     ],
 )
 def test_invalid_arguments_are_rejected_at_construction(
-    arguments: dict[str, Any], error: type[Exception], words: str
+    arguments: dict[str, Any], error: type[Exception], message: str
 ) -> None:
     good: dict[str, Any] = {"name": "bots", "names": NAMES, "serve": PartitionGroup().serve}
-    with pytest.raises(error, match=words):
+    with pytest.raises(error, match=message):
         LockClient.from_url("redis://unused").partition(**(good | arguments))
 
 

@@ -71,13 +71,13 @@ async def test_readers_share_the_lock_and_writer_waits_for_all_of_them(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """The last reader's release hands the lock to the writer, which then excludes everyone else."""
-    ours, others = make_client(), make_client()
-    first = await ours.reader("x").acquire()
-    second = await others.reader("x").acquire()
+    client, other_client = make_client(), make_client()
+    first = await client.reader("x").acquire()
+    second = await other_client.reader("x").acquire()
     assert first.fencing_token < second.fencing_token
-    assert await others.writer("x").try_acquire() is None
-    (writing,) = await enqueue_in_order(redis, others.writer("x").acquire())
-    await wait_until(lambda: has_subscription(others))
+    assert await other_client.writer("x").try_acquire() is None
+    (writing,) = await enqueue_in_order(redis, other_client.writer("x").acquire())
+    await wait_until(lambda: has_subscription(other_client))
     await first.release()
     assert not writing.done()
     released_at = time.monotonic()
@@ -85,9 +85,9 @@ async def test_readers_share_the_lock_and_writer_waits_for_all_of_them(
     async with await writing as lease:
         assert_elapsed(released_at)
         assert lease.fencing_token > second.fencing_token
-        assert await ours.reader("x").try_acquire() is None
-        assert await ours.writer("x").try_acquire() is None
-    async with ours.reader("x").acquire(wait_timeout=5):
+        assert await client.reader("x").try_acquire() is None
+        assert await client.writer("x").try_acquire() is None
+    async with client.reader("x").acquire(wait_timeout=5):
         pass
     assert await leftover_keys(redis) == []
 
@@ -103,14 +103,14 @@ async def test_many_waiting_readers_are_admitted_in_batches(
 ) -> None:
     """Polling is disabled. The last reader of each batch is woken and admits the next batch."""
     monkeypatch.setattr(QueuedAcquireLoop, "_compute_delay", lambda _: 60.0)
-    ours, others = make_client(), make_client()
-    await ensure_subscribed(ours)
-    writer = await (ours if by_own_client else others).writer("x").acquire()
-    crowd = [asyncio.create_task(ours.reader("x").acquire()) for _ in range(120)]
-    await wait_until(queue_length_is(redis, len(crowd)))
+    client, other_client = make_client(), make_client()
+    await ensure_subscribed(client)
+    writer = await (client if by_own_client else other_client).writer("x").acquire()
+    readers = [asyncio.create_task(client.reader("x").acquire()) for _ in range(120)]
+    await wait_until(queue_length_is(redis, len(readers)))
     await writer.release()
     async with asyncio.timeout(HANG_TIMEOUT_S):
-        leases = await asyncio.gather(*crowd)
+        leases = await asyncio.gather(*readers)
     for lease in leases:
         await lease.release()
 
@@ -119,16 +119,16 @@ async def test_adjacent_readers_from_different_clients_are_admitted_together(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """One release admits three readers. The next writer, and the reader behind it, keep waiting."""
-    ours, others = make_client(), make_client()
-    await asyncio.gather(ensure_subscribed(ours), ensure_subscribed(others))
-    writer = await ours.writer("x").acquire()
+    client, other_client = make_client(), make_client()
+    await asyncio.gather(ensure_subscribed(client), ensure_subscribed(other_client))
+    writer = await client.writer("x").acquire()
     *readers, second, last = await enqueue_in_order(
         redis,
-        ours.reader("x").acquire(),
-        others.reader("x").acquire(),
-        ours.reader("x").acquire(),
-        others.writer("x").acquire(),
-        others.reader("x").acquire(),
+        client.reader("x").acquire(),
+        other_client.reader("x").acquire(),
+        client.reader("x").acquire(),
+        other_client.writer("x").acquire(),
+        other_client.reader("x").acquire(),
     )
     released_at = time.monotonic()
     await writer.release()
@@ -146,37 +146,37 @@ async def test_adjacent_readers_from_different_clients_are_admitted_together(
 
 async def test_readers_do_not_starve_writers(redis: Redis, make_client: MakeClient) -> None:
     """Readers and writers share one queue, so new readers wait behind a queued writer."""
-    ours, others = make_client(), make_client()
+    client, other_client = make_client(), make_client()
     entered = {"r": 0, "w": 0}
-    asked_at: dict[str, int] = {}
+    reads_at_request: dict[str, int] = {}
     stop = asyncio.Event()
 
-    async def read_again_and_again(locks: LockClient, stay_s: float) -> None:
+    async def read_repeatedly(locks: LockClient, hold_s: float) -> None:
         while not stop.is_set():
             async with locks.reader("x").acquire(wait_timeout=20):
                 entered["r"] += 1
                 # Each of the eight readers can be queued once ahead of each writer, and can enter
                 # twice more while requests are in flight.
-                assert all(entered["r"] - before <= 4 * 8 for before in asked_at.values())
-                await asyncio.sleep(stay_s)
+                assert all(entered["r"] - before <= 4 * 8 for before in reads_at_request.values())
+                await asyncio.sleep(hold_s)
 
-    async def write_again_and_again(locks: LockClient, who: str) -> None:
+    async def write_repeatedly(locks: LockClient, label: str) -> None:
         for _ in range(20):
-            asked_at[who] = entered["r"]
+            reads_at_request[label] = entered["r"]
             async with locks.writer("x").acquire(wait_timeout=20):
-                del asked_at[who]
+                del reads_at_request[label]
                 entered["w"] += 1
 
     async def write_all() -> None:
         await asyncio.gather(
-            write_again_and_again(others, "others"), write_again_and_again(ours, "ours")
+            write_repeatedly(other_client, "others"), write_repeatedly(client, "ours")
         )
         stop.set()
 
     async with asyncio.TaskGroup() as group:
         for number in range(8):  # Different hold times ensure that the readers always overlap.
-            locks = (ours, others)[number % 2]
-            group.create_task(read_again_and_again(locks, 0.003 + 0.002 * number))
+            locks = (client, other_client)[number % 2]
+            group.create_task(read_repeatedly(locks, 0.003 + 0.002 * number))
         await wait_until(lambda: entered["r"] > 20)
         group.create_task(write_all())
     assert entered["w"] == 40
@@ -188,25 +188,25 @@ async def test_inspect_lists_every_holder_and_its_access_mode(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """The result includes each holder's TTL and fencing token, and the number of waiters."""
-    ours, others = make_client(label="ours"), make_client(label="others")
-    first = await ours.reader("x", ttl=60).acquire()
-    second = await others.reader("x", ttl=90).acquire()
-    (writing,) = await enqueue_in_order(redis, ours.writer("x").acquire())
-    told = await others.writer("x").inspect()
-    assert (told.held, told.fencing_token, told.waiters) == (True, first.fencing_token, 1)
-    assert [(h.holder, h.fencing_token, h.access) for h in told.holders] == [
+    client, other_client = make_client(label="ours"), make_client(label="others")
+    first = await client.reader("x", ttl=60).acquire()
+    second = await other_client.reader("x", ttl=90).acquire()
+    (writing,) = await enqueue_in_order(redis, client.writer("x").acquire())
+    info = await other_client.writer("x").inspect()
+    assert (info.held, info.fencing_token, info.waiters) == (True, first.fencing_token, 1)
+    assert [(h.holder, h.fencing_token, h.access) for h in info.holders] == [
         (lease.holder, lease.fencing_token, "reading") for lease in (first, second)
     ]
-    assert first.remaining < (told.holders[0].ttl_left or 0) <= 60
-    assert second.remaining < (told.holders[1].ttl_left or 0) <= 90
-    assert repr(told).count("access='reading'") == 2
+    assert first.remaining < (info.holders[0].ttl_left or 0) <= 60
+    assert second.remaining < (info.holders[1].ttl_left or 0) <= 90
+    assert repr(info).count("access='reading'") == 2
     await first.release()
     await second.release()
     await writing
-    (holder,) = (await others.reader("x").inspect()).holders
+    (holder,) = (await other_client.reader("x").inspect()).holders
     assert holder.access == "writing"
     await (await writing).release()
-    assert await ours.reader("x").inspect() == LockInfo(False, None, None, None, 0)
+    assert await client.reader("x").inspect() == LockInfo(False, None, None, None, 0)
 
 
 @pytest.mark.realtime
@@ -214,10 +214,10 @@ async def test_every_shared_lock_key_has_a_ttl(redis: Redis, locks: LockClient) 
     """The lock key and the grants key last as long as the holder with the longest TTL."""
     async with locks.reader("x", ttl=60) as longest, locks.reader("x", ttl=30):
         (writing,) = await enqueue_in_order(redis, locks.writer("x").acquire())
-        lives = await get_ttls(redis)
-        assert len(lives) == 5
-        assert min(lives.values()) > 0
-        assert longest.remaining * 1000 < min(lives[KEY], lives[f"{KEY}:grants"]) <= 60_000
+        ttls = await get_ttls(redis)
+        assert len(ttls) == 5
+        assert min(ttls.values()) > 0
+        assert longest.remaining * 1000 < min(ttls[KEY], ttls[f"{KEY}:grants"]) <= 60_000
         writing.cancel()
         await asyncio.wait([writing])
 
@@ -231,15 +231,15 @@ async def test_downgrade_admits_readers_at_the_head_of_the_queue(
 ) -> None:
     """The lease keeps its fencing token, and the next writer waits for it as for any reader."""
     monkeypatch.setattr(QueuedAcquireLoop, "_compute_delay", lambda _: 60.0)  # Disable polling.
-    ours, others = make_client(), make_client()
-    await asyncio.gather(ensure_subscribed(ours), ensure_subscribed(others))
-    async with ours.writer("x").acquire() as lease:
+    client, other_client = make_client(), make_client()
+    await asyncio.gather(ensure_subscribed(client), ensure_subscribed(other_client))
+    async with client.writer("x").acquire() as lease:
         token = lease.fencing_token
         *readers, writing = await enqueue_in_order(
             redis,
-            others.reader("x").acquire(),
-            ours.reader("x").acquire(),
-            others.writer("x").acquire(),
+            other_client.reader("x").acquire(),
+            client.reader("x").acquire(),
+            other_client.writer("x").acquire(),
         )
         await lease.downgrade()
         await lease.downgrade()
@@ -247,7 +247,7 @@ async def test_downgrade_admits_readers_at_the_head_of_the_queue(
             leases = await asyncio.gather(*readers)
         assert lease.fencing_token == token
         assert await lease.extend(60) > 50
-        holders = (await ours.reader("x").inspect()).holders
+        holders = (await client.reader("x").inspect()).holders
         assert [holder.access for holder in holders] == ["reading"] * 3
         for reader in leases:
             await reader.release()
@@ -289,9 +289,9 @@ async def test_downgrade_is_retried_after_a_lost_reply(
     redis: Redis, make_client: MakeClient, proxy: ChaosProxy
 ) -> None:
     """Downgrading is idempotent, so the retry is safe."""
-    locks, others = make_client(proxy.url), make_client()
+    locks, other_client = make_client(proxy.url), make_client()
     async with locks.writer("x").acquire() as lease:
-        (reading,) = await enqueue_in_order(redis, others.reader("x").acquire())
+        (reading,) = await enqueue_in_order(redis, other_client.reader("x").acquire())
         lost = traffic.drop_script_replies(proxy, "shared_release")
         await lease.downgrade()
         assert lost.hits == 1
@@ -307,10 +307,10 @@ async def test_downgrade_times_out_if_the_server_does_not_respond(
     locks = make_client(proxy.url, request_timeout=0.2)
     async with locks.writer("x").acquire() as lease:
         proxy.black_hole()
-        began_at = time.monotonic()
+        started_at = time.monotonic()
         with pytest.raises(ServerUnreachable, match="downgrade"):
             await lease.downgrade()
-        assert_elapsed(began_at, 0.2)
+        assert_elapsed(started_at, 0.2)
         assert lease.is_held
         proxy.heal()
         await lease.downgrade()
@@ -382,10 +382,10 @@ async def test_second_read_lock_behind_a_waiting_writer_raises(
 async def test_reader_may_wait_for_a_write_lock_with_another_name(
     redis: Redis, make_client: MakeClient
 ) -> None:
-    ours, others = make_client(), make_client()
-    held = await others.reader("x").acquire()
-    async with ours.reader("y"):
-        waiter = ours.writer("x").acquire(wait_timeout=20)
+    client, other_client = make_client(), make_client()
+    held = await other_client.reader("x").acquire()
+    async with client.reader("y"):
+        waiter = client.writer("x").acquire(wait_timeout=20)
         asyncio.get_running_loop().call_later(0.1, asyncio.ensure_future, held.release())
         async with waiter:
             pass
@@ -435,15 +435,15 @@ async def test_inspect_omits_expired_holders(
     """The expired entry is still stored, because no script has removed it yet."""
     await shared_driver.acquire_all(R1, R2)
     await shared_driver.expire_holders(R1)
-    told = await locks.reader("x").inspect()
-    assert [holder.holder for holder in told.holders] == [R2.rpartition(":")[0]]
+    info = await locks.reader("x").inspect()
+    assert [holder.holder for holder in info.holders] == [R2.rpartition(":")[0]]
 
 
-async def _has_live_tokens(hand: SharedScriptDriver, tokens: list[str]) -> bool:
+async def _has_live_tokens(driver: SharedScriptDriver, tokens: list[str]) -> bool:
     """Return whether `tokens` are exactly the holders that have not expired."""
-    now_ms = await hand.now_ms()
-    lives = (await hand.state()).holders
-    return sorted(token for token, end_ms in lives.items() if end_ms > now_ms) == sorted(tokens)
+    now_ms = await driver.now_ms()
+    ttls = (await driver.state()).holders
+    return sorted(token for token, end_ms in ttls.items() if end_ms > now_ms) == sorted(tokens)
 
 
 async def test_writer_acquires_when_the_last_crashed_reader_expires(
@@ -452,9 +452,9 @@ async def test_writer_acquires_when_the_last_crashed_reader_expires(
     """Expiry sends no notification, so the first waiter polls when each holder is due to expire."""
     await shared_driver.acquire_all(R1, ttl_ms=150)
     await shared_driver.acquire_all(R2, ttl_ms=400)
-    began_at = time.monotonic()
+    started_at = time.monotonic()
     async with locks.writer("x", ttl=30).acquire(wait_timeout=10):
-        assert_elapsed(began_at, 0.4)
+        assert_elapsed(started_at, 0.4)
 
 
 async def test_expired_reader_cannot_extend_or_affect_other_readers(
@@ -497,10 +497,10 @@ async def test_removed_reader_is_lost_as_deleted_while_others_hold(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """The release detects the loss. Other readers are legitimate, so the reason is not STOLEN."""
-    ours, others = make_client(), make_client()
-    async with others.reader("x"):
+    client, other_client = make_client(), make_client()
+    async with other_client.reader("x"):
         with pytest.raises(LeaseLostError) as error:
-            async with ours.reader("x") as lease:
+            async with client.reader("x") as lease:
                 await redis.zrem(KEY, lease.owner_token)
         assert error.value.reason is LostReason.DELETED
 
@@ -517,15 +517,15 @@ async def test_overwritten_write_lock_is_lost_as_stolen(redis: Redis, locks: Loc
 @pytest.mark.realtime
 async def test_break_lock_breaks_one_lease_or_all(redis: Redis, make_client: MakeClient) -> None:
     """Breaking all leases admits the next waiter."""
-    ours, others = make_client(), make_client()
-    leases = [await ours.reader("x").acquire() for _ in range(3)]
-    lock = others.writer("x")
+    client, other_client = make_client(), make_client()
+    leases = [await client.reader("x").acquire() for _ in range(3)]
+    lock = other_client.writer("x")
     with pytest.raises(TypeError, match="fencing_token must be an int"):
         await lock.break_lock(fencing_token="1")  # type: ignore[arg-type]
     assert await lock.break_lock(fencing_token=leases[1].fencing_token) is True
     assert await lock.break_lock(fencing_token=leases[1].fencing_token) is False
     assert len((await lock.inspect()).holders) == 2
-    (writing,) = await enqueue_in_order(redis, ours.writer("x").acquire())
+    (writing,) = await enqueue_in_order(redis, client.writer("x").acquire())
     assert await lock.break_lock() is True
     await (await writing).release()
     assert await lock.break_lock() is False
@@ -565,8 +565,8 @@ async def test_hand_off_to_a_departed_waiter_is_released(
     await wait_until(lambda: has_subscription(locks))
     (token,) = (await shared_driver.state()).queue
     holder, _, number = token.rpartition(":")
-    for tail in ("r", "w"):
-        stray = f"{holder}:{int(number[:-1]) + 500}{tail}"
+    for suffix in ("r", "w"):
+        stray = f"{holder}:{int(number[:-1]) + 500}{suffix}"
         gone = Acquisition("x", stray, is_shared=True, was_sent=True)
         with pytest.raises(TransientError):
             await locks._runtime.backend.release(gone, timeout=0.0)  # type: ignore[union-attr]
@@ -585,11 +585,11 @@ async def test_hand_off_to_a_departed_waiter_is_released(
 async def test_writer_timeout_reports_holder_and_admits_readers_behind_it(
     redis: Redis, make_client: MakeClient
 ) -> None:
-    ours, others = make_client(label="ours"), make_client()
-    async with ours.reader("x") as lease:
-        writing = asyncio.create_task(others.writer("x").acquire(wait_timeout=0.5))
+    client, other_client = make_client(label="ours"), make_client()
+    async with client.reader("x") as lease:
+        writing = asyncio.create_task(other_client.writer("x").acquire(wait_timeout=0.5))
         await wait_until(queue_length_is(redis, 1))
-        (reading,) = await enqueue_in_order(redis, others.reader("x").acquire())
+        (reading,) = await enqueue_in_order(redis, other_client.reader("x").acquire())
         with pytest.raises(LockTimeout) as error:
             await writing
         assert error.value.holder == lease.holder
@@ -620,23 +620,23 @@ async def test_acquiring_a_name_held_by_another_lock_type_raises(
     redis: Redis, locks: LockClient
 ) -> None:
     """Check every pair of incompatible lock types, in both orders."""
-    makers: dict[str, Callable[[], Lock]] = {
+    factories: dict[str, Callable[[], Lock]] = {
         "lock": lambda: locks.lock("x"),
         "reader": lambda: locks.reader("x"),
         "writer": lambda: locks.writer("x"),
         "semaphore": lambda: locks.semaphore("x", permits=2),
     }
     families = {"lock": 0, "reader": 1, "writer": 1, "semaphore": 2}
-    for inside, first in makers.items():
-        for asking, second in makers.items():
-            if families[inside] == families[asking]:
+    for inside, first in factories.items():
+        for requested, second in factories.items():
+            if families[inside] == families[requested]:
                 continue
             async with first() as lease:
                 for wait_timeout in (0, 5):
                     with pytest.raises(WrongLockTypeError, match="a different type of lock"):
                         await second().acquire(wait_timeout=wait_timeout)
                 assert lease.is_held
-            assert await leftover_keys(redis) == [], (inside, asking)
+            assert await leftover_keys(redis) == [], (inside, requested)
 
 
 @pytest.mark.realtime
@@ -724,9 +724,9 @@ async def test_repeated_acquire_returns_the_same_grant(shared_driver: SharedScri
     """A retry returns the same fencing token, even with waiters, unless the lease has expired."""
     (token,) = await shared_driver.acquire_all(W1)
     await shared_driver.enqueue(R1)
-    answer = await shared_driver.acquire(W1)
-    assert isinstance(answer, GrantReply)
-    assert (answer.fencing_token, answer.already_held) == (token, True)
+    reply = await shared_driver.acquire(W1)
+    assert isinstance(reply, GrantReply)
+    assert (reply.fencing_token, reply.already_held) == (token, True)
     assert (await shared_driver.state()).queue == [R1]
     await shared_driver.expire_holders(W1)
     await shared_driver.enqueue(W1)
@@ -852,9 +852,9 @@ async def test_ttls_are_never_shortened(shared_driver: SharedScriptDriver) -> No
     left_ms = await shared_driver.extend(R1, token, ttl_ms=30_000)
     assert left_ms is not None
     assert left_ms > 500_000
-    answer = await shared_driver.acquire(R1, ttl_ms=30_000)
-    assert answer is not None
-    assert answer.ttl_left_ms > 500_000
+    reply = await shared_driver.acquire(R1, ttl_ms=30_000)
+    assert reply is not None
+    assert reply.ttl_left_ms > 500_000
 
 
 @pytest.mark.realtime
@@ -914,36 +914,36 @@ async def test_readers_and_writers_on_a_quorum_exclude_each_other(fencing: bool)
     with lock_server() as one, lock_server() as two, lock_server() as three:
         urls = [server.url for server in (one, two, three)]
         async with (
-            LockClient.quorum(urls, fencing=fencing) as ours,
-            LockClient.quorum(urls, fencing=fencing) as others,
+            LockClient.quorum(urls, fencing=fencing) as client,
+            LockClient.quorum(urls, fencing=fencing) as other_client,
         ):
             three.kill()
-            async with ours.reader("x") as first, others.reader("x") as second:
-                assert await ours.writer("x").try_acquire() is None
+            async with client.reader("x") as first, other_client.reader("x") as second:
+                assert await client.writer("x").try_acquire() is None
                 assert await first.extend() > 1
-                told = await others.reader("x").inspect()
-                assert [holder.access for holder in told.holders] == ["reading"] * 2
-                assert {holder.holder for holder in told.holders} == {
+                info = await other_client.reader("x").inspect()
+                assert [holder.access for holder in info.holders] == ["reading"] * 2
+                assert {holder.holder for holder in info.holders} == {
                     lease.holder for lease in (first, second)
                 }
-                assert sum(vote.error is None for vote in told.votes) == 2
-            async with ours.writer("x").acquire(wait_timeout=5) as lease:
-                assert await others.reader("x").try_acquire() is None
+                assert sum(vote.error is None for vote in info.votes) == 2
+            async with client.writer("x").acquire(wait_timeout=5) as lease:
+                assert await other_client.reader("x").try_acquire() is None
                 with pytest.raises(RuntimeError, match="itself"):
-                    await ours.reader("x").acquire(wait_timeout=5)
+                    await client.reader("x").acquire(wait_timeout=5)
                 if fencing:
                     assert lease.fencing_token > max(first.fencing_token, second.fencing_token)
-                    assert (await ours.writer("x").inspect()).fencing_token == lease.fencing_token
+                    assert (await client.writer("x").inspect()).fencing_token == lease.fencing_token
                 await lease.downgrade()
-                async with others.reader("x").acquire(wait_timeout=5):
+                async with other_client.reader("x").acquire(wait_timeout=5):
                     assert await lease.extend() > 1
-                    told = await others.reader("x").inspect()
-                    assert [holder.access for holder in told.holders] == ["reading"] * 2
+                    info = await other_client.reader("x").inspect()
+                    assert [holder.access for holder in info.holders] == ["reading"] * 2
             two.kill()
             with pytest.raises(QuorumError):
-                await ours.reader("x").inspect()
+                await client.reader("x").inspect()
             with pytest.raises(QuorumError):
-                await ours.reader("x").try_acquire()
+                await client.reader("x").try_acquire()
 
 
 @pytest.mark.deep
@@ -968,9 +968,9 @@ async def test_writer_on_a_quorum_is_exclusive_under_contention() -> None:
 
     with lock_server() as one, lock_server() as two, lock_server() as three:
         urls = [server.url for server in (one, two, three)]
-        async with LockClient.quorum(urls) as ours, LockClient.quorum(urls) as others:
+        async with LockClient.quorum(urls) as client, LockClient.quorum(urls) as other_client:
             await asyncio.gather(
-                *(work(locks, kind) for locks in (ours, others) for kind in ("r", "r", "w"))
+                *(work(locks, kind) for locks in (client, other_client) for kind in ("r", "r", "w"))
             )
     assert seen == {"r": 32, "w": 16}
 
@@ -997,14 +997,14 @@ async def test_reader_and_writer_validate_options_like_a_plain_lock(
 
 
 @pytest.mark.parametrize(
-    ("tail", "access", "limit"),
+    ("suffix", "access", "limit"),
     [("", None, 1), ("r", "reading", 1), ("w", "writing", 1), ("s12", "permit", 12)],
 )
 def test_owner_token_suffix_encodes_access_mode_and_limit(
-    tail: str, access: str | None, limit: int
+    suffix: str, access: str | None, limit: int
 ) -> None:
     """Only the suffix counts, even if the client's label contains the same letters."""
-    token = _tokens.format_owner_token(_tokens.format_holder("srw-s7", "0" * 32), 45) + tail
+    token = _tokens.format_owner_token(_tokens.format_holder("srw-s7", "0" * 32), 45) + suffix
     assert _tokens.parse_access(token) == access
     assert _tokens.parse_limit(token) == limit
     value = _tokens.parse_value(f"{token}/7")

@@ -29,12 +29,12 @@ SELF_DEADLOCK_MESSAGE = "Deadlock: this task already holds lock 'n'"
 
 
 @pytest.fixture
-def again(locks: LockClient) -> Lock:
+def reentrant(locks: LockClient) -> Lock:
     return locks.lock("n", reentrant=True)
 
 
 @pytest.fixture
-def short(locks: LockClient) -> Lock:
+def short_lived(locks: LockClient) -> Lock:
     """Return a reentrant lock with a short TTL, so that the watchdog detects a loss quickly."""
     return locks.lock("n", ttl=0.3, reentrant=True)
 
@@ -44,13 +44,13 @@ def short(locks: LockClient) -> Lock:
 
 @pytest.mark.realtime
 async def test_reentering_returns_the_same_lease_without_a_request(
-    locks: LockClient, again: Lock, redis: Redis
+    locks: LockClient, reentrant: Lock, redis: Redis
 ) -> None:
     """This applies to every way of acquiring, and to any reentrant lock with the same name."""
-    async with again as lease:
+    async with reentrant as lease:
         calls = await traffic.count_command_calls(redis, "evalsha")
         entered: list[Lease | None] = []
-        async with again as inner:
+        async with reentrant as inner:
             entered.append(inner)
         other = locks.lock("n", ttl=5, wait_timeout=0, reentrant=True)
         async with other.acquire() as inner:
@@ -66,40 +66,44 @@ async def test_reentering_returns_the_same_lease_without_a_request(
     assert await is_clean(redis)
 
 
-async def test_lock_is_freed_by_the_last_matching_release(again: Lock, redis: Redis) -> None:
+async def test_lock_is_freed_by_the_last_matching_release(reentrant: Lock, redis: Redis) -> None:
     """Each release undoes one acquisition, and an extra release has no effect."""
-    lease = await again.acquire()
-    assert await again.acquire() is lease
+    lease = await reentrant.acquire()
+    assert await reentrant.acquire() is lease
     assert await lease.release() is False
     assert lease.is_held
     assert await redis.exists(KEY)
     assert await lease.release() is True
     assert await lease.release() is False
     assert await is_clean(redis)
-    async with again as later:
+    async with reentrant as later:
         assert later is not lease
         assert later.fencing_token > lease.fencing_token
 
 
-async def test_block_exit_does_not_repeat_an_explicit_release(again: Lock, redis: Redis) -> None:
+async def test_block_exit_does_not_repeat_an_explicit_release(
+    reentrant: Lock, redis: Redis
+) -> None:
     """An explicit release undoes the innermost block's acquisition, as with a plain lease."""
-    async with again as lease:
-        async with again:
+    async with reentrant as lease:
+        async with reentrant:
             await lease.release()
             assert lease.is_held
         assert lease.is_held
-        kept = await again.acquire()
-        async with again:
+        kept = await reentrant.acquire()
+        async with reentrant:
             pass
         assert lease.is_held
         assert await kept.release() is False
     assert await is_clean(redis)
 
 
-async def test_unreleased_inner_acquisition_outlives_the_block(again: Lock, redis: Redis) -> None:
+async def test_unreleased_inner_acquisition_outlives_the_block(
+    reentrant: Lock, redis: Redis
+) -> None:
     """Only the number of unreleased acquisitions matters, not their order."""
-    async with again:
-        kept = await again.acquire()
+    async with reentrant:
+        kept = await reentrant.acquire()
     assert kept.is_held
     assert await redis.exists(KEY)
     async with kept:
@@ -109,8 +113,10 @@ async def test_unreleased_inner_acquisition_outlives_the_block(again: Lock, redi
     assert kept.state == "released"
 
 
-async def test_nested_blocks_exit_cleanly_after_a_full_release(again: Lock, redis: Redis) -> None:
-    async with again as lease, again:
+async def test_nested_blocks_exit_cleanly_after_a_full_release(
+    reentrant: Lock, redis: Redis
+) -> None:
+    async with reentrant as lease, reentrant:
         assert await lease.release() is False
         assert await lease.release() is True
         assert await is_clean(redis)
@@ -118,17 +124,17 @@ async def test_nested_blocks_exit_cleanly_after_a_full_release(again: Lock, redi
             lease.check()
 
 
-async def test_child_tasks_wait_for_the_lock(again: Lock, redis: Redis) -> None:
+async def test_child_tasks_wait_for_the_lock(reentrant: Lock, redis: Redis) -> None:
     """Only the holding task can reenter. The tasks that it starts cannot."""
     order: list[str] = []
 
     async def child() -> None:
-        async with again:
+        async with reentrant:
             order.append("child")
-            async with again:
+            async with reentrant:
                 order.append("child again")
 
-    async with again, again:
+    async with reentrant, reentrant:
         children = [asyncio.create_task(child()) for _ in range(2)]
         await wait_until(lambda: has_queue_length(redis, 2))
         order.append("parent")
@@ -151,17 +157,17 @@ async def test_reentrant_locked_function_can_recurse(locks: LockClient, redis: R
 
 
 async def test_lease_loss_cancels_once_and_raises_from_every_block(
-    short: Lock, redis: Redis
+    short_lived: Lock, redis: Redis
 ) -> None:
     """The inner block raises. If that error is caught, the outer block raises again on exit."""
     cancels = 0
-    told: list[LostReason] = []
+    reasons: list[LostReason] = []
     with pytest.raises(LeaseLostError) as outer:
-        async with short.acquire():
-            async with short:
+        async with short_lived.acquire():
+            async with short_lived:
                 pass  # Leaving this block does not release the lock.
             try:
-                async with short:
+                async with short_lived:
                     await redis.delete(KEY)
                     try:
                         await wait_for_cancellation()
@@ -170,54 +176,54 @@ async def test_lease_loss_cancels_once_and_raises_from_every_block(
                         await asyncio.sleep(0.002)  # Cleanup is not cancelled a second time.
                         raise
             except LeaseLostError as error:
-                told.append(error.reason)
+                reasons.append(error.reason)
             await asyncio.sleep(0.002)
     task = asyncio.current_task()
     assert task is not None
-    assert (cancels, told, task.cancelling()) == (1, [LostReason.DELETED], 0)
+    assert (cancels, reasons, task.cancelling()) == (1, [LostReason.DELETED], 0)
     assert outer.value.reason is LostReason.DELETED
 
 
 async def test_acquire_after_a_loss_outside_a_block_returns_a_new_lease(
-    short: Lock, redis: Redis
+    short_lived: Lock, redis: Redis
 ) -> None:
-    first = await short.acquire()
+    first = await short_lived.acquire()
     await redis.delete(KEY)
     assert await first.wait_lost() is LostReason.DELETED
-    second = await short.acquire(wait_timeout=5)
+    second = await short_lived.acquire(wait_timeout=5)
     assert second.fencing_token > first.fencing_token
     await second.release()
     await first.release()
 
 
-async def test_reentering_a_lost_lease_raises(again: Lock, redis: Redis) -> None:
+async def test_reentering_a_lost_lease_raises(reentrant: Lock, redis: Redis) -> None:
     """A new lease would hide the loss from the enclosing block. Other tasks can still acquire."""
 
     async def enter() -> None:
-        async with again.acquire(wait_timeout=5):
+        async with reentrant.acquire(wait_timeout=5):
             pass
 
     with pytest.raises(LeaseLostError):
-        async with again as lease:
+        async with reentrant as lease:
             await redis.delete(KEY)
             with pytest.raises(LeaseLostError):
                 await lease.extend()
-            for way in (again.acquire, again.try_acquire, again.__aenter__):
+            for acquire in (reentrant.acquire, reentrant.try_acquire, reentrant.__aenter__):
                 with pytest.raises(LeaseLostError) as lost:
-                    await way()
+                    await acquire()
                 assert lost.value.fencing_token == lease.fencing_token
             await asyncio.create_task(enter())
-    async with again as next_lease:
+    async with reentrant as next_lease:
         assert next_lease.fencing_token > lease.fencing_token
 
 
-async def test_error_in_the_inner_block_keeps_the_lock(again: Lock, redis: Redis) -> None:
+async def test_error_in_the_inner_block_keeps_the_lock(reentrant: Lock, redis: Redis) -> None:
     """The error propagates unchanged through both blocks."""
     error = ValueError("user error")
     with pytest.raises(ValueError, match="user error") as raised:
-        async with again:
+        async with reentrant:
             try:
-                async with again:
+                async with reentrant:
                     raise error
             finally:
                 assert await redis.exists(KEY)
@@ -231,14 +237,14 @@ async def test_error_in_the_inner_block_keeps_the_lock(again: Lock, redis: Redis
 async def test_aclose_waits_for_the_outermost_block(make_client: MakeClient, redis: Redis) -> None:
     """The lock is released when the outer block exits, not when the inner block does."""
     locks = make_client()
-    again = locks.lock("n", reentrant=True)
+    reentrant = locks.lock("n", reentrant=True)
     inside, clean = asyncio.Event(), list[bool]()
 
     async def work() -> None:
         try:
-            async with again:
+            async with reentrant:
                 try:
-                    async with again:
+                    async with reentrant:
                         inside.set()
                         await wait_for_cancellation()
                 finally:
@@ -259,34 +265,36 @@ async def test_aclose_releases_a_lock_that_was_acquired_twice(
     make_client: MakeClient, redis: Redis
 ) -> None:
     locks = make_client()
-    again = locks.lock("n", reentrant=True)
-    lease = await again.acquire()
-    async with again:
+    reentrant = locks.lock("n", reentrant=True)
+    lease = await reentrant.acquire()
+    async with reentrant:
         pass
-    await again.acquire()
+    await reentrant.acquire()
     await locks.aclose()
     assert lease.state == "released"
     assert await is_clean(redis)
 
 
-async def test_garbage_collected_lease_is_not_reentered(again: Lock, redis: Redis) -> None:
+async def test_garbage_collected_lease_is_not_reentered(reentrant: Lock, redis: Redis) -> None:
     """The registry of reentrant leases must not keep a lease alive."""
-    held = {await again.acquire(), await again.acquire()}
+    held = {await reentrant.acquire(), await reentrant.acquire()}
     assert len(held) == 1
     with pytest.warns(ResourceWarning, match="garbage-collected"):
         held.clear()
     await wait_until(lambda: not watchdog_task_names(), RESOLUTION_S)
-    assert await again.try_acquire() is None  # The key remains until its TTL expires.
+    assert await reentrant.try_acquire() is None  # The key remains until its TTL expires.
     await redis.delete(KEY)
-    async with again as anew:
-        assert anew.is_held
+    async with reentrant as new_lease:
+        assert new_lease.is_held
 
 
-async def test_nested_blocks_in_a_generator_release_when_it_ends(again: Lock, redis: Redis) -> None:
+async def test_nested_blocks_in_a_generator_release_when_it_ends(
+    reentrant: Lock, redis: Redis
+) -> None:
     """The generator either finishes in another task, as async fixtures do, or is closed."""
 
     async def generator() -> AsyncGenerator[Lease]:
-        async with again as lease, again:
+        async with reentrant as lease, reentrant:
             yield lease
 
     fixture = generator()
@@ -303,12 +311,12 @@ async def test_nested_blocks_in_a_generator_release_when_it_ends(again: Lock, re
 
 
 async def test_closing_a_coroutine_in_nested_blocks_releases_the_lock(
-    again: Lock, redis: Redis
+    reentrant: Lock, redis: Redis
 ) -> None:
     """A closed coroutine cannot await, so the lock is released in the background."""
 
     async def work() -> None:
-        async with again, again:
+        async with reentrant, reentrant:
             await asyncio.sleep(0)
 
     coroutine = work()
@@ -329,22 +337,24 @@ async def test_reentering_a_plain_lock_without_timeout_raises(
     lock = locks.lock("n", retry=retry)
     inner = lock if is_same else locks.lock("n", retry=retry)
 
-    async def try_for_ever() -> object:
+    async def try_without_timeout() -> object:
         return await inner.try_acquire(wait_timeout=None)
 
     async with lock as lease:
-        for way in (inner.__aenter__, inner.acquire, try_for_ever):
+        for acquire in (inner.__aenter__, inner.acquire, try_without_timeout):
             with pytest.raises(RuntimeError, match=f"{SELF_DEADLOCK_MESSAGE}.*reentrant=True"):
-                await way()
+                await acquire()
         await wait_until(lambda: has_queue_length(redis, 0), RESOLUTION_S)
         lease.check()
     await wait_until(lambda: is_clean(redis), RESOLUTION_S)
 
 
-async def test_reentrant_and_plain_locks_exclude_each_other(locks: LockClient, again: Lock) -> None:
+async def test_reentrant_and_plain_locks_exclude_each_other(
+    locks: LockClient, reentrant: Lock
+) -> None:
     """Reentering requires `reentrant=True` on both the outer and the inner lock."""
     plain = locks.lock("n")
-    for first, second in ((again, plain), (plain, again)):
+    for first, second in ((reentrant, plain), (plain, reentrant)):
         async with first:
             with pytest.raises(RuntimeError, match=SELF_DEADLOCK_MESSAGE):
                 await second.acquire()
@@ -410,7 +420,7 @@ def test_reentrant_must_be_a_bool(locks: LockClient, value: Any) -> None:
 
 @pytest.mark.parametrize("is_same", [True, False], ids=["same object", "second object"])
 @pytest.mark.parametrize(
-    ("kind", "told"),
+    ("kind", "expected"),
     [
         *((kind, "already holds lock '[mn]'") for kind in list(LOCK_TYPES)[:5] if kind[0] != "r"),
         ("writer", "acquire the lock only once"),
@@ -418,7 +428,13 @@ def test_reentrant_must_be_a_bool(locks: LockClient, value: Any) -> None:
     ],
 )
 async def test_self_deadlock_is_detected_for_every_lock_type(
-    make_client: MakeClient, proxy: ChaosProxy, redis: Redis, kind: str, told: str, *, is_same: bool
+    make_client: MakeClient,
+    proxy: ChaosProxy,
+    redis: Redis,
+    kind: str,
+    expected: str,
+    *,
+    is_same: bool,
 ) -> None:
     """The task has left the queue when the error is raised, and it keeps its first lease."""
     locks = make_client(proxy.url)
@@ -426,7 +442,7 @@ async def test_self_deadlock_is_detected_for_every_lock_type(
     async with first as entered:
         for script in ("release", "shared_release"):
             proxy.delay_requests(0.1, traffic.original_script_sha(script))
-        with pytest.raises(RuntimeError, match=told):
+        with pytest.raises(RuntimeError, match=expected):
             async with asyncio.timeout(10), first if is_same else LOCK_TYPES[kind](locks):
                 pytest.fail("entered")
         assert await redis.keys("*:queue") == []

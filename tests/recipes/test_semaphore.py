@@ -35,41 +35,41 @@ async def test_thousand_tasks_never_exceed_ten_permits(
 ) -> None:
     """Tasks get equal turns, and a cycle takes about three calls: enqueue, confirm and release."""
     clients = [make_client(), make_client()]
-    inside, most = 0, 0
+    holder_count, max_holders = 0, 0
     turns = [0] * TASKS
-    is_over = asyncio.Event()
-    all_wait = asyncio.Event()
+    stop = asyncio.Event()
+    all_queued = asyncio.Event()
 
     async def work(number: int) -> None:
-        nonlocal inside, most
+        nonlocal holder_count, max_holders
         lock = clients[number % 2].semaphore("x", permits=PERMITS)
-        while not is_over.is_set():
+        while not stop.is_set():
             async with lock.acquire(wait_timeout=60):
-                inside += 1
-                most = max(most, inside)
-                await all_wait.wait()
+                holder_count += 1
+                max_holders = max(max_holders, holder_count)
+                await all_queued.wait()
                 turns[number] += 1
                 await asyncio.sleep(0)
-                inside -= 1
+                holder_count -= 1
 
     async with asyncio.TaskGroup() as group:
         for number in range(TASKS):
             group.create_task(work(number))
         await wait_until(queue_length_is(redis, TASKS - PERMITS), 30)
-        calls, began_at = await traffic.count_command_calls(redis, "evalsha"), time.monotonic()
-        all_wait.set()
+        calls, started_at = await traffic.count_command_calls(redis, "evalsha"), time.monotonic()
+        all_queued.set()
         await wait_until(lambda: sum(turns) >= 5 * TASKS, 60)
-        cycles, seconds = sum(turns), time.monotonic() - began_at
+        cycles, seconds = sum(turns), time.monotonic() - started_at
         calls = await traffic.count_command_calls(redis, "evalsha") - calls
         counted = list(turns)
-        is_over.set()
+        stop.set()
     jain = sum(counted) ** 2 / (len(counted) * sum(turn * turn for turn in counted))
     with capsys.disabled():
         print(
             f"\n{PERMITS} permits, {TASKS} tasks, {cycles} cycles in {seconds:.1f} s: "
-            f"at most {most} holders, Jain {jain:.4f}, {calls / cycles:.2f} EVALSHA per cycle"
+            f"max {max_holders} holders, Jain {jain:.4f}, {calls / cycles:.2f} EVALSHA per cycle"
         )
-    assert most == PERMITS
+    assert max_holders == PERMITS
     assert jain >= 0.99
     # Long waits add one poll per waiter about every 2 s.
     assert calls / cycles <= 3.3 + seconds / 1.8 * TASKS / cycles
@@ -101,15 +101,15 @@ async def test_free_permits_are_granted_in_arrival_order(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """With three holders and four waiters, two releases wake exactly the first two waiters."""
-    ours, others = make_client(), make_client()
-    leases = [await ours.semaphore("x", permits=3).acquire() for _ in range(3)]
-    assert await others.semaphore("x", permits=3).try_acquire() is None
+    client, other_client = make_client(), make_client()
+    leases = [await client.semaphore("x", permits=3).acquire() for _ in range(3)]
+    assert await other_client.semaphore("x", permits=3).try_acquire() is None
     tasks = []
     for number in range(4):
-        locks = (ours, others)[number % 2]
+        locks = (client, other_client)[number % 2]
         tasks.append(asyncio.create_task(locks.semaphore("x", permits=3).acquire()))
         await wait_until(queue_length_is(redis, number + 1))
-    await wait_until(lambda: has_subscription(ours) and has_subscription(others))
+    await wait_until(lambda: has_subscription(client) and has_subscription(other_client))
     released_at = time.monotonic()
     await leases[0].release()
     await leases[1].release()
@@ -117,9 +117,9 @@ async def test_free_permits_are_granted_in_arrival_order(
     assert_elapsed(released_at)
     await asyncio.sleep(0.05)
     assert not any(task.done() for task in tasks[2:])
-    told = await ours.semaphore("x", permits=3).inspect()
-    assert [holder.access for holder in told.holders] == ["permit"] * 3
-    assert told.waiters == 2
+    info = await client.semaphore("x", permits=3).inspect()
+    assert [holder.access for holder in info.holders] == ["permit"] * 3
+    assert info.waiters == 2
     for lease in (leases[2], *first):
         await lease.release()
     for task in tasks[2:]:
@@ -134,10 +134,10 @@ async def test_crashed_holders_permit_is_freed_after_ttl(
     lock = locks.semaphore("x", permits=2)
     async with lock as lease:
         await shared_driver.acquire_all(f"{CLIENT_2}:1s2", ttl_ms=200)
-        began_at = time.monotonic()
+        started_at = time.monotonic()
         waiter = asyncio.create_task(lock.acquire(wait_timeout=10))
         async with await waiter:
-            assert_elapsed(began_at, 0.2)
+            assert_elapsed(started_at, 0.2)
             assert lease.is_held
     assert await leftover_keys(shared_driver.redis) == []
 

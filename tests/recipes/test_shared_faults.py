@@ -36,14 +36,14 @@ KEY = "aiodlock:{x}"
 # Conflicts between lock types.
 
 
-@pytest.mark.parametrize("tail", ["r", "w", "s2"])
+@pytest.mark.parametrize("suffix", ["r", "w", "s2"])
 @pytest.mark.realtime
 async def test_rejected_plain_lock_does_not_hand_off_to_a_shared_lock_waiter(
-    shared_driver: SharedScriptDriver, locks: LockClient, tail: str
+    shared_driver: SharedScriptDriver, locks: LockClient, suffix: str
 ) -> None:
     """Neither the attempt nor its cleanup writes the key, so the waiter can still acquire."""
-    waiter = f"{CLIENT_2}:1{tail}"
-    await shared_driver.acquire_all(f"{CLIENT_3}:1w" if tail != "s2" else f"{CLIENT_3}:1s1")
+    waiter = f"{CLIENT_2}:1{suffix}"
+    await shared_driver.acquire_all(f"{CLIENT_3}:1w" if suffix != "s2" else f"{CLIENT_3}:1s1")
     await shared_driver.enqueue(waiter)
     await shared_driver.redis.delete(shared_driver.keys.lock, shared_driver.keys.grants)
     for wait_timeout in (0, 5):
@@ -95,15 +95,15 @@ async def test_reader_with_a_lost_lease_may_wait_for_the_write_lock(
     redis: Redis, make_client: MakeClient
 ) -> None:
     """The task no longer holds the lock, so it is waiting only for other holders."""
-    ours, others = make_client(), make_client()
+    client, other_client = make_client(), make_client()
     with pytest.raises(LeaseLostError):
-        async with ours.reader("x", on_lost="raise") as lease:
-            other = await others.reader("x").acquire()
+        async with client.reader("x", on_lost="raise") as lease:
+            other = await other_client.reader("x").acquire()
             await redis.zrem(KEY, lease.owner_token)
             with pytest.raises(LeaseLostError):
                 await lease.extend()
             releasing = asyncio.create_task(_release_after_waiter_queues(redis, other))
-            await (await ours.writer("x").acquire(wait_timeout=20)).release()
+            await (await client.writer("x").acquire(wait_timeout=20)).release()
             await releasing
     assert await leftover_keys(redis) == []
 
@@ -125,17 +125,17 @@ async def test_task_may_wait_for_its_own_expiring_read_lock(
 
 
 @pytest.mark.parametrize(
-    ("held", "asked", "is_refused"),
+    ("held", "requested", "is_refused"),
     [([1], 2, True), ([3, 3, 5], 5, True), ([3], 5, False), ([2, 2], 5, True)],
 )
 async def test_semaphore_self_deadlock_uses_the_smallest_limit(
-    make_client: MakeClient, held: list[int], asked: int, is_refused: bool
+    make_client: MakeClient, held: list[int], requested: int, is_refused: bool
 ) -> None:
     """The limit is the smallest `permits` value among the held permits and the new request."""
     locks = make_client()
     leases = [await locks.semaphore("x", permits=permits).acquire() for permits in held]
     entered = [await lease.__aenter__() for lease in leases]
-    acquiring = locks.semaphore("x", permits=asked).acquire()
+    acquiring = locks.semaphore("x", permits=requested).acquire()
     if is_refused:
         with pytest.raises(RuntimeError, match="it holds all the permits"):
             await acquiring
@@ -203,7 +203,7 @@ async def test_release_that_receives_an_acquire_reply_does_not_hang(
 
 
 @pytest.fixture
-async def three(virtual_loop: VirtualLoop) -> AsyncIterator[QuorumNodes]:
+async def nodes(virtual_loop: VirtualLoop) -> AsyncIterator[QuorumNodes]:
     """Yield a quorum of three nodes, each behind its own proxy."""
     servers = [cast(LockServer, VirtualServer(virtual_loop)) for _ in range(3)]
     async with quorum_servers.open_nodes(servers) as nodes:
@@ -211,43 +211,43 @@ async def three(virtual_loop: VirtualLoop) -> AsyncIterator[QuorumNodes]:
 
 
 async def test_downgraded_writer_is_restored_on_a_node_that_has_a_reader(
-    three: QuorumNodes,
+    nodes: QuorumNodes,
 ) -> None:
     """The lease is restored on a recovered node as a read lock, so it survives the next failure."""
     async with (
-        three.open_client(ttl=1.0, request_timeout=0.6) as ours,
-        three.open_client(ttl=1.0, request_timeout=0.6) as others,
+        nodes.open_client(ttl=1.0, request_timeout=0.6) as client,
+        nodes.open_client(ttl=1.0, request_timeout=0.6) as other_client,
     ):
-        await quorum_servers.warm_up(ours)
-        await quorum_servers.warm_up(others, "warm 2")
-        three.proxies[0].black_hole()
-        async with ours.writer("x") as lease:
+        await quorum_servers.warm_up(client)
+        await quorum_servers.warm_up(other_client, "warm 2")
+        nodes.proxies[0].black_hole()
+        async with client.writer("x") as lease:
             await lease.downgrade()
-            async with others.reader("x").acquire(wait_timeout=5):
-                three.proxies[0].heal()
-                await wait_until(functools.partial(_has_holder_count, three, 0, 2), 20)
-                assert await others.writer("x").try_acquire() is None
-                three.proxies[1].black_hole()
+            async with other_client.reader("x").acquire(wait_timeout=5):
+                nodes.proxies[0].heal()
+                await wait_until(functools.partial(_has_holder_count, nodes, 0, 2), 20)
+                assert await other_client.writer("x").try_acquire() is None
+                nodes.proxies[1].black_hole()
                 await asyncio.sleep(1.5)
                 lease.check()
-                three.proxies[1].heal()
+                nodes.proxies[1].heal()
 
 
 async def _has_holder_count(nodes: QuorumNodes, index: int, count: int) -> bool:
     return int(await nodes.admins[index].zcard(KEY)) == count
 
 
-async def test_downgrade_on_a_quorum_is_retried_after_a_lost_reply(three: QuorumNodes) -> None:
+async def test_downgrade_on_a_quorum_is_retried_after_a_lost_reply(nodes: QuorumNodes) -> None:
     """One node is unresponsive, and another node's connection drops before its reply arrives."""
-    async with three.open_client(ttl=5) as locks:
+    async with nodes.open_client(ttl=5) as locks:
         await quorum_servers.warm_up(locks)
         async with locks.writer("x") as lease:
             await lease.extend()
-            three.proxies[2].black_hole()
-            lost = traffic.drop_script_replies(three.proxies[0], "shared_confirm")
+            nodes.proxies[2].black_hole()
+            lost = traffic.drop_script_replies(nodes.proxies[0], "shared_confirm")
             await lease.downgrade()
             assert lost.hits == 1
-            three.proxies[2].heal()
+            nodes.proxies[2].heal()
 
 
 @pytest.mark.realtime
@@ -255,10 +255,10 @@ async def test_acquire_sent_after_a_downgrade_asks_for_read_access(
     shared_driver: SharedScriptDriver, make_client: MakeClient
 ) -> None:
     """A quorum grants the lock, and the writer downgrades, while one node is still connecting."""
-    store = make_client()._get_runtime().backend
+    backend = make_client()._get_runtime().backend
     writer = Acquisition("x", f"{CLIENT_3}:1w", is_shared=True)
     acquiring = asyncio.ensure_future(
-        store.acquire(writer, ttl_ms=60_000, waiter_ttl_ms=0, timeout=30)
+        backend.acquire(writer, ttl_ms=60_000, waiter_ttl_ms=0, timeout=30)
     )
     await asyncio.sleep(0)
     assert not writer.was_sent
