@@ -1110,7 +1110,7 @@ async def add_dead_waiter(locks: LockClient, *, waiter_ttl_s: float) -> None:
 
 
 async def release_after_delay(release: Callable[[], Awaitable[object]]) -> None:
-    """Call `release` after a short delay that stands for the holder's work."""
+    """Call `release` after a short delay that simulates the holder's work."""
     await asyncio.sleep(0.01)
     await release()
 
