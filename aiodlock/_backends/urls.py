@@ -62,7 +62,7 @@ def parse_url(
         TypeError, ValueError: The URL is invalid.
     """
     if not isinstance(url, str):
-        raise TypeError(f"url must be a str such as {example}; got a {type(url).__name__}")
+        raise TypeError(f"url must be a str such as {example}; got {type(url).__name__}")
     usage = (
         f"url must look like {example}, with ports from 1 to {_MAX_PORT} and special characters "
         "in the user name and password percent-encoded (%2F for /)"

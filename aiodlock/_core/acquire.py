@@ -75,10 +75,10 @@ class OutageLogger:
             return
         self._logged_at = now
         _log.warning(
-            "Still waiting for lock %r after a %.0f s outage of %s: %s",
+            "Still waiting for lock %r (%s unavailable for %.0f s): %s",
             name,
-            now - since,
             self._address,
+            now - since,
             error,
             extra={"lock_name": name},
         )

@@ -92,7 +92,7 @@ class OnceRunner:
         """Serialize `result` as text from which the exact output of `dumps` can be restored."""
         dumped = self._dumps(result)
         if not isinstance(dumped, str | bytes):
-            raise TypeError(f"dumps must return str or bytes; got a {type(dumped).__qualname__}")
+            raise TypeError(f"dumps must return str or bytes; got {type(dumped).__qualname__}")
         payload, type_tag = (dumped.encode(), "s") if isinstance(dumped, str) else (dumped, "b")
         if len(payload) > _MAX_RESULT_BYTES:
             raise ValueError(

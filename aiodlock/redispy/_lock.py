@@ -78,7 +78,7 @@ class Lock(RedisPyLock):
         if not isinstance(redis, Redis | RedisCluster):
             raise TypeError(
                 "redis must be a redis.asyncio.Redis or RedisCluster; "
-                f"got a {type(redis).__module__}.{type(redis).__qualname__}"
+                f"got {type(redis).__module__}.{type(redis).__qualname__}"
             )
         check_resp3_support(redis)
         super().__init__(

@@ -209,7 +209,7 @@ async def test_read_only_user_can_inspect_but_not_break(
             assert (await cli("wait", "a", "--wait", "0", *url_args)).code == 75
             refused = await cli("break", "a", "--yes", *url_args)
         assert refused.code == 77
-        assert "denied a required command" in refused.err
+        assert "Redis denied access" in refused.err
         assert "run `aiodlock doctor` for details" in refused.err
         without_scan = [rule for rule in OPERATOR_PERMISSIONS if rule != "+scan"]
         async with redis_servers.create_acl_user(server, *without_scan) as user:

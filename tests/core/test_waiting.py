@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, cast
@@ -814,7 +815,7 @@ async def test_outage_is_logged_once_with_the_address_and_the_cause(
         errors = await asyncio.gather(*waits, return_exceptions=True)
     assert all(isinstance(error, ServerUnreachable) for error in errors)
     (message,) = [text for text in caplog.messages if text.startswith("Still waiting for lock")]
-    assert "s outage of localhost:1" in message
+    assert re.search(r"\(localhost:1[^)]* unavailable for \d+ s\): ", message)
     assert "nothing listens on virtual port" in message
 
 

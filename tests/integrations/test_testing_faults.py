@@ -143,7 +143,7 @@ async def test_fault_helpers_reject_invalid_use(locks: LockClient) -> None:
     async with locks.lock("report") as lease:
         with pytest.raises(TimeoutError, match=r"to acquire 'typo'; it holds \['report'\]"):
             await lose_lease(locks, "typo", wait_timeout=0)
-        with pytest.raises(TypeError, match="must be a LockClient; got a Lease"):
+        with pytest.raises(TypeError, match="must be a LockClient; got Lease"):
             await lose_lease(lease, "report")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="at least 0"):
         await server_unreachable(locks, -1).__aenter__()

@@ -179,7 +179,7 @@ async def test_result_that_cannot_be_cached_raises(make_client: MakeClient, redi
             await runs.bind(locks)()
     runs = ControlledFunction(dumps=lambda result: result)
     runs.end.set_result(1)
-    with pytest.raises(TypeError, match="dumps must return str or bytes; got a int"):
+    with pytest.raises(TypeError, match="dumps must return str or bytes; got int"):
         await runs.bind(locks)()
     runs = ControlledFunction(dumps=str, loads=int)
     runs.end.set_result("not a number")

@@ -13,16 +13,17 @@ from .connection import EtcdGateway
 
 _EXAMPLE_URL: Final = "etcd://user:password@a:2379,b:2379,c:2379"
 _TLS_OPTIONS: Final = ("cacert", "cert", "key")  # The same names as in etcdctl.
+_UNSUPPORTED_REASON: Final = "use Redis or PostgreSQL instead of etcd"
 
 
 class EtcdFactory(BackendFactory):
     """Creates backends for one etcd cluster."""
 
     unsupported: Mapping[Feature, str] = {
-        Feature.READ_WRITE: "the etcd backend has no read-write locks; use Redis or PostgreSQL",
-        Feature.SEMAPHORE: "the etcd backend has no semaphores; use Redis or PostgreSQL",
-        Feature.HAND_OVER: "the etcd backend cannot transfer leases; use Redis or PostgreSQL",
-        Feature.ONCE: "the etcd backend cannot cache results; use Redis or PostgreSQL",
+        Feature.READ_WRITE: _UNSUPPORTED_REASON,
+        Feature.SEMAPHORE: _UNSUPPORTED_REASON,
+        Feature.HAND_OVER: _UNSUPPORTED_REASON,
+        Feature.ONCE: _UNSUPPORTED_REASON,
         Feature.GUARD: GUARD_UNSUPPORTED_REASON,
     }
 

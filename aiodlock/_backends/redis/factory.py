@@ -201,7 +201,7 @@ def validate_quorum_nodes(nodes: object) -> list[RedisFactory]:
     """Validate the nodes of a quorum and return their factories. Warns if their number is even."""
     usage = "A quorum requires at least 3 independent servers"
     if isinstance(nodes, str | bytes | Redis | RedisCluster) or not isinstance(nodes, Sequence):
-        raise TypeError(f"{usage} as a list of clients or URLs, got a {type(nodes).__qualname__}")
+        raise TypeError(f"{usage} as a list of clients or URLs, got {type(nodes).__qualname__}")
     if len(nodes) < 3:
         raise ValueError(f"{usage}, got {len(nodes)}")
     if any(isinstance(node, RedisCluster) for node in nodes):
@@ -227,7 +227,7 @@ def create_client(url: str) -> Redis:
     if not isinstance(url, str):
         raise TypeError(
             "url must be a str such as redis://localhost:6379/0, rediss://, unix:// or memory://; "
-            f"got a {type(url).__qualname__}"
+            f"got {type(url).__qualname__}"
         )
     if url.startswith("memory://"):
         return _create_memory_client(url.removeprefix("memory://"))
@@ -310,7 +310,7 @@ def validate_client(redis: object) -> Redis | RedisCluster:
         # Show only the type, because the value may be a URL with a password.
         raise TypeError(
             "LockClient requires a redis.asyncio.Redis or RedisCluster (use LockClient.from_url() "
-            f"for a URL); got a {type(redis).__module__}.{type(redis).__qualname__}"
+            f"for a URL); got {type(redis).__module__}.{type(redis).__qualname__}"
         )
     if isinstance(redis, RedisCluster):
         check_cluster_support()

@@ -15,18 +15,17 @@ _EXAMPLE_URL: Final = "zookeeper://user:password@a:2181,b:2181,c:2181/path"
 # The paths that ZooKeeper's `PathUtils.validatePath` accepts.
 _PATH_PATTERN: Final = re.compile(r"(/(?!\.\.?(/|$))[ -.0-~\xa0-\ud7ff\uf900-\uffef]+)*")
 _EPHEMERAL_REASON: Final = "a ZooKeeper lock cannot outlive its process; use Redis or PostgreSQL"
+_UNSUPPORTED_REASON: Final = "use Redis or PostgreSQL instead of ZooKeeper"
 
 
 class ZooKeeperFactory(BackendFactory):
     """Creates backends for one ZooKeeper ensemble."""
 
     unsupported: Mapping[Feature, str] = {
-        Feature.READ_WRITE: (
-            "the ZooKeeper backend has no read-write locks; use Redis or PostgreSQL"
-        ),
-        Feature.SEMAPHORE: "the ZooKeeper backend has no semaphores; use Redis or PostgreSQL",
+        Feature.READ_WRITE: _UNSUPPORTED_REASON,
+        Feature.SEMAPHORE: _UNSUPPORTED_REASON,
         Feature.HAND_OVER: _EPHEMERAL_REASON,
-        Feature.ONCE: "the ZooKeeper backend cannot cache results; use Redis or PostgreSQL",
+        Feature.ONCE: _UNSUPPORTED_REASON,
         Feature.COOLDOWN: _EPHEMERAL_REASON,
         Feature.GUARD: GUARD_UNSUPPORTED_REASON,
     }

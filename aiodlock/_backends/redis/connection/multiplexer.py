@@ -276,6 +276,8 @@ def _requires_reconnect(reply: Exception) -> bool:
 
 
 def _make_connection_error(cause: Exception | str) -> TransientError:
-    connection_error = TransientError(f"the connection was lost: {cause}")
+    is_replica = isinstance(cause, ReadOnlyError)
+    summary = "the server is a read-only replica" if is_replica else "the connection was lost"
+    connection_error = TransientError(f"{summary}: {cause}")
     connection_error.__cause__ = cause if isinstance(cause, Exception) else None
     return connection_error

@@ -352,7 +352,10 @@ def translate_error(error: BaseException, name: str) -> LockError | TransientErr
     if isinstance(error, AUTH_ERRORS) or (
         isinstance(error, ResponseError) and _DENIED_PATTERN.search(message)
     ):
-        return NotAllowedError(f"Redis denied a required command: {message}", name=name)
+        return NotAllowedError(
+            f"Redis denied access: {message} (check ACLs and disabled commands)",
+            name=name,
+        )
     if "WRONGTYPE" in message:
         return make_wrong_type_error(name)
     return TransientError(message)
