@@ -335,9 +335,10 @@ async def sentinel_harness(
             return client
 
         master = await deployment.get_master()
-        yield await stack.enter_async_context(
-            redis_harness(create_redis, retrying_admin_client(master), master, label="Sentinel")
-        )
+        admin = retrying_admin_client(master)
+        # Not on the stack: the lock clients must close before the Sentinel clients that they poll.
+        async with redis_harness(create_redis, admin, master, label="Sentinel") as harness:
+            yield harness
 
 
 @asynccontextmanager
