@@ -32,6 +32,7 @@ _RETRY_FIRST_S: Final = 0.02
 _RETRY_MAX_S: Final = 1.0
 # Most leases are released within this time, which saves the cost of scheduling them.
 _SCHEDULING_DELAY_S: Final = 0.1
+_FAILURES: Final = (LockError, TransientError)
 
 _Batch = dict[LeaseController, ExtendRequest]
 
@@ -137,31 +138,44 @@ class Watchdog:
         return batches
 
     def _start_batch(self, batch: _Batch) -> asyncio.Task[None]:
+        def watch_deadlines() -> None:
+            for controller in batch:
+                self._watch_deadline(controller)
+
         def reschedule_unanswered(_: object) -> None:
+            deadline_timer.cancel()
             for controller in batch:
                 self._in_flight.discard(controller)
                 self.watch(controller)
 
-        child = self._create_task(self._extend(batch), "aiodlock watchdog batch")
+        remaining = min(controller.remaining for controller in batch)
+        # A backend can exceed its timeout, for example while it waits for the Sentinels.
+        deadline_timer = self._loop.call_later(remaining, watch_deadlines, context=Context())
+        # Wait for only half of the remaining time, to leave room for a retry.
+        child = self._create_task(self._extend(batch, remaining / 2), "aiodlock watchdog batch")
         # A `finally` block would not run if the child is cancelled before its first step.
         child.add_done_callback(reschedule_unanswered)
         return child
 
-    async def _extend(self, batch: _Batch) -> None:
+    async def _extend(self, batch: _Batch, timeout: float) -> None:
         """Extend a batch with one request, and remove each lease from it once it is handled."""
         controllers = list(batch)
-        # Wait for only half of the remaining time, to leave room for a retry.
-        timeout = min(controller.remaining for controller in controllers) / 2
-        replies = await self._backend.extend(
-            controllers, ttl_ms=batch[controllers[0]].ttl_ms, timeout=timeout
-        )
+        try:
+            replies = await self._backend.extend(
+                controllers, ttl_ms=batch[controllers[0]].ttl_ms, timeout=timeout
+            )
+        except Exception as error:  # A bug, but the leases are at risk as after any other failure.
+            message = "Unexpected error while extending leases"
+            self._loop.call_exception_handler({"message": message, "exception": error})
+            replies = [TransientError(message)] * len(controllers)
         for controller, reply in zip(controllers, replies, strict=True):
-            if not isinstance(reply, LockError | TransientError):
+            if not isinstance(reply, _FAILURES):
                 controller.apply_extension(reply, batch[controller])
-                self._clear_failures(controller)
+                if self._deadline_timers or self._failures:
+                    self._clear_failures(controller)
             del batch[controller]
             self._in_flight.discard(controller)
-            if isinstance(reply, LockError | TransientError) and controller.needs_extension():
+            if isinstance(reply, _FAILURES) and controller.needs_extension():
                 self._schedule_retry(controller)
             else:
                 self.watch(controller)
@@ -234,7 +248,8 @@ class Watchdog:
     def _schedule(self, controller: LeaseController, step: int) -> None:
         controller.due_step = step
         self._scheduled.setdefault(step, {})[controller] = None
-        self._set_wakeup_timer(step)
+        if step < self._wakeup_step:
+            self._set_wakeup_timer(step)
 
     def _unschedule(self, controller: LeaseController) -> None:
         step, controller.due_step = controller.due_step, None

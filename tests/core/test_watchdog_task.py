@@ -9,6 +9,7 @@ import itertools
 import weakref
 from collections.abc import Sequence
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from redis.asyncio import Redis
@@ -91,16 +92,29 @@ async def test_release_cancels_an_unanswered_extension(
     assert (watchdog_task_names(), watchdog_timers()) == ([], [])
 
 
+@pytest.mark.parametrize("failures", [0, 1], ids=["first attempt", "retry"])
 async def test_hanging_request_delays_neither_other_extensions_nor_the_loss(
-    locks: LockClient, monkeypatch: pytest.MonkeyPatch
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch, failures: int
 ) -> None:
     async with locks.lock("healthy", ttl=0.3) as healthy:
         stuck = await locks.lock("stuck", ttl=3).acquire()
-        break_extensions(monkeypatch, stuck, failures=1)
+        break_extensions(monkeypatch, stuck, failures=failures)
         assert await asyncio.wait_for(stuck.wait_lost(), 4) is LostReason.UNREACHABLE
         assert 0 <= _clock.now() - get_controller(stuck).deadline <= 0.001
         assert healthy.state == "held"
         await stuck.release()
+
+
+async def test_loss_between_two_retries_is_reported_at_the_deadline(
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Retries fall on time steps, so the deadlines must cover different offsets within a step.
+    for ttl in (0.3, 0.302, 0.304):
+        lease = await locks.lock(str(ttl), ttl=ttl).acquire()
+        break_extensions(monkeypatch, lease, failures=100)
+        assert await lease.wait_lost() is LostReason.UNREACHABLE
+        assert 0 <= _clock.now() - get_controller(lease).deadline <= 0.001
+        await lease.release()
 
 
 async def test_lease_that_fails_its_batch_is_retried_alone(
@@ -115,6 +129,24 @@ async def test_lease_that_fails_its_batch_is_retried_alone(
     assert requests == [["bad", "good"], ["bad"]]
     assert (bad.state, good.state) == ("at_risk", "held")
     await asyncio.gather(bad.release(), good.release())
+
+
+async def test_unexpected_backend_error_is_reported_and_retried(
+    locks: LockClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lease = await locks.lock("n", ttl=3).acquire()
+    error = KeyError("bug")
+    extend = AsyncMock(side_effect=error)
+    reports: list[dict[str, Any]] = []
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio.get_running_loop(), "call_exception_handler", reports.append)
+        patch.setattr(get_controller(lease)._context.backend, "extend", extend)
+        await wait_until(lambda: extend.called)
+        await asyncio.sleep(0.4)
+        assert (lease.state, extend.call_count) == ("at_risk", 5)
+    assert [report["exception"] for report in reports] == [error] * 5
+    await wait_until(lambda: lease.state == "held")
+    await lease.release()
 
 
 async def test_retries_back_off_exponentially(
