@@ -56,7 +56,9 @@ class SourceMutation(NamedTuple):
         elif self.is_sql:
             patch = _file_changed(self.path, mutated)
         else:
-            patch = _patch_module(Path(self.file), mutated, original.index(self.old))
+            # `old` may start in the previous function, so locate the first changed character.
+            unchanged = max(n for n in range(len(self.old)) if self.new.startswith(self.old[:n]))
+            patch = _patch_module(Path(self.file), mutated, original.index(self.old) + unchanged)
         with patch:
             yield
 

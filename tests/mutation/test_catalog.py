@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 from tests.backends.redis.harness import REDIS_CASES
 from tests.contract import cases as contract_cases
 from tests.mutation.catalog import CASES, RULES
@@ -26,6 +29,22 @@ def test_every_rule_names_an_existing_test_function() -> None:
         file, _, function = test_id.partition("[")[0].partition("::")
         if f"def {function}(" not in (ROOT / "tests" / file).read_text("utf-8"):
             missing.append(test_id)
+    assert not missing, "\n".join(missing)
+
+
+def test_every_parametrized_test_id_exists() -> None:
+    test_ids = {f"tests/{case.test}" for case in CASES if "[" in case.test}
+    files = sorted({test_id.partition("::")[0] for test_id in test_ids})
+    options = ("--collect-only", "-q", "-m", "", "-p", "no:cacheprovider")
+    command = [sys.executable, "-m", "pytest", *options, *files]
+    completed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert completed.returncode == 0, completed.stdout + completed.stderr
+    collected = set(completed.stdout.splitlines())
+    # A module is not collected if it needs an optional dependency that is missing.
+    collected_files = {test_id.partition("::")[0] for test_id in collected}
+    missing = [
+        test_id for test_id in test_ids - collected if test_id.partition("::")[0] in collected_files
+    ]
     assert not missing, "\n".join(missing)
 
 
