@@ -1,8 +1,8 @@
-"""Reads `cases.txt`, which lists the design rules and the mutations that break each rule.
+"""Reads `cases/<area>.txt`, which list the design rules and the mutations that break each rule.
 
 `python -m tests.mutation.catalog` applies each mutation and runs its recorded test. If that test
 passes or no longer exists, the command searches the quick tests for one that fails and records it
-in `cases.txt`.
+in the case file.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from typing import Final, NamedTuple
 
 from tests.mutation.mutant import SourceMutation
 
-CATALOG_PATH: Final = Path(__file__).with_name("cases.txt")
+CASES_DIRECTORY: Final = Path(__file__).with_name("cases")
 
 
 class MutationCase(NamedTuple):
-    """A mutation and the test that detects it. `mutation` is None if the test applies its own."""
+    """A mutation and the test that detects it."""
 
-    mutation: SourceMutation | None
+    mutation: SourceMutation
     test: str
 
 
@@ -53,8 +53,6 @@ def _parse_rule(description: str, *lines: str) -> DesignRule:
             file = line
         else:
             test = line
-            if "::" in next_line or not next_line:
-                cases.append(MutationCase(None, test))
     return DesignRule(description, tuple(cases))
 
 
@@ -68,8 +66,6 @@ def format_catalog(rules: list[DesignRule]) -> str:
             if case.test != test:
                 test, file = case.test, ""
                 lines.append(test)
-            if case.mutation is None:
-                continue
             if case.mutation.file != file:
                 file = case.mutation.file
                 lines.append(file)
@@ -78,8 +74,11 @@ def format_catalog(rules: list[DesignRule]) -> str:
     return "\n".join([*lines[1:], ""])
 
 
-RULES: Final = parse_catalog(CATALOG_PATH.read_text())
-CASES: Final = [case for rule in RULES for case in rule.cases if case.mutation]
+RULES_BY_FILE: Final = {
+    path: parse_catalog(path.read_text("utf-8")) for path in sorted(CASES_DIRECTORY.glob("*.txt"))
+}
+RULES: Final = [rule for rules in RULES_BY_FILE.values() for rule in rules]
+CASES: Final = [case for rule in RULES for case in rule.cases]
 
 
 def main() -> None:
@@ -92,14 +91,15 @@ def main() -> None:
             print(f"{case}\n  not detected: {result.text or 'the test passed'}", flush=True)
             replacements[case] = test = runner.find_detecting_test(case)
             print(f"  now detected by {test}", flush=True)
-    rules = [
-        DesignRule(
-            rule.description,
-            tuple(MutationCase(p.mutation, replacements.get(p) or p.test) for p in rule.cases),
-        )
-        for rule in RULES
-    ]
-    CATALOG_PATH.write_text(format_catalog(rules))
+    for path, rules in RULES_BY_FILE.items():
+        updated = [
+            DesignRule(
+                description,
+                tuple(case._replace(test=replacements.get(case) or case.test) for case in cases),
+            )
+            for description, cases in rules
+        ]
+        path.write_text(format_catalog(updated), "utf-8")
     print(
         f"{len(RULES)} rules, {len(CASES)} mutations, {len(replacements)} needed a different test"
     )

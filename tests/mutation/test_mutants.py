@@ -1,4 +1,4 @@
-"""The mutation suite: each mutation in `cases.txt` must make its test fail."""
+"""The mutation suite: each mutation in `cases/` must make its test fail."""
 
 from __future__ import annotations
 
