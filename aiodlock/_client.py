@@ -77,7 +77,8 @@ _T = TypeVar("_T")
 
 _log = logging.getLogger("aiodlock")
 
-# Time allowed for closing in addition to its requests. Most of it is for blocks to exit.
+# The time limit for `aclose`, not counting its requests. Most of this time is for `async with`
+# blocks to exit.
 _CLOSE_TIMEOUT_S: Final = SCOPE_EXIT_TIMEOUT_S + 1.0
 
 
@@ -249,8 +250,8 @@ class LockClient:
         """Create an exclusive lock. Does not contact the server.
 
         Args:
-            name: A non-empty string of at most 512 UTF-8 bytes. Processes that use the same name
-                exclude each other.
+            name: A non-empty string of at most 512 UTF-8 bytes. All processes that use the same
+                name compete for the same lock.
             ttl: Time to live of the lease in seconds, at least 0.01. Defaults to the client's.
             wait_timeout: Maximum wait for the lock in seconds. None waits indefinitely, and 0
                 makes one attempt. Defaults to the client's.
@@ -342,7 +343,8 @@ class LockClient:
         See `lock` for the limits and defaults of the arguments.
 
         Args:
-            name: The name of the election. It excludes a lock with the same name.
+            name: The name of the election. A lock with the same name is the same resource, so there
+                can be no leader while that lock is held.
             ttl: Time to live of the leader's lease in seconds. If the leader dies, the next
                 candidate takes over within this time.
             wait_timeout: Maximum time in seconds that a candidate waits to become the leader.
@@ -426,8 +428,9 @@ class LockClient:
 
         Every instance awaits this method. One acquires the lock `name` and calls `work`, while the
         others stand by. Exceptions from `work` are logged and the job is retried. If the lease is
-        lost, `work` is cancelled and restarted under the next lease. If the server is unreachable,
-        the job waits for it to return. An error that ends the job is logged before it is raised.
+        lost, `work` is cancelled and restarted under the next lease. During a server outage, the
+        job keeps waiting instead of failing. An error that ends the job is logged before it is
+        raised.
 
         Each run makes the same requests as a lock. A standby sends one or two requests per second.
 
@@ -482,11 +485,11 @@ class LockClient:
 
         An instance is a member of the group while it is inside `async with partitioner`. Each item
         is protected by the lock `<name>:<item>`, and moves to another member only after its `serve`
-        call or its lease has ended. If the server becomes unreachable, members wait for it to
-        return. To use `Partitioner.owner` without joining, omit `names` and `serve`.
+        call or its lease has ended. During a server outage, members keep waiting instead of
+        failing. To use `Partitioner.owner` without joining, omit `names` and `serve`.
 
         This method does not contact the server. A member sends two requests per second and extends
-        its leases. While it has fewer items than its share, it also polls the other items.
+        its leases. While it has fewer items than its share, it also polls for free items.
 
         Entering the partitioner raises any error from `names` or `Lock.acquire`. After that, denied
         access is logged and retried, but a permanent error cancels the block and is raised from it:
@@ -494,11 +497,13 @@ class LockClient:
         the block exits, even by cancellation, every `serve` call is cancelled and awaited.
 
         Args:
-            name: The name of the group. The rules for the name of a `reader` apply.
+            name: The name of the group, with the same limits as in `lock`. Members hold a read lock
+                with this name, so do not use it for a plain lock or a semaphore.
             names: The item names, as a collection or an async function that returns them. Must be
                 the same on every instance. If a refresh raises, the previous list stays in use.
             serve: An async function that takes an item name and its `Lease`, and runs until it is
-                cancelled. If it raises or returns, that is logged and it restarts with a new lease.
+                cancelled. If it raises or returns, an error is logged and it is called again with a
+                new lease.
             refresh: Seconds between calls to `names`, at least 0.01. The list is also refreshed
                 when a member joins, leaves, or finds that its own list has changed.
             retry: Delays after consecutive failures of `serve`. Defaults to 1 s, doubling up to
@@ -736,7 +741,7 @@ class LockClient:
     def _resolve_shared_arguments(
         self, name: str, options: SharedLockOptions
     ) -> tuple[str, ResolvedOptions]:
-        """Validate and return the name and options of a read-write lock or semaphore."""
+        """Validate and return the name and options for a shared lock or for `once`."""
         unknown = options.keys() - SharedLockOptions.__annotations__.keys()
         if unknown:
             raise TypeError(f"Got an unexpected keyword argument {min(unknown)!r}")

@@ -22,7 +22,7 @@ __all__ = ["OtelObserver"]
 
 _INSTRUMENTATION_SCOPE: Final = "aiodlock"
 
-# From a round trip within a rack to an hour-long job. The SDK's default buckets assume
+# These buckets range from a local round trip to an hour-long job. The SDK's default buckets assume
 # milliseconds.
 _BUCKET_BOUNDARIES_S: Final = (
     *(0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5),

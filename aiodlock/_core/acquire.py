@@ -42,7 +42,8 @@ _log = logging.getLogger("aiodlock")
 
 # Timeout of the final attempt, which is sent when `wait_timeout` has already elapsed.
 LAST_ATTEMPT_TIMEOUT_S: Final = 0.1
-# The longest outage that a wait without a timeout tolerates. Any wait this long is also logged.
+# A wait without a timeout gives up after an outage of this length. It is also the threshold for
+# logging a long wait.
 MAX_OUTAGE_S: Final = 30.0
 # An outage is logged after this delay, and at most once per interval for all waiters of a client.
 OUTAGE_LOG_DELAY_S: Final = 5.0
@@ -107,7 +108,7 @@ class AcquireLoop:
     _wakeup: asyncio.Future[None] | None = None
     _last_refusal: Refused | None = None
     _last_error: TransientError | None = None  # Set if the last attempt failed.
-    _outage_started_at: float | None = None  # When the first failed attempt was sent.
+    _outage_started_at: float | None = None  # Send time of the outage's first attempt.
     _consecutive_failures = 0
     _warned = False
 
@@ -159,12 +160,12 @@ class AcquireLoop:
                 response = error
             if granted := self._handle_result(response, sent_at):
                 return granted
-            # Without a timeout, a response to the last attempt ends the outage and the wait
-            # continues.
+            # A wait without a timeout makes its last attempt after a long outage. If the server
+            # responds to that attempt, the outage is over and the wait continues.
             if is_last_attempt and (self._deadline < math.inf or self._is_timed_out()):
                 raise self._make_final_error()
-            # A single attempt is retried only if it was sent, got no response, and there is time
-            # left.
+            # With wait_timeout=0, retry only a request that was sent and got no response, and only
+            # while there is time left.
             if self._is_single_attempt and (
                 self._last_error is None or not self.acquisition.was_sent or self._is_timed_out()
             ):
@@ -343,8 +344,8 @@ class QueuedAcquireLoop(AcquireLoop):
             delay = clock.apply_jitter(max_delay, random.random())
         refused = self._last_refusal
         # An expiry sends no notification, so the first waiter polls when the lease is due to
-        # expire. All standbys do so too, because the first poll to arrive wakes the head of the
-        # queue.
+        # expire. Standby jobs do that from any position, because a poll by any waiter makes the
+        # server wake the first one.
         if refused and refused.ttl_left is not None and (refused.queue_position == 0 or is_standby):
             delay = min(delay, refused.ttl_left + _EXPIRY_SLACK_S)
         return delay
@@ -403,7 +404,7 @@ def make_timeout_error(name: str, refused: Refused, waited_s: float) -> LockTime
 
 
 def log_long_wait(name: str, refused: Refused, waited_s: float) -> bool:
-    """Log a warning if the wait is long or the lock has no TTL. Return whether it did."""
+    """Log a warning if the wait is long or the lock has no TTL. Return True if one was logged."""
     if refused.ttl_left is not None and waited_s <= MAX_OUTAGE_S:
         return False
     holder, ttl_left = tokens.describe_holder(refused.value), refused.ttl_left
@@ -428,7 +429,7 @@ def log_long_wait(name: str, refused: Refused, waited_s: float) -> bool:
 
 
 def _annotate_holder(holder: str) -> str:
-    """Point out if the holder is a parent `aiodlock run`, which is waiting for this process."""
+    """Return `holder` for a message, noting if it is this process's parent `aiodlock run`."""
     is_parent_process = holder in os.environ.get("AIODLOCK_HOLDERS", "").split()
     return f"the parent `aiodlock run` process {holder}" if is_parent_process else holder
 

@@ -41,14 +41,14 @@ NOT_A_LOCK: Final = "(a key that is not a lock)"
 class Acquisition(Generic[StateT]):
     """State of one lock acquisition, from the first request through retries to release.
 
-    The backend maintains `was_sent`, `needs_release` and `backend_state`; the core sets the rest.
+    The backend sets `was_sent`, `needs_release` and `backend_state`. The core sets the rest.
 
     Attributes:
         is_shared: The lock can have several holders, as the token's suffix indicates.
         is_downgraded: The holder is a writer that has downgraded to a reader.
         release_pending: The release timed out and is being retried in the background.
-        handed_over: The ticket that an unconfirmed hand-over may have stored. It is released
-            together with this acquisition.
+        handed_over: An acquisition that represents the ticket of an unconfirmed hand-over. The
+            server may have stored that ticket, so a release must remove it too.
         was_sent: An acquire request was sent (on a quorum, to a majority of the nodes).
         needs_release: The server may have, or may still receive, state that must be released.
         backend_state: The backend's own data. None until the first request.
@@ -195,7 +195,7 @@ class WaiterRecord(NamedTuple):
     Attributes:
         token: The waiter's owner token.
         waited: Seconds since the waiter joined the queue.
-        ttl_left: Seconds for which the waiter still counts as alive. Negative if it has expired.
+        ttl_left: Seconds for which the entry stays valid without a poll. Negative once expired.
     """
 
     token: str
@@ -303,7 +303,8 @@ class Observation(NamedTuple):
     Attributes:
         id: The id of an entry in a `diagnostics.toml`, or the name of the check if it passed.
         text: What was observed.
-        address: The node concerned. "" means a quorum as a whole, and None the backend's address.
+        address: The node that was checked. "" means the quorum as a whole, and None means the
+            backend's own address.
     """
 
     id: str
@@ -340,8 +341,8 @@ class Waiter(Protocol):
 class Backend(ABC, Generic[StateT]):
     """The lock operations of one type of server, bound to one event loop.
 
-    `acquire` and `extend` make one attempt. The other requests are retried until the server
-    responds. Each takes at most `timeout` seconds.
+    `acquire` and `extend` make one attempt. The other methods retry until the server responds. Each
+    call takes at most `timeout` seconds.
 
     Raises:
         TransientError: There was no usable response. The caller may retry.
@@ -358,7 +359,7 @@ class Backend(ABC, Generic[StateT]):
     async def acquire(
         self, acquisition: Acquisition[StateT], *, ttl_ms: int, waiter_ttl_ms: int, timeout: float
     ) -> Granted | Refused:
-        """Try to acquire the lock. If refused, stay in its queue, if any, for `waiter_ttl_ms`."""
+        """Try to acquire the lock. If refused, stay queued for `waiter_ttl_ms` where supported."""
 
     @abstractmethod
     async def extend(
@@ -384,10 +385,10 @@ class Backend(ABC, Generic[StateT]):
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
     ) -> Released:
-        """Remove a holder or waiter of any client, without notifying it.
+        """Remove a holder or waiter, even one of another client, without notifying it.
 
-        `token` is its owner token. For a cooldown or another library's lock, it is the whole
-        stored value. A failed request is not repeated after this method returns.
+        `token` is the owner token to remove. For a cooldown or another library's lock, pass the
+        whole stored value instead. A failed request is not repeated after this method returns.
         """
 
     @abstractmethod
@@ -459,7 +460,7 @@ class SupportsHandOver(Backend[StateT]):
     async def hand_over(
         self, lease: LeaseRef[StateT], ticket: str, *, ttl_ms: int, timeout: float
     ) -> NotOwned | None:
-        """Replace a lease with a ticket that can be adopted for `ttl_ms`, if it is still held."""
+        """If the lease is still held, replace it with a ticket that is valid for `ttl_ms`."""
 
 
 class SupportsResults(Backend[StateT]):
@@ -469,7 +470,7 @@ class SupportsResults(Backend[StateT]):
     async def store_result(
         self, lease: LeaseRef[StateT], result: OnceResult, *, timeout: float
     ) -> NotOwned | None:
-        """Atomically cache a result and release the lease, if it is still held."""
+        """If the lease is still held, atomically cache the result and release the lock."""
 
 
 class SupportsGuard(Backend[StateT]):
@@ -479,7 +480,7 @@ class SupportsGuard(Backend[StateT]):
     async def guard(
         self, lease: LeaseRef[StateT], connection: object, *, timeout: float
     ) -> NotOwned | None:
-        """Delay the next grant until the transaction of `connection` ends, if the lease is held."""
+        """If the lease is still held, block the next grant until the open transaction ends."""
 
 
 class Feature(enum.Enum):

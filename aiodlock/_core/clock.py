@@ -18,8 +18,8 @@ _DRIFT_FACTOR: Final = 0.01
 _DRIFT_MARGIN_S: Final = 0.002
 
 # Delays are rounded down to time steps so that many leases can share one timer and one request.
-# Long delays use every fourth step, or coarser ones, which spreads the leases with a given delay
-# over at most about 2000 distinct times.
+# A long delay is rounded to a multiple of at least four steps. The multiple grows with the delay,
+# so that leases with the same delay are due at no more than about 2000 different times.
 TIMER_STEP_S: Final = 0.005
 _LONG_DELAY_S: Final = 0.2
 _LONG_DELAY_STEP_MULTIPLE: Final = 4
@@ -47,8 +47,8 @@ def compute_deadline(sent_at: float, ttl_ms: int) -> float:
     The server starts the TTL later than `sent_at`, so the lease expires on the client first. The
     drift allowance covers clocks that run at different rates, and Redis's millisecond resolution.
 
-    Pass the requested TTL even if the server reports a longer one. That means its clock was set
-    back, and the extra time disappears as soon as the clock is corrected.
+    Pass the requested TTL even if the server reports a longer one. A longer TTL means that the
+    server's clock was set back, and the extra time disappears as soon as that clock is corrected.
     """
     ttl_s = ttl_ms / 1000
     return sent_at + ttl_s - ttl_s * _DRIFT_FACTOR - _DRIFT_MARGIN_S
@@ -60,7 +60,7 @@ def to_milliseconds(ttl_s: float) -> int:
 
 
 def compute_waiter_ttl(ttl_s: float) -> float:
-    """Return the number of seconds for which a waiter counts as alive after a poll."""
+    """Return the number of seconds for which a waiter's queue entry is valid after a poll."""
     return min(MAX_WAITER_TTL_S, max(ttl_s, MIN_WAITER_TTL_S))
 
 

@@ -1,12 +1,12 @@
 """LeaseController, which extends and releases one lease and reports its loss.
 
-A lease ends here, and only once: it expires, the server rejects it, the user releases it, or the
-client closes. Whichever comes first decides its state, and later events do not change that, except
-that a release may reveal an earlier loss.
+A lease ends when it expires, the server rejects it, the user releases it, or the client closes.
+Whichever comes first decides its final state, except that a release may reveal an earlier loss.
 
-The runtime keeps a controller until there is nothing left to remove from the server. The user keeps
-the `Lease`, which refers to the controller, which refers to the scopes that entered it. Nothing
-here keeps a task alive, so a task that is garbage-collected exits its scopes.
+`ClientRuntime` keeps a controller until there is nothing left to remove from the server. The user's
+`Lease` refers to the controller, and the controller refers to a `LeaseScope` for each open
+`async with` block. None of these keeps a task alive, so an abandoned task can be garbage-collected,
+which exits its blocks.
 
 These methods give up a lease:
 
@@ -19,7 +19,7 @@ These methods give up a lease:
     abandon               Client closed, or the loop stopped  any     None; the lock expires
     detach                Fork, or the loop is gone           any     None; the lock is untouched
 
-Handing a lease over and storing a result also end it, with their own request instead of a release.
+`hand_over` and `store_result` also end a lease. They send their own request instead of a release.
 
 Everything else that changes state runs in the runtime's event loop, so code between two awaits is
 atomic.
@@ -91,9 +91,9 @@ class LeaseController:
     has_waited = False
     """Whether acquiring the lease took more than one attempt."""
     is_release_confirmed = False
-    """Whether the server confirmed the release, and so stored the cooldown, if any."""
+    """Whether the server confirmed the release. Any cooldown was stored by the same request."""
     due_step: int | None = None
-    """The time step of its next extension, while one is scheduled."""
+    """The watchdog's time step for the next extension, or None if none is scheduled."""
     lease_ref: weakref.ref[object] | None = None
     """A weak reference to the `Lease`, set only if it is reentrant."""
     scopes: tuple[LeaseScope, ...] = ()
@@ -153,13 +153,13 @@ class LeaseController:
 
     @property
     def state(self) -> LeaseState:
-        """The current state, which is "lost" after the deadline even if nothing noticed it yet."""
+        """The current state. After the deadline it is "lost", even before `mark_lost` is called."""
         machine = self._machine
         return "lost" if machine.is_active and machine.remaining <= 0 else machine.state
 
     @property
     def is_active(self) -> bool:
-        """Whether the lease has not been marked as lost or released. Ignores the clock."""
+        """True until the lease is marked as lost or released, even if the deadline has passed."""
         return self._machine.is_active
 
     @property
@@ -190,7 +190,7 @@ class LeaseController:
     def needs_extension(self) -> bool:
         """Return whether the watchdog should keep extending the lease.
 
-        That includes a lease whose block is still exiting while the client closes.
+        While the client closes, a lease is still extended until its `async with` block has exited.
         """
         machine = self._machine
         if self.is_finished or self._release_started:
@@ -318,7 +318,7 @@ class LeaseController:
     # Loss and release
 
     def mark_lost(self, reason: LostReason, *, cancel_scopes: bool = True) -> None:
-        """Mark the lease as lost and notify its scopes and waiters, unless it already ended."""
+        """Mark an active lease as lost, cancel its blocks, and wake callers of `wait_lost`."""
         if not self._machine.mark_lost(reason):
             return
         fields = {**self.log_fields, "lock_reason": reason.name}
@@ -352,7 +352,7 @@ class LeaseController:
             self._notify_ended()
 
     def set_cooldown(self, until: float) -> None:
-        """Keep the lock unavailable after its release, until the given time on the local clock."""
+        """Make the release leave the lock unavailable until the given time on the local clock."""
         self._cooldown_until = until
 
     async def release(self) -> bool:
@@ -468,7 +468,7 @@ class LeaseController:
 
     @property
     def task(self) -> asyncio.Task[object] | None:
-        """The task inside its `async with` block, if there is a block."""
+        """The task that entered the lease with `async with`, or None."""
         return self.scopes[-1].task if self.scopes else None
 
     def enter_scope(self, scope: LeaseScope, *, reentrant: bool = False) -> None:
@@ -535,12 +535,16 @@ class LeaseController:
             tracker.on_released()
 
     async def _retry_result(self) -> None:
-        """Store an unconfirmed result, because a plain release would let the function run again."""
+        """Resend an unconfirmed `once()` result. A plain release would let the function rerun."""
         if self._unstored_result is not None:
             await self._send_result(self._unstored_result)
 
     async def _release(self, *, has_caller: bool = True) -> Released:
-        """Release the lease. If the request is cancelled or fails, retry it in the background."""
+        """Release the lease. If the request is cancelled or fails, retry it in the background.
+
+        `has_caller` is False for the retry after a cancellation, which must not start another such
+        retry or emit a second event.
+        """
         self.mark_released()
         monitor_task = self._context.stop_extending(self)
         options, released = self.options, None

@@ -142,7 +142,7 @@ class UnsupportedFeatureError(ValueError, RuntimeError):
 
 
 class CachedResultFound(Exception):
-    """Signals that `once()` found a cached result and therefore did not acquire the lock."""
+    """Raised internally when `once()` finds a cached result instead of acquiring the lock."""
 
     def __init__(self, text: str) -> None:
         super().__init__("A cached result exists")

@@ -189,8 +189,10 @@ class Lease:
         the release and waits up to 1 s for the response.
 
         Returns:
-            True if this call is known to have released the lock. False if the lease was already
-            released or lost, or if an attempt whose response was lost released it.
+            True if the server confirmed that this call released the lock. False if the lease was
+            already released, if it no longer existed on the server, or if an outer acquisition
+            still holds a reentrant lock. May also be False if the response to a successful release
+            was lost and the request was retried.
 
         Raises:
             ServerUnreachable: The server did not respond in time. The release is retried in the

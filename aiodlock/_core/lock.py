@@ -57,7 +57,7 @@ class Holder:
 
 @dataclass(frozen=True, slots=True)
 class LockInfo:
-    """The state of a lock at the time of `inspect()`. On a quorum, the state of the majority.
+    """The state of a lock at the time of `inspect()`. On a quorum, what a majority agrees on.
 
     Args:
         held: Whether the lock has a holder.
@@ -116,12 +116,12 @@ class Lock:
         Use `lease = await lock.acquire()` or `async with lock.acquire() as lease`.
 
         Acquiring a free lock takes one round trip, plus a permission check the first time a client
-        uses each primary. A waiter polls about three times per `min(6, max(ttl, 1))` seconds, or
-        more often with a `Backoff`. On a quorum, each attempt makes two round trips to every node,
-        or one without fencing.
+        uses each Redis primary. A waiter polls about every `ttl / 3` seconds, clamped to between
+        0.33 s and 2 s. With a `Backoff`, it may poll more often. On a quorum, each attempt makes
+        two round trips to every node, or one without fencing.
 
-        If the call is cancelled, it leaves the queue, releases the lock in case it was granted, and
-        waits up to 1 s for that cleanup.
+        If the call is cancelled, it leaves the queue and releases the lock if it was just granted.
+        The cancellation is delayed by at most 1 s for that cleanup.
 
         Args:
             wait_timeout: Maximum wait in seconds. None waits indefinitely, and 0 makes one attempt.
@@ -230,7 +230,7 @@ class Lock:
     async def _break_lease(self, current_value: str) -> bool:
         parsed = tokens.parse_value(current_value)
         # All cooldowns of a client have the same owner token. Match the whole value, so that a late
-        # request cannot end the next one.
+        # request cannot end a newer cooldown.
         token = (
             parsed.owner_token
             if parsed and not tokens.is_cooldown(current_value)
@@ -314,7 +314,8 @@ def pop_task_entry(
     if len(entries) == 1:
         return entries.pop()
     # When the garbage collector closes an abandoned task's coroutine, the current task is whichever
-    # one it interrupted. The abandoned task's weak reference is already cleared, so look for None.
+    # task the collector interrupted. The abandoned task's weak reference is already cleared, so
+    # look for None.
     task = get_current_task_or_none() if can_await(error) else None
     for index in range(len(entries) - 1, -1, -1):
         if get_task(entries[index]) is task:

@@ -12,7 +12,7 @@ from .validation import to_float, validate_wait_timeout
 
 
 class Unset(enum.Enum):
-    """The type of `UNSET`, which selects the inherited default where None would mean no limit."""
+    """The type of `UNSET`, which means "use the default" for options where None means no limit."""
 
     UNSET = "the default"
 

@@ -1,9 +1,9 @@
 """LockPolicy, which defines how the types of lock differ on the client.
 
-A type that exists only on the client, such as the reentrant lock, needs a subclass of `LockPolicy`
-and a method or option on `LockClient`. A type that the server must enforce, such as the semaphore,
-also needs an owner token suffix. `tokens.py` and the server-side scripts must parse that suffix,
-and the events and the CLI need a name for the type.
+A lock type that exists only on the client, such as the reentrant lock, needs a subclass of
+`LockPolicy` and a method or option on `LockClient`. A type that the server must enforce, such as
+the semaphore, also needs an owner token suffix. `tokens.py` and the server-side scripts must parse
+that suffix, and the events and the CLI need a name for the type.
 """
 
 from __future__ import annotations

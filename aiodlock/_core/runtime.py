@@ -108,8 +108,8 @@ class ClientRuntime:
         """Release any queue entry or grant that a failed acquisition left on the server.
 
         The release normally runs in the background, and `close` waits for it. A cancelled caller
-        waits for it too. So does a caller that would have deadlocked with itself, because its stale
-        queue entry would otherwise block its next attempt.
+        waits for it too. A caller that would have deadlocked with itself also waits, because its
+        stale queue entry would otherwise block its next attempt.
         """
         acquisition = acquire_loop.acquisition
         if not acquisition.needs_release or get_running_loop_or_none() is not self.loop:
@@ -125,7 +125,7 @@ class ClientRuntime:
             raise cancelled
 
     async def _abort_acquisition(self, acquisition: Acquisition, options: ResolvedOptions) -> None:
-        self.backend.remove_waiter(acquisition.token)  # The release covers a pending hand-off.
+        self.backend.remove_waiter(acquisition.token)  # The release also undoes any hand-off.
         try:
             await self.backend.release(acquisition, timeout=options.request_timeout)
         except TransientError:
@@ -162,7 +162,7 @@ class ClientRuntime:
             if controller.scopes:
                 controller.mark_lost(LostReason.CLOSED, cancel_scopes=controller.task is not caller)
             else:
-                # Mark it now, so that no block can enter it before the release task starts.
+                # Mark the lease now, so that no block can enter it before the release task starts.
                 controller.mark_released()
                 self.background.start(controller.release(), "releasing", controller.name)
         await self._wait_for_scopes(entered)

@@ -70,8 +70,8 @@ class LeaseScope:
     def cancel(self) -> None:
         """Cancel the block's task, unless it was already cancelled for a lost lease.
 
-        Does nothing if the task has finished, or if it is the current task, which detected the loss
-        itself.
+        Does nothing if the task has finished. Also does nothing if it is the current task, which
+        has then detected the loss itself.
         """
         task = self.task
         if (
@@ -187,7 +187,7 @@ class LeaseScope:
 def start_releases(controllers: Sequence[LeaseController]) -> list[asyncio.Task[Exception | None]]:
     """Release each lease in its own task, which continues if the caller is cancelled."""
     for controller in controllers:
-        # Mark it now, so that the lease does not appear held while its task is waiting to start.
+        # Mark the lease now, so that it does not appear held while its task is waiting to start.
         controller.mark_released()
     return [
         controller.background.start(controller.release_on_exit(), "releasing", controller.name)

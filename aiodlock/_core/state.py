@@ -1,4 +1,4 @@
-"""The state and deadline of a lease. Performs no I/O, and is private to `LeaseController`."""
+"""The state and deadline of a lease. Only `LeaseController` changes them; there is no I/O."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class LeaseStateMachine:
     state: LeaseState = "held"
     reason: LostReason | None = None
     is_active = True
-    """Whether the lease has not been marked as lost or released."""
+    """True until the lease is marked as lost or released."""
     max_hold_reached = False
     """Whether the last extension that `max_hold` allows has been granted."""
     is_rejected = False
@@ -94,7 +94,7 @@ class LeaseStateMachine:
         return True
 
     def on_release_rejected(self, current_value: str | None) -> None:
-        """Change the state from released to lost, because the release found the lock not owned.
+        """Change the state from released to lost, because the lease was gone before its release.
 
         After the deadline, the rejection proves nothing: the key may have expired between the end
         of the block and the arrival of the request.

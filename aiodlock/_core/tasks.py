@@ -17,7 +17,8 @@ _log = logging.getLogger("aiodlock")
 
 # How long a cancelled caller waits for its cleanup to finish.
 _CLEANUP_TIMEOUT_S: Final = 1.0
-# During a long outage, every failed acquisition starts a task that retries its release.
+# A limit is needed because, during a long outage, every failed acquisition starts a task that
+# retries its release.
 _MAX_LONG_RUNNING_TASKS: Final = 1000
 
 
@@ -41,7 +42,7 @@ class BackgroundTasks:
     def start(
         self, coroutine: Coroutine[Any, Any, _T], action: str, name: str | None = None
     ) -> asyncio.Task[_T | None]:
-        """Run `coroutine` in a new task. Errors are logged, because there is no caller to raise to.
+        """Run `coroutine` in a new task, which logs errors instead of raising them.
 
         `action` and `name` describe the task, as in "releasing 'invoice:42'".
         """

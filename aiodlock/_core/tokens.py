@@ -12,11 +12,11 @@
 The number is normally a random 64-bit secret that identifies one acquisition. These forms have a
 special meaning:
 
-    Cooldown          The number is 0.
-    Partition member  The number is the secret plus 5 * 10**19, and the suffix is "r".
-    Awaiting adoption The fencing token has a leading zero.
-    Adopted lease     The number has 20 digits: the last 10 digits of the ticket's fencing token,
-                      then 10 random ones.
+    Cooldown           The number is 0.
+    Partition member   The number is the secret plus 5 * 10**19, and the suffix is "r".
+    Awaiting adoption  The fencing token has a leading zero.
+    Adopted lease      The number has 20 digits: the last 10 digits of the ticket's fencing token,
+                       then 10 random ones.
 
 Other Python modules must build and parse these strings through this module. The Lua scripts and SQL
 functions also depend on the format, and so do other versions of aiodlock during a rolling upgrade.
@@ -195,8 +195,8 @@ def make_default_label(hostname: str, pid: int) -> str:
 class Ticket(NamedTuple):
     """The name and stored value of a lock that was handed over and awaits adoption.
 
-    The value has a new owner token, because other clients may have seen that of the lease. The
-    leading zero of its fencing token distinguishes it from the value of a lease.
+    The value has a new owner token, because other clients may have seen the old one. A leading zero
+    in the fencing token distinguishes a ticket from a lease.
     """
 
     name: str

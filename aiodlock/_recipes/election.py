@@ -28,8 +28,8 @@ class Election:
     """A leader election with at most one leader at a time, returned by `LockClient.election`.
 
     `async with locks.election("scheduler") as term` waits until the task becomes the leader.
-    Candidates wait in a queue. Leaving the block resigns, and the next candidate takes over
-    immediately.
+    Leaving the block resigns, and the next candidate in the queue takes over immediately. A quorum
+    has no queue, so its candidates poll.
 
     An election is an ordinary lock with the same name. It makes the same requests and raises the
     same errors as `Lock`, and cannot have a leader while that lock is held.
@@ -46,9 +46,8 @@ class Election:
     async def leader(self) -> Leader | None:
         """Return the current leader, which may be this task, or None if there is none.
 
-        Makes one read-only request (one per node on a quorum), and is safe to cancel. The leader
-        may
-        have changed by the time this returns.
+        Makes one read-only request (on a quorum, one per node), and is safe to cancel. The leader
+        may have changed by the time this returns.
 
         Raises:
             ServerUnreachable: The server did not respond within `request_timeout`.

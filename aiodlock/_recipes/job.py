@@ -4,8 +4,8 @@ A job is a lock that is acquired again for each run. To delay the next run, eith
 or after a failure, the release leaves the lock in cooldown. The schedule is therefore stored on the
 server, and no instance has to stay alive or know about the others.
 
-The work runs in its own task. Anything that task raises, including `CancelledError`, comes from the
-work. A cancellation of `JobRunner.run` comes either from its caller or from a lost lease.
+The work runs in its own task, so that an exception from the work, including `CancelledError`, can
+be told apart from a cancellation of `JobRunner.run` by its caller or by a lost lease.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class JobRunner:
         if refused.ttl_left is None or not tokens.is_cooldown(refused.value):
             return
         if clock.now() + refused.ttl_left + _TTL_ROUNDING_S >= self._pending_cooldown_until:
-            # A retried release or another instance stored it.
+            # The pending cooldown was stored after all, by a retried release or another instance.
             self._pending_cooldown_until = -math.inf
         is_too_long = refused.ttl_left > self._retry.maximum + COOLDOWN_TOLERANCE_S
         if self._every is None and is_too_long and not self._has_warned:
@@ -141,13 +141,13 @@ class JobRunner:
     async def _call_work(self, lease: Lease) -> None:
         await self._work(lease)
         if self._every is None and get_controller(lease).lost_reason is not None:
-            lease.check()  # A leader that returns because its lease was lost has not finished.
+            lease.check()  # Work that returns because its lease was lost has not finished.
 
     async def _run_once(self, lease: Lease) -> None:
-        """Run the work and schedule the next run. The work has ended even if this raises.
+        """Run the work and schedule the next run. Always waits for the work to end.
 
-        If this is cancelled before the work finishes, the run does not count and no cooldown is
-        set.
+        If the caller cancels before the work finishes, the run does not count and no cooldown is
+        set. If the lease is lost, the next run is delayed as it would be after a failure.
         """
         started_at, cancelled = clock.now(), None
         work_task = asyncio.create_task(self._call_work(lease), name=f"aiodlock job {lease.name!r}")

@@ -32,7 +32,7 @@ def validate_return_type(function: Callable[..., Any]) -> None:
 def _find_unsupported(
     hint: Any, supported: tuple[type, ...], namespace: dict[str, Any], seen: list[object]
 ) -> Iterator[str]:
-    """Yield the classes in `hint` that none of the `supported` types satisfies."""
+    """Yield the name of each class in `hint` that accepts none of the `supported` types."""
     if hint is Any or hint is inspect.Signature.empty or (hint, supported) in seen:
         return
     seen.append((hint, supported))  # Types can be recursive.

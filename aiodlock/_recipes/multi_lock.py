@@ -17,7 +17,8 @@ from .._core.scope import LeaseScope, start_releases
 from .._core.tasks import can_await
 
 # If earlier locks used up `wait_timeout`, each remaining lock still gets one attempt, just as a
-# single wait ends with a final attempt. These attempts share `LAST_ATTEMPT_TIMEOUT_S`.
+# single wait ends with a final attempt. No attempt starts later than `LAST_ATTEMPT_TIMEOUT_S` after
+# the deadline.
 _MIN_WAIT_TIMEOUT_S: Final = 0.001
 
 
@@ -75,7 +76,8 @@ class MultiLock:
         except BaseException as error:
             await _roll_back(scope, [get_controller(lease) for lease in leases.values()], error)
             raise
-        # Until now, any loss had to cancel the wait for the next lock.
+        # Apply `on_lost` only now. While acquiring, a lost lease must always cancel the wait for
+        # the next lock.
         for lease in leases.values():
             get_controller(lease).cancel_on_loss = self._cancel_on_loss
         self._entries.append((scope, multi_lease))

@@ -73,7 +73,8 @@ class ReadLock(Lock):
 
     Any number of readers can hold the lock together, but never together with a writer. Readers and
     writers wait in the same queue, so neither can starve the other: a reader that arrives while a
-    writer is waiting queues behind that writer. It has the same methods as `Lock`.
+    writer is waiting queues behind that writer. A quorum has no queue, so readers can starve a
+    writer there. This class has the same methods as `Lock`.
     """
 
 
@@ -81,7 +82,7 @@ class WriteLock(Lock):
     """The exclusive side of a read-write lock, returned by `LockClient.writer`.
 
     A writer excludes all readers and other writers. `await lease.downgrade()` turns its lease into
-    a read lease. It has the same methods as `Lock`.
+    a read lease. This class has the same methods as `Lock`.
     """
 
 
@@ -89,7 +90,7 @@ class Semaphore(Lock):
     """A lock with at most `permits` holders at a time, returned by `LockClient.semaphore`.
 
     Each lease is one permit and has its own TTL, so the permit of a crashed holder becomes
-    available when its lease expires. It has the same methods as `Lock`.
+    available when its lease expires. This class has the same methods as `Lock`.
 
     Clients that use the same name with different values of `permits` share one semaphore. The
     smallest value among the current holders and the caller applies.

@@ -20,7 +20,8 @@ from .._core.tasks import can_await, wait_shielded
 
 _log = logging.getLogger("aiodlock")
 
-# A correct cooldown can appear this much too long, because of latency and etcd's whole seconds.
+# A cooldown can appear up to this much longer than it was set, because of latency and because etcd
+# rounds TTLs to whole seconds.
 COOLDOWN_TOLERANCE_S: Final = 3.0
 _MIN_CHECK_INTERVAL_S: Final = 1.0
 _MAX_CHECK_INTERVAL_S: Final = 30.0
@@ -71,7 +72,7 @@ class CooldownLimiter:
 
     @contextlib.asynccontextmanager
     async def run_in_background(self) -> AsyncIterator[None]:
-        """Check in a background task until the block ends."""
+        """Check for outdated cooldowns in a background task until the block ends."""
         task = asyncio.create_task(self._run(), name=f"aiodlock cooldown {self._lock.name!r}")
         is_await_allowed = True
         try:
@@ -89,8 +90,8 @@ class CooldownLimiter:
 
     async def _run(self) -> None:
         interval = min(max(self._every, _MIN_CHECK_INTERVAL_S), _MAX_CHECK_INTERVAL_S)
-        # The job gets the same errors and reports them. RuntimeError means that the client is
-        # closed.
+        # Suppress errors here, because the job runs into the same ones and reports them.
+        # RuntimeError means that the client is closed.
         with contextlib.suppress(RuntimeError):
             while True:
                 delay = interval
@@ -107,9 +108,9 @@ class CooldownLimiter:
             return math.inf
         ttl_left = holder.ttl_left or 0.0
         if holder.value != self._cooldown_value:
-            # If the start of the run is uncertain, count from now, which is never too early. etcd
-            # does not record it, the clocks of a quorum may differ, and after a lost reply a run
-            # can start up to a TTL after its grant.
+            # If the start time of the last run is uncertain, count from now, which is never too
+            # early. There are three such cases: etcd does not record the time, the clocks of a
+            # quorum may differ, and after a lost reply a run can start up to a TTL after its grant.
             age = holder.held_for or 0.0
             if snapshot.votes or age + ttl_left <= self._every + self._lock.ttl:
                 age = 0.0

@@ -29,6 +29,11 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
     The lease can still be lost through an outage, `max_hold`, `break_lock()` or closing the client.
     A long function should call `lease.check()` between its steps.
 
+    If the call is cancelled before the function has started, the function is skipped. Otherwise the
+    cancellation, including that of `asyncio.timeout`, is delayed until the function ends, with no
+    time limit. The function's result is then discarded. If it raised an exception other than
+    `LeaseLostError`, that exception is logged.
+
     Args:
         function: Runs in the event loop's default executor, with a copy of the current context.
         args: Positional arguments for the function.
@@ -40,10 +45,6 @@ async def run_in_thread(function: Callable[_P, _T], /, *args: _P.args, **kwargs:
     Raises:
         TypeError: The function is async.
         Exception: Whatever the function raises.
-
-    Cancellation: a function that has not started is skipped. Otherwise the cancellation, including
-    that of `asyncio.timeout`, is delayed until the function ends, with no time limit. The result is
-    then discarded, and an exception is logged.
     """
     if inspect.iscoroutinefunction(function):
         raise TypeError(f"run_in_thread() takes a blocking function; await {function!r} directly")

@@ -95,7 +95,7 @@ def install(
             app.add_exception_handler(error_class, cast(Any, handler))  # Also for WebSockets.
 
 
-def Locked(  # noqa: N802 - reads as FastAPI's own Depends does
+def Locked(  # noqa: N802 - capitalized like FastAPI's Depends
     name: str | Callable[..., Any],
     *,
     wait_timeout: float = 5.0,
@@ -113,8 +113,9 @@ def Locked(  # noqa: N802 - reads as FastAPI's own Depends does
     `NotAllowedError` or `WrongLockTypeError`, which `install` turns into HTTP responses. It raises
     `RuntimeError` if `install` was not called or the client is closed.
 
-    If the request is cancelled, it immediately releases the lock or leaves the queue. FastAPI does
-    not cancel a request when the HTTP client disconnects, unless the response is being streamed.
+    If the request is cancelled, the dependency immediately releases the lock or leaves the queue.
+    FastAPI does not cancel a request when the HTTP client disconnects, unless the response is being
+    streamed.
 
     Args:
         name: A template whose fields are path parameters, or a dependency that returns the lock

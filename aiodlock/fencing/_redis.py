@@ -58,8 +58,7 @@ class RedisFence:
         """Return the key of the fence for the lock `name`. Does not contact the server.
 
         The characters `{`, `}` and `%` in the name are percent-encoded. Override this method if
-        your
-        data uses a different hash tag.
+        your data uses a different hash tag.
         """
         return f"{self._prefix}{{{name.translate(_ESCAPES)}}}"
 
@@ -99,8 +98,7 @@ class RedisFence:
 
         If a command fails, the remaining commands are skipped and earlier ones are not rolled back.
         If the call is cancelled, the server may still run the commands. redis-py may resend the
-        call
-        after a lost reply, so use idempotent commands or a client without retries.
+        call after a lost reply, so use idempotent commands or a client without retries.
 
         Args:
             lease: The lease that claimed the fence.
@@ -169,14 +167,12 @@ class RedisFence:
         one script call, which is safe to retry after a lost reply.
 
         If the process crashes after claiming, the task stays claimed although it was not done. If
-        the
-        call is cancelled, the server may still store the claim.
+        the call is cancelled, the server may still store the claim.
 
         Args:
             name: The idempotency key, 1 to 512 bytes in UTF-8.
             ttl: Seconds until the claim expires, at least 0.01. It must exceed the time during
-                which
-                the task can be redelivered. By default, the claim never expires.
+                which the task can be redelivered. By default, the claim never expires.
 
         Returns:
             True for the first claim, and False for every later one.

@@ -110,12 +110,10 @@ class SqlFence:
 
         Runs one statement, or two if the claim is rejected. Waits for any open transaction that has
         claimed or checked the same name. A rollback undoes the claim. If the call is cancelled,
-        roll
-        back.
+        roll back the transaction.
 
         Each lease can claim only once. If the response to a commit was lost, claim again: a
-        rejection
-        with the lease's own token as `stored_token` means that the commit succeeded.
+        rejection with the lease's own token as `stored_token` means that the commit succeeded.
 
         Args:
             connection: A connection in a transaction. It must not be inside a savepoint that could
@@ -143,8 +141,8 @@ class SqlFence:
 
         Call this before the first read of every transaction after the one that called `claim`. Runs
         one statement, or two if the check fails. The check locks the fence's row, so transactions
-        of
-        the same lease also run one at a time. If the call is cancelled, roll back.
+        of the same lease also run one at a time. If the call is cancelled, roll back the
+        transaction.
 
         Args:
             connection: A connection in a transaction.
@@ -161,10 +159,8 @@ class SqlFence:
         """Claim an idempotency key, such as a task ID, so that the task runs only once.
 
         Runs one statement and does not require a lock. The claim is committed or rolled back with
-        the
-        transaction, so do the task's work in the same transaction. A concurrent claim waits for
-        that
-        transaction to end. If the call is cancelled, roll back.
+        the transaction, so do the task's work in the same transaction. A concurrent claim waits for
+        that transaction to end. If the call is cancelled, roll back the transaction.
 
         Args:
             connection: A connection in a transaction.

@@ -34,10 +34,8 @@ class RedisPyAcquisition:
 
     A generated token is unique, so a retried request can recognize its own lock, and one request is
     enough. Two cases need more care. A user-supplied token may also be in use by another client,
-    and
-    a lock without a TTL must not be acquired by an abandoned request. In these cases, a first
-    request
-    claims the key for 10 s with a unique token, and a second stores the real token and TTL.
+    and a lock without a TTL must not be acquired by an abandoned request. In these cases, a first
+    request claims the key for 10 s with a unique token, and a second stores the real token and TTL.
 
     Args:
         token: The user's token, or None to generate one.

@@ -42,8 +42,8 @@ _warned_clients: Final[weakref.WeakSet[RedisClient]] = weakref.WeakSet()
 class Lock(RedisPyLock):
     """A drop-in replacement for `redis.asyncio.lock.Lock`.
 
-    It has the same key format, methods and errors, so the two classes exclude each other and can be
-    mixed during a migration. The redis-py migration guide lists the differences.
+    It has the same key format, methods and errors. A lock held through one class blocks the other,
+    so you can mix them during a migration. The redis-py migration guide lists the differences.
 
     Args:
         redis: A `redis.asyncio.Redis` or `RedisCluster`, which you are responsible for closing.
@@ -129,9 +129,8 @@ class Lock(RedisPyLock):
         """Acquire the lock. Tasks that use the same client wait in first-come, first-served order.
 
         Acquiring a free lock takes one script call, or two if the lock has no `timeout` or you pass
-        a
-        `token`. While the lock is held, the waiting tasks of a client share one call every `sleep`
-        seconds.
+        a `token`. While the lock is held, the waiting tasks of a client share one call every
+        `sleep` seconds.
 
         If the call is cancelled, the attempt is rolled back. The cancellation is delayed by at most
         1 s, after which the rollback continues in the background.
@@ -206,8 +205,7 @@ class Lock(RedisPyLock):
 
         Raises:
             redis.LockError: The lock is not acquired or has no `timeout`. Raised by the call
-                itself,
-                before the result is awaited.
+                itself, before the result is awaited.
             redis.LockNotOwnedError: The lock was lost.
             redis.RedisError, OSError: The server did not respond, or returned an error.
         """

@@ -160,7 +160,7 @@ class LocalWaitQueue:
         return False
 
     async def _wait_for_turn(self, waiter: LocalWaiter, remaining: float) -> bool:
-        """Sleep for at most `remaining` seconds. Return whether `waiter` should attempt now."""
+        """Sleep for at most `remaining` seconds. Return whether `waiter` should poll now."""
         is_head = waiter is self._waiters[0]
         delay = min(remaining, _MAX_SLEEP_S, self._compute_delay() if is_head else math.inf)
         was_woken = delay > 0 and await waiter.wait(delay)
@@ -183,7 +183,7 @@ class LocalWaitQueue:
         was_head = waiter is self._waiters[0]
         self._waiters.remove(waiter)
         if was_head and self._waiters:
-            # A waiter that left without the lock may have been due to attempt, so the next one
-            # takes over.
+            # A waiter that left without the lock may have been about to make an attempt, so the
+            # next waiter makes it instead.
             self._waiters[0].should_attempt = self._waiters[0].should_attempt or not acquired
             self._waiters[0].wake()

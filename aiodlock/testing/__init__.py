@@ -71,7 +71,7 @@ def _aiodlock_client(request: pytest.FixtureRequest) -> Iterator[LockClient]:
     client = LockClient.from_url("memory://")
     yield client
     # pytest-asyncio or AnyIO may already have closed the test's loop and cancelled its tasks.
-    loop = client._loop  # noqa: SLF001 - users need it nowhere
+    loop = client._loop  # noqa: SLF001 - not part of the public API
     if loop is not None and not loop.is_closed() and not loop.is_running():
         loop.run_until_complete(client.aclose())
 

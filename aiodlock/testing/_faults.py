@@ -66,8 +66,7 @@ async def paused(locks: LockClient, *, cancel_after: float = 0.5) -> AsyncIterat
 
     All of the client's leases are lost with the reason `LOOP_STALLED`, and it cannot reach the
     server until the block ends. No task is actually suspended, so enter the block at the point
-    where
-    the pause should happen, for example in a fake of a function that your code awaits.
+    where the pause should happen, for example in a fake of a function that your code awaits.
 
     Args:
         locks: The client that the code under test uses.

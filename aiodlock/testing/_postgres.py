@@ -36,8 +36,8 @@ def postgres_server(*server_args: str) -> LockServer:
 
     The server has the lock tables, listens on a free port of 127.0.0.1, requires no password, and
     exits with the process that started it. Its data survives `kill` and `restart`. PostgreSQL
-    refuses to run as root, so for root it runs as `nobody`, who needs access to the executable and
-    to the temporary directory. Windows is not supported.
+    refuses to run as root, so if you are root, it runs as the user `nobody`, which needs access to
+    the executable and to the temporary directory. Windows is not supported.
 
     Entering the block takes a second or two, during which the thread is blocked. It raises
     `RuntimeError` if no server can be started.

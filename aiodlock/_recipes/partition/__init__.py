@@ -1,1 +1,1 @@
-"""Partitioning of names among live instances. Start with `partitioner`, `group` and `member`."""
+"""Division of items among the live instances of a service. `member` describes the algorithm."""

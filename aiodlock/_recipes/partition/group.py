@@ -18,8 +18,7 @@ class PartitionGroup:
     """The locks of one partition group.
 
     Each member holds a read lock on the group's name. A second read lock signals changes to the
-    item
-    list, and each item has an exclusive lock named `<group>:<item>`.
+    item list, and each item has an exclusive lock named `<group>:<item>`.
     """
 
     def __init__(
@@ -35,7 +34,7 @@ class PartitionGroup:
         self.change_signal = Lock(get_runtime, f"{name}:", options, READ_POLICY)
 
     async def inspect_members(self) -> LockSnapshot:
-        return await self.join_lock._inspect()  # noqa: SLF001 - users get no owner tokens
+        return await self.join_lock._inspect()  # noqa: SLF001 - inspect() omits owner tokens
 
     async def fetch_change_announcers(self) -> set[str]:
         """Return the owner tokens of the members that are announcing a change to the item list."""

@@ -33,7 +33,7 @@ _log = logging.getLogger("aiodlock")
 # The interval between member counts, and its minimum while this member has too few items.
 _BALANCE_INTERVAL_S: Final = 1.0
 _MIN_BALANCE_INTERVAL_S: Final = 0.1
-# How many items to inspect concurrently, and the rate limit for a long unsuccessful search.
+# How many items to inspect concurrently, and the rate limit when a search keeps finding none free.
 _INSPECT_BATCH_SIZE: Final = 100
 _MAX_INSPECTIONS_PER_S: Final = 200
 # Rate limit for acquisition warnings, because thousands of items may fail with the same error.
@@ -91,14 +91,14 @@ class PartitionMember:
                 await self._maintain_membership()
         except ExceptionGroup as errors:
             error: BaseException = errors
-            while isinstance(error, ExceptionGroup):  # Many items may fail alike; report one.
+            while isinstance(error, ExceptionGroup):  # Report only the first of many errors.
                 error = error.exceptions[0]
             name = self._group.name
             _log.error("Partitioner %r stopped: %s", name, error, extra={"lock_name": name})
             raise error from error.__cause__
 
     async def _maintain_membership(self) -> None:
-        """Join the group, and rejoin after each loss. The items' leases are independent."""
+        """Join the group, and rejoin after each loss. Item leases are kept meanwhile."""
         group = self._group
         while True:
             try:
@@ -142,7 +142,8 @@ class PartitionMember:
         """Count the members and release or acquire items. Return the delay until the next round."""
         snapshot = await self._group.inspect_members()
         member_tokens = [record.owner_token for record in list_members_by_age(snapshot)]
-        # The list is truncated, so round the quota up.
+        # If the list of holders is truncated, this member's position is unknown. Assume that it is
+        # first, which rounds its quota up.
         if snapshot.holder_count > len(snapshot.holders):
             member_tokens = [lease.owner_token] * snapshot.holder_count
         if lease.owner_token not in member_tokens:
@@ -177,7 +178,8 @@ class PartitionMember:
             if check_at <= now
         )
         for start in range(0, len(due), _INSPECT_BATCH_SIZE):
-            # Inspecting first costs a request, but spares observers thousands of failed attempts.
+            # Inspecting before acquiring costs a request, but avoids sending thousands of
+            # `not_acquired` events to the observer.
             free_items = await self._find_free_items(
                 name for _, name in due[start : start + _INSPECT_BATCH_SIZE]
             )
@@ -192,7 +194,7 @@ class PartitionMember:
         return min(self._get_unassigned_items().values(), default=math.inf)
 
     async def _claim_orphaned_items(self) -> None:
-        """Take items that stay free, even beyond the quota. Other members may not list them."""
+        """Take items that stay free, even beyond the quota, in case no other member lists them."""
         await asyncio.shield(self.joined)
         while True:
             # Within this time, a member with spare capacity finds a free item, or its membership
@@ -248,7 +250,7 @@ class PartitionMember:
         return False
 
     def _compute_search_interval(self) -> float:
-        """Return the maximum time between inspections of an item while below the quota."""
+        """Return the longest time between inspections of an item while more items are needed."""
         return max(_BALANCE_INTERVAL_S, len(self._item_source.locks) / _MAX_INSPECTIONS_PER_S)
 
     def _on_items_changed(self) -> None:
@@ -271,13 +273,14 @@ class PartitionMember:
         }
 
     def _start_worker(self, name: str) -> ItemWorker:
-        # A callback, because the task may be cancelled before it starts.
+        # Clean up in a callback, because the task may be cancelled before it starts.
         def on_worker_done(_: object) -> None:
             del self._workers[name]
             worker.attempt_finished.set()
             if worker.acquire_error is not None:
                 self._log_acquire_error(worker.acquire_error)
             if name in self._next_check_at:
+                # -1 sorts first, so that an item this member held is the first to be taken back.
                 self._next_check_at[name] = (
                     -1 if worker.lease else clock.now() + _MIN_BALANCE_INTERVAL_S
                 )

@@ -1,4 +1,4 @@
-"""Partitioner, the public interface for dividing names among live instances.
+"""Partitioner, the public interface for dividing items among live instances.
 
 All work runs in one task, `PartitionMember.run`. Entering the block starts the task and leaving
 the block stops it. If the task fails, the block ends.
@@ -19,7 +19,7 @@ from .member import PartitionMember
 
 
 class Partitioner:
-    """Divides a list of names among live instances. Returned by `LockClient.partition`.
+    """Divides a list of items among live instances. Returned by `LockClient.partition`.
 
     This instance is a member of the group inside `async with partitioner`. `owner` also works
     outside the block.
@@ -40,17 +40,17 @@ class Partitioner:
 
     @property
     def owned(self) -> frozenset[str]:
-        """The names that this member holds and is not giving up. Does not contact the server."""
+        """The items that this member holds and is not giving up. Does not contact the server."""
         return frozenset() if self._member is None else self._member.owned
 
     async def owner(self, name: str) -> str | None:
         """Return the member that holds `name`, or None if no member does.
 
-        Makes one read-only request (one per node on a quorum), and is safe to cancel. The owner may
-        have changed by the time this returns.
+        Makes one read-only request (on a quorum, one per node), and is safe to cancel. The owner
+        may have changed by the time this returns.
 
         Args:
-            name: An entry of the list of names, without the group's name as a prefix.
+            name: The name of an item, without the group's name as a prefix.
 
         Returns:
             The owner's `lease.holder`, in the form `<label>:<client id>`, or None.

@@ -47,7 +47,7 @@ class ItemWorker(JobRunner):
         self.attempt_finished = asyncio.Event()
 
     async def run(self) -> None:
-        """Serve the item. Each run gets a new lease, because a token can claim a fence once."""
+        """Serve the item, with a new lease per run, because a lease can claim a fence only once."""
         try:
             while lease := await self._try_acquire():
                 async with lease:
