@@ -110,7 +110,7 @@ class AcquireLoop:
     _last_error: TransientError | None = None  # Set if the last attempt failed.
     _outage_started_at: float | None = None  # Send time of the outage's first attempt.
     _consecutive_failures = 0
-    _warned = False
+    _has_warned = False
 
     def __init__(
         self,
@@ -223,7 +223,7 @@ class AcquireLoop:
 
     def _make_final_error(self) -> LockTimeout | ServerUnreachable:
         name, refused, error = self.acquisition.name, self._last_refusal, self._last_error
-        if refused is not None and (error is None or not self._is_response_stale):
+        if refused is not None and (error is None or not self._is_refusal_stale):
             return make_timeout_error(name, refused, clock.now() - self._started_at)
         outage_s = clock.now() - self._last_response_at
         duration = f" for {outage_s:.1f} s" if outage_s >= 0.1 else ""
@@ -265,7 +265,7 @@ class AcquireLoop:
         return clock.now() - self._outage_started_at >= MAX_OUTAGE_S
 
     @property
-    def _is_response_stale(self) -> bool:
+    def _is_refusal_stale(self) -> bool:
         """Whether the last refusal is too old to report as the reason for giving up.
 
         Always true for a wait without a timeout, which only an outage can end.
@@ -281,13 +281,13 @@ class AcquireLoop:
         if self._outage_started_at is not None:
             self._context.outage_logger.log(name, self._outage_started_at, self._last_error)
             return
-        if self._warned:
+        if self._has_warned:
             return
         waited_s = 0.0 if self._options.is_standby else clock.now() - self._started_at
         if self._last_error is None and self._last_refusal is not None:
-            self._warned = log_long_wait(name, self._last_refusal, waited_s)
+            self._has_warned = log_long_wait(name, self._last_refusal, waited_s)
         elif waited_s > MAX_OUTAGE_S:
-            self._warned = True
+            self._has_warned = True
             _log.warning(
                 "Still waiting for lock %r after %.0f s: %s",
                 name,

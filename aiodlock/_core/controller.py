@@ -94,7 +94,7 @@ class LeaseController:
     """Whether the server confirmed the release. Any cooldown was stored by the same request."""
     due_step: int | None = None
     """The watchdog's time step for the next extension, or None if none is scheduled."""
-    lease_ref: weakref.ref[object] | None = None
+    reentrant_lease_ref: weakref.ref[object] | None = None
     """A weak reference to the `Lease`, set only if it is reentrant."""
     scopes: tuple[LeaseScope, ...] = ()
     """The active `async with` blocks, innermost last."""
@@ -534,7 +534,7 @@ class LeaseController:
         else:
             tracker.on_released()
 
-    async def _retry_result(self) -> None:
+    async def _resend_result(self) -> None:
         """Resend an unconfirmed `once()` result. A plain release would let the function rerun."""
         if self._unstored_result is not None:
             await self._send_result(self._unstored_result)
@@ -549,7 +549,7 @@ class LeaseController:
         monitor_task = self._context.stop_extending(self)
         options, released = self.options, None
         try:
-            await self._retry_result()
+            await self._resend_result()
             released = await self._context.backend.release(
                 self.acquisition,
                 timeout=options.request_timeout,
@@ -568,7 +568,7 @@ class LeaseController:
                 options,
                 until=max(self.deadline, self._ticket_expires_at),
                 cooldown_until=self._cooldown_until,
-                prepare=self._retry_result,
+                prepare=self._resend_result,
             )
             raise
         except asyncio.CancelledError:

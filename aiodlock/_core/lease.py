@@ -233,7 +233,7 @@ class Lease:
             TypeError, ValueError: `within` is invalid.
         """
         controller, within = self._controller, validate_ttl("within", within)
-        if controller.access is not None or controller.lease_ref is not None:
+        if controller.access is not None or controller.reentrant_lease_ref is not None:
             raise RuntimeError(
                 f"Cannot hand over the lease on {controller.name!r}: "
                 "reentrant and shared locks are not supported"

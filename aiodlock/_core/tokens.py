@@ -141,7 +141,7 @@ def parse_access(owner_token: str) -> Access | None:
     return None
 
 
-def parse_limit(owner_token: str) -> float:
+def parse_permits(owner_token: str) -> float:
     """Return the number of permits in a semaphore token, and 1 for any other token."""
     permits = owner_token.rpartition("s")[2]
     return int(permits) if parse_access(owner_token) == "permit" else 1
@@ -249,7 +249,7 @@ class Ticket(NamedTuple):
 
 def is_ticket(value: str) -> bool:
     """Return whether a stored value belongs to a lease that awaits adoption."""
-    owner, _, number = value.rpartition("/")
+    owner_token, _, fencing_token = value.rpartition("/")
     # Anyone can guess the owner token of a cooldown, so it must never count as a ticket.
-    is_secret = parse_value(value) is not None and not owner.endswith(":0")
-    return is_secret and number.startswith("0") and number != "0"
+    is_secret = parse_value(value) is not None and not owner_token.endswith(":0")
+    return is_secret and fencing_token.startswith("0") and fencing_token != "0"

@@ -105,7 +105,7 @@ class JobRunner:
             if clock.now() < self._pending_cooldown_until:
                 controller.set_cooldown(self._pending_cooldown_until)
             else:
-                await self._run_once(lease)
+                await self._run_and_reschedule(lease)
             was_released_by_work = lease.state == "released"
         if controller.is_release_confirmed and not was_released_by_work:
             # The cooldown is stored, so break_lock() can now start the next run.
@@ -143,7 +143,7 @@ class JobRunner:
         if self._every is None and get_controller(lease).lost_reason is not None:
             lease.check()  # Work that returns because its lease was lost has not finished.
 
-    async def _run_once(self, lease: Lease) -> None:
+    async def _run_and_reschedule(self, lease: Lease) -> None:
         """Run the work and schedule the next run. Always waits for the work to end.
 
         If the caller cancels before the work finishes, the run does not count and no cooldown is

@@ -30,7 +30,7 @@ class ReentrantLease(Lease):
         # Both references are weak, so that an abandoned lease is garbage-collected and stops being
         # extended, even though its task could still reenter it.
         self._task = weakref.ref(asyncio.current_task() or self)
-        controller.lease_ref = weakref.ref(self)
+        controller.reentrant_lease_ref = weakref.ref(self)
 
     @property
     def can_reenter(self) -> bool:
@@ -103,7 +103,9 @@ class _ReentrantPolicy(LockPolicy):
 
     def reenter(self, controllers: Sequence[LeaseController]) -> Lease | None:
         for controller in controllers:
-            lease = None if controller.lease_ref is None else controller.lease_ref()
+            lease = (
+                None if controller.reentrant_lease_ref is None else controller.reentrant_lease_ref()
+            )
             if isinstance(lease, ReentrantLease) and lease.can_reenter:
                 lease.reenter()
                 return lease

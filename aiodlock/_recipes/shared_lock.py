@@ -52,7 +52,7 @@ class SharedLockPolicy(LockPolicy):
             if controller.task is task is not None and controller.is_held_indefinitely
         ]
         owner_tokens = [acquisition.token, *(controller.token for controller in controllers)]
-        if not controllers or len(controllers) < min(map(tokens.parse_limit, owner_tokens)):
+        if not controllers or len(controllers) < min(map(tokens.parse_permits, owner_tokens)):
             return
         access = controllers[0].access
         hint = _SELF_DEADLOCK_HINTS.get(

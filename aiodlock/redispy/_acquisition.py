@@ -98,8 +98,8 @@ class RedisPyAcquisition:
 
     async def _claim_lock(self) -> float | None:
         claimed_at = clock.now()
-        is_two_phase = self._timeout_ms is None or self._has_custom_token
-        ttl_ms = CLAIM_TTL_MS if is_two_phase else self._timeout_ms
+        is_two_step = self._timeout_ms is None or self._has_custom_token
+        ttl_ms = CLAIM_TTL_MS if is_two_step else self._timeout_ms
         reply = await run_script(
             self._client, _CLAIM_SCRIPT, self._key, self._claim_token, str(ttl_ms)
         )
@@ -107,7 +107,7 @@ class RedisPyAcquisition:
         if is_claimed:
             return (
                 await self._settle_claim(clock.compute_deadline(claimed_at, CLAIM_TTL_MS))
-                if is_two_phase
+                if is_two_step
                 else None
             )
         return math.inf if remaining_ms == -1 else remaining_ms / 1000

@@ -256,10 +256,10 @@ def find_installed_server(
     Raises:
         RuntimeError: The variable is set, but does not name an executable.
     """
-    if chosen := os.environ.get(variable):
-        if path := shutil.which(chosen):
+    if configured := os.environ.get(variable):
+        if path := shutil.which(configured):
             return path
-        raise RuntimeError(f"{variable} is set to {chosen!r}, which is not an executable")
+        raise RuntimeError(f"{variable} is set to {configured!r}, which is not an executable")
     paths = filter(None, map(shutil.which, candidates))
     return next((path for path in paths if _read_version(path) >= min_version), None)
 

@@ -35,7 +35,7 @@ def test_lease_format(suffix: str, owner_token: str, access: str | None, limit: 
     assert _tokens.format_owner_token(HOLDER, 45, suffix) == owner_token
     assert _tokens.parse_holder(owner_token) == HOLDER
     assert _tokens.parse_access(owner_token) == access
-    assert _tokens.parse_limit(owner_token) == limit
+    assert _tokens.parse_permits(owner_token) == limit
     assert not _tokens.is_member_token(owner_token)
 
     value = f"{owner_token}/7"

@@ -51,7 +51,7 @@ class ItemWorker(JobRunner):
         try:
             while lease := await self._try_acquire():
                 async with lease:
-                    await self._run_once(lease)
+                    await self._run_and_reschedule(lease)
                     if lease.state != "lost":
                         await asyncio.sleep(self._next_run_at - clock.now())
         except LeaseLostError as lost_error:

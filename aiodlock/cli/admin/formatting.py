@@ -72,7 +72,7 @@ class LockReport:
         fencing_tokens = [record.owner_token for record in self.snapshot.holders]
         fencing_tokens = fencing_tokens or [waiter.token for waiter in self.snapshot.queue]
         limits = [
-            tokens.parse_limit(token)
+            tokens.parse_permits(token)
             for token in fencing_tokens
             if tokens.parse_access(token) == "permit"
         ]
