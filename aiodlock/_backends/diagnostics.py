@@ -17,7 +17,7 @@ class DiagnosticsConfig:
 
 
 def classify_latency(latencies_s: Sequence[float], config: DiagnosticsConfig) -> tuple[str, str]:
-    """Return the finding id and the text for a set of latency samples."""
+    """Return the finding ID and the text for a set of latency samples."""
     worst_s = max(latencies_s)
     detail = (
         f"median {format_seconds(statistics.median(latencies_s))},"

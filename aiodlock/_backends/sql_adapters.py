@@ -99,8 +99,8 @@ class _PsycopgAdapter:
         # connection.execute() would use the user's row factory and placeholder style.
         async with AsyncCursor(self._connection, row_factory=tuple_row) as cursor:
             await cursor.execute(statement.encode(), parameters or None)
-            # Only the DDL has no parameters, and it returns no rows. The cursor cannot be used to
-            # check this, because in pipeline mode it has no result until the first fetch.
+            # A statement without parameters is always DDL, which returns no rows. The cursor cannot
+            # report that, because in pipeline mode it has no result until the first fetch.
             return await cursor.fetchone() if parameters else None
 
 

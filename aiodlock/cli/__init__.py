@@ -88,7 +88,7 @@ def _open_missing_streams() -> None:
     """Open /dev/null for any standard stream that was closed at startup, as by `>&-`."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
-            setattr(sys, name, Path(os.devnull).open(mode))  # noqa: SIM115 - until the end
+            setattr(sys, name, Path(os.devnull).open(mode))  # noqa: SIM115 - stays open until exit
 
 
 def _discard_stdout() -> None:

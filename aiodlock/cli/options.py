@@ -32,7 +32,7 @@ REQUEST_TIMEOUT_S: Final = 2.0
 _URL_ENV_VAR: Final = "AIODLOCK_URL"
 _DOCTOR_HINT: Final = "run `aiodlock doctor` for details"
 HOLDERS_ENV_VAR: Final = "AIODLOCK_HOLDERS"
-"""The space-separated holder ids of all enclosing `aiodlock run` commands."""
+"""The space-separated holder IDs of all enclosing `aiodlock run` commands."""
 # A comma separates URLs only if a scheme follows, because a URL may contain commas.
 _URL_SEPARATOR: Final = re.compile(r"[\s,]+(?=[\w+]+://)|\s+")
 
@@ -81,7 +81,7 @@ def parse_seconds(text: str) -> float:
 class _NoTracebackFormatter(logging.Formatter):
     """Omit tracebacks: the errors come from the user's command or server, not from a bug."""
 
-    def formatException(self, ei: object) -> str:  # noqa: N802 - its name in the library
+    def formatException(self, ei: object) -> str:  # noqa: N802 - overrides logging.Formatter
         return ""
 
 

@@ -15,7 +15,7 @@ from aiodlock.cli.errors import CommandError, ExitCode
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    """Register the `server` command."""
+    """Add the `server` command."""
     parser = subparsers.add_parser(
         "server",
         help="run a local Redis or Valkey server for development",

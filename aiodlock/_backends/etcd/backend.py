@@ -54,7 +54,7 @@ _CONCURRENCY_LIMITS: Final = {"acquire": 8, "poll": 4, "extend": 4, "release": 6
 _MAX_QUEUED_WAITERS: Final = 300
 # How often a waiter far from the head lists the queue, with and without a working watch.
 _LIST_INTERVAL_S, _UNWATCHED_LIST_INTERVAL_S = 6.0, 1.0
-# A cached refusal up to this old can replace the response to a final attempt.
+# If the final attempt times out, return the cached refusal instead, unless it is older than this.
 _MAX_REFUSAL_AGE_S: Final = 2.0
 # Joining a queue takes up to this many requests. If they shared one `request_timeout`, clients of a
 # busy etcd would time out and start over indefinitely.
@@ -99,7 +99,7 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
         self._lease_pool = EtcdLeasePool(gateway)
         self._delete_batcher = DeleteBatcher(gateway)
         self._watcher = DeletionWatcher(gateway, prefix, request_timeout)
-        # These hold at most one entry per acquiring task.
+        # Each of these three dictionaries has at most one entry per acquiring task.
         self._waiters: dict[str, Waiter] = {}
         self._names_by_token: dict[str, str] = {}
         self._local_waiters: dict[str, _LocalWaiters] = {}
@@ -271,7 +271,8 @@ class EtcdBackend(SupportsQueue[EtcdContender]):
             return await (retry_request(attempt, timeout) if retry else attempt(timeout))
         except (TransientError, LockError):
             if contender.needs_release:
-                # The caller only retries until the key should have expired.
+                # The caller retries only until the key should have expired. etcd may keep the key
+                # for longer, so continue in the background from that time.
                 expires_at = contender.lease.expires_at if contender.lease else clock.now()
                 self._cleanup.schedule(
                     contender, expires_at, partial(attempt, self._request_timeout)

@@ -63,7 +63,7 @@ async def _retry(request: Callable[[], Awaitable[object]], start_at: float) -> N
 
 
 class ObservedCooldowns:
-    """Tracks when the cooldowns that this client has seen end, even if their owners are gone.
+    """Tracks the end time of each cooldown seen, in case its owner is not there to remove it.
 
     The etcd lease of a cooldown is never renewed or reused. Every remaining TTL that etcd reports
     for it is therefore an upper bound on the cooldown, and the earliest bound applies. No wall
@@ -74,7 +74,7 @@ class ObservedCooldowns:
         self._ends_at: OrderedDict[str, float] = OrderedDict()
 
     def observe(self, lease_id: str, ttl_left: float) -> float:
-        """Record a rounded-up remaining TTL, and return the best upper bound in seconds."""
+        """Record the TTL that etcd reported, and return the most seconds that can still remain."""
         now = clock.now()
         ends_at = min(self._ends_at.pop(lease_id, math.inf), now + ttl_left)
         self._ends_at[lease_id] = ends_at

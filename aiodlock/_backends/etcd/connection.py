@@ -51,7 +51,7 @@ class EtcdGateway:
     def __init__(self, url: ParsedUrl, tls: ssl.SSLContext | None, request_timeout: float) -> None:
         self.url = url
         self.epoch = 0
-        """Increases whenever a response shows a different Raft term. 0 before the first one."""
+        """Increases whenever a response shows a different Raft term. 0 until the first response."""
         self._raft_term: str | None = None
         self._tls = tls
         self._members = AddressRotation(url.endpoints)
@@ -59,7 +59,7 @@ class EtcdGateway:
         self._should_check_version = True
         self._checked_member: ServerAddress | None = None
         self._http: HttpClient | None = None  # Created on first use: aiohttp needs a running loop.
-        # The auth token, or None before logging in.
+        # The auth token: None before logging in, and "" if no login is needed.
         self._auth_header: str | None = None if url.user else ""
         self._auth_mutex = asyncio.Lock()
 
@@ -204,7 +204,8 @@ class EtcdGateway:
                     raise TransientError(failures[-1]) from error
                 cause = error
         if self.url.user:
-            self._auth_header = None  # A rebuilt cluster hangs on a token from the old cluster.
+            # Log in again. If the cluster is rebuilt, requests with the old token would hang.
+            self._auth_header = None
         raise ConnectError(f"cannot connect to etcd at {'; '.join(failures)}") from cause
 
     def _fail_over(self, member: ServerAddress) -> None:

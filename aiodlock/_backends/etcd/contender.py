@@ -44,7 +44,7 @@ _FRESH_LEASE_RATIO: Final = 0.003
 
 
 class QueueStatus(NamedTuple):
-    """The holder and the number of waiters of a lock that another contender holds."""
+    """The result of a refused attempt: the current holder and the number of waiters."""
 
     holder: LockEntry
     waiters: int
@@ -77,7 +77,7 @@ class EtcdContender:
         self.lease: EtcdLease | None = None
         # The lease named in an unanswered write, which may still create the key.
         self._in_doubt_lease: EtcdLease | None = None
-        self._valid_until = 0.0  # The holder relies on the key until this time.
+        self._valid_until = 0.0  # The key must last until this time, once the lock is held.
         self._move_counter = itertools.count(1)
         self._delete_future: asyncio.Future[bool | None] | None = None
         self._release_count = 0

@@ -44,7 +44,7 @@ class LockEntry(NamedTuple):
 
     @property
     def value(self) -> str:
-        """The lock value in the common format, or the last segment of another library's key."""
+        """`<owner token>/<fencing token>`, or the last segment of another library's key."""
         value = tokens.format_value(self.owner, self.revision)
         return value if tokens.parse_value(value) else self.owner
 
@@ -70,7 +70,7 @@ def parse_entries(response: Json) -> list[LockEntry]:
 
 
 def build_payload(sequence: int, *, is_cooldown: bool = False) -> str:
-    """Return the value for a key's write number `sequence`. Later values compare as greater."""
+    """Return the value to store in a key. A higher `sequence` gives a greater value."""
     return encode_base64(
         f"{sequence:012} {_COOLDOWN_MARKER if is_cooldown else format(time.time(), '.3f')}"
     )

@@ -30,7 +30,14 @@ _CLOSE_CONCURRENCY: Final = 8
 
 @dataclass(slots=True, eq=False)
 class EtcdLease:
-    """An etcd lease. It lasts `ttl_s` from each renewal, and at least until local `expires_at`."""
+    """An etcd lease.
+
+    Attributes:
+        id: The lease ID that etcd assigned.
+        ttl_s: How long the lease lasts after each renewal, in seconds.
+        expires_at: The earliest time at which the lease can expire, on the local clock.
+        epoch: The value of `EtcdGateway.epoch` when the lease was requested.
+    """
 
     id: str
     ttl_s: int
@@ -44,7 +51,10 @@ class EtcdLeasePool:
         self._idle: deque[EtcdLease] = deque(maxlen=_MAX_IDLE_LEASES)
 
     async def acquire(self, ttl: float, valid_until: float) -> EtcdLease:
-        """Return an unused lease that lasts until `valid_until`, at most `ttl` seconds from now."""
+        """Return an unused lease for `ttl` that lasts at least until `valid_until`.
+
+        `valid_until` must be at most `ttl` seconds from now, after rounding `ttl` up.
+        """
         ttl_s = round_up_ttl(ttl)
         lease = next((lease for lease in reversed(self._idle) if lease.ttl_s == ttl_s), None)
         if lease is not None:
@@ -94,7 +104,7 @@ class EtcdLeasePool:
         await self._gateway.request("lease/revoke", {"ID": lease_id}, ignore_code=NOT_FOUND)
 
     async def time_to_live(self, lease_id: str) -> float | None:
-        """Return any lease's remaining seconds, rounded up, or None for a key without a lease."""
+        """Return a lease's remaining seconds, rounded up, or None for the ID "0" (no lease)."""
         if lease_id == "0":
             return None
         response = await self._gateway.request(

@@ -1,7 +1,7 @@
-"""The etcd versions that mutual exclusion requires.
+"""The minimum etcd versions that are safe for locks.
 
-In older ones, a leader with a stalled disk revokes live leases (etcd#15247), a revoked lease is
-reported as renewed (etcd#20547), or a paused member serves stale reads (etcd#20418).
+In older versions, a leader with a stalled disk can revoke live leases (etcd#15247), a revoked lease
+can be reported as renewed (etcd#20547), and a paused member can serve stale reads (etcd#20418).
 """
 
 from __future__ import annotations

@@ -39,7 +39,8 @@ class DeletionWatcher:
         self._request_timeout = request_timeout
         self._task: asyncio.Task[None] | None = None
         self._timeout: asyncio.Timeout | None = None
-        self._needed_until = 0.0  # This time and the next use the event loop's clock.
+        # `_needed_until` and `_response_due_at` use the event loop's clock.
+        self._needed_until = 0.0  # The watch stops at this time, unless a poll postpones it.
         self._response_due_at = math.inf  # The watch has failed if nothing arrives by then.
         self._start_revision = math.inf  # No deletion after this revision has been missed.
         self._deleted: OrderedDict[str, int] = OrderedDict()  # Deletion revision by key.

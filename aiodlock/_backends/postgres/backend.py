@@ -1,4 +1,7 @@
-"""The backend interface, implemented with calls to a PostgreSQL stored procedure."""
+"""The backend interface, implemented with calls to a PostgreSQL stored procedure.
+
+`sql/lock.sql` documents the replies and their statuses, such as "ours" (owned by the caller).
+"""
 
 from __future__ import annotations
 
@@ -298,8 +301,9 @@ class PostgresBackend(
 
     @property
     def is_subscribed(self) -> bool:
-        # Unsubscribed waiters poll often, so a large number of them would delay the first waiter in
-        # the queue. Report them as subscribed, and let `HeadWaiterPoller` wake the first one.
+        # Without a subscription, waiters poll often, and the polls of many waiters would delay the
+        # first one in the queue. Behind a pooler, claim a subscription once there are many waiters,
+        # so that they poll rarely. `HeadWaiterPoller` still wakes the first one.
         return self._batcher.is_subscribed or (
             self._batcher.is_pooled and len(self._waiters) > MAX_BATCH_SIZE
         )

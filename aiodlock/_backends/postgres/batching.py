@@ -30,7 +30,8 @@ from .commands import CallResult, ProcedureCall
 from .connection import PostgresDatabase, translate_error
 
 MAX_BATCH_SIZE: Final = 100
-# The comment makes the text differ between clients whose timeouts differ: see `_CANCEL_ABANDONED`.
+# `_CANCEL_ABANDONED` finds overdue calls by their text. The timeout is part of the text, so that a
+# client never cancels the calls of another client that has a longer timeout.
 _STATEMENT: Final = "CALL {schema}.aiodlock_v1($1, $2, $3, NULL) /* timeout {timeout_ms} ms */"
 _CANCEL_ABANDONED: Final = """
 SELECT pg_cancel_backend(pid) FROM pg_stat_activity
@@ -46,7 +47,7 @@ class NotificationListener(Protocol):
     """Receives the notifications of a `RequestBatcher`."""
 
     def on_notification(self, message: str) -> None:
-        """Handle a notification, sent by one of our calls or by any other database user."""
+        """Handle a notification, which any database user may have sent."""
 
     def on_notifications_missed(self) -> None:
         """Handle possibly missed notifications after subscribing or losing the connection."""

@@ -15,7 +15,7 @@ from ..._core.errors import NotAllowedError
 CallResult: TypeAlias = list[Any] | NotAllowedError | TransientError
 
 _TOMBSTONE_MS: Final = 60_000
-# At most one larger payload is sent per request, to keep requests fast.
+# A request carries at most one payload that is larger than this, to keep requests fast.
 _LARGE_PAYLOAD_BYTES: Final = 20_000
 _UNESCAPED_CHARS: Final = string.punctuation.replace("%", " ")
 
@@ -29,8 +29,8 @@ def build_key(prefix: str, name: str) -> str:
 class ProcedureCall:
     """One call in a batch. The meaning of `duration_ms` and `payload` depends on `operation`."""
 
-    owner = holder_slot = ""
-    secondary_ms = 0
+    owner = holder_slot = ""  # `holder_slot` is the `seat` column in `sql/tables.sql`.
+    secondary_ms = 0  # The waiter TTL of an acquire call, or the tombstone TTL of a release.
     timeout_message = "request timed out"
 
     def __init__(
@@ -47,7 +47,7 @@ class ProcedureCall:
         self.future: asyncio.Future[CallResult] = asyncio.Future()
 
     def prepare_row(self) -> list[str | None]:
-        """Return the arguments to send now. All earlier requests have ended by this time."""
+        """Return the call's arguments. Runs just before sending, when no request is in flight."""
         durations = str(self.duration_ms), str(self.secondary_ms)
         return [self.operation, self.key, self.owner, self.holder_slot, *durations, self.payload]
 

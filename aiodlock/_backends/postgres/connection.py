@@ -33,9 +33,9 @@ _IGNORED_OPTION_PATTERN: Final = re.compile(
     r"|(connect_|command_)?timeout|keepalives\w*"
 )
 _SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
-# The first SQLSTATEs mean an undefined function or table. The second group covers a failed login,
-# an unknown database or schema, a missing privilege, and an unknown or invalid setting.
+# An undefined function or table.
 _MISSING_SCHEMA_SQLSTATES: Final = ("42883", "42P01")
+# A failed login, an unknown database or schema, a missing privilege, or a bad setting.
 _DENIED_SQLSTATES: Final = ("28", "3D000", "3F000", "42501", "42704", "22023")
 # PgBouncer uses one SQLSTATE for all errors, so only the message distinguishes them.
 _POOLER_DENIED_PATTERN: Final = re.compile("authentication failed|no such|unsupported startup")

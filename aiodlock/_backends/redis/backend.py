@@ -199,8 +199,8 @@ class RedisBackend(
                 False, NOT_A_LOCK, self._context.get_state(acquisition).release_count > 1
             )
         except TransientError:
-            # A later hand-off triggers another release. That must not cut a cooldown short, and it
-            # cannot happen to an acquisition that was never sent.
+            # Release again if a hand-off arrives later, except where that would cut a cooldown
+            # short. An acquisition that was never sent cannot receive a hand-off.
             if cooldown_until is None and acquisition.was_sent:
                 self._track_unconfirmed_release(acquisition)
             raise

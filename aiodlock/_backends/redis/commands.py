@@ -2,6 +2,8 @@
 
 Covers exclusive locks, shared locks (read-write locks and semaphores), hand-over and cached
 results. The scripts in `lua/` document their arguments and replies.
+
+A call can be sent more than once, as a retry or as a hedged request. Each of these is a "copy".
 """
 
 from __future__ import annotations
@@ -44,7 +46,8 @@ SHARED_ACQUIRE: Final = LuaScript("shared_acquire")
 SHARED_RELEASE: Final = LuaScript("shared_release")
 SHARED_DISCARD: Final = LuaScript("shared_discard")
 
-# Replaces the remaining TTL in a refusal when expired waiters remain and the call must be repeated.
+# A refusal has this value in place of the remaining TTL if the script reached its work limit, for
+# example while removing expired waiters. The call must then be repeated.
 CLEANUP_INCOMPLETE: Final = -2
 
 # An acquire or release sends the key count, four keys and four arguments. Shared locks add one key.

@@ -43,7 +43,7 @@ _memory_servers: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictio
 
 
 class RedisFactory(BackendFactory):
-    """A single server, a Sentinel-managed primary or a cluster.
+    """Creates backends for a single server, a Sentinel-managed primary or a cluster.
 
     Args:
         redis: The redis-py client. The factory closes it only if `client_factory` is given.
@@ -88,7 +88,9 @@ class RedisFactory(BackendFactory):
         return RedisServer(label, self.redis, self._url)
 
     async def detect_cluster(self, *, timeout: float) -> RedisFactory | None:
-        """Send one command on a temporary connection to find out if the URL is a cluster node.
+        """Return a factory for the whole cluster if the URL is a cluster node, or else None.
+
+        Sends one command on a temporary connection.
 
         Raises:
             ServerUnreachable, NotAllowedError: The server did not respond, or denied the login.

@@ -12,7 +12,7 @@ _ESCAPES: Final = str.maketrans({"{": "%7B", "}": "%7D", "%": "%25"})
 
 
 class LockKeys(NamedTuple):
-    """The keys of one lock, which all share a hash slot."""
+    """The keys of one lock, which all share a hash slot. `lua/acquire.lua` describes them."""
 
     lock: str
     fence: str

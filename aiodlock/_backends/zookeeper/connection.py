@@ -32,7 +32,8 @@ from .protocol import RequestDeniedError, ZooKeeperConnection
 # quarter of it to learn of a ping. Up to a twelfth may pass between two pings. That leaves two
 # thirds for a lease.
 _PING_LAG_RATIO, _LEASE_RATIO = 1 / 4, 2 / 3
-# A server's maximum session timeout spans many ticks, so the lag is a smaller fraction of it.
+# These apply if the server capped the timeout at its maximum. That maximum spans many ticks, so the
+# lag is a smaller fraction of it.
 _CAPPED_PING_LAG_RATIO, _CAPPED_LEASE_RATIO = 1 / 8, 3 / 4
 _PINGS_PER_TIMEOUT: Final = 16
 _MAX_TIMEOUT_MS: Final = 0x7FFFFFFF
@@ -78,7 +79,7 @@ class ZooKeeperSession:
         return round(self.timeout_ms * ratio)
 
     def compute_deadline(self, ttl_ms: int) -> float:
-        """Return the deadline that a lease has if a write sent now succeeds.
+        """Return the deadline of a lease, assuming that a write sent now succeeds.
 
         The deadline is shortened only if pings were missed because the event loop was blocked.
         """

@@ -38,7 +38,7 @@ class LockZnode(NamedTuple):
     ttl_s: float
 
     def build_value(self, fencing_token: int = 0) -> str:
-        """Return the lock value in the common format, or the bare token of a foreign znode."""
+        """Return `<owner token>/<fencing token>`, or just the token of another library's znode."""
         value = tokens.format_value(self.token, fencing_token)
         return value if tokens.parse_value(value) else self.token
 
@@ -55,7 +55,12 @@ def parse_znode(name: str) -> LockZnode | None:
 
 
 class LockQueue:
-    """One lock's queue. `znodes` starts with the holder; `contenders` are this client's."""
+    """One lock's queue.
+
+    Attributes:
+        znodes: The znodes of all clients as last listed, starting with the holder's.
+        contenders: This client's contenders that may have a znode in the queue.
+    """
 
     def __init__(self, session: ZooKeeperSession, path: str) -> None:
         self.session = session

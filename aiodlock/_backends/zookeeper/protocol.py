@@ -91,7 +91,7 @@ def pack_create(path: str, mode: int, *, is_private: bool) -> bytes:
 
 
 def pack_touch(path: str) -> bytes:
-    """Encode an empty write, which the leader and a majority must commit. Returns the stat."""
+    """Encode an empty write, which a majority must commit. The reply is the znode's stat."""
     return pack_fields(_SET_DATA, path, "", _ANY_VERSION)
 
 
@@ -111,7 +111,7 @@ def pack_delete(path: str) -> bytes:
 
 
 class ZnodeStat(NamedTuple):
-    """The ID of the transaction that created a znode, and the leader's wall clock time then."""
+    """The ID of the transaction that created a znode, and its time on the leader's wall clock."""
 
     czxid: int
     ctime_ms: int

@@ -127,7 +127,10 @@ async def _watch(
     stopped: asyncio.Event,
     show: Callable[[LockListing, str], None],
 ) -> None:
-    """Show listings until `stopped` is set. Only the first query fails if the server is down."""
+    """Show listings until `stopped` is set.
+
+    An outage is fatal only during the first query. Later, the last listing is shown with the error.
+    """
     listing, error_message = await list_locks(admin, args.pattern, limit=args.limit), ""
     elapsed = 0.0
     while not stopped.is_set():
@@ -168,7 +171,7 @@ def _stop_on_signal() -> Iterator[asyncio.Event]:
 
 @contextlib.contextmanager
 def _open_display(args: argparse.Namespace) -> Iterator[Callable[[LockListing, str], None]]:
-    """Yield a function that shows a listing: full screen in a terminal, otherwise appended."""
+    """Yield a function that redraws a listing in a terminal, or appends it to other output."""
     from rich.console import Console
     from rich.live import Live
     from rich.text import Text
@@ -204,7 +207,7 @@ def _open_display(args: argparse.Namespace) -> Iterator[Callable[[LockListing, s
 
 
 def _fit_to_screen(heading: list[str], listing: LockListing, size: ConsoleDimensions) -> list[str]:
-    """Return the lines that fit on the screen, without rendering the rows that cannot."""
+    """Return the lines that fit on the screen. Skips formatting rows far beyond its end."""
     lines = heading + _format_listing(listing, size.width, size.height)
     if len(lines) <= size.height:
         return lines

@@ -32,7 +32,12 @@ class DemoJob(NamedTuple):
 
 
 def run_worker(lock: str, url: str, prefix: str, pipe: Connection) -> None:
-    """Run jobs until killed. `pipe` carries jobs from the parent and reports back to it."""
+    """Run jobs until killed.
+
+    The parent sends jobs through `pipe`. The worker sends `(time, fencing token)` when a job
+    starts, the time when it ends, `("killed", time)` before it kills itself, a `LostReason` if it
+    loses its lease, and a string if it crashes.
+    """
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C.
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     logging.getLogger("aiodlock").setLevel(logging.ERROR)  # The demo reports lost leases itself.

@@ -27,8 +27,7 @@ from aiodlock.cli.run.signals import FATAL_SIGNALS, SignalHandler
 
 # The command gets SIGTERM this long before the lease expires, so that it can exit while the lock is
 # still held. The grace period is at most a third of the TTL, which leaves the watchdog another
-# third
-# to retry a failed extension.
+# third to retry a failed extension.
 _MAX_GRACE_S: Final = 5.0
 _GRACE_RATIO: Final = 1 / 3
 # The final fraction of the grace period, reserved for SIGKILL to take effect.

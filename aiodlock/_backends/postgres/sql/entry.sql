@@ -4,8 +4,9 @@
 -- Run a batch of calls in one transaction.
 --
 -- _schema   Quoted name of this procedure's schema. The caller's search path is ignored.
--- _calls    One row per call, with the operation, lock name, owner token or lease value, seat, two
---           durations in ms, and a payload. Rows are sorted by lock name to prevent deadlocks.
+-- _calls    One row per call, with the operation, lock name, owner token or lease value, seat (see
+--           the table aiodlock_lease), two durations in ms, and a payload. Rows are sorted by lock
+--           name to prevent deadlocks.
 -- _skips    If false, a row that stays locked fails the whole batch after 200 ms. If true, calls
 --           whose row is locked are skipped and return ["blocked"].
 -- _answers  Output. A JSON array with one reply per call, followed by the cached results by name.
@@ -33,9 +34,9 @@ BEGIN
 
   SELECT * INTO _answers, _must_last FROM aiodlock_v1_dispatch(_calls, _skips);
 
-  -- A poll or a plain release may be lost in a crash, because the leftover state expires. A grant
-  -- must be durable. A retry that finds its work already done has still locked a row, which is a
-  -- write, so its commit also waits until the standby has the earlier attempt.
+  -- Losing a poll or a plain release in a crash is harmless, because the leftover state expires. A
+  -- grant must be durable. A retry that finds its work already done has still locked a row, which
+  -- is a write, so its commit also waits until the standby has the earlier attempt.
   IF NOT _must_last THEN
     _settings := set_config('synchronous_commit', 'off', true);
   ELSIF current_setting('synchronous_commit') IN ('off', 'local') THEN

@@ -10,10 +10,12 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_now_us() RETURNS int8 LANGUAGE sql AS $$
   SELECT (date_part('epoch', clock_timestamp()) * 1e6)::int8
 $$;
 
+-- Return the time _ms milliseconds from now.
 CREATE OR REPLACE FUNCTION aiodlock_v1_after(_ms int8) RETURNS timestamptz LANGUAGE sql AS $$
   SELECT clock_timestamp() + _ms * interval '1 ms'
 $$;
 
+-- Return the number of seconds until _ends.
 CREATE OR REPLACE FUNCTION aiodlock_v1_left_s(_ends timestamptz) RETURNS float8 LANGUAGE sql AS $$
   SELECT date_part('epoch', _ends - clock_timestamp())
 $$;
@@ -24,9 +26,9 @@ CREATE OR REPLACE FUNCTION aiodlock_v1_tomorrow() RETURNS timestamptz LANGUAGE s
   SELECT to_timestamp((floor(date_part('epoch', now()) / 3600) + 25) * 3600)
 $$;
 
--- Grant the lock if it is not guarded, and is free or holds _ticket. Return the lease value, or
--- NULL. Fencing tokens are at least the current time, so they keep increasing after the row is
--- purged.
+-- Grant the lock if it is free or holds _ticket, unless it is guarded. Return the lease value, or
+-- NULL. A fencing token is never less than the current time in microseconds, so tokens keep
+-- increasing after the row is purged.
 CREATE OR REPLACE FUNCTION aiodlock_v1_grant(
   _name text, _token text, _ends timestamptz, _ticket text = NULL
 ) RETURNS text LANGUAGE plpgsql AS $$
@@ -59,6 +61,7 @@ BEGIN
     AND NOT EXISTS (SELECT FROM aiodlock_lease WHERE name = _name AND seat > '');
 END $$;
 
+-- Remove waiters from the queue, and update the stored number of waiters.
 CREATE OR REPLACE FUNCTION aiodlock_v1_leave(_name text, VARIADIC _tokens text[])
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE

@@ -2,6 +2,7 @@
 -- "r" for a reader, "w" for a writer, or "s" and the number of permits for a semaphore. The owner
 -- token of an exclusive lock has no suffix.
 
+-- Return the suffix of an owner token.
 CREATE OR REPLACE FUNCTION aiodlock_v1_tail(_token text) RETURNS text LANGUAGE sql IMMUTABLE AS $$
   SELECT ltrim(split_part(_token, ':', 3), '0123456789')
 $$;

@@ -7,7 +7,7 @@ CREATE TABLE IF NOT EXISTS aiodlock_lease (
   name text COLLATE "C",
   seat text COLLATE "C" DEFAULT '',
   value text NOT NULL DEFAULT '',  -- "<owner token>/<fencing token>"
-  ends timestamptz NOT NULL DEFAULT 'epoch',
+  ends timestamptz NOT NULL DEFAULT 'epoch',  -- The lease expires at this time.
   -- Used only in the rows of shared holders.
   most int,  -- Maximum number of holders, including this one. NULL for a reader.
   -- Used only in the main row.
@@ -21,8 +21,8 @@ CREATE TABLE IF NOT EXISTS aiodlock_lease (
 CREATE TABLE IF NOT EXISTS aiodlock_waiter (
   token text COLLATE "C" PRIMARY KEY,
   name text COLLATE "C" NOT NULL,
-  place int8 GENERATED ALWAYS AS IDENTITY,
-  came timestamptz NOT NULL DEFAULT clock_timestamp(),
+  place int8 GENERATED ALWAYS AS IDENTITY,  -- Order of arrival.
+  came timestamptz NOT NULL DEFAULT clock_timestamp(),  -- Time of arrival.
   ends timestamptz NOT NULL,  -- The waiter expires at this time unless it polls again.
   UNIQUE (name, place)
 ) WITH (fillfactor = 50);
@@ -30,7 +30,7 @@ CREATE TABLE IF NOT EXISTS aiodlock_waiter (
 -- Cached results of `once` calls, keyed by lock name, and tombstones, keyed by owner token. A
 -- tombstone rejects delayed requests of an acquisition that was already released.
 CREATE TABLE IF NOT EXISTS aiodlock_note (
-  about text COLLATE "C" PRIMARY KEY,
+  about text COLLATE "C" PRIMARY KEY,  -- Lock name or owner token.
   result text,
   ends timestamptz NOT NULL
 );

@@ -77,7 +77,7 @@ async def probe_permissions(probe: ProbeConnection) -> Sequence[str]:
 
 
 async def _pick_probe_key(probe: ProbeConnection) -> tuple[str, bool]:
-    """Return an unused key, preferably in one of this node's slots, and whether it is in one."""
+    """Return an unused key, and whether this node serves its slot. Such a key is preferred."""
     candidate_names = [f"doctor:{tokens.generate_client_id()}" for _ in range(_CANDIDATE_KEY_COUNT)]
     keys = [build_keys(probe.config.prefix, name).lock for name in candidate_names]
     if not probe.facts.is_clustered:

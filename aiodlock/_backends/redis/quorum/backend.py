@@ -274,7 +274,8 @@ class QuorumBackend(SupportsDowngrade[QuorumContender]):
     ) -> NotOwned | None:
         """Downgrade to a read lock on a majority.
 
-        Readers can get a majority as soon as one of the nodes that they need has been downgraded.
+        Other readers may acquire the lock before this returns, because nodes that are free and
+        nodes that are already downgraded can form a majority together.
         """
         contender = acquisition.get_state()
         for node_state in contender.node_states:
@@ -515,7 +516,7 @@ _NO_REPLY: Final = object()
 
 
 async def _retry_round(run_round: Callable[..., Awaitable[_T]], timeout: float) -> _T:
-    """Retry `run_round` for up to `timeout` seconds, giving each try half the remaining time."""
+    """Retry `run_round` for up to `timeout` seconds. Each round gets half the remaining time."""
     deadline = clock.now() + timeout
     while True:
         remaining = deadline - clock.now()

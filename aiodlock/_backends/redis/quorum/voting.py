@@ -7,7 +7,7 @@ from typing import Final, Generic, Literal, TypeVar
 
 _T = TypeVar("_T")
 
-# Once a majority has replied, the other nodes get as long again as that took, plus this time.
+# If a majority took t seconds to reply, the other nodes get another t seconds plus this time.
 _GRACE_S: Final = 0.25
 
 # A timer that fires later than this indicates a blocked event loop, so replies may be waiting
@@ -69,8 +69,8 @@ class VoteTally:
 class VotingRound(Generic[_T]):
     """Collects votes until a majority agrees, a majority is impossible, or the time is up.
 
-    If a majority has replied without deciding the outcome, the other nodes get as long again as
-    that took, plus `_GRACE_S`. This keeps one hung node from slowing down every operation.
+    If a majority has replied after t seconds without deciding the outcome, the round ends after
+    another t seconds plus `_GRACE_S`. This keeps one hung node from slowing down every operation.
 
     Args:
         node_count: The number of nodes in the quorum.
@@ -142,7 +142,7 @@ class VotingRound(Generic[_T]):
     def _on_timer(self) -> None:
         now = self._loop.time()
         if self._has_grace and now - self._deadline > _LOOP_STALL_S:
-            # Only once, so that a loop that is always late still times out.
+            # Allow extra time only once, so that a loop that is always late still times out.
             self._has_grace = False
             self._deadline = now + _LOOP_STALL_S
             self._timer = self._loop.call_at(self._deadline, self._on_timer)
