@@ -33,9 +33,9 @@ def compute_slow_threshold(config: DiagnosticsConfig) -> float:
     return min(config.ttl / 10, config.request_timeout / 2)
 
 
-def format_seconds(number: float) -> str:
+def format_seconds(duration: float) -> str:
     """Format a duration in seconds, or in milliseconds if it is below one second."""
-    if number >= 1:
-        return f"{number:.1f} s"
-    number *= 1000
-    return f"{number:.0f} ms" if number >= 10 else f"{number:.2g} ms"
+    if duration >= 1:
+        return f"{duration:.1f} s"
+    duration *= 1000
+    return f"{duration:.0f} ms" if duration >= 10 else f"{duration:.2g} ms"

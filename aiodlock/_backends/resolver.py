@@ -87,7 +87,9 @@ class AddressRotation:
         addresses = list(self._addresses)
         index = [address.endpoint for address in addresses].index(endpoint) + 1
         addresses[index:index] = [address for address in resolved if address not in addresses]
-        self._addresses = deque(a for a in addresses if a.endpoint != endpoint or a in resolved)
+        self._addresses = deque(
+            address for address in addresses if address.endpoint != endpoint or address in resolved
+        )
         return next(address for address in self._addresses if address in resolved)
 
 
@@ -121,7 +123,8 @@ async def probe_servers(
         for address, result in zip(addresses, results, strict=True):
             families.setdefault(":" in address.ip, []).append(result)
         return max(
-            families.values(), key=lambda f: sum(not isinstance(r, TransientError) for r in f)
+            families.values(),
+            key=lambda family: sum(not isinstance(result, TransientError) for result in family),
         )
 
     outcomes: list[_T | TransientError] = []

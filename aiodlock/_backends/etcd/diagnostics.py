@@ -12,9 +12,7 @@ from ..._core.backend import TransientError
 from ..._core.errors import NotAllowedError
 from ..resolver import ServerAddress, probe_servers
 from .connection import OUT_OF_RANGE, EtcdGateway, get_revision
-from .keys import (
-    build_prefix_range,
-)
+from .keys import build_prefix_range
 from .lease_pool import round_up_ttl
 from .versions import has_known_bugs, parse_version
 

@@ -44,8 +44,7 @@ class DeletionWatcher:
         self._response_due_at = math.inf  # The watch has failed if nothing arrives by then.
         self._start_revision = math.inf  # No deletion after this revision has been missed.
         self._deleted: OrderedDict[str, int] = OrderedDict()  # Deletion revision by key.
-        # Indexed by the key of each waiter's predecessor.
-        self._watchers: dict[str, tuple[EtcdContender, Callable[[], None]]] = {}
+        self._waiters_by_predecessor: dict[str, tuple[EtcdContender, Callable[[], None]]] = {}
 
     @property
     def is_subscribed(self) -> bool:
@@ -65,16 +64,16 @@ class DeletionWatcher:
         if contender.predecessors and (
             contender.seen_revision >= self._start_revision or not self.is_subscribed
         ):
-            self._watchers[contender.predecessors[-1].key] = contender, wake
+            self._waiters_by_predecessor[contender.predecessors[-1].key] = contender, wake
         else:
             contender.predecessors = []
             wake()
 
     def unregister(self, contender: EtcdContender) -> None:
-        if contender.predecessors and contender in self._watchers.get(
+        if contender.predecessors and contender in self._waiters_by_predecessor.get(
             contender.predecessors[-1].key, ()
         ):
-            del self._watchers[contender.predecessors[-1].key]
+            del self._waiters_by_predecessor[contender.predecessors[-1].key]
 
     def expect_deletion(self, entry: LockEntry, seen_revision: int) -> None:
         """Record that a poll no longer found `entry`, which existed at `seen_revision`.
@@ -98,8 +97,8 @@ class DeletionWatcher:
             was_subscribed = self.is_subscribed
             self._timeout, self._start_revision, self._response_due_at = None, math.inf, math.inf
             self._deleted.clear()
-        watchers, self._watchers = self._watchers, {}
-        for contender, wake in watchers.values() if was_subscribed else ():
+        waiters, self._waiters_by_predecessor = self._waiters_by_predecessor, {}
+        for contender, wake in waiters.values() if was_subscribed else ():
             contender.predecessors = []
             wake()
         await asyncio.sleep(_RETRY_DELAY_S)  # Delays the start of the next watch.
@@ -125,9 +124,9 @@ class DeletionWatcher:
             self._start_revision = max(self._start_revision, self._deleted.popitem(last=False)[1])
         if response.get("created"):
             self._start_revision = get_revision(response)
-        for key in tuple(self._watchers if response.get("created") else deleted):
-            if key in self._watchers:
-                self.register(*self._watchers.pop(key))
+        for key in tuple(self._waiters_by_predecessor if response.get("created") else deleted):
+            if key in self._waiters_by_predecessor:
+                self.register(*self._waiters_by_predecessor.pop(key))
 
     def _is_deleted(self, entry: LockEntry) -> bool:
         return self._deleted.get(entry.key, 0) > entry.revision

@@ -100,14 +100,14 @@ class PostgresBackend(
         waiter_ttl_ms: int,
         timeout: float,
     ) -> Granted | Refused:
-        call, needed_release = (
+        call, already_needed_release = (
             AcquireCall(self._prefix, acquisition, ttl_ms, waiter_ttl_ms),
             acquisition.needs_release,
         )
         try:
             reply = await self._request(call, timeout)
         except NotAllowedError:
-            acquisition.needs_release = needed_release  # The transaction was rolled back.
+            acquisition.needs_release = already_needed_release  # The transaction was rolled back.
             raise
         match reply:
             case ["ours", value, *_]:

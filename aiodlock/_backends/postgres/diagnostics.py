@@ -10,7 +10,7 @@ from .connection import PostgresDatabase
 _LONG_TRANSACTION_S: Final = 60
 _FACTS_QUERY: Final = """
 SELECT current_setting('server_version') AS version,
-  pg_is_in_recovery() OR current_setting('transaction_read_only')::bool AS reads_only,
+  pg_is_in_recovery() OR current_setting('transaction_read_only')::bool AS is_read_only,
   current_setting('fsync')::bool AS fsync,
   current_setting('autovacuum')::bool AS autovacuum,
   current_setting('synchronous_standby_names') <> '' AS waits_for_standby,
@@ -20,7 +20,7 @@ SELECT current_setting('server_version') AS version,
   (SELECT count(*) FROM pg_stat_replication) AS standbys,
   (SELECT coalesce(date_part('epoch', now() - min(xact_start)), 0) FROM pg_stat_activity
    WHERE datname = current_database() AND backend_type = 'client backend'
-     AND coalesce(backend_xmin, backend_xid) IS NOT NULL) AS oldest_s,
+     AND coalesce(backend_xmin, backend_xid) IS NOT NULL) AS oldest_transaction_s,
   ARRAY(SELECT verb || ' on ' || name
         FROM unnest('{aiodlock_lease,aiodlock_waiter,aiodlock_note}'::text[]) name,
           unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) verb
@@ -35,7 +35,7 @@ async def diagnose(database: PostgresDatabase, timeout: float) -> list[tuple[str
         facts = dict(
             await connection.fetchrow(_FACTS_QUERY, database.schema), schema=database.schema
         )
-        facts["keeps_session"] = await database.has_dedicated_session(connection)
+        facts["has_dedicated_session"] = await database.has_dedicated_session(connection)
     return [*_check_server(facts), *_check_setup(facts), *_check_usage(facts)]
 
 
@@ -54,7 +54,7 @@ def _check_setup(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 def _check_server(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     yield (
-        "postgres-read-only" if facts["reads_only"] else "server",
+        "postgres-read-only" if facts["is_read_only"] else "server",
         f"PostgreSQL {facts['version']}",
     )
     if facts["fsync"]:
@@ -74,12 +74,15 @@ def _check_usage(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "postgres-missing-privileges", f"missing: {', '.join(facts['missing'])}"
     else:
         yield "permissions", "this role has the required table privileges"
-    if facts["keeps_session"]:
+    if facts["has_dedicated_session"]:
         yield "notifications", "waiters are notified immediately"
     else:
         yield "postgres-pooler", "connected through a connection pooler"
-    if facts["oldest_s"] > _LONG_TRANSACTION_S:
-        yield "postgres-dead-rows", f"a transaction has been open for {facts['oldest_s']:.0f} s"
+    if facts["oldest_transaction_s"] > _LONG_TRANSACTION_S:
+        yield (
+            "postgres-dead-rows",
+            f"a transaction has been open for {facts['oldest_transaction_s']:.0f} s",
+        )
     elif not facts["autovacuum"]:
         yield "postgres-dead-rows", "autovacuum is off"
     else:

@@ -74,12 +74,12 @@ def _parse_holder(now_us: int, value: bytes, remaining_ms: int, is_downgraded: i
 def _parse_waiter(
     now_us: int, token: bytes, enqueued_us: int, expires_at_ms: bytes | None
 ) -> WaiterRecord:
-    alive_for = (
+    ttl_left = (
         _DEFAULT_WAITER_TTL_S
         if expires_at_ms is None
         else float(expires_at_ms) / 1e3 - now_us / 1e6
     )
-    return WaiterRecord(decode_text(token), max(0.0, (now_us - enqueued_us) / 1e6), alive_for)
+    return WaiterRecord(decode_text(token), max(0.0, (now_us - enqueued_us) / 1e6), ttl_left)
 
 
 def merge_snapshots(
@@ -102,7 +102,7 @@ def merge_snapshots(
         holders=tuple(sorted(holders, key=_ttl_sort_key)),
         holder_count=len(holders),
         last_fencing_token=max(
-            (vote_snapshot.last_fencing_token or 0 for vote_snapshot in snapshots), default=0
+            (snapshot.last_fencing_token or 0 for snapshot in snapshots), default=0
         )
         or None,
         foreign_type=foreign_types[0] if len(foreign_types) >= majority else None,

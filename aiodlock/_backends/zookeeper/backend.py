@@ -213,7 +213,9 @@ class ZooKeeperBackend(SupportsQueue[ZooKeeperContender]):
         # A task that is still using its lock keeps the znode until the session expires.
         queues = self._queues.values()
         holding_sessions = {
-            queue.session for queue in queues if not all(p.is_abandoned for p in queue.contenders)
+            queue.session
+            for queue in queues
+            if not all(contender.is_abandoned for contender in queue.contenders)
         }
         await asyncio.gather(
             *(

@@ -27,7 +27,7 @@ from aiodlock.cli.terminal import quote_name
 _EXIT_DECLINED: Final = 1
 _EXIT_NOT_HELD: Final = 3
 _EXIT_OTHER_HOLDER: Final = 4
-_MAX_WAITERS_SHOWN: Final = 5
+_MAX_ENTRIES_SHOWN: Final = 5
 
 
 def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -62,23 +62,23 @@ def _run(args: argparse.Namespace) -> int:
     # Prompt between two event loops, because Ctrl-C would not interrupt the prompt inside one.
     report = asyncio.run(_fetch_report(args))
     require_lock_key(report)
-    grants = _select_grants(report, args)
-    if not grants:
+    leases = _select_leases(report, args)
+    if not leases:
         return _report_no_match(report, args)
     if not _confirm(report, args):
         print_status(args, "aborted; nothing was broken")
         if args.json:
             _print_json_result([], report)
         return _EXIT_DECLINED
-    return asyncio.run(_break_grants(args, grants))
+    return asyncio.run(_break_leases(args, leases))
 
 
-def _select_grants(report: LockReport, args: argparse.Namespace) -> tuple[HolderRecord, ...]:
+def _select_leases(report: LockReport, args: argparse.Namespace) -> tuple[HolderRecord, ...]:
     """Return the leases to break: all of them, or the one selected by `--fencing-token`."""
     if args.fencing_token is None:
         return report.snapshot.holders
     return tuple(
-        grant for grant in report.snapshot.holders if grant.fencing_token == args.fencing_token
+        lease for lease in report.snapshot.holders if lease.fencing_token == args.fencing_token
     )
 
 
@@ -91,7 +91,7 @@ def _report_no_match(report: LockReport, args: argparse.Namespace) -> int:
         return _EXIT_NOT_HELD
     reason = f"no current lease has fencing token {args.fencing_token}"
     current_tokens = ", ".join(
-        str(grant.fencing_token or "none") for grant in report.snapshot.holders[:_MAX_WAITERS_SHOWN]
+        str(lease.fencing_token or "none") for lease in report.snapshot.holders[:_MAX_ENTRIES_SHOWN]
     )
     print_status(
         args,
@@ -109,10 +109,10 @@ def _confirm(report: LockReport, args: argparse.Namespace) -> bool:
             ExitCode.USAGE,
         )
     if not args.quiet or not args.yes:
-        print("\n".join(format_report(report, max_waiters=_MAX_WAITERS_SHOWN)), file=sys.stderr)
+        print("\n".join(format_report(report, max_waiters=_MAX_ENTRIES_SHOWN)), file=sys.stderr)
     if args.yes:
         return True
-    count = len(_select_grants(report, args))
+    count = len(_select_leases(report, args))
     subject = (
         f"all {count} leases (use --fencing-token to select one)" if count > 1 else "this lease"
     )
@@ -130,15 +130,15 @@ async def _fetch_report(args: argparse.Namespace) -> LockReport:
         return await admin.fetch_report(args.name)
 
 
-async def _break_grants(args: argparse.Namespace, grants: tuple[HolderRecord, ...]) -> int:
+async def _break_leases(args: argparse.Namespace, leases: tuple[HolderRecord, ...]) -> int:
     async with open_admin_client(args) as admin:
-        broken = [grant for grant in grants if await _break_grant(admin, args.name, grant)]
+        broken = [lease for lease in leases if await _break_lease(admin, args.name, lease)]
         report = await admin.fetch_report(args.name)
     if args.json:
         _print_json_result(broken, report)
     name = quote_name(args.name)
     if broken:
-        subject = f"{len(broken)} of {len(grants)} leases" if len(grants) > 1 else "the lease"
+        subject = f"{len(broken)} of {len(leases)} leases" if len(leases) > 1 else "the lease"
         print_status(args, f"broke {subject}; {name} is now {summarize_report(report)}")
         return 0
     print_status(
@@ -151,15 +151,15 @@ async def _break_grants(args: argparse.Namespace, grants: tuple[HolderRecord, ..
 
 def _print_json_result(broken: list[HolderRecord], report: LockReport) -> None:
     entries = [
-        {"holder": format_holder(grant), "fencing_token": grant.fencing_token} for grant in broken
+        {"holder": format_holder(lease), "fencing_token": lease.fencing_token} for lease in broken
     ]
     print_json({"broken": entries, "now": full_report_to_json(report)})
 
 
-async def _break_grant(admin: AdminClient, name: str, grant: HolderRecord) -> bool:
+async def _break_lease(admin: AdminClient, name: str, lease: HolderRecord) -> bool:
     """Break only the given lease. Return False if it had already ended."""
-    lock = admin.locks.lock(name) if grant.access is None else admin.locks.reader(name)
-    if grant.fencing_token is not None:
-        return await lock.break_lock(fencing_token=grant.fencing_token)
+    lock = admin.locks.lock(name) if lease.access is None else admin.locks.reader(name)
+    if lease.fencing_token is not None:
+        return await lock.break_lock(fencing_token=lease.fencing_token)
     # Another library's lock has no fencing token, so identify it by its stored value.
-    return await lock._break_lease(grant.value)  # noqa: SLF001
+    return await lock._break_lease(lease.value)  # noqa: SLF001

@@ -69,11 +69,11 @@ class LockReport:
     @property
     def permits(self) -> int | None:
         """The lowest semaphore limit among the holders (or else the waiters), or None."""
-        fencing_tokens = [record.owner_token for record in self.snapshot.holders]
-        fencing_tokens = fencing_tokens or [waiter.token for waiter in self.snapshot.queue]
+        owner_tokens = [record.owner_token for record in self.snapshot.holders]
+        owner_tokens = owner_tokens or [waiter.token for waiter in self.snapshot.queue]
         limits = [
             tokens.parse_permits(token)
-            for token in fencing_tokens
+            for token in owner_tokens
             if tokens.parse_access(token) == "permit"
         ]
         return int(min(limits)) if limits else None

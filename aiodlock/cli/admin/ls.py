@@ -179,20 +179,22 @@ def _open_display(args: argparse.Namespace) -> Iterator[Callable[[LockListing, s
     console = Console()
     live = Live(console=console, screen=True, auto_refresh=False)
 
-    def append(listing: LockListing, error_text: str) -> None:
+    def append(listing: LockListing, error_message: str) -> None:
         if args.json:
-            print_json(_listing_to_json(listing, args) | {"error": error_text or None}, indent=None)
+            print_json(
+                _listing_to_json(listing, args) | {"error": error_message or None}, indent=None
+            )
         else:
             print(
-                *_heading(listing, error_text, args),
+                *_format_heading(listing, error_message, args),
                 *_format_listing(listing),
                 "",
                 sep="\n",
                 flush=True,
             )
 
-    def redraw(listing: LockListing, error_text: str) -> None:
-        lines = _fit_to_screen(_heading(listing, error_text, args), listing, console.size)
+    def redraw(listing: LockListing, error_message: str) -> None:
+        lines = _fit_to_screen(_format_heading(listing, error_message, args), listing, console.size)
         live.update(Text("\n".join(lines), no_wrap=True, overflow="ellipsis"), refresh=True)
 
     # With FORCE_COLOR set, rich considers even a pipe interactive.
@@ -227,14 +229,16 @@ def _format_listing(
     return format_assignments(listing.assignments[:max_rows], columns) + lock_lines
 
 
-def _heading(listing: LockListing, error_text: str, args: argparse.Namespace) -> list[str]:
+def _format_heading(
+    listing: LockListing, error_message: str, args: argparse.Namespace
+) -> list[str]:
     servers = ", ".join(map(redact_url, get_urls(args)))
     pattern = escape_control_chars(args.prefix + args.pattern)
     title = f"{time.strftime('%H:%M:%S')}  {servers}  {pattern}"
-    if error_text:
+    if error_message:
         return [
             title,
-            f"server unreachable, showing stale data: {escape_control_chars(error_text)}",
+            f"server unreachable, showing stale data: {escape_control_chars(error_message)}",
         ]
     return [title, *_format_notes(listing, args)]
 

@@ -122,9 +122,9 @@ def _run_scenario(
         pool.run_until(lambda: len({interval.worker for interval in pool.history}) == _WORKER_COUNT)
         pool.assign(0, DemoJob(_KILL_AFTER_S, is_fatal=True))
         pool.run_until(lambda: any(interval.was_killed for interval in pool.history))
-        killed_at, grants = time.monotonic(), len(pool.history)
+        killed_at, acquired = time.monotonic(), len(pool.history)
         _print_paragraph(
-            f"     killed process 1 while it held the lock; acquisitions so far: {grants}"
+            f"     killed process 1 while it held the lock; acquisitions so far: {acquired}"
         )
         pool.run_until(_start_timer(_OBSERVATION_S))
         planned_rounds, has_timed_out = (
@@ -136,10 +136,10 @@ def _run_scenario(
             pool.assign(1, DemoJob(_LONG_JOB_S))
             pool.run_until(_start_timer(_OBSERVATION_S))
             planned_rounds -= 1
-        elapsed_s, later_grants = time.monotonic() - killed_at, len(pool.history) - grants
+        elapsed_s, acquired_later = time.monotonic() - killed_at, len(pool.history) - acquired
         overlap_count = len(find_overlaps(pool.history))
         _print_paragraph(
-            f"     acquisitions in the next {elapsed_s:.1f} s: {later_grants},"
+            f"     acquisitions in the next {elapsed_s:.1f} s: {acquired_later},"
             f" overlaps: {overlap_count}"
         )
     finally:
@@ -186,9 +186,9 @@ class _WorkerPool:
             time.sleep(0.05)
             for index in range(_WORKER_COUNT):
                 self._read_messages(index)
-            grants, holder_count = len(self.history) + len(self._holders), len(self._holders)
+            acquired, holder_count = len(self.history) + len(self._holders), len(self._holders)
             overlap_count = len(find_overlaps(self.history))
-            status = f"{grants:7} acquired  {holder_count} holding  {overlap_count:3} overlaps"
+            status = f"{acquired:7} acquired  {holder_count} holding  {overlap_count:3} overlaps"
             self._progress.update(self._progress.task_ids[0], description=status, refresh=True)
 
     def assign(self, index: int, job: DemoJob) -> None:

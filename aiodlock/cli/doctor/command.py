@@ -116,13 +116,15 @@ async def _diagnose(locks: LockClient, config: DiagnosticsConfig) -> Diagnosis:
         if diagnosis.includes_latency:
             return diagnosis
         observations += diagnosis.observations
-        last = Observation(*classify_latency(await _measure_acquire_latencies(locks), config))
+        final_observation = Observation(
+            *classify_latency(await _measure_acquire_latencies(locks), config)
+        )
     except NotAllowedError as error:
-        last = Observation("refused", str(error))
+        final_observation = Observation("refused", str(error))
     except (TransientError, LockError) as error:
-        last = Observation("unreachable", str(error))
-    is_reachable = bool(observations) or last.id != "unreachable"
-    return Diagnosis([*observations, last], is_reachable, includes_latency=True)
+        final_observation = Observation("unreachable", str(error))
+    is_reachable = bool(observations) or final_observation.id != "unreachable"
+    return Diagnosis([*observations, final_observation], is_reachable, includes_latency=True)
 
 
 async def _measure_acquire_latencies(locks: LockClient) -> list[float]:

@@ -101,7 +101,7 @@ def add_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) 
         " machine",
     )
     _add_wait_options(parser)
-    _add_hold_options(parser)
+    _add_lease_options(parser)
     _add_shared_lock_options(parser)
     add_connection_options(parser)
     parser.set_defaults(run=_run)
@@ -135,7 +135,7 @@ def _add_wait_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_hold_options(parser: argparse.ArgumentParser) -> None:
+def _add_lease_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("lease options")
     group.add_argument(
         "--ttl",

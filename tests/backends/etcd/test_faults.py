@@ -31,7 +31,7 @@ async def start_waiter(locks: LockClient) -> asyncio.Task[Lease]:
     """Start a waiter for the lock "a" and wait until it relies on the watch."""
     await ensure_subscribed(locks)
     waiting = asyncio.create_task(locks.lock("a").acquire(wait_timeout=30))
-    await wait_until(lambda: get_backend(locks)._watcher._watchers)
+    await wait_until(lambda: get_backend(locks)._watcher._waiters_by_predecessor)
     return waiting
 
 
@@ -99,7 +99,9 @@ async def test_waiter_acquires_after_any_reply_is_lost(harness: EtcdHarness, cal
     async with other_locks.lock("a"):
         fault = network.proxy.drop_replies(matching=call, close=True)
         waiting = asyncio.create_task(locks.lock("a", auto_extend=False).acquire(wait_timeout=30))
-        await wait_until(lambda: has_subscription(locks) and get_backend(locks)._watcher._watchers)
+        await wait_until(
+            lambda: has_subscription(locks) and get_backend(locks)._watcher._waiters_by_predecessor
+        )
     async with await waiting as lease:
         assert (fault.hits, await harness.get_value("a")) == (1, expected_value(lease))
         assert min(await harness.get_all_ttls_s()) > 6  # Longer than a waiter's TTL.
@@ -227,7 +229,7 @@ async def test_release_wakes_the_waiter_even_if_it_overtakes_the_poll_response(
     async with other_locks.lock("a", ttl=600):
         (holder,) = await harness.list_keys("a")
         waiting = asyncio.create_task(locks.lock("a").acquire())
-        await wait_until(lambda: has_read.is_set() or backend._watcher._watchers)
+        await wait_until(lambda: has_read.is_set() or backend._watcher._waiters_by_predecessor)
     await wait_until(lambda: holder["key"] in backend._watcher._deleted)
     may_return.set()
     await wait_until(waiting.done)

@@ -66,7 +66,7 @@ class Multiplexer(asyncio.Protocol):
         self._timer_due_at = 0.0
         self._last_reply_at = self._loop.time()
         self._waiting_since = self._last_reply_at  # The start of the current wait for replies.
-        self._has_grace = True
+        self._has_stall_grace = True
         self.close_task: asyncio.Task[None] | None = None
         self._is_write_paused = False
         # Looked up here rather than imported, so that `check_internals` can report it missing.
@@ -168,7 +168,7 @@ class Multiplexer(asyncio.Protocol):
 
     def _on_replies(self, replies: Iterable[Any]) -> None:
         self._last_reply_at = self._loop.time()
-        self._has_grace = True
+        self._has_stall_grace = True
         self.is_suspect = False
         for reply in replies:
             if not self._pending:
@@ -229,14 +229,14 @@ class Multiplexer(asyncio.Protocol):
         self._timer = None
         now = self._loop.time()
         loop_stalled = now - self._timer_due_at > _LOOP_STALL_S
-        if loop_stalled and self._has_grace:
+        if loop_stalled and self._has_stall_grace:
             # The event loop was blocked, so replies may be unread and requests unsent. Allow extra
             # time, but only once, so that requests still time out on a loop that is always late.
-            self._has_grace = False
+            self._has_stall_grace = False
             self._waiting_since = now
             self._schedule_timer(now + _LOOP_STALL_S)
         else:
-            self._has_grace = self._has_grace or not loop_stalled
+            self._has_stall_grace = self._has_stall_grace or not loop_stalled
             self._check_timeouts(now)
 
     def _check_timeouts(self, now: float) -> None:

@@ -71,7 +71,7 @@ def run_checks(
         _check_permissions(facts),
     ]
     if not is_quorum_node:
-        checks.append(_check_messages(facts))
+        checks.append(_check_notifications(facts))
     checks += [
         _check_latency(facts, config),
         _check_keys(facts),
@@ -249,7 +249,7 @@ def _check_permissions(facts: ServerFacts) -> _CheckResults:
         yield "permissions", "all required commands allowed; test write succeeded"
 
 
-def _check_messages(facts: ServerFacts) -> _CheckResults:
+def _check_notifications(facts: ServerFacts) -> _CheckResults:
     if facts.message_error:
         yield "no-notifications", facts.message_error
     elif facts.message_delays_s:

@@ -94,7 +94,7 @@ async def _run_probes(probe: ProbeConnection) -> None:
         ("CONFIG GET", _collect_config),
         ("CLUSTER INFO", _collect_cluster_info),
         ("EVALSHA", _collect_permissions),
-        ("PUBLISH", measure_messages),
+        ("PUBLISH", measure_notifications),
         ("SLOWLOG GET", _collect_slowlog),
         ("PUBSUB NUMSUB", _collect_sentinel_count),
         ("SCAN", orphaned_keys.find_orphaned_keys),
@@ -235,7 +235,7 @@ async def measure_latency(probe: ProbeConnection, command: Sequence[str]) -> Non
             return
 
 
-async def measure_messages(probe: ProbeConnection) -> None:
+async def measure_notifications(probe: ProbeConnection) -> None:
     """Record whether and how quickly messages on a notification channel are delivered."""
     probe.check_deadline()
     async with probe.subscriber.pubsub() as pubsub:

@@ -61,7 +61,7 @@ if redis.call('ZSCORE', KEYS[4], '!' .. token) then
   return {-1}
 end
 local expires_at_ms = redis.call('ZSCORE', KEYS[1], token)
-local granted_token = redis.call('ZSCORE', KEYS[5], token)
+local stored_fencing_str = redis.call('ZSCORE', KEYS[5], token)
 local queue_score = redis.call('ZSCORE', KEYS[3], token)
 local last_fencing_token = tonumber(redis.call('GET', KEYS[2]) or 0) or 0
 
@@ -71,7 +71,7 @@ local now_ms = math.floor(now_us / 1000)
 
 -- The caller already holds the lock, because a release handed it off to the caller or an earlier
 -- reply was lost. Confirm the grant and set the full TTL.
-if expires_at_ms and granted_token and tonumber(expires_at_ms) > now_ms then
+if expires_at_ms and stored_fencing_str and tonumber(expires_at_ms) > now_ms then
   redis.call('ZREM', KEYS[3], token)
   redis.call('ZREM', KEYS[4], token)
   local remaining_ms = expires_at_ms - now_ms
@@ -84,9 +84,9 @@ if expires_at_ms and granted_token and tonumber(expires_at_ms) > now_ms then
       end
     end
   end
-  return {1, tonumber(granted_token), remaining_ms, 1}
+  return {1, tonumber(stored_fencing_str), remaining_ms, 1}
 end
-if expires_at_ms and not granted_token then
+if expires_at_ms and not stored_fencing_str then
   redis.call('ZREM', KEYS[1], token)  -- `grants` was evicted, so the fencing token is unknown.
 end
 

@@ -14,11 +14,11 @@
 --   {0}                The caller is not a holder. Any leftover entry in `grants` was removed.
 
 local expires_at_ms = redis.call('ZSCORE', KEYS[1], ARGV[1])
-local granted_token = redis.call('ZSCORE', KEYS[3], ARGV[1])
+local stored_fencing_str = redis.call('ZSCORE', KEYS[3], ARGV[1])
 local time = redis.call('TIME')
 local now_ms = time[1] * 1000 + math.floor(time[2] / 1000)
 
-if not expires_at_ms or tonumber(expires_at_ms) <= now_ms or not granted_token then
+if not expires_at_ms or tonumber(expires_at_ms) <= now_ms or not stored_fencing_str then
   redis.call('ZREM', KEYS[3], ARGV[1], '+' .. ARGV[1])  -- No release will be sent to this node.
   return {0}
 end
@@ -30,7 +30,7 @@ if ARGV[3] ~= '0' then
   if (tonumber(redis.call('GET', KEYS[2]) or 0) or 0) < tonumber(ARGV[3]) then
     redis.call('SET', KEYS[2], ARGV[3], 'EX', 86400)
   end
-  if tonumber(granted_token) ~= tonumber(ARGV[3]) then
+  if tonumber(stored_fencing_str) ~= tonumber(ARGV[3]) then
     redis.call('ZADD', KEYS[3], ARGV[3], ARGV[1])
   end
 end

@@ -11,12 +11,12 @@
 --   {0}                The caller does not hold this lease. Nothing was changed.
 
 local expires_at_ms = redis.call('ZSCORE', KEYS[1], ARGV[1])
-local granted_token = redis.call('ZSCORE', KEYS[2], ARGV[1])
+local stored_fencing_str = redis.call('ZSCORE', KEYS[2], ARGV[1])
 local time = redis.call('TIME')
 local now_ms = time[1] * 1000 + math.floor(time[2] / 1000)
 
 if not expires_at_ms or tonumber(expires_at_ms) <= now_ms
-  or not granted_token or tonumber(granted_token) ~= tonumber(ARGV[3]) then
+  or not stored_fencing_str or tonumber(stored_fencing_str) ~= tonumber(ARGV[3]) then
   return {0}
 end
 

@@ -29,8 +29,9 @@ local was_owned = type(expires_at_ms) == 'string' and 1 or 0
 -- Release the lock even if one of the other keys has the wrong type. No client can queue in that
 -- case, so skip the hand-off.
 local last_fencing_token = redis.pcall('GET', KEYS[2])
-local granted_token = redis.pcall('ZSCORE', KEYS[5], token)
-for _, reply in ipairs({last_fencing_token, granted_token, redis.pcall('ZSCORE', KEYS[3], token),
+local stored_fencing_str = redis.pcall('ZSCORE', KEYS[5], token)
+for _, reply in ipairs({last_fencing_token, stored_fencing_str,
+                        redis.pcall('ZSCORE', KEYS[3], token),
                         redis.pcall('ZSCORE', KEYS[4], token)}) do
   if type(reply) == 'table' and reply.err then
     if was_owned == 0 or ARGV[2] == 'r' then
@@ -59,7 +60,7 @@ end
 if ARGV[2] ~= 'r' then
   redis.call('ZREM', KEYS[1], token)
   redis.call('ZREM', KEYS[5], token, '+' .. token)
-elseif granted_token and was_owned == 1 and tonumber(expires_at_ms) > now_ms then
+elseif stored_fencing_str and was_owned == 1 and tonumber(expires_at_ms) > now_ms then
   redis.call('ZADD', KEYS[5], 0, '+' .. token)
 else
   was_owned = 0

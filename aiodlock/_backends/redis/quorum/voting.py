@@ -90,7 +90,7 @@ class VotingRound(Generic[_T]):
         # Stored here because uvloop's timer handles do not always expose their deadline.
         self._deadline = self._started_at + timeout
         self._timer = self._loop.call_at(self._deadline, self._on_timer)
-        self._has_grace = True
+        self._has_stall_grace = True
         self._is_deadline_shortened = False
         self._finished: asyncio.Future[None] = self._loop.create_future()
 
@@ -141,9 +141,9 @@ class VotingRound(Generic[_T]):
 
     def _on_timer(self) -> None:
         now = self._loop.time()
-        if self._has_grace and now - self._deadline > _LOOP_STALL_S:
+        if self._has_stall_grace and now - self._deadline > _LOOP_STALL_S:
             # Allow extra time only once, so that a loop that is always late still times out.
-            self._has_grace = False
+            self._has_stall_grace = False
             self._deadline = now + _LOOP_STALL_S
             self._timer = self._loop.call_at(self._deadline, self._on_timer)
         else:
