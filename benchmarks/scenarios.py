@@ -16,12 +16,14 @@ class Scenario:
 
     Attributes:
         workload: A key of `workloads.WORKLOADS`.
-        tasks: Number of tasks, waiters or leases per process.
-        quick_clients: The clients that `--quick` measures. If empty, it skips the scenario.
+        tasks: Number of tasks, waiters or leases in each process, depending on the workload.
+        quick_clients: The clients that `--quick` measures. If there are none, `--quick` skips the
+            scenario.
         cluster_nodes: Number of Redis Cluster nodes, or 1 for a standalone server.
-        quorum_size: Number of independent servers in the quorum, or 0 for no quorum.
+        quorum_size: Number of independent Redlock servers, or 0 if Redlock is not used.
         fault: A key of `harness.faults.FAULTS`. The fault affects the last server of the quorum.
-        max_rounds: Limit on rounds, for metrics with little noise such as byte and message counts.
+        max_rounds: Maximum number of rounds. A few rounds are enough for metrics that vary little,
+            such as byte and message counts.
     """
 
     name: str
@@ -59,9 +61,9 @@ _CONTENDED_CLIENTS: Final = (
 _HANDOFF_CLIENTS: Final = ("aiodlock", "redis-py", "baseline-scripts", "fifo")
 _SHARED_LOCK_CLIENTS: Final = ("aiodlock", "reader", "writer", "semaphore")
 AIODLOCK_QUORUM_CLIENTS: Final = ("quorum", "quorum-fenced")
-"""aiodlock's quorum clients, without and with fencing."""
+"""aiodlock's Redlock clients: the first without fencing tokens, the second with them."""
 QUORUM_PEERS: Final = ("aioredlock", "redlock-ng", "pottery")
-"""The other Python libraries that support a quorum."""
+"""The other Python libraries that implement Redlock."""
 _ALL_QUORUM_CLIENTS: Final = (
     *AIODLOCK_QUORUM_CLIENTS,
     *("baseline-quorum", "baseline-quorum-scripts"),
@@ -75,7 +77,7 @@ def _make_fault_scenario(
 ) -> Scenario:
     """Create a scenario that measures one task before and after one of five servers fails."""
     return Scenario(
-        f"fault-{fault}", f"1 task, quorum of 5: {title}", "node_failure", 1, clients,
+        f"fault-{fault}", f"1 task, Redlock on 5 servers: {title}", "node_failure", 1, clients,
         window_s=4.0, quick_window_s=2.0, quorum_size=5, fault=fault, **options,
     )  # fmt: skip
 
@@ -87,44 +89,46 @@ SCENARIOS: Final = (
         quick_clients=(*_UNCONTENDED_CLIENTS, "baseline-redis-py"),
     ),
     Scenario(
-        "cycle-10", "10 tasks, separate locks", "uncontended", 10, (*_BASE_CLIENTS, "fifo"),
+        "cycle-10", "10 tasks, each with its own lock", "uncontended", 10, (*_BASE_CLIENTS, "fifo"),
         max_rounds=3,
     ),
     Scenario(
-        "cycle-100", "100 tasks, separate locks", "uncontended", 100,
+        "cycle-100", "100 tasks, each with its own lock", "uncontended", 100,
         (*_BASE_CLIENTS, *_UVLOOP_CLIENTS, "aiodlock-with", "raw", "baseline", "fifo",
         "node-redlock"),
         quick_clients=(*_BASE_CLIENTS, "raw", "baseline", "fifo", "node-redlock"),
     ),
     Scenario(
-        "cycle-1000", "1000 tasks, separate locks", "uncontended", 1000,
+        "cycle-1000", "1000 tasks, each with its own lock", "uncontended", 1000,
         (*_BASE_CLIENTS, "aiodlock-with", "aiodlock-uvloop", "redis-py-pool", "baseline", "fifo"),
-        # A long window, because the 1000 cycles in progress at its end are not counted.
+        # Up to 1000 cycles are still in progress when the measurement ends, and they are not
+        # counted. Measuring for longer keeps that error small.
         window_s=1.5, quick_clients=("aiodlock", "redis-py-pool", "baseline-scripts"),
         quick_window_s=1.5,
     ),
     Scenario(
-        "readers-1", "1 task, shared locks", "uncontended", 1, _SHARED_LOCK_CLIENTS, max_rounds=3,
+        "readers-1", "1 task using a read lock, write lock or semaphore", "uncontended", 1,
+        _SHARED_LOCK_CLIENTS, max_rounds=3,
     ),
     Scenario(
-        "readers-100", "100 tasks, shared locks", "uncontended", 100,
+        "readers-100", "100 tasks using read locks, write locks or semaphores", "uncontended", 100,
         (*_SHARED_LOCK_CLIENTS, "readers-together"), max_rounds=3,
     ),
     Scenario(
-        "handoff-2", "2 tasks, one lock", "contended", 2, _HANDOFF_CLIENTS,
+        "handoff-2", "2 tasks competing for one lock", "contended", 2, _HANDOFF_CLIENTS,
         quick_clients=_HANDOFF_CLIENTS,
     ),
     Scenario(
-        "handoff-10", "10 tasks, one lock", "contended", 10, _HANDOFF_CLIENTS,
+        "handoff-10", "10 tasks competing for one lock", "contended", 10, _HANDOFF_CLIENTS,
         quick_clients=_BASE_CLIENTS, max_rounds=3,
     ),
     Scenario(
-        "handoff-100", "100 tasks, one lock", "contended", 100,
+        "handoff-100", "100 tasks competing for one lock", "contended", 100,
         (*_CONTENDED_CLIENTS, "redis-py-pool", "aiodlock-uvloop"), window_s=2.0,
         quick_clients=(*_HANDOFF_CLIENTS, "python-redis-lock"), quick_window_s=1.0,
     ),
     Scenario(
-        "handoff-1000", "1000 tasks, one lock", "contended", 1000,
+        "handoff-1000", "1000 tasks competing for one lock", "contended", 1000,
         ("aiodlock", "redis-py-pool", "baseline-scripts", "fifo"), window_s=2.0, max_rounds=3,
     ),
     Scenario(
@@ -133,16 +137,17 @@ SCENARIOS: Final = (
         quick_clients=_HANDOFF_CLIENTS, quick_window_s=1.0,
     ),
     Scenario(
-        "idle-10", "10 idle waiters", "idle_waiters", 10, ("aiodlock", "redis-py", "fifo"),
+        "idle-10", "10 tasks waiting for a lock that stays held", "idle_waiters", 10,
+        ("aiodlock", "redis-py", "fifo"),
         window_s=6.0, max_rounds=3,
     ),
     Scenario(
-        "idle-100", "100 idle waiters", "idle_waiters", 100,
+        "idle-100", "100 tasks waiting for a lock that stays held", "idle_waiters", 100,
         ("aiodlock", "redis-py-pool", "fifo"), window_s=6.0,
         quick_clients=("aiodlock", "redis-py-pool"), quick_window_s=4.0,
     ),
     Scenario(
-        "idle-1000", "1000 idle waiters", "idle_waiters", 1000,
+        "idle-1000", "1000 tasks waiting for a lock that stays held", "idle_waiters", 1000,
         ("aiodlock", "redis-py-pool"), window_s=6.0,
         quick_clients=("aiodlock",), quick_window_s=4.0,
     ),
@@ -173,27 +178,29 @@ SCENARIOS: Final = (
         ("aiodlock", "redis-py-pool", "fifo"), quick_clients=_AIODLOCK_ONLY, max_rounds=2,
     ),
     Scenario(
-        "cluster", "2 processes with 5 tasks each, one lock, 3-node cluster", "contended", 5,
+        "cluster", "2 processes with 5 tasks each, one lock, 3-node Redis Cluster", "contended", 5,
         ("aiodlock", "redis-py"), window_s=2.0, processes=2, cluster_nodes=3,
         max_rounds=2,
     ),
     Scenario(
-        "quorum-3", "1 task, uncontended, quorum of 3", "uncontended", 1,
+        "quorum-3", "1 task, uncontended, Redlock on 3 servers", "uncontended", 1,
         (*_ALL_QUORUM_CLIENTS, "baseline-quorum-redis-py"), window_s=1.0, quorum_size=3,
     ),
     Scenario(
-        "quorum-5", "1 task, uncontended, quorum of 5", "uncontended", 1,
+        "quorum-5", "1 task, uncontended, Redlock on 5 servers", "uncontended", 1,
         (*_ALL_QUORUM_CLIENTS, "baseline-quorum-redis-py"), window_s=1.0, quorum_size=5,
         quick_clients=(*AIODLOCK_QUORUM_CLIENTS, "baseline-quorum", "baseline-quorum-scripts",
         QUORUM_PEERS[0]),
     ),
     Scenario(
-        "quorum-tasks", "100 tasks, separate locks, quorum of 5", "uncontended", 100,
+        "quorum-tasks", "100 tasks, each with its own lock, Redlock on 5 servers", "uncontended",
+        100,
         _ALL_QUORUM_CLIENTS,
         window_s=1.0, quorum_size=5, quick_clients=AIODLOCK_QUORUM_CLIENTS,
     ),
     Scenario(
-        "quorum-contended", "10 tasks, one lock, quorum of 5", "contended", 10,
+        "quorum-contended", "10 tasks competing for one lock, Redlock on 5 servers", "contended",
+        10,
         (*AIODLOCK_QUORUM_CLIENTS, *QUORUM_PEERS, "node-redlock"), window_s=2.0, quorum_size=5,
         max_rounds=3,
     ),
@@ -220,7 +227,9 @@ SCENARIOS: Final = (
 
 
 def select_scenarios(patterns: Iterable[str]) -> tuple[Scenario, ...]:
-    """Return the scenarios whose name equals a pattern or starts with the pattern and a dash.
+    """Return the scenarios that match any of `patterns`.
+
+    A pattern is a full name such as "cycle-10", or the part before a dash such as "cycle".
 
     Raises:
         ValueError: A pattern matches no scenario.

@@ -20,9 +20,11 @@ class Threshold:
     """A limit and a target for one metric of one scenario.
 
     Attributes:
-        relative_to: If set, the metric is divided by this client's value in the same round. With
-            several clients, the best value of each round is used.
-        reference_scenario: The scenario of the reference value, if it differs from `scenario`.
+        relative_to: The reference client. If set, the bounds apply to the measured value divided by
+            the reference client's value in the same round. If several clients are given, the best
+            of their values in each round is the reference.
+        reference_scenario: The scenario in which the reference client was measured, if it differs
+            from `scenario`.
         limit: The bound that must be met, if any.
         target: The bound to aim for, if any.
         at_least: Whether the bounds are minimums rather than maximums.
@@ -91,9 +93,9 @@ def _evaluate_threshold(results: BenchmarkResults, threshold: Threshold) -> Thre
 def evaluate_bound(summary: MetricSummary | None, threshold: Threshold, bound: float | None) -> str:
     """Return the status of `bound`, or an empty string if there is no bound.
 
-    The bound is met if the median meets it, and within spread if only the best rounds do. A count
-    must
-    meet the bound in every round.
+    The bound is "met" if the median of the rounds meets it. The status is "within spread" if the
+    median misses the bound but at least one round meets it, and "missed" otherwise. If
+    `threshold.is_count` is true, every round must meet the bound.
     """
     if bound is None:
         return ""
@@ -129,7 +131,7 @@ def _require_zero_on_quorums(scenario: str, *metrics: str) -> tuple[Threshold, .
 
 
 def _make_quorum_thresholds(scenario: str, *, limit: float | None = None) -> tuple[Threshold, ...]:
-    """Create the thresholds for a single task on a quorum."""
+    """Create the thresholds for a scenario in which a single task uses Redlock."""
     unfenced, fenced = AIODLOCK_QUORUM_CLIENTS
     return (
         Threshold(
@@ -143,7 +145,7 @@ def _make_quorum_thresholds(scenario: str, *, limit: float | None = None) -> tup
 
 
 def _make_fault_thresholds(scenario: str) -> tuple[Threshold, ...]:
-    """Create the thresholds that compare a quorum before and after one server fails."""
+    """Create the thresholds that compare Redlock cycles before and after one server fails."""
     return (
         *(
             Threshold(scenario, "cycle_ratio", limit=MAX_FAULT_SLOWDOWN, client=client)
@@ -154,13 +156,13 @@ def _make_fault_thresholds(scenario: str) -> tuple[Threshold, ...]:
 
 
 MAX_PEER_RATIO: Final = 0.8
-"""Maximum cost of a quorum cycle, relative to the best other Python library."""
+"""Maximum time or CPU cost of a Redlock cycle, as a fraction of the best other Python library's."""
 MAX_FAULT_SLOWDOWN: Final = 1.3
-"""Maximum cycle time with one faulty server, relative to a healthy quorum."""
+"""Maximum cycle time with one faulty server, as a multiple of the time with no faulty server."""
 HANDOFF_PEERS: Final = ("redis-py", "fifo", "python-redis-lock")
 """The other libraries with the fastest hand-offs."""
 HEARTBEATS_PER_S: Final = 0.5
-"""Heartbeat rate of a single waiter when the TTL is at least 6 seconds."""
+"""Requests per second that a waiter sends to stay queued, if the TTL is at least 6 seconds."""
 
 THRESHOLDS: Final = (
     Threshold("cycle-1", "client_cpu_us", "redis-py", limit=0.6, target=0.5),
@@ -184,7 +186,7 @@ THRESHOLDS: Final = (
     Threshold(
         "handoff-100", "handoff_median_ms", "aiodlock", reference_scenario="handoff-2", limit=1.5
     ),
-    # Join the queue, confirm the hand-off, release.
+    # A contended cycle runs three scripts: to join the queue, confirm the hand-off and release.
     Threshold("handoff-100", "evalsha", limit=3.2, is_count=True),
     Threshold("handoff-100", "jain", limit=0.99, at_least=True, is_count=True),
     *_require_zero("handoff-100", "errors", "overlaps"),

@@ -253,11 +253,20 @@ CLIENTS: Final[dict[str, AdapterSpec]] = {
 }
 
 EXCLUDED_PEERS: Final = {
-    "aioredlock-py": "supports only one server, and aioredis 2 fails to import on Python 3.11",
+    "aioredlock-py": (
+        "supports only one server, and its dependency aioredis 2 fails to import on Python 3.11"
+    ),
     "configurable-redlock": "is pottery's AIORedlock with different arguments",
-    "pyredlock": "contacts servers sequentially and is slower than every measured library",
-    "redlock": "blocks, contacts servers sequentially and is slower than every measured library",
-    "redlock-plus": "blocks, starts new threads for each request and is slower still",
-    "redlock-py": "blocks, contacts servers sequentially and is slower than every measured library",
+    "pyredlock": "contacts servers one at a time and is slower than every measured library",
+    "redlock": (
+        "is synchronous, contacts servers one at a time and is slower than every measured library"
+    ),
+    "redlock-plus": (
+        "is synchronous, starts new threads for each request "
+        "and is slower than every measured library"
+    ),
+    "redlock-py": (
+        "is synchronous, contacts servers one at a time and is slower than every measured library"
+    ),
 }
 """Quorum libraries that were evaluated but are not benchmarked, each with a reason."""

@@ -15,9 +15,9 @@ OVERVIEW_COLUMNS: Final = (
     ("cycle-1", "server_cpu_us", "Server CPU per cycle (µs)"),
     ("cycle-100", "cycles_per_s", "Cycles/s, 100 tasks on 100 locks"),
     ("handoff-100", "handoff_median_ms", "Hand-off latency (ms)"),
-    ("handoff-100", "longest_wait_ms", "Longest wait, 100 tasks (ms)"),
-    ("handoff-100", "connections", "Connections, 100 waiters"),
-    ("idle-100", "sent_per_s", "Requests/s per waiter"),
+    ("handoff-100", "longest_wait_ms", "Longest wait, 100 tasks on one lock (ms)"),
+    ("handoff-100", "connections", "Connections, 100 tasks on one lock"),
+    ("idle-100", "sent_per_s", "Requests/s per waiting task"),
 )
 """The scenario, metric and heading of each column of the overview table."""
 LIBRARIES: Final = (
@@ -25,40 +25,40 @@ LIBRARIES: Final = (
     *("redis-lock-py", "node-redlock"),
 )
 LARGE_POOL_VARIANTS: Final = {"redis-py": "redis-py-pool"}
-"""Clients to show instead in scenarios for which the default connection pool is too small."""
+"""Maps a client to a variant with a larger connection pool, for scenarios that need one."""
 COLUMNS: Final[dict[str, str]] = {
     "cycles_per_s": "cycles/s",
-    "healthy_ms": "ms/cycle, healthy",
+    "healthy_ms": "ms/cycle before the fault",
     "cycle_ms": "ms/cycle",
-    "cycle_ratio": "ms/cycle, faulty / healthy",
+    "cycle_ratio": "cycle time ratio, after / before the fault",
     "longest_ms": "longest cycle ms",
     "client_cpu_us": "client CPU µs/cycle",
-    "cpu_ratio": "client CPU, faulty / healthy",
+    "cpu_ratio": "client CPU ratio, after / before the fault",
     "server_cpu_us": "server CPU µs/cycle",
     "handoff_median_ms": "hand-off ms, median",
     "handoff_p99_ms": "hand-off ms, p99",
     "longest_wait_ms": "longest wait ms",
-    "jain": "fairness (Jain)",
-    "sent": "commands/cycle",
+    "jain": "fairness (Jain's index)",
+    "sent": "commands sent/cycle",
     "evalsha": "EVALSHA/cycle",
-    "calls": "calls/cycle, including scripts",
-    "client_cpu_s_per_s": "client CPU s/s",
-    "server_cpu_s_per_s": "server CPU s/s",
+    "calls": "commands run/cycle, including inside scripts",
+    "client_cpu_s_per_s": "client CPU seconds/s",
+    "server_cpu_s_per_s": "server CPU seconds/s",
     "sent_per_s": "commands/s per waiter or lease",
-    "lag_p99_ms": "loop lag ms, p99",
-    "lag_max_ms": "loop lag ms, max",
-    "lag_max_no_gc_ms": "loop lag ms, max excluding GC",
-    "resident_kb": "resident kB/lease",
-    "traced_kb": "traced kB/lease",
-    "keys_bytes": "key bytes per item",
-    "server_bytes": "server bytes per item, including buffers",
+    "lag_p99_ms": "event loop lag ms, p99",
+    "lag_max_ms": "event loop lag ms, max",
+    "lag_max_no_gc_ms": "event loop lag ms, max excluding GC",
+    "resident_kb": "resident memory kB/lease",
+    "traced_kb": "Python memory kB/lease (tracemalloc)",
+    "keys_bytes": "bytes in keys per lock or waiter",
+    "server_bytes": "server bytes per lock or waiter, including buffers",
     "published_to_nodes": "messages between nodes/cycle",
     "connections": "connections",
     "lost": "lost leases",
-    "overlaps": "overlaps",
+    "overlaps": "overlapping holders",
     "errors": "errors",
 }
-"""Column headings by metric, in display order. A table shows only the metrics that it has."""
+"""Column headings by metric, in display order. Tables omit metrics that were not measured."""
 NODE_COLUMNS: Final = {
     "server_cpu_us": "CPU µs",
     "evalsha": "EVALSHA",
@@ -72,7 +72,7 @@ THRESHOLD_LABELS: Final = {
     **COLUMNS,
     "client_cpu_us": "client CPU per cycle",
     "cycle_ms": "cycle time",
-    "cycle_ratio": "cycle time, faulty / healthy",
+    "cycle_ratio": "cycle time ratio, after / before the fault",
     "handoff_median_ms": "hand-off latency",
     "sent_per_s": "commands/s per waiter",
 }
@@ -112,7 +112,7 @@ def get_measured_libraries(results: BenchmarkResults) -> list[str]:
 def get_summary(
     results: BenchmarkResults, scenario: str, client: str, metric: str
 ) -> MetricSummary | None:
-    """Return a metric's summary for `client`, falling back to its large-pool variant."""
+    """Return a metric's summary for `client`, or else for its variant with a larger pool."""
     variant = LARGE_POOL_VARIANTS.get(client, client)
     return results.summarize(scenario, client, metric) or results.summarize(
         scenario, variant, metric
@@ -120,7 +120,7 @@ def get_summary(
 
 
 def get_library_label(client: str) -> str:
-    """Return the library's name without the variant, such as "larger pool"."""
+    """Return the library's name, without any suffix such as ", larger pool"."""
     return CLIENTS[client].label.partition(",")[0]
 
 
@@ -192,13 +192,12 @@ def _render_environment(results: BenchmarkResults) -> str:
 
 def _render_excluded_peers(reasons: Mapping[str, str]) -> Iterator[str]:
     if reasons:
-        yield "* Evaluated but excluded: " + "; ".join(
-            f"{name} {reason}" for name, reason in reasons.items()
-        )
+        yield "* These Redlock libraries were evaluated but left out of the tables:"
+        yield from (f"    * `{name}` {reason}." for name, reason in reasons.items())
 
 
 def render_thresholds(results: BenchmarkResults) -> Iterator[str]:
-    """Yield the heading and table of limits and targets, if any apply."""
+    """Yield a heading and a table of thresholds, if the measured scenarios have any."""
     evaluations = evaluate_thresholds(results, THRESHOLDS)
     if evaluations:
         yield "### Thresholds"
@@ -289,7 +288,7 @@ def _format_node_cells(
         for node in range(CLUSTER_NODES):
             names = [f"node{node}_{metric}" for metric in NODE_COLUMNS]
             summaries = (results.summarize(scenario, client, name) for name in names)
-            role = "owns the lock" if node == 0 else "other"
+            role = "stores the lock" if node == 0 else "other node"
             yield (CLIENTS[client].label, role, *map(_format_median_and_range, summaries))
 
 
@@ -297,12 +296,12 @@ def _describe_failures(results: BenchmarkResults, scenario: str) -> Iterator[str
     """Yield a note for each run that failed or recorded exceptions."""
     for run in results.runs:
         if run.scenario == scenario and run.failure:
-            yield f"{CLIENTS[run.client].label}, round {run.round}: {run.failure}"
+            yield f"Round {run.round} failed for {CLIENTS[run.client].label}: {run.failure}"
         if run.scenario == scenario and run.errors:
             errors = ", ".join(
-                f"{count} x {error_type}" for error_type, count in run.errors.items()
+                f"raised {error_type} {count} times" for error_type, count in run.errors.items()
             )
-            yield f"{CLIENTS[run.client].label}, round {run.round}: {errors}"
+            yield f"In round {run.round}, {CLIENTS[run.client].label} {errors}."
 
 
 def _describe_skipped(results: BenchmarkResults, scenario: str) -> Iterator[str]:
