@@ -203,51 +203,51 @@ async def test_release_that_receives_an_acquire_reply_does_not_hang(
 
 
 @pytest.fixture
-async def nodes(virtual_loop: VirtualLoop) -> AsyncIterator[QuorumNodes]:
+async def quorum(virtual_loop: VirtualLoop) -> AsyncIterator[QuorumNodes]:
     """Yield a quorum of three nodes, each behind its own proxy."""
     servers = [cast(LockServer, VirtualServer(virtual_loop)) for _ in range(3)]
-    async with quorum_servers.open_nodes(servers) as nodes:
-        yield nodes
+    async with quorum_servers.open_nodes(servers) as quorum:
+        yield quorum
 
 
 async def test_downgraded_writer_is_restored_on_a_node_that_has_a_reader(
-    nodes: QuorumNodes,
+    quorum: QuorumNodes,
 ) -> None:
     """The lease is restored on a recovered node as a read lock, so it survives the next failure."""
     async with (
-        nodes.open_client(ttl=1.0, request_timeout=0.6) as client,
-        nodes.open_client(ttl=1.0, request_timeout=0.6) as other_client,
+        quorum.open_client(ttl=1.0, request_timeout=0.6) as client,
+        quorum.open_client(ttl=1.0, request_timeout=0.6) as other_client,
     ):
         await quorum_servers.warm_up(client)
         await quorum_servers.warm_up(other_client, "warm 2")
-        nodes.proxies[0].black_hole()
+        quorum.proxies[0].black_hole()
         async with client.writer("x") as lease:
             await lease.downgrade()
             async with other_client.reader("x").acquire(wait_timeout=5):
-                nodes.proxies[0].heal()
-                await wait_until(functools.partial(_has_holder_count, nodes, 0, 2), 20)
+                quorum.proxies[0].heal()
+                await wait_until(functools.partial(_has_holder_count, quorum, 0, 2), 20)
                 assert await other_client.writer("x").try_acquire() is None
-                nodes.proxies[1].black_hole()
+                quorum.proxies[1].black_hole()
                 await asyncio.sleep(1.5)
                 lease.check()
-                nodes.proxies[1].heal()
+                quorum.proxies[1].heal()
 
 
-async def _has_holder_count(nodes: QuorumNodes, index: int, count: int) -> bool:
-    return int(await nodes.admins[index].zcard(KEY)) == count
+async def _has_holder_count(quorum: QuorumNodes, index: int, count: int) -> bool:
+    return int(await quorum.admins[index].zcard(KEY)) == count
 
 
-async def test_downgrade_on_a_quorum_is_retried_after_a_lost_reply(nodes: QuorumNodes) -> None:
+async def test_downgrade_on_a_quorum_is_retried_after_a_lost_reply(quorum: QuorumNodes) -> None:
     """One node is unresponsive, and another node's connection drops before its reply arrives."""
-    async with nodes.open_client(ttl=5) as locks:
+    async with quorum.open_client(ttl=5) as locks:
         await quorum_servers.warm_up(locks)
         async with locks.writer("x") as lease:
             await lease.extend()
-            nodes.proxies[2].black_hole()
-            lost = traffic.drop_script_replies(nodes.proxies[0], "shared_confirm")
+            quorum.proxies[2].black_hole()
+            lost = traffic.drop_script_replies(quorum.proxies[0], "shared_confirm")
             await lease.downgrade()
             assert lost.hits == 1
-            nodes.proxies[2].heal()
+            quorum.proxies[2].heal()
 
 
 @pytest.mark.realtime

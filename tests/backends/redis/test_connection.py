@@ -37,6 +37,7 @@ from tests.support.redis.keys import leftover_keys
 from tests.support.servers import redis as redis_servers
 from tests.support.servers.redis import denial_pattern
 from tests.support.timing import approx_s
+from tests.support.virtual.redis import VirtualServer
 
 
 async def warm_up(locks: LockClient) -> None:
@@ -556,36 +557,28 @@ async def test_lease_and_waiter_survive_temporary_server_error(
             assert await leftover_keys(redis, ignore_tombstones=True) == []
 
 
-@pytest.mark.deep
-@pytest.mark.parametrize("refusal", ["READONLY", "NOAUTH"])
-async def test_reconnects_are_limited_to_20_per_second(refusal: str) -> None:
+@pytest.mark.parametrize("error", ["READONLY", "NOAUTH"])
+async def test_reconnects_are_limited_to_20_per_second(
+    error: str, server: VirtualServer, proxy: ChaosProxy, make_client: MakeClient
+) -> None:
     """The limit is independent of the number of waiters.
 
     This happens after a failover, when the host name still points to the demoted primary.
     """
-    login: dict[str, Any] = {"protocol": 2, "driver_info": None}  # Sends no handshake commands.
-    with lock_server() as server:
-        redis = Redis(port=server.port, **login)
-        async with redis, LockClient(redis) as locks, Redis(port=server.port) as admin:
-            leases = await acquire_many(locks, 100)
-            waits = [asyncio.create_task(locks.lock(lease.name).acquire()) for lease in leases]
-            await wait_until(lambda: has_subscription(locks))
-            if refusal == "READONLY":
-                await admin.replicaof("127.0.0.1", 1)
-            else:
-                await admin.config_set("requirepass", "secret")
-                await admin.client_kill_filter(_type="normal", skipme=True)
-            await asyncio.sleep(1)
-            began_at, before = time.monotonic(), await traffic.count_accepted_connections(admin)
-            await asyncio.sleep(2)
-            accepted = await traffic.count_accepted_connections(admin) - before
-            assert 2 <= accepted <= 20 * (time.monotonic() - began_at) + 1
-            for wait in waits:
-                wait.cancel()
-            await asyncio.wait(waits)
-            await admin.replicaof("NO", "ONE")
-            await admin.config_set("requirepass", "")
-            await release_many(leases)
+    locks = make_client(proxy.url)
+    leases = await acquire_many(locks, 100)
+    waits = [asyncio.create_task(locks.lock(lease.name).acquire()) for lease in leases]
+    await wait_until(lambda: has_subscription(locks))
+    server.script_error = f"{error} The server rejects every script."
+    await asyncio.sleep(2)
+    before = proxy.connections
+    await asyncio.sleep(2)
+    assert 2 <= proxy.connections - before <= 40
+    server.script_error = None
+    for wait in waits:
+        wait.cancel()
+    await asyncio.wait(waits)
+    await release_many(leases)
 
 
 @pytest.mark.realtime
