@@ -13,8 +13,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
-import blockbuster
-from blockbuster import BlockBuster
 from redis.asyncio import Redis
 
 from tests.support.polling import POLL_INTERVAL_S, wait_until
@@ -226,6 +224,8 @@ def capture_blocking_calls() -> Iterator[list[str]]:
 
     Each such call also raises an error, and is recorded even if that error is swallowed.
     """
+    import blockbuster  # Installed only for the deep tests.
+
     captured: list[str] = []
     original = blockbuster.blockbuster.BlockingError
 
@@ -235,7 +235,7 @@ def capture_blocking_calls() -> Iterator[list[str]]:
             caller = traceback.extract_stack(limit=3)[0]
             captured.append(f"{function} at {caller.filename}:{caller.lineno}")
 
-    detector = BlockBuster()
+    detector = blockbuster.BlockBuster()
     for function in detector.functions.values():
         # redis-py reads its own version from disk for each new connection.
         function.can_block_in("redis/utils.py", "get_lib_version")
