@@ -104,7 +104,7 @@ def format_semaphore_suffix(permits: int) -> str:
     return f"s{permits}"
 
 
-def make_member_number(number: int) -> int:
+def mark_as_partition_member(number: int) -> int:
     """Return the owner token number that marks a reader as a partition member."""
     return _MEMBER_NUMBER_OFFSET + number
 

@@ -30,7 +30,7 @@ from .._core.policy import LockPolicy
 from .._core.tasks import wait_shielded
 from .._core.validation import validate_seconds
 from .decorators import get_signature
-from .standby import COOLDOWN_TOLERANCE_S, AccessBackoff, CooldownLimiter, StandbyPolicy
+from .standby import COOLDOWN_TOLERANCE_S, AccessBackoff, StaleCooldownMonitor, StandbyPolicy
 
 _log = logging.getLogger("aiodlock")
 
@@ -95,7 +95,7 @@ class JobRunner:
     def _limit_cooldowns(self) -> contextlib.AbstractAsyncContextManager[None]:
         if self._every is None:
             return contextlib.nullcontext()
-        return CooldownLimiter(self._lock, self._every).run_in_background()
+        return StaleCooldownMonitor(self._lock, self._every).run_in_background()
 
     async def _acquire_and_run(self) -> None:
         """Acquire the lock, then run the work or store the cooldown of the previous run."""

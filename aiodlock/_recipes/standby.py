@@ -57,7 +57,7 @@ class AccessBackoff:
         self._denials += 1
 
 
-class CooldownLimiter:
+class StaleCooldownMonitor:
     """Ends a cooldown that was stored with a longer `every` than this instance uses.
 
     The check is repeated because, during a rolling deployment, an old instance can store another
