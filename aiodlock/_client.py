@@ -77,21 +77,21 @@ _T = TypeVar("_T")
 
 _log = logging.getLogger("aiodlock")
 
-# The time limit for `aclose`, not counting its requests. Most of this time is for `async with`
-# blocks to exit.
+# How long `aclose` may take, in addition to the timeouts of its requests. Most of this time is
+# spent waiting for `async with` blocks to exit.
 _CLOSE_TIMEOUT_S: Final = SCOPE_EXIT_TIMEOUT_S + 1.0
 
 
 class LockClient:
     """A client that creates distributed locks and manages their connections.
 
-    Pass a redis-py client to use Redis or Valkey. All locks on one server share two connections.
-    Use `from_url` for PostgreSQL, etcd or ZooKeeper, and `quorum` for Redlock. Round-trip counts
-    in this reference apply to Redis.
+    Pass a redis-py client to use Redis or Valkey. The client uses two connections per server,
+    however many locks it has. Use `from_url` for PostgreSQL, etcd or ZooKeeper, and `quorum` for
+    Redlock. Where a method's documentation gives a number of round trips, that number is for Redis.
 
     You can create a client without a running event loop. It binds to the loop in which it is
-    first used. `async with client` closes the client on exit; you can then enter it again, even
-    in a different loop.
+    first used. `async with client` closes the client on exit. You can reopen a closed client with
+    another `async with`, even in a different loop.
 
     Args:
         redis: A `redis.asyncio.Redis` (including one from Sentinel's `master_for`) or a
@@ -158,8 +158,8 @@ class LockClient:
 
         Args:
             url: The URL of the server.
-            prefix: Prefix of every key and channel. See `LockClient` for the limits of this and
-                the following arguments.
+            prefix: Prefix of every key and channel. See `LockClient` for the allowed values of
+                `prefix` and the remaining arguments.
             ttl: Default time to live of a lease in seconds.
             wait_timeout: Default maximum wait for a lock in seconds, or None for no limit.
             request_timeout: Timeout of each request in seconds.
@@ -169,8 +169,8 @@ class LockClient:
         Raises:
             TypeError, ValueError: An argument is invalid. The message never quotes the URL,
                 which may contain a password.
-            RuntimeError: The URL needs an extra that is not installed, or the installed redis-py
-                is not supported. The message says what to install.
+            RuntimeError: The backend needs an optional dependency that is not installed, or the
+                installed redis-py is not supported. The message says what to install.
         """
         return cls(
             _backends.create_factory(url),
@@ -198,15 +198,17 @@ class LockClient:
         """Create a client that holds locks on a majority of independent Redis servers (Redlock).
 
         Locks remain available while a minority of the nodes is down. Each operation sends one
-        request to every node, except that acquiring with fencing sends two. There is no queue:
-        waiters poll, with `Backoff()` unless the lock has its own `retry`.
+        request to every node. Acquiring a lock sends two if `fencing` is enabled. Waiters are not
+        queued. Instead, they poll with the delays from the lock's `retry` option, which defaults to
+        `Backoff()`.
 
         Args:
             nodes: At least 3 servers that do not replicate each other, preferably an odd number.
-                Each is a URL or a `redis.asyncio.Redis`, which you remain responsible for closing.
+                Each is a URL or a `redis.asyncio.Redis` client. You must close any clients that you
+                pass.
             fencing: Whether leases have fencing tokens, which increase with each acquisition.
-            prefix: Prefix of every key. See `LockClient` for the limits of this and the following
-                arguments.
+            prefix: Prefix of every key. See `LockClient` for the allowed values of `prefix` and the
+                remaining arguments.
             ttl: Default time to live of a lease in seconds.
             wait_timeout: Default maximum wait for a lock in seconds, or None for no limit.
             request_timeout: Timeout of each request in seconds.
@@ -252,24 +254,26 @@ class LockClient:
         Args:
             name: A non-empty string of at most 512 UTF-8 bytes. All processes that use the same
                 name compete for the same lock.
-            ttl: Time to live of the lease in seconds, at least 0.01. Defaults to the client's.
+            ttl: Time to live of the lease in seconds, at least 0.01. Defaults to the client's
+                `ttl`.
             wait_timeout: Maximum wait for the lock in seconds. None waits indefinitely, and 0
-                makes one attempt. Defaults to the client's.
-            auto_extend: Whether the watchdog extends the lease until it is released.
-            retry: By default, a waiter is notified when it is its turn. Pass a `Backoff` to poll
-                instead, in the same queue. A quorum has no queue and defaults to `Backoff()`.
+                makes one attempt. Defaults to the client's `wait_timeout`.
+            auto_extend: Whether to keep extending the lease in the background until it is released.
+            retry: By default, a waiter is notified when it is its turn. Pass a `Backoff` to make
+                the waiter poll instead. It still keeps its place in the queue. Redlock has no
+                queue, so its waiters always poll, by default with `Backoff()`.
             on_lost: What happens to an `async with` block when its lease is lost. "cancel" cancels
                 the block and raises `LeaseLostError` in place of the cancellation. "raise" lets
                 the block finish and raises `LeaseLostError` on exit.
-            max_hold: Seconds after which the lease is lost, even if its holder is still running.
-                At least `ttl`. Defaults to no limit.
-            reentrant: Whether the task that holds the lock can acquire it again, through any
-                reentrant lock of this client with the same name. The task gets the same lease,
-                with its original options and without a round trip. The lock is released when
+            max_hold: Maximum time in seconds to hold the lock. After that, the lease is lost even
+                if its holder is still running. Must be at least `ttl`. Defaults to no limit.
+            reentrant: Whether the task that holds the lock can acquire it again. The task can use
+                any reentrant `Lock` that has the same name and client. It gets its existing lease
+                back, with the original options, and no request is sent. The lock is released when
                 every acquisition has been matched by a release.
             hold_at_least: Seconds after acquisition during which the lock cannot be acquired again,
-                even if it is released sooner. Between 0.001 and `max_hold`. By default, the lock
-                is available as soon as it is released.
+                even if it is released sooner. Must be between 0.001 and `max_hold`. By default, the
+                lock is available as soon as it is released.
 
         Raises:
             TypeError, ValueError: An argument is invalid.
@@ -305,7 +309,8 @@ class LockClient:
             names: One or more lock names. Duplicates are ignored.
             ttl: Time to live of each lease in seconds.
             wait_timeout: Maximum total wait in seconds. 0 makes one attempt per lock.
-            auto_extend: Whether the watchdog extends the leases until they are released.
+            auto_extend: Whether to keep extending the leases in the background until they are
+                released.
             retry: A `Backoff` to poll for each lock instead of waiting for a notification.
             on_lost: What happens to an `async with` block when any of the leases is lost.
             max_hold: Seconds after which each lease is lost.
@@ -343,14 +348,14 @@ class LockClient:
         See `lock` for the limits and defaults of the arguments.
 
         Args:
-            name: The name of the election. A lock with the same name is the same resource, so there
-                can be no leader while that lock is held.
+            name: The name of the election. The election uses the lock with this name, so no leader
+                can be elected while other code holds that lock.
             ttl: Time to live of the leader's lease in seconds. If the leader dies, the next
                 candidate takes over within this time.
             wait_timeout: Maximum time in seconds that a candidate waits to become the leader.
             retry: A `Backoff` to poll instead of waiting for a notification.
             on_lost: What happens to an `async with` block when leadership is lost.
-            max_hold: Maximum length of a term in seconds.
+            max_hold: Maximum time in seconds that a candidate remains the leader.
 
         Raises:
             TypeError, ValueError: An argument is invalid.
@@ -381,25 +386,27 @@ class LockClient:
         lease with a larger fencing token. Adoption never waits for the lock: the first caller to
         present the ticket succeeds, even if it is the original holder.
 
-        Makes one round trip, retried within `request_timeout` if there is no response. If the call
-        is cancelled, either the ticket remains valid or the lock is released.
+        Makes one round trip. If there is no response, the request is retried until
+        `request_timeout` has elapsed. If the call is cancelled, either the ticket remains valid or
+        the lock is released.
 
         Args:
             ticket: The result of `Lease.hand_over`, from a client with the same server and prefix.
-            ttl: Time to live of the new lease in seconds. See `lock` for the limits and defaults
-                of this and the following arguments.
-            auto_extend: Whether the watchdog extends the lease until it is released.
+            ttl: Time to live of the new lease in seconds. See `lock` for the allowed values and
+                defaults of `ttl` and the remaining arguments.
+            auto_extend: Whether to keep extending the lease in the background until it is released.
             on_lost: What happens to an `async with` block when the lease is lost.
             max_hold: Seconds after adoption at which the lease is lost.
             hold_at_least: Seconds after adoption during which the lock cannot be acquired again.
 
         Raises:
             LeaseLostError: The ticket is no longer valid. If the reason is `ADOPTED`, another
-                caller adopted it and holds the lock. If it is `EXPIRED`, the ticket expired or
-                its adopter has finished, so acquire the lock normally.
+                caller adopted it and holds the lock. If the reason is `EXPIRED`, either the ticket
+                expired, or another caller adopted it and no longer holds the lock. In that case,
+                acquire the lock normally.
             ServerUnreachable, NotAllowedError, RuntimeError: See `Lock.acquire`.
             TypeError, ValueError: An argument is invalid.
-            UnsupportedFeatureError: The backend is a quorum, etcd or ZooKeeper.
+            UnsupportedFeatureError: The backend is Redlock, etcd or ZooKeeper.
         """
         self._factory.require(Feature.HAND_OVER, "adopt()")
         parsed_ticket = Ticket.parse(ticket)
@@ -426,16 +433,18 @@ class LockClient:
     ) -> Coroutine[Any, Any, None]:
         """Run a job on one instance of a service at a time.
 
-        Every instance awaits this method. One acquires the lock `name` and calls `work`, while the
-        others stand by. Exceptions from `work` are logged and the job is retried. If the lease is
-        lost, `work` is cancelled and restarted under the next lease. During a server outage, the
-        job keeps waiting instead of failing. An error that ends the job is logged before it is
-        raised.
+        Every instance awaits this method. One instance acquires the lock `name` and calls `work`,
+        while the others wait to take over. Exceptions from `work` are logged and the job is
+        retried. If the lease is lost, `work` is cancelled and called again once the lock has been
+        reacquired. During a server outage, the job keeps waiting instead of failing. An error that
+        ends the job is logged before it is raised.
 
-        Each run makes the same requests as a lock. A standby sends one or two requests per second.
+        Each run makes the same requests as acquiring and releasing a lock. A waiting instance sends
+        one or two requests per second.
 
-        If the call is cancelled, it cancels `work`, waits for it to exit, and releases the lock
-        without a cooldown, because an interrupted run does not count as completed.
+        If the call is cancelled, it cancels `work`, waits for it to exit, and releases the lock. An
+        interrupted run does not count as completed, so another instance can start immediately
+        instead of waiting for the `every` interval.
 
         Args:
             name: The name of the job's lock.
@@ -444,20 +453,23 @@ class LockClient:
                 0.1. If a run takes longer, the next one starts as soon as it ends. If instances
                 use different values, the shortest applies. By default the job is not periodic:
                 this method returns when `work` returns, and the next instance takes over.
-            retry: Delays after consecutive failures or lost leases. With `every`, a delay ends no
-                later than the next scheduled start. Defaults to 1 s, doubling up to 60 s.
+            retry: How long to wait before retrying after `work` fails or the lease is lost. If
+                `every` is set, the wait never extends past the next scheduled run. Defaults to 1 s,
+                doubling up to 60 s.
             ttl: Time to live of the lease in seconds. If the active instance dies, another takes
-                over within this time. Defaults to the client's.
+                over within this time. Defaults to the client's `ttl`.
             max_hold: Seconds after which a run is cancelled and counts as failed, at least `ttl`.
                 A run that ignores the cancellation loses its lease one `ttl` later. Defaults to
                 no limit.
 
         Raises:
-            NotAllowedError: The server denied access at startup. Once the job has used the server,
-                a denial is logged and retried.
+            NotAllowedError: The server denied access at startup. If access is denied after an
+                earlier request has succeeded, the error is logged and the request is retried
+                instead.
             WrongLockTypeError: The key holds other data or a different type of lock.
             RuntimeError: The client is closed, or bound to a different event loop.
-            TypeError, ValueError: An argument is invalid. Raised by the call, before any await.
+            TypeError, ValueError: An argument is invalid. This is raised as soon as you call `run`,
+                before you await the result.
             UnsupportedFeatureError: `every` is given and the backend is ZooKeeper.
         """
         if every is not None:
@@ -488,36 +500,40 @@ class LockClient:
         call or its lease has ended. During a server outage, members keep waiting instead of
         failing. To use `Partitioner.owner` without joining, omit `names` and `serve`.
 
-        This method does not contact the server. A member sends two requests per second and extends
-        its leases. While it has fewer items than its share, it also polls for free items.
+        This method does not contact the server. Each member sends two requests per second and
+        extends its leases. While a member has fewer items than its fair share, it also polls for
+        free items.
 
-        Entering the partitioner raises any error from `names` or `Lock.acquire`. After that, denied
-        access is logged and retried, but a permanent error cancels the block and is raised from it:
-        `WrongLockTypeError` for the group's name, or `RuntimeError` if the client is closed. When
-        the block exits, even by cancellation, every `serve` call is cancelled and awaited.
+        Entering the `async with` block raises any error from `names` or `Lock.acquire`. If the
+        server denies access later, the error is logged and the request is retried. Two errors are
+        permanent, so they cancel the block and propagate from it. `WrongLockTypeError` means that
+        the group's name is used for something else, and `RuntimeError` means that the client was
+        closed. When the block exits, even by cancellation, every `serve` call is cancelled and
+        awaited.
 
         Args:
             name: The name of the group, with the same limits as in `lock`. Members hold a read lock
-                with this name, so do not use it for a plain lock or a semaphore.
+                with this name, so do not use it for an exclusive lock or a semaphore.
             names: The item names, as a collection or an async function that returns them. Must be
-                the same on every instance. If a refresh raises, the previous list stays in use.
+                the same on every instance. If a later call to the function raises an exception, the
+                previous list stays in use.
             serve: An async function that takes an item name and its `Lease`, and runs until it is
-                cancelled. If it raises or returns, an error is logged and it is called again with a
-                new lease.
+                cancelled. If the function raises an exception or returns, aiodlock logs an error
+                and calls the function again with a new lease.
             refresh: Seconds between calls to `names`, at least 0.01. The list is also refreshed
                 when a member joins, leaves, or finds that its own list has changed.
-            retry: Delays after consecutive failures of `serve`. Defaults to 1 s, doubling up to
-                60 s.
+            retry: How long to wait before calling `serve` again after it fails. Defaults to 1 s,
+                doubling up to 60 s.
             ttl: Time to live of the leases in seconds. The items of a dead member become available
-                within this time. Defaults to the client's.
-            wait_timeout: Maximum wait for the server on entry, in seconds. Defaults to the
-                client's.
+                within this time. Defaults to the client's `ttl`.
+            wait_timeout: Maximum time in seconds to wait for the server when entering the `async
+                with` block. Defaults to the client's `wait_timeout`.
 
         Raises:
             TypeError, ValueError: An argument is invalid.
             UnsupportedFeatureError: The backend is etcd or ZooKeeper.
         """
-        # Members register as readers, which is how the group counts them.
+        # A partition group counts its members by having each one hold a read lock.
         self._factory.require(Feature.READ_WRITE, "partition()")
         group = PartitionGroup(
             self._get_runtime, name, self._resolve_options(ttl=ttl, wait_timeout=wait_timeout)
@@ -548,7 +564,7 @@ class LockClient:
 
         Args:
             name: The name of the read-write lock, with the same limits as in `lock`. Do not use
-                the same name for a plain lock or a semaphore.
+                the same name for an exclusive lock or a semaphore.
             options: The options of `lock`, except `reentrant` and `hold_at_least`.
 
         Raises:
@@ -589,13 +605,13 @@ class LockClient:
 
         Args:
             name: The name of the semaphore, with the same limits as in `lock`. Do not use the
-                same name for a plain lock or a read-write lock.
+                same name for an exclusive lock or a read-write lock.
             permits: The maximum number of holders, from 1 to 1,000,000,000.
             options: The options of `lock`, except `reentrant` and `hold_at_least`.
 
         Raises:
             TypeError, ValueError: An argument is invalid.
-            UnsupportedFeatureError: The backend is a quorum, etcd or ZooKeeper.
+            UnsupportedFeatureError: The backend is Redlock, etcd or ZooKeeper.
         """
         permits = validate_permits(permits)
         self._factory.require(Feature.SEMAPHORE, "semaphore()")
@@ -615,9 +631,9 @@ class LockClient:
             options: The options of `lock`.
 
         Raises:
-            TypeError: The function is not async, or an option has the wrong type. Also raised by
-                a call if a field's value is a set or its text contains a memory address, because
-                each process would then lock a different name.
+            TypeError: The function is not async, or an option has the wrong type. The decorated
+                function also raises this error if a template field's value is a set or contains a
+                memory address. Such a value would produce a different lock name in each process.
             ValueError: A field is not a parameter of the function, or an option is out of range.
         """
         self.lock("options are checked here", **options)
@@ -639,36 +655,39 @@ class LockClient:
     ) -> Callable[[Callable[_P, Awaitable[_T]]], Callable[_P, Coroutine[Any, Any, _T]]]:
         """Return a decorator that runs an async function once per name and caches its result.
 
-        Of all calls that produce the same name, in any process, one runs the function under the
-        lock of that name. Concurrent calls wait for its result, and calls within the next `keep`
-        seconds return the cached result immediately.
+        Each call builds a lock name from `template` and its arguments. If several calls in any
+        processes build the same name, only one acquires the lock and runs the function. Concurrent
+        calls wait for its result, and calls within the next `keep` seconds return the cached result
+        immediately.
 
-        Exceptions are not cached. An exception propagates to its own caller, and the next waiter
-        runs the function. The next waiter also takes over if the call is cancelled, or within `ttl`
-        if the process dies. The function can therefore run again after a side effect. If something
-        must never happen twice, enforce that in a database (see `claim_once` in
-        `aiodlock.fencing`).
+        Exceptions are not cached. If the function raises an exception, only the caller that ran it
+        gets the exception, and the next waiter runs the function again. The next waiter also takes
+        over if the running call is cancelled. If the process dies, the next waiter takes over
+        within `ttl` seconds. The function can therefore run again even though an earlier run had
+        side effects. If something must never happen twice, enforce that in a database (see
+        `claim_once` in `aiodlock.fencing`).
 
-        A call makes one round trip if the result is cached, and otherwise two, plus any polling
-        while it waits. It raises the same errors as `Lock.acquire`. If the lease is lost, it raises
-        `LeaseLostError` and caches nothing. If the server is unavailable when the function returns,
-        the caller gets the result, and storing it is retried until the lease expires or the client
-        is closed.
+        A call makes one round trip if the result is cached. Otherwise it makes two, and also polls
+        if it has to wait. A call raises the same errors as `Lock.acquire`. If the lease is lost, it
+        raises `LeaseLostError` and caches nothing. If the server is unavailable when the function
+        returns, the caller still gets the result. The client keeps trying to store the result until
+        the lease expires or the client is closed.
 
         Args:
-            template: The lock name, with fields as in `locked`.
+            template: The lock name, with fields such as `{order_id}`. See `locked`.
             keep: Seconds for which the result is cached, at least 0.1.
             dumps: Serializes a result to str or bytes, at most 1,000,000 bytes. Defaults to JSON.
-            loads: Deserializes a result. The call that ran the function also returns the
-                deserialized result.
+            loads: Deserializes a result. Every caller gets the deserialized result, including the
+                caller that ran the function.
             options: The options of `lock`, except `reentrant` and `hold_at_least`.
 
         Raises:
-            UnsupportedFeatureError: The backend is a quorum, etcd or ZooKeeper.
-            TypeError, ValueError: As for `locked`, or JSON cannot restore the declared return
-                type and neither `dumps` nor `loads` is given. Also raised by a call if a field is
-                a masked secret, None or empty (write `{field!r}` to allow None and empty values),
-                or if the function has run and its result cannot be serialized.
+            UnsupportedFeatureError: The backend is Redlock, etcd or ZooKeeper.
+            TypeError, ValueError: Raised in the same cases as for `locked`. Also raised if you use
+                the default JSON serialization and it cannot restore the function's declared return
+                type. The decorated function raises these errors if its result cannot be serialized,
+                or if a template field is None, empty, or a secret that prints as asterisks. Write
+                `{field!r}` to allow None and empty values.
         """
         self._factory.require(Feature.ONCE, "once()")
         keep = validate_seconds("keep", keep, minimum=0.1, maximum=clock.MAX_TTL_S)
@@ -694,9 +713,10 @@ class LockClient:
     async def aclose(self) -> None:
         """Close the client, releasing its locks and stopping its tasks and connections.
 
-        Waiters leave their queues first and raise `RuntimeError`, as do later acquisitions. A lease
-        that is in use by an `async with` block is marked as lost with the reason `CLOSED`, and is
-        released when the block exits. If that takes more than 5 s, the lease is left to expire.
+        First, tasks that are waiting for a lock leave the queue and get a `RuntimeError`. Any later
+        attempt to acquire a lock also raises `RuntimeError`. A lease that is in use by an `async
+        with` block is marked as lost with the reason `CLOSED`, and is released when the block
+        exits. If the block does not exit within 5 s, the lease is left to expire.
 
         Takes at most 6 s plus three times `request_timeout`. If the call is cancelled, it finishes
         closing before it raises `CancelledError`.
@@ -711,7 +731,8 @@ class LockClient:
         if cancelled is not None:
             raise cancelled
         if close_task.done() and not close_task.cancelled():
-            close_task.result()  # Propagate errors, such as one from the user's pool.
+            # Raise any error from closing, such as an error from the user's connection pool.
+            close_task.result()
 
     async def __aenter__(self) -> Self:
         self._clear_stale_close_task()
@@ -825,7 +846,7 @@ class LockClient:
         return self._close_task
 
     def _clear_stale_close_task(self) -> None:
-        """Forget the close task if it has finished, or if its loop closed before it could."""
+        """Clear `_close_task` if the task has finished, or if its event loop has been closed."""
         close_task = self._close_task
         if close_task is not None and (close_task.done() or close_task.get_loop().is_closed()):
             self._close_task = None
@@ -857,11 +878,12 @@ class LockClient:
 
 
 def _make_backend_factory(redis: Redis | RedisCluster | BackendFactory) -> BackendFactory:
-    """Wrap a redis-py client in a factory. Return a factory unchanged."""
+    """Wrap a redis-py client in a factory. If `redis` is already a factory, return it."""
     if isinstance(redis, BackendFactory):
         return redis
-    # Import lazily, because redis-py takes half a second to load. Importing here, rather than on
-    # first use, also keeps the event loop from blocking while the Lua scripts are read.
+    # Import the Redis backend only when it is needed, because redis-py takes half a second to load.
+    # Do not postpone the import until the first request: it reads the Lua scripts from disk, which
+    # would block the event loop.
     from ._backends.redis.factory import RedisFactory
 
     return RedisFactory(redis)
@@ -876,8 +898,9 @@ def _reset_clients_after_fork() -> None:
 
 
 _clients: weakref.WeakSet[LockClient] = weakref.WeakSet()
-# A forked child keeps the resources that it inherited alive, because destroying them would close
-# the parent's sockets. The list grows by one entry per client and fork.
+# A forked child process keeps references to the connections that it inherited. If they were
+# garbage-collected, they would close sockets that the parent is still using. Each fork adds one
+# entry per client to this list.
 _inherited_resources: list[object] = []
 
 if hasattr(os, "register_at_fork"):

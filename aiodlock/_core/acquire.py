@@ -1,16 +1,20 @@
-"""The loops that retry an acquisition until it succeeds or times out.
+"""The loops that keep trying to acquire a lock until they succeed or time out.
 
-Every loop alternates between an attempt and a sleep. They differ in what can end the sleep early.
+Every loop alternates between making an attempt and sleeping. The loops differ in whether a
+notification from the server can end the sleep early.
 
-With a queue (`QueuedAcquireLoop`), a release reserves the lock for the first waiter for a few
-seconds and wakes it. The waiter's next poll confirms the grant and sets the full TTL. Only the
-reply to a poll grants a lease, so a lost, late or forged wake-up cannot create a second holder.
+`QueuedAcquireLoop` is for backends that queue their waiters. When the holder releases the lock, the
+server reserves the lock for the first waiter for a few seconds and notifies that waiter. The waiter
+then polls the server, which grants the lock with its full TTL. A notification never grants the lock
+by itself, so a lost, late or forged notification cannot create a second holder.
 
-Without a queue (`RetryAcquireLoop`, on a quorum) there are no wake-ups. Each attempt is a separate
-acquisition and is released before the next, or two clients that split the votes would deadlock.
+`RetryAcquireLoop` is for Redlock, which has no queue and no notifications. After a failed attempt,
+the loop releases the lock on every node before it tries again. Otherwise, two clients that each
+locked some of the nodes would block each other.
 
-A wait ends after `wait_timeout` or, if there is none, after the server has been unavailable for
-30 s. The last attempt is made at the deadline, so a lock that is released just in time is acquired.
+A wait ends after `wait_timeout`. If no timeout is set, the loop gives up only after the server has
+been unavailable for 30 s. The last attempt is made at the deadline, so the caller still gets a lock
+that is released just before then.
 """
 
 from __future__ import annotations
@@ -42,13 +46,15 @@ _log = logging.getLogger("aiodlock")
 
 # Timeout of the final attempt, which is sent when `wait_timeout` has already elapsed.
 LAST_ATTEMPT_TIMEOUT_S: Final = 0.1
-# A wait without a timeout gives up after an outage of this length. It is also the threshold for
-# logging a long wait.
+# A waiter that has no timeout gives up once the server has been unavailable for this long. A
+# warning is also logged when a waiter has waited for a lock for this long.
 MAX_OUTAGE_S: Final = 30.0
-# An outage is logged after this delay, and at most once per interval for all waiters of a client.
+# A server outage is logged once it has lasted for `OUTAGE_LOG_DELAY_S`. Each client logs at most
+# one outage per `_OUTAGE_LOG_INTERVAL_S`, however many waiters it has.
 OUTAGE_LOG_DELAY_S: Final = 5.0
 _OUTAGE_LOG_INTERVAL_S: Final = 60.0
-# Maximum poll interval for standby jobs. No notification is sent when a cooldown ends.
+# An instance that is waiting to run a `LockClient.run` job polls at least this often, because the
+# server sends no notification when the cooldown between two runs ends.
 _STANDBY_POLL_INTERVAL_S: Final = 0.9
 # The server reports TTLs in whole milliseconds, so a key can last slightly longer than reported.
 _EXPIRY_SLACK_S: Final = 0.002
@@ -58,10 +64,10 @@ LATE_GRANT_ERROR: Final = TransientError("the lease expired before the response 
 
 
 class OutageLogger:
-    """Logs a server outage once for all of a client's waiters.
+    """Logs a server outage once per client, instead of once per waiter.
 
     Args:
-        address: The server's address as shown in the log.
+        address: The server address to show in the log message.
     """
 
     def __init__(self, address: str) -> None:
@@ -69,7 +75,11 @@ class OutageLogger:
         self._logged_at = -math.inf
 
     def log(self, name: str, since: float, error: TransientError | None) -> None:
-        """Log the outage that began at `since`, unless it is too recent or was already logged."""
+        """Log a warning about the server outage that began at the time `since`.
+
+        Does nothing if the outage has only just begun, if it was already logged, or if another
+        outage was logged within the last minute.
+        """
         now = clock.now()
         was_logged = since <= self._logged_at or now < self._logged_at + _OUTAGE_LOG_INTERVAL_S
         if now < since + OUTAGE_LOG_DELAY_S or was_logged:
@@ -95,20 +105,21 @@ class AcquireContext(Protocol):
         """Create an acquisition with a new owner token."""
 
     def check_self_deadlock(self, acquire_loop: AcquireLoop, current_value: str) -> None:
-        """Raise `RuntimeError` if the refused task would wait indefinitely for its own lease."""
+        """Raise `RuntimeError` if the current task would wait forever for a lock that it holds."""
 
 
 class AcquireLoop:
     """Base class that retries one acquisition until it succeeds, times out or fails."""
 
-    # Class-level defaults avoid per-instance storage for fields that rarely change.
-    has_waited = False  # The first attempt did not acquire the lock.
+    # These fields rarely change, so their defaults are stored on the class to save memory.
+    has_waited = False  # True if the first attempt did not acquire the lock.
     _is_closed = False
-    _wakeup_pending = False  # A wake-up arrived after the last attempt was sent.
+    _wakeup_pending = False  # True if the waiter was notified after its last attempt was sent.
     _wakeup: asyncio.Future[None] | None = None
     _last_refusal: Refused | None = None
     _last_error: TransientError | None = None  # Set if the last attempt failed.
-    _outage_started_at: float | None = None  # Send time of the outage's first attempt.
+    # When the first failed request of the current outage was sent.
+    _outage_started_at: float | None = None
     _consecutive_failures = 0
     _has_warned = False
 
@@ -130,7 +141,7 @@ class AcquireLoop:
         self._started_at = self._last_response_at = clock.now()
         if wait_timeout is None:
             self._deadline = math.inf
-        else:  # With wait_timeout=0, a lost request can still be retried within request_timeout.
+        else:  # With wait_timeout=0, allow up to request_timeout for retrying a lost request.
             self._deadline = self._started_at + (wait_timeout or options.request_timeout)
 
     @property
@@ -146,8 +157,8 @@ class AcquireLoop:
             ServerUnreachable: The server was unavailable.
             NotAllowedError: The server denied a required command.
             WrongLockTypeError: The key holds other data or a different type of lock.
-            RuntimeError: The client was closed, the task would deadlock with itself, or two nodes
-                of a quorum are the same server.
+            RuntimeError: The client was closed, the task already holds the lock and would wait
+                forever, or two Redlock nodes are the same server.
         """
         self._register_waiter()
         is_last_attempt = False
@@ -160,12 +171,12 @@ class AcquireLoop:
                 response = error
             if granted := self._handle_result(response, sent_at):
                 return granted
-            # A wait without a timeout makes its last attempt after a long outage. If the server
-            # responds to that attempt, the outage is over and the wait continues.
+            # A waiter without a timeout makes its "last" attempt after a long outage. If the server
+            # responds to that attempt, the outage is over, so keep waiting.
             if is_last_attempt and (self._deadline < math.inf or self._is_timed_out()):
                 raise self._make_final_error()
-            # With wait_timeout=0, retry only a request that was sent and got no response, and only
-            # while there is time left.
+            # With wait_timeout=0, retry only if the request was sent but got no response, and the
+            # deadline has not passed yet.
             if self._is_single_attempt and (
                 self._last_error is None or not self.acquisition.was_sent or self._is_timed_out()
             ):
@@ -176,7 +187,7 @@ class AcquireLoop:
             is_last_attempt = self._is_timed_out()
 
     def _register_waiter(self) -> None:
-        """Prepare to receive wake-ups. Called before the first attempt."""
+        """Prepare to receive notifications from the server. Called before the first attempt."""
 
     def _attempt(self, now: float) -> Awaitable[Granted | Refused]:
         self._wakeup_pending = False
@@ -194,7 +205,7 @@ class AcquireLoop:
     def _handle_result(
         self, response: Granted | Refused | TransientError, sent_at: float
     ) -> Granted | None:
-        """Record the result of an attempt. Return the grant if there is one that is still valid."""
+        """Record an attempt's result. Return it if it is a grant that has not yet expired."""
         if isinstance(response, Granted):
             if response.deadline > clock.now():
                 return response
@@ -209,7 +220,8 @@ class AcquireLoop:
             return None
         self._last_error = response
         self._consecutive_failures += 1
-        # Quorum nodes that disagree are still responding, so that is not an outage.
+        # An "undecided" result means that most Redlock nodes responded but disagreed. The servers
+        # are reachable, so do not count this as an outage.
         is_undecided = isinstance(response, NoMajorityError) and response.outcome == "undecided"
         self._outage_started_at = None if is_undecided else self._outage_started_at or sent_at
         return None
@@ -245,7 +257,7 @@ class AcquireLoop:
         return self._is_closed
 
     async def _sleep(self) -> None:
-        """Sleep until the next attempt is due, a wake-up arrives, or the deadline is reached."""
+        """Sleep until it is time to retry, a notification arrives, or the wait times out."""
         delay = min(self._compute_delay(), self._deadline - clock.now())
         if self._should_skip_sleep or delay <= 0:
             return
@@ -266,9 +278,10 @@ class AcquireLoop:
 
     @property
     def _is_refusal_stale(self) -> bool:
-        """Whether the last refusal is too old to report as the reason for giving up.
+        """Whether the server's last "lock is held" response is too old to report.
 
-        Always true for a wait without a timeout, which only an outage can end.
+        If it is too old, the caller gets `ServerUnreachable` instead of `LockTimeout`. This is
+        always true for a wait without a timeout, because such a wait fails only during an outage.
         """
         max_age_s = self._options.request_timeout + clock.compute_poll_interval(
             self._timings.waiter_ttl_s
@@ -276,7 +289,10 @@ class AcquireLoop:
         return self._deadline == math.inf or clock.now() - self._last_response_at > max_age_s
 
     def _warn_if_waiting_long(self) -> None:
-        """Log an outage or, once per acquisition, a long wait or a lock without a TTL."""
+        """Log a warning if the server is down, the wait is long, or the lock has no TTL.
+
+        A long wait or a missing TTL is logged only once per acquisition.
+        """
         name = self.acquisition.name
         if self._outage_started_at is not None:
             self._context.outage_logger.log(name, self._outage_started_at, self._last_error)
@@ -298,16 +314,20 @@ class AcquireLoop:
 
 
 class QueuedAcquireLoop(AcquireLoop):
-    """Waits in the server's queue, polling on each wake-up and at regular intervals."""
+    """Waits in the server's queue, polling when notified and also at regular intervals."""
 
     _backend: SupportsQueue
     _backoff_count = 0
 
     def wake(self) -> None:
-        """Poll now, or right after the poll in flight, whose reply may predate this wake-up."""
+        """Poll the server now, because a notification has arrived.
+
+        If a poll is already in progress, poll again as soon as it completes. Its response may
+        describe the lock as it was before the notification.
+        """
         self._wakeup_pending = True
-        # After a failure, let the backoff run its course. Otherwise a server that drops every
-        # connection would be flooded with requests.
+        # If the last request failed, wait for the full backoff delay. Otherwise, a server that
+        # drops every connection would be flooded with requests.
         if self._consecutive_failures == 0:
             self._interrupt_sleep()
 
@@ -321,7 +341,7 @@ class QueuedAcquireLoop(AcquireLoop):
             self._backend.subscribe(self.acquisition.token)
 
     def _compute_delay(self) -> float:
-        """Return the number of seconds until the next poll, if no wake-up arrives first."""
+        """Return the seconds to wait before the next poll, unless a notification arrives."""
         max_delay, is_standby = (
             clock.compute_poll_interval(self._timings.waiter_ttl_s),
             self._options.is_standby,
@@ -343,9 +363,10 @@ class QueuedAcquireLoop(AcquireLoop):
         else:
             delay = clock.apply_jitter(max_delay, random.random())
         refused = self._last_refusal
-        # An expiry sends no notification, so the first waiter polls when the lease is due to
-        # expire. Standby jobs do that from any position, because a poll by any waiter makes the
-        # server wake the first one.
+        # The server sends no notification when a lease expires, so the first waiter in the queue
+        # polls at the expiry time. Instances that are waiting to run a `LockClient.run` job do the
+        # same even if they are not first, because any poll makes the server notify the first
+        # waiter.
         if refused and refused.ttl_left is not None and (refused.queue_position == 0 or is_standby):
             delay = min(delay, refused.ttl_left + _EXPIRY_SLACK_S)
         return delay
@@ -356,10 +377,10 @@ class QueuedAcquireLoop(AcquireLoop):
 
 
 class RetryAcquireLoop(AcquireLoop):
-    """Retries with a backoff on a quorum, releasing each failed attempt before the next.
+    """Retries a Redlock acquisition with a backoff, cleaning up after each failed attempt.
 
-    Until it is released, an attempt that won a minority of the nodes can keep other clients from
-    reaching a majority.
+    A failed attempt may have locked a minority of the nodes. Until those nodes are unlocked, other
+    clients may be unable to lock a majority.
     """
 
     _backoff_count = 0
@@ -370,15 +391,15 @@ class RetryAcquireLoop(AcquireLoop):
         self._raise_if_closed()
 
     def _compute_delay(self) -> float:
-        """Return a random delay, so that clients that split the votes do not collide again."""
+        """Return a random delay, so that competing clients do not retry at the same time."""
         self._backoff_count += 1
         return (self._options.retry or DEFAULT_BACKOFF).pause(
             self._backoff_count - 1, random.random()
         )
 
     async def _release_attempt(self) -> None:
-        """Release the nodes that the last attempt won, and use a new owner token for the next."""
-        # The release is best effort. On a node that does not respond, the key expires with its TTL.
+        """Unlock the nodes that the last attempt locked, and create a new owner token."""
+        # Errors can be ignored here. If a node does not respond, its key expires after the TTL.
         timeout = min(
             self._options.request_timeout, max(LAST_ATTEMPT_TIMEOUT_S, self._deadline - clock.now())
         )
@@ -388,7 +409,7 @@ class RetryAcquireLoop(AcquireLoop):
 
 
 def make_timeout_error(name: str, refused: Refused, waited_s: float) -> LockTimeout:
-    """Build the error for a wait that timed out, given its last refusal."""
+    """Build a `LockTimeout` from the server's last response, which describes the holder."""
     holder = tokens.describe_holder(refused.value)
     hint = ""
     if tokens.is_cooldown(refused.value) and refused.ttl_left is not None:
@@ -429,7 +450,7 @@ def log_long_wait(name: str, refused: Refused, waited_s: float) -> bool:
 
 
 def _annotate_holder(holder: str) -> str:
-    """Return `holder` for a message, noting if it is this process's parent `aiodlock run`."""
+    """Format `holder` for a message. Point out if it is a parent `aiodlock run` process."""
     is_parent_process = holder in os.environ.get("AIODLOCK_HOLDERS", "").split()
     return f"the parent `aiodlock run` process {holder}" if is_parent_process else holder
 

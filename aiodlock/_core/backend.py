@@ -1,8 +1,8 @@
-"""The interface that every backend implements, and the records that it exchanges with the core.
+"""The interface that every backend implements, and the data types that it uses.
 
-`Backend` has the required operations, and each optional group of operations is a `Supports*` mixin.
-A `BackendFactory` lists the features that its backend lacks, so that a client can reject them
-before it has an event loop.
+`Backend` defines the required operations. Each group of optional operations is defined by a
+`Supports*` mixin. A `BackendFactory` lists the features that its backend does not support, so that
+a client can reject a call to such a feature even before an event loop is running.
 """
 
 from __future__ import annotations
@@ -23,8 +23,9 @@ from .errors import (
 )
 from .tokens import Access, Ticket, parse_access, parse_value
 
-# The type of `Acquisition.backend_state`. The core never reads that state, so it omits the type
-# argument. `typing.TypeVar` accepts a default only since Python 3.13.
+# `StateT` is the type of `Acquisition.backend_state`. It defaults to `Any` so that code outside the
+# backends can omit the type argument. The `TypeVar` comes from `typing_extensions` because
+# `typing.TypeVar` does not accept a default before Python 3.13.
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
@@ -35,23 +36,27 @@ else:
     StateT = TypeVar("StateT")
 
 NOT_A_LOCK: Final = "(a key that is not a lock)"
-"""The placeholder for the stored value when a lock's key holds other data."""
+"""The text shown in place of the holder when a lock's key contains unrelated data."""
 
 
 class Acquisition(Generic[StateT]):
-    """State of one lock acquisition, from the first request through retries to release.
+    """The state of one lock acquisition, from its first request until its release.
 
-    The backend sets `was_sent`, `needs_release` and `backend_state`. The core sets the rest.
+    The backend sets `was_sent`, `needs_release` and `backend_state`. The code in `_core` sets the
+    other attributes.
 
     Attributes:
-        is_shared: The lock can have several holders, as the token's suffix indicates.
-        is_downgraded: The holder is a writer that has downgraded to a reader.
-        release_pending: The release timed out and is being retried in the background.
-        handed_over: An acquisition that represents the ticket of an unconfirmed hand-over. The
-            server may have stored that ticket, so a release must remove it too.
-        was_sent: An acquire request was sent (on a quorum, to a majority of the nodes).
-        needs_release: The server may have, or may still receive, state that must be released.
-        backend_state: The backend's own data. None until the first request.
+        is_shared: Whether the lock can have several holders at once.
+        is_downgraded: Whether this was a write lock that has been downgraded to a read lock.
+        release_pending: Whether the release timed out and is being retried in the background.
+        handed_over: Set when `Lease.hand_over` is attempted, to an acquisition that has the
+            ticket's owner token. If the hand-over fails, the server may still have stored the
+            ticket, so a release must remove the ticket too.
+        was_sent: Whether an acquire request was sent. With Redlock, it must have been sent to a
+            majority of the nodes.
+        needs_release: Whether a release is needed, because a request may have created a lease or a
+            queue entry on the server, or may still do so.
+        backend_state: Private data of the backend. None until the first request.
     """
 
     is_downgraded = False
@@ -75,14 +80,14 @@ class Acquisition(Generic[StateT]):
 
 
 class LeaseRef(Protocol[StateT]):
-    """A lease as a backend sees it. `value` identifies the lease on the server."""
+    """The attributes of a lease that a backend needs. `value` identifies it on the server."""
 
     acquisition: Acquisition[StateT]
     value: str
 
 
 class TicketAcquisition(Acquisition[StateT]):
-    """An acquisition that adopts a handed-over lock by presenting its `ticket`."""
+    """An acquisition by `LockClient.adopt`, which takes over a lock using a `ticket`."""
 
     def __init__(self, name: str, token: str, ticket: Ticket) -> None:
         super().__init__(name, token)
@@ -90,15 +95,15 @@ class TicketAcquisition(Acquisition[StateT]):
 
 
 class OnceAcquisition(Acquisition[StateT]):
-    """An acquisition for `once()`. Acquiring raises `CachedResultFound` if a result exists."""
+    """An acquisition by `once()`, which raises `CachedResultFound` if a result is cached."""
 
 
 class Granted(NamedTuple):
-    """A successful acquisition.
+    """The response to an attempt that acquired the lock.
 
     Attributes:
-        value: Identifies the lease on any backend, in the format of `tokens.format_value`.
-        fencing_token: None on a quorum without fencing.
+        value: The string that identifies the lease, as built by `tokens.format_value`.
+        fencing_token: The lease's fencing token, or None for Redlock with `fencing=False`.
         deadline: The time on the local clock until which the lease is valid.
     """
 
@@ -113,7 +118,7 @@ class Refused(NamedTuple):
     Attributes:
         value: The value stored for the current holder.
         ttl_left: Seconds until the holder's lease expires, or None if it has no TTL.
-        queue_position: The caller's position, where 0 is the head and -1 means not queued.
+        queue_position: The caller's position in the queue, starting at 0. -1 if it is not queued.
         waiters: The number of queued waiters.
     """
 
@@ -122,29 +127,33 @@ class Refused(NamedTuple):
     queue_position: int
     waiters: int
     is_guarded: bool = False
-    """The lease has ended, but a PostgreSQL transaction that called `guard()` is still open."""
+    """True if the lease has ended, but a `guard()` transaction is still blocking the lock."""
 
 
 class NotOwned(NamedTuple):
-    """The lease no longer exists. `value` is the value now stored for the lock, if any."""
+    """The response when a lease no longer exists. `value` is the lock's current value, if any."""
 
     value: str | None
 
 
 class OnceResult(NamedTuple):
-    """The serialized result of a `once()` call, unique to that call, and how long to cache it."""
+    """The serialized result of a `once()` call, and how long to cache it.
+
+    `text` is different for every call, even if two calls return the same result.
+    """
 
     text: str
     ttl_ms: int
 
 
 class Released(NamedTuple):
-    """The response to a release.
+    """The response to a release request.
 
     Attributes:
         removed: Whether this request removed the lease.
         value: The value now stored for the lock, if any.
-        was_retried: Whether an earlier attempt got no response, and so may have removed the lease.
+        was_retried: Whether the request was repeated because an earlier attempt got no response.
+            That earlier attempt may have removed the lease.
     """
 
     removed: bool
@@ -158,7 +167,8 @@ class HolderRecord(NamedTuple):
     Attributes:
         value: The owner token and fencing token, or the value that another library wrote.
         ttl_left: Seconds until the lease expires, or None if it has no TTL.
-        fencing_token: None on a quorum without fencing, or if another library holds the lock.
+        fencing_token: The lease's fencing token. None for Redlock with `fencing=False`, or if
+            another library holds the lock.
         access: The access mode, or None for an exclusive lock.
         held_for: Approximate seconds since the acquisition, or None if unknown.
     """
@@ -173,7 +183,11 @@ class HolderRecord(NamedTuple):
     def from_value(
         cls, value: str, ttl_left: float | None, now_us: int, *, is_downgraded: bool
     ) -> HolderRecord:
-        """Build a record for a backend whose fencing tokens approximate the time of the grant."""
+        """Build a record from a stored value, using its fencing token to estimate `held_for`.
+
+        Use this only for backends whose fencing tokens approximate the time of the acquisition in
+        microseconds.
+        """
         parsed = parse_value(value)
         if parsed is None:
             return cls(value, ttl_left, None, None)
@@ -184,7 +198,7 @@ class HolderRecord(NamedTuple):
 
     @property
     def owner_token(self) -> str:
-        """The owner token, which is the same on every node of a quorum."""
+        """The holder's owner token. With Redlock, it is the same on every node."""
         parsed = parse_value(self.value)
         return parsed.owner_token if parsed else self.value
 
@@ -195,7 +209,8 @@ class WaiterRecord(NamedTuple):
     Attributes:
         token: The waiter's owner token.
         waited: Seconds since the waiter joined the queue.
-        ttl_left: Seconds for which the entry stays valid without a poll. Negative once expired.
+        ttl_left: Seconds until the entry expires unless the waiter polls again. Negative if it has
+            already expired.
     """
 
     token: str
@@ -204,17 +219,19 @@ class WaiterRecord(NamedTuple):
 
 
 class LockSnapshot(NamedTuple):
-    """The state of a lock of any type. On a quorum, the state that a majority agrees on.
+    """The state of a lock of any type. With Redlock, the state that most nodes agree on.
 
     Attributes:
-        holders: The holders, earliest expiry first. May be truncated.
+        holders: The holders, ordered by expiry time. The list may be truncated.
         holder_count: The total number of holders.
-        queue: The waiters in order of arrival, if requested. May be truncated.
+        queue: The waiters in order of arrival, if they were requested. The list may be truncated.
         waiters: The total number of waiters.
         last_fencing_token: The most recently issued fencing token, if known.
-        foreign_type: The data type of the lock's key, if it holds something other than a lock.
-        votes: The snapshot or error from each node of a quorum, by address.
-        undecided: Set if the nodes that did not respond could give a holder the majority.
+        foreign_type: The data type of the lock's key, if the key contains something other than a
+            lock.
+        votes: The snapshot or error from each Redlock node, keyed by address.
+        undecided: An error, set if it is unknown whether the lock is held because the answer
+            depends on Redlock nodes that did not respond.
     """
 
     holders: tuple[HolderRecord, ...] = ()
@@ -226,7 +243,11 @@ class LockSnapshot(NamedTuple):
     votes: Mapping[str, LockSnapshot | Exception] = MappingProxyType({})
     undecided: NoMajorityError | None = None
     guard_pids: tuple[int, ...] = ()
-    """PostgreSQL processes that still guard a lease that has ended. Reported with the queue."""
+    """The IDs of PostgreSQL processes whose guarded transactions still block the lock.
+
+    These transactions called `guard()` on a lease that has since ended. The field is filled in only
+    when the waiters are requested.
+    """
 
 
 def make_wrong_type_error(name: str) -> WrongLockTypeError:
@@ -254,7 +275,7 @@ class TransientError(Exception):
 
 @contextlib.contextmanager
 def translate_errors(message: str, *, name: str) -> Iterator[None]:
-    """Raise a `TransientError` from the block as a public error that starts with `message`."""
+    """Convert any `TransientError` in the block to a public error starting with `message`."""
     try:
         yield
     except TransientError as error:
@@ -262,7 +283,7 @@ def translate_errors(message: str, *, name: str) -> Iterator[None]:
 
 
 class NoMajorityError(TransientError):
-    """The nodes of a quorum reached no majority. See `QuorumError` for the attributes."""
+    """The Redlock nodes did not reach a majority. See `QuorumError` for the attributes."""
 
     def __init__(
         self, outcome: Literal["unreachable", "undecided"], nodes: Mapping[str, str]
@@ -287,9 +308,9 @@ class NameListing(NamedTuple):
     """The result of `list_names()`.
 
     Attributes:
-        names: The matching names, sorted. May include locks that are idle.
+        names: The matching names, sorted. May include locks that nobody holds.
         is_truncated: Whether more names match than the limit allows.
-        errors: The error of each node that could not be listed, by address.
+        errors: The error from each node whose locks could not be listed, keyed by address.
     """
 
     names: Sequence[str]
@@ -301,10 +322,11 @@ class Observation(NamedTuple):
     """The result of one diagnostic check.
 
     Attributes:
-        id: The id of an entry in a `diagnostics.toml`, or the name of the check if it passed.
-        text: What was observed.
-        address: The node that was checked. "" means the quorum as a whole, and None means the
-            backend's own address.
+        id: If the check found a problem, the ID of the entry in the backend's `diagnostics.toml`
+            that explains it. If the check passed, the name of the check.
+        text: A description of what the check found.
+        address: The address of the node that was checked. An empty string means that the result
+            applies to all Redlock nodes together. None means the backend's own address.
     """
 
     id: str
@@ -318,7 +340,8 @@ class Diagnosis(NamedTuple):
     Attributes:
         observations: The results of the checks, in display order.
         is_reachable: Whether enough nodes responded to grant a lock.
-        includes_latency: Whether the checks cover latency. If not, the caller measures it.
+        includes_latency: Whether the checks measured latency. If they did not, the caller measures
+            it.
     """
 
     observations: Sequence[Observation]
@@ -327,12 +350,12 @@ class Diagnosis(NamedTuple):
 
     @classmethod
     def from_results(cls, results: Iterable[tuple[str, str]]) -> Diagnosis:
-        """Build a diagnosis from `(id, text)` pairs that concern the whole backend."""
+        """Build a diagnosis from `(id, text)` pairs that are not specific to any one node."""
         return cls([Observation(finding_id, text) for finding_id, text in results])
 
 
 class Waiter(Protocol):
-    """The recipient of wake-up notifications for one acquisition."""
+    """An object that the backend notifies when a waiting acquisition should try again."""
 
     def wake(self) -> None:
         """Poll the server, because the state of the lock has changed."""
@@ -359,13 +382,21 @@ class Backend(ABC, Generic[StateT]):
     async def acquire(
         self, acquisition: Acquisition[StateT], *, ttl_ms: int, waiter_ttl_ms: int, timeout: float
     ) -> Granted | Refused:
-        """Try to acquire the lock. If refused, stay queued for `waiter_ttl_ms` where supported."""
+        """Make one attempt to acquire the lock.
+
+        If the lock is unavailable and the backend has a queue, the caller is added to the queue.
+        Its entry expires after `waiter_ttl_ms`.
+        """
 
     @abstractmethod
     async def extend(
         self, leases: Sequence[LeaseRef[StateT]], *, ttl_ms: int, timeout: float
     ) -> Sequence[float | NotOwned | LockError | TransientError]:
-        """Extend leases. Return a new deadline, `NotOwned` or an error for each; never raise."""
+        """Extend several leases, and return one result for each.
+
+        A result is the lease's new deadline, `NotOwned`, or an error. Errors are returned, not
+        raised.
+        """
 
     @abstractmethod
     async def release(
@@ -376,30 +407,32 @@ class Backend(ABC, Generic[StateT]):
         cooldown_until: float | None = None,
         retry: bool = True,
     ) -> Released:
-        """Release the lock or leave its queue. Make only one attempt if `retry` is false.
+        """Release the lock, or leave its queue if the lock was not acquired.
 
-        Nobody can acquire the lock before `cooldown_until`, a time on the local clock.
+        If `cooldown_until` is given, nobody can acquire the lock before that time on the local
+        clock. If `retry` is false, the request is sent only once.
         """
 
     @abstractmethod
     async def force_release(
         self, name: str, token: str, *, is_shared: bool, timeout: float
     ) -> Released:
-        """Remove a holder or waiter, even one of another client, without notifying it.
+        """Remove a holder or waiter of any client, without notifying that client.
 
-        `token` is the owner token to remove. For a cooldown or another library's lock, pass the
-        whole stored value instead. A failed request is not repeated after this method returns.
+        `token` is the owner token to remove. To remove a cooldown or a lock that another library
+        created, pass the whole stored value as `token`. A failed request is not retried after this
+        method returns.
         """
 
     @abstractmethod
     async def inspect(
         self, name: str, *, timeout: float, include_waiters: bool = False
     ) -> LockSnapshot:
-        """Return the state of a lock, with a record for each waiter if `include_waiters`."""
+        """Return the state of a lock. Also list its waiters if `include_waiters` is true."""
 
     @abstractmethod
     def key_for(self, name: str) -> str:
-        """Return the key or path under which the server's own tools show the lock."""
+        """Return the key or path that stores the lock, for use with tools such as redis-cli."""
 
     @abstractmethod
     async def list_names(self, pattern: str, *, limit: int, timeout: float) -> NameListing:
@@ -413,8 +446,8 @@ class Backend(ABC, Generic[StateT]):
     async def diagnose(self, *, ttl: float, timeout: float) -> Diagnosis:
         """Check whether the server is safe for locks with the given `ttl`.
 
-        The Redis and quorum backends ignore `timeout`. They return partial results after at most
-        15 s plus one request timeout.
+        The Redis and Redlock backends ignore `timeout`. They take at most 15 s plus one request
+        timeout, and return the results that they have by then.
         """
 
     @abstractmethod
@@ -440,7 +473,7 @@ class SupportsQueue(Backend[StateT]):
 
     @abstractmethod
     def subscribe(self, token: str) -> None:
-        """Receive notifications from other clients for as long as `token` is waiting."""
+        """Subscribe to notifications from other clients until the waiter `token` is removed."""
 
 
 class SupportsDowngrade(Backend[StateT]):
@@ -480,7 +513,10 @@ class SupportsGuard(Backend[StateT]):
     async def guard(
         self, lease: LeaseRef[StateT], connection: object, *, timeout: float
     ) -> NotOwned | None:
-        """If the lease is still held, block the next grant until the open transaction ends."""
+        """Keep others from acquiring the lock until the transaction on `connection` ends.
+
+        Returns `NotOwned` if the lease is no longer held.
+        """
 
 
 class Feature(enum.Enum):
@@ -500,13 +536,16 @@ GUARD_UNSUPPORTED_REASON: Final = (
 
 
 class BackendFactory(ABC):
-    """The configuration of a backend. Outlives event loops and forks."""
+    """Stores a backend's configuration, and creates a backend for each event loop.
+
+    A factory remains usable after its event loop is closed or the process forks.
+    """
 
     unsupported: Mapping[Feature, str] = {}
-    """The features that the backend lacks, each with the reason and an alternative."""
+    """Maps each unsupported feature to a message that gives the reason and an alternative."""
 
     def require(self, feature: Feature, operation: str) -> None:
-        """Raise `UnsupportedFeatureError`, naming `operation`, if the backend lacks `feature`."""
+        """Raise `UnsupportedFeatureError` for `operation` if `feature` is not supported."""
         if feature in self.unsupported:
             raise UnsupportedFeatureError(
                 f"{operation} is not supported by this backend: {self.unsupported[feature]}"
@@ -521,17 +560,24 @@ class BackendFactory(ABC):
     def create_backend(self, *, prefix: str, client_id: str, request_timeout: float) -> Backend:
         """Create a backend for the running event loop. It connects on its first request."""
 
-    # A factory that holds only an address does not need to override these.
+    # A subclass needs to override the following methods only if it stores more than an address.
 
     async def detect_cluster(self, *, timeout: float) -> BackendFactory | None:
-        """Return a factory for the whole cluster if this one addresses only one of its nodes."""
+        """If the configured server is a cluster node, return a factory for the whole cluster."""
         return None
 
     def reset(self) -> None:  # noqa: B027
-        """Replace the resources that the factory owns, after their event loop was closed."""
+        """Replace the factory's resources, because the event loop that they used has closed."""
 
     def after_fork(self) -> object:  # noqa: B027
-        """Return the parent's resources, which a forked child must keep alive and never close."""
+        """Return the resources that this forked process inherited from its parent.
+
+        The caller must keep a reference to them and never close them, because the parent process is
+        still using them.
+        """
 
     async def aclose(self) -> None:  # noqa: B027
-        """Close the factory's resources, after its backend is closed. The factory stays usable."""
+        """Close the factory's resources. Call this after closing the backend.
+
+        The factory can still create new backends afterward.
+        """

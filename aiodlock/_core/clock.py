@@ -9,7 +9,8 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 MIN_TTL_S: Final = 0.01
-# Lua numbers are doubles. 1e15 ms remains exact even after the server adds its current time.
+# Redis scripts use Lua, whose numbers are double-precision floats. This limit (1e15 ms) is low
+# enough that the server can add the current time to a TTL without losing precision.
 MAX_TTL_S: Final = 1e12
 MIN_WAITER_TTL_S: Final = 1.0
 MAX_WAITER_TTL_S: Final = 6.0
@@ -17,9 +18,10 @@ MAX_WAITER_TTL_S: Final = 6.0
 _DRIFT_FACTOR: Final = 0.01
 _DRIFT_MARGIN_S: Final = 0.002
 
-# Delays are rounded down to time steps so that many leases can share one timer and one request.
-# A long delay is rounded to a multiple of at least four steps. The multiple grows with the delay,
-# so that leases with the same delay are due at no more than about 2000 different times.
+# The watchdog divides time into 5 ms intervals, called steps. Leases that need extending in the
+# same step share one timer and one request. Long delays are rounded down more coarsely, to a
+# multiple of at least four steps. The rounding grows with the delay, so that leases with the same
+# delay are spread over no more than about 2000 different steps.
 TIMER_STEP_S: Final = 0.005
 _LONG_DELAY_S: Final = 0.2
 _LONG_DELAY_STEP_MULTIPLE: Final = 4
@@ -29,7 +31,8 @@ _MAX_STEPS_PER_DELAY: Final = 2000
 def _select_clock() -> Callable[[], float]:
     """Return a monotonic clock that, where possible, keeps running while the machine is suspended.
 
-    A lease expires on the server during a suspend, but on Linux and macOS `time.monotonic` stops.
+    A lease can expire on the server while the client's machine is suspended. `time.monotonic` would
+    miss that, because it stops during a suspend on Linux and macOS.
     """
     if not hasattr(time, "clock_gettime"):  # Windows
         return time.monotonic
@@ -37,18 +40,21 @@ def _select_clock() -> Callable[[], float]:
     return functools.partial(time.clock_gettime, clock_id)
 
 
-# The clock of every deadline, in seconds. Never the wall clock, which can jump.
+# Returns the current time in seconds. All deadlines use this monotonic clock, because the wall
+# clock can jump.
 now: Final = _select_clock()
 
 
 def compute_deadline(sent_at: float, ttl_ms: int) -> float:
     """Return the local time at which a lease requested at `sent_at` must be treated as expired.
 
-    The server starts the TTL later than `sent_at`, so the lease expires on the client first. The
-    drift allowance covers clocks that run at different rates, and Redis's millisecond resolution.
+    The server starts counting the TTL after `sent_at`, so the lease expires on the client first. A
+    small margin is also subtracted, because the two clocks may run at different rates and Redis
+    measures time in whole milliseconds.
 
-    Pass the requested TTL even if the server reports a longer one. A longer TTL means that the
-    server's clock was set back, and the extra time disappears as soon as that clock is corrected.
+    Always pass the TTL that was requested, even if the server reports a longer one. A longer TTL
+    means that the server's clock was set back, and the extra time disappears as soon as that clock
+    is corrected.
     """
     ttl_s = ttl_ms / 1000
     return sent_at + ttl_s - ttl_s * _DRIFT_FACTOR - _DRIFT_MARGIN_S
@@ -75,7 +81,7 @@ class LockTimings(NamedTuple):
 # A process uses few distinct TTLs, so a small cache is enough.
 @functools.lru_cache(maxsize=64)
 def get_timings(ttl_s: float) -> LockTimings:
-    """Return the timings of a lock with the given TTL."""
+    """Return the lease TTL and the queue entry TTL for a lock with a TTL of `ttl_s`."""
     waiter_ttl_s = compute_waiter_ttl(ttl_s)
     return LockTimings(to_milliseconds(ttl_s), waiter_ttl_s, to_milliseconds(waiter_ttl_s))
 
@@ -86,20 +92,23 @@ def compute_poll_interval(waiter_ttl_s: float) -> float:
 
 
 def compute_extension_delay(remaining_s: float, random_value: float) -> float:
-    """Return the seconds until the next extension, at most a third of the remaining time."""
+    """Return the seconds until the next extension: at most a third of `remaining_s`."""
     return apply_jitter(remaining_s / 3, random_value)
 
 
 def apply_jitter(delay_s: float, random_value: float) -> float:
-    """Shorten a delay by up to 10% to desynchronize clients. `random_value` is in [0, 1)."""
+    """Shorten a delay by up to 10%, so that clients do not all act at the same time.
+
+    `random_value` must be a random number in [0, 1).
+    """
     return delay_s * (1 - 0.1 * random_value)
 
 
 def compute_due_step(now_s: float, delay_s: float) -> int:
-    """Return the time step at or shortly before the end of a delay that starts at `now_s`.
+    """Return the time `now_s + delay_s`, rounded down and expressed in units of `TIMER_STEP_S`.
 
-    Leases that are due in the same step share a request. The steps are kept short because handling
-    too many leases at once would block the event loop.
+    Leases for which this returns the same number can be extended in one request. The rounding is
+    kept small, because extending too many leases at once would block the event loop.
     """
     step = int((now_s + delay_s) / TIMER_STEP_S)
     if delay_s <= _LONG_DELAY_S:

@@ -1,14 +1,16 @@
 """LeaseController, which extends and releases one lease and reports its loss.
 
-A lease ends when it expires, the server rejects it, the user releases it, or the client closes.
-Whichever comes first decides its final state, except that a release may reveal an earlier loss.
+A lease ends when it expires, the server refuses to extend it, the user releases it, or the client
+closes. The first of these events decides whether the final state is "lost" or "released". There is
+one exception: if a release finds that the lease was already gone, the state can change to "lost".
 
 `ClientRuntime` keeps a controller until there is nothing left to remove from the server. The user's
-`Lease` refers to the controller, and the controller refers to a `LeaseScope` for each open
-`async with` block. None of these keeps a task alive, so an abandoned task can be garbage-collected,
-which exits its blocks.
+`Lease` refers to the controller, and the controller refers to a `LeaseScope` for each open `async
+with` block. None of these objects holds a strong reference to a task. An abandoned task can
+therefore be garbage-collected, and Python then exits its `async with` blocks.
 
-These methods give up a lease:
+The following methods end a lease. "Thread" says whether the method must be called in the event
+loop's thread or can be called in any thread.
 
     Method                Trigger                             Thread  Request sent
     --------------------  ----------------------------------  ------  -----------------------------
@@ -21,8 +23,8 @@ These methods give up a lease:
 
 `hand_over` and `store_result` also end a lease. They send their own request instead of a release.
 
-Everything else that changes state runs in the runtime's event loop, so code between two awaits is
-atomic.
+All other methods that change state run in the client's event loop, so the code between two awaits
+is atomic.
 """
 
 from __future__ import annotations
@@ -76,7 +78,7 @@ class LeaseContext(Protocol):
     loop: asyncio.AbstractEventLoop
 
     def stop_extending(self, controller: LeaseController) -> asyncio.Task[None] | None:
-        """Stop extending a lease. Return the watchdog task if this cancelled it."""
+        """Stop extending a lease. If that cancels the watchdog task, return the task."""
 
     def unregister(self, controller: LeaseController) -> None:
         """Stop tracking a lease that needs no further cleanup."""
@@ -85,24 +87,26 @@ class LeaseContext(Protocol):
 class LeaseController:
     """Manages one lease, from its acquisition until it is released or lost."""
 
-    # Class-level defaults avoid per-instance storage for fields that rarely change.
+    # These fields rarely change, so their defaults are stored on the class to save memory.
     is_finished = False
     """Whether the lease has ended and needs no further cleanup."""
     has_waited = False
     """Whether acquiring the lease took more than one attempt."""
     is_release_confirmed = False
-    """Whether the server confirmed the release. Any cooldown was stored by the same request."""
+    """Whether the server confirmed the release, and so also stored the cooldown, if any."""
     due_step: int | None = None
-    """The watchdog's time step for the next extension, or None if none is scheduled."""
+    """When the next extension is due, in units of `clock.TIMER_STEP_S`. None if not scheduled."""
     reentrant_lease_ref: weakref.ref[object] | None = None
     """A weak reference to the `Lease`, set only if it is reentrant."""
     scopes: tuple[LeaseScope, ...] = ()
     """The active `async with` blocks, innermost last."""
-    _release_started = False  # Also set for a lost lease, whose state stays "lost".
+    # Set when a release starts, even if the lease was already lost and its state remains "lost".
+    _release_started = False
     _scopes_exited: asyncio.Event | None = None
     _ended: asyncio.Event | None = None
-    _ticket_expires_at = 0.0  # Set when a hand-over is attempted.
-    _cooldown_until: float | None = None  # The lock stays unavailable until this time.
+    _ticket_expires_at = 0.0  # When the ticket from `hand_over` expires, if there is one.
+    # After the release, nobody can acquire the lock until this time.
+    _cooldown_until: float | None = None
     _unstored_result: OnceResult | None = None
 
     def __init__(
@@ -124,7 +128,8 @@ class LeaseController:
         self.cancel_on_loss = options.on_lost == "cancel"
         self.loop = context.loop
         if options.hold_at_least is not None:
-            # Count from now, not from the request: the reply may have been slow.
+            # Measure `hold_at_least` from now. If it were measured from when the request was sent,
+            # a slow response would use up part of it.
             self._cooldown_until = clock.now() + options.hold_at_least
         if tracker is not None:
             self._machine.tracker = tracker
@@ -153,7 +158,7 @@ class LeaseController:
 
     @property
     def state(self) -> LeaseState:
-        """The current state. After the deadline it is "lost", even before `mark_lost` is called."""
+        """The current state. Returns "lost" once the deadline passes, even before `mark_lost`."""
         machine = self._machine
         return "lost" if machine.is_active and machine.remaining <= 0 else machine.state
 
@@ -208,7 +213,8 @@ class LeaseController:
         remaining = self._machine.remaining
         if remaining <= 0:
             reason = self._machine.classify_expiry()
-            if get_running_loop_or_none() is self.loop:  # Other threads must not change state.
+            # Only the event loop's thread may change the state.
+            if get_running_loop_or_none() is self.loop:
                 self.mark_lost(reason)
             raise self.make_lost_error(reason)
         if remaining < min_left:
@@ -244,7 +250,7 @@ class LeaseController:
                 return self.deadline - started_at
 
     async def extend_once(self, ttl: float, *, timeout: float) -> None:
-        """Send one extension request. The response moves the deadline or ends the lease."""
+        """Send one extension request, then update the deadline or mark the lease as lost."""
         request = self._machine.begin_extension(ttl)
         (response,) = await self._context.backend.extend(
             (self,), ttl_ms=request.ttl_ms, timeout=timeout
@@ -254,7 +260,7 @@ class LeaseController:
         self.apply_extension(response, request)
 
     def begin_extension(self, ttl: float) -> ExtendRequest:
-        """Record that an extension is being sent, and return what to request."""
+        """Record that an extension is about to be sent, and return the TTL to request."""
         return self._machine.begin_extension(ttl)
 
     def mark_at_risk(self) -> None:
@@ -271,7 +277,7 @@ class LeaseController:
     def apply_extension(self, response: float | NotOwned, request: ExtendRequest) -> None:
         """Update the lease from the server's response to an extension."""
         if self._machine.is_active and not self.expire_if_overdue():
-            return  # Too late: the lease was reported as lost and must not be revived.
+            return  # The response came after the deadline, and a lost lease must stay lost.
         if isinstance(response, NotOwned):
             self.mark_lost(self._machine.on_extend_rejected(response.value))
         else:
@@ -285,7 +291,9 @@ class LeaseController:
         self.check()
         backend = self._context.backend
         assert isinstance(backend, SupportsDowngrade)  # Checked by LockClient.writer().
-        self.acquisition.is_downgraded = True  # The server may apply it even if the reply is lost.
+        # Set this before sending the request, because the server may apply the downgrade even if
+        # its response is lost.
+        self.acquisition.is_downgraded = True
         with translate_errors(f"Failed to downgrade the lease on {self.name!r}", name=self.name):
             not_owned = await backend.downgrade(
                 self.acquisition, timeout=self.options.request_timeout
@@ -300,8 +308,9 @@ class LeaseController:
         backend = self._context.backend
         assert isinstance(backend, SupportsGuard)
         self.check_loop()
-        # If the caller is the task that holds the lease, the exception already reports the loss.
-        # Cancelling the task as well would interrupt its rollback.
+        # If the lease turns out to be lost, this method raises an exception. When the caller is the
+        # task that holds the lease, do not also cancel that task, because the cancellation would
+        # interrupt the rollback of its transaction.
         cancel_scopes = self.task is not get_current_task_or_none()
         if self.expire_if_overdue(cancel_scopes=cancel_scopes):
             with translate_errors(f"Failed to guard the lease on {self.name!r}", name=self.name):
@@ -318,7 +327,7 @@ class LeaseController:
     # Loss and release
 
     def mark_lost(self, reason: LostReason, *, cancel_scopes: bool = True) -> None:
-        """Mark an active lease as lost, cancel its blocks, and wake callers of `wait_lost`."""
+        """Mark the lease as lost, cancel its `async with` blocks, and wake `wait_lost` callers."""
         if not self._machine.mark_lost(reason):
             return
         fields = {**self.log_fields, "lock_reason": reason.name}
@@ -330,8 +339,9 @@ class LeaseController:
             self.cancel_scopes()
 
     def cancel_scopes(self) -> None:
-        """Cancel the blocks that entered the lease, unless it has `on_lost="raise"`."""
-        # Once the release has started, the block is exiting and could not undo the cancellation.
+        """Cancel the `async with` blocks that hold the lease, unless `on_lost` is "raise"."""
+        # Once the release has started, the block is already exiting. It is too late for the block
+        # to convert a cancellation into `LeaseLostError`, so do not cancel it.
         if self.cancel_on_loss and not self._release_started:
             for scope in self.scopes:
                 scope.cancel()
@@ -352,7 +362,7 @@ class LeaseController:
             self._notify_ended()
 
     def set_cooldown(self, until: float) -> None:
-        """Make the release leave the lock unavailable until the given time on the local clock."""
+        """Keep the lock unavailable after its release, until `until` on the local clock."""
         self._cooldown_until = until
 
     async def release(self) -> bool:
@@ -362,7 +372,8 @@ class LeaseController:
         self.check_loop()
         try:
             return (await self._release()).removed
-        except TransientError:  # Build the message only on failure, because this is a hot path.
+        # The error message is built only on failure, to keep successful releases fast.
+        except TransientError:
             message = f"Failed to release lock {self.name!r}, which may stay held until it expires"
             with translate_errors(message, name=self.name):
                 raise
@@ -398,7 +409,7 @@ class LeaseController:
         return not_owned
 
     async def _end_with(self, request: Awaitable[NotOwned | None]) -> None:
-        """End the lease with a request that takes the place of a release."""
+        """End the lease by sending `request` instead of a normal release request."""
         self.mark_released()
         self._context.stop_extending(self)
         with translate_errors(f"Failed to end the lease on {self.name!r}", name=self.name):
@@ -411,7 +422,7 @@ class LeaseController:
             self._machine.tracker.on_released()
 
     async def release_on_exit(self) -> Exception | None:
-        """Release the lease at the end of a block. Return the error if that failed."""
+        """Release the lease when its `async with` block ends. Errors are returned, not raised."""
         if self.is_finished:
             return None
         try:
@@ -423,16 +434,18 @@ class LeaseController:
         return None
 
     def schedule_release(self) -> None:
-        """Release the lease from the event loop, because the block's coroutine is being destroyed.
+        """Schedule a release, because the coroutine that holds the lease is being destroyed.
 
-        The garbage collector may call this in any thread, in the middle of any other method.
+        Such a coroutine cannot await, so the release runs later in the event loop. The garbage
+        collector may call this method in any thread, in the middle of any other method.
         """
 
         def start_release() -> None:
             self.expire_if_overdue(cancel_scopes=False)
             self.background.start(self._release(), "releasing", self.name)
 
-        if self.is_finished:  # Also true in a forked child, which must not use the parent's loop.
+        # This is also true in a forked child process, which must not use its parent's event loop.
+        if self.is_finished:
             return
         if self.loop.is_running():
             if self._machine.remaining > 0:
@@ -442,7 +455,7 @@ class LeaseController:
             self.abandon()
 
     def on_garbage_collected(self) -> None:
-        """Stop extending the lease, because its `Lease` is gone. Safe in any thread."""
+        """Stop extending the lease after its `Lease` is garbage-collected. Thread-safe."""
 
         def expire() -> None:
             self._context.stop_extending(self)
@@ -507,12 +520,12 @@ class LeaseController:
         return LeaseLostError(name=self.name, fencing_token=self.fencing_token, reason=reason)
 
     def add_loss_note(self, error: BaseException) -> None:
-        """If the lease was lost, add a note to `error`, which propagates instead of the loss."""
+        """If the lease was lost, say so in a note on `error`, the exception being raised."""
         if self._machine.reason is not None and not isinstance(error, LeaseLostError):
             error.add_note(f"aiodlock: {self.make_lost_error()}")
 
     def emit_job_failed(self, error: BaseException) -> None:
-        """Notify the observer that the job under this lease failed, unless the lease has ended."""
+        """Emit a `job_failed` event for the job that holds this lease, if it is still active."""
         if self._machine.is_active and self._machine.tracker is not None:
             self._machine.tracker.on_job_failed(error, self.remaining)
 
@@ -526,7 +539,7 @@ class LeaseController:
             self._ended.set()
 
     def _emit_release_event(self, released: Released | None) -> None:
-        """Report how the lease ended. `released` is None if the release got no response."""
+        """Emit a `released` or `lost` event. `released` is None if the server did not respond."""
         tracker = self._machine.tracker
         assert tracker is not None
         if released is not None and _was_not_owned(released) and self._machine.remaining > 0:
@@ -535,15 +548,18 @@ class LeaseController:
             tracker.on_released()
 
     async def _resend_result(self) -> None:
-        """Resend an unconfirmed `once()` result. A plain release would let the function rerun."""
+        """Try again to store a `once()` result that the server has not confirmed.
+
+        If the lock were released without the result, the next caller would run the function again.
+        """
         if self._unstored_result is not None:
             await self._send_result(self._unstored_result)
 
     async def _release(self, *, has_caller: bool = True) -> Released:
         """Release the lease. If the request is cancelled or fails, retry it in the background.
 
-        `has_caller` is False for the retry after a cancellation, which must not start another such
-        retry or emit a second event.
+        After a cancellation, this method calls itself in a background task with `has_caller=False`.
+        That call emits no event, and does not call itself again if it is cancelled too.
         """
         self.mark_released()
         monitor_task = self._context.stop_extending(self)
@@ -558,10 +574,13 @@ class LeaseController:
             self.is_release_confirmed = released.removed
             self.is_finished = True
             self._context.unregister(self)
-            if monitor_task is not None and not monitor_task.done():  # The cancelled watchdog task.
+            # Wait for the watchdog task, which `stop_extending` cancelled, to exit.
+            if monitor_task is not None and not monitor_task.done():
                 await asyncio.wait((monitor_task,))
             return released
-        except (TransientError, NotAllowedError):  # A login can fail briefly during maintenance.
+        # Also retry if access was denied, because logins can fail briefly during server
+        # maintenance.
+        except (TransientError, NotAllowedError):
             retry_release_in_background(
                 self._context,
                 self.acquisition,
@@ -592,9 +611,9 @@ def retry_release_in_background(
 ) -> None:
     """Retry a failed release until it succeeds or the lock has expired anyway.
 
-    Retries stop one TTL from now or at `until`, whichever is later. Sends about one request per
-    second for each acquisition, and a final one when the client closes. `prepare` must succeed
-    before each attempt.
+    Retries stop one TTL from now or at `until`, whichever is later. About one request is sent per
+    second, plus a final request when the client closes. If `prepare` is given, it is called before
+    each attempt, and the attempt is skipped if it fails.
     """
     if acquisition.release_pending:
         return
@@ -624,8 +643,9 @@ def retry_release_in_background(
 
 
 def _was_not_owned(released: Released) -> bool:
-    """Return whether a release proves that the lock was no longer owned by this lease.
+    """Return whether the response to a release proves that the lease was already lost.
 
-    A retried release proves nothing, because an earlier attempt may have removed the lock.
+    If the request was retried, a missing lease proves nothing, because an earlier attempt may have
+    removed it.
     """
     return not released.removed and not released.was_retried

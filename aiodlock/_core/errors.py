@@ -17,10 +17,10 @@ class LostReason(enum.StrEnum):
         UNREACHABLE: The server did not confirm an extension before the deadline.
         LOOP_STALLED: The event loop was blocked past the deadline.
         MAX_HOLD: The lease reached its `max_hold` limit.
-        CLOSED: The client was closed, or this process is a forked child.
+        CLOSED: The client was closed, or this process inherited the lease through a fork.
         ADOPTED: The ticket passed to `adopt()` was already adopted.
-        TOO_LITTLE_TIME: The lease is still held, but for less than the `min_left` seconds that
-            `check()` required.
+        TOO_LITTLE_TIME: The lease is still held, but it has fewer than the `min_left` seconds
+            remaining that were requested in `check()`.
     """
 
     EXPIRED = "expired"
@@ -59,7 +59,10 @@ class LockError(Exception):
         self.name = name
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Support pickling despite the keyword-only arguments, as process pools require."""
+        """Make the error picklable, so that it can be raised from a process pool.
+
+        Default pickling fails because the constructor has keyword-only arguments.
+        """
         return (_unpickle_error, (type(self), self.args, self.__dict__))
 
 
@@ -79,7 +82,7 @@ class LockTimeout(LockError, TimeoutError):
 
     Attributes:
         holder: The holder's `<label>:<client id>`, or the stored value if another library holds
-            the lock. None if a multi-lock ran out of time before it tried this lock.
+            the lock. None if `LockClient.all` timed out before it tried to acquire this lock.
         ttl_left: Seconds until the holder's lease expires, or None if it has no TTL.
         waiters: The number of waiters, including this caller if it joined the queue.
     """
@@ -104,12 +107,12 @@ class ServerUnreachable(LockError, ConnectionError):
 
 
 class QuorumError(ServerUnreachable):
-    """The nodes of a quorum did not reach a majority decision.
+    """The Redlock nodes did not reach a majority decision.
 
     Attributes:
-        outcome: "unreachable" if too few nodes responded to form a majority. "undecided" if
-            enough responded, but the result depends on the nodes that did not.
-        nodes: A description of each node's response or error, by address.
+        outcome: "unreachable" if fewer than a majority of the nodes responded. "undecided" if a
+            majority responded, but they disagreed and the result depends on the remaining nodes.
+        nodes: A description of each node's response or error, keyed by address.
     """
 
     def __init__(
@@ -126,7 +129,7 @@ class QuorumError(ServerUnreachable):
 
 
 class NotAllowedError(LockError):
-    """The server denied access that a lock requires. The message says what is missing."""
+    """The server denied a permission that aiodlock needs. The message says which one."""
 
 
 class WrongLockTypeError(LockError):
@@ -153,8 +156,9 @@ class LeaseLostError(LockError):
     """The lease was lost, or has less time left than `Lease.check` required.
 
     Attributes:
-        fencing_token: The lease's fencing token, or None on a quorum without fencing.
-        reason: The `LostReason`. With `TOO_LITTLE_TIME`, the lease is still held.
+        fencing_token: The lease's fencing token, or None for Redlock with `fencing=False`.
+        reason: Why the error was raised. If the reason is `TOO_LITTLE_TIME`, the lease is still
+            held.
     """
 
     def __init__(self, *, name: str, fencing_token: int | None, reason: LostReason) -> None:

@@ -28,8 +28,8 @@ class LockEvent:
         name: The name of the lock.
         kind: The type of lock: "lock", "reader", "writer" or "semaphore".
         holder: This client's `<label>:<client id>`.
-        fencing_token: The lease's fencing token. None before the lock is acquired, and on a
-            quorum without fencing.
+        fencing_token: The lease's fencing token. None before the lock is acquired, and for Redlock
+            with `fencing=False`.
         waited: Seconds spent waiting for the lock. Stops increasing once the lock is acquired.
         held_for: Seconds for which the lock has been held, or 0 if it was not acquired.
         remaining: Seconds for which the lease remains valid, or 0 if it is not held.
@@ -50,10 +50,11 @@ class NotAcquiredEvent(LockEvent):
     """An acquisition ended without acquiring the lock.
 
     Args:
-        outcome: The reason. "timeout": the lock stayed unavailable, including when `try_acquire`
-            returns None. "unreachable": the server was unavailable. "cancelled": the caller was
-            cancelled. "closed": the client was closed. "cached": `once` found a cached result.
-            "error": any other exception.
+        outcome: Why the lock was not acquired. "timeout" means that the lock stayed unavailable,
+            which includes `try_acquire` returning None. "unreachable" means that the server was
+            unavailable. "cancelled" means that the caller was cancelled, and "closed" that the
+            client was closed. "cached" means that `once` found a cached result. "error" covers any
+            other exception.
         error: The exception that ended the acquisition.
     """
 
@@ -92,16 +93,17 @@ class Observer:
 
     Every acquisition starts with `waiting`, followed by `acquired` or `not_acquired`. After
     `acquired` come any number of `extended` and `at_risk` events, and finally `released` or `lost`.
-    Reentering a reentrant lock emits no events. `LockClient.all` makes one acquisition per lock,
-    and `LockClient.run` makes one per run.
+    Reentering a reentrant lock emits no events. `LockClient.all` emits this sequence for each of
+    its locks, and `LockClient.run` emits it for each run of the job.
 
     The methods are called synchronously in the event loop, so they must not block. `waiting`,
-    `acquired` and `not_acquired` run in the acquiring task and see its context variables. The
-    others can run in any task, including the watchdog that extends all leases, so they must not
-    cancel the current task.
+    `acquired` and `not_acquired` run in the acquiring task and see its context variables. The other
+    methods can run in any task, including the watchdog task that extends all leases. They must
+    therefore not cancel the current task.
 
-    An exception in a method does not affect the lock, and is logged once per method and client.
-    No events are emitted after the event loop has stopped, or for a lease inherited through a fork.
+    If a method raises an exception, the lock is not affected. Each client logs only the first
+    exception from each method. No events are emitted after the event loop has stopped, or for a
+    lease inherited through a fork.
     """
 
     def waiting(self, event: LockEvent) -> None:
@@ -114,7 +116,7 @@ class Observer:
         """Called when an acquisition ends without acquiring the lock."""
 
     def extended(self, event: LockEvent) -> None:
-        """Called when the lease is extended. A lease that was at risk has then recovered."""
+        """Called when the lease is extended. If the lease was at risk, it is now safe again."""
 
     def at_risk(self, event: LockEvent) -> None:
         """Called when an extension fails and the lease becomes at risk.
@@ -129,7 +131,10 @@ class Observer:
         """Called when the lease is lost."""
 
     def released(self, event: LockEvent) -> None:
-        """Called when the lease is released. `event.held_for` excludes the release's round trip."""
+        """Called when the lease is released.
+
+        `event.held_for` does not include the time that the release request took.
+        """
 
 
 OBSERVER_METHODS: Final = tuple(name for name in vars(Observer) if not name.startswith("_"))
@@ -165,7 +170,8 @@ class EventDispatcher:
 
     def __init__(self, observer: Observer | None) -> None:
         self._observer = observer
-        self._failed_methods: set[str] = set()  # Observer methods whose failure was logged.
+        # The observer methods for which an exception has already been logged.
+        self._failed_methods: set[str] = set()
 
     def start_tracking(
         self, name: str, token_suffix: str, holder: str
@@ -184,8 +190,9 @@ class EventDispatcher:
         )
 
     def emit(self, method: str, event: LockEvent) -> None:
-        """Log an event and pass it to the observer, whose exceptions are logged and suppressed."""
-        if method != "lost" and _log.isEnabledFor(logging.DEBUG):  # A loss is logged at INFO.
+        """Log an event and pass it to the observer. Log and suppress any error in the observer."""
+        # Skip "lost" events here, because the controller already logs them at INFO level.
+        if method != "lost" and _log.isEnabledFor(logging.DEBUG):
             _log.debug(
                 "%s: %r", method.replace("_", " "), event.name, extra=_build_log_fields(event)
             )
@@ -248,7 +255,10 @@ class AcquisitionTracker:
         self._emit_final("lost", LostEvent(*self._build_event_args(), reason))
 
     def on_release_started(self) -> None:
-        """Stop the `held_for` clock. The event is emitted when the release request ends."""
+        """Record the time at which the release started, which is where `held_for` ends.
+
+        The `released` event is emitted later, when the release request completes.
+        """
         self._released_at = clock.now()
 
     def on_released(self) -> None:
@@ -272,15 +282,19 @@ class AcquisitionTracker:
         )
 
     def _emit_final(self, method: str, event: LockEvent) -> None:
-        """Emit the last event at most once, and only from the acquisition's own running loop."""
+        """Emit the acquisition's final event, unless one was already emitted.
+
+        The event is dropped if this is called outside the event loop that started the acquisition.
+        """
         if self._is_finished:
             return
         self._is_finished = True
         if get_running_loop_or_none() is not self._loop:
             return
         if isinstance(sys.exception(), GeneratorExit):
-            # The garbage collector can interrupt any code, including an observer that holds a
-            # thread lock. Calling the observer now could deadlock, so defer the call.
+            # `GeneratorExit` means that the garbage collector may be calling this method. The
+            # collector can interrupt any code, including an observer that holds a thread lock.
+            # Calling the observer now could deadlock, so defer the call.
             self._loop.call_soon(self._dispatcher.emit, method, event)
         else:
             self._dispatcher.emit(method, event)
@@ -299,7 +313,7 @@ def _classify_outcome(error: BaseException, *, is_closing: bool) -> Outcome:
 
 
 def _build_log_fields(event: LockEvent) -> dict[str, object]:
-    """Return the extra attributes of a log record, prefixed to avoid name collisions."""
+    """Return the `extra` fields for a log record. The `lock_` prefix avoids name clashes."""
     return {
         "lock_name": event.name,
         "lock_kind": event.kind,

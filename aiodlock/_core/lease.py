@@ -38,7 +38,7 @@ class Lease:
 
     @property
     def ttl(self) -> float:
-        """The time to live in seconds, which each automatic extension restores."""
+        """The lease's time to live in seconds. Each automatic extension renews it for this long."""
         return self._controller.options.ttl
 
     @property
@@ -58,7 +58,7 @@ class Lease:
         Send it with each write, so that the storage can reject writes from an earlier holder.
 
         Raises:
-            RuntimeError: The client is a quorum with `fencing=False`.
+            RuntimeError: The client uses Redlock and was created with `fencing=False`.
         """
         if self._controller.fencing_token is None:
             raise RuntimeError(
@@ -69,7 +69,10 @@ class Lease:
 
     @property
     def state(self) -> LeaseState:
-        """The current state: "held", "at_risk" (an extension failed), "lost" or "released"."""
+        """The state of the lease: "held", "at_risk", "lost" or "released".
+
+        "at_risk" means that the lease is still valid, but the last attempt to extend it failed.
+        """
         return self._controller.state
 
     @property
@@ -108,16 +111,16 @@ class Lease:
     async def extend(self, ttl: float | None = None) -> float:
         """Extend the lease to a time to live of at least `ttl` seconds.
 
-        Never shortens the lease, and never extends it beyond `max_hold`. Makes one round trip (on a
-        quorum, one per node), retried within `request_timeout` if there is no response. If the call
-        is cancelled, the server may still apply the extension, but the local deadline does not
-        change.
+        Never shortens the lease, and never extends it beyond `max_hold`. Makes one round trip (with
+        Redlock, one per node). If there is no response, the request is retried until
+        `request_timeout` has elapsed. If the call is cancelled, the server may still apply the
+        extension, but the local deadline does not change.
 
         Args:
             ttl: Time to live in seconds, at least 0.01. Defaults to the lock's TTL.
 
         Returns:
-            The remaining validity in seconds, measured from the start of the call.
+            The number of seconds for which the lease is valid, counted from the start of the call.
 
         Raises:
             LeaseLostError: The lease has expired, or another client holds the lock.
@@ -135,9 +138,9 @@ class Lease:
     async def downgrade(self) -> None:
         """Convert a write lock to a read lock without releasing it.
 
-        Readers at the front of the queue are admitted immediately. The fencing token does not
-        change. Makes one round trip (on a quorum, one per node), retried within `request_timeout`
-        if there is no response.
+        Readers at the front of the queue acquire the lock immediately. The fencing token does not
+        change. Makes one round trip (with Redlock, one per node). If there is no response, the
+        request is retried until `request_timeout` has elapsed.
 
         If the call is cancelled or raises `ServerUnreachable`, the server may have applied the
         downgrade, so treat the lease as a read lock.
@@ -154,21 +157,24 @@ class Lease:
     async def guard(self, connection: object) -> None:
         """Prevent the next holder from acquiring the lock until a transaction has ended.
 
-        Requires the PostgreSQL backend. Call it at the start of each transaction, so that the
-        transaction cannot commit after the next holder has started, even if the lease expires.
+        Requires the PostgreSQL backend. Call this method at the start of each transaction. Even if
+        the lease expires, no other client can then acquire the lock until the transaction has
+        committed or rolled back.
 
-        Runs one statement on `connection`. Under REPEATABLE READ or SERIALIZABLE, it also makes one
-        request on the client's own connection. If the call is cancelled, roll back the transaction,
-        as you would after any cancelled statement.
+        Runs one statement on `connection`. If the isolation level is REPEATABLE READ or
+        SERIALIZABLE, this method also makes one request on the `LockClient`'s own connection. If
+        the call is cancelled, roll back the transaction, as you would after any cancelled
+        statement.
 
         Args:
-            connection: An asyncpg, psycopg or SQLAlchemy connection, as for `SqlFence`, to the
-                database that stores the locks. It must be in a transaction, and not in a
-                savepoint that could be rolled back separately.
+            connection: An asyncpg, psycopg or SQLAlchemy connection to the database that stores the
+                locks. The accepted types are the same as for `SqlFence`. The connection must be in
+                a transaction, and must not be in a savepoint that could be rolled back separately.
 
         Raises:
             LeaseLostError: The lease was lost. Let the error propagate out of the transaction.
-            ServerUnreachable, NotAllowedError: The client's own request failed.
+            ServerUnreachable, NotAllowedError: The request on the `LockClient`'s own connection
+                failed.
             UnsupportedFeatureError: The backend is not PostgreSQL.
             RuntimeError: No transaction is open, the transaction cannot see the lease, or the
                 lease was released or belongs to a different event loop.
@@ -184,14 +190,15 @@ class Lease:
         lock is released when every acquisition has been matched by a call to this method. It is
         safe to release a lease more than once.
 
-        Stops automatic extension and makes one round trip (on a quorum, one per node), retried
-        within `request_timeout` if there is no response. If the call is cancelled, it still sends
-        the release and waits up to 1 s for the response.
+        This method stops automatic extension and makes one round trip (with Redlock, one per node).
+        If there is no response, the request is retried until `request_timeout` has elapsed. If the
+        call is cancelled, it still sends the release and waits up to 1 s for the response.
 
         Returns:
             True if the server confirmed that this call released the lock. False if the lease was
-            already released, if it no longer existed on the server, or if an outer acquisition
-            still holds a reentrant lock. May also be False if the response to a successful release
+            already released, if it no longer existed on the server, or if the lock is reentrant and
+                has been acquired more times than it has been released. May also be False if the
+                response to a successful release
             was lost and the request was retried.
 
         Raises:
@@ -209,15 +216,18 @@ class Lease:
     async def hand_over(self, *, within: float) -> str:
         """Exchange the lease for a ticket that another process can pass to `LockClient.adopt`.
 
-        The lock stays held throughout the transfer. This lease then counts as released, including
-        for an enclosing `async with` block, and its `max_hold` and `hold_at_least` no longer apply.
+        The lock stays held throughout the transfer. Afterward, this lease counts as released, so an
+        enclosing `async with` block does not release the lock when it exits. The lease's `max_hold`
+        and `hold_at_least` options no longer apply.
 
-        Makes one round trip, retried within `request_timeout` if there is no response. If the call
-        is cancelled, the lock is released, because the caller never receives the ticket.
+        Makes one round trip. If there is no response, the request is retried until
+        `request_timeout` has elapsed. If the call is cancelled, the lock is released, because the
+        caller never receives the ticket.
 
         Args:
-            within: Seconds for which the ticket is valid, at least 0.01 and independent of the
-                TTL. If it is not adopted in time, the next waiter acquires the lock.
+            within: Seconds for which the ticket is valid, at least 0.01. The lease's TTL does not
+                limit this time. If the ticket is not adopted in time, the next waiter acquires the
+                lock.
 
         Returns:
             The ticket, a string of at most 1000 characters that is safe in JSON and URLs. Anyone
@@ -229,7 +239,7 @@ class Lease:
             NotAllowedError: The server denied a required command.
             RuntimeError: The lease was released, belongs to a different event loop, or is
                 reentrant or shared.
-            UnsupportedFeatureError: The backend is a quorum, etcd or ZooKeeper.
+            UnsupportedFeatureError: The backend is Redlock, etcd or ZooKeeper.
             TypeError, ValueError: `within` is invalid.
         """
         controller, within = self._controller, validate_ttl("within", within)
@@ -244,7 +254,7 @@ class Lease:
         try:
             await controller.hand_over(ticket.value, clock.to_milliseconds(within))
         except (LockError, asyncio.CancelledError):
-            # The caller never receives the ticket, so do not keep the lock reserved for it.
+            # The caller will not receive the ticket, so nobody can adopt the lock. Release it.
             cancelled = await controller.background.run_shielded(
                 controller.release_on_exit(), "releasing", controller.name
             )
@@ -286,8 +296,9 @@ class Lease:
         if controller.is_finished:
             return
         controller.on_garbage_collected()
-        # An `async with` block that is collected together with its lease still releases it, so do
-        # not warn then. Which of the two is finalized first depends on the Python version.
+        # Do not warn if the lease is in an `async with` block. The block is being garbage-collected
+        # too, and will release the lock when it exits. Depending on the Python version, that can
+        # happen before or after this method runs.
         if controller.is_held and not controller.scopes:
             _warn(
                 f"The lease on {self.name!r} was garbage-collected while held. The lock stays "

@@ -1,4 +1,4 @@
-"""Lock, and the records that describe its state."""
+"""The Lock class, and the data classes that `Lock.inspect` returns."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """The state of a lock on one node of a quorum.
+    """The state of a lock on one Redlock node.
 
     Args:
         node: The node's address.
@@ -44,9 +44,12 @@ class Holder:
 
     Args:
         holder: `<label>:<client id>`, or the stored value if another library holds the lock.
-        ttl_left: Seconds until the lease expires. None if another library set no TTL.
-        fencing_token: None on a quorum without fencing, or if another library holds the lock.
-        access: "reading", "writing" or "permit". None for a plain lock.
+        ttl_left: Seconds until the lease expires. None if another library created the lock without
+            a TTL.
+        fencing_token: The lease's fencing token. None for Redlock with `fencing=False`, or if
+            another library holds the lock.
+        access: "reading" for a read lock, "writing" for a write lock, "permit" for a semaphore, or
+            None for an ordinary exclusive lock.
     """
 
     holder: str
@@ -57,7 +60,7 @@ class Holder:
 
 @dataclass(frozen=True, slots=True)
 class LockInfo:
-    """The state of a lock at the time of `inspect()`. On a quorum, what a majority agrees on.
+    """The state of a lock at the time of `inspect()`. With Redlock, as most nodes report it.
 
     Args:
         held: Whether the lock has a holder.
@@ -66,8 +69,9 @@ class LockInfo:
         ttl_left: Seconds until the first holder's lease expires. None if there is no TTL.
         fencing_token: The first holder's fencing token, if there is one.
         waiters: The number of queued waiters.
-        votes: The state on each node of a quorum. Empty on other backends.
-        holders: At most 200 holders, earliest expiry first. A plain lock has at most one.
+        votes: The state of the lock on each Redlock node. Empty for other backends.
+        holders: Up to 200 holders, ordered by expiry time. An exclusive lock has at most one
+            holder.
     """
 
     held: bool
@@ -115,10 +119,11 @@ class Lock:
 
         Use `lease = await lock.acquire()` or `async with lock.acquire() as lease`.
 
-        Acquiring a free lock takes one round trip, plus a permission check the first time a client
-        uses each Redis primary. A waiter polls about every `ttl / 3` seconds, clamped to between
-        0.33 s and 2 s. With a `Backoff`, it may poll more often. On a quorum, each attempt makes
-        two round trips to every node, or one without fencing.
+        Acquiring a free lock takes one round trip. The first time a client uses a Redis primary, it
+        also checks its permissions there. While waiting, the client polls about every `ttl / 3`
+        seconds, but the interval is kept between 0.33 s and 2 s. It may poll more often if the lock
+        has a `retry` backoff. With Redlock, each attempt makes two round trips to every node, or
+        one if `fencing=False`.
 
         If the call is cancelled, it leaves the queue and releases the lock if it was just granted.
         The cancellation is delayed by at most 1 s for that cleanup.
@@ -129,12 +134,12 @@ class Lock:
 
         Raises:
             LockTimeout: The lock was not acquired within `wait_timeout`.
-            ServerUnreachable: The server was unavailable when the wait ended, or for 30 s if
-                there is no `wait_timeout`.
+            ServerUnreachable: The server was unavailable when `wait_timeout` elapsed. If there is
+                no timeout, this is raised once the server has been unavailable for 30 s.
             NotAllowedError: The server denied a required command.
             WrongLockTypeError: The key holds other data or a different type of lock.
             RuntimeError: The client is closed or bound to a different event loop, or the task
-                already holds the lock and would wait for itself indefinitely.
+                already holds the lock and would wait for it forever.
             TypeError, ValueError: `wait_timeout` is invalid.
         """
         return AcquireContextManager(
@@ -144,9 +149,10 @@ class Lock:
     async def try_acquire(self, *, wait_timeout: float | Unset | None = 0.0) -> Lease | None:
         """Acquire the lock and return its lease, or return None if the wait times out.
 
-        By default, this makes one attempt and does not join the queue, so it also returns None
-        for a free lock that others are waiting for. If the reply is lost, the request is retried
-        within `request_timeout`. Cancellation behaves as in `acquire`.
+        By default, this makes one attempt and does not join the queue. Queued waiters have
+        priority, so the result is also None if the lock is free but others are waiting for it. If
+        there is no response, the request is retried until `request_timeout` has elapsed.
+        Cancellation behaves as in `acquire`.
 
         Args:
             wait_timeout: Maximum wait in seconds, or None for no limit. Defaults to one attempt.
@@ -164,7 +170,7 @@ class Lock:
     async def inspect(self) -> LockInfo:
         """Return the lock's current holders and the number of waiters.
 
-        Makes one read-only request (on a quorum, one per node), so it is safe to cancel.
+        Makes one read-only request (with Redlock, one per node), so it is safe to cancel.
 
         Raises:
             ServerUnreachable: The server did not respond within `request_timeout`.
@@ -225,12 +231,14 @@ class Lock:
         return self._get_runtime().acquire(self._name, self._policy, self._options, wait_timeout)
 
     async def _acquire_deferred(self, wait_timeout: float | None) -> Lease:
-        return await self._acquire(wait_timeout)  # Bind to an event loop only when awaited.
+        # This wrapper delays binding the client to an event loop until the caller awaits the
+        # result.
+        return await self._acquire(wait_timeout)
 
     async def _break_lease(self, current_value: str) -> bool:
         parsed = tokens.parse_value(current_value)
-        # All cooldowns of a client have the same owner token. Match the whole value, so that a late
-        # request cannot end a newer cooldown.
+        # Every cooldown that a client stores has the same owner token. Identify a cooldown by its
+        # whole value instead, so that a delayed request cannot remove a newer cooldown.
         token = (
             parsed.owner_token
             if parsed and not tokens.is_cooldown(current_value)
@@ -243,8 +251,8 @@ class Lock:
             timeout=self._options.request_timeout,
         )
         released = await self._translate_errors(request)
-        # The lease existed a moment ago, so if the release was retried, assume that the attempt
-        # whose response was lost removed it.
+        # If the request was retried, the first attempt may have removed the lease even though its
+        # response was lost. The lease existed a moment ago, so count that as a success.
         return released.removed or released.was_retried
 
     async def _inspect(self) -> LockSnapshot:
@@ -268,7 +276,7 @@ class Lock:
 
 
 class AcquireContextManager(Coroutine[Any, Any, Lease]):
-    """A pending acquisition. Either await it or enter it with `async with`, but only once."""
+    """The result of `Lock.acquire`. Use it once, with either `await` or `async with`."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Lease]) -> None:
         self._coroutine = coroutine
@@ -306,16 +314,19 @@ def pop_task_entry(
     error: BaseException | None,
     lock_name: object,
 ) -> _T:
-    """Remove and return the current task's newest entry, whose block is exiting with `error`.
+    """Remove and return the entry for the `async with` block that is exiting with `error`.
 
-    pytest may tear down a fixture in a different task than the one that set it up. That works as
-    long as only one entry is open. `lock_name` is used only in the error message.
+    `entries` has one entry per open block, and the newest entry of the current task is chosen. If
+    there is only one entry, it is chosen whichever task created it. This supports pytest, which may
+    tear down a fixture in a different task than the one that set it up.
+
+    `lock_name` is used only in the error message.
     """
     if len(entries) == 1:
         return entries.pop()
-    # When the garbage collector closes an abandoned task's coroutine, the current task is whichever
-    # task the collector interrupted. The abandoned task's weak reference is already cleared, so
-    # look for None.
+    # If the garbage collector is closing an abandoned task's coroutine, the current task is an
+    # unrelated one that the collector interrupted. The weak reference to the abandoned task has
+    # already been cleared, so look for an entry whose task is None.
     task = get_current_task_or_none() if can_await(error) else None
     for index in range(len(entries) - 1, -1, -1):
         if get_task(entries[index]) is task:

@@ -12,7 +12,10 @@ from .validation import to_float, validate_wait_timeout
 
 
 class Unset(enum.Enum):
-    """The type of `UNSET`, which means "use the default" for options where None means no limit."""
+    """The type of `UNSET`, which marks an argument that the caller omitted.
+
+    None cannot be used for this, because `wait_timeout=None` means "no limit".
+    """
 
     UNSET = "the default"
 
@@ -24,8 +27,8 @@ UNSET: Final = Unset.UNSET
 class Backoff:
     """Exponential backoff with jitter, for polling and retries.
 
-    Delay number `k`, counted from 0, is `min(maximum, initial * factor**k)` seconds multiplied by
-    a random number in [1 - jitter, 1].
+    The delay before retry `k` (counting from 0) is `min(maximum, initial * factor**k)` seconds.
+    Each delay is then multiplied by a random number between `1 - jitter` and 1.
 
     Args:
         initial: The first delay in seconds, greater than 0.
@@ -64,7 +67,10 @@ class Backoff:
             raise ValueError(f"Backoff.jitter must be between 0 and 1; got {self.jitter!r}")
 
     def pause(self, k: int, chance: float) -> float:
-        """Return delay number `k` in seconds, given a random number `chance` in [0, 1)."""
+        """Return the delay in seconds before retry `k`, counting from 0.
+
+        `chance` is a random number in [0, 1) that determines the jitter.
+        """
         try:
             max_delay = min(self.maximum, self.initial * self.factor**k)
         except OverflowError:
@@ -104,7 +110,9 @@ class ResolvedOptions(NamedTuple):
     max_hold: float | None
     request_timeout: float
     hold_at_least: float | None = None
-    is_standby: bool = False  # Keep waiting through outages, and do not log long waits.
+    # True for the lock of a `LockClient.run` job. Its waiters keep waiting during server outages,
+    # and do not log a warning about a long wait.
+    is_standby: bool = False
 
 
 def resolve_wait_timeout(wait_timeout: float | Unset | None, default: float | None) -> float | None:

@@ -1,9 +1,11 @@
-"""LockPolicy, which defines how the types of lock differ on the client.
+"""LockPolicy, the base class for the client-side behavior of each type of lock.
 
-A lock type that exists only on the client, such as the reentrant lock, needs a subclass of
-`LockPolicy` and a method or option on `LockClient`. A type that the server must enforce, such as
-the semaphore, also needs an owner token suffix. `tokens.py` and the server-side scripts must parse
-that suffix, and the events and the CLI need a name for the type.
+To add a lock type that needs no server support, such as the reentrant lock, subclass `LockPolicy`
+and add a method or option to `LockClient`.
+
+A type that the server must enforce, such as the semaphore, also needs its own suffix for owner
+tokens. Update `tokens.py` and the server-side scripts to parse that suffix, and give the type a
+name in the events and the CLI.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ class LockPolicy:
     """The behavior of an exclusive, non-reentrant lock. Other lock types override it."""
 
     token_suffix = ""
-    """The owner token suffix that tells the server which type of shared access is requested."""
+    """Appended to the owner token to request a read lock, write lock or semaphore permit."""
 
     @property
     def is_shared(self) -> bool:
@@ -57,10 +59,10 @@ class LockPolicy:
         *,
         waits_indefinitely: bool,
     ) -> None:
-        """Check that a refused task is not about to wait indefinitely for its own lease.
+        """Raise an error if the current task would wait forever for a lock that it holds.
 
         Args:
-            acquisition: The acquisition that was refused.
+            acquisition: The acquisition that found the lock unavailable.
             current_value: The value stored for the current holder.
             controllers: This client's leases on the lock.
             waits_indefinitely: Whether the wait has no timeout.

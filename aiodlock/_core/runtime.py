@@ -49,7 +49,8 @@ class ClientRuntime:
             QueuedAcquireLoop if isinstance(backend, SupportsQueue) else RetryAcquireLoop
         )
         self._secret_numbers = tokens.generate_secret_numbers()
-        # Keyed by lock name. A lease is removed as soon as it needs no further cleanup.
+        # The controllers of this client's leases, keyed by lock name. A controller is removed as
+        # soon as its lease has ended and needs no further cleanup.
         self._controllers: dict[str, tuple[LeaseController, ...]] = {}
         self._acquire_loops: set[AcquireLoop] = set()  # One per acquisition in progress.
         self._acquire_loops_done: asyncio.Event | None = None
@@ -93,7 +94,7 @@ class ClientRuntime:
         return policy.create_acquisition(name, self._holder, next(self._secret_numbers))
 
     def check_self_deadlock(self, acquire_loop: AcquireLoop, current_value: str) -> None:
-        """Raise `RuntimeError` if the refused task would wait indefinitely for its own lease."""
+        """Raise `RuntimeError` if the current task would wait forever for a lock that it holds."""
         if controllers := self._controllers.get(acquire_loop.acquisition.name):
             acquire_loop.policy.check_self_deadlock(
                 acquire_loop.acquisition,
@@ -105,11 +106,12 @@ class ClientRuntime:
     async def _clean_up_failed_acquire(
         self, acquire_loop: AcquireLoop, options: ResolvedOptions, error: BaseException
     ) -> None:
-        """Release any queue entry or grant that a failed acquisition left on the server.
+        """Remove any queue entry or lease that a failed acquisition left on the server.
 
-        The release normally runs in the background, and `close` waits for it. A cancelled caller
-        waits for it too. A caller that would have deadlocked with itself also waits, because its
-        stale queue entry would otherwise block its next attempt.
+        The cleanup normally runs in the background, and `close` waits for it. This method waits for
+        the cleanup itself in two cases. The first is when the caller was cancelled. The second is
+        when the caller tried to acquire a lock that it already holds, because the leftover queue
+        entry would block its next attempt.
         """
         acquisition = acquire_loop.acquisition
         if not acquisition.needs_release or get_running_loop_or_none() is not self.loop:
@@ -125,7 +127,9 @@ class ClientRuntime:
             raise cancelled
 
     async def _abort_acquisition(self, acquisition: Acquisition, options: ResolvedOptions) -> None:
-        self.backend.remove_waiter(acquisition.token)  # The release also undoes any hand-off.
+        # Notifications are no longer needed. If the server has just reserved the lock for this
+        # waiter, the release below cancels that reservation too.
+        self.backend.remove_waiter(acquisition.token)
         try:
             await self.backend.release(acquisition, timeout=options.request_timeout)
         except TransientError:
@@ -133,7 +137,7 @@ class ClientRuntime:
             raise
 
     def stop_extending(self, controller: LeaseController) -> asyncio.Task[None] | None:
-        """Stop extending a lease. Return the watchdog task if this cancelled it."""
+        """Stop extending a lease. If that cancels the watchdog task, return the task."""
         return self._watchdog.stop(controller)
 
     def unregister(self, controller: LeaseController) -> None:
@@ -147,8 +151,9 @@ class ClientRuntime:
     async def close(self, caller: asyncio.Task[object] | None) -> None:
         """Stop the waiters, release the leases, and close the backend.
 
-        The waiters must leave first, or a release could hand a lock to one of them. Each step takes
-        at most one request timeout, plus up to 5 s for `async with` blocks to exit.
+        The waiters must leave their queues first. Otherwise, releasing a lease could pass the lock
+        to one of them. Each of the three steps takes at most one request timeout. In addition, this
+        method waits up to 5 s for `async with` blocks to exit.
         """
         self.is_closing = True
         await self._close_acquire_loops()
@@ -162,7 +167,8 @@ class ClientRuntime:
             if controller.scopes:
                 controller.mark_lost(LostReason.CLOSED, cancel_scopes=controller.task is not caller)
             else:
-                # Mark the lease now, so that no block can enter it before the release task starts.
+                # Mark the lease as released now, so that no `async with` block can start using it
+                # before the release task runs.
                 controller.mark_released()
                 self.background.start(controller.release(), "releasing", controller.name)
         await self._wait_for_scopes(entered)
@@ -170,7 +176,9 @@ class ClientRuntime:
         for controller in controllers:
             if controller.is_finished:
                 continue
-            if controller.scopes:  # For the other leases, the failed release was logged.
+            # Warn only about leases that are still in an `async with` block. Any other lease is
+            # here because its release failed, and that failure was already logged.
+            if controller.scopes:
                 _log.warning(
                     "The client was closed, but lock %r stays held until its TTL expires",
                     controller.name,
@@ -198,7 +206,7 @@ class ClientRuntime:
                 task.cancel()
 
     def detach(self) -> None:
-        """End all leases locally, after a fork or after the event loop has closed."""
+        """End all leases without contacting the server, after a fork or once the loop is closed."""
         for controller in self._list_controllers():
             controller.detach()
 

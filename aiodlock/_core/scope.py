@@ -1,17 +1,17 @@
-"""LeaseScope, which cancels an `async with` block on lease loss and handles its exit.
+"""LeaseScope, which cancels an `async with` block if its lease is lost, and handles its exit.
 
 A block can finish normally, raise an exception, or be cancelled. In addition, a lease may have been
-lost, and the release may fail or be cancelled. Only one exception can propagate, chosen in this
-order:
+lost, and the release may fail or be cancelled. Only one exception can propagate, so the first of
+these rules that applies decides the outcome:
 
-1. The block's own exception, with any other problems attached as notes.
-2. A cancellation that was requested from outside.
-3. `LeaseLostError`, which also replaces the cancellation that the scope itself requested.
-4. No exception. A failed release is only logged, because the lock expires with its TTL.
+1. If the block raised an exception, it propagates. Other problems are attached to it as notes.
+2. If other code cancelled the task, the cancellation propagates.
+3. If a lease was lost, `LeaseLostError` is raised. It replaces the scope's own cancellation.
+4. Otherwise, nothing is raised. A failed release is only logged, because the lock will expire.
 
-Like `asyncio.timeout`, a scope cancels its task and later undoes that with `Task.uncancel`. The
-task is cancelled only once, however many of its leases are lost, and the outermost affected scope
-undoes the cancellation.
+Like `asyncio.timeout`, a scope cancels its task and later undoes the cancellation with
+`Task.uncancel`. If several nested blocks lose their leases, the task is cancelled only once, and
+the outermost of those blocks undoes the cancellation.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ _log = logging.getLogger("aiodlock")
 
 
 class _SharedCancellation:
-    """A single cancellation of a task, shared by all of its scopes whose leases were lost."""
+    """Counts the nested `async with` blocks that share one cancellation of their task.
+
+    A task is cancelled only once, even if several of its blocks lose their leases.
+    """
 
     def __init__(self) -> None:
         self.scope_count = 0
@@ -53,13 +56,15 @@ class LeaseScope:
     def __init__(self) -> None:
         task = asyncio.current_task()
         assert task is not None
-        # The reference is weak so that a long-lived lock does not keep an abandoned task alive.
-        # `pop_task_entry` needs it to be cleared before the garbage collector closes the task's
-        # coroutine. Since Python 3.15 that is only true of references that have a callback.
+        # Use a weak reference, so that a long-lived lock does not keep an abandoned task alive.
+        # `pop_task_entry` relies on this reference being cleared before the garbage collector
+        # closes the task's coroutine. Python 3.15 and later do that only for weak references that
+        # have a callback, so pass a callback that does nothing.
         self._task = weakref.ref(task, lambda _: None)
-        # As in asyncio.timeout, remember the count so that cancellations from outside can be
-        # recognized on exit. A pending cancellation for another lost lease is left out, because it
-        # is accounted for separately.
+        # Record how many cancellation requests the task has now, as `asyncio.timeout` does. A
+        # higher count on exit means that other code cancelled the task. If the task was already
+        # cancelled because another lease was lost, do not count that request: `_cancellations`
+        # tracks it.
         self._initial_cancel_count = task.cancelling() - (task in _cancellations)
 
     @property
@@ -68,10 +73,10 @@ class LeaseScope:
         return self._task()
 
     def cancel(self) -> None:
-        """Cancel the block's task, unless it was already cancelled for a lost lease.
+        """Cancel the task that runs the block, unless it was already cancelled for a lost lease.
 
-        Does nothing if the task has finished. Also does nothing if it is the current task, which
-        has then detected the loss itself.
+        Does nothing if the task has finished. Also does nothing if called from that task itself,
+        because the task has then already detected the loss.
         """
         task = self.task
         if (
@@ -135,7 +140,9 @@ class LeaseScope:
         _report_failures(None if is_loss_cancellation else error, controllers, failures)
 
     async def uncancel(self, error: BaseException | None) -> bool:
-        """Undo this scope's cancellation, unless an outer scope still shares it.
+        """Undo the cancellation that this scope requested when its lease was lost.
+
+        If an outer block has also lost its lease, the task stays cancelled until that block exits.
 
         Returns:
             Whether `error` is a cancellation that was caused only by the loss of a lease.
@@ -151,8 +158,9 @@ class LeaseScope:
         del _cancellations[task]
         cancelled_externally = self._is_cancelled_externally(task.uncancel())
         if not is_cancelled_error and task is get_current_task_or_none():
-            # Python 3.11 and 3.12 still deliver a pending cancellation after uncancel(). Yield once
-            # to absorb it here, so that it does not hit the code after the block.
+            # Python 3.11 and 3.12 still deliver a pending cancellation after uncancel(). Yield to
+            # the event loop once and catch the cancellation here, so that it does not interrupt the
+            # code after the block.
             try:
                 await asyncio.sleep(0)
             except asyncio.CancelledError as cancelled:
@@ -161,11 +169,13 @@ class LeaseScope:
         return is_cancelled_error and not cancelled_externally
 
     def redeliver_cancel(self, cancelled: asyncio.CancelledError) -> None:
-        """Defer a cancellation to the next await, so that the block's own exception can propagate.
+        """Postpone a cancellation until the next await, so the block's exception can propagate.
 
-        The task's cancellation count does not change. The cancellation is requested in the next
-        iteration of the event loop, because its source (such as `asyncio.timeout`) may withdraw it
-        before then. A cancelled AnyIO scope needs no help, because it keeps cancelling the task.
+        The task is cancelled again in the next iteration of the event loop, without changing its
+        cancellation count. The delay gives the code that requested the cancellation, such as
+        `asyncio.timeout`, a chance to withdraw it.
+
+        Does nothing inside a cancelled AnyIO scope, because AnyIO keeps cancelling the task anyway.
         """
         task = asyncio.current_task()
         assert task is not None
@@ -187,7 +197,8 @@ class LeaseScope:
 def start_releases(controllers: Sequence[LeaseController]) -> list[asyncio.Task[Exception | None]]:
     """Release each lease in its own task, which continues if the caller is cancelled."""
     for controller in controllers:
-        # Mark the lease now, so that it does not appear held while its task is waiting to start.
+        # Mark the lease as released now, so that it does not appear to be held until the release
+        # task starts.
         controller.mark_released()
     return [
         controller.background.start(controller.release_on_exit(), "releasing", controller.name)
@@ -196,7 +207,7 @@ def start_releases(controllers: Sequence[LeaseController]) -> list[asyncio.Task[
 
 
 async def _release_all(controllers: Sequence[LeaseController]) -> list[Exception | None]:
-    """Release the leases concurrently. Return the error, or None, for each."""
+    """Release the leases concurrently. For each lease, return its error or None."""
     releases = start_releases(controllers)
     try:
         await asyncio.wait(releases)

@@ -1,4 +1,4 @@
-"""The state and deadline of a lease. Only `LeaseController` changes them; there is no I/O."""
+"""The state and deadline of a lease. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -9,14 +9,18 @@ from . import clock
 from .errors import LostReason
 from .events import AcquisitionTracker
 
-# If an expiry is detected more than this long after the deadline, the event loop was blocked.
+# If a lease's expiry is noticed more than this long after its deadline, assume that the event loop
+# was blocked.
 _STALL_THRESHOLD_S: Final = 0.1
 
 LeaseState = Literal["held", "at_risk", "lost", "released"]
 
 
 class ExtendRequest(NamedTuple):
-    """The TTL to request in an extension. `is_last` is true if `max_hold` shortened it."""
+    """The TTL to request in an extension.
+
+    `is_last` is true if the TTL was shortened to fit `max_hold`, so no more extensions can follow.
+    """
 
     ttl_ms: int
     is_last: bool
@@ -26,16 +30,19 @@ class LeaseStateMachine:
     """Tracks the state and deadline of a lease, and determines why it was lost."""
 
     tracker: AcquisitionTracker | None = None
-    """Receives state changes, if events are enabled. The controller reports the release."""
+    """Emits an event for each state change, or None if events are disabled.
+
+    The `released` event is an exception: `LeaseController` triggers it after the release request.
+    """
     state: LeaseState = "held"
     reason: LostReason | None = None
     is_active = True
     """True until the lease is marked as lost or released."""
     max_hold_reached = False
-    """Whether the last extension that `max_hold` allows has been granted."""
+    """Whether the lease has been extended as far as `max_hold` allows."""
     is_rejected = False
     """Whether the server reported that the lock is no longer owned by this lease."""
-    _extension_pending = False  # An extension was sent and none has succeeded since.
+    _extension_pending = False  # True from when an extension is sent until an extension succeeds.
 
     def __init__(self, deadline: float, auto_extend: bool, max_hold: float | None) -> None:
         self._max_hold_deadline = math.inf if max_hold is None else clock.now() + max_hold
@@ -50,7 +57,7 @@ class LeaseStateMachine:
         return self.deadline - clock.now()
 
     def begin_extension(self, ttl: float) -> ExtendRequest:
-        """Start an extension, shortening it so that the lock expires by the `max_hold` limit."""
+        """Record the start of an extension, and return `ttl` capped at the `max_hold` limit."""
         self._extension_pending = True
         max_ttl = self._max_hold_deadline - clock.now()
         if ttl <= max_ttl:
@@ -94,16 +101,16 @@ class LeaseStateMachine:
         return True
 
     def on_release_rejected(self, current_value: str | None) -> None:
-        """Change the state from released to lost, because the lease was gone before its release.
+        """Change the state from "released" to "lost", because the release found no lease.
 
-        After the deadline, the rejection proves nothing: the key may have expired between the end
-        of the block and the arrival of the request.
+        Does nothing if the deadline has passed. In that case, the lease may have been valid for the
+        whole `async with` block, and expired only while the release request was on its way.
         """
         if self.state == "released" and self.remaining > 0:
             self.state, self.reason = "lost", self.classify_loss(current_value)
 
     def on_extend_rejected(self, current_value: str | None) -> LostReason:
-        """Record that the lock now stores `current_value`, and return the reason for the loss."""
+        """Record that the server no longer has this lease, and return why it was lost."""
         self.is_rejected = True
         return self.classify_loss(current_value)
 
@@ -114,7 +121,7 @@ class LeaseStateMachine:
         return LostReason.DELETED if self.remaining > 0 else LostReason.EXPIRED
 
     def classify_expiry(self) -> LostReason:
-        """Return why the deadline passed, judging by what was in progress at the time."""
+        """Return the most likely reason why the lease was not extended before its deadline."""
         if self.max_hold_reached or self._max_hold_deadline <= self._confirmed_deadline:
             return LostReason.MAX_HOLD
         if not self._auto_extend and not self._extension_pending:

@@ -17,16 +17,17 @@ _log = logging.getLogger("aiodlock")
 
 # How long a cancelled caller waits for its cleanup to finish.
 _CLEANUP_TIMEOUT_S: Final = 1.0
-# A limit is needed because, during a long outage, every failed acquisition starts a task that
-# retries its release.
+# During a long outage, every failed acquisition starts a task that keeps retrying its cleanup. This
+# limit keeps those tasks from piling up.
 _MAX_LONG_RUNNING_TASKS: Final = 1000
 
 
 class BackgroundTasks:
-    """Tasks that continue after their callers have returned. `drain` waits for them.
+    """Tasks that keep running after their callers have returned. `drain` waits for them.
 
-    There is at most one short task per abandoned acquisition or late request, and each ends within
-    one request timeout. Long-running tasks are limited to `_MAX_LONG_RUNNING_TASKS`.
+    There are two kinds of task. A short task cleans up after one abandoned acquisition or finishes
+    one slow request, and ends within one request timeout. A long-running task retries a request
+    repeatedly. At most `_MAX_LONG_RUNNING_TASKS` long-running tasks exist at a time.
     """
 
     def __init__(self) -> None:
@@ -52,17 +53,18 @@ class BackgroundTasks:
         )
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        # If the task is cancelled before its first step, closing the coroutine prevents a "never
-        # awaited" warning.
+        # If the task is cancelled before it starts, the coroutine never runs. Close the coroutine
+        # to prevent a "never awaited" warning.
         task.add_done_callback(lambda _: coroutine.close())
         return task
 
     def start_long_running(
         self, coroutine: Coroutine[Any, Any, object], action: str, name: str
     ) -> None:
-        """Start a retry loop, which must check `is_draining` between attempts.
+        """Start a task that retries a request. It must check `is_draining` between attempts.
 
-        The coroutine is discarded if draining has started or `_MAX_LONG_RUNNING_TASKS` are running.
+        The coroutine is discarded without running if `drain` was already called, or if there are
+        already `_MAX_LONG_RUNNING_TASKS` such tasks.
         """
         if self.is_draining or len(self._long_running) >= _MAX_LONG_RUNNING_TASKS:
             coroutine.close()
@@ -74,7 +76,7 @@ class BackgroundTasks:
     async def run_shielded(
         self, coroutine: Coroutine[Any, Any, object], action: str, name: str | None = None
     ) -> asyncio.CancelledError | None:
-        """Start `coroutine` and wait up to 1 s for it with `wait_shielded`."""
+        """Run `coroutine` in a task and wait up to 1 s for it, even if the caller is cancelled."""
         return await wait_shielded(self.start(coroutine, action, name), timeout=_CLEANUP_TIMEOUT_S)
 
     async def sleep(self, seconds: float) -> None:
@@ -100,8 +102,9 @@ async def wait_shielded(
 ) -> asyncio.CancelledError | None:
     """Wait up to `timeout` seconds for `task`, even if the caller is cancelled repeatedly.
 
-    The AnyIO shield stops a cancelled AnyIO scope from interrupting every await. Native asyncio
-    cancellations pass through the shield, so they are caught and returned.
+    A cancelled AnyIO scope would interrupt every await, so the wait runs in a shielded AnyIO scope.
+    That shield does not block `asyncio.Task.cancel`, so those cancellations are caught and
+    returned.
 
     Returns:
         The last cancellation received while waiting, if any. The caller must raise it.
@@ -144,11 +147,11 @@ async def cancel_and_wait(*tasks: asyncio.Task[Any] | None) -> None:
 
 
 def can_await(error: BaseException | None) -> bool:
-    """Return whether a block that is exiting with `error` is allowed to await.
+    """Return whether an `async with` block that is exiting with `error` is allowed to await.
 
-    A coroutine that is being destroyed must not await, but an async generator that is being closed
-    in a running loop may. Both receive `GeneratorExit`. The innermost frame of the traceback tells
-    them apart, because the exception may have passed through other frames since.
+    `GeneratorExit` is raised in two situations. A coroutine that is being destroyed must not await.
+    An async generator that is being closed in a running event loop may await. To tell them apart,
+    this function checks the innermost frame of the traceback, where the exception was first raised.
     """
     if not isinstance(error, GeneratorExit):
         return True

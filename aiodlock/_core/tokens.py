@@ -9,8 +9,8 @@
     suffix       = "r" (read lock) | "w" (write lock) | "s" permits (semaphore)
     ticket       = URL-safe Base64, without padding, of: value " " lock_name
 
-The number is normally a random 64-bit secret that identifies one acquisition. These forms have a
-special meaning:
+The number is normally a random 64-bit secret that identifies one acquisition. The following special
+cases use the same format:
 
     Cooldown           The number is 0.
     Partition member   The number is the secret plus 5 * 10**19, and the suffix is "r".
@@ -19,7 +19,8 @@ special meaning:
                        then 10 random ones.
 
 Other Python modules must build and parse these strings through this module. The Lua scripts and SQL
-functions also depend on the format, and so do other versions of aiodlock during a rolling upgrade.
+functions also depend on the format, and other versions of aiodlock must be able to read it during a
+rolling upgrade.
 """
 
 from __future__ import annotations
@@ -44,7 +45,8 @@ Access = Literal["reading", "writing", "permit"]
 READ_SUFFIX: Final = "r"
 WRITE_SUFFIX: Final = "w"
 _ACCESS_BY_SUFFIX: Final[dict[str, Access]] = {"r": "reading", "w": "writing", "s": "permit"}
-# Larger than any 64-bit secret, and small enough that the sum still has 20 digits.
+# Added to the random number in an owner token to mark a partition member. The offset is larger than
+# any 64-bit number, but small enough that the sum still fits in 20 digits.
 _MEMBER_NUMBER_OFFSET: Final = 5 * 10**19
 
 
@@ -56,14 +58,14 @@ def generate_client_id() -> str:
 def generate_secret_numbers() -> Iterator[int]:
     """Yield nonzero random 64-bit numbers, which make owner tokens unguessable.
 
-    They are read in batches of 100 to spread the cost of the system call.
+    The numbers are generated 100 at a time to reduce the number of system calls.
     """
     while True:
         yield from filter(None, struct.unpack("100Q", secrets.token_bytes(800)))
 
 
 class LockValue(NamedTuple):
-    """The parts of a stored value."""
+    """The parts of the value that the server stores for a lease."""
 
     owner_token: str
     fencing_token: int
@@ -95,7 +97,7 @@ def shorten_holder(holder: str, id_length: int) -> str:
 
 
 def format_owner_token(holder: str, number: int, suffix: str = "") -> str:
-    """Return the token of one acquisition, given a number from `generate_secret_numbers`."""
+    """Return the owner token for an acquisition. `number` is its random secret."""
     return f"{holder}:{number}{suffix}"
 
 
@@ -105,12 +107,12 @@ def format_semaphore_suffix(permits: int) -> str:
 
 
 def mark_as_partition_member(number: int) -> int:
-    """Return the owner token number that marks a reader as a partition member."""
+    """Add an offset to an owner token's `number`, marking its owner as a partition member."""
     return _MEMBER_NUMBER_OFFSET + number
 
 
 def is_member_token(owner_token: str) -> bool:
-    """Return whether an owner token has the number of a partition member."""
+    """Return whether an owner token belongs to a member of a `LockClient.partition` group."""
     number = owner_token.rpartition(":")[2].removesuffix(READ_SUFFIX)
     return number.isdecimal() and int(number) > _MEMBER_NUMBER_OFFSET
 
@@ -123,7 +125,8 @@ def parse_holder(owner_token: str) -> str:
 def make_cooldown_token(owner_token: str) -> str:
     """Return the token that replaces `owner_token` while a released lock is in cooldown.
 
-    It matches no acquisition, so a delayed request from the former holder cannot affect it.
+    No acquisition has this token, so a delayed request from the former holder cannot affect the
+    cooldown.
     """
     return f"{parse_holder(owner_token)}:0"
 
@@ -153,7 +156,7 @@ def format_value(owner_token: str, fencing_token: int) -> str:
 
 
 def parse_owner_token(value: str) -> str:
-    """Return the owner token of a value without validating it, unlike `parse_value`."""
+    """Return the owner token part of a stored value. Does not check the value's format."""
     return value.partition("/")[0]
 
 
@@ -193,23 +196,23 @@ def make_default_label(hostname: str, pid: int) -> str:
 
 
 class Ticket(NamedTuple):
-    """The name and stored value of a lock that was handed over and awaits adoption.
+    """The name and stored value of a lock that was handed over but not yet adopted.
 
-    The value has a new owner token, because other clients may have seen the old one. A leading zero
-    in the fencing token distinguishes a ticket from a lease.
+    The value contains a new owner token, because other clients may have seen the old token. Its
+    fencing token is written with a leading zero, which distinguishes a ticket from a lease.
     """
 
     name: str
     value: str
 
     def __str__(self) -> str:
-        """Return the text that the user passes on, which is safe in JSON and URLs."""
+        """Return the ticket as a string that is safe to use in JSON and URLs."""
         packed = base64.urlsafe_b64encode(f"{self.value} {self.name}".encode())
         return packed.decode().rstrip("=")
 
     @classmethod
     def parse(cls, text: object) -> Ticket:
-        """Parse the text of a ticket. Errors never quote it, because it is a secret."""
+        """Parse a ticket string. The string is secret, so error messages never include it."""
         requirement = "ticket must be a str returned by Lease.hand_over()"
         if not isinstance(text, str):
             raise TypeError(f"{requirement}; got {type(text).__qualname__}")
@@ -234,7 +237,11 @@ class Ticket(NamedTuple):
         return parse_fencing_token(self.value)
 
     def make_adopter_token(self, holder: str, number: int) -> str:
-        """Return an owner token that `is_adopted_by` recognizes."""
+        """Return an owner token for the client that adopts this ticket.
+
+        The token includes digits of the ticket's fencing token, so that `is_adopted_by` can tell
+        later that the ticket was used.
+        """
         return f"{holder}:{self._adoption_marker}{number % 10**10:010}"
 
     def is_adopted_by(self, current_value: str) -> bool:
@@ -248,8 +255,9 @@ class Ticket(NamedTuple):
 
 
 def is_ticket(value: str) -> bool:
-    """Return whether a stored value belongs to a lease that awaits adoption."""
+    """Return whether a stored value is a ticket from `hand_over` that is not yet adopted."""
     owner_token, _, fencing_token = value.rpartition("/")
-    # Anyone can guess the owner token of a cooldown, so it must never count as a ticket.
+    # The owner token of a cooldown ends in ":0" and contains no secret. Reject it, or anyone could
+    # forge a ticket for a lock that is in cooldown.
     is_secret = parse_value(value) is not None and not owner_token.endswith(":0")
     return is_secret and fencing_token.startswith("0") and fencing_token != "0"

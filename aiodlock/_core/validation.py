@@ -105,7 +105,7 @@ def validate_ttl(parameter: str, value: object) -> float:
 
 
 def validate_wait_timeout(wait_timeout: object) -> float | None:
-    """Return `wait_timeout` in seconds, or None to wait indefinitely."""
+    """Validate `wait_timeout` and return it as a float. None (no limit) is returned as is."""
     if wait_timeout is None:
         return None
     return validate_seconds("wait_timeout (None for no limit)", wait_timeout, minimum=0)

@@ -1,15 +1,16 @@
-"""The watchdog: one task per client that extends its leases in the background.
+"""The watchdog, a background task that extends all the leases of one client.
 
-A lease is due when a third of its remaining time has passed. The task (`Watchdog._run`) starts when
-the first lease is due, so a short lock never starts it, and is cancelled when no lease is left.
+A lease is extended when a third of its remaining time has passed. The watchdog task
+(`Watchdog._run`) starts only when the first extension is due, so it never starts if locks are held
+only briefly. The task is cancelled when there are no more leases to extend.
 
-The task never waits for the server. Each batch of extensions runs in a child task, and a lease that
-may expire has a deadline timer, so an unresponsive server delays neither other extensions nor the
-report of a lost lease.
+The watchdog task never waits for the server. It sends each batch of extensions from a child task,
+and separate timers detect leases that reach their deadlines. An unresponsive server therefore does
+not delay other extensions, or the report that a lease was lost.
 
-`asyncio.run()` cancels tasks only once. If a lease is never released, its client is never closed,
-and an extension falls due while other tasks clean up, the task starts after that cancellation.
-asyncio then reports that it was destroyed while pending. Closing the client prevents this.
+Always close the client before the program exits. `asyncio.run()` cancels the remaining tasks only
+once. If a lease is still held and needs extending while those tasks are cleaning up, the watchdog
+task starts too late to be cancelled. asyncio then logs "Task was destroyed but it is pending".
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from .tasks import cancel_and_wait
 
 _RETRY_FIRST_S: Final = 0.02
 _RETRY_MAX_S: Final = 1.0
-# Most leases are released within this time, which saves the cost of scheduling them.
+# Wait this long before scheduling a lease's next extension. Most leases are released sooner, so
+# they never need to be scheduled.
 _SCHEDULING_DELAY_S: Final = 0.1
 _FAILURES: Final = (LockError, TransientError)
 
@@ -38,23 +40,25 @@ _Batch = dict[LeaseController, ExtendRequest]
 
 
 class Watchdog:
-    """Extends the leases of one client and reports those that expire.
+    """Extends the leases of one client, and marks them as lost if they expire.
 
     A lease that needs extending is in exactly one of `_unscheduled`, `_scheduled` and `_in_flight`.
-    No collection has more than one entry per lease.
+    Each collection in this class has at most one entry per lease.
 
-    Tasks and timers serve all callers, so they run in an empty context: they neither see nor keep
-    alive the context variables of the caller that happened to start them.
+    The watchdog's tasks and timers are shared by all callers, so they run in an empty
+    `contextvars.Context`. Otherwise, they would see the context variables of whichever caller
+    started them, and would keep those values in memory.
     """
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._loop = asyncio.get_running_loop()
-        self._unscheduled: dict[LeaseController, None] = {}  # An ordered set.
-        # Keyed by the time step when the leases are due.
+        self._unscheduled: dict[LeaseController, None] = {}  # Used as an ordered set.
+        # The leases to extend, keyed by when they are due, in units of `clock.TIMER_STEP_S`.
         self._scheduled: dict[int, dict[LeaseController, None]] = {}
         self._in_flight: set[LeaseController] = set()
-        self._failures: dict[LeaseController, int] = {}  # Consecutive failed extensions.
+        # The number of consecutive failed extensions of each lease.
+        self._failures: dict[LeaseController, int] = {}
         self._deadline_timers: dict[LeaseController, asyncio.TimerHandle] = {}
         self._scheduling_timer: asyncio.TimerHandle | None = None
         self._wakeup_timer: asyncio.TimerHandle | None = None
@@ -64,7 +68,7 @@ class Watchdog:
         self._all_tasks: set[asyncio.Task[None]] = set()
 
     def watch(self, controller: LeaseController) -> None:
-        """Schedule the next extension of a lease or, if there is none, watch its deadline."""
+        """Schedule the lease's next extension, or an expiry check if it will not be extended."""
         if not (controller.options.auto_extend and controller.needs_extension()):
             self._watch_deadline(controller)
             self._cancel_if_idle()
@@ -78,7 +82,7 @@ class Watchdog:
             self._schedule_extension(controller)
 
     def stop(self, controller: LeaseController) -> asyncio.Task[None] | None:
-        """Stop watching a lease. If it was the last one, cancel the task and return it."""
+        """Stop watching a lease. If none is left to extend, cancel and return the watchdog task."""
         self._unscheduled.pop(controller, None)
         if controller.due_step is not None:
             self._unschedule(controller)
@@ -88,16 +92,16 @@ class Watchdog:
         return None if self._task is None else self._cancel_if_idle()
 
     async def aclose(self) -> None:
-        """Cancel the remaining timers and tasks, after every lease has been stopped."""
+        """Cancel the remaining timers and tasks. Call `stop` for every lease first."""
         for timer in (self._scheduling_timer, self._wakeup_timer):
             if timer is not None:
                 timer.cancel()
         await cancel_and_wait(*self._all_tasks)
 
-    # The task
+    # The watchdog task
 
     async def _run(self) -> None:
-        """Extend leases as they become due, until cancelled."""
+        """Extend each lease when its extension is due. Runs until cancelled."""
         children: set[asyncio.Task[None]] = set()
         try:
             while True:
@@ -114,7 +118,7 @@ class Watchdog:
         await self._wakeup.wait()
 
     def _take_due_batches(self) -> list[_Batch]:
-        """Remove the due leases from the schedule and group those that can share a request."""
+        """Unschedule the leases that need extending now, and group them into batches."""
         batches: list[_Batch] = []
         latest: dict[tuple[int, int], _Batch] = {}
         for controller in self._check_due_leases():
@@ -125,10 +129,12 @@ class Watchdog:
             self._in_flight.add(controller)
             request = controller.begin_extension(controller.options.ttl)
             if controller in self._failures:
-                # Retry it alone, in case it is the reason why its batch failed.
+                # This lease's last extension failed. Retry it in a separate request, in case this
+                # lease caused its whole batch to fail.
                 batches.append({controller: request})
                 continue
-            # The most urgent lease sets the timeout of a batch, so only group leases whose
+            # The timeout of a batch depends on the lease that expires first. To avoid giving the
+            # other leases a much shorter timeout than they need, group leases only if their
             # remaining times are within a factor of two.
             key = request.ttl_ms, math.frexp(controller.remaining)[1]
             if key not in latest or len(latest[key]) >= self._backend.max_extend_batch:
@@ -149,22 +155,26 @@ class Watchdog:
                 self.watch(controller)
 
         remaining = min(controller.remaining for controller in batch)
-        # A backend can exceed its timeout, for example while it waits for the Sentinels.
+        # Use a timer to detect expired leases, because the request can take longer than its
+        # timeout. That happens, for example, while the backend waits for Redis Sentinel.
         deadline_timer = self._loop.call_later(remaining, watch_deadlines, context=Context())
-        # Wait for only half of the remaining time, to leave room for a retry.
+        # Limit the request to half of the remaining time, to leave time for a retry.
         child = self._create_task(self._extend(batch, remaining / 2), "aiodlock watchdog batch")
-        # A `finally` block would not run if the child is cancelled before its first step.
+        # Use a callback instead of a `finally` block in the child task. The block would not run if
+        # the task were cancelled before it started.
         child.add_done_callback(reschedule_unanswered)
         return child
 
     async def _extend(self, batch: _Batch, timeout: float) -> None:
-        """Extend a batch with one request, and remove each lease from it once it is handled."""
+        """Extend the leases in `batch` with one request, removing each as its result is handled."""
         controllers = list(batch)
         try:
             replies = await self._backend.extend(
                 controllers, ttl_ms=batch[controllers[0]].ttl_ms, timeout=timeout
             )
-        except Exception as error:  # A bug, but the leases are at risk as after any other failure.
+        # Backends return their errors, so an exception here is a bug. Report it, then treat it as a
+        # failed extension so that the leases are retried.
+        except Exception as error:
             message = "Unexpected error while extending leases"
             self._loop.call_exception_handler({"message": message, "exception": error})
             replies = [TransientError(message)] * len(controllers)
@@ -180,10 +190,13 @@ class Watchdog:
             else:
                 self.watch(controller)
 
-    # Starting and stopping the task
+    # Starting and stopping the watchdog task
 
     def _set_wakeup_timer(self, step: int | None = None) -> None:
-        """Wake up no later than `step`, which defaults to the earliest scheduled step."""
+        """Set the timer to fire no later than `step`, a time in units of `clock.TIMER_STEP_S`.
+
+        By default, use the time of the earliest scheduled extension.
+        """
         earliest = min(self._scheduled, default=math.inf) if step is None else step
         if earliest < self._wakeup_step:
             if self._wakeup_timer is not None:
@@ -194,16 +207,17 @@ class Watchdog:
             )
 
     def _wake(self) -> None:
-        """Wake the task if a lease is due, or start it if it is not running."""
+        """If an extension is due, wake the watchdog task, starting it if necessary."""
         self._wakeup_step = math.inf
-        # Checking here reports a lease that expired while the event loop was blocked one iteration
-        # earlier than the task could.
+        # Leases may have expired while the event loop was blocked. Check for that here, because the
+        # watchdog task would not run until the next iteration of the event loop.
         if not self._check_due_leases():
             self._set_wakeup_timer()
         elif self._task is None or self._task.done() or self._task.cancelling():
             self._task = self._create_task(self._run(), "aiodlock watchdog")
-            # If it is cancelled from outside, the timer replaces it when the next lease is due.
-            # Replacing it at once would defeat shutdown code that cancels tasks until none is left.
+            # If other code cancels the watchdog task, restart it only when the next extension is
+            # due. Some shutdown code keeps cancelling tasks until none is left, and would never
+            # finish if the task restarted immediately.
             self._task.add_done_callback(lambda _: self._set_wakeup_timer())
         else:
             self._wakeup.set()
@@ -214,7 +228,9 @@ class Watchdog:
         task, self._task = self._task, None
         if task is None or self._loop.is_closed():
             return None
-        if not task.cancelling():  # A second cancellation would interrupt its wait for children.
+        # Do not cancel the task twice. A second cancellation would interrupt it while it waits for
+        # its child tasks to exit.
+        if not task.cancelling():
             task.cancel()
         return task
 
@@ -232,12 +248,16 @@ class Watchdog:
             self._schedule_extension(controller, age=_SCHEDULING_DELAY_S)
 
     def _schedule_extension(self, controller: LeaseController, age: float = 0.0) -> None:
-        """Schedule a lease for a third of the time that it had left `age` seconds ago."""
+        """Schedule the lease's next extension for when a third of its remaining time has passed.
+
+        `age` is how many seconds this call was postponed. The delay is computed as of that earlier
+        time.
+        """
         delay = clock.compute_extension_delay(controller.remaining + age, random.random()) - age
         self._schedule(controller, clock.compute_due_step(self._loop.time(), delay))
 
     def _schedule_retry(self, controller: LeaseController) -> None:
-        """Back off exponentially, but leave time for more attempts before the deadline."""
+        """Schedule a retry with exponential backoff, capped at a quarter of the time left."""
         failures = self._failures[controller] = self._failures.get(controller, 0) + 1
         backoff = clock.compute_backoff(failures, initial_s=_RETRY_FIRST_S, max_s=_RETRY_MAX_S)
         step = clock.compute_due_step(self._loop.time(), min(backoff, controller.remaining / 4))
@@ -259,26 +279,30 @@ class Watchdog:
                 del self._scheduled[step]
 
     def _current_step(self) -> int:
-        return round(self._loop.time() / clock.TIMER_STEP_S)  # A timer may fire slightly early.
+        # Round to the nearest step instead of down, because a timer may fire slightly early.
+        return round(self._loop.time() / clock.TIMER_STEP_S)
 
     # Deadlines
 
     def _check_due_leases(self) -> list[LeaseController]:
-        """Report the due leases that have expired, and return the others."""
+        """Return the leases that need extending now. Mark any that have expired as lost instead."""
         now = self._current_step()
         steps = sorted(step for step in self._scheduled if step <= now)
-        # Iterate over a copy, because reporting a loss removes leases from the schedule.
+        # Iterate over a copy, because marking a lease as lost removes it from the schedule.
         due = [controller for step in steps for controller in self._scheduled[step]]
         for controller in due:
             try:
                 controller.expire_if_overdue()
-            except Exception as error:  # One failure must not affect the other leases.
+            except Exception as error:  # An error for one lease must not affect the others.
                 message = f"Failed to report the loss of the lease on {controller.name!r}"
                 self._loop.call_exception_handler({"message": message, "exception": error})
         return [controller for controller in due if controller.due_step is not None]
 
     def _watch_deadline(self, controller: LeaseController) -> None:
-        """Report the lease as lost at its deadline, which may move in the meantime."""
+        """Mark the lease as lost if its deadline has passed, or else check again at the deadline.
+
+        The second check is needed because an extension may have moved the deadline by then.
+        """
         self._cancel_deadline_timer(controller)
         if controller.expire_if_overdue():
             self._deadline_timers[controller] = self._loop.call_later(
