@@ -526,8 +526,8 @@ class LockClient:
                 doubling up to 60 s.
             ttl: Time to live of the leases in seconds. The items of a dead member become available
                 within this time. Defaults to the client's `ttl`.
-            wait_timeout: Maximum time in seconds to wait for the server when entering the `async
-                with` block. Defaults to the client's `wait_timeout`.
+            wait_timeout: Maximum time in seconds to wait for the server when entering the
+                `async with` block. Defaults to the client's `wait_timeout`.
 
         Raises:
             TypeError, ValueError: An argument is invalid.
@@ -655,10 +655,10 @@ class LockClient:
     ) -> Callable[[Callable[_P, Awaitable[_T]]], Callable[_P, Coroutine[Any, Any, _T]]]:
         """Return a decorator that runs an async function once per name and caches its result.
 
-        Each call builds a lock name from `template` and its arguments. If several calls in any
-        processes build the same name, only one acquires the lock and runs the function. Concurrent
-        calls wait for its result, and calls within the next `keep` seconds return the cached result
-        immediately.
+        Each call builds a lock name from `template` and its arguments. If several calls build the
+        same name, even in different processes, only one acquires the lock and runs the function.
+        Concurrent calls wait for its result, and calls within the next `keep` seconds return the
+        cached result immediately.
 
         Exceptions are not cached. If the function raises an exception, only the caller that ran it
         gets the exception, and the next waiter runs the function again. The next waiter also takes
@@ -714,8 +714,8 @@ class LockClient:
         """Close the client, releasing its locks and stopping its tasks and connections.
 
         First, tasks that are waiting for a lock leave the queue and get a `RuntimeError`. Any later
-        attempt to acquire a lock also raises `RuntimeError`. A lease that is in use by an `async
-        with` block is marked as lost with the reason `CLOSED`, and is released when the block
+        attempt to acquire a lock also raises `RuntimeError`. A lease that is in use by an
+        `async with` block is marked as lost with the reason `CLOSED`, and is released when the block
         exits. If the block does not exit within 5 s, the lease is left to expire.
 
         Takes at most 6 s plus three times `request_timeout`. If the call is cancelled, it finishes

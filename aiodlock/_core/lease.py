@@ -197,9 +197,8 @@ class Lease:
         Returns:
             True if the server confirmed that this call released the lock. False if the lease was
             already released, if it no longer existed on the server, or if the lock is reentrant and
-                has been acquired more times than it has been released. May also be False if the
-                response to a successful release
-            was lost and the request was retried.
+            has been acquired more times than it has been released. May also be False if the
+            response to a successful release was lost and the request was retried.
 
         Raises:
             ServerUnreachable: The server did not respond in time. The release is retried in the

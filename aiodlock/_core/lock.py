@@ -60,7 +60,9 @@ class Holder:
 
 @dataclass(frozen=True, slots=True)
 class LockInfo:
-    """The state of a lock at the time of `inspect()`. With Redlock, as most nodes report it.
+    """The state of a lock at the time of `inspect()`.
+
+    With Redlock, this is the state that a majority of the nodes agree on.
 
     Args:
         held: Whether the lock has a holder.
