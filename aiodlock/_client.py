@@ -543,12 +543,15 @@ class LockClient:
             return Partitioner(group, None)
         if names is None or serve is None:
             raise TypeError(
-                "partition() requires both names and serve, or neither if you only call owner()"
+                "partition() requires both the 'names' and 'serve' arguments. "
+                "Omit both if you only need to call owner()."
             )
         if isinstance(names, Collection):
             group.make_item_locks(names)
         else:
-            validate_async_function(names, "names, if not a collection,", "no arguments", 0)
+            validate_async_function(
+                names, "partition(names=...), unless given a collection,", "no arguments", 0
+            )
         validate_async_function(
             serve, "partition()", "two arguments, the item name and its lease", 2
         )
@@ -715,8 +718,8 @@ class LockClient:
 
         First, tasks that are waiting for a lock leave the queue and get a `RuntimeError`. Any later
         attempt to acquire a lock also raises `RuntimeError`. A lease that is in use by an
-        `async with` block is marked as lost with the reason `CLOSED`, and is released when the block
-        exits. If the block does not exit within 5 s, the lease is left to expire.
+        `async with` block is marked as lost with the reason `CLOSED`, and is released when the
+        block exits. If the block does not exit within 5 s, the lease is left to expire.
 
         Takes at most 6 s plus three times `request_timeout`. If the call is cancelled, it finishes
         closing before it raises `CancelledError`.
@@ -788,7 +791,9 @@ class LockClient:
         if not isinstance(auto_extend, bool):
             raise TypeError(f"auto_extend must be True or False; got {auto_extend!r}")
         if max_hold is not None:
-            max_hold = validate_seconds("max_hold (at least ttl)", max_hold, minimum=ttl)
+            max_hold = validate_seconds(
+                "max_hold (which cannot be less than 'ttl')", max_hold, minimum=ttl
+            )
         if retry is not None and not isinstance(retry, Backoff):
             raise TypeError(f"retry must be a Backoff or None; got {retry!r}")
         if hold_at_least is not None:
@@ -828,7 +833,10 @@ class LockClient:
                 "The LockClient is bound to a different event loop; "
                 "close it in that loop first, or create one client per loop"
             )
-        _log.warning("A LockClient was still open when its event loop closed; await aclose() first")
+        _log.warning(
+            "A LockClient was still open when its event loop closed. "
+            "Use `async with client`, or await client.aclose() before the loop closes."
+        )
         runtime.detach()
         self._runtime = None
         self._factory.reset()

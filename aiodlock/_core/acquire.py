@@ -413,10 +413,13 @@ def make_timeout_error(name: str, refused: Refused, waited_s: float) -> LockTime
     holder = tokens.describe_holder(refused.value)
     hint = ""
     if tokens.is_cooldown(refused.value) and refused.ttl_left is not None:
-        hint = f"; in cooldown for another {refused.ttl_left:.1f} s; `aiodlock break` ends it"
+        hint = (
+            f". The lock is in cooldown for another {refused.ttl_left:.1f} s. "
+            "Run `aiodlock break` to end the cooldown early."
+        )
     return LockTimeout(
         f"Timed out acquiring lock {name!r} after {round(waited_s, 2):g} s "
-        f"(held by {_annotate_holder(holder)}, {refused.waiters} waiting{hint})",
+        f"(held by {_annotate_holder(holder)}, {refused.waiters} waiting){hint}",
         name=name,
         holder=holder,
         ttl_left=refused.ttl_left,

@@ -531,7 +531,8 @@ class Feature(enum.Enum):
 
 
 GUARD_UNSUPPORTED_REASON: Final = (
-    "it requires locks in PostgreSQL; protect the write with aiodlock.fencing.SqlFence instead"
+    "the locks must be stored in PostgreSQL. With other backends, use aiodlock.fencing.SqlFence "
+    "to protect your writes."
 )
 
 

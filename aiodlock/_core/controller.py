@@ -490,7 +490,9 @@ class LeaseController:
         if not self._machine.is_active:
             raise self._make_ended_error()
         if self.scopes and not reentrant:
-            raise RuntimeError(f"The lease on {self.name!r} is already in use by `async with`")
+            raise RuntimeError(
+                f"The lease on {self.name!r} is already in use by another `async with` block"
+            )
         self.scopes = (*self.scopes, scope)
 
     def exit_scope(self) -> None:

@@ -40,10 +40,10 @@ LOST_REASON_MESSAGES: Final = {
     LostReason.DELETED: "the lock was deleted before its TTL expired",
     LostReason.UNREACHABLE: "the server did not confirm an extension before the deadline",
     LostReason.LOOP_STALLED: "the event loop was blocked past the deadline",
-    LostReason.MAX_HOLD: "the max_hold limit was reached",
-    LostReason.CLOSED: "the client was closed, or this process is a forked child",
+    LostReason.MAX_HOLD: "the 'max_hold' limit was reached",
+    LostReason.CLOSED: "the client was closed, or the lease was inherited through a fork",
     LostReason.ADOPTED: "the ticket has already been used",
-    LostReason.TOO_LITTLE_TIME: "less than min_left seconds remain",
+    LostReason.TOO_LITTLE_TIME: "it has less time left than the 'min_left' passed to check()",
 }
 
 

@@ -204,8 +204,8 @@ class EventDispatcher:
             if method not in self._failed_methods:
                 self._failed_methods.add(method)
                 _log.exception(
-                    "Observer method %s() failed; lock %r is not affected "
-                    "(logged once per method and client)",
+                    "Observer method %s() failed; lock %r is not affected. "
+                    "This client will not log further errors from this method.",
                     method,
                     event.name,
                     extra=_build_log_fields(event),

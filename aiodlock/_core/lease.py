@@ -245,7 +245,7 @@ class Lease:
         if controller.access is not None or controller.reentrant_lease_ref is not None:
             raise RuntimeError(
                 f"Cannot hand over the lease on {controller.name!r}: "
-                "reentrant and shared locks are not supported"
+                "reentrant locks, read-write locks and semaphores are not supported"
             )
         controller.check_loop()
         controller.check()

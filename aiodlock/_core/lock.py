@@ -337,7 +337,8 @@ def pop_task_entry(
         return entries.pop()
     raise RuntimeError(
         f"Cannot determine which lease to release: lock {lock_name!r} was entered {len(entries)} "
-        "times by other tasks; use `async with lock.acquire()`, or a separate lock object per task"
+        "times by other tasks, but not by the task that is exiting it. "
+        "Use `async with lock.acquire()`, or create a separate lock object for each task."
     )
 
 

@@ -117,7 +117,10 @@ class ClientRuntime:
         if not acquisition.needs_release or get_running_loop_or_none() is not self.loop:
             self.backend.remove_waiter(acquisition.token)
             return
-        cleanup, action = self._abort_acquisition(acquisition, options), "giving up on"
+        cleanup, action = (
+            self._abort_acquisition(acquisition, options),
+            "cancelling the acquisition of",
+        )
         is_deadlock = isinstance(error, RuntimeError) and not self.is_closing
         if not is_deadlock and not isinstance(error, asyncio.CancelledError):
             self.background.start(cleanup, action, acquisition.name)

@@ -43,7 +43,8 @@ def has_memory_address(text: str) -> bool:
 def validate_prefix(prefix: object) -> str:
     """Return `prefix` if it is a valid key prefix."""
     requirement = (
-        f"prefix must be a str of at most {_MAX_PREFIX_BYTES} UTF-8 bytes without {{ and }}"
+        f"prefix must be a str of at most {_MAX_PREFIX_BYTES} UTF-8 bytes "
+        "that does not contain '{' or '}'"
     )
     if not isinstance(prefix, str):
         raise TypeError(f"{requirement}; got {prefix!r}")
@@ -108,7 +109,7 @@ def validate_wait_timeout(wait_timeout: object) -> float | None:
     """Validate `wait_timeout` and return it as a float. None (no limit) is returned as is."""
     if wait_timeout is None:
         return None
-    return validate_seconds("wait_timeout (None for no limit)", wait_timeout, minimum=0)
+    return validate_seconds("wait_timeout (unless it is None)", wait_timeout, minimum=0)
 
 
 def validate_on_lost(on_lost: object) -> Literal["cancel", "raise"]:
@@ -132,7 +133,9 @@ def validate_hold_at_least(hold_at_least: object, max_hold: float | None) -> flo
     if hold_at_least is None:
         return None
     maximum = clock.MAX_TTL_S if max_hold is None else max_hold
-    parameter = "hold_at_least" if max_hold is None else "hold_at_least (at most max_hold)"
+    parameter = (
+        "hold_at_least" if max_hold is None else "hold_at_least (which cannot exceed 'max_hold')"
+    )
     return validate_seconds(parameter, hold_at_least, minimum=0.001, maximum=maximum)
 
 

@@ -553,7 +553,7 @@ def test_exit_code_reflects_worst_finding(failures: list[Any], kinds: list[str],
         ([], "no server URL"),
         (["--url", "http://localhost"], "Unsupported URL scheme 'http'"),
         *((["--ttl", ttl, "--url", "redis://h"], "from 0.01") for ttl in ("0", "nan", "soon")),
-        (["--prefix", "a{b}", "--url", "redis://localhost"], "without { and }"),
+        (["--prefix", "a{b}", "--url", "redis://localhost"], "does not contain '{' or '}'"),
     ],
 )
 def test_doctor_exits_64_on_invalid_options(

@@ -176,7 +176,7 @@ async def test_run_without_dashes_takes_the_rest_as_the_command(server: LockServ
         (["--ttl", "soon", "n", "--", "true"], "invalid float"),
         (["--ttl", "0", "n", "--", "true"], "at least 0.01"),
         (["--ttl", "nan", "n", "--", "true"], "at least 0.01"),
-        (["--max-hold", "1", "n", "--", "true"], "max_hold (at least ttl)"),
+        (["--max-hold", "1", "n", "--", "true"], "max_hold (which cannot be less than 'ttl')"),
         (["--hold-at-least", "0", "n", "--", "true"], "hold_at_least"),
         (["--prefix", "{", "n", "--", "true"], "prefix"),
         (["", "--", "true"], "non-empty"),

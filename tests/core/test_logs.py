@@ -120,7 +120,9 @@ async def test_failed_cleanup_is_logged_with_the_lock_name(
         with pytest.raises(asyncio.CancelledError):
             await waiting
         await wait_until(lambda: records)
-    assert records[0].message.startswith("Background task failed while giving up on 'y': ")
+    assert records[0].message.startswith(
+        "Background task failed while cancelling the acquisition of 'y': "
+    )
     assert get_extra_fields(records[0]) == {"lock_name": "y"}
 
 

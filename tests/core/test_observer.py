@@ -569,7 +569,7 @@ async def test_observer_errors_are_contained_and_logged_once_per_method(
         ["waiting", "acquired", "extended", "not_acquired", "released", "lost"]
     )
     assert {record.levelno for record in records} == {logging.ERROR}
-    assert all("once per method and client" in record.message for record in records)
+    assert all("will not log further errors" in record.message for record in records)
     assert all(record.exc_info for record in records)
     assert failing.find_violations() == []
 

@@ -221,7 +221,9 @@ async def test_reentrant_and_shared_leases_cannot_be_handed_over(
     make_client: MakeClient, kind: str
 ) -> None:
     async with NON_TRANSFERABLE_LOCKS[kind](make_client()) as lease:
-        with pytest.raises(RuntimeError, match="reentrant and shared locks are not supported"):
+        with pytest.raises(
+            RuntimeError, match="reentrant locks, read-write locks and semaphores are not supported"
+        ):
             await lease.hand_over(within=1)
         assert lease.is_held
 

@@ -491,7 +491,9 @@ async def test_cooldown_that_blocks_other_callers_is_reported(
 ) -> None:
     async with locks.lock("n", hold_at_least=86400):
         pass
-    with pytest.raises(LockTimeout, match=r"cooldown for another 86400\.0 s; `aiodlock break`"):
+    with pytest.raises(
+        LockTimeout, match=r"cooldown for another 86400\.0 s\. Run `aiodlock break`"
+    ):
         await locks.lock("n").acquire(wait_timeout=0)
     service.start(locks)
     await asyncio.sleep(3)

@@ -479,7 +479,7 @@ async def test_ls_shows_members_items_and_pending_moves(
         ({"names": ["x" * 510]}, ValueError, "512"),
         ({"names": iter("ab")}, TypeError, "collection"),
         ({"names": time.time}, TypeError, "run_in_thread"),
-        ({"serve": None}, TypeError, "both names and serve"),
+        ({"serve": None}, TypeError, "both the 'names' and 'serve'"),
         ({"serve": print}, TypeError, "run_in_thread"),
         ({"serve": wait_for_cancellation}, TypeError, "the item name and its lease"),
         ({"refresh": 0}, ValueError, "refresh .* at least"),
